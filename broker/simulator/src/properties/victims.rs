@@ -24,7 +24,16 @@ pub(super) fn check_necessity(history: &History) -> Option<String> {
         frame.preempted.iter().find_map(|(victim, reclaimed)| {
             before.ticket(reclaimed.ticket)?;
             let spared = survivors(before, victim);
-            let (mut all, mut started) = (Allocation::of(before), Vec::new());
+            // A killed task keeps its quota and licences while its node is unreachable.
+            let mut stuck = before.stopping.clone();
+            stuck.retain(|it| {
+                before
+                    .site
+                    .nodes
+                    .get(&it.node)
+                    .is_none_or(|it| !it.is_reachable)
+            });
+            let (mut all, mut started) = (Allocation::of(before).with(&stuck), Vec::new());
             for due in tickets.chunk_by(|one, other| one.deadline == other.deadline) {
                 let ends = |task| due.iter().any(|it| it.victims.contains(task));
                 let ended = before
