@@ -180,17 +180,21 @@ impl Planning<'_> {
             let owns_minimum = |role: usize| {
                 let numbers = &planner.cluster().roles[role];
                 let kinds = numbers.guarantee.iter();
-                let promised = kinds.map(|(kind, _)| (kind.clone(), numbers.promised.get(kind)));
-                planner.owned_tasks(role, &own, &promised.collect()) >= candidate.together
+                let mut promised: Charge = kinds
+                    .map(|(kind, _)| (kind.clone(), numbers.promised.get(kind)))
+                    .collect();
+                promised.subtract(&self.booked_ahead(candidate));
+                planner.owned_tasks(role, &own, &promised) >= candidate.together.max(1)
             };
-            candidate.is_owned && (candidate.together <= 1 || planner.up(role).any(owns_minimum))
-                || planner.up(role).all(|role| {
-                    let guarantee = &planner.cluster().roles[role].guarantee;
-                    let leads = leading_kinds(guarantee, &own);
-                    leading_kinds(guarantee, &theirs)
-                        .iter()
-                        .all(|it| leads.contains(it))
-                })
+            let has_same_kinds = |role: usize| {
+                let guarantee = &planner.cluster().roles[role].guarantee;
+                let leads = leading_kinds(guarantee, &own);
+                leading_kinds(guarantee, &theirs)
+                    .iter()
+                    .all(|it| leads.contains(it))
+            };
+            planner.up(role).all(has_same_kinds)
+                || candidate.is_owned && planner.up(role).any(owns_minimum)
         };
         if other.role == claim.role && uses_guarantee() {
             return Some(Vec::new());
@@ -203,6 +207,20 @@ impl Planning<'_> {
             slots.clear();
         }
         (slots.len() < self.schedule.bookings()[index].slots.len()).then_some(slots)
+    }
+
+    /// What a candidate's role has booked in the same or a higher band.
+    fn booked_ahead(&self, candidate: &Candidate<'_>) -> Charge {
+        let mut charge = Charge::default();
+        for (index, booking) in self.schedule.bookings().iter().enumerate() {
+            if let Some(record) = self.purpose(index).and_then(|it| it.record)
+                && record.claim.role == candidate.record.claim.role
+                && self.sources.state.terms_of(&record.claim).band >= candidate.band
+            {
+                charge.add(&booking.charge());
+            }
+        }
+        charge
     }
 
     /// The tickets and drafts of other owners that yield to a candidate, and the slots that they keep.
