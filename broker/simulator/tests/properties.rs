@@ -62,7 +62,8 @@ fn written_scenarios() {
 fn owners() {
     // Seeds that once violated a property.
     let known = [
-        77, 107, 112, 119, 120, 132, 165, 207, 224, 231, 234, 305, 395, 621, 839, 898,
+        77, 107, 112, 119, 120, 132, 165, 207, 224, 231, 234, 305, 395, 550, 621, 670, 793, 839,
+        841, 898, 951, 992,
     ];
     judge_seeds(Workload::Owners, 60, &known);
 }

@@ -14,6 +14,7 @@ mod exemptions;
 mod fair_share;
 mod history;
 mod lapses;
+mod lookahead;
 mod overcommit;
 mod passes;
 mod planning;
@@ -26,9 +27,10 @@ mod verdicts;
 
 use std::collections::BTreeMap;
 
+use mete_allocator::Placement;
 use mete_allocator::reclaim::Rules;
 use mete_model::{FrameworkId, RolePath, Span, Timestamp};
-use mete_state::{Command, Effect, State};
+use mete_state::{Command, Effect, SHARING_LEVEL, State};
 
 use crate::leader::clock::Now;
 use crate::leader::offers::Offers;
@@ -73,6 +75,8 @@ pub(crate) struct Preemption {
     forecast: Option<Forecast>,
     /// The round's plan waits for cancellations to apply.
     pub(crate) is_deferred: bool,
+    /// The held placements whose tasks would be preempted at once.
+    pub(crate) futile: Vec<Placement>,
 }
 
 /// When planning could next open a ticket, if the cluster does not change.
@@ -204,17 +208,22 @@ impl Preemption {
             round,
             after: Span(u64::MAX),
         };
-        let mut commands = Vec::new();
+        let (mut commands, mut futile) = (Vec::new(), Vec::new());
         if needs_review || !(candidates.is_empty() && limits.is_empty() && overcommitted.is_empty())
         {
             let verdicts = std::mem::take(&mut self.verdicts);
-            let mut planning = Planning::of(Sources {
+            let sources = Sources {
                 state,
                 offers,
                 preemption: self,
                 now: now.at,
                 soon,
-            });
+                assumed: &[],
+            };
+            let mut planning = Planning::of(sources);
+            let assumed = offers.held();
+            let rivals =
+                (!assumed.is_empty() && state.level() >= SHARING_LEVEL).then(|| candidates.clone());
             if needs_review {
                 planning.recheck();
             }
@@ -224,6 +233,9 @@ impl Preemption {
             passes.run(candidates, is_fair_round);
             passes.planning.review(needs_review);
             commands = passes.planning.commands();
+            if let Some(rivals) = rivals.filter(|_| commands.is_empty()) {
+                (commands, futile) = lookahead::plan(Sources { assumed, ..sources }, rivals, max);
+            }
             let (spent, displaced) = (passes.planning.spent(), passes.planning.displaced());
             if self.forecast.is_some() {
                 let after = (is_complete && commands.is_empty())
@@ -243,6 +255,7 @@ impl Preemption {
                 .extend(displaced.into_iter().map(|it| (it, now.at)));
         }
         self.forecast = self.forecast.and(Some(forecast));
+        self.futile = futile;
         commands
     }
 

@@ -17,14 +17,14 @@ const MAX_PLANS: usize = 16;
 /// The agents, runs and claims that those plans may visit together. A larger cluster gets none.
 const MAX_VISITS: usize = 20_000;
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum Hold {
     #[default]
     None,
-    /// The last round has held back offers.
-    Active,
-    /// The planner does not need their room, so the next round makes them.
-    Released,
+    /// The last round has held back offers: these placements, and possibly earmarks.
+    Active(Vec<Placement>),
+    /// The planner does not need their room, so the next round makes them. These go last.
+    Released(Vec<Placement>),
 }
 
 /// The extra plans of one interval.
@@ -38,14 +38,16 @@ pub(super) struct PlanBudget {
 struct Rivals<'a> {
     guarantees: Guarantees<'a>,
     owners: BTreeSet<&'a RolePath>,
-    /// The owners for which the planner has found no victims.
-    blocked: BTreeSet<&'a RolePath>,
     band: Option<Band>,
 }
 
 impl<'a> Rivals<'a> {
     fn of(offers: &'a Offers, state: &'a State, placements: &[Placement]) -> Self {
         let mut guarantees = Guarantees::of(state, &offers.published.targets, false);
+        let open = offers.book.iter().map(|it| &it.offer);
+        for it in open.filter(|it| it.claim.is_some() && state.node_owner(it.agent).is_none()) {
+            guarantees.change(&it.role, &Charge::of(&it.resources), Charge::add);
+        }
         let mut placed = BTreeMap::<_, u64>::new();
         for (it, claim) in with_claims(state, placements) {
             *placed
@@ -55,7 +57,7 @@ impl<'a> Rivals<'a> {
                 guarantees.change(&it.role, &Charge::of(&it.resources), Charge::add);
             }
         }
-        let (mut owners, mut blocked, mut band) = (BTreeSet::new(), BTreeSet::new(), None);
+        let (mut owners, mut band) = (BTreeSet::new(), None);
         for (framework, id, claim, tasks) in offers.view().first_claims() {
             let (role, reason) = (&claim.role, offers.reasons.get(framework, id));
             if placed.get(&(framework, role, &claim.shape)) >= Some(&tasks)
@@ -72,15 +74,11 @@ impl<'a> Rivals<'a> {
             let task = Charge::of_shape(&claim.shape);
             if guarantees.has_room(role, &task) || guarantees.has_node_room(role, &task) {
                 owners.insert(role);
-                if reason.is_some_and(|it| matches!(it.reason, Code::NoShape | Code::LumpBlocked)) {
-                    blocked.insert(role);
-                }
             }
         }
         Self {
             guarantees,
             owners,
-            blocked,
             band,
         }
     }
@@ -91,10 +89,24 @@ impl<'a> Rivals<'a> {
             || self.owners.iter().any(|owner| *owner != role)
                 && match state.node_owner(placement.agent) {
                     Some(owner) => owner != role,
-                    None => !self
-                        .guarantees
-                        .owns(role.clone(), &Charge::of_shape(&claim.shape)),
+                    None => {
+                        let task = Charge::of_shape(&claim.shape);
+                        !self.guarantees.owns(role.clone(), &task) || self.could_yield(role, &task)
+                    }
                 }
+    }
+
+    /// Whether a task holds a kind that its role borrows and a waiting owner lacks.
+    fn could_yield(&mut self, role: &RolePath, task: &Charge) -> bool {
+        task.iter().any(|(kind, amount)| {
+            let part: Charge = std::iter::once((kind.clone(), amount)).collect();
+            let min: Charge = std::iter::once((kind.clone(), 1)).collect();
+            !self.guarantees.owns(role.clone(), &part)
+                && self
+                    .owners
+                    .iter()
+                    .any(|it| *it != role && self.guarantees.has_room(it, &min))
+        })
     }
 }
 
@@ -110,18 +122,39 @@ fn with_claims<'a>(
 impl Offers {
     /// Whether the last round has held back offers.
     pub(crate) fn is_holding(&self) -> bool {
-        self.hold == Hold::Active
+        matches!(self.hold, Hold::Active(_))
+    }
+
+    /// The allocator's placements that the last round has held back.
+    pub(crate) fn held(&self) -> &[Placement] {
+        match &self.hold {
+            Hold::Active(held) => held,
+            Hold::None | Hold::Released(_) => &[],
+        }
+    }
+
+    pub(crate) fn lowest_held_band(&self, state: &State) -> Option<Band> {
+        with_claims(state, self.held())
+            .map(|(_, claim)| state.terms_of(claim).band)
+            .min()
     }
 
     /// Lets the next round make the offers that were held back.
-    pub(crate) fn release_hold(&mut self) {
-        self.hold = Hold::Released;
+    pub(crate) fn release_hold(&mut self, futile: Vec<Placement>) {
+        self.hold = Hold::Released(futile);
     }
 
     /// Removes the contested placements. Those of one role and band go together, so bundles stay whole.
-    pub(super) fn hold_contested(&mut self, placements: &mut Vec<Placement>, cx: Context<'_>) {
-        if placements.is_empty() || self.hold == Hold::Released || !self.can_afford_plan(cx) {
-            return;
+    pub(super) fn hold_contested(
+        &mut self,
+        placements: &mut Vec<Placement>,
+        cx: Context<'_>,
+    ) -> Vec<Placement> {
+        if placements.is_empty()
+            || matches!(self.hold, Hold::Released(_))
+            || !self.can_afford_plan(cx)
+        {
+            return Vec::new();
         }
         let (state, mut rivals) = (cx.state, Rivals::of(self, cx.state, placements));
         let contested: BTreeSet<(RolePath, Band)> = with_claims(state, placements)
@@ -129,45 +162,34 @@ impl Offers {
             .map(|(_, claim)| (claim.role.clone(), claim.terms.band))
             .collect();
         if !contested.is_empty() {
-            self.hold = Hold::Active;
-            placements.retain(|it| {
-                with_claims(state, std::slice::from_ref(it))
-                    .all(|(_, claim)| !contested.contains(&(claim.role.clone(), claim.terms.band)))
-            });
+            self.hold = Hold::Active(Vec::new());
         }
+        let held;
+        (held, *placements) = std::mem::take(placements).into_iter().partition(|it| {
+            with_claims(state, std::slice::from_ref(it))
+                .any(|(_, claim)| contested.contains(&(claim.role.clone(), claim.terms.band)))
+        });
+        held
     }
 
-    /// Leaves the placements that follow a role's first borrowed one to a later round. Once the role
-    /// borrows, a blocked owner may take one of its tasks, and would need the room beside that.
-    pub(super) fn defer_borrowing(&self, placements: &mut Vec<Placement>, state: &State) {
-        if self.hold != Hold::Released || placements.len() < 2 {
-            return;
+    /// Holds back a round's contested placements. After a release, the futile ones wait for a later round
+    /// if there are others, whose start can entitle a rival to that room.
+    pub(super) fn hold_round(&mut self, placements: &mut Vec<Placement>, cx: Context<'_>) {
+        let contested = self.hold_contested(placements, cx);
+        match &mut self.hold {
+            Hold::None => {}
+            Hold::Active(held) => *held = contested,
+            Hold::Released(futile) => {
+                let futile: BTreeSet<_> = with_claims(cx.state, futile)
+                    .filter(|(_, claim)| !claim.terms.mind_others() && claim.terms.sets.is_none())
+                    .map(|(it, _)| (it.framework, &it.claim, it.agent))
+                    .collect();
+                let lasts = |it: &Placement| !futile.contains(&(it.framework, &it.claim, it.agent));
+                if placements.iter().any(lasts) {
+                    placements.retain(lasts);
+                }
+            }
         }
-        let Rivals {
-            mut guarantees,
-            blocked,
-            ..
-        } = Rivals::of(self, state, &[]);
-        let mut borrowers = BTreeSet::new();
-        placements.retain(|it| {
-            with_claims(state, std::slice::from_ref(it)).all(|(_, claim)| {
-                let (role, terms) = (&claim.role, &claim.terms);
-                if blocked.iter().all(|owner| *owner == role)
-                    || state.node_owner(it.agent).is_some()
-                {
-                    return true;
-                }
-                let task = Charge::of_shape(&claim.shape);
-                let was_owned = guarantees.owns(role.clone(), &task);
-                guarantees.change(role, &Charge::of(&it.resources), Charge::add);
-                let is_owned = guarantees.owns(role.clone(), &task);
-                let is_deferred = !is_owned && borrowers.contains(role);
-                if was_owned && !is_owned {
-                    borrowers.insert(role.clone());
-                }
-                !is_deferred || terms.is_gang() || terms.sets.is_some()
-            })
-        });
     }
 
     fn can_afford_plan(&mut self, Context { state, now, .. }: Context<'_>) -> bool {
@@ -177,6 +199,7 @@ impl Offers {
         }
         let runs: usize = state.frameworks().map(|it| state.run_count(it.id)).sum();
         let visits = runs + self.reasons.waiting() + self.view().agents().size_hint().0;
-        self.extra_plans.used < MAX_PLANS.min(MAX_VISITS / visits.max(1))
+        // With its lookahead, a plan visits everything twice.
+        self.extra_plans.used < MAX_PLANS.min((MAX_VISITS / visits.max(1)).div_ceil(2))
     }
 }

@@ -73,6 +73,10 @@ impl Offers {
         if self.stopped {
             return RoundEnd::Partial;
         }
+        // A new guarantee may contest this round's offers.
+        if self.starts.roles_changed == cx.now.at {
+            self.renew_targets(cx.state, cx.now);
+        }
         // Earmarks go first, so that their claims are not offered other resources.
         self.offer_earmarks(cx);
         self.patch(cx, PatchMode::MarkDirty);
@@ -102,8 +106,7 @@ impl Offers {
             counters.full_rounds = counters.full_rounds.saturating_add(1);
         }
         let mut round = allocate(self.cache.view(), &dirty, LIMITS);
-        self.hold_contested(&mut round.placements, cx);
-        self.defer_borrowing(&mut round.placements, cx.state);
+        self.hold_round(&mut round.placements, cx);
         if self.is_holding() {
             self.cache.restore_dirty(dirty.clone());
         }

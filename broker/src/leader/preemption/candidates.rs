@@ -62,7 +62,7 @@ pub(super) struct Candidate<'a> {
     pub(super) band: Band,
     /// Its role may own what it asks for.
     pub(super) is_owned: bool,
-    /// Some task runs in a lower band.
+    /// Some task runs, or is about to start, in a lower band.
     pub(super) outranks: bool,
     /// It is a set of a super-gang that has not started.
     pub(super) is_set: bool,
@@ -129,6 +129,8 @@ impl Preemption {
         );
         let (mut candidates, mut classes, mut lacking) = (Vec::new(), BTreeMap::new(), Vec::new());
         let victims = LazyCell::new(|| victims_by_claim(state));
+        let held = offers.lowest_held_band(state);
+        let outranks = |band| state.runs_below(band) || held.is_some_and(|it| it < band);
         // More tasks are of no use to a gang that is about to end.
         let is_ending = |record: &ClaimRecord| {
             let (framework, claim) = (record.framework, &record.claim);
@@ -153,7 +155,7 @@ impl Preemption {
             let is_below = entitlement.is_due || starves && entitlement.is_below;
             let lacks = quota.reclaim == ReclaimPolicy::Fair && is_below && pause.is_none();
             let band = state.terms_of(claim).band;
-            if !(entitlement.is_owned || lacks || state.runs_below(band))
+            if !(entitlement.is_owned || lacks || outranks(band))
                 || pause == Some(Pause::All)
                 || quota.reclaim == ReclaimPolicy::Never
                 || waiting.reason == Code::QuotaLimit && state.level() < QuotaKinds::LEVEL
@@ -193,7 +195,7 @@ impl Preemption {
                 },
                 band,
                 is_owned: entitlement.is_owned,
-                outranks: state.runs_below(band),
+                outranks: outranks(band),
                 is_set: state.missing_sets(record) > 1,
             });
         }

@@ -73,10 +73,7 @@ impl<'a> Passes<'a> {
             }
             // A super-gang is planned whole.
             self.searches_left += queue.iter().filter(|it| it.is_set).count() * SEARCHES_PER_CLASS;
-            for reach in [OwnerReach::Own, OwnerReach::Inherited, OwnerReach::All] {
-                self.serve_owners(queue.iter_mut(), reach);
-            }
-            self.serve_jointly(&mut queue);
+            self.serve_guarantees(&mut queue);
             self.displace(&mut queue, Displaced::Borrowed(OwnerReach::Own));
             self.displace(&mut queue, Displaced::Borrowed(OwnerReach::All));
             self.displace(&mut queue, Displaced::Yielding);
@@ -151,6 +148,13 @@ impl<'a> Passes<'a> {
             }
         }
         None
+    }
+
+    pub(super) fn serve_guarantees(&mut self, queue: &mut [Candidate<'a>]) {
+        for reach in [OwnerReach::Own, OwnerReach::Inherited, OwnerReach::All] {
+            self.serve_owners(queue.iter_mut(), reach);
+        }
+        self.serve_jointly(queue);
     }
 
     fn serve_owners<'c>(
@@ -292,7 +296,7 @@ impl<'a> Passes<'a> {
     }
 
     /// A set of a super-gang also books idle room here.
-    fn serve_bands(&mut self, queue: &mut [Candidate<'a>]) {
+    pub(super) fn serve_bands(&mut self, queue: &mut [Candidate<'a>]) {
         let mut failed = BTreeSet::new();
         for index in 0..queue.len() {
             let candidate = &mut queue[index];
@@ -325,15 +329,16 @@ impl<'a> Passes<'a> {
         first: usize,
     ) -> bool {
         let (planning, claim) = (&self.planning, &candidate.record.claim);
-        let (new, runs) = (
+        let role = planning.snapshot.roles.leaf(&claim.role);
+        let (new, units) = (
             &planning.schedule.bookings()[first..],
-            &planning.snapshot.runs,
+            &planning.planner().cluster().units,
         );
         if candidate.is_owned
             || !new
                 .iter()
                 .flat_map(|it| &it.victims)
-                .any(|it| runs[*it].role == claim.role)
+                .any(|it| Some(units[*it].role) == role)
         {
             return false;
         }
@@ -342,9 +347,9 @@ impl<'a> Passes<'a> {
             Charge::of_shape(&claim.shape),
         );
         let is_equal = |unit: &&usize| {
-            let run = runs[**unit];
-            run.role == claim.role && run.terms.band == candidate.band && {
-                let held = Charge::of(&run.resources);
+            let unit = &units[**unit];
+            Some(unit.role) == role && unit.band == candidate.band && {
+                let held = Charge::of(&unit.resources);
                 task.iter().all(|(kind, need)| held.get(kind) == need)
             }
         };

@@ -204,7 +204,8 @@ impl<'a> Planning<'a> {
         for (index, (record, tasks)) in indexes.into_iter().zip(&mut candidate.claims) {
             let booking = &self.schedule.bookings()[index];
             *tasks = tasks.saturating_sub(u32::try_from(booking.slots.len()).unwrap_or(u32::MAX));
-            let is_outranked = |unit: &usize| self.snapshot.runs[*unit].terms.band < claimant.band;
+            let is_outranked =
+                |unit: &usize| self.planner().cluster().units[*unit].band < claimant.band;
             let fallback =
                 fallback.filter(|it| *it != Cause::R0 || booking.victims.iter().all(is_outranked));
             if let Some(cause) = plan.rule.or(fallback) {

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use mete_allocator::AgentView;
 use mete_allocator::reclaim::{Agent, Booking, Cluster, Planner, Schedule, Unit};
+use mete_allocator::{AgentView, Placement};
 use mete_model::quota::{Charge, RoleQuota};
 use mete_model::{AgentId, ClaimId, FrameworkId, RolePath, RunId, Shape, Span, Timestamp};
 use mete_state::limits::EVICTION_GRACE;
@@ -25,6 +25,8 @@ pub(super) struct Sources<'a> {
     pub(super) now: Timestamp,
     /// Runs that are certain to end within this time are awaited instead of preempted.
     pub(super) soon: Span,
+    /// Placements that count as started.
+    pub(super) assumed: &'a [Placement],
 }
 
 /// The roles, agents and runs behind the planner's indexes.
@@ -34,6 +36,8 @@ pub(super) struct Snapshot<'a> {
     /// In order.
     pub(super) agents: Vec<AgentId>,
     pub(super) runs: Vec<&'a Run>,
+    /// The placement of each unit after those of the runs.
+    pub(super) assumed: Vec<&'a Placement>,
 }
 
 /// Runs that end together.
@@ -65,6 +69,7 @@ impl<'a> Snapshot<'a> {
             roles,
             agents: Vec::new(),
             runs: Vec::new(),
+            assumed: Vec::new(),
         };
         for agent in state.agents() {
             if let Some(seen) = offers.view().agent(agent.id) {
@@ -72,6 +77,7 @@ impl<'a> Snapshot<'a> {
             }
         }
         snapshot.add_groups(&mut cluster);
+        snapshot.add_assumed(sources, &mut cluster);
         restrict_fair_share(
             &mut cluster,
             (&snapshot.roles, &snapshot.runs),

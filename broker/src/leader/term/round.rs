@@ -71,7 +71,8 @@ impl LeaderTerm {
             self.log_plan(commands, state, now);
         }
         if !self.is_planning() {
-            self.offers.release_hold();
+            self.offers
+                .release_hold(std::mem::take(&mut self.preemption.futile));
         }
     }
 
