@@ -345,6 +345,11 @@ fn others(
         "admission",
         format!("declared {age} ago, priority {}", record.claim.priority),
     ));
+    let together = state.start_together(record);
+    if together > 1 {
+        let text = format!("{together} tasks must start together");
+        list.push(reason("OK", "admission", text));
+    }
     if let Some((position, all)) = details.position {
         let text = format!("position {position} of {all} in role {}", record.claim.role);
         list.push(reason("OK", "admission", text));
