@@ -21,6 +21,12 @@ pub(super) fn is_revisable(ticket: &Ticket) -> bool {
     ticket.claimant.is_some() && ticket.phase < TicketPhase::Releasing
 }
 
+/// Whether a ticket must justify a victim itself once the ticket that chose it has spared it.
+pub(super) fn needs_own_right(next: &Ticket, first: &Ticket) -> bool {
+    (&next.role, next.cause) != (&first.role, first.cause)
+        && (is_for_guarantee(next.cause) || next.cause == Cause::R0)
+}
+
 /// The claims and causes of the bookings that may move, by index.
 type Movable<'a> = BTreeMap<usize, (&'a ClaimRecord, Cause)>;
 
@@ -143,17 +149,31 @@ impl<'a> Planning<'a> {
     /// Revisions apply before drafts open, so its victims must be under notice already.
     fn may_revise(&mut self, index: usize, old: &Booking) -> bool {
         let new = &self.schedule.bookings()[index];
-        let Some(&ticket) = self.open.get(index).filter(|_| new != old) else {
+        let Some(&ticket) = self.open.get(index) else {
             return true;
         };
-        let is_due = new.victims.iter().all(|unit| {
-            let run = self.snapshot.runs[*unit];
-            let notice = self.sources.state.ticket_of_run(run.framework, &run.id);
-            run.kill.is_some() || notice.is_some_and(|it| it.deadline <= ticket.deadline)
-        });
+        let notice = |unit: usize| {
+            let run = self.snapshot.runs[unit];
+            self.sources.state.ticket_of_run(run.framework, &run.id)
+        };
+        let is_due = new == old
+            || new.victims.iter().all(|&unit| {
+                self.snapshot.runs[unit].kill.is_some()
+                    || notice(unit).is_some_and(|it| it.deadline <= ticket.deadline)
+            });
         let mut own = new.victims.clone();
         own.retain(|it| self.schedule.bookings_of(*it).min() == Some(index));
-        is_due && (ticket.cause != Cause::R1L || self.may_take(index, &own))
+        let is_inherited = |&unit: &usize| {
+            let mut sharers = self
+                .schedule
+                .bookings_of(unit)
+                .filter_map(|it| self.open.get(it));
+            notice(unit).is_some_and(|first| {
+                needs_own_right(ticket, first) && sharers.all(|it| it.id != first.id)
+            })
+        };
+        let is_rechecked = ticket.cause == Cause::R1L && new != old || own.iter().any(is_inherited);
+        is_due && (!is_rechecked || self.may_take(index, &own))
     }
 
     /// Whether the victims that owners have passed to other bookings since `old` are all borrowed.
