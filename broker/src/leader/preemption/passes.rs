@@ -77,6 +77,7 @@ impl<'a> Passes<'a> {
             self.displace(&mut queue, Displaced::Borrowed(OwnerReach::Own));
             self.displace(&mut queue, Displaced::Borrowed(OwnerReach::All));
             self.displace(&mut queue, Displaced::Yielding);
+            self.defer_new_owners(&mut queue);
             self.serve_bands(&mut queue);
             self.displace(&mut queue, Displaced::LowerBands);
             if is_fair_round {
@@ -292,6 +293,27 @@ impl<'a> Passes<'a> {
                     .change_idle(agent, |idle| idle.saturating_subtract(resources));
             }
             failed.extend((candidate.tasks() > 0).then_some(candidate.class));
+        }
+    }
+
+    /// Leaves to the next round the claims that this plan's victims take below a guarantee. A ticket
+    /// for their band could have a later deadline than they get as owners.
+    fn defer_new_owners(&self, queue: &mut [Candidate<'a>]) {
+        let (planning, planner) = (&self.planning, self.planning.planner());
+        let losers: BTreeSet<usize> = planning
+            .drafts
+            .keys()
+            .flat_map(|it| &planning.schedule.bookings()[*it].victims)
+            .flat_map(|it| planner.up(planner.cluster().units[*it].role))
+            .collect();
+        for candidate in queue.iter_mut().filter(|it| it.outranks && !it.is_owned) {
+            let claim = &candidate.record.claim;
+            let owns = |role| {
+                planner.owned_tasks(role, &Charge::of_shape(&claim.shape), &Charge::default()) > 0
+            };
+            if let Some(role) = planning.snapshot.roles.leaf(&claim.role) {
+                candidate.outranks = !planner.up(role).any(|it| losers.contains(&it) && owns(it));
+            }
         }
     }
 
