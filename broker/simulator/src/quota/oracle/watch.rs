@@ -172,7 +172,14 @@ impl<'a> Watch<'a> {
                 .into_iter()
                 .flat_map(Ticket::victims)
                 .collect::<Vec<_>>();
-            let sharers = tickets().filter(|it| it.victims().any(|victim| own.contains(&victim)));
+            // A ticket that has closed since the last observation may have been open beside this one.
+            let sharers = tickets().filter(|it| {
+                let was_open = self.observed.notices.iter().any(|old| old.id == it.id);
+                it.victims().any(|victim| {
+                    own.contains(&victim)
+                        || was_open && own.iter().any(|own| own.1.run == victim.1.run)
+                })
+            });
             let peers: Vec<Notice> = sharers
                 .chain(new.iter().copied())
                 .filter_map(|it| super::observe::notice(state, it))
