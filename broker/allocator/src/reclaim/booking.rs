@@ -161,14 +161,27 @@ impl Schedule<'_> {
                 *unit,
             ))
         });
-        units.retain(|(.., left)| {
-            let mut without = room.clone();
-            without.saturating_subtract(left);
-            let is_needed = !without.contains(need);
-            if !is_needed {
-                room = without;
+        // A gang that ends is named whole. The state would spare a victim that its other members make
+        // redundant, although a later booking counts on what they leave over.
+        let ending_gang = |unit: usize| {
+            let gang = self.planner.unit(unit).gang;
+            gang.filter(|it| self.planner.running[*it] == 0).ok_or(unit)
+        };
+        let mut sets = BTreeMap::<_, Resources>::new();
+        for (_, unit, left) in &units {
+            sets.entry(ending_gang(*unit)).or_default().add(left);
+        }
+        units.retain(|(_, unit, _)| {
+            let set = ending_gang(*unit);
+            if let Some(left) = sets.get(&set) {
+                let mut without = room.clone();
+                without.saturating_subtract(left);
+                if without.contains(need) {
+                    room = without;
+                    sets.remove(&set);
+                }
             }
-            is_needed
+            sets.contains_key(&set)
         });
         units.into_iter().rev().map(|(_, unit, _)| unit).collect()
     }
