@@ -434,8 +434,8 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// A booking without the tasks that would only replace a victim of their own claim. A gang does
-    /// not grow into the room of its members, whoever chose them.
+    /// A booking without the tasks that would only replace a victim of their own claim. For a gang,
+    /// that includes members that other tickets preempt.
     fn without_restarts(&self, index: usize, record: Option<&ClaimRecord>) -> Booking {
         let mut booking = self.schedule.bookings()[index].clone();
         let Some(record) = record else {

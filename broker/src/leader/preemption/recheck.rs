@@ -12,7 +12,7 @@ use mete_model::quota::{Cause, TicketId};
 use mete_state::VictimEnd;
 
 use super::planning::{Cancellation, Draft, Planning, is_for_guarantee};
-use super::review::{is_revisable, needs_own_right};
+use super::review::{is_revisable, must_justify_victim};
 use super::snapshot::Sources;
 
 impl Planning<'_> {
@@ -245,7 +245,7 @@ fn tickets_with_inherited_victims(sources: Sources<'_>) -> BTreeSet<TicketId> {
         spared
             .filter_map(|(_, it)| state.ticket_of_run(it.framework, &it.run))
             .filter(move |next| {
-                needs_own_right(next, first)
+                must_justify_victim(next, first)
                     && first.ended.is_none_or(|ended| {
                         next.opened < ended
                             || next.opened == ended && !displaced.contains_key(&first.id)

@@ -22,7 +22,7 @@ pub(super) fn is_revisable(ticket: &Ticket) -> bool {
 }
 
 /// Whether a ticket must justify a victim itself once the ticket that chose it has spared it.
-pub(super) fn needs_own_right(next: &Ticket, first: &Ticket) -> bool {
+pub(super) fn must_justify_victim(next: &Ticket, first: &Ticket) -> bool {
     (&next.role, next.cause) != (&first.role, first.cause)
         && (is_for_guarantee(next.cause) || next.cause == Cause::R0)
 }
@@ -169,7 +169,7 @@ impl<'a> Planning<'a> {
                 .bookings_of(unit)
                 .filter_map(|it| self.open.get(it));
             notice(unit).is_some_and(|first| {
-                needs_own_right(ticket, first) && sharers.all(|it| it.id != first.id)
+                must_justify_victim(ticket, first) && sharers.all(|it| it.id != first.id)
             })
         };
         let is_rechecked = ticket.cause == Cause::R1L && new != old || own.iter().any(is_inherited);
