@@ -63,6 +63,9 @@ pub const LEVEL: u32 = mete_model::quota::settings::max_level(SHARING_LEVEL);
 /// The feature level of shared victims, preemption costs, role defaults, owned nodes and usage.
 pub const SHARING_LEVEL: u32 = 7;
 
+/// The level of the rules for faulty nodes, wrong clocks, restarts and restores.
+pub const RECOVERY_LEVEL: u32 = 7;
+
 /// The level from which the [details](mete_model::details) of tasks and statuses are kept. Below it,
 /// some master cannot read them, so all keep only their older forms.
 pub const DETAILS_LEVEL: u32 = 6;
