@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::contact::{BootTime, LeaderContact};
-use crate::core::{Action, AgentCore, Event, Record, ResizeTask, RunKey, StartTask};
+use crate::core::{Action, AgentCore, Event, ReclaimNotice, Record, ResizeTask, RunKey, StartTask};
 use crate::link::{FromLink, Hello, ToLink};
 
 /// The maximum events per iteration from each of link and host. A link message is never split.
@@ -41,6 +41,9 @@ pub trait Host: Send {
 
     /// Resizes the run to match `start`; [`Event::Resized`] follows.
     fn resize(&mut self, resize: ResizeTask, start: &StartTask);
+
+    /// Tells these runs of their eviction, and withdraws all other notices.
+    fn set_reclaims(&mut self, _notices: Vec<ReclaimNotice>) {}
 
     /// Ends the run.
     fn stop(&mut self, key: &RunKey, grace: Span);
@@ -285,6 +288,7 @@ async fn execute<H: Host>(
             Action::Prepare(_)
             | Action::Open(_)
             | Action::Resize { .. }
+            | Action::Reclaims(_)
             | Action::Stop { .. }
             | Action::Adopt(_)
             | Action::Release(_)
@@ -302,6 +306,7 @@ async fn execute<H: Host>(
             Action::Open(key) => host.open(&key),
             Action::Stop { key, grace } => host.stop(&key, grace),
             Action::Resize { resize, start } => host.resize(*resize, &start),
+            Action::Reclaims(notices) => host.set_reclaims(notices),
             Action::Adopt(key) => host.adopt(&key),
             Action::Release(key) => host.release(&key),
             Action::Send(list) => statuses.extend(list),

@@ -21,6 +21,7 @@ mod kubelet_node;
 mod launch;
 mod ports;
 mod private_state;
+mod reclaims;
 mod run_devices;
 mod runtimes;
 mod start;
@@ -47,14 +48,16 @@ use tokio::time::{Interval, MissedTickBehavior};
 use crate::cgroup::Isolation;
 use crate::checkpoint::records::to_entry;
 use crate::contact::BootTime;
-use crate::core::{Ending, Event, KillTask, Record, ResizeTask, RunEnd, RunKey, StartTask};
+use crate::core::{
+    Ending, Event, KillTask, ReclaimNotice, Record, ResizeTask, RunEnd, RunKey, StartTask,
+};
 use crate::cpu_list::format_list;
 use crate::cri::RuntimeHealth;
 use crate::device::Edits;
 use crate::driver::Host;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
-use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop};
+use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop, notices};
 use crate::task_dir::{COLLECTED_FILE, END_FILE, log_directory, run_name, task_directory};
 
 pub use self::cgroups::remove_groups;
@@ -65,6 +68,7 @@ use self::admission::RunAs;
 use self::hardware::Hardware;
 use self::health::{Health, Source};
 use self::kubelet_node::{KubeletNode, SHARED_RUNTIME};
+use self::reclaims::ReclaimFiles;
 use self::run_devices::{DeviceEvent, RunDevices};
 use self::runtimes::Runtimes;
 use self::store::{SharedStore, Store};
@@ -91,6 +95,7 @@ struct NodeHost {
     keys: BTreeMap<RunName, RunKey>,
     /// The latest resize of each run that still waits for its user or devices.
     early_resizes: BTreeMap<RunKey, Resize>,
+    reclaims: ReclaimFiles,
     state_directory: PathBuf,
     isolation_checks: Interval,
     health: Arc<Health>,
@@ -133,6 +138,7 @@ impl NodeHost {
             own_events: VecDeque::new(),
             keys: BTreeMap::new(),
             early_resizes: BTreeMap::new(),
+            reclaims: ReclaimFiles::new(state_directory.clone()),
             state_directory,
             isolation_checks,
             problems,
@@ -170,7 +176,10 @@ impl NodeHost {
     fn read_event(&mut self, event: &RuntimeEvent) -> Option<Event> {
         let key = self.keys.get(event.run())?.clone();
         match event {
-            RuntimeEvent::Prepared { .. } => Some(Event::Prepared(key)),
+            RuntimeEvent::Prepared { run, .. } => {
+                self.reclaims.write(run, &key);
+                Some(Event::Prepared(key))
+            }
             RuntimeEvent::Stopping { .. } => None,
             RuntimeEvent::Resized { number, .. } => Some(Event::Resized {
                 key,
@@ -249,6 +258,7 @@ impl NodeHost {
         for file in [END_FILE, COLLECTED_FILE] {
             let _none = std::fs::remove_file(task_directory(home, &launch.run).join(file));
         }
+        let _none = notices::directory(&launch).map(std::fs::remove_dir_all);
         self.runtime.prepare(launch);
         if let Some(resize) = self.early_resizes.remove(&start.key) {
             self.runtime.resize(resize);
@@ -425,6 +435,10 @@ impl Host for NodeHost {
         }
     }
 
+    fn set_reclaims(&mut self, notices: Vec<ReclaimNotice>) {
+        self.reclaims.replace(notices, &self.keys);
+    }
+
     fn adopt(&mut self, key: &RunKey) {
         let run = self.register(key);
         self.runtime.adopt(&run);
@@ -439,6 +453,7 @@ impl Host for NodeHost {
         self.run_devices.forget(key);
         self.hardware.update_ports(|ports| ports.release(key));
         self.early_resizes.remove(key);
+        self.reclaims.forget(key);
         let run = run_name(key);
         self.keys.remove(&run);
         self.runtime.forget(&run);
@@ -482,6 +497,7 @@ impl Host for NodeHost {
                 }
                 _ = self.isolation_checks.tick() => {
                     self.check_isolation();
+                    self.reclaims.refresh(&self.keys);
                     self.hardware.update_ports(ports::Ports::scan);
                 }
                 Ok(()) = self.problems.changed() => {

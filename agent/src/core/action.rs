@@ -3,7 +3,7 @@
 use mete_model::{Code, ExtendedStatus, FrameworkId, Inventory, Span, TaskPhase};
 
 use super::RunKey;
-use super::event::StartTask;
+use super::event::{ReclaimNotice, StartTask};
 
 /// An effect for the driver to carry out. The driver writes all records of a loop iteration before
 /// it does anything else.
@@ -22,6 +22,8 @@ pub enum Action {
         /// The run's description with the new size.
         start: Box<StartTask>,
     },
+    /// Tell these runs of their eviction, and withdraw all other notices.
+    Reclaims(Vec<ReclaimNotice>),
     /// End the run.
     Stop {
         /// The run.

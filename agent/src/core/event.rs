@@ -26,6 +26,8 @@ pub enum Event {
     Start(Box<StartTask>),
     /// A run to be ended; a later one may shorten the grace.
     Kill(KillTask),
+    /// All pending evictions on this agent.
+    Reclaims(Vec<ReclaimNotice>),
     /// A run is to be resized. The latest request wins.
     Resize(Box<super::ResizeTask>),
     /// A resize has taken effect.
@@ -128,6 +130,17 @@ impl StartTask {
             held: false,
         }
     }
+}
+
+/// The announcement of an eviction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReclaimNotice {
+    /// The run.
+    pub key: RunKey,
+    /// The time until the eviction.
+    pub within: Span,
+    /// The preemption rule, which may be one of a newer release.
+    pub cause: String,
 }
 
 /// A run to be ended.

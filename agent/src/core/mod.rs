@@ -26,7 +26,7 @@ use mete_model::{AgentId, ExtendedStatus, FrameworkId, Inventory, RunId, Span, T
 pub use self::action::{Action, HeldRun, Record};
 pub use self::adopt::{Found, FoundState, RecordedRun};
 pub use self::ending::{Ending, RunEnd};
-pub use self::event::{Event, KillTask, StartTask};
+pub use self::event::{Event, KillTask, ReclaimNotice, StartTask};
 pub use self::ledger::LedgerRow;
 pub use self::resize::ResizeTask;
 
@@ -109,6 +109,7 @@ impl AgentCore {
             Event::Kill(kill) => self.kill(kill, now, &mut actions),
             Event::Resize(resize) => self.resize(resize, &mut actions),
             Event::Resized { key, number } => self.resized(&key, number, now, &mut actions),
+            Event::Reclaims(notices) => actions.push(Action::Reclaims(notices)),
             Event::Discard(key) => self.discard(&key, now, &mut actions),
             Event::Forget { key, sequence } => self.forget(&key, sequence, now, &mut actions),
             Event::Prepared(key) => self.prepared(&key, now, &mut actions),

@@ -32,7 +32,7 @@ use crate::runtime::cores::{Cores, also_shares, divide};
 use crate::runtime::launch::GRANT_FILE;
 use crate::runtime::leftovers::RUN_VARIABLE;
 use crate::runtime::records::limits_to_wire;
-use crate::runtime::{Gate, Launch, RunName, contact, logs};
+use crate::runtime::{Gate, Launch, RunName, contact, logs, notices};
 
 /// Label: the owning agent's name, which is unique on the machine.
 pub(super) const AGENT: &str = "mete/agent";
@@ -43,6 +43,8 @@ pub(super) const RUN: &str = "mete/run";
 const NAMESPACE: &str = "mete";
 /// The path of the grant file in a container.
 const GRANT: &str = "/run/mete/grant.json";
+/// The directory of the notice files in a container.
+const NOTICES: &str = "/run/mete/notices";
 /// The period of CPU time, microseconds.
 const PERIOD: u64 = 100_000;
 
@@ -127,6 +129,7 @@ pub(super) fn plan(
             .saturating_add(contact::now().0)
             .saturating_add(launch.prepare_timeout_ms),
         time_limit_ms: launch.time_limit_ms,
+        deadline_file: notices::deadline_file(launch),
         stop_if_silent_ms: launch.stop_if_silent_ms,
         rest_grace_ms: launch.rest_grace_ms,
         log_directory: text(&launch.log_directory),
@@ -532,6 +535,7 @@ fn environment(launch: &Launch, container: &Container) -> Vec<KeyValue> {
     all.extend(container.environment.clone());
     if launch.grant.is_some() {
         all.insert(GRANT_FILE.to_owned(), GRANT.to_owned());
+        all.extend(notices::variables(Path::new(NOTICES)));
     }
     all.insert(RUN_VARIABLE.to_owned(), launch.run.as_str().to_owned());
     let pair = |(key, value): (String, String)| KeyValue {
@@ -571,6 +575,9 @@ fn mounts(launch: &Launch, container: &Container) -> Result<Vec<Mount>, String> 
     }
     if let Some(grant) = &launch.grant {
         add(text(&grant.path), GRANT.to_owned(), true, none)?;
+    }
+    if let Some(directory) = notices::directory(launch) {
+        add(text(&directory), NOTICES.to_owned(), true, none)?;
     }
     Ok(mounts)
 }

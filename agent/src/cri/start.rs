@@ -40,7 +40,7 @@ use crate::cgroup::{CgroupName, ContainerCpus, limit_disk};
 use crate::private_dir::inherited_mode;
 use crate::runtime::launch::write_grant;
 use crate::runtime::records::{cgroup_to_wire, limits_to_wire};
-use crate::runtime::{Ending, Launch, Stage, StageKind, logs};
+use crate::runtime::{Ending, Launch, Stage, StageKind, logs, notices};
 
 /// Name of the pod cgroup below the run's group.
 const POD_CGROUP: &str = "containers";
@@ -94,6 +94,10 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
     }
     if let Some(grant) = &launch.grant {
         write_grant(grant).map_err(at("write the grant file"))?;
+    }
+    if let Some(directory) = notices::directory(launch) {
+        mete_common::notice_file::create_directory(&directory)
+            .map_err(at("create the notice directory"))?;
     }
     let invalid = |text: String| Ending::ExecFailed {
         stage: "check the containers".into(),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use mete_model::container::{Action, GroupEnd};
 use mete_model::{Container, ContainerGroup, GroupSize};
@@ -24,9 +24,9 @@ use super::record::{end_to_wire, shares_processes};
 use super::status_cache::last_state;
 use super::watchdog;
 use crate::cgroup::MemoryPeak;
-use crate::runtime::Ended;
 use crate::runtime::logs::{Begin, CONTAINERS, LogReader};
 use crate::runtime::records::now_ms;
+use crate::runtime::{Ended, notices};
 
 /// The runtime's reason for an out-of-memory kill.
 pub(super) const OOM_KILLED: &str = "OOMKilled";
@@ -129,6 +129,7 @@ impl RunState {
             let steps = steps.filter(|(before, now)| before.image != now.image);
             changed.extend(steps.map(|(_, now)| now.name.clone()));
             (self.group, self.spec) = (group, spec);
+            self.publish_deadline().await;
         }
         self.publish();
         changed
@@ -251,6 +252,19 @@ impl RunState {
         self.progress.opened_ms = watchdog::now(&self.spec);
         self.progress.environment = environment;
         self.save().await;
+        self.publish_deadline().await;
+    }
+
+    /// Updates the task's deadline file.
+    pub(super) async fn publish_deadline(&self) {
+        let [limit, _] = watchdog::deadlines(&self.spec, &self.progress, None);
+        let left = limit.map(|at| at.saturating_sub(watchdog::now(&self.spec)));
+        let deadline = left.map(|left| SystemTime::now() + Duration::from_millis(left));
+        let file = self.spec.deadline_file.clone();
+        let write = move || notices::set_deadline(&file, deadline);
+        if let Some(Err(error)) = self.cx.shared.blocking(write).await {
+            tracing::debug!(run = %self.cx.name, %error, "cannot update the deadline file; will retry");
+        }
     }
 
     pub(super) async fn record_container(&mut self, created: ContainerBegun) -> bool {

@@ -265,6 +265,7 @@ impl Supervisor {
         if self.logs_at <= Instant::now() {
             rotate_logs(&self.run).await;
             self.run.state.sample_memory().await;
+            self.run.state.publish_deadline().await;
             // The health of DRA devices may have changed.
             if self.run.cx.shared.drivers.serves(self.run.cx.name.as_str()) {
                 self.run.state.publish();

@@ -14,6 +14,7 @@ use prost::Message;
 use uuid::Uuid;
 
 use crate::core::StartTask;
+use crate::runtime::notices;
 use crate::task_dir::{END_FILE, OWNER_FILE, owner_name, read_owner, run_name, task_directory};
 
 const TRAVERSE: u32 = 0o711;
@@ -68,8 +69,8 @@ fn protect_task(directory: &Path) -> io::Result<()> {
         let kind = entry.file_type()?;
         let mode = match entry.file_name().to_str() {
             _ if kind.is_symlink() => continue,
-            // It holds only resources, and containers read it under any uid.
-            Some("grant.json") => continue,
+            // They hold only resources and times, and containers read them under any uid.
+            Some("grant.json" | notices::DIRECTORY) => continue,
             Some("files" | "script") => TRAVERSE,
             _ if kind.is_dir() => 0o700,
             _ => 0o600,

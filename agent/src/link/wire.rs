@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Hello, Identity, ToLink};
-use crate::core::{Event, HeldRun, KillTask, ResizeTask, RunKey, StartTask};
+use crate::core::{Event, HeldRun, KillTask, ReclaimNotice, ResizeTask, RunKey, StartTask};
 
 /// Held runs per message. With the longest names they fill less than half of the size limit.
 pub(super) const RUNS_PER_MESSAGE: usize = 5_000;
@@ -84,9 +84,13 @@ pub(super) fn outgoing(message: ToLink) -> wire::AgentMessage {
 /// resends them, and a newer agent may understand them.
 pub fn incoming(message: master_message::Message) -> Vec<Event> {
     match message {
-        master_message::Message::Welcome(welcome) => {
-            one(read_welcome(welcome), "cannot decode the master's welcome")
+        master_message::Message::Welcome(mut welcome) => {
+            let reclaims = read_reclaims(std::mem::take(&mut welcome.reclaims));
+            let mut events = one(read_welcome(welcome), "cannot decode the master's welcome");
+            events.extend(reclaims);
+            events
         }
+        master_message::Message::ReclaimNotices(list) => read_reclaims(list.notices),
         master_message::Message::StartTasks(start) => read_starts(start),
         master_message::Message::KillTasks(kill) => kill
             .tasks
@@ -167,6 +171,21 @@ fn read_welcome(welcome: wire::Welcome) -> Result<Event, Faults> {
         .map(|run| read_key(Some(run), "discard"))
         .collect::<Result<Vec<_>, _>>()?;
     Ok(Event::Welcome { agent, discard })
+}
+
+fn read_reclaims(notices: Vec<wire::ReclaimNotice>) -> Vec<Event> {
+    let notices = notices.into_iter().map(|notice| {
+        Ok(ReclaimNotice {
+            key: read_key(notice.run, "run")?,
+            within: Span(notice.within_ms),
+            cause: notice.cause,
+        })
+    });
+    let notices: Result<Vec<_>, Faults> = notices.collect();
+    one(
+        notices.map(Event::Reclaims),
+        "cannot decode the master's reclaim notices",
+    )
 }
 
 fn read_kill(kill: wire::KillTask) -> Result<Event, Faults> {

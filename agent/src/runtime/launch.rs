@@ -19,7 +19,7 @@ use super::leftovers::RUN_VARIABLE;
 use super::mailbox::Mailbox;
 use super::records::{MAX_BYTES, RunDirectory, cgroup_to_wire, limits_to_wire};
 use super::shim_pool::{Assignment, Shim, ShimPool};
-use super::{Gate, GrantFile, Launch, exec, view};
+use super::{Gate, GrantFile, Launch, exec, notices, view};
 use crate::cgroup::{
     CgroupName, Controller, DeviceRule, EnforcementLevel, Isolation, Limits, MIN_MEMORY,
     TaskCgroup, cache_slice, limit_disk, resctrl,
@@ -306,6 +306,9 @@ fn spec(
     if let Some(grant) = &launch.grant {
         environment.insert(GRANT_FILE.to_owned(), text(&grant.path));
     }
+    if let Some(directory) = notices::directory(launch) {
+        environment.extend(notices::variables(&directory));
+    }
     // This variable identifies processes that left the session and cgroup, so a task cannot
     // override it.
     environment.insert(RUN_VARIABLE.to_owned(), launch.run.as_str().to_owned());
@@ -340,6 +343,7 @@ fn spec(
             .into_iter()
             .collect(),
         time_limit_ms: launch.time_limit_ms,
+        deadline_file: notices::deadline_file(launch),
         oom_score_adjust: context.oom_score,
         stop_if_silent_ms: launch.stop_if_silent_ms,
         contact_file: text(&context.contact_file),

@@ -46,6 +46,7 @@ pub(crate) mod launch;
 pub(crate) mod leftovers;
 pub(crate) mod listening;
 pub(crate) mod mailbox;
+pub(crate) mod notices;
 pub(crate) mod shim;
 pub(crate) mod user;
 

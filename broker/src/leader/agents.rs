@@ -9,6 +9,7 @@ pub mod health;
 mod kills;
 pub(crate) mod lease;
 pub mod presence;
+mod reclaims;
 pub mod recovering;
 pub mod replacements;
 
@@ -35,6 +36,7 @@ use fencing::Rivals;
 use flapping::Flapping;
 use lease::{LeaseConfirmation, LeaseRound};
 use presence::Presence;
+use reclaims::Reclaims;
 use recovering::RecoveringAgents;
 use replacements::Replacements;
 
@@ -131,6 +133,8 @@ pub(crate) struct Agents {
     lease: LeaseConfirmation,
     flapping: Flapping,
     replacements: Replacements,
+    /// The last list sent to each agent that has pending evictions.
+    reclaims: BTreeMap<AgentId, Reclaims>,
 }
 
 impl Agents {
@@ -145,6 +149,7 @@ impl Agents {
             presence: Presence::new(timing.presence(), now.monotonic, ready_agents(state)),
             recovering: RecoveringAgents::begin(ready_agents(state)),
             lease: LeaseConfirmation::default(),
+            reclaims: BTreeMap::new(),
             flapping: Flapping::begin(timing.flaps, now),
             replacements: Replacements::begin(now, timing.silence.0),
         }
@@ -228,6 +233,7 @@ impl Agents {
         agent: AgentId,
         discard: &[(FrameworkId, RunId)],
         masters: &[String],
+        state: &State,
         now: Now,
     ) -> bool {
         let Some(entry) = self.links.get_mut(&link) else {
@@ -241,12 +247,14 @@ impl Agents {
                 .map(|(framework, run)| write_run_ref(*framework, run))
                 .collect();
             let rest = discard.split_off(discard.len().min(MAX_DISCARDS_PER_WELCOME));
+            let reclaims = Reclaims::on(agent, state);
             let welcome = Welcome {
                 agent_id: agent.to_string(),
                 term: self.term,
                 beacon_ms: self.timing.beacon.0,
                 discard,
                 masters: masters.to_vec(),
+                reclaims: reclaims.write(now),
             };
             entry.outbox.put(|queue| {
                 queue.open(
@@ -257,6 +265,7 @@ impl Agents {
             });
             let due = now.monotonic.after(self.timing.beacon.0);
             self.beacons.push_back((due, link));
+            self.record_reclaims(agent, reclaims);
         }
         true
     }

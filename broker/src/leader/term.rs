@@ -128,6 +128,7 @@ impl LeaderTerm {
             Event::AgentDrained { link } => {
                 if let Some(agent) = self.agents.presence().agent(link) {
                     self.agents.resend_pending(agent, state, &mut self.counters);
+                    self.agents.send_reclaims(agent, state, now);
                 }
             }
             Event::AgentClosed { link } => {

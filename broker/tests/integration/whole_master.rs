@@ -393,6 +393,7 @@ async fn large_run_lists_are_paged() {
             Hears::StartTasks(_)
             | Hears::OpenGates(_)
             | Hears::ResizeTask(_)
+            | Hears::ReclaimNotices(_)
             | Hears::KillTasks(_)
             | Hears::ForgetStatuses(_)
             | Hears::Redirect(_)

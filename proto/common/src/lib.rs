@@ -4,6 +4,7 @@ pub mod archive;
 mod backoff;
 pub mod fs;
 pub mod metrics;
+pub mod notice_file;
 pub mod suggest;
 pub mod text_file;
 pub mod values;

@@ -14,6 +14,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
+use mete_common::notice_file::wall_time;
 use mete_model::partition::SILENT_GRACE;
 use mete_proto::internal::v1::{
     ExitRecord, LaunchFailure, RunRecord, ShimCgroups, ShimEvent, ShimGo, ShimRequest, ShimSpec,
@@ -35,6 +36,7 @@ use super::system::{self, Signals};
 use crate::cgroup::Isolation;
 use crate::runtime::identity::{ProcessStat, describe};
 use crate::runtime::logs::Stream;
+use crate::runtime::notices;
 use crate::runtime::records::{RunDirectory, cgroup_from_wire, now_ms};
 
 /// What the main process left behind gets this long between SIGTERM and SIGKILL.
@@ -348,6 +350,14 @@ impl Supervisor {
             started_at.map(|at| at + Duration::from_millis(limit_ms).min(MAX_DELAY));
     }
 
+    /// Updates the task's deadline file. Before the start, the limit counts from now.
+    fn publish_deadline(&self) {
+        let limit = Duration::from_millis(self.spec.time_limit_ms).min(MAX_DELAY);
+        let started_at = self.started_at.unwrap_or_else(Instant::now);
+        let deadline = (!limit.is_zero()).then(|| wall_time(started_at + limit));
+        let _retried = notices::set_deadline(&self.spec.deadline_file, deadline);
+    }
+
     /// The run record: written before the gate may open, so that whatever runs can be found.
     fn record_run(&mut self) {
         let Some(main) = self.main else { return };
@@ -391,6 +401,7 @@ impl Supervisor {
         let Some(mut gate) = self.gate.take() else {
             return;
         };
+        self.publish_deadline();
         let mut bytes = vec![1];
         bytes.extend(go.encode_to_vec());
         // At most one frame, which is less than a pipe holds.
@@ -512,6 +523,9 @@ impl Supervisor {
         let now = Instant::now();
         if self.sample_at <= now {
             self.processes.sample_memory();
+            if self.time_limit_at.is_some() {
+                self.publish_deadline();
+            }
             self.sample_at = now + MEMORY_SAMPLE_INTERVAL;
         }
         if self.time_limit_at.is_some_and(|at| at <= now) {

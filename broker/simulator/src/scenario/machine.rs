@@ -154,7 +154,7 @@ impl Machine {
                 }
                 Action::Stop { .. } if self.ignores_kills => {}
                 // No task here is made of containers.
-                Action::Resize { .. } => {}
+                Action::Resize { .. } | Action::Reclaims(_) => {}
                 Action::Open(key) => effects.add(self.begin(key, now)),
                 Action::Stop { key, grace } => {
                     let stops = self.live.get(&key).map_or(Span::ZERO, stops);

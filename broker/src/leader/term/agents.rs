@@ -112,7 +112,7 @@ impl LeaderTerm {
     ) {
         if !self
             .agents
-            .send_welcome(link, agent, discard, &self.masters, now)
+            .send_welcome(link, agent, discard, &self.masters, state, now)
         {
             return;
         }

@@ -67,10 +67,11 @@ impl LeaderTerm {
         let earmarks = tickets.iter().filter_map(|ticket| state.ticket(*ticket));
         let earmarks = earmarks.flat_map(|ticket| &ticket.places);
         let earmarks: BTreeSet<AgentId> = earmarks.map(|place| place.agent).collect();
-        for agent in earmarks {
-            self.offers.agent_changed(agent, cx);
+        for agent in &earmarks {
+            self.offers.agent_changed(*agent, cx);
         }
         self.agents.send(dispatched.agents, &mut self.counters);
+        self.agents.tickets_changed(&tickets, earmarks, state, now);
         for (framework, events) in dispatched.frameworks {
             self.send_to_framework(framework, events, now);
         }

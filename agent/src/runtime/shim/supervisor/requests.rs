@@ -54,6 +54,7 @@ impl Supervisor {
             }
             (None, Some(shim_session::What::TimeLimitMs(limit_ms))) => {
                 self.set_time_limit(limit_ms);
+                self.publish_deadline();
                 let at_ms = self.ending.started_ms;
                 return line.send(&event(shim_session_event::What::Started(ShimStarted {
                     at_ms,
