@@ -5,6 +5,7 @@
 //! buffers unacknowledged results, so a lost connection does not interrupt a task.
 
 mod connection;
+mod deadlines;
 mod oom;
 mod process;
 mod program;
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use self::connection::{Connection, Order};
+use self::deadlines::{DeadlineFile, Retirement};
 use self::program::{Answer, Program};
 use crate::wall_clock;
 
@@ -28,6 +30,9 @@ use crate::wall_clock;
 const MAX_FAILED_STARTS: u32 = 3;
 
 const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// How often a task's deadline file is compared with the wall clock.
+const DEADLINE_REFRESH: Duration = Duration::from_secs(2);
 
 /// The shell's exit code for a process killed by SIGTERM.
 const TERMINATED: u8 = 143;
@@ -77,6 +82,20 @@ struct TaskEnd {
     program_usable: bool,
     /// The executor was ordered to exit.
     must_exit: bool,
+    duration: Duration,
+}
+
+impl TaskEnd {
+    /// Reports the result, and returns whether the executor must exit.
+    fn report(self, connection: &Connection, retirement: &mut Retirement) -> bool {
+        let retires = retirement.is_due_after(self.duration);
+        if retires {
+            // The framework would otherwise answer the result with another task.
+            connection.loading(true);
+        }
+        connection.result(self.result);
+        retires || self.must_exit
+    }
 }
 
 /// Runs tasks until the framework tells the executor to exit or `stop` completes, and returns the
@@ -140,15 +159,17 @@ async fn spawn_each(
     orders: &mut mpsc::Receiver<Order>,
 ) -> std::io::Result<()> {
     process::adopt_orphans()?;
+    let mut retirement = Retirement::default();
     while let Some(task) = next_order(orders).await {
-        let end = supervise_task(process::run(&flags.command, &task), &task, orders).await;
+        let deadline_file = DeadlineFile::new();
+        let answer = process::run(&flags.command, &task, deadline_file.path());
+        let end = supervise_task(answer, &task, orders, Some(&deadline_file)).await;
         if !end.program_usable {
             process::terminate(Duration::from_millis(flags.grace.0)).await?;
         }
         // Clean up first: the next attempt may start as soon as the result is reported.
         process::sweep().await?;
-        connection.result(end.result);
-        if end.must_exit {
+        if end.report(connection, &mut retirement) {
             break;
         }
     }
@@ -236,6 +257,7 @@ impl Supervisor {
         connection: &Connection,
         orders: &mut mpsc::Receiver<Order>,
     ) -> Outcome {
+        let mut retirement = Retirement::default();
         loop {
             let Some(task) = self.next_task(connection, orders).await? else {
                 return Ok(());
@@ -243,7 +265,7 @@ impl Supervisor {
             let Some(program) = &mut self.program else {
                 continue;
             };
-            let end = supervise_task(program.run_task(&task), &task, orders).await;
+            let end = supervise_task(program.run_task(&task), &task, orders, None).await;
             if end.program_usable {
                 self.done += 1;
             }
@@ -262,8 +284,7 @@ impl Supervisor {
                     program.leave().await;
                 }
             }
-            connection.result(end.result);
-            if end.must_exit {
+            if end.report(connection, &mut retirement) {
                 return Ok(());
             }
         }
@@ -275,6 +296,7 @@ async fn supervise_task(
     answer: impl Future<Output = Answer>,
     task: &RunTask,
     orders: &mut mpsc::Receiver<Order>,
+    deadline_file: Option<&DeadlineFile>,
 ) -> TaskEnd {
     let mut limit = Duration::from_millis(task.timeout_ms);
     let far = Duration::from_secs(10 * 365 * 86_400);
@@ -285,6 +307,9 @@ async fn supervise_task(
     let mut answer = std::pin::pin!(answer);
     loop {
         let until = started + if limit.is_zero() { far } else { limit.min(far) };
+        if let Some(file) = deadline_file {
+            file.set((!limit.is_zero()).then(|| until.into_std()));
+        }
         let (outcome, output, program_usable) = tokio::select! {
             answer = &mut answer => match answer {
                 Answer::Done(output) => (Ended::Ok, output, true),
@@ -298,6 +323,7 @@ async fn supervise_task(
             () = tokio::time::sleep_until(until) => {
                 (Ended::Timeout, format!("the task exceeded its time limit of {limit:?}"), false)
             }
+            () = tokio::time::sleep(DEADLINE_REFRESH), if deadline_file.is_some() => continue,
             order = orders.recv(), if !is_closed => match order {
                 Some(Order::Abandon(work)) if Some(&work) == task.work.as_ref() => {
                     (Ended::Abandoned, "the batch framework stopped the task".to_owned(), false)
@@ -332,6 +358,7 @@ async fn supervise_task(
             result,
             program_usable,
             must_exit,
+            duration: started.elapsed(),
         };
     }
 }

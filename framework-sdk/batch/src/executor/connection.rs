@@ -31,9 +31,6 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// An idle executor exits after this long without contact with the framework.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long an exiting executor waits for its last results to be acknowledged.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// An instruction from the framework.
 #[derive(Debug)]
 pub(super) enum Order {
@@ -73,7 +70,7 @@ impl Outbox {
 pub(super) struct Connection {
     changed: Arc<watch::Sender<()>>,
     outbox: Arc<Mutex<Outbox>>,
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Connection {
@@ -102,7 +99,7 @@ impl Connection {
         let connection = Self {
             changed,
             outbox,
-            _tasks: tasks,
+            tasks,
         };
         (connection, receiver)
     }
@@ -124,11 +121,14 @@ impl Connection {
         self.changed.send_replace(());
     }
 
-    /// Waits, with a timeout, until all results are acknowledged.
-    pub(super) async fn flush(&self) {
+    /// Waits until all results are acknowledged, also through an outage of the framework.
+    pub(super) async fn flush(mut self) {
         let mut changed = self.changed.subscribe();
         let taken = changed.wait_for(|()| change(&self.outbox, |outbox| outbox.results.is_empty()));
-        let _late = tokio::time::timeout(FLUSH_TIMEOUT, taken).await;
+        tokio::select! {
+            _late = tokio::time::timeout(ORPHAN_TIMEOUT, taken) => {}
+            _given_up = self.tasks.join_next() => {}
+        }
     }
 }
 

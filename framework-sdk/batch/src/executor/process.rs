@@ -4,9 +4,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use mete_common::notice_file::{DEADLINE_VARIABLE, RECLAIM_VARIABLE};
 use mete_proto::batch::v1::RunTask;
 use mete_proto::exec::{SMALL_HEAP, open_output};
 use mete_sdk::model::legacy;
@@ -103,17 +105,20 @@ pub(super) async fn sweep() -> io::Result<()> {
 }
 
 /// Runs the command to completion. The task's input is a JSON map of environment variables.
-pub(super) async fn run(command: &[String], task: &RunTask) -> Answer {
+pub(super) async fn run(command: &[String], task: &RunTask, deadline_file: &Path) -> Answer {
     let ran = async {
         let (exec, command) = legacy::argv::read(command);
         let (program, arguments) = command.split_first().ok_or(io::ErrorKind::NotFound)?;
-        let variables: BTreeMap<String, String> = serde_json::from_str(&task.input)?;
+        let mut variables: BTreeMap<String, String> = serde_json::from_str(&task.input)?;
+        // A submitter that is a task itself may have exported its own.
+        variables.remove(RECLAIM_VARIABLE);
         let (stdout, stderr) = open_output(exec.redirect, |name| variables.get(name))?;
         let work = task.work.clone().unwrap_or_default();
         let mut child = Command::new(program)
             .args(arguments)
             .env_remove(SMALL_HEAP)
             .envs(variables)
+            .env(DEADLINE_VARIABLE, deadline_file)
             .env("METE_TASK", work.task)
             .env("METE_ATTEMPT", work.attempt.to_string())
             .stdin(Stdio::null())
