@@ -14,6 +14,7 @@ use mete_proto::internal::v1::Confinement;
 
 use crate::core::{RunKey, StartTask};
 use crate::device::MountEdit;
+use crate::runtime::user::UserError;
 use crate::runtime::{Launch, TaskUser, user};
 
 const SOCKET_IN_CONTAINER: &str = "/run/mete/agent.sock";
@@ -49,7 +50,7 @@ pub(super) struct Admitted {
 
 impl Policy {
     /// Admits a run, or says why not. It may block on the name service.
-    pub(super) fn admit(&self, start: &StartTask) -> Result<RunAs, String> {
+    pub(super) fn admit(&self, start: &StartTask) -> Result<RunAs, UserError> {
         let trust = legacy::task::trust(&start.spec, &start.labels);
         let requested = start.spec.user.as_str();
         // Nothing is executed for a kubelet's pod, but its run decides the pod's CPUs.
@@ -58,16 +59,17 @@ impl Policy {
                 "a kubelet's pod needs a framework that is enrolled as privileged, and no user";
             return (trust == Some(Trust::Privileged) && requested.is_empty())
                 .then(RunAs::default)
-                .ok_or_else(|| refusal.to_owned());
+                .ok_or_else(|| UserError::Forbidden(refusal.to_owned()));
         }
         let is_shared = self.shared && self.agent_uid != 0;
-        let own = || user::by_uid(self.agent_uid).map_err(|error| error.to_string());
+        let own = || user::by_uid(self.agent_uid);
         let found = match (!requested.is_empty()).then(|| user::account(requested)) {
             Some(Ok(found)) => Some(found),
-            Some(Err(error)) if !is_shared => return Err(error.to_string()),
+            Some(Err(error)) if !is_shared => return Err(error),
             Some(Err(_)) | None => None,
         };
-        self.check(requested, found.as_ref().map(|it| it.1.uid), trust)?;
+        self.check(requested, found.as_ref().map(|it| it.1.uid), trust)
+            .map_err(UserError::Forbidden)?;
         let (name, account) = found.filter(|_| !is_shared).map_or_else(own, Ok)?;
         let is_confined = start.spec.containers.is_some() && !self.is_privileged(trust);
         Ok(RunAs {

@@ -370,22 +370,25 @@ async fn find_user(
     }
     let find = move || match policy {
         Some(policy) => policy.admit(&start),
-        None => user::lookup(&start.spec.user)
-            .map(|user| RunAs {
-                user,
-                admitted: None,
-            })
-            .map_err(|error| error.to_string()),
+        None => user::lookup(&start.spec.user).map(|user| RunAs {
+            user,
+            admitted: None,
+        }),
     };
     timeout_at(until, spawn_blocking(find))
         .await
         .map_err(|_| Ending::LaunchTimeout("looking up its user".to_owned()))?
         .map_err(|error| Ending::PrepareFailed(format!("cannot look up the task's user: {error}")))?
         .map_err(|error| {
-            Ending::ExecFailed(
-                ExecFailure::NotExecutable,
-                format!("cannot use the task's user: {error}"),
-            )
+            use user::UserError::{Forbidden, Groups, NameService, NotRoot, Unknown};
+            let text = format!("cannot use the task's user: {error}");
+            match error {
+                NameService(_) | Groups(_) => Ending::PrepareFailed(text),
+                Unknown(_) => Ending::ExecFailed(ExecFailure::UnknownUser, text),
+                Forbidden(_) | NotRoot { .. } => {
+                    Ending::ExecFailed(ExecFailure::NotExecutable, text)
+                }
+            }
         })
 }
 

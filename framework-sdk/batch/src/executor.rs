@@ -303,6 +303,7 @@ async fn supervise_task(
     let started = Instant::now();
     let (mut must_exit, mut is_closed) = (false, false);
     let (started_ms, mut exit) = (wall_clock().0, 0);
+    let mut not_started = false;
     let oom_kills = oom::kills();
     let mut answer = std::pin::pin!(answer);
     loop {
@@ -316,6 +317,10 @@ async fn supervise_task(
                 Answer::Failed(why) => (Ended::Failed, why, true),
                 Answer::Exited(number, why) => {
                     exit = number;
+                    (Ended::Failed, why, true)
+                }
+                Answer::NotStarted(why) => {
+                    (exit, not_started) = (process::NOT_STARTED, true);
                     (Ended::Failed, why, true)
                 }
                 Answer::Lost(why) => (Ended::Crashed, why, false),
@@ -351,6 +356,7 @@ async fn supervise_task(
             started_ms,
             ended_ms: wall_clock().0,
             exit,
+            not_started,
             out_of_memory: false,
         };
         oom::report(&mut result, oom_kills);

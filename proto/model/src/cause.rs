@@ -44,7 +44,9 @@ impl ErrorCause {
             Self::NodeRemoved => "NODE_REMOVED",
             Self::ReusedCallNumber => "REUSED_CALL_NUMBER",
             Self::Exec(ExecFailure::NotFound) => "COMMAND_NOT_FOUND",
-            Self::Exec(ExecFailure::NotExecutable) => "COMMAND_NOT_EXECUTABLE",
+            Self::Exec(ExecFailure::NotExecutable | ExecFailure::UnknownUser) => {
+                "COMMAND_NOT_EXECUTABLE"
+            }
             Self::Exec(ExecFailure::Setup) => "COMMAND_SETUP",
         }
     }

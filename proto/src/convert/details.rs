@@ -20,13 +20,17 @@ const DNS_POLICIES: [(DnsPolicy, i32); 2] = [
     (DnsPolicy::Cluster, wire::DnsPolicy::Cluster as i32),
     (DnsPolicy::Node, wire::DnsPolicy::Node as i32),
 ];
-const EXEC_FAILURES: [(ExecFailure, i32); 3] = [
+const EXEC_FAILURES: [(ExecFailure, i32); 4] = [
     (ExecFailure::NotFound, wire::ExecFailure::NotFound as i32),
     (
         ExecFailure::NotExecutable,
         wire::ExecFailure::NotExecutable as i32,
     ),
     (ExecFailure::Setup, wire::ExecFailure::Setup as i32),
+    (
+        ExecFailure::UnknownUser,
+        wire::ExecFailure::UnknownUser as i32,
+    ),
 ];
 
 /// Reads a spec with its details, and adds their [older forms](legacy::task::write), which count

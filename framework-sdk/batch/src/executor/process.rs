@@ -21,7 +21,7 @@ use tokio::process::Command;
 use super::program::Answer;
 
 /// The shell's exit code for a command that cannot be started.
-const NOT_STARTED: i32 = 127;
+pub(super) const NOT_STARTED: i32 = 127;
 
 /// Interval and maximum number of polls for killed processes.
 const POLLING: (Duration, u32) = (Duration::from_millis(5), 2_000);
@@ -134,6 +134,6 @@ pub(super) async fn run(command: &[String], task: &RunTask, deadline_file: &Path
             let exit = status.code().or(status.signal().map(|signal| -signal));
             Answer::Exited(exit.unwrap_or(1), status.to_string())
         }
-        Err(error) => Answer::Exited(NOT_STARTED, format!("cannot start the command: {error}")),
+        Err(error) => Answer::NotStarted(format!("cannot start the command: {error}")),
     }
 }

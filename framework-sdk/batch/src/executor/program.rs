@@ -29,6 +29,8 @@ pub(super) enum Answer {
     Failed(String),
     /// A process failed: its exit code or negated signal number, and a description.
     Exited(i32, String),
+    /// A process could not be started.
+    NotStarted(String),
     /// The program crashed or broke the protocol, and must be restarted.
     Lost(String),
 }

@@ -50,6 +50,7 @@ fn dispatch_one(queue: &mut Queue) -> (RunId, RunId) {
 fn result(task: &RunId, outcome: wire::Outcome) -> wire::TaskResult {
     wire::TaskResult {
         out_of_memory: false,
+        not_started: false,
         exit: 0,
         number: 1,
         work: Some(wire::Assigned {

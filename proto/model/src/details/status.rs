@@ -44,4 +44,6 @@ pub enum ExecFailure {
     NotExecutable,
     /// The working directory or an output file could not be opened.
     Setup,
+    /// The node's name service does not know the task's user.
+    UnknownUser,
 }
