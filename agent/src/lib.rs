@@ -49,3 +49,5 @@ pub mod runtime;
 pub mod subprocess;
 #[cfg(feature = "node")]
 mod task_dir;
+#[cfg(feature = "node")]
+mod tool;

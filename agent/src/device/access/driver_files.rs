@@ -59,7 +59,7 @@ pub(crate) fn mounts() -> Option<Vec<MountEdit>> {
 fn host_libraries() -> BTreeMap<String, PathBuf> {
     let listed = ["/sbin/ldconfig", "ldconfig"]
         .iter()
-        .find_map(|program| Command::new(program).arg("-p").output().ok());
+        .find_map(|program| crate::tool::output(Command::new(program).arg("-p")).ok());
     let listed = listed.map(|it| it.stdout).unwrap_or_default();
     let parse = |line: &str| {
         let (name, rest) = line.trim().split_once(" (")?;

@@ -95,9 +95,8 @@ fn add_node(edits: &mut Edits, path: &Path) -> Result<(), String> {
     }
     if path == Path::new(NVIDIA_UVM) && !path.exists() {
         // CUDA loads this module on first use, which is too late for the task's device rules.
-        let _checked_below = Command::new("nvidia-modprobe")
-            .args(["-u", "-c=0"])
-            .output();
+        let _checked_below =
+            crate::tool::output(Command::new("nvidia-modprobe").args(["-u", "-c=0"]));
     }
     let mut needed = Access::READ_OK;
     needed.set(Access::WRITE_OK, !path.starts_with("/dev/nvidia-caps"));
