@@ -27,6 +27,7 @@ mod runtimes;
 mod start;
 mod state_dir;
 mod store;
+mod stuck;
 mod sweep;
 mod telemetry;
 mod topology;
@@ -72,6 +73,7 @@ use self::reclaims::ReclaimFiles;
 use self::run_devices::{DeviceEvent, RunDevices};
 use self::runtimes::Runtimes;
 use self::store::{SharedStore, Store};
+use self::stuck::StuckRuns;
 
 const ISOLATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -99,6 +101,7 @@ struct NodeHost {
     state_directory: PathBuf,
     isolation_checks: Interval,
     health: Arc<Health>,
+    stuck: StuckRuns,
     /// The last [`Event::DiskPressure`].
     disk_problem: Option<String>,
     problems: watch::Receiver<Vec<String>>,
@@ -142,6 +145,7 @@ impl NodeHost {
             state_directory,
             isolation_checks,
             problems,
+            stuck: StuckRuns::new(Arc::clone(&health)),
             health,
             disk_problem: None,
             released: Arc::default(),
@@ -175,6 +179,14 @@ impl NodeHost {
 
     fn read_event(&mut self, event: &RuntimeEvent) -> Option<Event> {
         let key = self.keys.get(event.run())?.clone();
+        if matches!(
+            event,
+            RuntimeEvent::Prepared { .. }
+                | RuntimeEvent::Started { .. }
+                | RuntimeEvent::Ended { .. }
+        ) {
+            self.stuck.remove(&key);
+        }
         match event {
             RuntimeEvent::Prepared { run, .. } => {
                 self.reclaims.write(run, &key);
@@ -194,11 +206,11 @@ impl NodeHost {
                 })
             }
             RuntimeEvent::Stuck {
-                processes, total, ..
-            } => Some(Event::Stuck {
-                key,
-                message: ending::stuck(processes, *total),
-            }),
+                processes,
+                total,
+                step,
+                ..
+            } => Some(self.stuck.insert(key, processes, *total, *step)),
             RuntimeEvent::Ended { run, ended } => {
                 let end = ending::run_end(ended);
                 telemetry::task_ended(&key, &end);
@@ -497,6 +509,7 @@ impl Host for NodeHost {
                 }
                 _ = self.isolation_checks.tick() => {
                     self.check_isolation();
+                    self.own_events.extend(self.stuck.repeat());
                     self.reclaims.refresh(&self.keys);
                     self.hardware.update_ports(ports::Ports::scan);
                 }

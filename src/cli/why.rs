@@ -91,8 +91,9 @@ fn problem(answer: &ExplainResponse) -> String {
     let reason = first.map_or_else(String::new, |first| {
         format!(": {} {}", first.code, first.detail)
     });
-    let is_unknown = first.is_some_and(|first| first.code == Code::NodeUnreachable.as_str());
-    if PROBLEM_STATES.contains(&answer.state.as_str()) || is_unknown {
+    let faults = [Code::NodeUnreachable, Code::TaskStuck].map(Code::as_str);
+    let has_fault = first.is_some_and(|first| faults.contains(&first.code.as_str()));
+    if PROBLEM_STATES.contains(&answer.state.as_str()) || has_fault {
         format!("is {}{reason}", answer.state.replace('_', " "))
     } else {
         String::new()

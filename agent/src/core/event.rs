@@ -67,12 +67,14 @@ pub enum Event {
     /// All runs that may allocate beyond the NUMA nodes of their grants, with the nodes they may
     /// use.
     BindingsWidened(BTreeMap<RunKey, String>),
-    /// SIGKILL did not end the run.
+    /// SIGKILL did not end the run, or its start hangs. Repeated while that lasts.
     Stuck {
         /// The run.
         key: RunKey,
         /// A description of what remains.
         message: String,
+        /// It may still start.
+        starting: bool,
     },
     /// A run is over and nothing of it is left.
     Ended {

@@ -118,7 +118,11 @@ impl AgentCore {
             Event::DevicesFailed { key, devices } => {
                 self.devices_failed(&key, devices, now, &mut actions);
             }
-            Event::Stuck { key, message } => self.stuck(&key, message, now, &mut actions),
+            Event::Stuck {
+                key,
+                message,
+                starting,
+            } => self.stuck(&key, message, starting, now, &mut actions),
             Event::Ended { key, end } if self.may_prepare_again(&key, &end) => {
                 self.prepare_again(&key, &mut actions);
                 self.retry_waiting(now, &mut actions);

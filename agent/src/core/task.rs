@@ -372,19 +372,21 @@ impl AgentCore {
         &mut self,
         key: &RunKey,
         message: String,
+        starting: bool,
         now: Timestamp,
         actions: &mut Vec<Action>,
     ) {
         let Some(task) = self.tasks.get_mut(key) else {
             return;
         };
-        task.quarantined = Some(message.clone());
-        // A phase is never repeated, so a run already in `Finishing` sends no further status before
-        // its end. Its ledger row shows what is stuck.
-        if task.phase.may_become(TaskPhase::Finishing) && !task.discarded {
-            let mut draft = StatusDraft::plain(TaskPhase::Finishing, now);
-            draft.message = message;
-            self.advance_phase(key, draft, actions);
+        let mut draft = StatusDraft::plain(task.phase, now);
+        if !starting {
+            task.quarantined = Some(message.clone());
+            draft.phase = TaskPhase::Finishing;
+        }
+        if !task.phase.is_terminal() && !task.discarded {
+            (draft.reason, draft.message) = (Some(Code::TaskStuck), message);
+            self.send_status(key, draft, actions);
         }
     }
 

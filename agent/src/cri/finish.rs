@@ -310,6 +310,7 @@ async fn empty(run: &Run) {
                 .is_none_or(|(_, before)| *before != left);
             if is_new && !left.is_empty() {
                 let stuck = RuntimeEvent::Stuck {
+                    step: None,
                     run: run.cx.name.clone(),
                     total: u32::try_from(left.len()).unwrap_or(u32::MAX),
                     processes: left.iter().take(MAX_STUCK_REPORTED).cloned().collect(),

@@ -3,7 +3,7 @@
 use mete_model::{Bytes, Span, Timestamp, Usage};
 
 use crate::core;
-use crate::runtime::{Ended, Ending, OutOfMemory, StuckProcess};
+use crate::runtime::{Ended, Ending, OutOfMemory};
 
 pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
     let ending = match &ended.ending {
@@ -91,25 +91,4 @@ fn note(ended: &Ended) -> String {
         notes.push(format!("its cgroup could not be removed: {left}"));
     }
     notes.join("; ")
-}
-
-pub(super) fn stuck(processes: &[StuckProcess], total: u32) -> String {
-    if total == 0 {
-        return "the agent cannot remove the task's files or cgroup; check the node's disk"
-            .to_owned();
-    }
-    let named: Vec<String> = processes
-        .iter()
-        .take(3)
-        .map(|process| {
-            let StuckProcess {
-                pid,
-                state,
-                wait_channel,
-                command,
-            } = process;
-            format!("{command} (pid {pid}, state {state}, waiting in {wait_channel})")
-        })
-        .collect();
-    format!("{total} processes survived SIGKILL: {}", named.join(", "))
 }

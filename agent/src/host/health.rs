@@ -31,6 +31,7 @@ pub(super) enum Source {
     ImageDisk,
     Spawn,
     Program,
+    Stuck,
 }
 
 /// The node's current problems.

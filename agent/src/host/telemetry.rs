@@ -1,7 +1,7 @@
 //! The agent's metrics, its readiness, and the log lines that follow a task.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use mete_common::metrics::{self, Registration, Samples};
@@ -18,6 +18,11 @@ use crate::driver::{self, AgentState, LedgerSnapshot, Query};
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 static OOM_KILLS: AtomicU32 = AtomicU32::new(0);
+static STUCK_TASKS: AtomicUsize = AtomicUsize::new(0);
+
+pub(super) fn set_stuck_tasks(count: usize) {
+    STUCK_TASKS.store(count, Ordering::Relaxed);
+}
 
 pub(super) fn task_span(key: &RunKey) -> tracing::Span {
     tracing::info_span!("task", framework = %key.framework, run = %key.run)
@@ -91,6 +96,11 @@ impl Telemetry {
             "agent_healthy",
             "Whether the node passes its health checks",
             self.problems.borrow().is_empty().into(),
+        );
+        gauge(
+            "agent_stuck_tasks",
+            "Tasks that cannot be killed or whose start hangs",
+            STUCK_TASKS.load(Ordering::Relaxed) as f64,
         );
         if let Ok(disk) = DiskSpace::read(&self.home, self.thresholds) {
             gauge(

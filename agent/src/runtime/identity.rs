@@ -86,6 +86,23 @@ pub(crate) fn all_pids(procfs: &Path) -> Vec<u32> {
         .collect()
 }
 
+/// Those of `parent` and its children that wait for a file system or a driver. Waits that any user
+/// can cause, such as for a FIFO, are interruptible and do not count.
+pub(crate) fn blocked(procfs: &Path, parent: u32) -> Vec<super::StuckProcess> {
+    /// FUSE waits here, interruptibly until the first signal.
+    const FUSE_WAIT: &str = "request_wait_answer";
+    let is_child =
+        |pid: &u32| ProcessStat::read(procfs, *pid).is_some_and(|it| it.parent == parent);
+    let family = all_pids(procfs)
+        .into_iter()
+        .filter(is_child)
+        .chain([parent]);
+    family
+        .filter_map(|pid| describe(procfs, pid))
+        .filter(|it| it.state == "D" || it.wait_channel == FUSE_WAIT)
+        .collect()
+}
+
 /// Describes a process that does not exit: its state, name and wait channel.
 pub(crate) fn describe(procfs: &Path, pid: u32) -> Option<super::StuckProcess> {
     let stat = ProcessStat::read(procfs, pid)?;

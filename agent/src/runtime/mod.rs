@@ -310,7 +310,7 @@ impl Ended {
 }
 
 /// A runtime's report about a run. The order per run is `Prepared`, `Started`, `Stopping`, `Stuck`,
-/// `Ended`. Only `Stuck` repeats, and only `Ended` is guaranteed.
+/// `Ended`. Only `Stuck` repeats or comes earlier, and only `Ended` is guaranteed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuntimeEvent {
     /// Everything is ready and no user instruction has run.
@@ -350,6 +350,8 @@ pub enum RuntimeEvent {
         processes: Vec<StuckProcess>,
         /// How many are left in all.
         total: u32,
+        /// Set if it is the start that hangs instead, in this step. The run may still start.
+        step: Option<&'static str>,
     },
     /// Over, and nothing of it is left.
     Ended {

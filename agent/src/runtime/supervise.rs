@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::frame::{self, Incoming};
 use super::handle::ProcessHandle;
-use super::identity::open_same;
+use super::identity::{blocked, open_same};
 use super::launch::{self, LaunchError, StartedShim};
 use super::leftovers::{Left, Search};
 use super::mailbox::Mailbox;
@@ -29,6 +29,8 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The remaining processes of a lost run are reported as stuck after this long.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
+/// How often a run that has not started is checked for blocked processes.
+const START_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
 struct Run {
@@ -44,6 +46,12 @@ struct Run {
     /// When a shim that ignores a stop is killed.
     kill_shim_at: Option<Instant>,
     timed_out: bool,
+    /// When to check whether the start hangs; `None` once it is over.
+    check_start_at: Option<Instant>,
+    /// The shim's pid, which an adopted run that is not prepared has only from its socket.
+    peer_pid: Option<u32>,
+    /// The shim has reported processes that survive SIGKILL.
+    unkillable: bool,
     /// Whether `Prepared`, `Started` and `Stopping` were sent; the shim replays them on reconnect.
     reported: [bool; 3],
     /// Why the shim could not start.
@@ -87,6 +95,8 @@ pub(crate) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch:
 pub(crate) async fn adopted(shared: Arc<Shared>, mailbox: Arc<Mailbox>, name: RunName) {
     let mut run = Run::new(shared, mailbox, name);
     run.adopted = true;
+    // Its start may have hung for long, and its node must not pass for healthy meanwhile.
+    run.check_start_at = Some(Instant::now() + Duration::from_secs(1));
     let (directory, name) = (run.directory.clone(), run.name.clone());
     let shared = Arc::clone(&run.shared);
     let state = run
@@ -137,6 +147,9 @@ impl Run {
             ready_by: None,
             kill_shim_at: None,
             timed_out: false,
+            check_start_at: Some(Instant::now() + START_CHECK_INTERVAL),
+            peer_pid: None,
+            unkillable: false,
             reported: [false; 3],
             broken: None,
             own: true,
@@ -238,6 +251,7 @@ impl Run {
                 run,
                 processes,
                 total,
+                step: None,
             })
             .await;
             work.await;
@@ -306,6 +320,8 @@ impl Run {
     }
 
     async fn serve_connection(&mut self, mut stream: UnixStream) -> ConnectionEnd {
+        let peer = stream.peer_cred().ok().filter(|_| self.adopted);
+        self.peer_pid = peer.and_then(|it| it.pid()?.try_into().ok());
         let mut incoming = Incoming::default();
         let mut bytes = vec![0_u8; 4096];
         loop {
@@ -345,16 +361,46 @@ impl Run {
         let ready_by = self
             .ready_by
             .filter(|_| !self.reported[0] && !self.timed_out);
-        [ready_by, self.kill_shim_at]
+        [ready_by, self.kill_shim_at, self.check_start_at]
             .into_iter()
             .flatten()
             .min()
             .unwrap_or(latest)
     }
 
+    /// Reports a start whose processes are blocked in the kernel.
+    async fn check_start(&self) -> Option<()> {
+        let shim = self
+            .shim
+            .as_ref()
+            .map(|it| it.process.pid())
+            .or(self.peer_pid)?;
+        let shared = Arc::clone(&self.shared);
+        let processes = self.blocking(move || blocked(&shared.procfs, shim)).await?;
+        let total = u32::try_from(processes.len()).ok().filter(|it| *it > 0)?;
+        let step = Some(if self.reported[0] {
+            "loading its program"
+        } else {
+            "opening its mounts, working directory or output files"
+        });
+        let run = self.name.clone();
+        self.emit(RuntimeEvent::Stuck {
+            run,
+            processes,
+            total,
+            step,
+        })
+        .await;
+        Some(())
+    }
+
     /// Handles the launch timeout and the deadline for an unresponsive shim.
     async fn deadlines(&mut self) {
         let now = Instant::now();
+        if self.check_start_at.is_some_and(|at| at <= now) {
+            self.check_start_at = Some(now + START_CHECK_INTERVAL);
+            self.check_start().await;
+        }
         let late = !self.reported[0] && self.ready_by.is_some_and(|at| at <= now);
         if late && !self.timed_out {
             self.timed_out = true;
@@ -366,7 +412,7 @@ impl Run {
         }
         if self.kill_shim_at.is_some_and(|at| at <= now) {
             self.kill_shim_at = None;
-            if let Some(shim) = &self.shim {
+            if let Some(shim) = self.shim.as_ref().filter(|_| !self.unkillable) {
                 // Its child dies with it, and what is left is found by the rules for lost runs.
                 shim.process.signal(rustix::process::Signal::KILL);
             }
@@ -421,6 +467,7 @@ impl Run {
                 }
             }
             shim_event::What::Started(started) => {
+                self.check_start_at = None;
                 if !std::mem::replace(&mut self.reported[1], true) {
                     self.emit(RuntimeEvent::Started {
                         run,
@@ -437,11 +484,12 @@ impl Run {
             }
             shim_event::What::Stuck(stuck) => {
                 // The shim is responsive; it is the kernel that cannot end the processes.
-                self.kill_shim_at = None;
+                (self.unkillable, self.check_start_at) = (true, None);
                 self.emit(RuntimeEvent::Stuck {
                     run,
                     processes: stuck.processes,
                     total: stuck.total,
+                    step: None,
                 })
                 .await;
             }
@@ -524,6 +572,7 @@ impl Run {
                     run,
                     processes,
                     total: left.total,
+                    step: None,
                 })
                 .await;
                 last_report = Some(left);

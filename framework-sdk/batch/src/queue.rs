@@ -27,6 +27,7 @@ mod pending;
 mod recover;
 mod reuse;
 mod sessions;
+mod stuck;
 mod table;
 mod tasks;
 mod unreachable;

@@ -325,6 +325,10 @@ codes! {
         /// The node has too few free ports for one task, or a requested port is taken.
         PortsShort "PORTS_SHORT";
     }
+    End {
+        /// The task's processes cannot be killed, or its start hangs.
+        TaskStuck "TASK_STUCK";
+    }
 }
 
 impl Code {

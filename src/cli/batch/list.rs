@@ -177,7 +177,10 @@ pub(super) fn done(row: &JobRow) -> u32 {
 pub fn problem(state: JobState, reason: &str) -> String {
     use JobState::{Cancelled, Completed, Running};
     let is_unknown = state == Running && reason == Code::NodeUnreachable.as_str();
-    if matches!(state, Running | Completed | Cancelled) && !is_unknown {
+    if matches!(state, Running | Completed | Cancelled)
+        && !is_unknown
+        && reason != Code::TaskStuck.as_str()
+    {
         return String::new();
     }
     match reason {

@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: "The disk of the node at {{ $labels.instance }} is nearly full"
           description: "See mete help DISK_PRESSURE."
+      - alert: MeteTaskStuck
+        expr: mete_agent_stuck_tasks > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks on the node at {{ $labels.instance }} cannot start or be killed"
+          description: "mete status names them. See mete help TASK_STUCK."
       - alert: MeteNodeUnhealthy
         expr: mete_agent_healthy == 0 unless mete_agent_disk_pressure == 1
         for: 5m

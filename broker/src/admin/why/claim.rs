@@ -460,7 +460,10 @@ pub(super) async fn job(
     let now = present(handle).await?;
     let notices = preemption::notices((&handle.state(), now), |run| is_of_job(run, name));
     preemption::add(&mut answer, notices);
-    answer.reasons.extend(runs.fault);
+    match runs.fault {
+        Some(stuck) if task::is_stuck(&stuck) => answer.reasons.insert(0, stuck),
+        fault => answer.reasons.extend(fault),
+    }
     if let Some((at, ticket)) = runs.last_preemption {
         let text = format!(
             "{} preempted so far, the last by {ticket}",
@@ -568,7 +571,7 @@ struct JobRuns {
     preempted: usize,
     /// When the last preempted run ended, and for which ticket.
     last_preemption: Option<(Timestamp, String)>,
-    /// The fault of the first running task that has lost a part of its grant.
+    /// The fault of the first task that is stuck or has lost a part of its grant.
     fault: Option<wire::Reason>,
 }
 

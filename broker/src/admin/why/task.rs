@@ -110,12 +110,18 @@ fn ended(state: &State, caller: &Caller, run: &Run) -> wire::Reason {
     entry
 }
 
-/// What a running task has lost of its grant: a device, a CPU or its NUMA binding.
+/// Why a task is stuck, or what it has lost of its grant: a device, a CPU or its NUMA binding.
 pub(super) fn fault(run: &Run) -> Option<wire::Reason> {
     let status = run.statuses.last()?;
-    let code = status.reason.filter(|_| run.phase == TaskPhase::Running)?;
+    let code = status
+        .reason
+        .filter(|code| run.phase == TaskPhase::Running || *code == Code::TaskStuck)?;
     let text = format!("{}: {}", run.id, status.message);
     Some(reason(code.as_str(), "node", text))
+}
+
+pub(super) fn is_stuck(reason: &wire::Reason) -> bool {
+    reason.code == Code::TaskStuck.as_str()
 }
 
 fn live(
@@ -130,6 +136,9 @@ fn live(
     if is_unready {
         let text = "its node is not responding, so the task may or may not be running";
         return reason(Code::AgentUnavailable.as_str(), "node", text);
+    }
+    if let Some(stuck) = fault(run).filter(is_stuck) {
+        return stuck;
     }
     if let Some(kill) = &run.kill {
         let by = match preemption_text::of_run(state, run) {

@@ -88,6 +88,13 @@ impl Plan for Record<'_> {
             match classify(state, agent, framework, status) {
                 StatusKind::New => {
                     let mut status = status.clone();
+                    if state.level() < crate::RECOVERY_LEVEL
+                        && status.reason == Some(Code::TaskStuck)
+                    {
+                        // Older masters store an unknown code this way.
+                        status.message = format!("[{}] {}", Code::TaskStuck, status.message);
+                        status.reason = None;
+                    }
                     truncate(&mut status.message);
                     if state.level() < crate::DETAILS_LEVEL {
                         status.details = StatusDetails::default();

@@ -95,6 +95,7 @@ impl Queue {
     /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
     pub(crate) fn update(&mut self, update: &ExtendedUpdate, now: Timestamp) {
         let update = &*unreachable::as_node_loss(update);
+        self.note_stuck(update);
         if !self.collect_end(update, now) {
             self.apply(update, now);
         }
