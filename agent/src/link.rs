@@ -70,6 +70,7 @@ pub struct LinkSettings {
     dial: SharedDial,
     credentials: Option<Credentials>,
     problems: watch::Receiver<Vec<String>>,
+    deactivation: watch::Sender<Option<String>>,
 }
 
 impl LinkSettings {
@@ -81,6 +82,7 @@ impl LinkSettings {
             dial,
             credentials: None,
             problems: watch::channel(Vec::new()).1,
+            deactivation: watch::Sender::default(),
         }
     }
 
@@ -88,6 +90,15 @@ impl LinkSettings {
     #[must_use]
     pub fn with_problems(self, problems: watch::Receiver<Vec<String>>) -> Self {
         Self { problems, ..self }
+    }
+
+    /// While `deactivation` has a reason, asks the leader to deactivate the node, and then clears it.
+    #[must_use]
+    pub fn with_deactivation(self, deactivation: watch::Sender<Option<String>>) -> Self {
+        Self {
+            deactivation,
+            ..self
+        }
     }
 
     /// Passes the masters' addresses in each welcome on to `credentials`.
@@ -169,6 +180,7 @@ pub async fn link(
             connector: &mut connector,
             credentials: settings.credentials.as_ref(),
             problems: settings.problems.clone(),
+            deactivation: settings.deactivation.clone(),
         };
         let stream = stream(&identity, target, &to_driver, &mut from_driver);
         let StreamOutcome { end, welcomed } = stream.await;
@@ -237,6 +249,7 @@ struct Target<'a> {
     connector: &'a mut Connector,
     credentials: Option<&'a Credentials>,
     problems: watch::Receiver<Vec<String>>,
+    deactivation: watch::Sender<Option<String>>,
 }
 
 async fn stream(
@@ -289,7 +302,12 @@ async fn exchange(
         connector,
         credentials,
         mut problems,
+        deactivation,
     } = target;
+    let mut requests = deactivation.subscribe();
+    if requests.borrow().is_some() {
+        requests.mark_changed();
+    }
     let mut welcomed = false;
     // Only received messages extend the deadline.
     let mut silent_at = Instant::now() + WELCOME_TIMEOUT;
@@ -309,6 +327,9 @@ async fn exchange(
                     && let Some(credentials) = credentials
                 {
                     credentials.learn_masters(&welcome.masters);
+                }
+                if let Some(master_message::Message::Deactivated(_)) = &message.message {
+                    deactivation.send_replace(None);
                 }
                 match receive(message, identity, address, connector) {
                     Received::Batch(batch) => {
@@ -332,8 +353,10 @@ async fn exchange(
                     break LOST;
                 }
             }
+            Ok(()) = requests.changed() => problems.mark_changed(),
             Ok(()) = problems.changed(), if welcomed => {
-                let health = wire::health(problems.borrow_and_update().clone());
+                let request = requests.borrow_and_update().clone();
+                let health = wire::health(problems.borrow_and_update().clone(), request);
                 if sender.send_timeout(health, SEND_TIMEOUT).await.is_err() {
                     break LOST;
                 }
@@ -537,6 +560,7 @@ mod tests {
             connector: &mut Connector::new(vec!["a:1".to_owned()], mete_client::dialer(), RETRY),
             credentials: None,
             problems: watch::channel(Vec::new()).1,
+            deactivation: watch::Sender::default(),
         };
         let (sender, mut sent) = mpsc::channel(1);
         let (from_master, incoming) = mpsc::channel(1);

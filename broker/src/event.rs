@@ -109,6 +109,8 @@ pub enum Event {
         link: LinkId,
         /// Why the node is unhealthy; empty if it is healthy.
         problems: Vec<String>,
+        /// Why the agent asks for its node to be deactivated, if it does.
+        deactivation: Option<String>,
     },
     /// The agent's outbox overflowed and has drained, so dropped messages can be sent again.
     AgentDrained {

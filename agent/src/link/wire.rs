@@ -44,8 +44,11 @@ pub(super) fn opening(
         .collect()
 }
 
-pub(super) fn health(problems: Vec<String>) -> wire::AgentMessage {
-    let message = Some(agent_message::Message::Health(wire::Health { problems }));
+pub(super) fn health(problems: Vec<String>, deactivation: Option<String>) -> wire::AgentMessage {
+    let message = Some(agent_message::Message::Health(wire::Health {
+        problems,
+        deactivation,
+    }));
     wire::AgentMessage { message }
 }
 
@@ -135,7 +138,9 @@ pub fn incoming(message: master_message::Message) -> Vec<Event> {
             read_resize(resize),
             "cannot decode a resize request from the master",
         ),
-        master_message::Message::Redirect(_) | master_message::Message::Beacon(_) => Vec::new(),
+        master_message::Message::Redirect(_)
+        | master_message::Message::Beacon(_)
+        | master_message::Message::Deactivated(_) => Vec::new(),
     }
 }
 

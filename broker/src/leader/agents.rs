@@ -3,6 +3,7 @@
 //!
 //! `Agents` decides what to send and when an agent has failed, but proposes nothing itself.
 
+mod deactivation;
 mod fencing;
 pub mod flapping;
 pub mod health;
@@ -123,6 +124,8 @@ pub(crate) struct Agents {
     term: u64,
     timing: Timing,
     links: BTreeMap<LinkId, Link>,
+    /// The reasons of the agents that have asked to be deactivated.
+    deactivation_requests: BTreeMap<LinkId, String>,
     /// When each admitted link is due its next heartbeat. All links share one interval, so the
     /// queue is sorted and only its front is examined.
     beacons: VecDeque<(Monotonic, LinkId)>,
@@ -149,6 +152,7 @@ impl Agents {
             presence: Presence::new(timing.presence(), now.monotonic, ready_agents(state)),
             recovering: RecoveringAgents::begin(ready_agents(state)),
             lease: LeaseConfirmation::default(),
+            deactivation_requests: BTreeMap::new(),
             reclaims: BTreeMap::new(),
             flapping: Flapping::begin(timing.flaps, now),
             replacements: Replacements::begin(now, timing.silence.0),
@@ -511,9 +515,12 @@ impl Agents {
         self.recovering.lost(agent);
     }
 
-    /// See [`Flapping::next_deactivation`].
+    /// The command that deactivates one agent that flaps or has asked for it.
     pub(crate) fn next_deactivation(&mut self, state: &State, now: Now) -> Option<Command> {
-        self.flapping.next_deactivation(state, now)
+        self.confirm_deactivations(state);
+        self.flapping
+            .next_deactivation(state, now)
+            .or_else(|| self.requested_deactivation())
     }
 
     /// See [`Replacements::next_agent`].

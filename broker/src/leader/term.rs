@@ -113,7 +113,14 @@ impl LeaderTerm {
                 self.register_agent(link, *hello, outbox, state, now);
                 self.set_agent_problems(link, problems, now);
             }
-            Event::AgentHealth { link, problems } => self.set_agent_problems(link, problems, now),
+            Event::AgentHealth {
+                link,
+                problems,
+                deactivation,
+            } => {
+                self.set_agent_problems(link, problems, now);
+                self.agents.request_deactivation(link, deactivation);
+            }
             Event::AgentStatuses { link, statuses } => {
                 self.agents.buffer_statuses(link, statuses, now)
             }

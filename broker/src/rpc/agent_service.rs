@@ -180,6 +180,7 @@ fn read_message(
         Message::Health(health) => Event::AgentHealth {
             link,
             problems: read_problems(&health.problems),
+            deactivation: read_problems(health.deactivation.as_slice()).pop(),
         },
         Message::Hello(_) => {
             return Err(status::invalid_field(

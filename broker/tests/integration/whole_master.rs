@@ -394,6 +394,7 @@ async fn large_run_lists_are_paged() {
             | Hears::OpenGates(_)
             | Hears::ResizeTask(_)
             | Hears::ReclaimNotices(_)
+            | Hears::Deactivated(_)
             | Hears::KillTasks(_)
             | Hears::ForgetStatuses(_)
             | Hears::Redirect(_)

@@ -353,7 +353,10 @@ impl LeaderTerm {
                 self.offers
                     .agent_disconnected(*agent, &self.frameworks, now);
             }
-            Command::DeactivateAgent { agent, .. } => self.agent_changed(*agent, state, now),
+            Command::DeactivateAgent { agent, .. } => {
+                self.agents.confirm_deactivations(state);
+                self.agent_changed(*agent, state, now);
+            }
             Command::ReactivateAgent { agent, .. } => self.agents.reactivated(*agent),
             Command::Subscribe(subscribe) => {
                 let framework = state.framework_of_name(&subscribe.principal, &subscribe.name);
