@@ -28,6 +28,8 @@ pub mod permitted {
     pub const KEEP_TASKS: RangeInclusive<Span> = Span::ZERO..=Span::days(3650);
     /// [`super::HealthCheck::interval`] and [`super::HealthCheck::timeout`].
     pub const HEALTH_CHECK_TIME: RangeInclusive<Span> = Span(100)..=Span::days(1);
+    /// [`super::Hooks::timeout`].
+    pub const HOOK_TIMEOUT: RangeInclusive<Span> = Span(100)..=Span::days(1);
     /// [`super::Config::log_file_bytes`].
     pub const LOG_FILE_BYTES: RangeInclusive<u64> = 64 << 10..=1 << 40;
     /// [`super::Config::log_files`].
@@ -55,6 +57,17 @@ pub struct HealthCheck {
     /// The time between two runs.
     pub interval: Span,
     /// A run that takes longer is killed and counts as failed.
+    pub timeout: Span,
+}
+
+/// The operator's programs around each task.
+#[derive(Clone, Debug)]
+pub struct Hooks {
+    /// Runs before a task starts.
+    pub prolog: Option<PathBuf>,
+    /// Runs after a task has ended.
+    pub epilog: Option<PathBuf>,
+    /// A hook that takes longer is killed and counts as failed.
     pub timeout: Span,
 }
 
@@ -97,6 +110,8 @@ pub struct Config {
     pub disk: DiskThresholds,
     /// The operator's health check.
     pub health_check: HealthCheck,
+    /// The prolog and the epilog.
+    pub hooks: Hooks,
     /// CPUs of a whole machine that are never offered; `None` = the first core, unless there are
     /// at most two CPUs.
     pub reserved_cpus: Option<BTreeSet<u32>>,
@@ -169,6 +184,11 @@ impl Config {
                 program: None,
                 interval: Span::minutes(1),
                 timeout: Span::seconds(30),
+            },
+            hooks: Hooks {
+                prolog: None,
+                epilog: None,
+                timeout: Span::minutes(5),
             },
             reserved_cpus: None,
             reserved_memory: None,

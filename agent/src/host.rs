@@ -13,7 +13,7 @@ mod ending;
 mod foreign_pages;
 mod hardware;
 mod health;
-mod health_check;
+mod hooks;
 mod identity_socket;
 mod instance;
 mod inventory;
@@ -21,6 +21,7 @@ mod kubelet_node;
 mod launch;
 mod ports;
 mod private_state;
+mod program;
 mod reclaims;
 mod run_devices;
 mod runtimes;
@@ -68,6 +69,7 @@ pub use self::start::{StartError, run};
 use self::admission::RunAs;
 use self::hardware::Hardware;
 use self::health::{Health, Source};
+use self::hooks::{Allocated, HookEvent, RunHooks};
 use self::kubelet_node::{KubeletNode, SHARED_RUNTIME};
 use self::reclaims::ReclaimFiles;
 use self::run_devices::{DeviceEvent, RunDevices};
@@ -87,6 +89,7 @@ struct NodeHost {
     store: SharedStore,
     /// Devices of runs.
     run_devices: RunDevices,
+    hooks: RunHooks,
     runtime: Runtimes,
     /// The container runtime's name and version, once it has answered.
     answering: watch::Receiver<Option<RuntimeHealth>>,
@@ -95,7 +98,7 @@ struct NodeHost {
     /// Events that did not come from the runtime.
     own_events: VecDeque<Event>,
     keys: BTreeMap<RunName, RunKey>,
-    /// The latest resize of each run that still waits for its user or devices.
+    /// The latest resize of each run that still waits for its user, devices or prolog.
     early_resizes: BTreeMap<RunKey, Resize>,
     reclaims: ReclaimFiles,
     state_directory: PathBuf,
@@ -119,7 +122,7 @@ struct NodeHost {
 
 impl NodeHost {
     fn new(
-        run_devices: RunDevices,
+        (run_devices, hooks): (RunDevices, RunHooks),
         (runtimes, events): (Runtimes, Events),
         (hardware, isolation): (Hardware, Arc<Isolation>),
         (state_directory, defaults): (PathBuf, launch::LaunchDefaults),
@@ -134,6 +137,7 @@ impl NodeHost {
         Self {
             store: run_devices.store(),
             run_devices,
+            hooks,
             answering: runtimes.containers.answering(),
             runtime: runtimes,
             kubelet,
@@ -167,8 +171,23 @@ impl NodeHost {
     fn fail(&mut self, key: RunKey, ending: Ending) {
         let end = RunEnd::bare(ending);
         telemetry::task_ended(&key, &end);
-        let ended = self.run_devices.ended(key, end);
+        let ended = self.finish(key, end);
         self.own_events.extend(ended);
+    }
+
+    /// Ends a run that never reached a runtime, and records that for the readers of its log.
+    fn abort(&mut self, key: RunKey, ending: Ending) {
+        self.write_end(&run_name(&key), &RunEnd::bare(ending.clone()), 0);
+        self.fail(key, ending);
+    }
+
+    /// Returns a run's end event, or defers it until its epilog and its devices' clean-up are done.
+    fn finish(&mut self, key: RunKey, mut end: RunEnd) -> Option<Event> {
+        end.gpu_usage = self.run_devices.gpu_usage(&key).map(Box::new);
+        if !self.collides(&key) {
+            end = self.hooks.epilog(&key, end)?;
+        }
+        self.run_devices.ended(key, end)
     }
 
     fn register(&mut self, key: &RunKey) -> RunName {
@@ -215,7 +234,7 @@ impl NodeHost {
                 let end = ending::run_end(ended);
                 telemetry::task_ended(&key, &end);
                 self.write_end(run, &end, ended.log_bytes_dropped);
-                self.run_devices.ended(key, end)
+                self.finish(key, end)
             }
         }
     }
@@ -277,16 +296,33 @@ impl NodeHost {
         }
     }
 
+    fn launch_after_prolog(&mut self, start: StartTask, run_as: RunAs, edits: Edits) {
+        let allocated = Allocated {
+            start,
+            run_as,
+            edits,
+        };
+        if let Some(it) = self.hooks.prolog(allocated, self.run_devices.devices()) {
+            self.launch(&it.start, it.run_as, it.edits);
+        }
+    }
+
+    fn handle_hook_event(&mut self, event: HookEvent) {
+        match event {
+            HookEvent::Prolog(it, Ok(())) => self.launch(&it.start, it.run_as, it.edits),
+            HookEvent::Prolog(it, Err(ending)) => self.abort(it.start.key, ending),
+            HookEvent::Epilog(key, end) => {
+                self.own_events.extend(self.run_devices.ended(key, *end))
+            }
+        }
+    }
+
     fn handle_device_event(&mut self, update: DeviceEvent) {
         match update {
-            DeviceEvent::Allocated(start, Ok((user, edits))) => self.launch(&start, user, edits),
-            DeviceEvent::Allocated(start, Err(ending)) => {
-                let end = RunEnd::bare(ending);
-                telemetry::task_ended(&start.key, &end);
-                self.write_end(&run_name(&start.key), &end, 0);
-                let ended = self.run_devices.ended(start.key, end);
-                self.own_events.extend(ended);
+            DeviceEvent::Allocated(start, Ok((user, edits))) => {
+                self.launch_after_prolog(*start, user, edits)
             }
+            DeviceEvent::Allocated(start, Err(ending)) => self.abort(start.key, ending),
             DeviceEvent::Core(event) => self.own_events.push_back(event),
             DeviceEvent::Listed(devices) => {
                 self.hardware.set_devices(devices);
@@ -397,7 +433,7 @@ impl Host for NodeHost {
         // An earlier run of this name may have left one.
         self.early_resizes.remove(&start.key);
         if let Some(start) = self.run_devices.allocate(start) {
-            self.launch(&start, RunAs::default(), Edits::default());
+            self.launch_after_prolog(start, RunAs::default(), Edits::default());
         }
     }
 
@@ -410,7 +446,7 @@ impl Host for NodeHost {
     }
 
     fn stop(&mut self, key: &RunKey, grace: Span) {
-        if self.collides(key) {
+        if self.collides(key) || self.hooks.stop(key) {
             return;
         }
         if self.run_devices.cancel(key) {
@@ -440,7 +476,7 @@ impl Host for NodeHost {
             restart: resize.size.restart,
             launch: launch::launch(home, start, &self.defaults, None, edits),
         };
-        if self.run_devices.is_allocating(&start.key) {
+        if self.run_devices.is_allocating(&start.key) || self.hooks.is_in_prolog(&start.key) {
             self.early_resizes.insert(start.key.clone(), resize);
         } else {
             self.runtime.resize(resize);
@@ -468,6 +504,7 @@ impl Host for NodeHost {
         self.reclaims.forget(key);
         let run = run_name(key);
         self.keys.remove(&run);
+        self.hooks.release(&run);
         self.runtime.forget(&run);
         self.released.notify_one();
     }
@@ -501,6 +538,7 @@ impl Host for NodeHost {
                 }
                 machine = self.hardware.changed() => self.hardware.update_machine(machine),
                 update = self.run_devices.next() => self.handle_device_event(update),
+                event = self.hooks.next() => self.handle_hook_event(event),
                 // Never completes without a container runtime.
                 Ok(()) = self.answering.changed() => self.label_containers(),
                 Ok(()) = self.kubelet.sharing.changed() => {

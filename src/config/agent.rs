@@ -241,6 +241,7 @@ impl Daemon for Agent {
         all.extend(tasks());
         all.extend(kubelet());
         all.extend(health());
+        all.extend(hooks());
         all
     }
 
@@ -529,6 +530,35 @@ fn classes() -> Vec<Setting> {
             &["gpu/large:memory_gib>=40"],
             |agent| &mut agent.agent.device_settings.rules,
         ),
+    ]
+}
+
+fn hooks() -> Vec<Setting> {
+    vec![
+        Setting::maybe(
+            "hooks.prolog",
+            "Program that runs before each task; if it fails, the node is deactivated",
+            DIRECTORY,
+            "/etc/mete/prolog",
+            |agent| &mut agent.agent.hooks.prolog,
+        )
+        .flag("prolog", "PROGRAM"),
+        Setting::maybe(
+            "hooks.epilog",
+            "Program that runs after each task; if it fails, the node is deactivated",
+            DIRECTORY,
+            "/etc/mete/epilog",
+            |agent| &mut agent.agent.hooks.epilog,
+        )
+        .flag("epilog", "PROGRAM"),
+        Setting::within(
+            "hooks.timeout",
+            "Time after which a prolog or epilog is killed and counts as failed",
+            TIME,
+            permitted::HOOK_TIMEOUT,
+            |agent| &mut agent.agent.hooks.timeout,
+        )
+        .flag("hook-timeout", "TIME"),
     ]
 }
 

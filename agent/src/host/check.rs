@@ -14,7 +14,8 @@ use std::path::Path;
 use mete_model::Bytes;
 
 use super::disk_space::DiskSpace;
-use super::{StartError, binding, health_check, instance, inventory, state_dir};
+use super::program::health_check;
+use super::{StartError, binding, instance, inventory, state_dir};
 use crate::cgroup::{EnforcementLevel, Isolation, PartLimits, disk_enforcement};
 use crate::config::Config;
 use crate::cri;
@@ -135,7 +136,7 @@ pub fn run(config: &Config) -> Checked {
 pub async fn health(config: &Config, node: &str) -> Option<Row> {
     let (name, program) = ("health check", config.health_check.program.as_ref()?);
     Some(
-        match health_check::run(program, config.health_check.timeout, node).await {
+        match health_check(program, config.health_check.timeout, node).await {
             None => Row::new(
                 name,
                 Outcome::Ok,
@@ -194,7 +195,27 @@ pub(super) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
             "raise the agent's own hard limit",
         ))
     });
-    devices.chain(limits)
+    devices.chain(limits).chain(unusable_hooks(config))
+}
+
+fn unusable_hooks(config: &Config) -> impl Iterator<Item = Row> {
+    let hooks = [
+        ("prolog", &config.hooks.prolog),
+        ("epilog", &config.hooks.epilog),
+    ];
+    hooks.into_iter().filter_map(|(name, program)| {
+        let is_usable = |path: &Path| {
+            path.is_file() && rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_ok()
+        };
+        let program = program.as_ref().filter(|it| !is_usable(it))?;
+        let fact = format!("{name} {} is not an executable file", program.display());
+        Some(Row::new(
+            name,
+            Outcome::Fail,
+            fact,
+            "fix it, or the next task deactivates this node",
+        ))
+    })
 }
 
 fn containers(config: &Config) -> Row {

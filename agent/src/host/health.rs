@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::disk_space::DiskSpace;
-use super::health_check;
+use super::program::health_check;
 use crate::config::{DiskThresholds, HealthCheck};
 use crate::private_dir;
 use crate::runtime::spawn;
@@ -32,6 +32,7 @@ pub(super) enum Source {
     Spawn,
     Program,
     Stuck,
+    Hook,
 }
 
 /// The node's current problems.
@@ -91,7 +92,8 @@ impl Health {
             (Some(problem), _) if problem != PENDING => {
                 tracing::warn!(target: "mete::event", kind = "node_unhealthy", object, "{object}: unhealthy: {problem}")
             }
-            (None, Some(problem)) if problem != PENDING => {
+            // A failed hook is not resolved: the node has been deactivated instead.
+            (None, Some(problem)) if problem != PENDING && source != Source::Hook => {
                 tracing::info!(target: "mete::event", kind = "problem_resolved", object, "{object}: resolved: {problem}")
             }
             _ => {}
@@ -141,7 +143,7 @@ impl Health {
         while let Some(program) = &check.program {
             self.set(
                 Source::Program,
-                health_check::run(program, check.timeout, &self.node).await,
+                health_check(program, check.timeout, &self.node).await,
             );
             sleep(check.interval.into()).await;
         }

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_model::details::ExecFailure;
+use mete_model::details::{ExecFailure, GpuUsage};
 use mete_model::task::LAUNCH_TIMEOUT;
 use mete_model::{Code, DeviceId, DeviceShare, GrantId};
 use mete_proto::internal::v1::CheckpointDevices;
@@ -266,8 +266,16 @@ impl RunDevices {
         }
     }
 
+    /// What a run has used of its GPUs so far.
+    pub(super) fn gpu_usage(&self, key: &RunKey) -> Option<GpuUsage> {
+        self.held
+            .get(key)
+            .filter(|it| self.devices.is_acquired(it))?
+            .usage()
+    }
+
     /// Returns a run's end event, or defers it until its devices are cleaned up.
-    pub(super) fn ended(&mut self, key: RunKey, mut end: RunEnd) -> Option<Event> {
+    pub(super) fn ended(&mut self, key: RunKey, end: RunEnd) -> Option<Event> {
         // A run that never got its devices must not clean them up under another run.
         let Some(hold) = self
             .held
@@ -276,7 +284,6 @@ impl RunDevices {
         else {
             return Some(Event::Ended { key, end });
         };
-        end.gpu_usage = hold.usage().map(Box::new);
         // A pod's devices are cleaned up when the kubelet releases them.
         if let (Some(pod), Some(sharing)) = (hold.pod.get(), self.devices.sharing()) {
             let (uid, to_loop) = (pod.uid.clone(), self.to_loop.clone());

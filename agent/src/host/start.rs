@@ -26,6 +26,7 @@ use super::collector::Collector;
 use super::foreign_pages::ForeignPages;
 use super::hardware::Hardware;
 use super::health::Health;
+use super::hooks::RunHooks;
 use super::instance::{CONTAINER_RUNS, Instance};
 use super::inventory::ReserveError;
 use super::kubelet_node::KubeletNode;
@@ -306,8 +307,9 @@ async fn run_until(
         &config.health_check,
         isolation.shims(),
     ));
+    let hooks = RunHooks::recover(&config, &instance, Arc::clone(&health), &found);
     let host = NodeHost::new(
-        run_devices,
+        (run_devices, hooks),
         (runtimes.clone(), events),
         (hardware, Arc::clone(&isolation)),
         (home.clone(), defaults),
@@ -334,6 +336,7 @@ async fn run_until(
     };
     let masters = LinkSettings::new(config.masters.clone(), Arc::clone(&config.dial))
         .with_credentials(config.credentials.clone())
+        .with_deactivation(host.hooks.failure())
         .with_problems(health.subscribe());
     let mut linking = Box::pin(async {
         health.first_result().await;

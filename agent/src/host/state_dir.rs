@@ -13,7 +13,7 @@ use crate::driver::AgentState;
 use crate::private_dir;
 
 /// The entries that an agent creates, and those that file systems put at their roots.
-const KNOWN_ENTRIES: [&str; 12] = [
+const KNOWN_ENTRIES: [&str; 13] = [
     crate::kubelet::pairing::FILE,
     mete_client::security::files::DIRECTORY,
     "lock",
@@ -22,6 +22,7 @@ const KNOWN_ENTRIES: [&str; 12] = [
     DISK,
     REGISTERED,
     IDENTITY,
+    HOOKS,
     IMAGES,
     IMAGE_ACCESS,
     PROBE,
@@ -38,6 +39,9 @@ const DISK: &str = "disk";
 
 /// The container images that this agent has pulled.
 pub(super) const IMAGES: &str = "images";
+
+/// The directory of outstanding epilogs and of a failed hook's reason.
+pub(super) const HOOKS: &str = "hooks";
 
 /// The access list of private images.
 pub(super) const IMAGE_ACCESS: &str = "image-access";

@@ -18,10 +18,16 @@ use crate::driver::{self, AgentState, LedgerSnapshot, Query};
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 static OOM_KILLS: AtomicU32 = AtomicU32::new(0);
+static HOOK_FAILURES: AtomicU32 = AtomicU32::new(0);
 static STUCK_TASKS: AtomicUsize = AtomicUsize::new(0);
 
 pub(super) fn set_stuck_tasks(count: usize) {
     STUCK_TASKS.store(count, Ordering::Relaxed);
+}
+
+pub(super) fn hook_failed(reason: &str) {
+    HOOK_FAILURES.fetch_add(1, Ordering::Relaxed);
+    tracing::warn!("{reason}");
 }
 
 pub(super) fn task_span(key: &RunKey) -> tracing::Span {
@@ -125,6 +131,12 @@ impl Telemetry {
             "Tasks that the OOM killer ended",
             &[],
             OOM_KILLS.load(Ordering::Relaxed).into(),
+        );
+        samples.counter(
+            "agent_hook_failures",
+            "Prologs and epilogs that failed or timed out",
+            &[],
+            HOOK_FAILURES.load(Ordering::Relaxed).into(),
         );
         let ledger =
             async { tokio::time::timeout(LEDGER_TIMEOUT, driver::ledger(&self.queries)).await };

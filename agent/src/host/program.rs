@@ -1,4 +1,4 @@
-//! Runs the operator's health-check program once.
+//! Runs one of the operator's programs with a timeout: the health check, the prolog or the epilog.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -9,7 +9,8 @@ use mete_model::Span;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
+use tokio::task::spawn_blocking;
 
 /// The bytes retained from each end of the output.
 const RETAINED_BYTES: usize = 4096;
@@ -27,16 +28,24 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Returns the problem, or `None` if the check passes.
-pub(super) async fn run(program: &Path, timeout: Span, node: &str) -> Option<String> {
-    let failure = execute(program, timeout, node).await;
-    let failure = failure.unwrap_or_else(|error| {
-        Some(format!(
-            "cannot run: {}",
-            script_fault(program, &error).unwrap_or(error.to_string())
-        ))
-    })?;
+/// Runs the health check. Returns the problem, or `None` if it passes.
+pub(super) async fn health_check(program: &Path, timeout: Span, node: &str) -> Option<String> {
+    let mut command = Command::new(program);
+    command.env("METE_NODE_NAME", node);
+    let failure = run(command, timeout, |_| {}).await?;
     Some(format!("health check {} {failure}", program.display()))
+}
+
+/// Runs a program and then kills its process group. Returns how it failed, if it did.
+///
+/// `spawned` gets its pid, and may block.
+pub(super) async fn run(
+    command: Command,
+    timeout: Span,
+    spawned: impl FnOnce(u32) + Send + 'static,
+) -> Option<String> {
+    let failure = execute(command, timeout, spawned).await;
+    failure.unwrap_or_else(|error| Some(format!("cannot run: {error}")))
 }
 
 /// Explains the kernel's misleading errors for a script with a bad first line.
@@ -67,30 +76,42 @@ fn script_fault(program: &Path, error: &io::Error) -> Option<String> {
     }
 }
 
-async fn execute(program: &Path, timeout: Span, node: &str) -> io::Result<Option<String>> {
-    let (writer, reader) = pipe::pipe()?;
+/// Blocks while the program's file system hangs.
+fn spawn(
+    mut command: Command,
+    spawned: impl FnOnce(u32),
+) -> io::Result<(Child, Option<ProcessGroup>)> {
+    let child = command.spawn().map_err(|error| {
+        let program = Path::new(command.as_std().get_program());
+        script_fault(program, &error).map_or(error, io::Error::other)
+    })?;
+    let pid = child.id().inspect(|pid| spawned(*pid));
+    let group = pid.and_then(|pid| Pid::from_raw(pid.cast_signed()));
+    Ok((child, group.map(ProcessGroup)))
+}
+
+async fn execute(
+    mut command: Command,
+    timeout: Span,
+    spawned: impl FnOnce(u32) + Send + 'static,
+) -> io::Result<Option<String>> {
+    let (writer, mut reader) = pipe::pipe()?;
     let writer = writer.into_blocking_fd()?;
-    let mut child = Command::new(program)
-        .env("METE_NODE_NAME", node)
+    command
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
         .stdout(writer.try_clone()?)
         .stderr(writer)
-        .process_group(0)
-        .spawn()?;
-    let group = child
-        .id()
-        .and_then(|id| Pid::from_raw(id.try_into().ok()?))
-        .map(ProcessGroup);
-    let (mut reader, mut output) = (reader, Vec::new());
+        .process_group(0);
+    let mut output = Vec::new();
     let exited = tokio::time::timeout(timeout.into(), async {
+        let (mut child, _group) = spawn_blocking(move || spawn(command, spawned)).await??;
         tokio::select! {
             status = child.wait() => status,
             () = read_ends(&mut reader, &mut output) => child.wait().await,
         }
     })
     .await;
-    drop(group);
     let failure = match exited.ok().transpose()? {
         Some(status) if status.success() => return Ok(None),
         Some(status) => format!("failed ({status})"),

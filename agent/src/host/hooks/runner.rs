@@ -1,0 +1,174 @@
+//! Executes hooks, and takes the node out when one fails.
+//!
+//! A failure is a health problem until the leader confirms that it has deactivated the node.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mete_model::Exit;
+use tokio::process::Command;
+use tokio::sync::{Mutex, watch};
+use tokio::task::spawn_blocking;
+
+use super::journal::Journal;
+use super::variables::{self, Variables};
+use crate::config::{Config, Hooks};
+use crate::host::health::{Health, Source};
+use crate::host::instance::Instance;
+use crate::host::{ending, program, state_dir, telemetry};
+use crate::runtime::saved_exit::SavedExit;
+use crate::runtime::{RunName, TaskUser};
+use crate::task_dir::log_directory;
+
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(super) struct Runner {
+    pub(super) settings: Hooks,
+    pub(super) journal: Journal,
+    /// The first unconfirmed failure. The link clears it.
+    pub(super) failure: watch::Sender<Option<String>>,
+    node_variables: Variables,
+    state_directory: PathBuf,
+    health: Arc<Health>,
+    publishing: Mutex<()>,
+}
+
+impl Runner {
+    pub(super) fn new(config: &Config, instance: &Instance, health: Arc<Health>) -> Self {
+        let journal = Journal {
+            directory: instance.home.join(state_dir::HOOKS),
+            boot_id: instance.machine.boot_id.clone(),
+        };
+        let failure = journal.failure();
+        health.set(Source::Hook, failure.clone());
+        let mut node_variables = config.variables.clone();
+        node_variables.extend(variables::of_node(&instance.name));
+        Self {
+            settings: config.hooks.clone(),
+            journal,
+            failure: watch::Sender::new(failure),
+            node_variables,
+            state_directory: instance.home.clone(),
+            health,
+            publishing: Mutex::default(),
+        }
+    }
+
+    async fn with_journal<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(Journal) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let journal = self.journal.clone();
+        let work = spawn_blocking(move || work(journal));
+        tokio::time::timeout(JOURNAL_TIMEOUT, work).await??
+    }
+
+    /// Records the run and executes its prolog. An error says why the run must not start.
+    pub(super) async fn prolog(
+        &self,
+        run: &RunName,
+        mut all: Variables,
+        user: Option<TaskUser>,
+    ) -> Result<(), String> {
+        if let Some(failure) = self.failure.borrow().as_ref() {
+            return Err(format!("the node is being deactivated: {failure}"));
+        }
+        let name = run.clone();
+        let recorded = self.with_journal(move |journal| {
+            all.extend(variables::of_user(user.as_ref()));
+            journal.add(&name, &all).map(|()| all)
+        });
+        let all = recorded
+            .await
+            .map_err(|error| format!("cannot record the task for its hooks: {error}"))?;
+        match &self.settings.prolog {
+            Some(program) => self.execute("prolog", program, run, all).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The exit status of a run that no runtime knows any more.
+    pub(super) async fn saved_exit(&self, run: &RunName) -> Option<Exit> {
+        let logs = log_directory(&self.state_directory, run);
+        let ended = spawn_blocking(|| SavedExit::beside(logs).read())
+            .await
+            .ok()??;
+        ending::run_end(&ended).ending.exit()
+    }
+
+    /// Executes the epilog of a recorded run, and removes the record.
+    pub(super) async fn epilog(&self, run: RunName, exit: Option<Exit>) {
+        if let Some(program) = &self.settings.epilog {
+            let name = run.clone();
+            match self.with_journal(move |it| it.variables(&name)).await {
+                Ok(mut all) => {
+                    all.extend(exit.into_iter().flat_map(variables::of_exit));
+                    let _reported = self.execute("epilog", program, &run, all).await;
+                }
+                // It was refused before its prolog.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    self.fail(&format!(
+                        "cannot read the record for the epilog of {run}: {error}"
+                    ))
+                    .await
+                }
+            }
+        }
+        let _timed_out = self
+            .with_journal(move |journal| {
+                journal.remove(&run);
+                Ok(())
+            })
+            .await;
+    }
+
+    async fn execute(
+        &self,
+        hook: &str,
+        path: &Path,
+        run: &RunName,
+        all: Variables,
+    ) -> Result<(), String> {
+        let mut command = Command::new(path);
+        command
+            .current_dir("/")
+            .env_clear()
+            .envs(&self.node_variables)
+            .envs(&all)
+            .env("SLURM_SCRIPT_CONTEXT", format!("{hook}_slurmd"));
+        let (journal, name) = (self.journal.clone(), run.clone());
+        let spawned = move |pid| journal.record_process(&name, pid);
+        let Some(failure) = program::run(command, self.settings.timeout, spawned).await else {
+            return Ok(());
+        };
+        let job = all.get("SLURM_JOB_ID").map_or(run.as_str(), String::as_str);
+        let reason = format!("{hook} {} for job {job} {failure}", path.display());
+        self.fail(&reason).await;
+        Err(reason)
+    }
+
+    async fn fail(&self, reason: &str) {
+        telemetry::hook_failed(reason);
+        self.failure.send_modify(|first| {
+            first.get_or_insert_with(|| reason.to_owned());
+        });
+        self.publish().await;
+    }
+
+    /// Copies the failure to the node's health and to the journal.
+    pub(super) async fn publish(&self) {
+        let _exclusive = self.publishing.lock().await;
+        let failure = self.failure.borrow().clone();
+        self.health.set(Source::Hook, failure.clone());
+        if let Err(error) = self
+            .with_journal(move |it| it.set_failure(failure.as_deref()))
+            .await
+        {
+            tracing::warn!(%error, "cannot update the record of a failed hook");
+        }
+    }
+}
