@@ -16,7 +16,7 @@ use crate::device::gpu::{Discovery, Locks};
 use crate::discover::Roots;
 use crate::discover::part::Part;
 use crate::kubelet::Share;
-use crate::runtime::view::View;
+use crate::runtime::view::{self, View};
 
 /// The valid ranges of numeric settings.
 pub mod permitted {
@@ -133,6 +133,8 @@ pub struct Config {
     pub ulimits: Vec<crate::runtime::ResourceLimit>,
     /// Whether tasks get their own namespaces.
     pub view: View,
+    /// What process tasks see and may do.
+    pub view_settings: view::Settings,
     /// Whether device interrupts are moved off exclusive cores.
     pub quiet_cores: bool,
     /// Default environment variables of every task.
@@ -200,6 +202,7 @@ impl Config {
             rest_grace: Span::seconds(2),
             ulimits: Vec::new(),
             view: View::Own,
+            view_settings: view::Settings::default(),
             quiet_cores: false,
             variables: BTreeMap::new(),
             containers: cri::Socket::Usual,

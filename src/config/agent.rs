@@ -13,8 +13,8 @@ use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 
 use super::kinds::{
     ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
-    DIRECTORY, DRAW, GPU, GPUS, KUBELET, KUBELET_NODE, Kind, NODE, PAGES, PLUGINS, PORTS, SHARE,
-    SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
+    DIRECTORY, DRAW, GPU, GPUS, KUBELET, KUBELET_NODE, Kind, NODE, PAGES, PLUGINS, PORTS, PRIVATE,
+    SETUID, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, common};
 use crate::values::Share;
@@ -238,6 +238,7 @@ impl Daemon for Agent {
         all.extend(reserved());
         all.extend(devices());
         all.extend(classes());
+        all.extend(view());
         all.extend(tasks());
         all.extend(kubelet());
         all.extend(health());
@@ -645,14 +646,6 @@ fn tasks() -> Vec<Setting> {
             permitted::REST_GRACE,
             |agent| &mut agent.agent.rest_grace,
         ),
-        Setting::one(
-            "tasks.view",
-            "Whether tasks get their own process list, /dev and /tmp, or see the host's; always \
-             host without root",
-            VIEW,
-            |agent| &mut agent.agent.view,
-        )
-        .flag("view", "own|host"),
         Setting::many(
             "tasks.ulimits",
             "Resource limit for process tasks; a task may raise it up to the hard limit",
@@ -715,6 +708,48 @@ fn tasks() -> Vec<Setting> {
             |agent| &mut agent.agent.container_mounts,
         )
         .flag("container-mount", "DIR"),
+    ]
+}
+
+fn view() -> Vec<Setting> {
+    vec![
+        Setting::one(
+            "tasks.view",
+            "Whether tasks may get their own process list, /dev and /tmp, or all see the host's; \
+             always host without root",
+            VIEW,
+            |agent| &mut agent.agent.view,
+        )
+        .flag("view", "own|host"),
+        Setting::one(
+            "tasks.private",
+            "What is private to a task that is not a Slurm job: none, or any of pids, tmp and shm",
+            PRIVATE,
+            |agent| &mut agent.agent.view_settings.private,
+        ),
+        Setting::one(
+            "tasks.slurm_private",
+            "What is private to a Slurm job: none, or any of pids, tmp and shm",
+            PRIVATE,
+            |agent| &mut agent.agent.view_settings.slurm_private,
+        ),
+        Setting::switch(
+            "tasks.tmp_output",
+            "Give a task the node's /tmp or /dev/shm if its output goes there; otherwise it fails",
+            |agent| &mut agent.agent.view_settings.tmp_output,
+        ),
+        Setting::switch(
+            "tasks.ensure_tmpdir",
+            "Create a task's TMPDIR, and set it to /tmp if it is unset or unusable",
+            |agent| &mut agent.agent.view_settings.ensure_tmpdir,
+        ),
+        Setting::one(
+            "tasks.setuid",
+            "When process tasks can use set-uid programs: never, always, or submitter for those \
+             that run under their submitter's account",
+            SETUID,
+            |agent| &mut agent.agent.view_settings.setuid,
+        ),
     ]
 }
 

@@ -10,7 +10,7 @@ use mete_agent::cpu_list::{format_list, parse_list};
 use mete_agent::cri::Socket;
 use mete_agent::device::{Attribute, ClassRule, Part, Plugins};
 use mete_agent::kubelet;
-use mete_agent::runtime::view::View;
+use mete_agent::runtime::view::{Private, Setuid, View};
 use mete_model::quantity::LARGEST;
 use mete_model::quota::{Band, CountedName};
 use mete_model::text::is_printable;
@@ -95,6 +95,20 @@ pub const VIEW: Kind<View> = Kind {
         View::Own => "own".to_owned(),
         View::Host => "host".to_owned(),
     },
+};
+
+/// What is private to a task.
+pub const PRIVATE: Kind<Private> = parsed();
+
+/// Which tasks can use set-uid programs.
+pub const SETUID: Kind<Setuid> = Kind {
+    read: |text| match text {
+        "never" => Ok(Setuid::Never),
+        "submitter" => Ok(Setuid::Submitter),
+        "always" => Ok(Setuid::Always),
+        _ => Err("expected never, submitter or always".to_owned()),
+    },
+    show: |setuid| format!("{setuid:?}").to_lowercase(),
 };
 
 /// Whether an agent pairs with a kubelet.

@@ -67,6 +67,8 @@ fn other<S: Daemon>(setting: &Setting<S>) -> Vec<String> {
                 "7MiB",
                 "off",
                 "kubelet",
+                "tmp",
+                "never",
             ];
             let taken = |text: &&&str| {
                 let mut settings = S::default();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
-use mete_model::{Resources, Span};
+use mete_model::{Resources, Span, legacy};
 use prost::Message;
 use serde_json::json;
 
@@ -14,6 +14,7 @@ use crate::cgroup::{DiskLimit, Limits};
 use crate::checkpoint::records;
 use crate::core::StartTask;
 use crate::device::Edits;
+use crate::runtime::view::pids;
 use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, TaskUser};
 use crate::task_dir::{run_name, task_directory};
 
@@ -29,6 +30,8 @@ pub(super) struct LaunchDefaults {
     pub(super) pids_limit: u32,
     /// The grace period for processes left after the command exits.
     pub(super) rest_grace: Span,
+    /// The name of the agent's own account.
+    pub(super) agent_user: Option<String>,
     pub(super) ulimits: Vec<ResourceLimit>,
     pub(super) variables: BTreeMap<String, String>,
 }
@@ -78,6 +81,9 @@ pub(super) fn launch(
         edits,
         working_directory,
         make_working_directory: spec.working_directory.is_empty(),
+        runs_as_submitter: user.is_some()
+            || submitter(start).is_some_and(|it| Some(it) == defaults.agent_user.as_deref()),
+        pid_offset: pids::preferred(&start.key.to_string()),
         user,
         log_directory: own.join("log"),
         log_file_bytes: spec
@@ -103,6 +109,13 @@ pub(super) fn launch(
         secure: false,
         confinement: None,
         run,
+    }
+}
+
+fn submitter(start: &StartTask) -> Option<&str> {
+    match start.spec.user.as_str() {
+        "" => legacy::task::accounting_user(&start.spec).map(String::as_str),
+        user => Some(user),
     }
 }
 

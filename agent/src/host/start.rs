@@ -424,6 +424,9 @@ fn held(
         log_files: config.log_files,
         pids_limit: launch::pids_limit(config.pids_limit),
         rest_grace: config.rest_grace,
+        agent_user: runtime::user::by_uid(rustix::process::geteuid().as_raw())
+            .ok()
+            .map(|it| it.0),
         ulimits: config.ulimits.clone(),
         variables: config.variables.clone(),
     };
@@ -505,6 +508,7 @@ fn runtimes(
     let mut settings = ProcessConfig::new(instance.runs.clone(), instance.machine.boot_id.clone());
     settings.procfs.clone_from(&config.roots.procfs);
     settings.own_view = own_view;
+    settings.view = config.view_settings;
     if let Some((program, arguments)) = &config.shim {
         settings.shim_program.clone_from(program);
         settings.shim_arguments.clone_from(arguments);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use mete_model::details::Redirect;
 use mete_model::legacy;
-use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser};
+use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser, ShimView};
 
 use super::edits::RDMA_DEVICES;
 use super::gpu_access::{GpuIsolation, required_group};
@@ -41,6 +41,7 @@ pub(crate) struct LaunchContext {
     pub(crate) oom_score: i32,
     pub(crate) contact_file: PathBuf,
     pub(crate) own_view: bool,
+    pub(crate) view: view::Settings,
 }
 
 #[derive(Debug)]
@@ -178,18 +179,14 @@ fn in_directory(
         write_grant(grant).map_err(at("write the grant file"))?;
     }
     let (request, arguments) = legacy::argv::read(&launch.command);
-    let redirect = request.redirect;
+    let (redirect, is_slurm) = (request.redirect, request.slurm);
     let prepared = (!request.is_empty()).then(|| exec::prepare(launch, request, arguments, cgroup));
     let prepared = prepared
         .transpose()
         .map_err(at("write the task's script"))?;
     let launch = prepared.as_ref().unwrap_or(launch);
     let mut spec = spec(context, isolation, launch, (cgroup, &held), redirect);
-    if context.own_view {
-        spec.view = Some(view::own(launch).map_err(at("create the task's /tmp"))?);
-    } else if let Some(why) = view::missing(launch) {
-        return Err(LaunchError::Failed("mount the task's device files", why));
-    }
+    spec.view = namespaces(context, isolation, launch, is_slurm)?;
     let slices = &launch.edits.slices;
     let cache_group = resctrl::group(&cache_slice::root("/sys".as_ref()), launch.run.as_str());
     if !slices.is_empty() {
@@ -226,6 +223,41 @@ fn in_directory(
         cgroup: std::mem::take(cgroup),
         connection,
     })
+}
+
+/// The launch's namespaces, or `None` if it uses the agent's.
+fn namespaces(
+    context: &LaunchContext,
+    isolation: &Isolation,
+    launch: &Launch,
+    is_slurm: bool,
+) -> Result<Option<ShimView>, LaunchError> {
+    if !context.own_view {
+        return match view::missing(launch) {
+            Some(why) => Err(LaunchError::Failed("mount the task's device files", why)),
+            None => Ok(None),
+        };
+    }
+    let settings = &context.view;
+    let private = if is_slurm {
+        settings.slurm_private
+    } else {
+        settings.private
+    };
+    if private == view::Private::default()
+        && !view::has_devices(launch)
+        && enforces_devices(isolation)
+    {
+        return Ok(None);
+    }
+    view::own(launch, private, settings.tmp_output)
+        .map(Some)
+        .map_err(at("create the task's /tmp"))
+}
+
+fn enforces_devices(isolation: &Isolation) -> bool {
+    let mut rows = isolation.enforcement().into_iter();
+    rows.any(|row| row.kind == "devices" && row.level == EnforcementLevel::Enforced)
 }
 
 /// Removes an ended run's `/tmp` and resctrl group.
@@ -350,6 +382,8 @@ fn spec(
         rest_grace_ms: launch.rest_grace_ms,
         held: (!cgroup.is_empty()).then(|| limits_to_wire(held)),
         view: None,
+        allow_setuid: context.view.setuid.allows(launch.runs_as_submitter),
+        ensure_tmpdir: context.view.ensure_tmpdir,
         stdin: launch.stdin,
         terminal: launch.terminal,
         cache_group: String::new(),
@@ -370,8 +404,7 @@ fn gpu_variables(
     if gpus.is_empty() {
         return BTreeMap::new();
     }
-    let mut rows = isolation.enforcement().into_iter();
-    if rows.any(|row| row.kind == "devices" && row.level == EnforcementLevel::Enforced) {
+    if enforces_devices(isolation) {
         let mut variables = gpus.variables(GpuIsolation::Enforced);
         variables.retain(|name, _| !launch.environment.contains_key(name));
         variables

@@ -124,6 +124,10 @@ pub struct Launch {
     pub make_working_directory: bool,
     /// None: the agent's own user.
     pub user: Option<TaskUser>,
+    /// It runs under its submitter's account, not one that others' tasks share.
+    pub runs_as_submitter: bool,
+    /// Where its pids should start, in units of 2^-32 of their range.
+    pub pid_offset: u32,
     /// Where `log`, `log.1` … are written; made when absent.
     pub log_directory: PathBuf,
     /// The size at which the log rotates.
@@ -182,6 +186,8 @@ impl Launch {
             working_directory: own.join("work"),
             make_working_directory: true,
             user: None,
+            runs_as_submitter: false,
+            pid_offset: 0,
             log_directory: own.join("log"),
             log_file_bytes: 10 << 20,
             log_files: 5,

@@ -50,6 +50,8 @@ pub struct ProcessConfig {
     pub reconcile: Duration,
     /// Whether runs get their own namespaces; see [`super::view::enforcement`].
     pub own_view: bool,
+    /// What runs see and may do.
+    pub view: super::view::Settings,
 }
 
 impl ProcessConfig {
@@ -64,6 +66,7 @@ impl ProcessConfig {
             shim_arguments: vec!["__shim".into()],
             reconcile: Duration::from_secs(5),
             own_view: false,
+            view: super::view::Settings::default(),
         }
     }
 }
@@ -118,6 +121,7 @@ impl ProcessRuntime {
                 oom_score: own_oom_score(),
                 contact_file: contact.path(),
                 own_view: config.own_view,
+                view: config.view,
             },
             procfs: config.procfs,
             isolation,

@@ -14,11 +14,14 @@ use crate::cgroup::Reconciled;
 /// The maximum log lines of each kind per pass.
 const MAX_LINES: usize = 16;
 
-/// Registers the cgroup and limits of an earlier agent process's run, from its spec.
+/// Registers the pids, cgroup and limits of an earlier agent process's run, from its spec.
 pub(crate) fn register(shared: &Shared, run: &RunName) {
     let Ok(spec) = shared.directory(run).spec() else {
         return;
     };
+    if let Some(offset) = spec.view.as_ref().and_then(|view| view.pid_offset) {
+        super::view::pids::adopt(offset);
+    }
     let cgroup = spec.cgroups.as_ref().map(cgroup_from_wire);
     let Some(cgroup) = cgroup.filter(|cgroup| !cgroup.is_empty()) else {
         return;

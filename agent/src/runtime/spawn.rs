@@ -528,6 +528,17 @@ fn try_view() -> rustix::io::Result<()> {
         MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
     )?;
     mount(c"proc", c"/proc", c"proc", MountFlags::NODEV, None)?;
+    match open(
+        c"/proc/sys/kernel/ns_last_pid",
+        OFlags::WRONLY,
+        Mode::empty(),
+    )
+    .and_then(|file| rustix::io::write(file, b"2"))
+    {
+        // Without the file, tasks use the host's pids.
+        Ok(_) | Err(rustix::io::Errno::NOENT) => {}
+        Err(errno) => return Err(errno),
+    }
     let own = open(c"/proc/self/ns/ipc", OFlags::RDONLY, Mode::empty())?;
     move_into_link_name_space(own.as_fd(), None)
 }

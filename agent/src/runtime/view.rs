@@ -1,41 +1,43 @@
-//! Plans a run's view of the machine: either its own PID, mount and IPC namespaces, or the agent's.
+//! Plans a run's view of the machine: which of the PID, mount and IPC namespaces are its own.
 //!
 //! The shim's init process sets the namespaces up. Apart from `/dev`, `/proc` and `/tmp`, the
 //! host's files stay visible, so a command that works on the host works in a task.
 
-use std::collections::BTreeSet;
 use std::fs::DirBuilder;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use mete_client::security::CREDENTIALS_VARIABLE;
 use mete_proto::internal::v1::{ShimMount, ShimSpec, ShimView};
 
+use self::scratch::{SHM, TMP};
+pub use self::settings::{Private, Settings, Setuid};
 use super::Launch;
 use super::edits::NodeEdit;
 use super::spawn::can_create_namespaces;
 use crate::cgroup::{Enforcement, EnforcementLevel};
 use crate::removal;
 
+pub(crate) mod pids;
+pub(crate) mod scratch;
+mod settings;
+
 /// What tasks of an agent see.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum View {
-    /// Their own processes, `/dev`, `/tmp` and IPC objects, if this user may create namespaces.
+    /// What the [`Settings`] say, if this user may create namespaces.
     #[default]
     Own,
     /// What the agent sees.
     Host,
 }
 
-const TMP: &str = "/tmp";
-
 /// Reports whether tasks get their own namespaces on this host.
 #[must_use]
 pub fn enforcement(wanted: View) -> Enforcement {
     let (level, fact, fix) = match (wanted, can_create_namespaces()) {
         (View::Own, Ok(())) => {
-            let fact = "tasks have their own process list, /dev and /tmp";
+            let fact = "tasks can have their own process list, /dev and /tmp";
             (EnforcementLevel::Enforced, fact.to_owned(), "")
         }
         (View::Own, Err(error)) => {
@@ -60,13 +62,34 @@ pub fn enforcement(wanted: View) -> Enforcement {
     }
 }
 
+/// Whether a launch needs its own `/dev` even if nothing else is private: to get what it was
+/// granted, or to be kept from the GPUs of others.
+pub(crate) fn has_devices(launch: &Launch) -> bool {
+    let edits = &launch.edits;
+    !(edits.nodes.is_empty()
+        && edits.mounts.is_empty()
+        && edits.gpus.is_empty()
+        && launch.limits.pages.is_empty())
+}
+
 /// The mounts and device nodes for a launch's namespaces. Also creates its `/tmp` directory.
 ///
 /// # Errors
 /// `/tmp` cannot be made.
-pub(crate) fn own(launch: &Launch) -> io::Result<ShimView> {
+pub(crate) fn own(launch: &Launch, private: Private, tmp_output: bool) -> io::Result<ShimView> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
-    if let Some(tmp) = &launch.tmp {
+    let in_tmp = launch
+        .tmp
+        .as_ref()
+        .and_then(|_| scratch::plan(launch, TMP, private.tmp, tmp_output));
+    let in_shm = scratch::plan(
+        launch,
+        SHM,
+        private.shm || !Path::new(SHM).is_dir(),
+        tmp_output,
+    );
+    let tmp = launch.tmp.as_deref().filter(|_| in_tmp.is_some());
+    if let Some(tmp) = tmp {
         make_tmp(tmp)?;
     }
     let node = |node: &NodeEdit| ShimMount {
@@ -87,16 +110,23 @@ pub(crate) fn own(launch: &Launch) -> io::Result<ShimView> {
         read_only: mount.read_only,
         no_follow: false,
     });
-    let visible = visible_tmp_entries(launch)
+    let visible = in_tmp
         .into_iter()
+        .flatten()
+        .chain(in_shm.unwrap_or_else(|| [SHM.into()].into()))
         .map(|path| ShimMount {
             host: text(&path),
             task: text(&path),
             read_only: false,
-            no_follow: launch.secure,
+            no_follow: launch.secure && path != Path::new(SHM),
         });
+    // Without this file, all runs would have the same pids.
+    let own_pids = private.pids && Path::new(pids::LAST_PID).exists();
     Ok(ShimView {
-        tmp: launch.tmp.as_deref().map(text).unwrap_or_default(),
+        host_pids: !own_pids,
+        host_ipc: !private.shm,
+        pid_offset: own_pids.then(|| pids::reserve(launch.pid_offset)),
+        tmp: tmp.map(text).unwrap_or_default(),
         nodes: nodes.collect(),
         mounts: visible.chain(common).chain(named).collect(),
         uid: launch.user.as_ref().map_or(0, |user| user.uid),
@@ -144,48 +174,13 @@ fn make_tmp(path: &Path) -> io::Result<()> {
     std::fs::set_permissions(path, world_writable).map_err(named)
 }
 
-/// The entries of the host's `/tmp` that contain the launch's working directory, program, grant
-/// file or credentials socket. They stay visible in its private `/tmp`.
-fn visible_tmp_entries(launch: &Launch) -> BTreeSet<PathBuf> {
-    if launch.tmp.is_none() {
-        return BTreeSet::new();
-    }
-    let program = launch.command.first().map(Path::new);
-    let grant = launch.grant.as_ref().map(|grant| grant.path.as_path());
-    let socket = launch
-        .environment
-        .get(CREDENTIALS_VARIABLE)
-        .filter(|_| launch.secure)
-        .map(Path::new);
-    // Slurm's commands are links to the agent's binary.
-    let has_steps = launch.environment.contains_key(mete_proto::exec::STEPS);
-    let mete = launch.environment.get("METE_PROGRAM").filter(|_| has_steps);
-    let named = [
-        mete.map(Path::new),
-        Some(launch.working_directory.as_path()),
-        program,
-        grant,
-        socket,
-    ];
-    let tops = named.into_iter().flatten().filter_map(|path| {
-        let inside = path.strip_prefix(TMP).ok()?;
-        Some(Path::new(TMP).join(inside.iter().next()?))
-    });
-    tops.filter(|top| {
-        if launch.secure {
-            !top.ends_with("..") && top.symlink_metadata().is_ok()
-        } else {
-            top.exists()
-        }
-    })
-    .collect()
-}
-
 /// Removes what was made for a run that is over.
 pub(crate) fn clear(spec: Option<&ShimSpec>) {
-    let tmp = spec
-        .and_then(|spec| spec.view.as_ref())
-        .map(|view| &view.tmp);
+    let view = spec.and_then(|spec| spec.view.as_ref());
+    if let Some(offset) = view.and_then(|view| view.pid_offset) {
+        pids::release(offset);
+    }
+    let tmp = view.map(|view| &view.tmp);
     let Some(tmp) = tmp.filter(|tmp| !tmp.is_empty()) else {
         return;
     };

@@ -7,6 +7,7 @@ pub mod metrics;
 pub mod notice_file;
 pub mod suggest;
 pub mod text_file;
+pub mod tmpdir;
 pub mod values;
 
 pub use backoff::Backoff;

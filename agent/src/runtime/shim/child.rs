@@ -9,8 +9,9 @@ use std::io::{self, IoSlice, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
+use mete_common::tmpdir;
 use mete_model::details::Redirect;
-use mete_proto::exec::open_output;
+use mete_proto::exec::{ERROR, OUTPUT, open_output};
 use mete_proto::internal::v1::{
     LaunchFailure, ShimGo, ShimSessionEvent, ShimSpec, ShimWindow, shim_session_event,
 };
@@ -25,6 +26,7 @@ use rustix::thread::{
 use super::init::Namespaces;
 use super::plan::{Plan, Program};
 use super::system;
+use crate::runtime::view::scratch::check_output;
 use crate::runtime::{frame, spawn, stage};
 
 /// First byte of the child's report: ready, waits at the gate.
@@ -127,6 +129,9 @@ impl Child {
         matches!(self.streams, Streams::Terminal { .. })
             || spec.redirect_stdout
             || spec.redirect_stderr
+            || [OUTPUT, ERROR]
+                .into_iter()
+                .any(|it| spec.environment.contains_key(it))
             || !spec.go_at_once
     }
 
@@ -136,14 +141,8 @@ impl Child {
             stage,
             subject,
             error,
-        } = match self
-            .prepare(in_cgroup)
-            .and_then(|()| self.wait_for_go())
-            .and_then(|go| self.program(go))
-        {
-            Ok(changed) => {
-                at(stage::EXECVE)(changed.as_ref().unwrap_or(&self.plan.program).execute())
-            }
+        } = match self.prepare(in_cgroup).and_then(|()| self.wait_for_go()) {
+            Ok(go) => at(stage::EXECVE)(self.execute(go)),
             Err(failed) => failed,
         };
         let errno = error.raw_os_error().unwrap_or(0).to_le_bytes();
@@ -206,7 +205,9 @@ impl Child {
         if let Streams::Terminal { size, to } = self.streams {
             terminal(size, borrow(to)).map_err(at("create a terminal"))?;
         }
-        rustix::thread::set_no_new_privs(true).map_err(at("set no_new_privs"))?;
+        if !spec.allow_setuid {
+            rustix::thread::set_no_new_privs(true).map_err(at("set no_new_privs"))?;
+        }
         rustix::process::chdir(plan.working_directory.as_c_str()).map_err(at(stage::CHDIR))?;
         // As the task's user, and before the gate: no member of a gang truncates what another wrote.
         redirect(spec).map_err(at(stage::OPEN_OUTPUT))?;
@@ -249,24 +250,41 @@ impl Child {
             .map_err(at(STAGE))
     }
 
-    /// The program, if it has variables that the plan could not know.
-    fn program(&self, go: Option<ShimGo>) -> Result<Option<Program>, Failed<'static>> {
+    /// Creates `TMPDIR`. If that is unusable, returns the program with the default instead.
+    fn tmpdir_fallback(&self) -> Option<&Program> {
+        let (path, fallback) = self.plan.tmpdir.as_ref()?;
+        if tmpdir::ensure(path) {
+            return None;
+        }
+        if self.gate.is_some() {
+            tmpdir::warn(rustix::stdio::stderr(), path);
+        }
+        Some(fallback)
+    }
+
+    /// Executes the command, with any variables that the plan could not know.
+    fn execute(&self, go: Option<ShimGo>) -> io::Error {
+        let fallback = self.tmpdir_fallback();
         let spec = &self.plan.spec;
         let is_script = spec.redirect_stdout
             && spec
                 .environment
                 .contains_key(super::batch_script::PROPAGATE);
         if go.is_none() && !is_script {
-            return Ok(None);
+            return fallback.unwrap_or(&self.plan.program).execute();
         }
         let mut environment = spec.environment.clone();
+        if fallback.is_some() {
+            tmpdir::reset(&mut environment);
+        }
         environment.extend(go.unwrap_or_default().environment);
         if is_script {
             environment.insert("SLURM_TASK_PID".to_owned(), std::process::id().to_string());
         }
-        Program::new(&spec.command, &environment)
-            .map(Some)
-            .map_err(at(stage::EXECVE))
+        match Program::new(&spec.command, &environment) {
+            Ok(program) => program.execute(),
+            Err(error) => error,
+        }
     }
 }
 
@@ -296,6 +314,7 @@ fn redirect(spec: &ShimSpec) -> io::Result<()> {
         super::batch_script::prepare(&spec.environment)?;
     }
     let (stdout, stderr) = open_output(redirect, |name| spec.environment.get(name))?;
+    check_output(spec)?;
     stdout.map(rustix::stdio::dup2_stdout).transpose()?;
     stderr.map(rustix::stdio::dup2_stderr).transpose()?;
     Ok(())

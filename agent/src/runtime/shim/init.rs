@@ -1,5 +1,6 @@
 //! The init process (PID 1) of a run's namespaces: mounts `/dev`, `/tmp` and `/proc`, then reaps
-//! orphans. When it exits, the kernel kills every process of the run.
+//! orphans. When it exits, the kernel kills every process of the run. If the run uses the host's
+//! pids, it ends once it has mounted.
 //!
 //! It stays outside the run's cgroup, so its mounts are not charged to the task and the task's
 //! limits cannot kill it. The command is the shim's own child and joins the namespaces, so the shim
@@ -30,13 +31,15 @@ use super::mount_points::MountPoints;
 use super::system;
 use crate::runtime::handle::ProcessHandle;
 use crate::runtime::spawn::{self, NAMESPACES, Stack, clone_sharing_memory};
+use crate::runtime::view::pids;
 
 /// The byte that reports success. Any other report is an error message.
 const READY: u8 = b'V';
 
 #[derive(Debug)]
 pub(super) struct NamespaceInit {
-    pub(super) process: ProcessHandle,
+    /// `None` without a PID namespace.
+    pub(super) process: Option<ProcessHandle>,
     pub(super) namespaces: Namespaces,
 }
 
@@ -83,9 +86,16 @@ impl NamespaceInit {
         let stack = STACK.ok_or(io::ErrorKind::OutOfMemory)?;
         let (report, peer_end) = super::supervisor::pipe()?;
         let (pid, arguments) = (AtomicU32::new(0), (view, peer_end.as_raw_fd()));
+        let mut flags = NAMESPACES;
+        if view.host_pids {
+            flags &= !libc::CLONE_NEWPID;
+        }
+        if view.host_ipc {
+            flags &= !libc::CLONE_NEWIPC;
+        }
         // SAFETY: until the child closes the pipe, this thread uses neither the heap nor its
         // thread-local storage, and the arguments live. A shim has one init process at a time.
-        unsafe { clone_sharing_memory(NAMESPACES, None, stack, &pid, main, &arguments)? };
+        unsafe { clone_sharing_memory(flags, None, stack, &pid, main, &arguments)? };
         // SAFETY: it is owned here. Dropping it would call libc, which the child is using.
         unsafe { rustix::io::close(peer_end.into_raw_fd()) };
         let mut closed = [PollFd::new(&report, PollFlags::empty())];
@@ -105,8 +115,11 @@ impl NamespaceInit {
             text => Err(io::Error::other(String::from_utf8_lossy(text))),
         };
         let namespaces = namespaces.inspect_err(|_| process.kill_and_reap())?;
+        if view.host_pids {
+            process.kill_and_reap();
+        }
         Ok(Self {
-            process,
+            process: (!view.host_pids).then_some(process),
             namespaces,
         })
     }
@@ -114,7 +127,9 @@ impl NamespaceInit {
     /// Kills it and waits. The kernel first ends every other process in its PID namespace.
     pub(super) fn end(self) {
         drop(self.namespaces);
-        self.process.kill_and_reap();
+        if let Some(process) = self.process {
+            process.kill_and_reap();
+        }
     }
 }
 
@@ -195,8 +210,14 @@ fn make(view: &ShimView) -> Result<(), Failed> {
     mount_points
         .seal()
         .map_err(at("make the mount points read-only"))?;
+    if view.host_pids {
+        return Ok(());
+    }
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-    mount("proc", "/proc", "proc", flags, None).map_err(at("mount /proc"))
+    mount("proc", "/proc", "proc", flags, None).map_err(at("mount /proc"))?;
+    view.pid_offset
+        .map_or(Ok(()), pids::start_at)
+        .map_err(at("set the first pid"))
 }
 
 /// Clones the mount tree at `path`, so that it survives being mounted over.

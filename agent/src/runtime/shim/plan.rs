@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use mete_common::tmpdir;
 use mete_model::legacy;
 use mete_proto::internal::v1::ShimSpec;
 use rustix::fs::Mode;
@@ -35,6 +36,8 @@ pub(super) struct Plan {
     pub(super) groups: Vec<Gid>,
     pub(super) working_directory: CString,
     pub(super) program: Program,
+    /// The `TMPDIR` to create, and the program for the case that it is unusable.
+    pub(super) tmpdir: Option<(CString, Program)>,
 }
 
 fn invalid(stage: &str, text: &str) -> Failed {
@@ -50,7 +53,8 @@ fn c_path(stage: &str, path: PathBuf) -> Result<CString, Failed> {
 }
 
 impl Plan {
-    pub(super) fn new(spec: ShimSpec, cgroup: &TaskCgroup) -> Result<Self, Failed> {
+    pub(super) fn new(mut spec: ShimSpec, cgroup: &TaskCgroup) -> Result<Self, Failed> {
+        let tmpdir = plan_tmpdir(&mut spec).map_err(|error| (stage::EXECVE.to_owned(), error))?;
         let mut limits = spec.limits.iter().map(|limit| &limit.name);
         if let Some(name) = limits.find(|name| *name != DISK && resource(name).is_none()) {
             return Err(invalid(
@@ -83,9 +87,26 @@ impl Plan {
             working_directory: c_path(stage::CHDIR, (&spec.working_directory).into())?,
             program: Program::new(&spec.command, &spec.environment)
                 .map_err(|error| (stage::EXECVE.to_owned(), error))?,
+            tmpdir,
             spec,
         })
     }
+}
+
+/// Sets a missing `TMPDIR`, and returns [`Plan::tmpdir`].
+fn plan_tmpdir(spec: &mut ShimSpec) -> io::Result<Option<(CString, Program)>> {
+    if !spec.ensure_tmpdir {
+        return Ok(None);
+    }
+    let path = spec.environment.entry(tmpdir::VARIABLE.to_owned());
+    let path = path.or_insert_with(|| tmpdir::DEFAULT.to_owned()).as_str();
+    if path == tmpdir::DEFAULT {
+        return Ok(None);
+    }
+    let path = CString::new(path)?;
+    let mut environment = spec.environment.clone();
+    tmpdir::reset(&mut environment);
+    Ok(Some((path, Program::new(&spec.command, &environment)?)))
 }
 
 fn affinity(cores: &[u32]) -> Result<Option<CpuSet>, Failed> {

@@ -6,12 +6,13 @@
 //! frees no memory, so it holds none of the allocator's locks when the main thread forks.
 
 use std::io;
-use std::os::fd::RawFd;
+use std::os::fd::{AsFd, RawFd};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::{self, Thread};
 
 use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags, open};
 use rustix::thread::{futex, move_into_link_name_space};
 
 use super::child::{Child, borrow};
@@ -61,18 +62,33 @@ fn wake_caller() {
 }
 
 fn serve(stack: Stack) {
+    let mut has_joined = false;
     loop {
         while PID.load(Ordering::SeqCst) != REQUESTED {
             thread::park();
         }
         if let Some((child, cgroup)) = &*REQUEST.lock()
-            && vfork(child, *cgroup, stack).is_err()
+            && join_pids(child, &mut has_joined)
+                .and_then(|()| vfork(child, *cgroup, stack))
+                .is_err()
         {
             PID.store(NONE, Ordering::SeqCst);
         }
         // The child may have been killed before it could.
         wake_caller();
     }
+}
+
+/// Selects the PID namespace of this thread's next child. An earlier run's may still be selected.
+fn join_pids(child: &Child, has_joined: &mut bool) -> io::Result<()> {
+    if let Some(namespaces) = child.namespaces {
+        move_into_link_name_space(borrow(namespaces.pid), None)?;
+    } else if *has_joined {
+        let own = open(c"/proc/self/ns/pid", OFlags::CLOEXEC, Mode::empty())?;
+        move_into_link_name_space(own.as_fd(), None)?;
+    }
+    *has_joined = child.namespaces.is_some();
+    Ok(())
 }
 
 #[expect(unsafe_code, reason = "clone has no safe wrapper")]
@@ -82,10 +98,6 @@ fn vfork(child: &Child, cgroup: Option<RawFd>, stack: Stack) -> io::Result<()> {
         child.become_command(true)
     }
 
-    // An agent gives namespaces to all of its runs or to none, so this never has to be undone.
-    if let Some(namespaces) = child.namespaces {
-        move_into_link_name_space(borrow(namespaces.pid), None)?;
-    }
     // SAFETY: the child does not allocate, and this thread is suspended while the child uses its
     // thread-local storage, the stack and the request.
     unsafe {

@@ -10,7 +10,7 @@ fn reused_shim_is_clean() {
     const DIRTY: &str = "ulimit -n 99; i=0; while [ $i -lt 100000 ]; do i=$((i + 1)); done; \
         if [ $VIEW = true ]; then touch /tmp/left /dev/left /dev/shm/left && ipcmk -Q; fi";
     const CLEAN: &str = "set -ex; test -z \"$SECRET\"; test $(ulimit -n) = 1024; \
-        if [ $VIEW = true ]; then test $$ = 2; test $(wc -l < /proc/sysvipc/msg) = 1; \
+        if [ $VIEW = true ]; then test $PPID = 0; test $(wc -l < /proc/sysvipc/msg) = 1; \
         for at in /tmp /dev /dev/shm; do test ! -e $at/left; done; fi";
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);

@@ -3,13 +3,16 @@
 #![expect(unsafe_code, reason = "a task is set up between fork and exec")]
 
 use std::collections::HashMap;
+use std::ffi::CString;
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mete_batch::step_helper::Sender;
 use mete_batch::submit::export::{Environment, environment};
+use mete_common::tmpdir;
 use mete_proto::exec::STEPS;
 use rustix::fs::{Access, Mode, access};
 use rustix::process::{self, Pid, Resource, Rlimit, Signal, WaitOptions};
@@ -81,6 +84,10 @@ impl Tasks {
                 launch
                     .binding
                     .gpu_variables(&launch.share, local, &launch.environment)?,
+            )
+            .env(
+                tmpdir::VARIABLE,
+                usable_tmpdir(&launch.environment, &stderr)?,
             )
             .env("SLURM_PROCID", task.rank.to_string())
             .env("SLURM_LOCALID", local.to_string())
@@ -190,6 +197,18 @@ impl Drop for Tasks {
             }
         }
     }
+}
+
+/// The step's `TMPDIR`, which is created if this node lacks it, or else the default.
+fn usable_tmpdir(variables: &Environment, stderr: impl AsFd) -> io::Result<&str> {
+    if let Some(name) = variables.get(tmpdir::VARIABLE) {
+        let path = CString::new(name.as_str())?;
+        if tmpdir::ensure(&path) {
+            return Ok(name);
+        }
+        tmpdir::warn(stderr, &path);
+    }
+    Ok(tmpdir::DEFAULT)
 }
 
 /// Sets a soft limit, at most to the hard one. `None` is unlimited.

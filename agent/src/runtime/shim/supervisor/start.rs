@@ -68,7 +68,9 @@ impl Supervisor {
             return Ok(());
         };
         let init = NamespaceInit::start(view).map_err(at("set up the task's namespaces"))?;
-        self.processes.exclude(init.process.pid());
+        if let Some(process) = &init.process {
+            self.processes.exclude(process.pid());
+        }
         self.init = Some(init);
         Ok(())
     }
