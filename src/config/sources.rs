@@ -174,6 +174,21 @@ fn file_of<S: Daemon>(named: Option<&PathBuf>) -> Outcome<Option<(PathBuf, Strin
     Ok(Some((path, text)))
 }
 
+/// A daemon's defaults, changed only by the environment variables that start with `prefix`.
+///
+/// # Errors
+/// `USAGE` with all errors.
+pub fn load_variables<S: Daemon>(prefix: &str) -> Outcome<S> {
+    let mut variables = variables();
+    variables.retain(|name, _| name.starts_with(prefix));
+    let mut errors = unknown_variables(&variables, &super::variables());
+    match Resolved::<S>::gather(None, &variables, &Flags::default()) {
+        Ok(resolved) if errors.is_empty() => return Ok(resolved.settings),
+        other => errors.extend(other.err().unwrap_or_default()),
+    }
+    Err(CliError::new(Code::Usage, errors.join("; ")))
+}
+
 /// Loads a daemon's settings without applying `--master`, `--context` or the current context.
 ///
 /// # Errors

@@ -14,7 +14,6 @@ use mete_agent::cri::Socket;
 use mete_agent::discover::separate::runtime_directory_of;
 use mete_agent::driver::AgentState;
 use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
-use mete_agent::runtime::view::View;
 use mete_broker::config::{Config as MasterConfig, Storage};
 use mete_broker::server::Listeners;
 use mete_cli::client::context::{ClientConfig, Context, config_path};
@@ -38,6 +37,8 @@ use super::fake_size::FakeSize;
 use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
 use super::{address_of, bind, machine, make_directory, publish};
+use crate::config::agent::Agent;
+use crate::config::sources::load_variables;
 use crate::values;
 
 /// Timeout for the cluster to become ready.
@@ -106,7 +107,7 @@ pub struct Dev {
     /// When the cluster is ready, print one JSON line with its masters and protocol versions
     #[arg(long)]
     pub ready_json: bool,
-    /// Another role for the batch framework to serve besides its default, `batch`; may be repeated
+    /// A role to create besides `batch`, `service` and `dev`; may be repeated
     #[arg(long = "role", value_name = "NAME")]
     pub roles: Vec<String>,
 }
@@ -192,6 +193,7 @@ impl DevCluster {
     /// A component could not start, or `TIMED_OUT`.
     pub async fn start(settings: &Settings) -> Outcome<Self> {
         let started = Instant::now();
+        let agent = Box::new(load_variables::<Agent>("METE_TASKS__")?.agent);
         if !settings.insecure
             && !rustix::process::geteuid().is_root()
             && let Err(error) = mete_client::owner::restrict_servers()
@@ -232,7 +234,7 @@ impl DevCluster {
             })
             .await?;
         make_roles(&client, &settings.roles).await?;
-        cluster.spawn_agents(settings, &home).await?;
+        cluster.spawn_agents(settings, &home, &agent).await?;
         cluster.spawn_fakes(settings);
         if settings.batch {
             cluster.spawn_batch(settings, &home).await?;
@@ -334,7 +336,12 @@ impl DevCluster {
         Ok((listener, published))
     }
 
-    async fn spawn_agents(&mut self, settings: &Settings, home: &Path) -> Outcome {
+    async fn spawn_agents(
+        &mut self,
+        settings: &Settings,
+        home: &Path,
+        base: &mete_agent::config::Config,
+    ) -> Outcome {
         let parts = machine::divide(home, settings.nodes)?;
         // A separate directory, so that dev clusters on one machine do not count each other's runs.
         let run_directory = runtime_directory_of(home).map_err(|error| {
@@ -345,11 +352,9 @@ impl DevCluster {
         for (number, part) in (1_u32..).zip(parts) {
             let name = format!("n{number}");
             let (listener, published) = self.bind_component().await?;
-            let mut config = mete_agent::config::Config::new(
-                vec![self.address.clone()],
-                mete_client::dialer(),
-                home.join(&name),
-            );
+            let mut config = base.clone();
+            config.masters = vec![self.address.clone()];
+            config.state_directory = home.join(&name);
             let profile = Profile {
                 kind: MemberKind::Agent.into(),
                 name: name.clone(),
@@ -362,10 +367,10 @@ impl DevCluster {
                 config.device_settings.gpus.offer = mete_agent::device::gpu::Selector::All;
             }
             config.part = part;
-            // The same with and without root.
-            config.view = View::Host;
             config.node_address = published;
-            config.containers.clone_from(&settings.containers);
+            if !matches!(settings.containers, Socket::Usual) {
+                config.containers.clone_from(&settings.containers);
+            }
             config.variables = super::agent::variables(&config.masters);
             config.run_directory = Some(run_directory.clone());
             let stopped = self.stopped(Stop::All);
@@ -412,6 +417,7 @@ impl DevCluster {
             }
         }
         let mut config = mete_batch::Config::new(vec![self.address.clone()], roles);
+        config.roles.all = true;
         config.session.service_address = published;
         let profile = Profile {
             kind: MemberKind::Framework.into(),
