@@ -77,6 +77,10 @@ pub(crate) struct Blocked {
     pub never_met: bool,
     /// The condition of its dependency that blocks it.
     pub unmet: Option<String>,
+    /// The positions of the conditions that are not met yet.
+    pub open: Vec<u32>,
+    /// The positions of the conditions that can never be met.
+    pub failed: Vec<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -427,6 +431,14 @@ impl Job {
                     .and_then(|it| it.unmet.clone())
                     .unwrap_or_default(),
             ),
+            open_dependencies: self
+                .blocked
+                .as_ref()
+                .map_or_else(Vec::new, |it| it.open.clone()),
+            failed_dependencies: self
+                .blocked
+                .as_ref()
+                .map_or_else(Vec::new, |it| it.failed.clone()),
             redacted: false,
             time_limit_ms: self.spec.time_limit_ms,
             nodes: Vec::new(),

@@ -337,6 +337,8 @@ pub(crate) fn would_block(jobs: &JobTable, job: &Job, now: Timestamp) -> Option<
         detail,
         never_met: false,
         unmet: None,
+        open: Vec::new(),
+        failed: Vec::new(),
     })
 }
 
@@ -347,12 +349,23 @@ pub(super) fn blocked(
     now: Timestamp,
 ) -> (Option<Blocked>, Option<Timestamp>) {
     let conditions = job.spec.conditions.clone().unwrap_or_default();
+    let depends = &job.depends.conditions;
+    let states: Vec<_> = depends
+        .iter()
+        .map(|it| status(jobs, job, it, now))
+        .collect();
+    let positions = |wanted: Status| -> Vec<u32> {
+        let matching = (0..).zip(&states).filter(|(_, it)| it.0 == wanted);
+        matching.map(|(position, _)| position).collect()
+    };
     let because = |code, detail: String| {
         Some(Blocked {
             code,
             detail,
             never_met: false,
             unmet: None,
+            open: positions(Status::Open),
+            failed: positions(Status::Never),
         })
     };
     if job.ownership == Ownership::Claimed {
@@ -374,8 +387,7 @@ pub(super) fn blocked(
     let mut later = None;
     let mut open = None;
     let (mut any_met, mut all_never, mut never) = (false, true, None);
-    for condition in &job.depends.conditions {
-        let (state, again) = status(jobs, job, condition, now);
+    for (condition, &(state, again)) in depends.iter().zip(&states) {
         later = later.into_iter().chain(again).min();
         any_met |= state == Status::Met;
         all_never &= state == Status::Never;
@@ -407,6 +419,8 @@ pub(super) fn blocked(
         code: Code::Dependency,
         detail,
         never_met,
+        open: positions(Status::Open),
+        failed: positions(Status::Never),
         unmet: never
             .filter(|_| never_met)
             .or(open)

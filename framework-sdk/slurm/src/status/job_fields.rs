@@ -253,7 +253,7 @@ fn excluded_nodes(row: &Row) -> String {
     hostlist::compress(&lists.flat_map(|it| it.split('|')).collect::<Vec<_>>())
 }
 
-/// The conditions of a blocked job. Only the one that the framework reports has a known status.
+/// The conditions of a blocked job. An older framework reports the status of only one.
 fn dependency(row: &Row) -> Value {
     let summary = &row.job.summary;
     let is_blocked = !summary.waits.is_empty() || !row.element.reason.is_empty();
@@ -266,23 +266,27 @@ fn dependency(row: &Row) -> Value {
     let given: Dependency = given
         .and_then(|it| it.dependency.parse().ok())
         .unwrap_or_default();
-    let conditions = given.conditions.into_iter().map(|mut condition| {
-        let original = condition.to_string();
-        let is_reported = legacy::errors::is_unmet(
-            summary.unmet_dependency.as_deref(),
-            &summary.waits_detail,
-            &original,
-        );
-        let status = match (is_reported, row.job.dependency_never_met()) {
-            (true, true) => "(failed)",
-            (true, false) => "(unfulfilled)",
-            (false, _) => "",
-        };
-        if let Condition::Job { job, .. } = &mut condition {
-            job.drain(..job.rfind('-').map_or(0, |at| at + 1));
-        }
-        condition.to_string().replace('/', "_") + status
-    });
+    let conditions = (0_u32..)
+        .zip(given.conditions)
+        .map(|(position, mut condition)| {
+            let original = condition.to_string();
+            let is_reported = legacy::errors::is_unmet(
+                summary.unmet_dependency.as_deref(),
+                &summary.waits_detail,
+                &original,
+            );
+            let status = match (is_reported, row.job.dependency_never_met()) {
+                _ if summary.failed_dependencies.contains(&position) => "(failed)",
+                _ if summary.open_dependencies.contains(&position) => "(unfulfilled)",
+                (true, true) => "(failed)",
+                (true, false) => "(unfulfilled)",
+                (false, _) => "",
+            };
+            if let Condition::Job { job, .. } = &mut condition {
+                job.drain(..job.rfind('-').map_or(0, |at| at + 1));
+            }
+            condition.to_string().replace('/', "_") + status
+        });
     optional(
         conditions
             .collect::<Vec<_>>()
