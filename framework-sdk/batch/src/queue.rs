@@ -246,7 +246,7 @@ impl Queue {
             return Err(Refused::field("spec.command", "the job has no command"));
         }
         if key.len() > 128 {
-            return Err(Refused::field("key", "must be at most 128 bytes"));
+            return Err(Refused::field("key", "key: must be at most 128 bytes"));
         }
         let job =
             Job::new(number, spec, key, now).map_err(|bad| Refused::field(bad.field, bad.fault))?;

@@ -233,11 +233,7 @@ impl Api {
 
 /// Rejects at submission what the broker would reject at launch.
 pub(crate) fn check_launch(spec: &wire::JobSpec) -> Result<(), Refused> {
-    demand::shape(spec).map_err(|faults| {
-        let first = faults.list().first();
-        let detail = first.map_or_else(|| faults.to_string(), |first| first.fault.clone());
-        Refused::field("spec.shape", detail)
-    })?;
+    demand::shape(spec).map_err(|faults| Refused::field("spec.shape", faults.to_string()))?;
     let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
     crate::task_spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
     demand::claim(&job, 1, 0, false)
@@ -289,7 +285,7 @@ impl BatchService for Api {
         let caller = Caller::of(&request);
         let request = request.into_inner();
         let Some(mut spec) = request.spec else {
-            return Err(Refused::field("spec", "must be given").into());
+            return Err(Refused::field("spec", "spec: must be given").into());
         };
         let input = Input::read(&request.input).map_err(|fault| Refused::field("input", fault))?;
         if let Some(rights) = caller.rights() {
@@ -638,7 +634,7 @@ fn check_jobs(jobs: &[String]) -> Result<(), Refused> {
     }
     Err(Refused::field(
         "jobs",
-        "must list 1 to 10000 jobs or elements",
+        "jobs: must list 1 to 10000 jobs or elements",
     ))
 }
 
