@@ -11,7 +11,7 @@ use mete_cli::globals::Globals;
 use mete_cli::objects::framework_of;
 use mete_cli::output::shared::{ResourcesView, ShapeView};
 use mete_cli::output::view::{Time, non_empty};
-use mete_cli::output::{Listing, Table, View, display, view};
+use mete_cli::output::{Listing, Table, View, display, note, view};
 use mete_model::quota::Band;
 use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::object::Object as Content;
@@ -250,8 +250,15 @@ fn offers(framework: &Framework) -> String {
 
 async fn target(client: &Client, name: &str) -> Outcome<Framework> {
     let object = client.cluster.target(Kind::Framework, name).await?;
-    framework_of(object)
-        .ok_or_else(|| CliError::new(Code::NotFound, format!("no framework '{name}'")))
+    let framework = framework_of(object)
+        .ok_or_else(|| CliError::new(Code::NotFound, format!("no framework '{name}'")))?;
+    if name != framework.name && name != framework.id {
+        note(&format!(
+            "warning: '{name}' is taken as short for framework {}; use the full name or id in scripts",
+            framework.name
+        ));
+    }
+    Ok(framework)
 }
 
 async fn show(client: &Client, name: &str) -> Outcome {

@@ -125,6 +125,17 @@ fn named(handle: &Handle, kind: wire::Kind, field: &str, name: &str) -> Result<C
     find::find_strict(&handle.state(), kind, name)
 }
 
+/// The framework's name if `given` only abbreviates its name or id, and otherwise empty.
+#[must_use]
+pub fn expanded_name(handle: &Handle, framework: FrameworkId, given: &str) -> String {
+    let name = super::rows::framework_name(&handle.state(), framework);
+    if given == name || given == framework.to_string() {
+        String::new()
+    } else {
+        name
+    }
+}
+
 /// A framework's live runs.
 #[must_use]
 pub fn still_ending(handle: &Handle, framework: FrameworkId) -> Vec<RunId> {

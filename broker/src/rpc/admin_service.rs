@@ -407,6 +407,7 @@ impl AdminService for Admin {
     ) -> Result<Response<wire::RemoveFrameworkResponse>, Status> {
         let (caller, actor, request) = with_actor(request);
         let framework = object::framework(&self.handle, "framework", &request.framework)?;
+        let expanded_name = object::expanded_name(&self.handle, framework, &request.framework);
         let command = Command::RemoveFramework { framework, actor };
         let (revision, verdict) = self.apply(&caller, command, request.dry_run).await?;
         let killing = if let Verdict::TornDown(killing) = verdict {
@@ -416,6 +417,7 @@ impl AdminService for Admin {
         };
         Ok(Response::new(wire::RemoveFrameworkResponse {
             revision,
+            expanded_name,
             killing: bounded(&killing),
             killing_total: killing.len() as u64,
         }))
