@@ -12,6 +12,7 @@ use mete_cli::objects::framework_of;
 use mete_cli::output::shared::{ResourcesView, ShapeView};
 use mete_cli::output::view::{Time, non_empty};
 use mete_cli::output::{Listing, Table, View, display, note, view};
+use mete_common::shell::quote;
 use mete_model::quota::Band;
 use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::object::Object as Content;
@@ -357,7 +358,7 @@ fn per_task(claim: &Claim) -> String {
 
 async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
     if flags.suppress.is_empty() && flags.revive.is_empty() {
-        let set = format!("mete framework set {}", flags.framework);
+        let set = format!("mete framework set {}", quote(&flags.framework));
         return Err(CliError::new(Code::Usage, "missing --suppress or --revive")
             .next(format!("{set} --suppress"), "stop its offers")
             .next(format!("{set} --revive"), "resume its offers"));

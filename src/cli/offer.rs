@@ -7,6 +7,7 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::shared::ResourcesView;
 use mete_cli::output::view::Time;
 use mete_cli::output::{Listing, Table, View, display, view};
+use mete_common::shell::quote;
 use mete_model::{Bytes, Code, MilliCpu};
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object, OfferRow, RescindOffersRequest};
@@ -135,7 +136,7 @@ fn slow_frameworks(frameworks: &[Object]) -> String {
         "frameworks holding offers > {} on average:  {}   mete framework show {}",
         display::span(LONG_HOLD_MS),
         all.join(", "),
-        slowest.name
+        quote(&slowest.name)
     )
 }
 

@@ -12,6 +12,7 @@ use mete_cli::output::{View, display, note, view};
 use mete_cli::{objects, tasks};
 use mete_client::admin::SERVES_LABEL;
 use mete_client::security::Credentials;
+use mete_common::shell::quote;
 use mete_model::{Code, Span, legacy};
 use mete_proto::admin::v1::{Filter, Framework, Kind, SetFrameworkRequest, Task};
 use mete_state::ACCESS_LEVEL;
@@ -137,7 +138,8 @@ async fn suppress(client: &Client, frameworks: &[&Framework]) -> Outcome<bool> {
         client.cluster.call(call).await?;
         let name = &it.name;
         note(&format!(
-            "suppressed {name}; to undo: mete framework set {name} --revive"
+            "suppressed {name}; to undo: mete framework set {} --revive",
+            quote(&name)
         ));
         has_changed = true;
     }

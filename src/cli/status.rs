@@ -9,6 +9,7 @@ use mete_cli::output::shared::ResourcesView;
 use mete_cli::output::view::Time;
 use mete_cli::output::{View, display, view};
 use mete_client::security::Credentials;
+use mete_common::shell::quote;
 use mete_model::{Bytes, MilliCpu};
 use mete_proto::admin::v1::GetStatusResponse;
 
@@ -95,7 +96,10 @@ fn text(status: &GetStatusResponse, unavailable: &[(String, String, u64)]) -> St
     lines.extend([("waiting", waiting), ("frameworks", frameworks)]);
     for (index, (name, state, since)) in unavailable.iter().take(MAX_NAMED_NODES).enumerate() {
         let ago = display::ago(*since);
-        let text = format!("node {name} is {state} for {ago}   mete why node {name}");
+        let text = format!(
+            "node {name} is {state} for {ago}   mete why node {}",
+            quote(&name)
+        );
         lines.push((if index == 0 { "look at" } else { " " }, text));
     }
     // It is not among the warnings, because an open cluster passes `--check`.

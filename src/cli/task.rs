@@ -14,6 +14,7 @@ use mete_cli::output::shared::{ResourcesView, UsageView, exit_code, exit_signal}
 use mete_cli::output::view::Time;
 use mete_cli::output::{Listing, Table, View, display, note, view};
 use mete_cli::tasks::{LIVE, find, of, reference, run_name};
+use mete_common::shell::quote;
 use mete_model::details::GpuUsage;
 use mete_model::{Bytes, Code, MilliCpu, Span};
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Object, Task};
@@ -154,8 +155,10 @@ pub async fn source(client: &Client, name: &str) -> Outcome<Source> {
             "{label} has ended: {phase} {} ago",
             display::ago(task.ended_ms)
         );
-        return Err(CliError::new(Code::AlreadyTerminal, message)
-            .next(format!("mete task logs {label}"), "show its output"));
+        return Err(CliError::new(Code::AlreadyTerminal, message).next(
+            format!("mete task logs {}", quote(&label)),
+            "show its output",
+        ));
     }
     Source::new(&label, Some(&reference(&task)), &task.node_address)
 }

@@ -12,6 +12,7 @@ use mete_cli::output::Style;
 use mete_cli::output::checks::{Check, Found, any_fails, listing};
 use mete_client::address::publish;
 use mete_client::{AuthError, cause_of, connect, root_cause};
+use mete_common::shell::quote;
 use mete_model::cause::ErrorCause;
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Content;
@@ -66,7 +67,7 @@ pub async fn run(flags: &Flags<Agent>, globals: &Globals, style: &Style) -> Outc
                 "registration",
                 Found::Warn,
                 detail,
-                format!("mete why node {node}"),
+                format!("mete why node {}", quote(&node)),
             ));
         }
         checks.extend(holder.map(|holder| {
@@ -314,7 +315,7 @@ fn registration_row(name: &str, node: Option<Node>) -> Check {
     };
     let (detail, fix) = (
         format!("{name} is {}", node.state),
-        format!("mete why node {name}"),
+        format!("mete why node {}", quote(&name)),
     );
     if !node.problems.is_empty() {
         row(
@@ -346,8 +347,10 @@ fn name_row(name: &str, registered: Option<&str>, holder: &Option<Node>) -> Chec
                 "{name} is unreachable as agent {id} and may still run tasks: this agent is \
                  refused unless it listens on the same routable IP address"
             );
-            let fix =
-                format!("choose another --name, or if those tasks are gone: mete node rm {name}");
+            let fix = format!(
+                "choose another --name, or if those tasks are gone: mete node rm {}",
+                quote(&name)
+            );
             Check::new("name", Found::Warn, detail, fix)
         }
         ("unreachable", _) => {

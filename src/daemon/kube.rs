@@ -14,6 +14,7 @@ use mete_cli::output::{Style, note};
 use mete_cli::signals::stop_signal;
 use mete_client::security::Credentials;
 use mete_client::security::wire::{MemberKind, Rights};
+use mete_common::shell::quote;
 use mete_model::Code;
 
 pub(crate) use self::manifests::ManifestsView;
@@ -122,7 +123,10 @@ fn require_privileged(rights: &Rights, name: &str) -> Outcome {
 }
 
 fn token_command(name: &str) -> String {
-    format!("mete token create framework --name {name} --privileged")
+    format!(
+        "mete token create framework --name {} --privileged",
+        quote(&name)
+    )
 }
 
 async fn serve(settings: &Kube, scheme: &str) -> Outcome {

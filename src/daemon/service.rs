@@ -7,6 +7,7 @@ use mete_cli::client::{Cluster, preflight};
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::note;
 use mete_cli::signals::stop_signal;
+use mete_common::shell::quote;
 use mete_model::Code;
 use mete_model::quota::Band;
 use mete_proto::convert::write_band;
@@ -46,7 +47,8 @@ pub async fn start(settings: &Service) -> Outcome {
     let Service { name, count, .. } = settings;
     note(&format!(
         "keeping {count} '{name}' tasks running; they outlive this process, so stop them with: \
-         mete framework rm {name}"
+         mete framework rm {}",
+        quote(&name)
     ));
     loop {
         let ended = mete_service::run(settings.config(), stop_signal()).await;

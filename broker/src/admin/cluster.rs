@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
 
+use mete_common::shell::quote;
 use mete_model::quota::Charge;
 use mete_model::{AgentId, Span};
 use mete_proto::admin::v1 as wire;
@@ -344,7 +345,10 @@ fn warnings(
         ));
     }
     for name in unreachable.iter().take(MAX_NAMED) {
-        list.push(format!("node {name} is unreachable: mete why node {name}"));
+        list.push(format!(
+            "node {name} is unreachable: mete why node {}",
+            quote(&name)
+        ));
     }
     if unreachable.len() > MAX_NAMED {
         let more = unreachable.len() - MAX_NAMED;

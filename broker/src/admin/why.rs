@@ -17,6 +17,7 @@ mod task;
 use mete_allocator::explain::Explanation;
 use mete_allocator::{Bound, Short, Waiting};
 use mete_client::Caller;
+use mete_common::shell::quote;
 use mete_model::{Claim, Code, FrameworkId, Timestamp};
 use mete_proto::convert::{At, whole};
 use mete_proto::explain::v1 as wire;
@@ -297,8 +298,8 @@ fn helps(
     framework: &str,
     role: &str,
 ) -> Vec<wire::Help> {
-    let show = format!("mete framework show {framework}");
-    let revive = format!("mete framework set {framework} --revive={role}");
+    let show = format!("mete framework show {}", quote(&framework));
+    let revive = format!("mete framework set {} --revive={role}", quote(&framework));
     let free = || {
         help(
             "wait",

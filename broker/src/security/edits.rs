@@ -6,6 +6,7 @@ use mete_client::security::wire::change_access_request::Change;
 use mete_client::security::wire::{
     Grant, Grants, JoinRequest, Member, MemberKind, Profile, Rank, Token,
 };
+use mete_common::shell::quote;
 use mete_model::{Code, RolePath};
 use mete_state::State;
 use mete_state::access::AccessWrite;
@@ -301,7 +302,8 @@ pub(crate) fn join(
     if present.is_some() {
         let member = format!("{}:{}", kind_word(kind), profile.name);
         let detail = format!(
-            "{member} is already enrolled; to replace it, an admin first runs: mete access rm {member}"
+            "{member} is already enrolled; to replace it, an admin first runs: mete access rm {}",
+            quote(&member)
         );
         return Err(Refusal::new(Code::AlreadyExists, detail));
     }

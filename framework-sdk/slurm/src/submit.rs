@@ -4,6 +4,7 @@ use std::path::Path;
 
 use mete_batch::submit::directives::directives;
 use mete_batch::submit::{Outcome, SubmitError, Submitter, script};
+use mete_common::shell::quote;
 use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::Code;
 
@@ -97,7 +98,7 @@ fn report(
         let more = others.len().saturating_sub(MAX_LISTED_LINES);
         error = error.detail(format!("and {more} more: mete batch convert shows them"));
     }
-    let command = format!("mete submit --lenient {}", path.display());
+    let command = format!("mete submit --lenient {}", quote(&path.display()));
     Err(error.next(command, "ignore these lines"))
 }
 
@@ -115,19 +116,10 @@ pub fn converted(text: &str, translated: &translate::Translated) -> String {
             script += &format!("{line}\n");
         } else if std::mem::take(&mut open) {
             for flag in translated.lines().chain(translated.environment_lines().0) {
-                let words: Vec<String> = flag.iter().map(|word| quoted(word)).collect();
+                let words: Vec<String> = flag.iter().map(quote).collect();
                 script += &format!("#BATCH {}\n", words.join(" "));
             }
         }
     }
     script
-}
-
-fn quoted(word: &str) -> String {
-    let plain = |letter: char| letter.is_ascii_alphanumeric() || "-_=.,:/%@+".contains(letter);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
 }

@@ -5,6 +5,7 @@ mod backoff;
 pub mod fs;
 pub mod metrics;
 pub mod notice_file;
+pub mod shell;
 pub mod suggest;
 pub mod text_file;
 pub mod tmpdir;

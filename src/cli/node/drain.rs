@@ -8,6 +8,7 @@ use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::progress::Progress;
 use mete_cli::output::{View, display, note};
+use mete_common::shell::quote;
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::{DrainNodeRequest, DrainNodeResponse, Kind, Node};
 
@@ -172,7 +173,7 @@ fn is_drained(node: &Node) -> Outcome<bool> {
         Err(CliError::new(Code::NodeUnreachable, text)
             .detail("the drain continues when its agent returns")
             .next(
-                format!("mete node rm {name}"),
+                format!("mete node rm {}", quote(&name)),
                 "remove it if the machine is down for good",
             ))
     } else {
@@ -185,9 +186,12 @@ fn timed_out(name: &str) -> CliError {
         Code::TimedOut,
         format!("node {name} is not drained yet; the drain continues"),
     )
-    .next(format!("mete node show {name}"), "list its remaining tasks")
     .next(
-        format!("mete node drain {name} --cancel"),
+        format!("mete node show {}", quote(&name)),
+        "list its remaining tasks",
+    )
+    .next(
+        format!("mete node drain {} --cancel", quote(&name)),
         "cancel the drain",
     )
 }

@@ -8,6 +8,7 @@ use mete_cli::logs::Source;
 use mete_cli::output::note;
 use mete_cli::sessions::relay::{RelayOptions, SessionEnd, code, feed, relay};
 use mete_cli::sessions::{open, terminal};
+use mete_common::shell::quote;
 use mete_model::{Code, Exit};
 use mete_sdk::node::Session;
 
@@ -63,8 +64,10 @@ pub async fn attach(client: &Client, source: &Source, flags: &TaskAttach) -> Out
             let message = format!(
                 "lost the connection to {label}: it has ended, or its runtime is unavailable"
             );
-            Err(CliError::new(Code::ExitUnknown, message)
-                .next(format!("mete task show {label}"), "check its state"))
+            Err(CliError::new(Code::ExitUnknown, message).next(
+                format!("mete task show {}", quote(&label)),
+                "check its state",
+            ))
         }
         AttachEnd::Left(code) => Ok(code),
     }
@@ -95,7 +98,7 @@ pub async fn converse(
     if stdin && !session.takes_input {
         let message = format!("{label} accepts no input: it was started without stdin");
         return Err(CliError::new(Code::Unsupported, message).next(
-            format!("mete task exec {label} -i -- …"),
+            format!("mete task exec {} -i -- …", quote(&label)),
             "run another command in the task",
         ));
     }
@@ -114,7 +117,7 @@ pub async fn converse(
     };
     let left = || {
         note(&format!("-- detached; {label} keeps running --"));
-        note(&format!("  reattach: mete task attach {label}"));
+        note(&format!("  reattach: mete task attach {}", quote(&label)));
     };
     Ok(match relay(source, session, options).await? {
         SessionEnd::Ended(exit) => AttachEnd::Ended(exit),

@@ -11,6 +11,7 @@ use mete_cli::output::{View, note, out_bytes, reader_is_gone, view};
 use mete_cli::sessions::relay::code;
 use mete_cli::sessions::{open, refused, terminal};
 use mete_common::archive::{Destination, pack, split};
+use mete_common::shell::quote;
 use mete_model::{Code, Exit};
 use mete_sdk::node::{Exec, SessionEvent};
 use tokio::sync::mpsc;
@@ -97,7 +98,11 @@ pub async fn copy(client: &Client, flags: TaskCopy) -> Outcome {
         }
         (Side::Remote(..), Side::Remote(..)) => {
             let message = "cannot copy directly between two tasks";
-            let piped = format!("mete task cp {from} - | mete task cp - {to}");
+            let piped = format!(
+                "mete task cp {} - | mete task cp - {}",
+                quote(&from),
+                quote(&to)
+            );
             return Err(CliError::new(Code::Usage, message).next(piped, "copy through a pipe"));
         }
         (Side::Archive | Side::Local(_), Side::Archive | Side::Local(_)) => {
@@ -241,7 +246,10 @@ impl Tar<'_> {
             CliError::new(Code::Unsupported, message)
                 .detail(error.message)
                 .next(
-                    format!("mete task exec {label} -i -- sh -c 'cat > FILE' < FILE"),
+                    format!(
+                        "mete task exec {} -i -- sh -c 'cat > FILE' < FILE",
+                        quote(&label)
+                    ),
                     "copy one file without tar",
                 )
         })?;

@@ -7,6 +7,7 @@ use mete_cli::logs::Source;
 use mete_cli::output::{View, view};
 use mete_cli::sessions::relay::{RelayOptions, SessionEnd, code, relay};
 use mete_cli::sessions::{open, terminal};
+use mete_common::shell::quote;
 use mete_model::cause::ErrorCause;
 use mete_model::{Code, Exit};
 use mete_sdk::node::Exec;
@@ -103,7 +104,7 @@ pub async fn exec(
             let message = format!("{} ended, which stopped the command", source.label);
             let error = CliError::new(Code::AlreadyTerminal, message).exit(exit::METE_FAILED);
             Err(error.next(
-                format!("mete task show {}", source.label),
+                format!("mete task show {}", quote(&source.label)),
                 "see how it ended",
             ))
         }

@@ -10,6 +10,7 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::logs::Source;
 use mete_cli::output::{Table, note, view};
 use mete_cli::sessions::{agent, refused};
+use mete_common::shell::quote;
 use mete_model::Code;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -87,7 +88,11 @@ async fn listen(source: &Source, pair: PortPair) -> Outcome<TcpListener> {
         };
         let message = format!("cannot listen at 127.0.0.1:{}: {error}", pair.local);
         CliError::new(code, message).next(
-            format!("mete task port-forward {} 0:{}", source.label, pair.remote),
+            format!(
+                "mete task port-forward {} 0:{}",
+                quote(&source.label),
+                pair.remote
+            ),
             "use any free port",
         )
     })

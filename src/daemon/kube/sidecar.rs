@@ -11,6 +11,7 @@ use mete_client::admin::Cluster;
 use mete_client::security::Credentials;
 use mete_client::security::rights::is_within;
 use mete_common::metrics::readiness;
+use mete_common::shell::quote;
 use mete_kubernetes::check::missing_role;
 use mete_kubernetes::sidecar::{Election, EnrolError, StoredCredentials};
 use mete_kubernetes::{Config, Error};
@@ -107,7 +108,7 @@ async fn enrol(stored: &StoredCredentials, config: &Config) -> Outcome<Option<Cr
 fn with_token_hint(error: CliError, name: &str) -> CliError {
     error
         .next(
-            format!("mete access rm framework:{name}"),
+            format!("mete access rm framework:{}", quote(&name)),
             "revoke the old credentials, if any",
         )
         .next(token_command(name), "issue a token")

@@ -3,6 +3,7 @@
 use mete_allocator::explain::{Explanation, ahead, explain};
 use mete_allocator::usage::role_ahead;
 use mete_allocator::{Reservation, Short};
+use mete_common::shell::quote;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Span, TaskPhase, Timestamp};
 use mete_proto::explain::v1 as wire;
 use mete_state::{ClaimRecord, Run, State};
@@ -299,7 +300,7 @@ fn build_response(
         .splice(0..0, shadow.map(|it| expected(it, now)));
     let claim_name = format!("{name}/{}", record.claim.id);
     if !nodes {
-        let command = format!("mete why claim {claim_name} --nodes");
+        let command = format!("mete why claim {} --nodes", quote(&claim_name));
         answer
             .helps
             .push(help("change", "see why each node does not fit", command));
@@ -638,7 +639,7 @@ fn without_claims(
     ];
     let title = format!("{name}  {state}");
     let mut answer = response(handle.state().revision(), title, state, reasons);
-    let command = format!("mete task list --label job={name}");
+    let command = format!("mete task list --label job={}", quote(&name));
     answer.helps.push(help("wait", "see its tasks", command));
     Ok(answer)
 }

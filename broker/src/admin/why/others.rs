@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mete_allocator::unavailable::tasks_when_empty;
+use mete_common::shell::quote;
 use mete_model::resources::Shortage;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Resources, RolePath, Timestamp};
 use mete_proto::explain::v1 as wire;
@@ -182,7 +183,7 @@ pub(super) async fn framework(
         None => vec![help(
             "change",
             "declare claims",
-            format!("mete framework show {name}"),
+            format!("mete framework show {}", quote(&name)),
         )],
     };
     Ok(answer)
@@ -361,10 +362,14 @@ pub(super) async fn node(
         .helps
         .push(if agent.condition == AgentCondition::Unreachable {
             let text = "restart its agent, or remove the node permanently";
-            help("admin", text, format!("mete node rm {name}"))
+            help("admin", text, format!("mete node rm {}", quote(&name)))
         } else if agent.deactivation().is_some() {
             let text = "allow new tasks on the node";
-            help("admin", text, format!("mete node reactivate {name}"))
+            help(
+                "admin",
+                text,
+                format!("mete node reactivate {}", quote(&name)),
+            )
         } else if unhealthy.is_some() {
             help(
                 "admin",
@@ -375,7 +380,7 @@ pub(super) async fn node(
             help(
                 "wait",
                 "list the node's tasks",
-                format!("mete task list --node {name}"),
+                format!("mete task list --node {}", quote(&name)),
             )
         });
     Ok(answer)

@@ -1,6 +1,7 @@
 //! Explains the current phase of a run.
 
 use mete_client::Caller;
+use mete_common::shell::quote;
 use mete_model::{Code, Exit, FrameworkId, RunId, Span, TaskPhase, Timestamp};
 use mete_proto::explain::v1 as wire;
 use mete_state::{Agent, AgentCondition, Run, State};
@@ -69,15 +70,17 @@ pub(super) async fn run(
         let show = format!("mete ticket show {}", ticket.id);
         answer.helps.push(help("wait", "see the preemption", show));
     }
-    let logs = format!("mete task logs {name}/{id}");
+    let logs = format!("mete task logs {}", quote(&format!("{name}/{id}")));
     if !state.is_pod(&run.spec) {
         answer.helps.push(help("wait", "see its output", logs));
     }
     if agent.is_some_and(|agent| agent.condition == AgentCondition::Unreachable) {
         let text = "if the node will not return, remove it: its tasks become lost";
-        answer
-            .helps
-            .push(help("admin", text, format!("mete node rm {node}")));
+        answer.helps.push(help(
+            "admin",
+            text,
+            format!("mete node rm {}", quote(&node)),
+        ));
     }
     Ok(answer)
 }

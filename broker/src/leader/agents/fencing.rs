@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 
+use mete_common::shell::quote;
 use mete_model::{Code, Inventory, Span};
 use mete_state::command::AdmitAgent;
 use mete_state::{Agent, AgentCondition, State};
@@ -131,7 +132,8 @@ impl Agents {
         (!is_same_host && may_have_processes(state, holder)).then(|| {
             let detail = format!(
                 "node name {name} belongs to agent {id}, which is unreachable and may still run \
-                 tasks (if they are gone, run `mete node rm {name}`); choose another --name"
+                 tasks (if they are gone, run `mete node rm {}`); choose another --name",
+                quote(&name)
             );
             Refusal::new(Code::InUse, detail)
         })

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use mete_common::shell::quote;
 use mete_sdk::model::Span;
 use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
 
@@ -67,7 +68,8 @@ pub(super) fn check_reachable(job: &Job, positions: &[usize]) -> Result<(), Refu
     };
     let detail = format!(
         "nothing was requeued: node {node} is unreachable and the job may still run there; if \
-         the machine is down for good, run `mete node rm {node}`"
+         the machine is down for good, run `mete node rm {}`",
+        quote(&node)
     );
     Err(Refused::new(Code::NodeUnreachable, detail))
 }

@@ -3,6 +3,7 @@
 
 mod lookup;
 
+use mete_common::shell::quote;
 use mete_kubernetes::why::Known;
 use mete_model::Code;
 use mete_proto::admin::v1::{Filter, Kind, Task};
@@ -110,8 +111,10 @@ async fn waiting(
             ));
         }
         Some(node) if reasons.is_empty() => {
-            let detail =
-                format!("the pod is bound to {node} but has no grant; see mete node show {node}");
+            let detail = format!(
+                "the pod is bound to {node} but has no grant; see mete node show {}",
+                quote(&node)
+            );
             reasons.push(reason(Code::NotDecided.as_str(), "node", detail));
         }
         Some(_) | None => {}

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use mete_common::shell::quote;
 use mete_proto::admin::v1::{Filter, Kind, Node};
 use tokio::net::TcpStream;
 
@@ -25,9 +26,7 @@ pub(super) async fn find(client: &Client, nodes: &[Node]) -> Outcome<Vec<String>
         let name = &framework.name;
         match framework.state.as_str() {
             "connected" => servers.push((format!("framework {name}"), framework.service_address)),
-            "disconnected" => problems.push(format!(
-                "framework {name} is disconnected: start it, or end it and its tasks with mete framework rm {name}"
-            )),
+            "disconnected" => problems.push(format!("framework {name} is disconnected: start it, or end it and its tasks with mete framework rm {}", quote(&name))),
             _ => {}
         }
     }

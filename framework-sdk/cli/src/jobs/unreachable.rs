@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mete_common::shell::quote;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobState};
 use mete_proto::explain::v1::{ExplainResponse, Help};
@@ -61,6 +62,6 @@ pub fn explain(answer: &mut ExplainResponse, elements: &[Element], limit_ms: u64
     answer.helps.extend(named.map(|node| Help {
         who: "admin".to_owned(),
         text: "if the machine is down for good, remove it to free the job".to_owned(),
-        command: format!("mete node rm {node}"),
+        command: format!("mete node rm {}", quote(&node)),
     }));
 }

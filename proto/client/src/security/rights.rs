@@ -109,7 +109,10 @@ impl RightsExt for Rights {
         } else if !self.run.is_empty() && rank > Rank::User {
             "a task holds at most the rank user".to_owned()
         } else {
-            format!("an admin can grant it: mete access grant {word} --user {user}{flag}")
+            format!(
+                "an admin can grant it: mete access grant {word} --user {}{flag}",
+                mete_common::shell::quote(&user)
+            )
         };
         let location = if rank == Rank::Admin {
             ", which counts on a master's machine or with a user token"
