@@ -234,6 +234,8 @@ pub struct PeerHealth {
     pub state_broken: bool,
     /// The result of that check, for comparison at the same log index.
     pub checked: Option<StateDigest>,
+    /// Its host's clock. Earlier releases do not report it.
+    pub wall: Option<Timestamp>,
 }
 
 impl PeerHealth {
@@ -243,6 +245,7 @@ impl PeerHealth {
         Self {
             flush_us: 0,
             checked: None,
+            wall: None,
             ..self
         }
     }

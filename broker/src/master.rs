@@ -6,6 +6,7 @@
 //! of which is released as soon as it is durable and before the next flush.
 
 mod address;
+mod clock;
 mod flushes;
 mod health;
 mod leader_transfer;
@@ -15,7 +16,7 @@ mod telemetry;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mete_model::{Code, Span, Timestamp};
+use mete_model::{Code, Span};
 use mete_state::Stamped;
 
 use crate::byte_budget::{Budget, BytePermit};
@@ -29,6 +30,7 @@ use crate::output::{Nobody, Output};
 use crate::replica::{self, Input, Progress, Proposal, RaftStatus, Replica};
 use crate::request::{KnownLeader, Leader, Refusal};
 use crate::store::{Fault, LogStore};
+use clock::Clock;
 pub use flushes::FlushTimes;
 use health::Health;
 use peers::{PeerTimeouts, Peers, Stopping};
@@ -44,10 +46,6 @@ const MAX_HELD: usize = 16_384;
 const MAX_HELD_BYTES: usize = 256 << 20;
 
 const DISK_FULL_RETRY: Span = Span::seconds(5);
-
-/// After a forward jump of the wall clock, timestamps catch up at most this many times faster than
-/// real time, so that no deadline passes unnoticed.
-const MAX_CATCH_UP_RATE: u64 = 60;
 
 /// Receives every applied command in log order, on the loop's thread.
 pub trait ApplyObserver: Send {
@@ -115,29 +113,6 @@ impl std::fmt::Debug for Master {
             .field("term", &self.leader.as_ref().map(LeaderTerm::term))
             .field("counters", &self.counters)
             .finish_non_exhaustive()
-    }
-}
-
-/// The source of command timestamps. It follows the wall clock but never goes back.
-#[derive(Debug, Default)]
-struct Clock {
-    last: Option<(Timestamp, Monotonic)>,
-}
-
-impl Clock {
-    fn now(&mut self, wall: Timestamp, monotonic: Monotonic, floor: Timestamp) -> Now {
-        let at = match self.last {
-            None => wall.max(floor),
-            Some((last, last_monotonic)) => {
-                let passed = monotonic.since(last_monotonic);
-                let expected = last.0.saturating_add(passed);
-                let ahead = wall.0.saturating_sub(expected);
-                let catch_up = ahead.min(passed.saturating_mul(MAX_CATCH_UP_RATE));
-                Timestamp(expected.saturating_add(catch_up)).max(floor)
-            }
-        };
-        self.last = Some((at, monotonic));
-        Now { at, monotonic }
     }
 }
 
@@ -229,14 +204,17 @@ impl Master {
         } = turn;
         self.count_turn(events.len());
         let floor = self.read_state(mete_state::State::clock);
-        let now = self.clock.now(wall, monotonic, floor);
-        self.update_leadership(self.replica.status(), now);
+        self.clock
+            .advance(wall, monotonic, floor, self.leader.is_some());
+        self.update_leadership(self.replica.status());
+        let now = self.now();
         self.take_events(events, now);
+        self.keep_time();
         self.on_time(now);
         self.maintain_membership(now);
         if self.leader.is_some() && self.peers.has_messages() {
             // Apply what a majority has acknowledged before flushing new commands.
-            self.replicate(Work::default(), std::mem::take(&mut tick), now)?;
+            self.replicate(Work::default(), std::mem::take(&mut tick))?;
         }
         for _ in 0..MAX_PASSES {
             let work = self
@@ -247,8 +225,8 @@ impl Master {
             if !work.commands.is_empty() {
                 self.emit_outputs(out);
             }
-            let more = self.replicate(work, std::mem::take(&mut tick), now)?;
-            let offers_more = self.round(now);
+            let more = self.replicate(work, std::mem::take(&mut tick))?;
+            let offers_more = self.round(self.now());
             let follows = self.leader.as_ref().is_some_and(LeaderTerm::has_work);
             if !more && !follows && !offers_more && !self.peers.has_work() {
                 break;
@@ -434,7 +412,7 @@ impl Master {
     }
 
     /// Steps the replica with the leader's proposals and handles what has applied.
-    fn replicate(&mut self, work: Work, tick: bool, now: Now) -> Result<bool, Fault> {
+    fn replicate(&mut self, work: Work, tick: bool) -> Result<bool, Fault> {
         let proposals: Vec<Proposal> = work.commands.iter().map(proposal).collect();
         if let Some(first) = proposals.first() {
             self.telemetry.proposed(first.token);
@@ -455,13 +433,13 @@ impl Master {
             .step(input, &mut |outgoing| peers.send(outgoing))?;
         if let Some(elapsed) = self.replica.take_flush_time() {
             FSYNC_DURATION.observe(&[], elapsed);
-            self.health.flushed(elapsed, now);
+            self.health.flushed(elapsed, self.clock.now());
         }
-        self.handle_progress(progress, now);
+        self.handle_progress(progress);
         Ok(more)
     }
 
-    fn handle_progress(&mut self, progress: Progress<Box<AppliedCommand>>, now: Now) {
+    fn handle_progress(&mut self, progress: Progress<Box<AppliedCommand>>) {
         for refused in &progress.frames_refused {
             tracing::debug!(%refused, "refused a frame from a peer");
         }
@@ -473,7 +451,7 @@ impl Master {
         }
         // Begin or end the term before answering anything.
         if let Some(status) = progress.status {
-            self.update_leadership(status, now);
+            self.update_leadership(status);
         }
         if progress.members.is_some() {
             self.check_own_membership();
@@ -494,6 +472,10 @@ impl Master {
                 done.push((token, outcome));
             }
         }
+        for (_, own) in done.iter().filter(|(token, _)| token.is_some()) {
+            self.follow_clock(own);
+        }
+        let now = self.now();
         self.notify_observers(&done);
         let refusals: Vec<(Token, Refusal)> = progress
             .refused
@@ -565,7 +547,7 @@ impl Master {
 
     /// Begins a term once this master leads and has applied all earlier entries, and ends it on
     /// step-down.
-    fn update_leadership(&mut self, status: RaftStatus, now: Now) {
+    fn update_leadership(&mut self, status: RaftStatus) {
         self.log_leader(status);
         let is_leader = status.ready;
         let is_same = self
@@ -587,6 +569,7 @@ impl Master {
             return;
         }
         tracing::info!(term = status.term, "became leader");
+        let now = self.start_clock();
         let mut leader = {
             let state = self.state.read();
             let (mint, advertised) = (self.mint.fork(), self.advertised.clone());
@@ -595,6 +578,7 @@ impl Master {
         leader.set_masters(self.peers.addresses());
         leader.stop_offers(self.health.stops_offers());
         self.leader = Some(leader);
+        self.keep_time();
         // Handle the queued events. Skip calls whose caller has gone, because another master may
         // have replied that nothing was done.
         let is_left =
@@ -668,8 +652,7 @@ impl Master {
     /// Both clocks at the last iteration.
     #[must_use]
     pub fn now(&self) -> Now {
-        let (at, monotonic) = self.clock.last.unwrap_or_default();
-        Now { at, monotonic }
+        self.clock.now()
     }
 
     /// Times and rates.

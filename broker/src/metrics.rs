@@ -111,6 +111,14 @@ fn of_master(master: &Master) -> Samples {
             replica.last_index().saturating_sub(peer.matched) as f64,
         );
     }
+    for (node, offset) in master.clock_offsets() {
+        samples.gauge(
+            "clock_offset_seconds",
+            "How far the clock of a master's host is ahead of the cluster's time",
+            &[("master", &node.to_string())],
+            offset as f64 / 1000.0,
+        );
+    }
     let offers = leader.book().counts();
     for (outcome, count) in [
         ("accepted", offers.accepted),

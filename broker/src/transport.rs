@@ -65,6 +65,7 @@ impl PeerContext {
             state_broken: health.state_broken,
             checked_index: health.checked.map_or(0, |checked| checked.index),
             checked_digest: health.checked.map_or(0, |checked| checked.digest),
+            wall_ms: health.wall.map_or(0, |wall| wall.0),
         }
     }
 

@@ -108,6 +108,7 @@ pub(crate) fn health_warnings(master: &Master) -> Vec<String> {
     state_warnings
         .chain(messages)
         .chain(slow_disk(master))
+        .chain(master.clock_warnings())
         .chain(others)
         .collect()
 }

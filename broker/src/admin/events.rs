@@ -255,6 +255,8 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         | Command::WriteAccess(_)
         | Command::SetUsageRetention { .. }
         | Command::RaiseLevel { .. }
+        | Command::MoveClock { .. }
+        | Command::SetAgentTimeout(_)
         | Command::Tick => Vec::new(),
     }
 }

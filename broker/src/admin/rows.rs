@@ -168,6 +168,7 @@ pub fn framework(state: &State, framework: &Framework) -> wire::Framework {
         suppressed_by_operator: texts(&framework.suppressed_by_operator),
         plain_offers: settings.plain_offers,
         failover_timeout_ms: settings.failover_timeout.map_or(0, |span| span.0),
+        never_expires: state.never_expires(framework.id),
         labels: settings.labels.clone(),
         service_address: settings.service_address.clone(),
         tasks: u32::try_from(state.run_count(framework.id)).unwrap_or(u32::MAX),

@@ -309,6 +309,12 @@ fn put(command: &Command) -> Stored {
                 actor: actor.clone(),
             })
         }
+        Command::MoveClock { by, outage, actor } => Stored::MoveClock(stored::StoredMoveClock {
+            by_ms: *by,
+            outage: *outage,
+            actor: actor.clone(),
+        }),
+        Command::SetAgentTimeout(timeout) => Stored::SetAgentTimeoutMs(timeout.0),
         Command::Tick => Stored::Tick(stored::StoredTick {}),
     }
 }
@@ -589,6 +595,12 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
             retention: Span(set.retention_ms),
             actor: set.actor,
         },
+        Stored::MoveClock(it) => Command::MoveClock {
+            by: it.by_ms,
+            outage: it.outage,
+            actor: it.actor,
+        },
+        Stored::SetAgentTimeoutMs(timeout) => Command::SetAgentTimeout(Span(timeout)),
         Stored::Tick(stored::StoredTick {}) => Command::Tick,
     })
 }

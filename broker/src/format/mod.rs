@@ -19,6 +19,7 @@ mod snapshot_read;
 mod snapshot_write;
 mod status;
 mod ticket;
+mod timeline;
 mod verdict;
 
 use mete_proto::convert::Faults;

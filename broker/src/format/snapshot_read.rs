@@ -145,6 +145,8 @@ fn read_part(
             half_life: Span(decay.half_life_ms),
         }),
         Stored::RoleUsage(usage) => Part::RoleUsage(Box::new(read_role_usage(usage, at, faults)?)),
+        Stored::Timeline(timeline) => Part::Timeline(super::timeline::read(&timeline)),
+        Stored::Retained(it) => Part::Retained(it.framework_name, it.value.into()),
         Stored::RoleEdit(edit) => Part::RoleEdit(Box::new(read_edit(edit, at, faults)?)),
         Stored::Verdict(verdict) => Part::Verdict(read_verdict(verdict, at, faults)?),
     })

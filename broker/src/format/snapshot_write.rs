@@ -86,6 +86,11 @@ pub(super) fn put_part(
             half_life_ms: decay.half_life.0,
         }),
         Part::RoleUsage(usage) => Stored::RoleUsage(put_role_usage(usage)),
+        Part::Timeline(timeline) => Stored::Timeline(super::timeline::put(timeline)),
+        Part::Retained(name, value) => Stored::Retained(stored::SnapshotRetained {
+            framework_name: name.clone(),
+            value: value.clone().into(),
+        }),
         Part::RoleEdit(edit) => Stored::RoleEdit(put_edit(edit)),
     };
     stored::SnapshotPart { part: Some(part) }

@@ -135,6 +135,14 @@ impl Offers {
         }
     }
 
+    /// Drops what was dated before a jump of the clock, and has a full round compute it again.
+    pub(crate) fn forget_times(&mut self) {
+        self.reasons = Reasons::default();
+        self.starts = Starts::default();
+        self.usage = UsageReading::default();
+        self.last_full_round = None;
+    }
+
     pub(crate) fn book(&self) -> &OfferBook {
         &self.book
     }

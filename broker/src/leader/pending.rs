@@ -123,6 +123,8 @@ pub(crate) struct Pending {
     work: Work,
     outputs: Vec<Output>,
     in_flight: InFlight,
+    /// The `MoveClock` in flight. Later commands wait for it, because their times depend on it.
+    clock_move: Option<Token>,
 }
 
 /// How many of the leader's own commands are in flight. It proposes no more of a kind until they
@@ -155,6 +157,7 @@ impl Pending {
             work: Work::default(),
             outputs: Vec::new(),
             in_flight: InFlight::default(),
+            clock_move: None,
         }
     }
 
@@ -168,6 +171,9 @@ impl Pending {
     pub(crate) fn propose(&mut self, command: Command, now: Now, waiting: Waiting) {
         let token = self.next_token();
         self.insert(token, waiting);
+        if matches!(command, Command::MoveClock { .. }) {
+            self.clock_move = Some(token);
+        }
         self.work.commands.push((
             token,
             Stamped {
@@ -194,6 +200,7 @@ impl Pending {
 
     pub(crate) fn remove(&mut self, token: Token) -> Option<Waiting> {
         let waiting = self.waiting.remove(&token)?;
+        self.clock_move.take_if(|it| *it == token);
         if let Some(count) = self.in_flight.count_of(&waiting) {
             *count = count.saturating_sub(1);
         }
@@ -229,11 +236,35 @@ impl Pending {
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.work.commands.is_empty() || !self.work.reads.is_empty()
+        self.ready_commands() > 0 || !self.work.reads.is_empty()
     }
 
     pub(crate) fn take_work(&mut self) -> Work {
-        std::mem::take(&mut self.work)
+        let commands = self.work.commands.split_off(self.ready_commands());
+        let reads = Vec::new();
+        std::mem::replace(&mut self.work, Work { commands, reads })
+    }
+
+    /// The number of commands that need not wait for the clock to move.
+    fn ready_commands(&self) -> usize {
+        let last = self.clock_move.unwrap_or(Token::MAX);
+        self.work
+            .commands
+            .partition_point(|(token, _)| *token <= last)
+    }
+
+    pub(crate) fn is_moving_clock(&self) -> bool {
+        self.clock_move.is_some()
+    }
+
+    /// Converts the waiting commands to the new time.
+    pub(crate) fn clock_moved(&mut self, by: i64) {
+        for (_, Stamped { at, command }) in &mut self.work.commands {
+            at.0 = at.0.saturating_add_signed(by);
+            if let Command::OpenTicket(open) = command {
+                open.deadline.0 = open.deadline.0.saturating_add_signed(by);
+            }
+        }
     }
 
     pub(crate) fn take_outputs(&mut self) -> Vec<Output> {

@@ -6,6 +6,7 @@
 mod agents;
 mod applied;
 mod calls;
+mod clock;
 mod frameworks;
 mod idle;
 mod round;
@@ -41,6 +42,8 @@ use crate::request::{Leader, Refusal};
 pub struct LeaderTerm {
     term: u64,
     started: Now,
+    /// Whether the feature level let this term log an outage before it.
+    knows_outage: bool,
     timing: Timing,
     mint: Box<dyn IdSource>,
     /// This master's address for clients.
@@ -77,6 +80,7 @@ impl LeaderTerm {
         Self {
             term,
             started: now,
+            knows_outage: state.level() >= mete_state::RECOVERY_LEVEL,
             timing,
             mint,
             advertised,
@@ -217,7 +221,7 @@ impl LeaderTerm {
         }
         for command in due {
             if let Command::ExpireFramework { framework, .. } = &command
-                && !self.may_expire(*framework, now)
+                && !self.may_expire(*framework, state, now)
             {
                 continue;
             }
@@ -263,11 +267,15 @@ impl LeaderTerm {
 
     /// Takes the commands to propose and the reads to confirm.
     pub fn take_work(&mut self) -> Work {
+        self.propose_statuses();
+        self.pending.take_work()
+    }
+
+    fn propose_statuses(&mut self) {
         self.agents.flush_statuses(|command, now, link, count| {
             self.pending
                 .propose(command, now, Waiting::Statuses { link, count });
         });
-        self.pending.take_work()
     }
 
     /// Whether [`Self::take_work`] has anything to return.

@@ -75,6 +75,7 @@ impl Master {
             flush_us: flushes.median,
             state_broken: self.health.checks.violations().is_some(),
             checked: self.health.checks.newest(),
+            wall: Some(self.clock.wall()),
         };
         let before = self.peers.publish_health(health);
         if health.flags() != before.flags() {
@@ -249,6 +250,7 @@ fn log_health(node: u64, health: PeerHealth, flushes: FlushTimes) {
         flush_us,
         state_broken,
         checked: _,
+        wall: _,
     } = health;
     tracing::warn!(
         target: "mete::event",

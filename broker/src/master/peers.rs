@@ -460,6 +460,9 @@ impl Master {
         let Request::Operator { command, .. } = request else {
             return None;
         };
+        if let Command::MoveClock { by, .. } = &**command {
+            return self.check_clock_move(*by).err().map(Err);
+        }
         if let Command::AddMaster(add) = &mut **command {
             // An id below the newest that has no record counts as removed, so a first master must
             // record itself before it adds another. Clients retry on this code.

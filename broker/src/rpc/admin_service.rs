@@ -636,6 +636,27 @@ impl AdminService for Admin {
         Ok(Response::new(wire::RemoveMasterResponse { revision }))
     }
 
+    async fn sync_clock(
+        &self,
+        request: Request<wire::SyncClockRequest>,
+    ) -> Result<Response<wire::SyncClockResponse>, Status> {
+        let (caller, actor, request) = with_actor(request);
+        self.handle.wait_to_lead().await?;
+        let read = self.handle.read(|it| (it.now().at, it.clock_correction()));
+        let (now, by) = read.await?;
+        let command = Command::MoveClock {
+            by,
+            outage: false,
+            actor,
+        };
+        let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
+        Ok(Response::new(wire::SyncClockResponse {
+            revision,
+            moved_ms: by,
+            clock_ms: now.0.saturating_add_signed(by),
+        }))
+    }
+
     async fn transfer_leadership(
         &self,
         request: Request<wire::TransferLeadershipRequest>,

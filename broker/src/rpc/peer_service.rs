@@ -166,6 +166,7 @@ fn read_health(health: wire::PeerHealth) -> PeerHealth {
         state_broken,
         checked_index,
         checked_digest,
+        wall_ms,
     } = health;
     PeerHealth {
         space_low,
@@ -174,6 +175,7 @@ fn read_health(health: wire::PeerHealth) -> PeerHealth {
         disk_slow,
         flush_us,
         state_broken,
+        wall: (wall_ms > 0).then_some(mete_model::Timestamp(wall_ms)),
         checked: (checked_index > 0).then_some(StateDigest {
             index: checked_index,
             digest: checked_digest,

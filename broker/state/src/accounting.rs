@@ -5,6 +5,8 @@
 //! or end updates one bucket, and a task that keeps running needs neither timers nor space.
 //! Reports are exact between bucket boundaries. Buckets merge by addition.
 
+mod corrections;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -158,13 +160,10 @@ impl Accounting {
         restored: Option<Restored>,
         now: Timestamp,
     ) -> Timestamp {
-        let ended_unseen = restored.is_some_and(|restored| {
-            let may_be_resized = run.spec.containers.is_some() && run.revision > restored.revision;
-            status.phase == TaskPhase::Lost
-                && run.launched_at <= restored.revision
-                && !may_be_resized
-                && (status.reason == Some(Code::NotOnNode) || now < restored.at.after(DAY))
-        });
+        let is_missing = status.reason == Some(Code::NotOnNode)
+            && restored.is_some_and(|it| is_as_restored(run, it));
+        let ended_unseen = status.phase == TaskPhase::Lost
+            && (is_missing || may_end_at_backup(run, restored, now));
         let backup = self.window.and_then(|window| window.backup);
         backup.filter(|_| ended_unseen).unwrap_or(now)
     }
@@ -202,9 +201,10 @@ impl Accounting {
     }
 
     /// Enforces the retention and the size limit. Precision is given up before history is.
-    pub(crate) fn trim(&mut self, now: Timestamp) {
+    pub(crate) fn trim(&mut self, now: Timestamp, skipped: Span) {
         if let Some(window) = self.window {
-            let expired = floor(Timestamp(now.0.saturating_sub(window.retention.0)), DAY);
+            let max_age = window.retention.0.saturating_add(skipped.0);
+            let expired = floor(Timestamp(now.0.saturating_sub(max_age)), DAY);
             if expired > window.since {
                 self.delete_before(expired, now);
             }
@@ -292,6 +292,17 @@ impl Accounting {
                 changes,
             })
     }
+}
+
+/// Whether the run still holds what it held in the backup.
+fn is_as_restored(run: &Run, restored: Restored) -> bool {
+    let may_be_resized = run.spec.containers.is_some() && run.revision > restored.revision;
+    run.launched_at <= restored.revision && !may_be_resized
+}
+
+/// Whether a run that is lost now, for whatever reason, is charged only until the backup.
+pub(crate) fn may_end_at_backup(run: &Run, restored: Option<Restored>, now: Timestamp) -> bool {
+    restored.is_some_and(|it| is_as_restored(run, it) && now < it.at.after(DAY))
 }
 
 fn pop_before(

@@ -306,7 +306,19 @@ pub enum Command {
         /// The requester.
         actor: String,
     },
-    /// Expires history, tombstones and temporary deactivations.
+    /// Moves the clock. Timers keep their remaining time, and nothing is charged for the jump.
+    MoveClock {
+        /// In milliseconds.
+        by: i64,
+        /// The time has passed without a leader. Otherwise the clock was wrong.
+        outage: bool,
+        /// The operator; empty for the leader.
+        actor: String,
+    },
+    /// Records how long after its last contact the leader marks an agent unreachable.
+    SetAgentTimeout(Span),
+    /// Records the time. Expires history, tombstones, temporary deactivations, and runs on
+    /// unreachable agents.
     Tick,
 }
 
@@ -476,6 +488,7 @@ impl Command {
             | Self::CancelTicket { actor, .. }
             | Self::DrainAgent { actor, .. }
             | Self::SetUsageRetention { actor, .. }
+            | Self::MoveClock { actor, .. }
             | Self::EndDrain { actor, .. }
             | Self::AddMaster(AddMaster { actor, .. })
             | Self::SetMaster(SetMaster { actor, .. })
@@ -493,6 +506,7 @@ impl Command {
             | Self::ExpireTicket { .. }
             | Self::RaiseLevel { .. }
             | Self::WriteAccess(_)
+            | Self::SetAgentTimeout(_)
             | Self::Tick => Origin::Leader,
         }
     }

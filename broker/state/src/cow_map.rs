@@ -124,6 +124,14 @@ impl<K: Ord, V> CowMap<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+        let entries = self
+            .leaves
+            .iter_mut()
+            .flat_map(|leaf| Arc::make_mut(leaf).iter_mut());
+        entries.map(|(_, value)| value)
+    }
+
     pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,

@@ -1,11 +1,10 @@
 //! The state's timers: computes which commands are due at a given time.
 //!
-//! The leader polls with its own clock, which resumes from `State::clock` when its term begins. A
-//! failover can therefore extend a deadline but never shorten it.
+//! The leader polls with its own clock, which follows elapsed time. Outages extend every timer.
 
 use mete_model::{AgentId, FrameworkId, Timestamp};
 
-use crate::apply::{replace, tickets};
+use crate::apply::{replace, tickets, unreachable};
 use crate::command::{AgentCondition, Command};
 use crate::limits::{DUE_AT_ONCE, TOMBSTONE_AGE};
 use crate::state::State;
@@ -17,9 +16,13 @@ impl State {
     #[must_use]
     pub fn due(&self, now: Timestamp) -> Vec<Command> {
         let mut due: Vec<Command> = Vec::new();
-        let mut tick = self.history.next_due().is_some_and(|when| when <= now);
+        let mut tick = self
+            .history
+            .next_due(&self.timeline)
+            .is_some_and(|when| when <= now);
         for timer in self.timers.until(now).take(DUE_AT_ONCE) {
             match timer {
+                Timer::Framework(framework) if self.never_expires(framework) => {}
                 Timer::Framework(framework) => {
                     let known = self.frameworks.get(&framework);
                     due.extend(known.map(|known| Command::ExpireFramework {
@@ -37,9 +40,11 @@ impl State {
                         }
                     }));
                 }
-                Timer::Agent(_) | Timer::Tombstone(_) | Timer::Deactivation(_) | Timer::Runs(_) => {
-                    tick = true
-                }
+                Timer::Agent(_)
+                | Timer::Tombstone(_)
+                | Timer::Deactivation(_)
+                | Timer::Runs(_)
+                | Timer::TimeLimit(_) => tick = true,
             }
         }
         if tick {
@@ -51,7 +56,7 @@ impl State {
     /// When [`State::due`] next returns a command, if nothing else changes.
     #[must_use]
     pub fn next_due(&self) -> Option<Timestamp> {
-        let history = self.history.next_due();
+        let history = self.history.next_due(&self.timeline);
         self.timers.next().into_iter().chain(history).min()
     }
 
@@ -73,6 +78,7 @@ impl State {
     pub(crate) fn refresh_agent(&mut self, id: AgentId) {
         self.refresh_timer(Timer::Agent(id));
         self.refresh_timer(Timer::Runs(id));
+        self.refresh_timer(Timer::TimeLimit(id));
         self.refresh_timer(Timer::Deactivation(id));
     }
 
@@ -98,12 +104,12 @@ impl State {
                     AgentCondition::Unreachable => idle,
                     AgentCondition::Gone => true,
                 };
-                expires.then(|| agent.since.after(TOMBSTONE_AGE))
+                expires.then(|| self.timeline.after(agent.since, TOMBSTONE_AGE))
             }
             Timer::Framework(id) => {
                 let framework = self.frameworks.get(&id)?;
                 let timeout = framework.settings.failover_timeout?;
-                Some(framework.away?.after(timeout))
+                Some(self.timeline.after(framework.away?, timeout))
             }
             Timer::Runs(id) => {
                 let agent = self.agents.get(&id)?;
@@ -111,8 +117,10 @@ impl State {
                     return None;
                 }
                 let runs = self.runs_on(id);
-                runs.filter_map(|run| replace::when(run, agent.since)).min()
+                runs.filter_map(|run| replace::when(self, run, agent.since))
+                    .min()
             }
+            Timer::TimeLimit(id) => unreachable::deadlines(self, id).map(|(_, end)| end).min(),
             Timer::Deactivation(id) => {
                 let agent = self.agents.get(&id)?;
                 let may_return = agent.condition != AgentCondition::Gone;
@@ -128,7 +136,7 @@ impl State {
             }
             Timer::Tombstone(id) => {
                 let settled = self.tombstones.get(&id)?.settled?;
-                Some(settled.after(TOMBSTONE_AGE))
+                Some(self.timeline.after(settled, TOMBSTONE_AGE))
             }
         }
     }
@@ -141,7 +149,12 @@ impl State {
         let runs = self.agents.keys().copied().map(Timer::Runs);
         let pauses = self.agents.keys().copied().map(Timer::Deactivation);
         let tickets = self.tickets.open.keys().copied().map(Timer::Ticket);
-        let of_agents = agents.chain(runs).chain(pauses).chain(tickets);
+        let limits = self.agents.keys().copied().map(Timer::TimeLimit);
+        let of_agents = agents
+            .chain(runs)
+            .chain(limits)
+            .chain(pauses)
+            .chain(tickets);
         for timer in of_agents.chain(frameworks).chain(tombstones) {
             timers.set(timer, self.deadline_of(timer));
         }

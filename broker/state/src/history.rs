@@ -12,6 +12,7 @@ use mete_model::{FrameworkId, RunId, Timestamp};
 use crate::cow_map::CowMap;
 use crate::limits::{ENDED_AGE, ENDED_IN_ALL, HISTORY_AGE, HISTORY_IN_ALL, HISTORY_OF_A_FRAMEWORK};
 use crate::record::{EndedRun, Run};
+use crate::timeline::Timeline;
 
 /// Numbers grow with each entry; the lowest is the oldest.
 type Number = u64;
@@ -131,16 +132,16 @@ impl History {
     }
 
     /// Drops expired entries. Returns the runs that this reduces to their ids.
-    pub(crate) fn age(&mut self, now: Timestamp) -> Vec<(FrameworkId, RunId)> {
+    pub(crate) fn age(&mut self, now: Timestamp, timeline: &Timeline) -> Vec<(FrameworkId, RunId)> {
         let mut shortened = Vec::new();
         while let Some((number, run)) = self.full.entries.first()
-            && full_until(run) <= now
+            && full_until(run, timeline) <= now
         {
             let number = *number;
             shortened.extend(self.shorten(number));
         }
         while let Some((_, ended)) = self.names.entries.first()
-            && ended.ended.after(ENDED_AGE) <= now
+            && timeline.after(ended.ended, ENDED_AGE) <= now
         {
             self.forget_oldest_name();
         }
@@ -148,11 +149,11 @@ impl History {
     }
 
     /// When [`History::age`] next drops something.
-    pub(crate) fn next_due(&self) -> Option<Timestamp> {
+    pub(crate) fn next_due(&self, timeline: &Timeline) -> Option<Timestamp> {
         let full = self.full.entries.values().next();
         let name = self.names.entries.values().next();
-        let full = full.map(|run| full_until(run));
-        let name = name.map(|ended| ended.ended.after(ENDED_AGE));
+        let full = full.map(|run| full_until(run, timeline));
+        let name = name.map(|ended| timeline.after(ended.ended, ENDED_AGE));
         full.into_iter().chain(name).min()
     }
 
@@ -162,6 +163,19 @@ impl History {
 
     pub(crate) fn name(&self, framework: FrameworkId, run: &RunId) -> Option<&EndedRun> {
         self.names.get(framework, run)
+    }
+
+    /// The full records and the ids, for changing their times.
+    pub(crate) fn records_mut(
+        &mut self,
+    ) -> (
+        impl Iterator<Item = &mut Arc<Run>>,
+        impl Iterator<Item = &mut EndedRun>,
+    ) {
+        (
+            self.full.entries.values_mut(),
+            self.names.entries.values_mut(),
+        )
     }
 
     /// Full records, oldest first.
@@ -199,6 +213,6 @@ impl History {
     }
 }
 
-fn full_until(run: &Run) -> Timestamp {
-    run.ended.unwrap_or(run.launched).after(HISTORY_AGE)
+fn full_until(run: &Run, timeline: &Timeline) -> Timestamp {
+    timeline.after(run.ended.unwrap_or(run.launched), HISTORY_AGE)
 }

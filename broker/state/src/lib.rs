@@ -53,6 +53,7 @@ pub mod texts;
 pub mod ticket;
 mod ticket_queries;
 mod tickets;
+pub mod timeline;
 mod timers;
 
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new

@@ -217,6 +217,40 @@ impl RecentUsage {
         }
     }
 
+    /// Removes the run's usage during the last `span`.
+    pub(crate) fn refund(&mut self, run: &Run, span: Span, now: Timestamp) {
+        let Some(UsageDecay { since, half_life }) = self.decay else {
+            return;
+        };
+        let weight = ONE.saturating_sub(decay(span.min(now.since(since)), half_life));
+        let charge = Charge::of(&run.resources);
+        for path in run.role.with_ancestors() {
+            let Some(usage) = self.roles.get_mut(path).map(Arc::make_mut) else {
+                continue;
+            };
+            let meter = if path == run.role.as_str() {
+                &mut usage.own
+            } else {
+                &mut usage.below
+            };
+            meter.advance(now, half_life);
+            for (kind, amount) in charge.iter() {
+                if let Some(mean) = meter.mean.0.get_mut(kind) {
+                    *mean = mean.saturating_sub(scale(fixed(amount), weight));
+                }
+            }
+        }
+    }
+
+    /// Follows a jump of the clock, so that nothing accrues or decays during it.
+    pub(crate) fn move_clock(&mut self, by: i64) {
+        let roles = self.roles.values_mut().map(Arc::make_mut);
+        let times = roles.flat_map(|it| [&mut it.own.at, &mut it.below.at]);
+        for at in times.chain(self.decay.as_mut().map(|it| &mut it.since)) {
+            at.0 = at.0.saturating_add_signed(by);
+        }
+    }
+
     /// Changes the half-life from `now` on, and keeps the present means.
     pub(crate) fn set_half_life(&mut self, half_life: Span, now: Timestamp) {
         let Some(old) = self.decay.filter(|it| it.half_life != half_life) else {

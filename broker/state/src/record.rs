@@ -25,7 +25,7 @@ use crate::ticket::Reclaimed;
 pub struct Meta {
     /// Log index of the last command that was applied.
     pub revision: u64,
-    /// The latest time a leader has stamped; never runs backwards.
+    /// The latest time a leader has stamped. Only `MoveClock` sets it back.
     pub clock: Timestamp,
     /// The last grant that was given.
     pub last_grant: GrantId,

@@ -20,6 +20,7 @@ use crate::record::{
 };
 use crate::state::State;
 use crate::ticket::Ticket;
+use crate::timeline::Timeline;
 
 /// One record of a snapshot. They come in the order of the variants; within one, in key order
 /// (history: oldest first).
@@ -65,6 +66,10 @@ pub enum Part {
     UsageDecay(UsageDecay),
     /// A role's recent usage.
     RoleUsage(Box<RoleUsage>),
+    /// The jumps of the clock; at most once.
+    Timeline(Timeline),
+    /// The name of a torn-down framework, and its value of [`mete_model::RETAINED_KEY`].
+    Retained(String, Vec<u8>),
 }
 
 /// Why a sequence of parts is not a valid state.
@@ -112,6 +117,8 @@ impl State {
             .values()
             .flat_map(|calls| calls.verdicts.values());
         let usage = self.accounting.recent.roles.values();
+        let timeline = Some(self.timeline.clone()).filter(|it| *it != Timeline::default());
+        let retained = self.retained.iter();
         std::iter::once(Part::Meta(self.meta.clone()))
             .chain(self.masters.values().cloned().map(Part::Master))
             .chain(self.roles.values().cloned().map(Part::Role))
@@ -147,6 +154,8 @@ impl State {
             .chain(self.owners.values().cloned().map(Part::NodeOwner))
             .chain(self.accounting.recent.decay.map(Part::UsageDecay))
             .chain(usage.map(|it| Part::RoleUsage(Box::new((**it).clone()))))
+            .chain(timeline.map(Part::Timeline))
+            .chain(retained.map(|(name, value)| Part::Retained(name.clone(), value.clone())))
     }
 
     /// Rebuilds a state from the output of [`State::to_parts`].
@@ -255,6 +264,14 @@ impl State {
                 let before = roles.insert(usage.path.clone(), Arc::from(usage));
                 require_unique(before.is_none(), "a role's usage")
             }
+            Part::Timeline(timeline) => {
+                let before = std::mem::replace(&mut self.timeline, timeline);
+                require_unique(before == Timeline::default(), "the timeline")
+            }
+            Part::Retained(name, value) => require_unique(
+                self.retained.insert(name, value).is_none(),
+                "a retained value",
+            ),
             Part::RoleEdit(edit) => {
                 // It was within its limits when written, so nothing is evicted.
                 self.edits.put(*edit);

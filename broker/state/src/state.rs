@@ -24,6 +24,7 @@ use crate::record::{
 };
 use crate::specs::Specs;
 use crate::tickets::Tickets;
+use crate::timeline::Timeline;
 use crate::timers::Timers;
 
 /// The predicted result of applying a command.
@@ -77,6 +78,9 @@ pub struct State {
     pub(crate) access: CowMap<String, Vec<u8>>,
     pub(crate) accounting: Accounting,
     pub(crate) owners: CowMap<AgentId, NodeOwner>,
+    pub(crate) timeline: Timeline,
+    /// The retained values of torn-down frameworks, by name.
+    pub(crate) retained: CowMap<String, Vec<u8>>,
 
     // Derived from the above.
     pub(crate) ledger: Ledger,
@@ -122,6 +126,12 @@ impl State {
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.meta.revision
+    }
+
+    /// The jumps of the clock.
+    #[must_use]
+    pub fn timeline(&self) -> &Timeline {
+        &self.timeline
     }
 
     /// The latest timestamp. A new leader continues from it, so that no deadline gets shorter.

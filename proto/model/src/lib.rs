@@ -65,3 +65,7 @@ pub use task::{Exit, Status, StatusSource, TaskPhase, TaskSpec, Usage};
 pub use terms::{ClaimTerms, Sets, Terms};
 pub use time::{Span, Timestamp};
 pub use topology::{Align, Layout, Level, Local, NodeMemory, Pages, Topology};
+
+/// The store key whose value, of up to 64 bytes, survives a teardown and passes to the next
+/// framework of the same name. It does not for a user's own framework in a secure cluster.
+pub const RETAINED_KEY: &str = "mete/retained";

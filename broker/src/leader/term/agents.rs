@@ -184,6 +184,9 @@ impl LeaderTerm {
                 .agent(agent)
                 .is_some_and(|agent| agent.condition == AgentCondition::Ready);
             if is_ready {
+                if state.timeline().agent_timeout != self.timing.silence {
+                    self.log_own(Command::SetAgentTimeout(self.timing.silence), state, now);
+                }
                 self.losses.log_agent(agent);
                 let condition = AgentCondition::Unreachable;
                 let command = Command::SetAgentCondition { agent, condition };

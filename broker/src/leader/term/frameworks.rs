@@ -177,9 +177,14 @@ impl LeaderTerm {
     }
 
     /// Whether a framework's failover timeout may remove it. It first gets time to reconnect to
-    /// this leader, because it could not connect during the election.
-    pub(super) fn may_expire(&self, framework: FrameworkId, now: Now) -> bool {
-        !self.frameworks.is_reconnect_window(now)
+    /// this leader, because it could not connect during the election. If it is unknown how long
+    /// there was no leader, the whole timeout must pass in this term.
+    pub(super) fn may_expire(&self, framework: FrameworkId, state: &State, now: Now) -> bool {
+        let timeout = state
+            .framework(framework)
+            .and_then(|it| it.settings.failover_timeout);
+        (self.knows_outage || timeout <= Some(now.at.since(self.started.at)))
+            && !self.frameworks.is_reconnect_window(now)
             && !self.frameworks.is_connected_or_subscribing(framework)
     }
 

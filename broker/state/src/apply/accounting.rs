@@ -41,6 +41,7 @@ impl Plan for SetRetention {
         if let Some(window) = &mut state.accounting.window {
             window.retention = self.0;
         }
+        state.timeline.skipped = Span::ZERO;
         Verdict::Done
     }
 }
@@ -61,7 +62,7 @@ impl State {
                 self.accounting.start(run, now);
             }
         }
-        self.accounting.trim(now);
+        self.accounting.trim(now, self.timeline.skipped);
         self.maintain_recent_usage(now);
     }
 

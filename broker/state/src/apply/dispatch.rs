@@ -90,6 +90,9 @@ macro_rules! plan {
             Command::WriteAccess(writes) => access::write($state, writes)?,
             Command::SetUsageRetention { retention, actor } =>
                 accounting::set_retention($state, *retention, actor)?,
+            Command::MoveClock { by, outage, actor } =>
+                super::clock::move_by($state, *by, *outage, actor)?,
+            Command::SetAgentTimeout(timeout) => super::unreachable::set_timeout($state, *timeout)?,
             Command::Tick => tick::tick($state, $at),
         )
     };

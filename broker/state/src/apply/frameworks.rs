@@ -162,6 +162,7 @@ impl Plan for Subscription<'_> {
                 answered: 0,
                 revision: ctx.revision,
             };
+            super::retained::inherit(state, &new);
             state.frameworks.insert(self.framework, new);
         }
         let Some(framework) = state.frameworks.get_mut(&self.framework) else {

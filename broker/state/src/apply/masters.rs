@@ -269,6 +269,8 @@ impl Plan for RaiseLevel {
     fn write(self, state: &mut State, _ctx: &mut ApplyContext) -> Verdict {
         if self.changes {
             state.meta.level = self.level;
+            // Some timers exist only from a certain level.
+            state.timers = state.rebuilt_timers();
         }
         Verdict::Done
     }

@@ -27,7 +27,7 @@ pub(crate) fn mark(state: &State, at: Timestamp, id: AgentId) -> Result<Mark, Re
     let agent = super::agents::find(state, id)?;
     let mut runs = Vec::new();
     if agent.condition == AgentCondition::Unreachable {
-        let due = |run: &&Run| when(run, agent.since).is_some_and(|when| when <= at);
+        let due = |run: &&Run| when(state, run, agent.since).is_some_and(|when| when <= at);
         let due = state.runs_on(id).filter(due);
         runs.extend(due.map(|run| (run.framework, run.id.clone())));
     }
@@ -35,10 +35,10 @@ pub(crate) fn mark(state: &State, at: Timestamp, id: AgentId) -> Result<Mark, Re
 }
 
 /// When a run on an agent lost at `lost` becomes replaceable; `None` = never, or already marked.
-pub(crate) fn when(run: &Run, lost: Timestamp) -> Option<Timestamp> {
+pub(crate) fn when(state: &State, run: &Run, lost: Timestamp) -> Option<Timestamp> {
     let timeout = run.spec.partition.replace_after?;
     let marked = run.replacement.places().replaceable.is_some();
-    (!marked).then(|| lost.after(timeout))
+    (!marked).then(|| state.timeline.after(lost, timeout))
 }
 
 impl Plan for Mark {
@@ -280,7 +280,7 @@ impl State {
     #[must_use]
     pub fn longest_silence(&self, agent: AgentId, now: Timestamp) -> Option<Span> {
         let lost = self.agents.get(&agent)?.since;
-        let due = |run: &&Run| when(run, lost).is_some_and(|when| when <= now);
+        let due = |run: &&Run| when(self, run, lost).is_some_and(|when| when <= now);
         let due = self.runs_on(agent).filter(due);
         due.filter_map(|run| run.spec.partition.stop_if_silent)
             .max()

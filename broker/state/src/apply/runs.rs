@@ -46,7 +46,7 @@ pub(crate) fn record(
     state.ledger.pass_gate(run, before, Stage::of(run));
     if has_ended {
         state.ledger.release(run);
-        state.accounting.stop(run, until);
+        state.accounting.end(run, until..ctx.at, &state.timeline);
         ctx.holdings_changed(run);
     }
     let is_ready = before != Stage::of(run) && Stage::of(run) == Some(Stage::Ready);
@@ -74,6 +74,8 @@ pub(crate) fn record(
         if let Some(old) = replaces {
             replace::notify(state, ctx, framework, &old);
         }
+    } else {
+        state.refresh_timer(Timer::TimeLimit(agent));
     }
 }
 

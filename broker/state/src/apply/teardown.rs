@@ -123,6 +123,7 @@ impl Plan for Teardown<'_> {
         let Some(framework) = state.frameworks.remove(&id) else {
             return Verdict::TornDown(Vec::new());
         };
+        super::retained::keep(state, &framework);
         let key = (framework.principal.clone(), framework.name.clone());
         state.by_name.remove(&key);
         // A user's own framework has another principal and no enrolment.

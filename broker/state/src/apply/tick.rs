@@ -1,4 +1,5 @@
-//! Expires old history, settled tombstones, long-gone agents and temporary deactivations.
+//! Expires old history, settled tombstones, long-gone agents, temporary deactivations, and runs
+//! that have passed their time limit on an unreachable agent.
 
 use mete_model::{AgentId, FrameworkId, Timestamp};
 
@@ -14,6 +15,7 @@ pub(crate) struct Tick {
     agents: Vec<AgentId>,
     tombstones: Vec<FrameworkId>,
     deactivations: Vec<AgentId>,
+    time_limits: Vec<AgentId>,
     history: bool,
 }
 
@@ -22,13 +24,18 @@ pub(crate) fn tick(state: &State, now: Timestamp) -> Tick {
         agents: Vec::new(),
         tombstones: Vec::new(),
         deactivations: Vec::new(),
-        history: state.history.next_due().is_some_and(|due| due <= now),
+        time_limits: Vec::new(),
+        history: state
+            .history
+            .next_due(&state.timeline)
+            .is_some_and(|due| due <= now),
     };
     for timer in state.timers.until(now) {
         match timer {
             Timer::Agent(id) => tick.agents.push(id),
             Timer::Tombstone(id) => tick.tombstones.push(id),
             Timer::Deactivation(id) => tick.deactivations.push(id),
+            Timer::TimeLimit(id) => tick.time_limits.push(id),
             // Commands of their own: `ExpireFramework`, `MarkReplaceable`, `EvictTicket`.
             Timer::Framework(_) | Timer::Runs(_) | Timer::Ticket(_) => {}
         }
@@ -39,6 +46,7 @@ pub(crate) fn tick(state: &State, now: Timestamp) -> Tick {
 impl Plan for Tick {
     fn preview(&self) -> Preview {
         let changes = self.history
+            || !self.time_limits.is_empty()
             || !self.agents.is_empty()
             || !self.tombstones.is_empty()
             || !self.deactivations.is_empty();
@@ -46,6 +54,9 @@ impl Plan for Tick {
     }
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
+        for id in self.time_limits {
+            super::unreachable::end_overdue(state, ctx, id);
+        }
         for id in self.agents {
             state.drop_agent(ctx, id);
         }
@@ -56,7 +67,7 @@ impl Plan for Tick {
             state.drop_tombstone(ctx, id);
         }
         if self.history {
-            for (framework, run) in state.history.age(ctx.at) {
+            for (framework, run) in state.history.age(ctx.at, &state.timeline) {
                 ctx.changed(Change::Run(framework, run));
             }
         }

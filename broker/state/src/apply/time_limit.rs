@@ -11,6 +11,7 @@ use crate::command::Caller;
 use crate::effect::{Change, Verdict};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
+use crate::timers::Timer;
 
 /// The feature level that changed time limits need.
 const LEVEL: u32 = 2;
@@ -74,6 +75,8 @@ impl Plan for RecordTimeLimit<'_> {
             run.revision = ctx.revision;
             ctx.changed(Change::Run(self.framework, run.id.clone()));
             ctx.holdings_changed(run);
+            let agent = run.agent;
+            state.refresh_timer(Timer::TimeLimit(agent));
         }
         Verdict::Done
     }

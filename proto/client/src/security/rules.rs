@@ -110,7 +110,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         (ACCESS, "ChangeAccess" | "GetAuthorityKey")
         | (ADMIN, "AddMaster" | "PromoteMaster" | "RemoveMaster" | "TransferLeadership")
         | (ACCOUNTING, "SetUsageRetention")
-        | (ADMIN, "SaveSnapshot") => (Cluster(Admin), All),
+        | (ADMIN, "SaveSnapshot" | "SyncClock") => (Cluster(Admin), All),
         _ => return None,
     })
 }

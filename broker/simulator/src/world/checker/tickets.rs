@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mete_broker::machine::AppliedCommand;
 use mete_model::quota::TicketId;
-use mete_model::{FrameworkId, RunId, Timestamp};
+use mete_model::{FrameworkId, RunId, Span, Timestamp};
 use mete_state::{Change, Command, State, Ticket};
 
 /// The fields of a ticket that are checked.
@@ -13,6 +13,13 @@ use mete_state::{Change, Command, State, Ticket};
 struct TicketTimes {
     deadline: Timestamp,
     evicted: Option<Timestamp>,
+}
+
+impl TicketTimes {
+    /// From the deadline to the eviction. A step of the clock moves both.
+    fn delay(self) -> Option<Span> {
+        Some(self.evicted?.since(self.deadline))
+    }
 }
 
 /// Open tickets as they were after the last command.
@@ -55,7 +62,7 @@ impl Tickets {
             let is_early = now.evicted.is_some_and(|at| at < now.deadline);
             let is_changed = before.get(id).is_some_and(|before| {
                 before.deadline > now.deadline
-                    || before.evicted.is_some() && before.evicted != now.evicted
+                    || before.evicted.is_some() && before.delay() != now.delay()
             });
             (is_early || is_changed).then(|| {
                 format!(

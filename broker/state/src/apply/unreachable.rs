@@ -1,0 +1,107 @@
+//! Rules for runs on an unreachable agent: they end after their time limit, and those that turn
+//! out to have died with their node are charged only until its last contact.
+
+use std::collections::BTreeSet;
+
+use mete_model::task::KILL_GRACE;
+use mete_model::{AgentId, Code, Span, Timestamp};
+
+use super::{ApplyContext, Plan, masters, runs};
+use crate::RECOVERY_LEVEL;
+use crate::command::AgentCondition;
+use crate::effect::Verdict;
+use crate::record::{Agent, Run};
+use crate::rejection::Rejection;
+use crate::state::{Preview, State};
+
+/// An agent that only restarts gets at least this long to report how its runs ended.
+const MIN_WAIT: Span = Span::seconds(30);
+
+#[derive(Debug)]
+pub(crate) struct SetTimeout(Span);
+
+pub(crate) fn set_timeout(state: &State, timeout: Span) -> Result<SetTimeout, Rejection> {
+    masters::require_level(state, RECOVERY_LEVEL, "recording the agent timeout")?;
+    Ok(SetTimeout(timeout))
+}
+
+impl Plan for SetTimeout {
+    fn preview(&self) -> Preview {
+        Preview::Change
+    }
+
+    fn write(self, state: &mut State, _: &mut ApplyContext) -> Verdict {
+        state.timeline.agent_timeout = self.0;
+        Verdict::Done
+    }
+}
+
+fn find(state: &State, id: AgentId) -> Option<&Agent> {
+    let agent = state.agents.get(&id)?;
+    (state.level() >= RECOVERY_LEVEL && agent.condition == AgentCondition::Unreachable)
+        .then_some(agent)
+}
+
+/// The agent's last contact, if it is unreachable.
+fn last_contact(state: &State, id: AgentId) -> Option<Timestamp> {
+    let since = find(state, id)?.since;
+    Some(Timestamp(
+        since.0.saturating_sub(state.timeline.agent_timeout.0),
+    ))
+}
+
+/// When each run of an unreachable agent has been stopped for its time limit at the latest.
+pub(crate) fn deadlines(state: &State, id: AgentId) -> impl Iterator<Item = (&Run, Timestamp)> {
+    find(state, id).into_iter().flat_map(move |agent| {
+        let earliest = state.timeline.after(agent.since, MIN_WAIT);
+        // No shim enforces the limit of a kubelet's pod.
+        let supervised = state.runs_on(id).filter(|run| !state.is_pod(&run.spec));
+        supervised.filter_map(move |run| {
+            let grace = run.spec.kill_grace.unwrap_or(KILL_GRACE);
+            let limit = Span(run.spec.time_limit?.0.saturating_add(grace.0));
+            let end = state
+                .timeline
+                .after(run.started.unwrap_or(agent.since), limit);
+            Some((run, end.max(earliest)))
+        })
+    })
+}
+
+/// Ends the runs whose [`deadlines`] have passed.
+pub(super) fn end_overdue(state: &mut State, ctx: &mut ApplyContext, id: AgentId) {
+    let overdue = deadlines(state, id).filter(|(_, end)| *end <= ctx.at);
+    let overdue: BTreeSet<_> = overdue
+        .map(|(run, _)| (run.framework, run.id.clone()))
+        .collect();
+    refund(state, ctx.at, id, |run| {
+        overdue.contains(&(run.framework, run.id.clone()))
+    });
+    for (framework, run) in overdue {
+        let message =
+            "its time limit passed while its node was unreachable; the outcome is unknown";
+        runs::lose(state, ctx, framework, &run, Code::TimeLimit, message);
+    }
+}
+
+/// Takes back what the selected runs were charged since their agent's last contact.
+pub(super) fn refund(
+    state: &mut State,
+    now: Timestamp,
+    id: AgentId,
+    select: impl Fn(&Run) -> bool,
+) {
+    let Some(contact) = last_contact(state, id) else {
+        return;
+    };
+    let runs: Vec<Run> = state
+        .runs_on(id)
+        .filter(|run| select(run))
+        .cloned()
+        .collect();
+    for run in runs {
+        // A run that is lost soon after a restore is charged only until the backup anyway.
+        if !crate::accounting::may_end_at_backup(&run, state.meta.restored, now) {
+            state.accounting.refund(&run, contact..now, &state.timeline);
+        }
+    }
+}
