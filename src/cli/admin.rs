@@ -17,7 +17,7 @@ use mete_proto::admin::v1::{
     RemoveMasterRequest, TransferLeadershipRequest,
 };
 
-use super::{bundle, secure_check, snapshot, upgrade};
+use super::{bundle, clock, secure_check, snapshot, upgrade};
 use crate::values;
 
 /// `admin …`.
@@ -37,6 +37,9 @@ pub enum Command {
     Upgrade(Upgrade),
     /// Stop starting batch jobs in an open cluster, and wait until it can be secured
     PrepareSecure(secure_check::PrepareSecure),
+    /// Correct the cluster's time
+    #[command(subcommand)]
+    Clock(clock::Command),
     /// Collect diagnostics
     #[command(subcommand)]
     Debug(Debug),
@@ -130,6 +133,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
         Command::Member(Member::Rm { master }) => remove(&client()?, master).await,
         // Boxed: a whole state passes through it. Not all of it needs a cluster.
         Command::Snapshot(command) => Box::pin(snapshot::run(globals, command)).await,
+        Command::Clock(clock::Command::Sync) => clock::sync(&client()?).await,
         Command::PrepareSecure(flags) => Box::pin(secure_check::run(&client()?, flags)).await,
         Command::Upgrade(Upgrade::Check) => upgrade::check(&client()?).await,
         Command::Upgrade(Upgrade::Wait(flags)) => {

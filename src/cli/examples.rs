@@ -122,6 +122,7 @@ mete usage retention 730d
 mete quota simulate docs/operate/scenarios/licences.toml
 mete admin raft status
 mete admin raft transfer --to m2
+mete admin clock sync --dry-run
 mete admin member list
 mete admin member add m4:7443 --replaces m2
 mete admin member promote m4

@@ -106,6 +106,7 @@ view! {
         suppressed_by_operator: Vec<String>,
         plain_offers: bool,
         failover_timeout_ms: u64,
+        never_expires: bool,
         labels: BTreeMap<String, String>,
         service_address: Option<String>,
         tasks: u32,
@@ -290,7 +291,14 @@ async fn show(client: &Client, name: &str) -> Outcome {
         ("granted", display::amounts(&framework.granted)),
         ("store", Bytes(framework.store_bytes).to_string()),
         ("service", framework.service_address.clone()),
-        ("failover", display::span(framework.failover_timeout_ms)),
+        (
+            "failover",
+            if framework.never_expires {
+                "never".to_owned()
+            } else {
+                display::span(framework.failover_timeout_ms)
+            },
+        ),
         ("labels", display::labels(&framework.labels)),
     ]);
     if !claims.rows.is_empty() {

@@ -36,6 +36,7 @@ pub mod agent;
 pub mod batch;
 pub mod bench;
 pub mod bundle;
+mod clock;
 #[cfg(test)]
 mod compatibility;
 pub mod config;

@@ -20,13 +20,14 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 53] = [
+const REACHED: [(&str, &str); 54] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     (
         "AccountingService.SetUsageRetention",
         "mete usage retention 90d",
     ),
     ("AdminService.GetStatus", "mete status"),
+    ("AdminService.SyncClock", "mete admin clock sync"),
     ("AdminService.GetUtilization", "mete ui"),
     ("AdminService.List", "mete node list"),
     ("AdminService.Get", "mete node show n1"),

@@ -33,6 +33,7 @@ const VIEWS: &[fn(&mut Builder)] = &[
     item::<super::access::MemberView>,
     item::<super::accounting::UsageHoursView>,
     item::<super::accounting::UsageRetentionView>,
+    item::<super::clock::ClockSyncedView>,
     item::<super::token::TokenCreatedView>,
     item::<super::token::TokenView>,
     item::<super::admin::MasterAddedView>,

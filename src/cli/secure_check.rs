@@ -180,7 +180,7 @@ fn warnings(frameworks: &[Framework], tasks: &[Task]) -> Vec<String> {
                 "tasks of {name} stop if their node reaches no leader for {span}"
             ));
         }
-        if it.failover_timeout_ms < SHORT_FAILOVER {
+        if !it.never_expires && it.failover_timeout_ms < SHORT_FAILOVER {
             let when = match it.failover_timeout_ms {
                 0 => "as soon as it disconnects".to_owned(),
                 ms => format!("if it is disconnected for {}", display::span(ms)),

@@ -106,6 +106,13 @@ impl<T: Clone> Ring<T> {
         self.entries.push_back((revision, at, entry));
     }
 
+    /// Keeps the entries' ages when the clock is stepped.
+    fn step(&mut self, by: i64) {
+        for (_, at, _) in &mut self.entries {
+            at.0 = at.0.saturating_add_signed(by);
+        }
+    }
+
     /// Drops expired and surplus entries and passes each to `dropped`.
     fn trim(&mut self, retention: Changes, now: Timestamp, mut dropped: impl FnMut(u64, &T)) {
         while self.entries.len() > MIN_ENTRIES {
@@ -214,6 +221,14 @@ impl Feed {
         let (revision, at) = (done.revision, done.at);
         let inner = &mut *self.inner.lock();
         inner.clock = at;
+        if let Command::MoveClock {
+            by, outage: false, ..
+        } = done.command
+        {
+            inner.changes.step(by);
+            inner.events.step(by);
+            inner.rare_events.step(by);
+        }
         for change in &outcome.changes {
             inner.changes.push(revision, at, change.clone());
             inner.record_name(revision, change, state);

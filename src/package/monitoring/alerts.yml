@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: "The disk of the master at {{ $labels.instance }} is nearly full"
           description: "See mete help DISK_FULL."
+      - alert: MeteClockSkew
+        expr: abs(mete_clock_offset_seconds) > 5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of master {{ $labels.master }} differs from the cluster's time"
+          description: "Correct the host's clock. If it is right, run mete admin clock sync."
       - alert: MeteNodeLost
         expr: max by (job) (mete_nodes{state="unreachable"}) > 0
         for: 2m

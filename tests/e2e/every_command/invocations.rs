@@ -254,6 +254,7 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
         ("quota history", vec!["ml"], 0, Kind("QuotaHistory")),
         ("usage report", vec![], 0, Kind("UsageReport")),
         ("usage retention", vec!["730d"], 0, Kind("UsageRetention")),
+        ("admin clock sync", vec![], 0, Kind("ClockSynced")),
         (
             "quota plan",
             vec!["ml", "--guarantee=cpu=1", "--limit=cpu=2"],

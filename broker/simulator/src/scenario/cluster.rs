@@ -101,8 +101,10 @@ impl Cluster {
         };
         let mint = Box::new(SeededIds::new(1));
         let master = Master::open(&config, Box::new(store), mint, "simulated:1".to_owned());
+        let mut master = master.map_err(|error| failed(error.to_string()))?;
+        master.disable_time_records();
         let cluster = Self {
-            master: master.map_err(|error| failed(error.to_string()))?,
+            master,
             queue: EventQueue::new(),
             inbox: Vec::new(),
             streams: 0,
