@@ -143,6 +143,12 @@ impl Session {
         self.core.view().run(run).cloned()
     }
 
+    /// When a run's command started, also if an earlier process of the framework launched it.
+    #[must_use]
+    pub fn started(&self, run: &RunId) -> Option<mete_model::Timestamp> {
+        self.core.view().started(run)
+    }
+
     /// Looks up a run that is live, or whose acknowledged end has not reached the master yet.
     #[must_use]
     pub fn unacknowledged_run(&self, run: &RunId) -> Option<RunInfo> {

@@ -32,6 +32,7 @@ pub(crate) enum Receipt {
 #[derive(Debug)]
 struct Run {
     info: RunInfo,
+    started: Option<Timestamp>,
     /// The preemption cost that the masters are known to have.
     cost: Option<PreemptionCost>,
     /// The highest sequence number received.
@@ -240,6 +241,10 @@ impl View {
         self.confirm(run, true);
     }
 
+    pub(crate) fn started(&self, run: &RunId) -> Option<Timestamp> {
+        self.runs.get(run)?.started
+    }
+
     pub(crate) fn cost(&self, run: &RunId) -> Option<&PreemptionCost> {
         self.runs.get(run)?.cost.as_ref()
     }
@@ -333,6 +338,9 @@ impl View {
             return Receipt::Duplicate;
         }
         known.received = update.sequence;
+        if update.phase == TaskPhase::Running {
+            known.started.get_or_insert(update.at);
+        }
         if update.details != StatusDetails::default() {
             known
                 .details
@@ -466,6 +474,7 @@ impl View {
             }
             run
         });
+        known.started = known.started.or(snapshot.started);
         let phase = known.info.phase;
         known.info = RunInfo {
             phase,
@@ -509,6 +518,7 @@ impl Run {
     fn new(info: RunInfo, launching: bool) -> Self {
         Self {
             info,
+            started: None,
             cost: None,
             received: 0,
             handled: 0,

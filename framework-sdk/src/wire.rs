@@ -125,6 +125,7 @@ pub(crate) fn condition_from(wire: i32) -> AgentCondition {
 /// A run in a snapshot, with its acknowledged sequence number and later updates.
 pub(crate) struct SnapshotRun {
     pub info: RunInfo,
+    pub started: Option<Timestamp>,
     pub acknowledged: u64,
     pub unacknowledged: Vec<ExtendedUpdate>,
 }
@@ -160,6 +161,7 @@ pub(crate) fn run_status_from(wire: fw::RunStatus) -> Result<SnapshotRun> {
                 .then_some(Timestamp(wire.replaceable_since_ms)),
             replaces: wire.replaces.and_then(|old| run_from(Some(old)).ok()),
         },
+        started: (wire.started_ms > 0).then_some(Timestamp(wire.started_ms)),
         acknowledged: wire.acknowledged_sequence,
         unacknowledged,
     })

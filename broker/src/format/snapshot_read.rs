@@ -296,6 +296,7 @@ fn read_one_run(
         launched: Timestamp(record.launched_ms),
         launched_at: record.launched_at,
         started: record.started_ms.map(Timestamp),
+        reported_start: record.reported_start_ms.map(Timestamp),
         ended: record.ended_ms.map(Timestamp),
         sequence: record.sequence,
         acknowledged: record.acknowledged,

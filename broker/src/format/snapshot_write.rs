@@ -216,6 +216,7 @@ fn put_run(
         launched_ms: run.launched.0,
         launched_at: run.launched_at,
         started_ms: run.started.map(|at| at.0),
+        reported_start_ms: run.reported_start.map(|at| at.0),
         ended_ms: run.ended.map(|at| at.0),
         terms: write_terms(&run.terms),
         sequence: run.sequence,

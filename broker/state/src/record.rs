@@ -257,6 +257,8 @@ pub struct Run {
     pub launched_at: u64,
     /// When it was first seen running.
     pub started: Option<Timestamp>,
+    /// The time in its first `Running` status, which is what its framework knows as the start.
+    pub reported_start: Option<Timestamp>,
     /// When its phase became terminal.
     pub ended: Option<Timestamp>,
     /// The sequence number of the last recorded status; 0 = none yet.

@@ -302,7 +302,7 @@ impl EventLoop {
                 fresh.read_fair(record);
             }
             *queue = fresh;
-            queue.recover(&runs, now)
+            queue.recover(&runs, |run| self.session.started(run), now)
         });
         self.shared.ready(framework);
         self.loaded = true;

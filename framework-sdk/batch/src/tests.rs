@@ -422,7 +422,7 @@ fn recovery_adopts_running_elements() {
     queue.update(&finished(&a), NOW);
 
     let mut again = reloaded(&mut stored, &mut queue);
-    let kills = again.recover(&[running(&b)], NOW);
+    let kills = again.recover(&[running(&b)], |_| None, NOW);
     assert_eq!(kills, []);
     let mut started = Vec::new();
     while let Some(run) = start(&mut again, &name) {
@@ -439,7 +439,7 @@ fn cancel_survives_restart() {
     let mut stored = BTreeMap::new();
 
     let mut again = reloaded(&mut stored, &mut queue);
-    assert_eq!(again.recover(&[running(&run)], NOW), [run]);
+    assert_eq!(again.recover(&[running(&run)], |_| None, NOW), [run]);
 }
 
 #[test]
@@ -493,7 +493,7 @@ proptest! {
                     queue = reloaded(&mut stored, &mut queue);
                     prop_assert_eq!(ended_elements(&queue, &name), seen);
                     let infos: Vec<RunInfo> = live.iter().map(running).collect();
-                    queue.recover(&infos, now);
+                    queue.recover(&infos, |_| None, now);
                 }
             }
             store(&mut stored, &mut queue);

@@ -125,6 +125,7 @@ fn full_snapshot_detects_lost_runs() {
     let unhandled = view.restore(ReceivedSnapshot {
         runs: vec![SnapshotRun {
             info: launch("in#1", "c"),
+            started: None,
             acknowledged: 0,
             unacknowledged: vec![status("in#1", 1, TaskPhase::Running)],
         }],

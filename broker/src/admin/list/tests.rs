@@ -33,6 +33,7 @@ fn run(of: u128, name: &str, phase: TaskPhase) -> Box<Run> {
         phase,
         launched: Timestamp(5),
         launched_at: 1,
+        reported_start: None,
         started: None,
         ended: phase.is_terminal().then_some(Timestamp(9)),
         sequence: 1,

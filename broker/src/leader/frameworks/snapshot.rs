@@ -224,6 +224,8 @@ pub fn write_run_status(
     };
     let is_ready = condition == WireCondition::Ready;
     let links = run.replacement.places();
+    let mut labels = run.spec.labels.clone();
+    labels.extend(run.labels.to_map());
     RunStatus {
         run: Some(write_run(&run.id)),
         agent_id: run.agent.to_string(),
@@ -242,7 +244,8 @@ pub fn write_run_status(
                 .get()
                 .map_or(&run.resources, |(_, size)| &size.resources),
         )),
-        labels: run.labels.to_map(),
+        labels,
+        started_ms: run.reported_start.or(run.started).map_or(0, |at| at.0),
         grant_id: run.grant.0,
         agent_condition: condition.into(),
         agent_condition_since_ms: agent.filter(|_| !is_ready).map_or(0, |agent| agent.since.0),

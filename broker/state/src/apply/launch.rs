@@ -596,6 +596,7 @@ fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &Launc
         phase: mete_model::TaskPhase::Staging,
         launched: ctx.at,
         launched_at: ctx.revision,
+        reported_start: None,
         started: None,
         ended: None,
         sequence: 0,

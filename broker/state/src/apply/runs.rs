@@ -24,6 +24,7 @@ pub(crate) fn record(
     framework: FrameworkId,
     status: ExtendedStatus,
 ) {
+    let has_recovery_rules = state.level() >= crate::RECOVERY_LEVEL;
     let ended_framework = state.tombstones.contains_key(&framework);
     let runs = state.runs.get_mut(&framework);
     let Some(run) = runs.and_then(|runs| runs.get_mut(&status.run)) else {
@@ -42,6 +43,9 @@ pub(crate) fn record(
         status.resized,
     );
     let before = Stage::of(run);
+    if has_recovery_rules && status.phase == TaskPhase::Running && run.started.is_none() {
+        run.reported_start = Some(status.at);
+    }
     let has_ended = apply_status(run, ctx, status);
     state.ledger.pass_gate(run, before, Stage::of(run));
     if has_ended {

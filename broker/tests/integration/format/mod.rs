@@ -452,6 +452,7 @@ fn run(rng: &mut Generator, spec: &Arc<ExtendedSpec>) -> Box<Run> {
         phase: rng.phase(),
         launched: time(rng),
         launched_at: rng.next_u64(),
+        reported_start: None,
         started: rng.maybe(time),
         ended: rng.maybe(time),
         sequence: rng.next_u64(),

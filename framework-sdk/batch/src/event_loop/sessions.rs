@@ -87,7 +87,7 @@ impl EventLoop {
                     for result in &ready.results {
                         queue.result(&run, result, now);
                     }
-                    let attached = queue.attach(&run, work, now);
+                    let attached = queue.attach(&run, work, ready.work_elapsed_ms, now);
                     if attached.is_ok() && ready.sets_timeout {
                         queue.executor_sets_timeout(&run);
                     }

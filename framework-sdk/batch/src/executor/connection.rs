@@ -43,6 +43,7 @@ pub(super) enum Order {
 #[derive(Debug, Default)]
 struct Outbox {
     work: Option<Assigned>,
+    work_since: Option<Instant>,
     /// The program is not ready.
     loading: bool,
     /// Results that the framework has not acknowledged.
@@ -181,6 +182,10 @@ impl StreamTask {
             task: self.own.task.clone(),
             attempt: self.own.attempt,
             work: outbox.work.clone(),
+            work_elapsed_ms: outbox
+                .work_since
+                .and_then(|at| u64::try_from(at.elapsed().as_millis()).ok())
+                .unwrap_or(0),
             results: outbox.results.iter().cloned().collect(),
             loading: outbox.loading,
             sets_timeout: true,
@@ -237,6 +242,7 @@ impl StreamTask {
                 .retain(|result| result.number > message.taken);
             if let Some(Order::Run(task)) = &order {
                 outbox.work.clone_from(&task.work);
+                outbox.work_since = Some(Instant::now());
             }
         });
         self.changed.send_replace(());

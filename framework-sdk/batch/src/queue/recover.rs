@@ -12,7 +12,12 @@ use crate::element::State;
 impl Queue {
     /// Reconciles the queue with the broker's runs. Returns the runs to kill: cancelled and stale
     /// ones, and those of unknown jobs.
-    pub(crate) fn recover(&mut self, runs: &[RunInfo], now: Timestamp) -> Vec<RunId> {
+    pub(crate) fn recover(
+        &mut self,
+        runs: &[RunInfo],
+        started: impl Fn(&RunId) -> Option<Timestamp>,
+        now: Timestamp,
+    ) -> Vec<RunId> {
         let mut kills = Vec::new();
         let mut alive: BTreeSet<(u64, usize)> = BTreeSet::new();
         for info in runs.iter().filter(|it| split_run(&it.run).1 == 0) {
@@ -43,14 +48,18 @@ impl Queue {
                 .agent
                 .map(|agent| agent.to_string())
                 .unwrap_or_default();
+            let start = started(&info.run);
+            current.running = start.is_some();
+            // Older masters send no start time.
+            current.started = start.unwrap_or_else(|| warnings::launched(&info.labels));
             if element.state == State::Cancelling {
                 kills.push(info.run.clone());
             } else if element.state == State::Pending {
-                current.started = warnings::launched(&info.labels);
                 let limit = info.labels.get(crate::launch::TIME_LIMIT_LABEL);
                 current.limit_ms = limit.and_then(|it| it.parse().ok()).unwrap_or(0);
                 self.warnings.add(&job.spec, (number, at), current);
                 self.warnings.recall(job, at, info.run.attempt);
+                job.started = job.started.or(start);
                 job.set(at, State::Running);
                 self.pending.remove(number, at);
             }

@@ -23,6 +23,7 @@ impl Queue {
         &mut self,
         run: &RunId,
         work: Option<RunId>,
+        elapsed_ms: u64,
         now: Timestamp,
     ) -> Result<(), Refused> {
         let element = self.jobs.locate(run).and_then(|(number, at)| {
@@ -45,9 +46,10 @@ impl Queue {
             return Err(Refused::new(Code::NotFound, detail));
         }
         let placement = element.current.as_deref().cloned().unwrap_or_default();
+        let started = Timestamp(now.0.saturating_sub(elapsed_ms));
         let unwanted = work
             .clone()
-            .filter(|work| !self.adopt_task(work, placement, now));
+            .filter(|work| !self.adopt_task(work, placement, started));
         let assigned = self
             .sessions
             .attach(run, (number, at), work.clone(), unwanted, now);
@@ -72,7 +74,7 @@ impl Queue {
     }
 
     /// Adopts a task that an executor reports as running. Returns whether it should continue.
-    fn adopt_task(&mut self, work: &RunId, placement: Attempt, now: Timestamp) -> bool {
+    fn adopt_task(&mut self, work: &RunId, placement: Attempt, started: Timestamp) -> bool {
         let found = self.jobs.locate(work).filter(|(number, _)| {
             let job = self.jobs.get(number);
             job.is_some_and(Job::is_in_session)
@@ -89,7 +91,11 @@ impl Queue {
         if element.state != State::Pending {
             return element.state == State::Running;
         }
-        element.current = Some(Box::new(running_attempt(placement, work.attempt, now)));
+        element.current = Some(Box::new(running_attempt(
+            placement,
+            work.attempt,
+            started.max(job.submitted),
+        )));
         job.set(at, State::Running);
         let number = job.number;
         self.pending.remove(number, at);

@@ -121,7 +121,7 @@ fn unverified_job_awaits_confirmation() {
     assert_eq!(task_spec(open.find(&name).expect("the job")).user, "");
     let first = start(&mut open, &name).expect("an element");
     let mut queue = secured(&open);
-    assert!(queue.recover(&[running(&first)], NOW).is_empty());
+    assert!(queue.recover(&[running(&first)], |_| None, NOW).is_empty());
     queue.update(&finished(&first), NOW);
     assert_eq!(start(&mut queue, &name), None);
     assert_eq!(queue.find(&name).expect("the job").row().waits, "HELD");
@@ -169,7 +169,7 @@ fn executor_reports_only_own_session() {
     for (job, is_own) in [("job-4", false), ("job-2", true)] {
         let task = format!("{job}/0");
         let work = crate::job::run_id(&task, 1);
-        assert_eq!(queue.attach(&executor, work, NOW).is_ok(), is_own);
+        assert_eq!(queue.attach(&executor, work, 0, NOW).is_ok(), is_own);
         let result = wire::TaskResult {
             work: Some(wire::Assigned { task, attempt: 1 }),
             outcome: wire::Outcome::Ok.into(),

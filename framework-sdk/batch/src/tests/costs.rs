@@ -68,7 +68,7 @@ fn executor_costs_its_current_task() {
         .expect("a job");
     for executor in &executors {
         queue.update(&began(executor), NOW);
-        queue.attach(executor, None, NOW).expect("an executor");
+        queue.attach(executor, None, 0, NOW).expect("an executor");
     }
     let orders = queue.dispatch(|_| false, NOW);
     let costs = queue.changed_costs(&mut BTreeMap::new());

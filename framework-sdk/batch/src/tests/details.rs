@@ -243,7 +243,7 @@ fn partly_stored_end_is_reapplied() {
     let unusable = records::read_ended(&mut jobs, &list_of(&list, "ended/"));
     assert_eq!(unusable.len(), 1, "nothing has ended as far as is stored");
     let mut again = restored(jobs);
-    again.recover(&[running(&run)], NOW);
+    again.recover(&[running(&run)], |_| None, NOW);
     again.update(&finished(&run), NOW);
     let seen = ended_elements(&again, &name);
     let last = reloaded(&mut stored, &mut again);

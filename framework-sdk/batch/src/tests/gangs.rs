@@ -154,7 +154,7 @@ fn node_loss_undoes_uncancelled_failure() {
         queue.update(&killed(&runs[1]), NOW);
         // The node is lost after a restart of the framework.
         let mut queue = reloaded(&mut [].into(), &mut queue);
-        queue.recover(&[running(&runs[2])], NOW);
+        queue.recover(&[running(&runs[2])], |_| None, NOW);
         if is_cancelled {
             queue.cancel(&name, false, NOW).expect("one is left");
         }

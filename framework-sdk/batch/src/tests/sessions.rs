@@ -30,7 +30,7 @@ fn executors(queue: &mut Queue, session: &str, count: usize) -> Vec<RunId> {
     let runs = (0..count).map(|_| start(queue, session).expect("it is wanted"));
     let runs: Vec<RunId> = runs.collect();
     for run in &runs {
-        queue.attach(run, None, NOW).expect("it is one");
+        queue.attach(run, None, 0, NOW).expect("it is one");
     }
     runs
 }
@@ -173,12 +173,16 @@ fn recovery_awaits_all_executors() {
     assert_eq!(unusable, Ok(Vec::new()));
     let mut queue = restored(jobs);
     let runs: Vec<_> = executors.iter().map(running).collect();
-    assert_eq!(queue.recover(&runs, NOW), []);
+    assert_eq!(queue.recover(&runs, |_| None, NOW), []);
 
-    queue.attach(&executors[0], None, NOW).expect("it is back");
+    queue
+        .attach(&executors[0], None, 0, NOW)
+        .expect("it is back");
     assert_eq!(dispatch(&mut queue), [], "the other one may be at any task");
     let work = Some(tasks[1].clone());
-    queue.attach(&executors[1], work, NOW).expect("it is back");
+    queue
+        .attach(&executors[1], work, 0, NOW)
+        .expect("it is back");
     let (executor, task) = dispatch_one(&mut queue);
     assert_eq!(executor, executors[0]);
     assert!(!tasks.contains(&task));
@@ -208,7 +212,9 @@ fn cancel_abandons_and_lost_order_retries() {
     let (_, task) = dispatch_one(&mut queue);
     // The stream broke before the order arrived.
     queue.detach(&executor, NOW);
-    queue.attach(&executors[0], None, NOW).expect("it is back");
+    queue
+        .attach(&executors[0], None, 0, NOW)
+        .expect("it is back");
     queue.tick(Timestamp(NOW.0 + 60_000));
     assert_eq!(dispatch_one(&mut queue).1, RunId::new(task.task, 2));
 }
