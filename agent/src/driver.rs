@@ -54,6 +54,11 @@ pub trait Host: Send {
     /// Removes the records of an ended run.
     fn release(&mut self, key: &RunKey);
 
+    /// The terminal status of a released run, if the machine still has it.
+    fn final_status(&self, _key: &RunKey) -> Option<mete_model::ExtendedStatus> {
+        None
+    }
+
     /// Waits for the next event. Cancel-safe.
     fn next(&mut self) -> impl Future<Output = Event> + Send;
 
@@ -228,7 +233,12 @@ fn take<H: Host>(
                 host.record_contact(at);
             }
         }
-        FromLink::Welcomed(list, beacon) => {
+        FromLink::Welcomed(mut list, beacon) => {
+            for event in &mut list {
+                if let Event::Recall { key, status, .. } = event {
+                    *status = host.final_status(key).map(Box::new);
+                }
+            }
             if let Some(at) = contact.welcomed() {
                 host.record_contact(at);
             }

@@ -57,6 +57,7 @@ use crate::cpu_list::format_list;
 use crate::cri::RuntimeHealth;
 use crate::device::Edits;
 use crate::driver::Host;
+use crate::final_status;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
 use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop, notices};
@@ -396,6 +397,14 @@ impl NodeHost {
 
 impl Host for NodeHost {
     async fn record(&mut self, records: Vec<Record>) -> io::Result<()> {
+        for record in &records {
+            if let Record::Update { framework, status } = record
+                && status.phase.is_terminal()
+            {
+                let _lost_in_a_restore =
+                    final_status::keep(&self.state_directory, *framework, status);
+            }
+        }
         let stored: Vec<_> = records
             .iter()
             .map(|record| to_entry(record).to_record())
@@ -507,6 +516,10 @@ impl Host for NodeHost {
         self.hooks.release(&run);
         self.runtime.forget(&run);
         self.released.notify_one();
+    }
+
+    fn final_status(&self, key: &RunKey) -> Option<mete_model::ExtendedStatus> {
+        final_status::find(&self.state_directory, key)
     }
 
     async fn next(&mut self) -> Event {

@@ -32,6 +32,8 @@ pub mod device;
 #[cfg(feature = "node")]
 pub mod discover;
 #[cfg(feature = "node")]
+mod final_status;
+#[cfg(feature = "node")]
 pub mod host;
 #[cfg(feature = "node")]
 pub mod kubelet;

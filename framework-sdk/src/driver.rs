@@ -210,6 +210,8 @@ impl Driver {
                 Wire::Subscribed(hello) => {
                     received.changes_only = hello.changes_only;
                     self.connector.learn(&hello.masters);
+                    self.core.view().restored_ms = hello.restored_ms;
+                    self.core.view().held = hello.held;
                     subscribed = Some((self.identity_of(&hello)?, hello.known));
                 }
                 Wire::Snapshot(page) => add_page(&mut received, page).map_err(End::Fatal)?,
@@ -317,6 +319,7 @@ impl Driver {
                     let mut view = self.core.view();
                     view.demand_version = view.demand_version.max(beat.demand_version);
                     view.suppressed = beat.suppressed_roles;
+                    view.held = beat.held;
                 }
                 Wire::Moved(moved) => return Err(moved_end(moved)),
                 Wire::Subscribed(_) | Wire::Snapshot(_) | Wire::SnapshotEnd(_) => {

@@ -118,6 +118,30 @@ impl NodeClient {
         }
     }
 
+    /// The terminal updates of the framework's runs that the node still has on disk. After a
+    /// [restore](crate::Session::restored), they include runs that the masters never knew.
+    ///
+    /// # Errors
+    /// The node is unreachable, or its agent is too old.
+    pub async fn ends(&self, framework_id: &str) -> Result<Vec<crate::ExtendedUpdate>> {
+        let unreachable = |why: String| Error::Unavailable(Reason::new(Code::Unreachable, why));
+        let channel = self.dial.dial_node(&self.address).await;
+        let channel = channel.map_err(|error| unreachable(error.to_string()))?;
+        let mut client = NodeServiceClient::new(channel).max_decoding_message_size(128 << 20);
+        let framework_id = framework_id.to_owned();
+        let answer = client.ends(pb::EndsRequest { framework_id }).await;
+        let answer = answer.map_err(|status| match advise(&status) {
+            Advice::No(error) => error,
+            Advice::Elsewhere(_) | Advice::Later { .. } => unreachable(status.message().to_owned()),
+        })?;
+        answer
+            .into_inner()
+            .statuses
+            .into_iter()
+            .map(wire::status_from)
+            .collect()
+    }
+
     /// Returns a reader for a run's logs.
     #[must_use]
     pub fn logs(&self, framework_id: &str, run: &RunId, options: LogOptions) -> Logs {

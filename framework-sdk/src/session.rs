@@ -143,6 +143,20 @@ impl Session {
         self.core.view().run(run).cloned()
     }
 
+    /// When the cluster was last restored from a backup, which also rolled back the store.
+    #[must_use]
+    pub fn restored(&self) -> Option<mete_model::Timestamp> {
+        let at = self.core.view().restored_ms;
+        (at > 0).then_some(mete_model::Timestamp(at))
+    }
+
+    /// Whether a restore holds this framework, as of the last heartbeat. It gets no offers until an
+    /// operator revives it, and should give its running tasks no new work.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.core.view().held
+    }
+
     /// When a run's command started, also if an earlier process of the framework launched it.
     #[must_use]
     pub fn started(&self, run: &RunId) -> Option<mete_model::Timestamp> {

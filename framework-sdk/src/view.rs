@@ -69,6 +69,8 @@ pub(crate) struct View {
     complete: u64,
     /// The masters have accepted a preemption cost, so they also keep those of launches.
     pub(crate) keeps_costs: bool,
+    pub(crate) restored_ms: u64,
+    pub(crate) held: bool,
     pub(crate) suppressed: Vec<String>,
 }
 

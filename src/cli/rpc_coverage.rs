@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 54] = [
+const REACHED: [(&str, &str); 55] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     (
         "AccountingService.SetUsageRetention",
@@ -98,6 +98,7 @@ const REACHED: [(&str, &str); 54] = [
         "mete batch set train-41 --time 2h",
     ),
     ("NodeService.Ledger", "mete agent show n1"),
+    ("NodeService.Ends", "mete framework set batch --revive"),
     ("NodeService.Load", "mete ui"),
     ("NodeService.Exec", "mete task exec web-1 -it -- bash"),
     ("NodeService.Attach", "mete task attach web-1"),

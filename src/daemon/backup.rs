@@ -40,6 +40,9 @@ pub struct SnapshotRestore {
     /// Do not check whether the backup's masters are still running
     #[arg(long)]
     pub force: bool,
+    /// Start no queued job until `mete framework set NAME --revive`
+    #[arg(long)]
+    pub hold: bool,
 }
 
 /// Extends the running checksum `before` with `bytes`.
@@ -166,7 +169,7 @@ fn or_none(list: &[String]) -> String {
 /// As [`inspect`]; `IN_USE` while the old cluster answers; `STATE_DIRECTORY` if the directory is
 /// not empty.
 pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
-    let backup = read(&flags.file)?;
+    let mut backup = read(&flags.file)?;
     let old = Uuid::from_bytes(backup.head.cluster);
     let authority = authority(&backup, &flags)?;
     Credentials::set_for_process(
@@ -182,6 +185,7 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
     let head = backup.head.clone();
     let (index, taken) = (head.index, head.taken);
     let former = backup.state.masters().next().map(|it| it.address.clone());
+    let held = flags.hold.then(|| hold_queues(&mut backup));
     let founded = backup::restore(backup, &directory, display::now());
     let founded = founded.map_err(|error| from_run(&error))?;
     if let Some(authority) = &authority {
@@ -204,6 +208,17 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
         Some(_) => format!("next: mete master start --state-dir {shown} --advertise {listen}"),
         None => format!("next: mete master start --state-dir {shown} --listen {listen}"),
     });
+    match held.as_deref() {
+        None => {}
+        Some([]) => note("      the backup has no queue, so nothing is held"),
+        Some(names) => {
+            for name in names {
+                note(&format!(
+                    "      check the queue, then release it: mete framework set {name} --revive"
+                ));
+            }
+        }
+    }
     let how = match authority {
         Some(_) => "mete token create master, then mete join TOKEN".to_owned(),
         None => format!("mete master init --state-dir DIR --join {listen} --advertise HOST:PORT"),
@@ -216,6 +231,26 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
     }
     note("      never start a master of the old cluster again: mete help MASTER_REMOVED");
     Ok(())
+}
+
+/// Holds the batch frameworks and all others that keep their work in the store, and returns their
+/// names. Kubernetes has its own store, which a restore does not roll back.
+fn hold_queues(backup: &mut Backup) -> Vec<String> {
+    let state = &mut backup.state;
+    let (ids, names): (Vec<_>, Vec<_>) = state
+        .frameworks()
+        .filter(|it| state.store_bytes(it.id) > 0 || !it.settings.service_address.is_empty())
+        .filter(|it| {
+            !it.settings
+                .labels
+                .contains_key(mete_client::admin::SERVES_LABEL)
+        })
+        .map(|it| (it.id, it.name.clone()))
+        .unzip();
+    for id in ids {
+        state.hold_after_restore(id);
+    }
+    names
 }
 
 /// Where the CA key of the backup in `file` is by default.

@@ -11,13 +11,15 @@ use std::time::Duration;
 
 use mete_client::Caller;
 use mete_model::legacy::errors::LOG_CONTINUES;
-use mete_model::{Code, TaskPhase};
-use mete_proto::convert::{write_inventory, write_phase, write_resources, write_run_ref};
+use mete_model::{Code, FrameworkId, TaskPhase};
+use mete_proto::convert::{
+    write_extended_status, write_inventory, write_phase, write_resources, write_run_ref,
+};
 use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
 use mete_proto::node::v1::{
-    AttachRequest, ExecRequest, ForwardRequest, LedgerRequest, LedgerResponse, LedgerRun,
-    LoadRequest, LoadResponse, LogChunk, LogEnd, LogLine, LogLines, LogPreparing, LogStream,
-    LogsRequest, SetTimeLimitRequest, SetTimeLimitResponse, log_chunk,
+    AttachRequest, EndsRequest, EndsResponse, ExecRequest, ForwardRequest, LedgerRequest,
+    LedgerResponse, LedgerRun, LoadRequest, LoadResponse, LogChunk, LogEnd, LogLine, LogLines,
+    LogPreparing, LogStream, LogsRequest, SetTimeLimitRequest, SetTimeLimitResponse, log_chunk,
 };
 use mete_proto::types::v1::RunRef;
 use prost::Message;
@@ -243,6 +245,20 @@ impl NodeService for NodeApi {
             .set_time_limit(self, &Caller::of(&request), request.into_inner())
             .await?;
         Ok(Response::new(SetTimeLimitResponse {}))
+    }
+
+    async fn ends(&self, request: Request<EndsRequest>) -> Result<Response<EndsResponse>, Status> {
+        let framework = request.get_ref().framework_id.parse::<FrameworkId>();
+        let framework = framework.map_err(|bad| invalid_field("framework_id", &bad.to_string()))?;
+        access::require_framework(&Caller::of(&request), framework, "list ended runs")?;
+        let home = self.state_directory.clone();
+        let listing = tokio::task::spawn_blocking(move || {
+            crate::final_status::list(&home, framework)
+                .map(|status| write_extended_status(framework, &status, String::new()))
+                .collect()
+        });
+        let statuses = listing.await.map_err(|_cancelled| stopping())?;
+        Ok(Response::new(EndsResponse { statuses }))
     }
 
     async fn logs(

@@ -20,6 +20,15 @@ pub enum Event {
         /// Runs to stop and forget without sending a status.
         discard: Vec<RunKey>,
     },
+    /// A restored master needs the end of a run that this agent has dropped.
+    Recall {
+        /// The run.
+        key: RunKey,
+        /// The last sequence number that the master has.
+        sequence: u64,
+        /// Its terminal status, which the driver adds if the host still has it.
+        status: Option<Box<mete_model::ExtendedStatus>>,
+    },
     /// The stream to the leader is gone.
     LinkLost,
     /// A run to be started; harmless when repeated.

@@ -104,6 +104,11 @@ impl AgentCore {
         let mut actions = Vec::new();
         match event {
             Event::Welcome { agent, discard } => self.welcome(agent, &discard, now, &mut actions),
+            Event::Recall {
+                key,
+                sequence,
+                status,
+            } => self.recall(&key, sequence, status.map(|it| *it), now, &mut actions),
             Event::LinkLost => self.linked = false,
             Event::Start(start) => self.start(*start, now, &mut actions),
             Event::Kill(kill) => self.kill(kill, now, &mut actions),

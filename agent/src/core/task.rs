@@ -240,6 +240,40 @@ impl AgentCore {
         self.advance_phase(&kill.key, draft, actions);
     }
 
+    /// Reports the end of a dropped run again. Like an early kill, it blocks a start of the run.
+    pub(super) fn recall(
+        &mut self,
+        key: &RunKey,
+        sequence: u64,
+        status: Option<ExtendedStatus>,
+        now: Timestamp,
+        actions: &mut Vec<Action>,
+    ) {
+        let next_sequence = sequence.saturating_add(1);
+        let status = status.unwrap_or_else(|| {
+            ExtendedStatus::from(Status {
+                run: key.run.clone(),
+                sequence: 0,
+                phase: TaskPhase::Lost,
+                reason: Some(Code::NotOnNode),
+                message: "its agent has no record of it".to_owned(),
+                source: StatusSource::Agent,
+                at: now,
+                exit: None,
+                usage: None,
+                coalesced: false,
+                resized: 0,
+            })
+        });
+        let mut task = Task::new(StartTask::bare(key.clone()), now);
+        (task.phase, task.released) = (status.phase, true);
+        task.updates = Updates::restored(next_sequence, Vec::new());
+        let status = task.updates.number(status);
+        actions.push(Action::Send(vec![(key.framework, status)]));
+        // It needs no checkpoint, because the next welcome would recall it again.
+        self.tasks.entry(key.clone()).or_insert(task);
+    }
+
     pub(super) fn discard(&mut self, key: &RunKey, now: Timestamp, actions: &mut Vec<Action>) {
         let Some(task) = self.tasks.get_mut(key) else {
             return;

@@ -32,6 +32,7 @@ pub(super) fn opening(
         node_name: identity.node_name.clone(),
         inventory: Some(write_inventory(&hello.inventory)),
         problems,
+        recalls_ends: true,
         runs: pages.pop().unwrap_or_default(),
     };
     let pages = pages.into_iter().map(|runs| wire::HeldRuns { runs });
@@ -89,8 +90,12 @@ pub fn incoming(message: master_message::Message) -> Vec<Event> {
     match message {
         master_message::Message::Welcome(mut welcome) => {
             let reclaims = read_reclaims(std::mem::take(&mut welcome.reclaims));
+            let recall = std::mem::take(&mut welcome.recall).into_iter();
             let mut events = one(read_welcome(welcome), "cannot decode the master's welcome");
             events.extend(reclaims);
+            events.extend(
+                recall.flat_map(|run| one(read_recall(run), "cannot decode a recalled run")),
+            );
             events
         }
         master_message::Message::ReclaimNotices(list) => read_reclaims(list.notices),
@@ -191,6 +196,14 @@ fn read_reclaims(notices: Vec<wire::ReclaimNotice>) -> Vec<Event> {
         notices.map(Event::Reclaims),
         "cannot decode the master's reclaim notices",
     )
+}
+
+fn read_recall(run: wire::HeldRun) -> Result<Event, Faults> {
+    Ok(Event::Recall {
+        key: read_key(run.run, "recall")?,
+        sequence: run.last_sequence,
+        status: None,
+    })
 }
 
 fn read_kill(kill: wire::KillTask) -> Result<Event, Faults> {

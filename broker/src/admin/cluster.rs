@@ -287,6 +287,7 @@ pub async fn status(
     let revision = state.revision().max(feed_revision);
     let mut warnings = warnings(&nodes.unreachable, state.unreachable_agents(), &now);
     warnings.append(&mut nodes.outdated);
+    warnings.extend(state.frameworks().filter_map(hold_warning));
     warnings.extend(now.freshness.sentence(revision).filter(|_| local));
     Ok(wire::GetStatusResponse {
         revision,
@@ -308,6 +309,14 @@ pub async fn status(
         counters: now.counters,
         warnings,
         space_low: Some(now.space_low),
+    })
+}
+
+/// Says that a restore holds the framework, if it does.
+pub(crate) fn hold_warning(framework: &mete_state::Framework) -> Option<String> {
+    let name = &framework.name;
+    framework.held.then(|| {
+        format!("framework {name} is held after a restore; release it with mete framework set {name} --revive")
     })
 }
 

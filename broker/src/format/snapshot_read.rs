@@ -211,6 +211,7 @@ fn read_framework(
         name: record.name,
         incarnation: record.incarnation,
         settings: read_settings(record.settings, at.field("settings"), faults)?,
+        held: record.held,
         suppressed_by_operator: roles(
             record.suppressed_by_operator,
             at.field("suppressed_by_operator"),

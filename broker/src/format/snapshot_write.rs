@@ -153,6 +153,7 @@ fn put_framework(framework: &Framework) -> stored::SnapshotFramework {
         name: framework.name.clone(),
         incarnation: framework.incarnation,
         settings: put_settings(&framework.settings),
+        held: framework.held,
         suppressed_by_operator: put_roles(&framework.suppressed_by_operator),
         subscribed_ms: framework.subscribed.0,
         away_ms: framework.away.map(|since| since.0),

@@ -258,6 +258,8 @@ impl Agents {
                 beacon_ms: self.timing.beacon.0,
                 discard,
                 masters: masters.to_vec(),
+                // The RPC layer fills this in.
+                recall: Vec::new(),
                 reclaims: reclaims.write(now),
             };
             entry.outbox.put(|queue| {

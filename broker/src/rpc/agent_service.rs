@@ -20,7 +20,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
-use super::status;
+use super::{recall, status};
 use crate::event::{Event, LinkId};
 use crate::handle::Handle;
 use crate::leader::agents::end_outbox;
@@ -67,10 +67,16 @@ impl AgentService for Agents {
         let (caller, mut incoming) = (Caller::of(&request), request.into_inner());
         let (mut hello, turn) = receive_hello_with_permit(&self.handle, &mut incoming).await?;
         let problems = read_problems(&std::mem::take(&mut hello.problems));
-        let hello = read_hello(hello).map_err(|faults| status::invalid(&faults))?;
+        let recalls_ends = hello.recalls_ends;
+        let mut hello = read_hello(hello).map_err(|faults| status::invalid(&faults))?;
         if caller.rights().is_some() {
             objects::check_hello(&self.handle.state(), &caller, &hello)?;
         }
+        let recall = if recalls_ends {
+            recall::add_missing(&self.handle.state(), &mut hello)
+        } else {
+            Vec::new()
+        };
         let outbox = Outbox::new(AgentQueue::new(OUTBOX_BYTES));
         let (link, listener) = self.handle.new_link();
         let reader = outbox.reader(listener);
@@ -82,6 +88,7 @@ impl AgentService for Agents {
         Ok(Response::new(Box::pin(AgentStream {
             incoming: Some(Box::pin(receive_messages(incoming, link, outbox, handle))),
             outgoing: reader,
+            recall,
         })))
     }
 }
@@ -296,6 +303,8 @@ type ReceiveFuture = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 struct AgentStream {
     incoming: Option<ReceiveFuture>,
     outgoing: Reader<AgentQueue>,
+    /// To be added to the welcome.
+    recall: Vec<wire::HeldRun>,
 }
 
 impl Stream for AgentStream {
@@ -314,6 +323,12 @@ impl Stream for AgentStream {
         if self.incoming.is_none() {
             return Poll::Ready(None);
         }
-        Pin::new(&mut self.outgoing).poll_next(context)
+        let mut next = Pin::new(&mut self.outgoing).poll_next(context);
+        if let Poll::Ready(Some(Ok(sent))) = &mut next
+            && let Some(wire::master_message::Message::Welcome(welcome)) = &mut sent.message
+        {
+            welcome.recall = std::mem::take(&mut self.recall);
+        }
+        next
     }
 }

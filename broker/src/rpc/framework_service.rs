@@ -223,7 +223,7 @@ impl FrameworkService for Frameworks {
         let state = self.handle.state();
         let suppressed_by_operator = id.and_then(|id| state.framework(id)).is_some_and(|it| {
             let mut suppressed = it.suppressed_by_operator.iter();
-            suppressed.any(|role| roles.is_empty() || roles.contains(&role.to_string()))
+            it.held || suppressed.any(|role| roles.is_empty() || roles.contains(&role.to_string()))
         });
         Ok(Response::new(wire::ReviveResponse {
             revision,

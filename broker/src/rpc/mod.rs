@@ -18,6 +18,7 @@ pub mod framework_service;
 mod low_priority;
 mod malformed;
 pub mod peer_service;
+mod recall;
 pub mod redirect;
 mod refusal;
 mod reply;

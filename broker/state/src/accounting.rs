@@ -168,6 +168,20 @@ impl Accounting {
         backup.filter(|_| ended_unseen).unwrap_or(now)
     }
 
+    /// The time of a status from between the backup and the restore, up to which the run is charged.
+    pub(crate) fn recalled_end(
+        &self,
+        run: &Run,
+        status: &ExtendedStatus,
+        restored: Option<Restored>,
+    ) -> Option<Timestamp> {
+        let (backup, restored) = (self.window?.backup?, restored?);
+        let is_recalled = run.revision <= restored.revision
+            && status.phase != TaskPhase::Lost
+            && (backup..restored.at).contains(&status.at);
+        is_recalled.then_some(status.at)
+    }
+
     fn change(&mut self, run: &Run, at: Timestamp, sign: i128) {
         let Some(window) = self.window else {
             return;

@@ -144,6 +144,8 @@ pub struct Framework {
     pub settings: FrameworkSettings,
     /// Roles that only an operator can revive, sorted. Leaving a role does not remove it here.
     pub suppressed_by_operator: Vec<RolePath>,
+    /// A restore has suppressed all its roles, including future ones, until an operator revives it.
+    pub held: bool,
     /// When it first subscribed.
     pub subscribed: Timestamp,
     /// When it disconnected; `None` while it is connected.
@@ -160,13 +162,18 @@ impl Framework {
     /// Whether the framework or an operator has suppressed offers for the role.
     #[must_use]
     pub fn is_suppressed(&self, role: &RolePath) -> bool {
-        self.settings.suppressed.contains(role) || self.suppressed_by_operator.contains(role)
+        self.held
+            || self.settings.suppressed.contains(role)
+            || self.suppressed_by_operator.contains(role)
     }
 
     /// All such roles, sorted.
     #[must_use]
     pub fn suppressed(&self) -> Vec<RolePath> {
         let mut roles = [&self.settings.suppressed[..], &self.suppressed_by_operator].concat();
+        if self.held {
+            roles.extend_from_slice(&self.settings.roles);
+        }
         roles.sort();
         roles.dedup();
         roles

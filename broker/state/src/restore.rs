@@ -30,6 +30,13 @@ pub struct RestoreParams {
 }
 
 impl State {
+    /// Holds a framework of a backup that is about to be restored.
+    pub fn hold_after_restore(&mut self, framework: FrameworkId) {
+        if let Some(framework) = self.frameworks.get_mut(&framework) {
+            framework.held = true;
+        }
+    }
+
     /// Converts a backup's state into a new cluster's. The result has no masters: the first one
     /// registers itself with a node id above [`State::last_master`].
     #[must_use]

@@ -75,6 +75,7 @@ impl Master {
         };
         let hello = Says::Hello(agent::Hello {
             problems: Vec::new(),
+            recalls_ends: false,
             node_key: key.to_owned(),
             node_name: "n1".to_owned(),
             inventory: Some(types::Inventory {

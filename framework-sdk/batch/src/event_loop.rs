@@ -31,6 +31,7 @@ mod gang;
 mod old_agents;
 mod reclaim;
 mod rejections;
+mod restore;
 mod sessions;
 mod unreachable;
 
@@ -155,7 +156,7 @@ impl EventLoop {
     fn longest_sleep(&self, due: Option<Timestamp>) -> Duration {
         let has_pending_work =
             !self.unwritten.is_empty() || !self.kills.is_empty() || self.killing.is_some();
-        let longest = if has_pending_work {
+        let longest = if has_pending_work || self.shared.read(Queue::is_held) {
             RETRY_INTERVAL
         } else {
             Duration::from_secs(60)
@@ -304,6 +305,7 @@ impl EventLoop {
             *queue = fresh;
             queue.recover(&runs, |run| self.session.started(run), now)
         });
+        self.load_restore().await?;
         self.shared.ready(framework);
         self.loaded = true;
         tracing::info!(
@@ -511,6 +513,7 @@ impl EventLoop {
         if !self.loaded {
             return Ok(());
         }
+        self.follow_release().await;
         // Also here, so that timers that expired during the wait take effect in this iteration.
         let now = (self.now)();
         self.shared.change(|queue| queue.tick(now));

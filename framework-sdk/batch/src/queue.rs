@@ -25,6 +25,7 @@ mod gang_ends;
 mod outbox;
 mod pending;
 mod recover;
+mod restore;
 mod reuse;
 mod sessions;
 mod stuck;
@@ -41,6 +42,7 @@ pub(crate) use fair_share::KEY as FAIR_SHARE_KEY;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId};
+pub(crate) use restore::NUMBERS_KEY;
 pub(crate) use sessions::Order;
 pub use unreachable::LostNodes;
 pub(crate) use warnings::{Signal, user_signals};
@@ -107,6 +109,7 @@ pub(crate) struct Queue {
     warnings: warnings::Warnings,
     details: detail_budget::DetailBudget,
     lost_nodes: LostNodes,
+    restore: restore::Restore,
     dirty: dirty::DirtyRecords,
     outbox: outbox::Outbox,
     /// The caller verifies the user of each new job.
@@ -310,6 +313,8 @@ impl Queue {
     }
 
     fn forget(&mut self, numbers: Vec<u64>) {
+        let newest = self.jobs.values().next_back();
+        self.restore.must_store |= newest.is_some_and(|job| numbers.contains(&job.number));
         for job in numbers.into_iter().filter_map(|it| self.jobs.remove(it)) {
             self.pending.forget_job(job.number);
             self.gangs.forget(job.number);
@@ -410,6 +415,7 @@ impl Queue {
         let answers = self.sessions.take_answers(&mut self.jobs);
         let mut writes = self.dirty.take(&self.jobs, answers);
         writes.puts.extend(self.fair.take_record());
+        writes.puts.extend(self.restore.take_record(&self.jobs));
         writes
     }
 

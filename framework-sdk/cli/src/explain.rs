@@ -139,6 +139,13 @@ fn explain_failure(answer: &mut ExplainResponse, row: &JobRow) {
 /// The command that lifts the setting which holds the job back.
 fn unblock(row: &JobRow) -> Option<Help> {
     let (job, code) = (&row.job, held_back(row)?.code.parse::<Code>().ok()?);
+    if code == Code::QueueHeld {
+        return Some(Help {
+            who: "admin".to_owned(),
+            text: "see how to release the queue".to_owned(),
+            command: "mete status".to_owned(),
+        });
+    }
     let (text, change) = if code == Code::Held {
         ("release it", "release")
     } else if code == Code::BeginTime {

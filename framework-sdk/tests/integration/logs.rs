@@ -72,6 +72,13 @@ impl NodeService for Agent {
         Err(Status::unimplemented("not asked for"))
     }
 
+    async fn ends(
+        &self,
+        _: Request<pb::EndsRequest>,
+    ) -> Result<Response<pb::EndsResponse>, Status> {
+        Err(Status::unimplemented("only logs"))
+    }
+
     async fn ledger(
         &self,
         _: Request<pb::LedgerRequest>,

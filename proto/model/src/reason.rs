@@ -329,6 +329,10 @@ codes! {
         /// The task's processes cannot be killed, or its start hangs.
         TaskStuck "TASK_STUCK";
     }
+    Waiting {
+        /// The queue is held after a restore from a backup.
+        QueueHeld "QUEUE_HELD";
+    }
 }
 
 impl Code {

@@ -345,6 +345,7 @@ fn core_messages() -> Vec<Sample> {
     let hello = agent::v1::AgentMessage {
         message: Some(agent::v1::agent_message::Message::Hello(agent::v1::Hello {
             problems: Vec::new(),
+            recalls_ends: false,
             node_key: rng.uuid().to_string(),
             node_name: "n07".to_owned(),
             inventory: Some(inventory.clone()),

@@ -88,6 +88,7 @@ async fn agent_cannot_impersonate() {
     let hello = |name: &str| AgentMessage {
         message: Some(agent_message::Message::Hello(Hello {
             problems: Vec::new(),
+            recalls_ends: false,
             node_key: uuid::Uuid::new_v4().to_string(),
             node_name: name.to_owned(),
             inventory: Some(write_inventory(&mete_agent::fake::simulated_node(1))),

@@ -94,6 +94,7 @@ impl Ending {
             log_bytes_dropped: dropped,
             boot_id: spec.boot_id.clone(),
             out_of_contact: self.out_of_contact,
+            node_stopped: false,
         }
     }
 }

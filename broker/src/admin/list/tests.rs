@@ -84,6 +84,7 @@ fn state() -> State {
                 ..FrameworkSettings::default()
             },
             suppressed_by_operator: Vec::new(),
+            held: false,
             subscribed: Timestamp(0),
             away: None,
             demand_version: 0,

@@ -359,7 +359,9 @@ fn others(
     let suppressed = framework
         .is_some_and(|framework| framework.settings.suppressed.contains(&record.claim.role));
     let role = &record.claim.role;
-    let (code, text) = if framework.is_some_and(|it| it.suppressed_by_operator.contains(role)) {
+    let (code, text) = if let Some(text) = framework.and_then(crate::admin::cluster::hold_warning) {
+        (Code::QueueHeld.as_str(), text)
+    } else if framework.is_some_and(|it| it.suppressed_by_operator.contains(role)) {
         let text = format!("an operator has suppressed role {role} of {name}");
         (Code::FrameworkAway.as_str(), text)
     } else if suppressed {

@@ -146,6 +146,9 @@ pub(super) async fn framework(
         entry.since_ms = known.away.map_or(0, |at| at.0);
         reasons.push(entry);
     }
+    if let Some(text) = crate::admin::cluster::hold_warning(known) {
+        reasons.push(reason(Code::QueueHeld.as_str(), "framework", text));
+    }
     for role in known.suppressed() {
         let text = format!("role {role} is suppressed");
         reasons.push(reason(Code::FrameworkAway.as_str(), "framework", text));

@@ -100,6 +100,8 @@ impl LeaderTerm {
             known,
             max_message_bytes: MESSAGE_BYTES,
             divides_offers: true,
+            restored_ms: state.restored().map_or(0, |it| it.at.0),
+            held: state.framework(framework).is_some_and(|it| it.held),
             changes_only: false,
             masters: self.masters.clone(),
         };

@@ -156,6 +156,7 @@ impl Plan for Subscription<'_> {
                 incarnation: self.incarnation,
                 settings: FrameworkSettings::default(),
                 suppressed_by_operator: Vec::new(),
+                held: false,
                 subscribed: ctx.at,
                 away: None,
                 demand_version: 0,
@@ -190,6 +191,7 @@ pub(crate) struct SettingsChange {
     framework: FrameworkId,
     settings: FrameworkSettings,
     suppressed_by_operator: Vec<RolePath>,
+    held: bool,
     changes: bool,
 }
 
@@ -203,6 +205,7 @@ pub(crate) fn update(
     Ok(SettingsChange {
         framework,
         suppressed_by_operator: current.suppressed_by_operator.clone(),
+        held: current.held,
         changes: current.settings != settings,
         settings,
     })
@@ -260,6 +263,14 @@ pub(crate) fn suppress_by_operator(
         held.dedup();
     }
     change.changes = *own != current.settings.suppressed || *held != current.suppressed_by_operator;
+    if current.held && !revive.is_empty() {
+        super::masters::require_level(state, crate::RECOVERY_LEVEL, "held frameworks")?;
+        if !current.settings.roles.iter().all(|it| revive.contains(it)) {
+            let fault = "a restore holds the whole framework; revive all its roles to release it";
+            return Err(Rejection::field("revive", fault));
+        }
+        (change.held, change.changes) = (false, true);
+    }
     Ok(change)
 }
 
@@ -292,6 +303,7 @@ fn change_suppression(
     Ok(SettingsChange {
         framework,
         suppressed_by_operator: current.suppressed_by_operator.clone(),
+        held: current.held,
         changes: current.settings != settings,
         settings,
     })
@@ -307,6 +319,7 @@ impl Plan for SettingsChange {
             && let Some(framework) = state.frameworks.get_mut(&self.framework)
         {
             framework.suppressed_by_operator = self.suppressed_by_operator;
+            framework.held = self.held;
             put_settings(state, ctx, self.framework, self.settings);
         }
         Verdict::Done

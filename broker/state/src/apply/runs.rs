@@ -35,6 +35,10 @@ pub(crate) fn record(
     let until = state
         .accounting
         .charged_until(run, &status, state.meta.restored, ctx.at);
+    let recalled = state
+        .accounting
+        .recalled_end(run, &status, state.meta.restored);
+    let until = recalled.filter(|_| has_recovery_rules).unwrap_or(until);
     resize::confirm(
         &mut state.ledger,
         &mut state.accounting,

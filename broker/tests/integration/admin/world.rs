@@ -119,6 +119,7 @@ async fn join(master: &Master, name: &str, cpu_milli: u64) -> mpsc::Sender<agent
     let (sender, receiver) = mpsc::channel(8);
     let hello = agent::Hello {
         problems: Vec::new(),
+        recalls_ends: false,
         node_key: uuid::Uuid::new_v4().to_string(),
         node_name: name.to_owned(),
         inventory: Some(types::Inventory {

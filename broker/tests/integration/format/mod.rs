@@ -593,6 +593,7 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
             name: rng.word(),
             incarnation: rng.next_u64(),
             settings: settings(rng),
+            held: false,
             suppressed_by_operator: rng.list(2, Generator::role),
             subscribed: time(rng),
             away: rng.maybe(time),

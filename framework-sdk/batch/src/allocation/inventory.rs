@@ -28,6 +28,9 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Node {
     pub name: String,
+    pub agent: String,
+    /// Its node API.
+    pub address: String,
     pub labels: BTreeMap<String, String>,
     pub devices: Vec<Device>,
     pub total: Resources,
@@ -47,6 +50,8 @@ impl Node {
         row.labels.insert(NODE.to_owned(), row.name.clone());
         Some(Self {
             name: row.name,
+            agent: row.agent_id,
+            address: row.node_address,
             labels: row.labels,
             devices: row.devices.into_iter().filter_map(device).collect(),
             total,

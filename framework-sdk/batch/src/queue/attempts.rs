@@ -94,6 +94,7 @@ impl Queue {
 
     /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
     pub(crate) fn update(&mut self, update: &ExtendedUpdate, now: Timestamp) {
+        let update = &*self.distrust_recalled(update);
         let update = &*unreachable::as_node_loss(update);
         self.note_stuck(update);
         if !self.collect_end(update, now) {

@@ -36,6 +36,7 @@ impl Queue {
             return;
         }
         let (blocked, later) = conditions::blocked(&self.jobs, job, now);
+        let blocked = blocked.or_else(|| self.restore.blocked());
         self.conditions.set_timer(number, again);
         self.conditions.set_timer(number, later);
         if let Some(blocked) = blocked

@@ -43,6 +43,11 @@ impl JobTable {
         self.last_number.saturating_add(1)
     }
 
+    /// Makes new jobs get numbers above this one.
+    pub(super) fn skip_to(&mut self, number: u64) {
+        self.last_number = self.last_number.max(number);
+    }
+
     /// The number of the job with exactly this id.
     pub(super) fn number_of(&self, id: &str) -> Option<u64> {
         self.by_name.get(id).copied()

@@ -329,6 +329,7 @@ impl Row {
         };
         match code {
             "HELD" => "JobHeldUser",
+            "QUEUE_HELD" => "JobHeldAdmin",
             "BEGIN_TIME" => "BeginTime",
             "DEPENDENCY" if self.job.dependency_never_met() => "DependencyNeverSatisfied",
             "DEPENDENCY" => "Dependency",

@@ -213,6 +213,8 @@ pub(crate) fn subscribed(incarnation: u64) -> fw::Subscribed {
         known: incarnation > 1,
         max_message_bytes: 4 << 20,
         divides_offers: true,
+        restored_ms: 0,
+        held: false,
         changes_only: false,
         masters: Vec::new(),
     }
