@@ -125,6 +125,8 @@ pub struct Timing {
     pub admissions_per_second: u64,
     /// When a flapping agent is temporarily deactivated.
     pub flaps: FlapPolicy,
+    /// A node is reported after failing to start this many tasks that other nodes run; 0 = never.
+    pub failed_starts: u64,
     /// How long a call or a stream is held while there is no leader.
     pub hold: Span,
     /// Interval of full allocation rounds while claims wait.
@@ -146,6 +148,7 @@ impl Default for Timing {
             silence: Span::seconds(15),
             admissions_per_second: 20_000,
             flaps: FlapPolicy::default(),
+            failed_starts: 3,
             hold: Span::seconds(2),
             full_round: Span::seconds(1),
             due_turn: Span(500),

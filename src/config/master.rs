@@ -191,11 +191,19 @@ fn liveness() -> Vec<Setting> {
         ),
         Setting::within(
             "liveness.flap_pause",
-            "How long a flapping agent gets no new work the first time; doubles on each repeat, \
-             up to an hour",
+            "How long a flapping or failing node gets no new work the first time; doubles on each \
+             repeat, up to an hour",
             TIME,
             permitted::FLAP_TIME,
             |master| &mut master.broker.timing.flaps.pause,
+        ),
+        Setting::within(
+            "liveness.failed_starts",
+            "Number of tasks that a node fails to start, and other nodes run, before it is \
+             reported and may be deactivated; 0 disables this",
+            COUNT,
+            0..=10_000,
+            |master| &mut master.broker.timing.failed_starts,
         ),
     ]
 }

@@ -29,6 +29,7 @@ enum LeaderFields {
         /// Set while the agent has not reconnected to this leader; the start of the term.
         recovering: Option<Timestamp>,
         unhealthy: Option<Unhealthy>,
+        failed_starts: Option<String>,
         offered: Option<mete_model::Resources>,
     },
     Framework {
@@ -129,6 +130,7 @@ fn leader_fields(leader: &LeaderTerm, roles: &Roles, change: &Change) -> LeaderF
         Change::Agent(id) => LeaderFields::Node {
             connected: leader.agent_is_connected(*id),
             unhealthy: leader.agent_unhealthy(*id).cloned(),
+            failed_starts: leader.failing_agents().get(id).cloned(),
             recovering: leader.agent_is_recovering(*id).then(|| leader.started().at),
             offered: leader.book().offered_of_agent(*id).cloned(),
         },
@@ -170,6 +172,7 @@ fn apply(row: &mut Row, fields: LeaderFields) {
                 connected,
                 recovering,
                 unhealthy,
+                failed_starts,
                 offered,
             },
         ) => {
@@ -177,12 +180,15 @@ fn apply(row: &mut Row, fields: LeaderFields) {
                 "recovering".clone_into(&mut node.state);
                 node.state_since_ms = since.0;
             }
+            if node.problems.is_empty() {
+                node.problems.extend(failed_starts);
+            }
             if let Some(unhealthy) = unhealthy {
                 if node.state == "ready" {
                     "unhealthy".clone_into(&mut node.state);
                     node.state_since_ms = unhealthy.since.0;
                 }
-                node.problems = unhealthy.problems;
+                node.problems.splice(..0, unhealthy.problems);
             }
             node.connected = Some(connected);
             node.offered = offered.as_ref().map(write_resources);

@@ -13,6 +13,7 @@ use mete_proto::types::v1 as types;
 use mete_state::{Agent, AgentCondition, Change, ClaimRecord, Framework, Role, Run, State};
 
 use super::Feed;
+use crate::leader::agents::failed_starts;
 
 /// Per-role totals, computed once for a page.
 #[derive(Debug, Default)]
@@ -93,7 +94,7 @@ pub fn node(state: &State, agent: &Agent) -> wire::Node {
         devices: inventory.devices.iter().map(write_device).collect(),
         overcommitted: overcommitted(state, agent).as_ref().map(write_resources),
         topology: None,
-        problems: Vec::new(),
+        problems: Vec::from_iter(failed_starts::deactivation_reason(agent).cloned()),
         owner: state
             .node_owner(agent.id)
             .map(ToString::to_string)

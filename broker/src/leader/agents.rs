@@ -4,6 +4,7 @@
 //! `Agents` decides what to send and when an agent has failed, but proposes nothing itself.
 
 mod deactivation;
+pub(crate) mod failed_starts;
 mod fencing;
 pub mod flapping;
 pub mod health;
@@ -33,6 +34,7 @@ use crate::leader::counters::Counters;
 use crate::leader::dispatch::{Dispatched, ToAgent, discards};
 use crate::request::Refusal;
 use crate::session::agent::AgentOutbox;
+use failed_starts::FailedStarts;
 use fencing::Rivals;
 use flapping::Flapping;
 use lease::{LeaseConfirmation, LeaseRound};
@@ -135,6 +137,7 @@ pub(crate) struct Agents {
     recovering: RecoveringAgents,
     lease: LeaseConfirmation,
     flapping: Flapping,
+    pub(super) failed_starts: FailedStarts,
     replacements: Replacements,
     /// The last list sent to each agent that has pending evictions.
     reclaims: BTreeMap<AgentId, Reclaims>,
@@ -154,6 +157,7 @@ impl Agents {
             lease: LeaseConfirmation::default(),
             deactivation_requests: BTreeMap::new(),
             reclaims: BTreeMap::new(),
+            failed_starts: FailedStarts::default(),
             flapping: Flapping::begin(timing.flaps, now),
             replacements: Replacements::begin(now, timing.silence.0),
         }
@@ -501,6 +505,7 @@ impl Agents {
 
     /// An operator has reactivated the agent.
     pub(crate) fn reactivated(&mut self, agent: AgentId) {
+        self.failed_starts.forget(agent);
         self.flapping.forget(agent);
     }
 
@@ -513,16 +518,21 @@ impl Agents {
             link.end(&Refusal::new(mete_model::Code::GoneByOperator, detail));
         }
         self.replacements.found(agent);
+        self.failed_starts.forget(agent);
         self.flapping.forget(agent);
         self.recovering.lost(agent);
     }
 
-    /// The command that deactivates one agent that flaps or has asked for it.
+    /// The command that deactivates one agent that flaps, fails starts or has asked for it.
     pub(crate) fn next_deactivation(&mut self, state: &State, now: Now) -> Option<Command> {
         self.confirm_deactivations(state);
+        let failing = self
+            .failed_starts
+            .review(&self.timing, state, now.monotonic);
         self.flapping
             .next_deactivation(state, now)
             .or_else(|| self.requested_deactivation())
+            .or(failing)
     }
 
     /// See [`Replacements::next_agent`].

@@ -12,6 +12,7 @@ use mete_state::{AgentCondition, ClaimRecord, State};
 use super::Reader;
 use crate::admin::cluster::not_ready;
 use crate::admin::rows::{framework_name, state_name};
+use crate::leader::agents::failed_starts::deactivation_reason;
 use crate::leader::numbers::{ByRole, Numbers, numbers_by};
 use crate::master::Master;
 
@@ -100,6 +101,7 @@ struct LeaderView {
     offered: Charge,
     /// Nodes whose state only the leader's memory has.
     not_ready: BTreeMap<AgentId, &'static str>,
+    failing: BTreeSet<AgentId>,
     waiting: Vec<(FrameworkId, ClaimId, Code)>,
 }
 
@@ -117,6 +119,7 @@ impl LeaderView {
             capacity: leader.view().capacity(),
             offered,
             not_ready: master.read_state(|state| not_ready(master, state.agents().map(|it| it.id))),
+            failing: leader.failing_agents().keys().copied().collect(),
             waiting: leader
                 .reasons()
                 .iter()
@@ -162,6 +165,11 @@ impl LeaderView {
         for (word, count) in nodes {
             samples.gauge("nodes", "Nodes by state", &[("state", word)], count);
         }
+        let failing = state
+            .agents()
+            .filter(|it| self.failing.contains(&it.id) || deactivation_reason(it).is_some());
+        let help = "Nodes that fail to start tasks that other nodes run";
+        samples.gauge("nodes_failing_starts", help, &[], failing.count() as f64);
         let help = "Resources of the reachable nodes, and what is granted and offered";
         let granted = state.used_in_all();
         let kinds: BTreeSet<&Kind> = total

@@ -72,6 +72,13 @@ groups:
         annotations:
           summary: "The node at {{ $labels.instance }} is unhealthy and takes no tasks"
           description: "mete status gives the reason."
+      - alert: MeteNodeFailingStarts
+        expr: max by (job) (mete_nodes_failing_starts) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nodes that fail to start tasks that other nodes run: {{ $value }}"
+          description: "mete node list names them, with the last error."
       - alert: MeteFrameworkDisconnected
         expr: max by (job, framework) (mete_framework_connected) == 0
         for: 2m

@@ -20,7 +20,7 @@ const MAX_PAUSE: Span = Span::minutes(60);
 
 impl FlapPolicy {
     /// The pause for an agent that was already deactivated `times` times in a row.
-    fn pause_after(&self, times: u32) -> Span {
+    pub(super) fn pause_after(&self, times: u32) -> Span {
         let longest = MAX_PAUSE.0.max(self.pause.0);
         let factor = 1_u64.checked_shl(times).unwrap_or(u64::MAX);
         Span(self.pause.0.saturating_mul(factor).min(longest))

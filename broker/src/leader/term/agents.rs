@@ -1,6 +1,7 @@
 //! Handles agents' events: proposes their admissions and losses, and passes changes of their
 //! connections on to offers and frameworks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::{AgentId, FrameworkId, PortSet, RunId};
@@ -42,6 +43,11 @@ impl LeaderTerm {
     #[must_use]
     pub fn agent_unhealthy(&self, agent: AgentId) -> Option<&Unhealthy> {
         self.agents.unhealthy(agent)
+    }
+
+    /// The nodes that are reported for failing to start tasks, each with the reason.
+    pub(crate) fn failing_agents(&self) -> &BTreeMap<AgentId, String> {
+        self.agents.failed_starts.reported()
     }
 
     pub(super) fn set_agent_problems(&mut self, link: LinkId, problems: Vec<String>, now: Now) {

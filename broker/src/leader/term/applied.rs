@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use mete_model::quota::TicketId;
 use mete_model::{AgentId, ClaimId, FrameworkId};
-use mete_state::{AgentCondition, Caller, Change, Command, Rejection, State, Verdict};
+use mete_state::{AgentCondition, Caller, Change, Command, Effect, Rejection, State, Verdict};
 
 use super::LeaderTerm;
 use crate::event::ReplyTo;
@@ -37,6 +37,17 @@ impl LeaderTerm {
                 for effect in &outcome.effects {
                     dispatched.add(state, done.revision, effect);
                     self.preemption.note_effect(effect, &self.offers, state);
+                    if let Effect::NotifyStatus {
+                        framework,
+                        run,
+                        sequence,
+                    } = effect
+                        && let Some(run) = state.run(*framework, run)
+                    {
+                        self.agents
+                            .failed_starts
+                            .note(run, *sequence, state, now.monotonic);
+                    }
                 }
                 // A framework's key-value store has no influence on its offers.
                 let is_store_write = matches!(done.command, Command::WriteStore { .. });

@@ -486,6 +486,8 @@ impl LeaderTerm {
                     } = &command
                 {
                     self.offers.lift_declines(*framework, revive);
+                } else if !dry_run && let Command::ReactivateAgent { agent, .. } = &command {
+                    self.agents.reactivated(*agent);
                 }
                 self.answer_confirmed(None, vec![reply], Ok(Reply::Applied { revision, verdict }));
             }
