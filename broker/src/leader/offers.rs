@@ -18,6 +18,7 @@ pub(crate) mod launches;
 pub(crate) mod overcommit;
 mod pacing;
 mod penalties;
+mod ports;
 pub mod reasons;
 mod rescind;
 pub(crate) mod reserves;
@@ -86,6 +87,7 @@ pub(crate) struct Offers {
     grants: Grants,
     pacing: Pacing,
     penalties: Penalties,
+    pub(super) released_ports: ports::ReleasedPorts,
     cache: ViewCache,
     stale: Stale,
     published: PublishedTargets,
@@ -122,6 +124,7 @@ impl Offers {
             grants: Grants::default(),
             pacing: Pacing::default(),
             penalties: Penalties::default(),
+            released_ports: ports::ReleasedPorts::default(),
             cache,
             stale: Stale::default(),
             published: PublishedTargets::begin(),

@@ -171,6 +171,12 @@ impl Offers {
     /// Makes the round's offers, and returns the claims that still wait.
     fn apply_round(&mut self, mut round: Round, cx: Context<'_>) -> Vec<Waiting> {
         let Context { state, now, .. } = cx;
+        self.released_ports.exchange(
+            &mut round.placements,
+            self.cache.view(),
+            state,
+            now.monotonic,
+        );
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
         let mut bundles: BTreeMap<(FrameworkId, ClaimId), Vec<OfferSpec>> = BTreeMap::new();
         for placement in round.placements {

@@ -47,6 +47,7 @@ impl LeaderTerm {
                         self.agents
                             .failed_starts
                             .note(run, *sequence, state, now.monotonic);
+                        self.offers.released_ports.note(run, now.monotonic);
                     }
                 }
                 // A framework's key-value store has no influence on its offers.
