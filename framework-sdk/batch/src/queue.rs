@@ -41,6 +41,7 @@ pub(crate) use conditions::{resolve, would_block};
 pub(crate) use fair_share::KEY as FAIR_SHARE_KEY;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
+use mete_sdk::model::quota::TicketId;
 use mete_sdk::{Code, RunId};
 pub(crate) use restore::NUMBERS_KEY;
 pub(crate) use sessions::Order;
@@ -457,6 +458,11 @@ impl Queue {
             now,
         );
         self.sessions.drain_executors(&self.jobs, runs);
+    }
+
+    /// Cancels the warnings of a ticket's earlier victims that are not among `runs`.
+    pub(crate) fn spare_others(&mut self, ticket: TicketId, runs: &[RunId]) {
+        self.warnings.spare_others(&self.jobs, ticket, runs);
     }
 
     /// A job's priority after the fair-share penalty.

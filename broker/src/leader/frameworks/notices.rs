@@ -1,7 +1,8 @@
-//! Repeats a framework's open preemption notices after a snapshot or an outbox overflow.
+//! Repeats a framework's open preemption notices after a snapshot or an outbox overflow, and the
+//! cancellations that it may have missed: those of tickets that spared a run that is still live.
 
 use mete_model::FrameworkId;
-use mete_state::{Effect, State};
+use mete_state::{Effect, State, Ticket, VictimEnd};
 
 use crate::leader::dispatch::{Dispatched, ToFramework};
 use crate::session::framework::{Source, Step};
@@ -13,8 +14,23 @@ pub(super) struct NoticeSource(std::vec::IntoIter<ToFramework>);
 impl NoticeSource {
     /// `None` if no ticket has a victim of this framework.
     pub(super) fn new(state: &State, framework: FrameworkId, revision: u64) -> Option<Self> {
+        let open = state.tickets_against(framework);
+        let spares_live_run = |ticket: &&Ticket| {
+            ticket.victims().any(|(_, it)| {
+                it.framework == framework
+                    && it.end == VictimEnd::Spared
+                    && state
+                        .run(framework, &it.run)
+                        .is_some_and(|run| !run.phase.is_terminal())
+            })
+        };
+        let tickets = state.closed_tickets().chain(state.open_tickets());
+        let cancelled = tickets
+            .filter(spares_live_run)
+            .map(|it| it.id)
+            .filter(|id| !open.contains(id));
         let mut dispatched = Dispatched::default();
-        for ticket in state.tickets_against(framework) {
+        for ticket in open.iter().copied().chain(cancelled) {
             dispatched.add(state, revision, &Effect::NotifyTicket { framework, ticket });
         }
         Some(Self(dispatched.frameworks.remove(&framework)?.into_iter()))

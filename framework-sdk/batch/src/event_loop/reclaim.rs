@@ -27,6 +27,8 @@ impl EventLoop {
         let deadline = Timestamp(now.0.saturating_add(left));
         self.shared
             .change(|queue| queue.evicted_at(&notice.runs, deadline, &notice.because, now));
+        self.shared
+            .change(|queue| queue.spare_others(notice.ticket, &notice.runs));
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1::{JobSpec, Warned};
+use mete_sdk::model::quota::TicketId;
 use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
 
@@ -35,6 +36,8 @@ pub(super) struct Warnings {
     evicted: BTreeMap<(u64, usize, u32), (Timestamp, Timestamp)>,
     /// The ticket that each of them is evicted for, as the broker describes it.
     tickets: BTreeMap<(u64, usize, u32), String>,
+    /// The runs in the latest notice of each ticket.
+    notices: BTreeMap<TicketId, BTreeSet<(u64, usize, u32)>>,
     /// Signals that are due.
     signals: Vec<Signal>,
 }
@@ -179,6 +182,29 @@ impl Warnings {
             self.due.insert((when, number, at, run.attempt));
             self.evicted.insert(key, (when, deadline));
         }
+    }
+
+    /// Cancels the unsent warnings of the runs that a ticket, and every other, no longer names.
+    pub(super) fn spare_others(&mut self, jobs: &JobTable, ticket: TicketId, runs: &[RunId]) {
+        let keys = runs.iter().filter_map(|run| {
+            let (number, at) = jobs.locate(&crate::allocation::split_run(run).0)?;
+            Some((number, at, run.attempt))
+        });
+        for key in self
+            .notices
+            .insert(ticket, keys.collect())
+            .unwrap_or_default()
+        {
+            if let Some((when, _)) = self.evicted.get(&key)
+                && !self.notices.values().any(|it| it.contains(&key))
+                && self.due.remove(&(*when, key.0, key.1, key.2))
+            {
+                self.evicted.remove(&key);
+                self.tickets.remove(&key);
+            }
+        }
+        self.notices
+            .retain(|_, keys| keys.iter().any(|key| self.evicted.contains_key(key)));
     }
 
     /// Queues the warnings that are due. Returns the next timer.
