@@ -52,6 +52,18 @@ pub(crate) fn checked(
 
 /// The claim in protobuf form.
 pub(crate) fn wire_claim(job: &Job, count: u32) -> types::Claim {
+    let mut claim = unrestricted_claim(job, count);
+    if !job.avoided.is_empty() {
+        let names: Vec<&str> = job.avoided.iter().map(String::as_str).collect();
+        let terms = claim.terms.get_or_insert_default();
+        let constraints = terms.constraints.get_or_insert_default();
+        constraints.nodes.push(format!("node!={}", names.join("|")));
+    }
+    claim
+}
+
+/// The claim as if no node were avoided.
+pub(crate) fn unrestricted_claim(job: &Job, count: u32) -> types::Claim {
     types::Claim {
         id: job.name.clone(),
         role: job.spec.role.clone(),

@@ -1,7 +1,5 @@
 //! One element of a job: its state, which is stored in four bytes, and its latest attempt.
 
-use std::collections::BTreeSet;
-
 use mete_proto::batch::v1::AllocatedNode;
 use mete_sdk::model::{StatusDetails, Timestamp, Usage};
 use mete_sdk::{Code, Exit};
@@ -77,15 +75,6 @@ pub(crate) struct Element {
     /// The current or last attempt. After the element ends, it is kept within the bounds of
     /// [`crate::details`].
     pub current: Option<Box<Attempt>>,
-    /// Consecutive setup failures since the framework started.
-    pub setup_failures: Option<Box<SetupFailures>>,
-}
-
-/// Consecutive attempts that failed with `PREPARE_FAILED`. Not stored.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SetupFailures {
-    pub attempts: u8,
-    pub nodes: BTreeSet<String>,
 }
 
 /// An element's current or last attempt. It is stored once the element has ended.
@@ -121,7 +110,6 @@ static UNTOUCHED: Element = Element {
     requeues: 0,
     exit: None,
     current: None,
-    setup_failures: None,
 };
 
 impl Default for Element {
@@ -214,7 +202,6 @@ impl Element {
                 _ => None,
             },
             current: None,
-            setup_failures: None,
         })
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{
     Code, Connected, Error, Event, Events, ExtendedUpdate, LaunchVerdict, Offer, Offers, Reason,
-    Refuse, Result, RunId, Session, Slot,
+    Refuse, Result, RunId, Session, Slot, TaskPhase,
 };
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
@@ -28,6 +28,7 @@ use crate::task_records;
 mod allocations;
 mod claims;
 mod gang;
+mod node_list;
 mod old_agents;
 mod reclaim;
 mod rejections;
@@ -65,6 +66,7 @@ pub(crate) struct EventLoop {
     verdicts: (mpsc::Sender<Verdicts>, mpsc::Receiver<Verdicts>),
     plans: HashMap<String, Arc<LaunchTemplate>>,
     allocations: allocations::Allocations,
+    node_list: node_list::NodeList,
     loaded: bool,
     /// Changes that the store has not accepted yet.
     unwritten: Writes,
@@ -136,6 +138,7 @@ impl EventLoop {
             verdicts: mpsc::channel(1024),
             plans: HashMap::new(),
             allocations: allocations::Allocations::default(),
+            node_list: node_list::NodeList::default(),
             loaded: false,
             unwritten: Writes::default(),
             unacknowledged: Vec::new(),
@@ -158,6 +161,8 @@ impl EventLoop {
             !self.unwritten.is_empty() || !self.kills.is_empty() || self.killing.is_some();
         let longest = if has_pending_work || self.shared.read(Queue::is_held) {
             RETRY_INTERVAL
+        } else if self.shared.read(Queue::needs_nodes) {
+            node_list::POLL_INTERVAL
         } else {
             Duration::from_secs(60)
         };
@@ -245,12 +250,19 @@ impl EventLoop {
                     .into_iter()
                     .map(|it| self.session.extend(it))
                     .collect();
+                if updates.iter().any(|it| it.phase == TaskPhase::Failed) {
+                    self.list_nodes(node_list::MAX_AGE).await;
+                }
                 self.updates(&updates, iteration);
             }
             Event::Closed(error) => return Err(error),
             Event::Disconnected(why) => tracing::info!(why, "lost the connection to the master"),
             Event::Reclaim(notice) => self.on_reclaim(&notice),
             Event::AgentChanged(change) => self.mark_unreachable(Some(change.agent)),
+            Event::Waiting(waiting) if waiting.infeasible => {
+                let job = allocations::job_of(waiting.claim.as_str());
+                self.shared.change(|queue| queue.claim_is_infeasible(job));
+            }
             Event::Rescinded(_) | Event::Waiting(_) => {}
             // The enum may grow: an event of a newer SDK means nothing to this queue.
             _ => {}
@@ -306,6 +318,7 @@ impl EventLoop {
             queue.recover(&runs, |run| self.session.started(run), now)
         });
         self.load_restore().await?;
+        self.reset_exclusions();
         self.shared.ready(framework);
         self.loaded = true;
         tracing::info!(
@@ -341,7 +354,7 @@ impl EventLoop {
             .iter()
             .map(|it| allocations::job_of(it.as_str()))
             .collect();
-        let mut is_outdated = false;
+        let (mut is_outdated, mut is_avoiding) = (false, false);
         for job in jobs.into_iter().filter(|job| !unusable.contains(*job)) {
             let Some(plan) = self.plan(job) else { continue };
             if self
@@ -351,10 +364,16 @@ impl EventLoop {
                 is_outdated |= self.fill_allocation(&mut offers, job, &plan).is_none();
             } else {
                 self.fill(&mut offers, job, &plan);
+                is_avoiding |= self.shared.read(|queue| queue.avoids_nodes(job));
             }
         }
         if is_outdated {
             offers.decline("the job's layout has changed", Refuse::For(RETRY_INTERVAL));
+        } else if is_avoiding {
+            offers.decline(
+                "the job has failed on this node",
+                Refuse::For(RETRY_INTERVAL),
+            );
         } else if unusable.is_empty() {
             offers.decline("the job has no pending element", refusal(&self.in_flight));
         } else {
@@ -380,10 +399,14 @@ impl EventLoop {
             return;
         }
         let mut launched: u32 = 0;
+        let mut unused = Vec::new();
         while let Some(slot) = offers.take(name) {
             let attempt = attempt_in(&slot);
             let Some(start) = self.shared.change(|queue| queue.start_next(name, attempt)) else {
-                offers.put_back(slot);
+                unused.push(slot);
+                if self.shared.read(|queue| queue.avoids_nodes(name)) {
+                    continue;
+                }
                 break;
             };
             launched = launched.saturating_add(1);
@@ -391,6 +414,7 @@ impl EventLoop {
             plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
             offers.launch_extended(slot, launch);
         }
+        unused.into_iter().for_each(|slot| offers.put_back(slot));
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();
         *in_flight = in_flight.saturating_add(launched);
     }
@@ -563,6 +587,9 @@ impl EventLoop {
         }
         self.warn();
         self.kill().await?;
+        if self.shared.read(Queue::needs_nodes) {
+            self.list_nodes(node_list::POLL_INTERVAL).await;
+        }
         let updated = tokio::time::timeout(ANSWER_TIMEOUT, self.update_claims()).await;
         updated.unwrap_or_else(|_late| {
             self.shared.change(Queue::touch_all_demand);

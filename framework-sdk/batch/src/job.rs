@@ -47,6 +47,8 @@ pub(crate) struct Job {
     pub warned: Vec<wire::Warned>,
     /// The positions of running elements that run again however their attempt ends.
     pub requeued: BTreeSet<usize>,
+    /// The nodes that its claim excludes because of failures there. Not stored.
+    pub avoided: BTreeSet<String>,
     /// For a session job, the input of each task.
     pub input: Input,
     /// For a session job, the size of each stored record of answers.
@@ -172,6 +174,7 @@ impl Job {
             past: Vec::new(),
             warned: Vec::new(),
             requeued: BTreeSet::new(),
+            avoided: BTreeSet::new(),
             input: Input::default(),
             answers: Vec::new(),
             answered: 0,

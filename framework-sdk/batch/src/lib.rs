@@ -8,6 +8,7 @@
 
 mod access;
 mod allocation;
+mod alternatives;
 mod argv;
 pub mod array;
 mod demand;

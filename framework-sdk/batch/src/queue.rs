@@ -7,10 +7,11 @@
 //!
 //! `Queue` is composed of parts that own their state and never call back into it. The transitions
 //! that span several parts are its methods: submission here, and the others in `attempts`,
-//! `gang_ends`, `companions`, `blocking`, `tasks`, `alter`, `confirm` and `recover`.
+//! `avoidance`, `gang_ends`, `companions`, `blocking`, `tasks`, `alter`, `confirm` and `recover`.
 
 mod alter;
 mod attempts;
+mod avoidance;
 mod blocking;
 mod companions;
 mod conditions;
@@ -19,6 +20,7 @@ mod costs;
 mod detail_budget;
 mod dirty;
 mod end_rules;
+mod failures;
 mod fair_share;
 mod gang;
 mod gang_ends;
@@ -102,6 +104,7 @@ impl Submitted {
 pub(crate) struct Queue {
     jobs: table::JobTable,
     pending: pending::Pending,
+    avoidance: avoidance::Avoidance,
     conditions: conditions::Conditions,
     gangs: gang::Gangs,
     endings: companions::Endings,
@@ -331,6 +334,9 @@ impl Queue {
             return 0;
         }
         if job.spec.session.is_some() {
+            if self.avoidance.is_backing_off(job.number) {
+                return 0;
+            }
             let ready = u32::try_from(ready).unwrap_or(u32::MAX);
             return self.sessions.executors_wanted(&self.jobs, job).min(ready);
         }
@@ -379,6 +385,13 @@ impl Queue {
         }
     }
 
+    /// Has a job's claim sent again.
+    pub(crate) fn resend_claim(&mut self, name: &str) {
+        if let Ok(job) = self.jobs.find(name) {
+            self.outbox.spec_changed(job);
+        }
+    }
+
     /// Has the claim of every unfinished job sent again.
     pub(crate) fn resend_all_claims(&mut self) {
         let open = self.jobs.values().filter(|job| !job.is_over());
@@ -392,6 +405,7 @@ impl Queue {
         let timers = [
             self.evaluate_conditions(now),
             self.gangs.expire(&self.jobs, &mut self.outbox, now),
+            self.avoidance.tick(&mut self.outbox, now),
             self.pending.release(&mut self.outbox, now),
             self.warnings
                 .queue_due(&mut self.jobs, &mut self.dirty, now),
@@ -437,6 +451,7 @@ impl Queue {
 
     /// The jobs whose claim or task spec has changed since the last call.
     pub(crate) fn take_changed_specs(&mut self) -> BTreeSet<String> {
+        self.update_avoided();
         self.outbox.take_changed_specs()
     }
 

@@ -10,13 +10,6 @@ use crate::element::State;
 /// Maximum number of requeues after infrastructure failures.
 pub(crate) const MAX_REQUEUES: u8 = 10;
 
-/// Maximum number of consecutive setup failures. Beyond it, the likelier cause is the request, such
-/// as a memory limit too small for any process.
-pub(crate) const MAX_SETUP_FAILURES: u8 = 6;
-
-/// Consecutive setup failures on this many different nodes rule out the node as the cause.
-pub(crate) const MAX_SETUP_FAILURE_NODES: u8 = 3;
-
 /// The next step for an element whose attempt has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
@@ -44,17 +37,8 @@ pub(crate) struct AttemptHistory {
     pub failures: u8,
     /// Attempts lost to the infrastructure.
     pub requeues: u8,
-    /// Consecutive setup failures, including this attempt.
-    pub setup_failures: u8,
-    /// The number of distinct nodes among those.
-    pub setup_failure_nodes: u8,
     /// The retries that the user allows.
     pub retries: u32,
-}
-
-/// Whether the node failed to set up the process, so that the command never ran.
-pub(crate) fn is_setup_failure(end: End) -> bool {
-    end.phase == TaskPhase::Failed && end.reason == Some(Code::PrepareFailed)
 }
 
 fn is_evicted(end: End) -> bool {
@@ -81,15 +65,9 @@ pub(crate) fn judge(end: End, cancelling: bool, tries: AttemptHistory) -> Next {
         TaskPhase::Killed => Next::Final(State::Cancelled),
         TaskPhase::Failed => match end.reason {
             Some(Code::TimeLimit) => Next::Final(State::Timeout),
-            Some(Code::PrepareFailed)
-                if tries.setup_failures >= MAX_SETUP_FAILURES
-                    || tries.setup_failure_nodes >= MAX_SETUP_FAILURE_NODES =>
-            {
-                Next::Final(State::Failed)
-            }
-            Some(Code::PrepareFailed | Code::LaunchTimeout | Code::SupervisorLost) => {
-                infrastructure(State::Failed)
-            }
+            // The queue has already tried other nodes, and waited.
+            Some(Code::PrepareFailed) => Next::Final(State::Failed),
+            Some(Code::LaunchTimeout | Code::SupervisorLost) => infrastructure(State::Failed),
             reason => {
                 if u32::from(tries.failures) < tries.retries {
                     Next::Again { free: false }
@@ -111,6 +89,11 @@ pub(crate) fn wait(end: End, attempts: u8) -> Duration {
     if is_evicted(end) {
         return Duration::ZERO;
     }
+    backoff(attempts)
+}
+
+/// The wait after this many failed attempts.
+pub(crate) fn backoff(attempts: u8) -> Duration {
     let doublings = u32::from(attempts.saturating_sub(1)).min(6);
     Duration::from_secs(1_u64 << doublings).min(Duration::from_secs(60))
 }
@@ -132,7 +115,6 @@ mod tests {
             failures,
             requeues,
             retries,
-            ..AttemptHistory::default()
         }
     }
 
@@ -145,30 +127,6 @@ mod tests {
             judge(lost, false, tries(0, MAX_REQUEUES, 9)),
             Next::Final(State::NodeFail)
         );
-    }
-
-    #[test]
-    fn setup_failures_have_lower_limit() {
-        let failed = end(TaskPhase::Failed, Some(Code::PrepareFailed));
-        let judged = |setup_failures, setup_failure_nodes| {
-            let tries = AttemptHistory {
-                setup_failures,
-                setup_failure_nodes,
-                ..tries(0, setup_failures - 1, 5)
-            };
-            judge(failed, false, tries)
-        };
-        let final_state = Next::Final(State::Failed);
-        assert_eq!(judged(1, 1), Next::Again { free: true });
-        assert_eq!(
-            judged(MAX_SETUP_FAILURES - 1, 1),
-            Next::Again { free: true }
-        );
-        assert_eq!(judged(MAX_SETUP_FAILURES, 1), final_state);
-        assert_eq!(judged(3, MAX_SETUP_FAILURE_NODES), final_state);
-        // A restart loses the consecutive count, but not the total.
-        let forgotten = tries(0, MAX_REQUEUES, 5);
-        assert_eq!(judge(failed, false, forgotten), final_state);
     }
 
     #[test]

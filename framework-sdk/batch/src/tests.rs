@@ -372,7 +372,7 @@ fn repeated_setup_failure_ends_job() {
         let reason = Some(Code::PrepareFailed);
         queue.update(&ended(&run, TaskPhase::Failed, reason, None), now);
     }
-    assert_eq!(attempts, u32::from(crate::retry::MAX_SETUP_FAILURES));
+    assert_eq!(attempts, 6);
     let job = queue.find(&name).expect("the job");
     assert_eq!(job.row().reason, "PREPARE_FAILED");
     let element = job.element(0, "f").expect("the element");

@@ -13,7 +13,7 @@ use mete_proto::admin::v1::{self as admin, Filter, Kind};
 use mete_proto::convert::{At, read_device, read_resources, whole};
 use mete_sdk::model::constraints::NODE;
 use mete_sdk::model::{Device, Resources};
-use mete_sdk::{Code, Connection, Session, Slot};
+use mete_sdk::{Code, Connection, FreeAgent, Session, Slot};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -58,6 +58,21 @@ impl Node {
             free,
             is_ready: row.state == "ready" && row.connected != Some(false),
         })
+    }
+}
+
+impl From<&FreeAgent> for Node {
+    fn from(agent: &FreeAgent) -> Self {
+        let mut labels = agent.labels.clone();
+        labels.insert(NODE.to_owned(), agent.node.clone());
+        Self {
+            name: agent.node.clone(),
+            labels,
+            devices: agent.devices.clone(),
+            total: agent.total.clone(),
+            free: agent.free.clone(),
+            is_ready: true,
+        }
     }
 }
 

@@ -29,7 +29,7 @@ impl Size {
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(super) given: SlurmRequest,
-    pub(super) constraints: Constraints,
+    pub(crate) constraints: Constraints,
     /// What each node needs besides its [`Size`].
     pub(super) extra: Shape,
     pub(super) gpu_class: ClassPath,

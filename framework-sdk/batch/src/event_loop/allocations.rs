@@ -20,7 +20,7 @@ use super::{EventLoop, RETRY_INTERVAL, attempt_in};
 use crate::allocation::inventory::{Node, Nodes};
 use crate::allocation::layout::{Basis, Layout};
 use crate::allocation::node_of;
-use crate::allocation::request::Request;
+use crate::alternatives;
 use crate::demand;
 use crate::element::Attempt;
 use crate::hostlist::sort_key;
@@ -224,9 +224,10 @@ impl EventLoop {
             self.allocations.wake.notify_one();
         }
         for (name, next) in by_age.into_iter().take(MAX_PLANS) {
-            let request = self
-                .shared
-                .read(|queue| Request::of(&queue.find(name).ok()?.spec).ok()?);
+            let request = self.shared.read(|queue| {
+                let job = queue.find(name).ok()?;
+                alternatives::request(job, &job.avoided)
+            });
             let is_new = now.since(next.since) < PREFERENCE_TIMEOUT;
             let bases = [
                 if is_new {

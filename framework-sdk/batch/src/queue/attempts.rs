@@ -6,9 +6,9 @@ use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
 use super::gang::running;
 use super::sessions::framework_status;
 use super::{Queue, Start, end_rules, unreachable};
-use crate::element::{Attempt, SetupFailures, State};
+use crate::element::{Attempt, State};
 use crate::job::Ownership;
-use crate::retry::{AttemptHistory, End, Next, is_setup_failure, wait};
+use crate::retry::{AttemptHistory, End, Next, wait};
 
 impl Queue {
     /// Takes the next element of a job for a launch. It counts as running from here on.
@@ -39,9 +39,19 @@ impl Queue {
             .collect()
     }
 
-    /// Marks the job's first ready element as running.
-    pub(super) fn start(&mut self, number: u64, placement: Attempt) -> Option<Start> {
-        let at = self.pending.pop_ready(number)?;
+    /// Starts the job's first ready element that does not avoid the node.
+    fn start(&mut self, number: u64, placement: Attempt) -> Option<Start> {
+        let at = self.next_for(number, &placement.node)?;
+        self.start_at((number, at), placement)
+    }
+
+    /// Marks a ready element as running.
+    pub(super) fn start_at(
+        &mut self,
+        (number, at): (u64, usize),
+        placement: Attempt,
+    ) -> Option<Start> {
+        self.pending.remove_ready(number, at);
         let job = self.jobs.get_mut(&number)?;
         job.set(at, State::Running);
         let element = job.elements.get_mut(at)?;
@@ -108,6 +118,7 @@ impl Queue {
             return;
         };
         self.undo_gang_failure((number, at), update, now);
+        self.note_start((number, at), update);
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
@@ -152,14 +163,9 @@ impl Queue {
             self.dirty.mark_job(number);
             (end.phase, end.reason) = (TaskPhase::Killed, Some(Code::KilledByFramework));
         }
-        let node = current.node.clone();
-        let (setup_failures, setup_failure_nodes) =
-            count_setup_failures(&mut element.setup_failures, end, node);
         let tries = AttemptHistory {
             failures: element.attempts.saturating_sub(element.requeues),
             requeues: element.requeues,
-            setup_failures,
-            setup_failure_nodes,
             retries: job.spec.retries,
         };
         if job.ownership != Ownership::Claimed {
@@ -167,19 +173,19 @@ impl Queue {
         }
         let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
         let next = self.lost_nodes.judge(end, next);
-        if matches!(next, Next::Final(_))
-            && let Some(setup_failures) = element.setup_failures.take()
-        {
-            current.message = setup_failure_message(&setup_failures, &current.message);
-        }
+        let has_failed = end.phase == TaskPhase::Failed && !cancelling;
+        let requeue = has_failed
+            .then(|| self.note_failure((number, at), update, next, now))
+            .flatten();
+        let next = requeue.unwrap_or(next);
         match next {
             Next::Final(state) => self.end(number, at, state, now),
             Next::Again { free } => self.requeue((number, at), end, free, now),
         }
         self.follow_gang(number, next, now);
-        if let Some(task) = self
-            .sessions
-            .executor_ended(&self.jobs, (number, at), update)
+        if let Some(task) =
+            self.sessions
+                .executor_ended(&self.jobs, (number, at), update, requeue.is_some())
         {
             self.update(&task, update.at);
         }
@@ -261,6 +267,8 @@ impl Queue {
         }
         if job.is_over() {
             job.ended = Some(job.over_since(ended));
+            job.avoided.clear();
+            self.avoidance.forget(number);
             self.conditions.job_ended(&self.jobs, number);
         }
         self.conditions.element_ended(number, at);
@@ -317,31 +325,4 @@ fn note_end(current: &mut Attempt, update: &ExtendedUpdate, cancelling: bool) {
     current.message.clone_from(&update.message);
     current.usage = update.usage;
     current.details.clone_from(&update.details);
-}
-
-/// Counts consecutive setup failures, including this attempt, and their distinct nodes.
-fn count_setup_failures(
-    known: &mut Option<Box<SetupFailures>>,
-    end: End,
-    node: String,
-) -> (u8, u8) {
-    if !is_setup_failure(end) {
-        *known = None;
-        return (0, 0);
-    }
-    let setup_failures = known.get_or_insert_default();
-    setup_failures.attempts = setup_failures.attempts.saturating_add(1);
-    setup_failures.nodes.insert(node);
-    let nodes = u8::try_from(setup_failures.nodes.len()).unwrap_or(u8::MAX);
-    (setup_failures.attempts, nodes)
-}
-
-/// The message for an element that failed setup too often.
-fn setup_failure_message(setup_failures: &SetupFailures, message: &str) -> String {
-    let nodes: Vec<&str> = setup_failures.nodes.iter().map(String::as_str).collect();
-    format!(
-        "gave up after {} attempts in a row failed during setup (on {}); last error: {message}",
-        setup_failures.attempts,
-        nodes.join(", ")
-    )
 }

@@ -41,6 +41,7 @@ fn combine(
         let node = nodes.get(rank).map_or("", |it| &it.node);
         first.message = format!("on node {node}: {}", cause.message);
         (first.phase, first.reason) = (cause.phase, cause.reason);
+        first.agent = cause.agent;
         first.details.exec_failure = cause.details.exec_failure;
     }
     Some(first)

@@ -45,6 +45,10 @@ impl Outbox {
         std::mem::take(&mut self.kills)
     }
 
+    pub(super) fn touched(&self) -> impl Iterator<Item = u64> {
+        self.demand.iter().copied()
+    }
+
     pub(super) fn take_demand(&mut self) -> BTreeSet<u64> {
         std::mem::take(&mut self.demand)
     }

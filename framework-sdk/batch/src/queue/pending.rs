@@ -45,17 +45,19 @@ impl Pending {
         self.ready.get(&number).map_or(0, Ready::len)
     }
 
-    pub(super) fn first_ready(&self, number: u64) -> Option<usize> {
-        let ready = self.ready.get(&number)?;
-        ready
-            .single
-            .first()
-            .copied()
-            .or_else(|| ready.rest.clone().next())
+    /// A job's ready elements, in order.
+    pub(super) fn ready(&self, number: u64) -> impl Iterator<Item = usize> {
+        self.ready.get(&number).into_iter().flat_map(Ready::iter)
     }
 
-    pub(super) fn pop_ready(&mut self, number: u64) -> Option<usize> {
-        self.ready.get_mut(&number)?.pop_first()
+    pub(super) fn first_ready(&self, number: u64) -> Option<usize> {
+        self.ready(number).next()
+    }
+
+    pub(super) fn remove_ready(&mut self, number: u64, at: usize) {
+        if let Some(ready) = self.ready.get_mut(&number) {
+            ready.remove(at);
+        }
     }
 
     pub(super) fn make_ready(&mut self, number: u64, at: usize) {
@@ -67,9 +69,7 @@ impl Pending {
     }
 
     pub(super) fn remove(&mut self, number: u64, at: usize) {
-        if let Some(ready) = self.ready.get_mut(&number) {
-            ready.remove(at);
-        }
+        self.remove_ready(number, at);
         self.delayed
             .retain(|(_, job, element)| (*job, *element) != (number, at));
     }
@@ -121,8 +121,8 @@ impl Ready {
         self.single.len().saturating_add(self.rest.len())
     }
 
-    fn pop_first(&mut self) -> Option<usize> {
-        self.single.pop_first().or_else(|| self.rest.next())
+    fn iter(&self) -> impl Iterator<Item = usize> {
+        self.single.iter().copied().chain(self.rest.clone())
     }
 
     fn insert(&mut self, at: usize) {
@@ -157,7 +157,7 @@ mod tests {
                     ready.remove(at);
                     plain.remove(&at);
                 } else {
-                    assert_eq!(ready.pop_first(), plain.pop_first());
+                    assert!(ready.iter().eq(plain.iter().copied()));
                 }
                 assert_eq!(ready.len(), plain.len());
             }

@@ -140,6 +140,14 @@ impl Sessions {
         self.open.keys().copied().collect()
     }
 
+    /// Whether any open session serves a `--reuse` array.
+    pub(super) fn any_spawns(&self, jobs: &JobTable) -> bool {
+        self.open
+            .keys()
+            .filter_map(|it| jobs.get(it))
+            .any(Job::spawns)
+    }
+
     /// Validates a spec against the open sessions, and fills in what it inherits from its own.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
+use mete_sdk::model::details::ExecFailure;
 use mete_sdk::{Code, Exit, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
 
 use super::reuse::configures_executor;
@@ -145,6 +146,7 @@ impl Queue {
         }
         let index = job.indices.get(at).copied().unwrap_or(0);
         let mut end = ended(&run, result);
+        end.details.exec_failure = result.not_started.then_some(ExecFailure::Setup);
         if result.outcome() == wire::Outcome::Ok
             && job.spec.reuse == 0
             && let Err(why) = self.sessions.keep_answer(
@@ -193,7 +195,10 @@ impl Queue {
         now: Timestamp,
     ) -> Vec<(RunId, Order)> {
         for session in self.sessions.numbers() {
-            while let Some((executor, placement)) = self.sessions.idle_executor(&self.jobs, session)
+            let mut skipped_nodes = Vec::new();
+            while let Some((executor, placement)) =
+                self.sessions
+                    .idle_executor(&self.jobs, session, &skipped_nodes)
             {
                 let Some(job) = self
                     .sessions
@@ -202,7 +207,12 @@ impl Queue {
                     break;
                 };
                 let node = placement.node.clone();
-                let Some(start) = self.start(job, running_attempt(placement, 0, now)) else {
+                let Some(at) = self.next_task_for((session, job), &node) else {
+                    skipped_nodes.push(node);
+                    continue;
+                };
+                let Some(start) = self.start_at((job, at), running_attempt(placement, 0, now))
+                else {
                     break;
                 };
                 self.launched(&start.run, now);

@@ -133,6 +133,7 @@ impl Sessions {
         &self,
         jobs: &JobTable,
         session: u64,
+        skipped_nodes: &[String],
     ) -> Option<(RunId, Attempt)> {
         let job = jobs.get(&session)?;
         let executors = &self.open.get(&session)?.executors;
@@ -144,9 +145,27 @@ impl Sessions {
             let runs = job.elements.get(**at).map(|element| element.state) == Some(State::Running);
             runs && it.connected && it.work.is_none() && !it.loading && !it.draining
         };
-        let (at, _) = executors.iter().find(is_idle)?;
+        let (at, _) = executors
+            .iter()
+            .filter(is_idle)
+            .find(|(at, _)| node_of(job, **at).is_none_or(|it| !skipped_nodes.contains(it)))?;
         let attempt = job.elements.get(*at)?.current.as_deref().cloned();
         Some((job.run(*at)?, attempt.unwrap_or_default()))
+    }
+
+    /// Whether an executor on another node takes tasks.
+    pub(in crate::queue) fn has_executor_elsewhere(
+        &self,
+        jobs: &JobTable,
+        session: u64,
+        node: &str,
+    ) -> bool {
+        let Some((job, open)) = jobs.get(&session).zip(self.open.get(&session)) else {
+            return false;
+        };
+        open.executors.iter().any(|(at, it)| {
+            it.connected && !it.draining && node_of(job, *at).is_some_and(|it| it != node)
+        })
     }
 
     /// The job whose task comes next: by priority, then by age.
@@ -222,6 +241,7 @@ impl Sessions {
         jobs: &JobTable,
         (number, at): (u64, usize),
         end: &ExtendedUpdate,
+        is_requeued: bool,
     ) -> Option<ExtendedUpdate> {
         let session = self.open.get_mut(&number)?;
         let work = session.executors.remove(&at).and_then(|it| it.work);
@@ -231,7 +251,12 @@ impl Sessions {
         let has_begun = work.is_some() && jobs.get(&number).is_some_and(Job::spawns);
         // It exits 0 when drained, and still counts as failed if a task ran out of memory.
         let has_left = end.exit == Some(Exit::Code(0));
-        if end.phase == TaskPhase::Failed && !task_at_fault && !has_begun && !has_left {
+        if end.phase == TaskPhase::Failed
+            && !task_at_fault
+            && !has_begun
+            && !has_left
+            && !is_requeued
+        {
             session.failures = session.failures.saturating_add(1);
             session.failure = end.reason.map(|code| (code, end.message.clone()));
         }
@@ -264,6 +289,10 @@ impl Sessions {
     pub(in crate::queue) fn take_orders(&mut self) -> Vec<(RunId, Order)> {
         std::mem::take(&mut self.orders)
     }
+}
+
+fn node_of(job: &Job, at: usize) -> Option<&String> {
+    Some(&job.elements.get(at)?.current.as_ref()?.node)
 }
 
 /// A terminal status for a task, made by the framework itself.

@@ -1,0 +1,61 @@
+//! Whether a job could run without certain nodes, once the others have room.
+
+use std::collections::BTreeSet;
+
+use mete_sdk::model::constraints::{MOST_CONSTRAINTS, NODE, Predicate, Test};
+use mete_sdk::model::fit::carve;
+
+use crate::allocation::inventory::Node;
+use crate::allocation::layout::{Basis, Layout};
+use crate::allocation::request::Request;
+use crate::demand;
+use crate::job::Job;
+
+/// What a planned layout leaves of the size limit of a claim's constraints.
+const MAX_NAME_BYTES: usize = 3 << 10;
+
+/// The constraints that a planned layout, old agents and the exclusion itself may add.
+const ADDED_CONSTRAINTS: usize = 4;
+
+/// Whether `nodes`, less the excluded ones, can hold an element or a gang's minimum.
+pub(crate) fn exist(job: &Job, nodes: &[Node], excluded: &BTreeSet<String>) -> bool {
+    let size = u32::try_from(job.min_size()).unwrap_or(u32::MAX);
+    let claim = demand::checked(job, demand::unrestricted_claim(job, size), false);
+    let Ok(mut claim) = claim else { return false };
+    let constraints = &claim.terms.constraints;
+    if excluded.iter().map(|it| it.len() + 1).sum::<usize>() > MAX_NAME_BYTES
+        || constraints.len() + ADDED_CONSTRAINTS > MOST_CONSTRAINTS
+    {
+        return false;
+    }
+    if job.is_planned() {
+        return request(job, excluded)
+            .is_some_and(|it| Layout::plan(&it, nodes, Basis::Ready).is_some());
+    }
+    // Only the masters know the topology.
+    claim.shape.layout = Default::default();
+    let spread = constraints
+        .spread
+        .as_ref()
+        .filter(|it| it.label == NODE && it.most > 0);
+    let per_node = spread.map_or(size, |it| it.most);
+    let mut missing = size;
+    nodes
+        .iter()
+        .filter(|node| !excluded.contains(&node.name) && constraints.admit(&node.labels))
+        .any(|node| {
+            let usable = constraints.suitable(&node.total, &node.devices);
+            missing = missing.saturating_sub(carve(&claim.shape, &usable, per_node).1);
+            missing == 0
+        })
+}
+
+/// A Slurm job's request, without the excluded nodes.
+pub(crate) fn request(job: &Job, excluded: &BTreeSet<String>) -> Option<Request> {
+    let mut request = Request::of(&job.spec).ok()??;
+    request.constraints.nodes.push(Predicate {
+        label: NODE.to_owned(),
+        test: Test::NotIn(excluded.iter().cloned().collect()),
+    });
+    Some(request)
+}

@@ -1,0 +1,284 @@
+//! Applies each job's [`Failures`]: requeues commands that never ran, and keeps claims and launches
+//! away from the nodes that failed them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_sdk::model::Timestamp;
+use mete_sdk::model::details::ExecFailure;
+use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
+
+use super::Queue;
+use super::failures::{Failures, MAX_ATTEMPTS, Names};
+use super::outbox::Outbox;
+use crate::allocation::inventory::Node;
+use crate::element::{Attempt, State};
+use crate::job::Job;
+use crate::retry::{MAX_REQUEUES, Next};
+
+/// How many of a job's ready elements are considered for a slot.
+const LOOKAHEAD: usize = 32;
+
+#[derive(Debug, Default)]
+pub(super) struct Avoidance {
+    jobs: BTreeMap<u64, Failures>,
+    /// The nodes that took tasks when they were last listed.
+    nodes: Vec<Node>,
+    /// When a job's demand changes.
+    timers: BTreeSet<(Timestamp, u64)>,
+    /// The time of the last tick.
+    now: Timestamp,
+}
+
+impl Avoidance {
+    /// Runs the due timers, and returns the next.
+    pub(super) fn tick(&mut self, outbox: &mut Outbox, now: Timestamp) -> Option<Timestamp> {
+        self.now = now;
+        while let Some((when, number)) = self.timers.first().copied() {
+            if when > now {
+                return Some(when);
+            }
+            self.timers.pop_first();
+            outbox.touch(number);
+        }
+        None
+    }
+
+    pub(super) fn forget(&mut self, number: u64) {
+        self.jobs.remove(&number);
+    }
+
+    pub(super) fn is_backing_off(&self, session: u64) -> bool {
+        self.jobs
+            .get(&session)
+            .is_some_and(|it| it.is_backing_off(self.now))
+    }
+
+    fn avoided(&mut self, job: &Job, at: usize) -> Names {
+        let failures = self.jobs.get_mut(&job.number);
+        failures
+            .map(|it| it.avoided(job, at, &self.nodes, self.now))
+            .unwrap_or_default()
+    }
+}
+
+/// Whether the status says that the command never ran.
+fn is_failed_start(update: &ExtendedUpdate) -> bool {
+    matches!(update.reason, Some(Code::ExecFailed | Code::PrepareFailed))
+        || update.details.exec_failure.is_some()
+}
+
+/// Whether the attempt is one run. Otherwise a part of it may start while another fails.
+fn is_single(job: &Job, attempt: &Attempt) -> bool {
+    !job.spec.gang && attempt.nodes.len() < 2
+}
+
+/// Whether any element is known to have started its command.
+fn has_started(job: &Job) -> bool {
+    !job.spawns()
+        && job.elements.touched().iter().any(|element| {
+            let is_running =
+                |it: &Attempt| it.running && it.reason.is_empty() && is_single(job, it);
+            element.state == State::Completed && !job.spec.gang
+                || element.current.as_deref().is_some_and(is_running)
+        })
+}
+
+impl Queue {
+    /// The job whose claim places this one's elements.
+    fn placed_by(&self, job: &Job) -> u64 {
+        self.jobs.session_of(job.number).unwrap_or(job.number)
+    }
+
+    /// Records that an element's command has started, if the status shows that.
+    pub(super) fn note_start(&mut self, (number, at): (u64, usize), update: &ExtendedUpdate) {
+        if !self.avoidance.jobs.is_empty()
+            && let Some(job) = self.jobs.get(&number).filter(|it| !it.spawns())
+            && let Some(element) = job
+                .elements
+                .get(at)
+                .filter(|it| it.attempt() == update.attempt)
+            && let Some(current) = element.current.as_deref()
+            && let Some(owner) = self.jobs.get(&self.placed_by(job))
+            && let Some(failures) = self.avoidance.jobs.get_mut(&owner.number)
+        {
+            let is_news = if is_single(job, current) {
+                (!current.running || job.is_in_session())
+                    && (update.phase == TaskPhase::Running || update.exit.is_some())
+            } else {
+                !job.spec.gang && update.phase == TaskPhase::Finished
+            };
+            if is_news && !is_failed_start(update) {
+                failures.started(owner, at, &current.node);
+                self.outbox.touch(owner.number);
+            }
+        }
+    }
+
+    /// Records a failed attempt. Returns the next step if it differs from the `usual` one.
+    pub(super) fn note_failure(
+        &mut self,
+        (number, at): (u64, usize),
+        update: &ExtendedUpdate,
+        usual: Next,
+        now: Timestamp,
+    ) -> Option<Next> {
+        let job = self.jobs.get(&number)?;
+        let element = job.elements.get(at)?;
+        let current = element.current.as_deref()?;
+        let is_own_limit = matches!(update.reason, Some(Code::TimeLimit | Code::OutOfMemory));
+        let is_retried = matches!(usual, Next::Again { .. }) && !job.is_in_session();
+        if !is_failed_start(update) && (is_own_limit || !is_retried) {
+            return None;
+        }
+        let agent = update.agent.map(|it| it.to_string());
+        let companion = current
+            .nodes
+            .iter()
+            .find(|it| Some(&it.agent_id) == agent.as_ref());
+        let node = companion.map_or(&current.node, |it| &it.node);
+        let owner = self
+            .jobs
+            .get(&self.placed_by(job))
+            .filter(|it| !it.is_over())?;
+        let Avoidance {
+            jobs,
+            nodes,
+            timers,
+            ..
+        } = &mut self.avoidance;
+        let failures = jobs
+            .entry(owner.number)
+            .or_insert_with(|| Failures::new(has_started(owner)));
+        let is_requeued = if is_failed_start(update) {
+            let cause = update
+                .details
+                .exec_failure
+                .unwrap_or(ExecFailure::NotExecutable);
+            let cause = (update.reason != Some(Code::PrepareFailed)).then_some(cause);
+            let no_requeue = job.spec.ends.as_ref().is_some_and(|it| it.no_requeue);
+            // The tasks of a session share one history, which each success resets.
+            let max = if job.is_in_session() {
+                MAX_ATTEMPTS - 1
+            } else {
+                MAX_REQUEUES
+            };
+            failures.not_started((owner, at), (node, cause), nodes, now)
+                && element.requeues < max
+                && (!no_requeue || is_single(job, current))
+        } else {
+            failures.failed(owner, at, node, now);
+            false
+        };
+        timers.extend(
+            failures
+                .deadlines(owner, at, node)
+                .into_iter()
+                .map(|it| (it, owner.number)),
+        );
+        if is_requeued
+            && job.is_in_session()
+            && failures.avoided(owner, at, nodes, now).contains(node)
+        {
+            let mut executors: Vec<_> = owner.running().collect();
+            executors.retain(|run| self.live_attempt(run).is_some_and(|it| it.node == *node));
+            self.sessions.drain_executors(&self.jobs, &executors);
+        } else if !is_requeued && update.reason == Some(Code::PrepareFailed) {
+            let summary = failures.summary(owner, at)?;
+            let current = self
+                .jobs
+                .get_mut(&number)?
+                .elements
+                .get_mut(at)?
+                .current
+                .as_mut()?;
+            current.message = format!("{summary}; last error: {}", current.message);
+        }
+        is_requeued.then_some(Next::Again { free: true })
+    }
+
+    /// The ready element to launch on a node. Gangs and planned layouts rely on their claims.
+    pub(super) fn next_for(&mut self, number: u64, node: &str) -> Option<usize> {
+        let job = self.jobs.get(&number)?;
+        let mut ready = self.pending.ready(number).take(LOOKAHEAD);
+        ready.find(|at| {
+            job.spec.gang || job.is_planned() || !self.avoidance.avoided(job, *at).contains(node)
+        })
+    }
+
+    /// Has each changed claim exclude the nodes that all of its job's next elements avoid.
+    pub(super) fn update_avoided(&mut self) {
+        let changed = self
+            .outbox
+            .touched()
+            .filter(|it| self.avoidance.jobs.contains_key(it));
+        for number in changed.collect::<Vec<_>>() {
+            let Some(job) = self.jobs.get_mut(&number) else {
+                continue;
+            };
+            let next =
+                self.pending
+                    .ready(number)
+                    .take(if job.is_planned() { 1 } else { LOOKAHEAD });
+            let avoided = next
+                .map(|at| self.avoidance.avoided(job, at))
+                .reduce(|a, b| &a & &b);
+            let avoided = avoided.unwrap_or_default();
+            if job.avoided != avoided {
+                job.avoided = avoided;
+                self.outbox.spec_changed(job);
+            }
+        }
+    }
+
+    /// Whether a job with failures waits for a launch, or an executor may report a failed start.
+    pub(crate) fn needs_nodes(&self) -> bool {
+        self.avoidance
+            .jobs
+            .keys()
+            .any(|it| self.pending.ready_count(*it) > 0)
+            || self.sessions.any_spawns(&self.jobs)
+    }
+
+    /// Replaces the list of the nodes that take tasks.
+    pub(crate) fn set_nodes(&mut self, nodes: Vec<Node>) {
+        self.avoidance.nodes = nodes;
+        for (number, failures) in &mut self.avoidance.jobs {
+            failures.nodes_changed();
+            self.outbox.touch(*number);
+        }
+    }
+
+    /// Records that the masters find no node for a job's claim.
+    pub(crate) fn claim_is_infeasible(&mut self, name: &str) {
+        let job = self.jobs.number_of(name).and_then(|it| self.jobs.get(&it));
+        if let Some(job) = job.filter(|it| !it.avoided.is_empty())
+            && let Some(failures) = self.avoidance.jobs.get_mut(&job.number)
+        {
+            failures.mark_infeasible(job.avoided.clone());
+            self.outbox.touch(job.number);
+        }
+    }
+
+    /// Whether a job has elements to launch, though not on every node.
+    pub(crate) fn avoids_nodes(&self, name: &str) -> bool {
+        self.find(name)
+            .is_ok_and(|job| self.avoidance.jobs.contains_key(&job.number) && self.wanted(job) > 0)
+    }
+
+    /// The ready task for an executor on a node. A retry waits for one on another node, if any.
+    pub(super) fn next_task_for(&self, (session, number): (u64, u64), node: &str) -> Option<usize> {
+        let job = self.jobs.get(&number)?;
+        let has_failed_here = |at: usize| {
+            job.elements.get(at).is_some_and(|it| {
+                it.exit.is_some() && it.current.as_ref().is_some_and(|last| last.node == node)
+            })
+        };
+        let mut ready = self.pending.ready(number).take(LOOKAHEAD);
+        ready.find(|at| {
+            !has_failed_here(*at)
+                || !self
+                    .sessions
+                    .has_executor_elsewhere(&self.jobs, session, node)
+        })
+    }
+}
