@@ -23,6 +23,7 @@ use crate::offers::Offers;
 use crate::session::Session;
 use crate::task::{Launch, RunInfo, TaskSpec, TaskUpdate};
 
+mod failed_nodes;
 mod group;
 
 use group::{Adoption, Displaced, Group};
@@ -226,8 +227,11 @@ impl TaskPool {
             match wanted {
                 Some(wanted) => {
                     let due = group.due(now);
+                    let claim = group
+                        .failed_nodes
+                        .restrict(wanted.claim.clone(), due, session)
+                        .await;
                     if due > 0 || session.claim(name).is_some() {
-                        let claim = wanted.claim.clone();
                         let mut result = session.want_remaining(name, claim.clone(), due).await;
                         // The role's max_band may have been lowered since the pool started.
                         for band in [Band::Production, Band::Batch] {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mete_model::{RunId, TaskPhase};
 use tokio::time::Instant;
 
+use super::failed_nodes::FailedNodes;
 use super::{GroupStatus, end_text, is_running};
 use crate::task::{AgentCondition, RunInfo, TaskUpdate};
 
@@ -60,6 +61,7 @@ pub(super) struct Group {
     displaced: BTreeMap<u32, Vec<RunId>>,
     /// Runs that continue until another run of their index is up.
     outgoing: BTreeMap<RunId, u32>,
+    pub(super) failed_nodes: FailedNodes,
     restarts: u64,
     last_end: String,
 }
@@ -330,6 +332,12 @@ impl Group {
         let ran_long = since.is_some_and(|since| now.duration_since(since) >= BACKOFF_RESET_AFTER);
         let failures = if ran_long { 0 } else { *failures };
         self.by_run.remove(run);
+        if update.phase == TaskPhase::Failed
+            && !ran_long
+            && let Some(agent) = update.agent
+        {
+            self.failed_nodes.add(agent, now);
+        }
         self.restarts += 1;
         self.last_end = end_text(run, update);
         let state = IndexState::Empty {
