@@ -9,6 +9,7 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
+use mete_common::clock::StepDetector;
 use mete_model::{Span, TaskPhase, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
@@ -145,6 +146,7 @@ pub async fn drive<H: Host>(
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
     let mut iterations: u64 = 0;
+    let mut steps = StepDetector::default();
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut beacons = every(beacon);
@@ -195,6 +197,9 @@ pub async fn drive<H: Host>(
         events.extend(std::iter::from_fn(|| host.ready()).take(MAX_EVENTS));
         iterations = iterations.saturating_add(1);
         let now = host.now();
+        if let Some(step) = steps.observe(now, host.boot_time().0) {
+            core.clock_stepped(step);
+        }
         let mut actions = Vec::new();
         for event in events {
             actions.extend(core.step(event, now));

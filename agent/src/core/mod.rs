@@ -21,6 +21,7 @@ mod updates;
 
 use std::collections::BTreeMap;
 
+use mete_common::clock::Step;
 use mete_model::{AgentId, ExtendedStatus, FrameworkId, Inventory, RunId, Span, Timestamp};
 
 pub use self::action::{Action, HeldRun, Record};
@@ -97,6 +98,14 @@ impl AgentCore {
     #[must_use]
     pub fn agent(&self) -> Option<AgentId> {
         self.agent
+    }
+
+    /// Keeps the remaining time of every timeout after a step of the wall clock.
+    pub fn clock_stepped(&mut self, step: Step) {
+        self.resent_at = step.apply(self.resent_at);
+        for task in self.tasks.values_mut() {
+            task.since = step.apply(task.since);
+        }
     }
 
     /// Applies one event and returns the actions to carry out, in order.
@@ -247,7 +256,7 @@ impl AgentCore {
         self.expire_waiting(now, actions);
         if self.linked && now.since(self.resent_at) >= RESEND_INTERVAL {
             self.resend(
-                |status| now.since(status.at) >= RESEND_INTERVAL,
+                |status| now.0.abs_diff(status.at.0) >= RESEND_INTERVAL.0,
                 now,
                 actions,
             );

@@ -402,7 +402,13 @@ fn determine_end(
     let ended_ms = if ended_ms == 0 { now_ms() } else { ended_ms };
     Ended {
         // The start is recorded when the runtime reports it, which may be after a short run's end.
-        started_ms: progress.started_ms.min(ended_ms),
+        started_ms: watchdog::corrected_start(
+            spec,
+            progress.opened_ms,
+            progress.started_ms,
+            ended_ms,
+        )
+        .min(ended_ms),
         ended_ms,
         stats,
         stop_asked,

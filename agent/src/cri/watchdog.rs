@@ -56,6 +56,23 @@ pub(super) fn of_wall(spec: &ContainerRun, wall_ms: u64) -> u64 {
     now(spec).saturating_sub(now_ms().saturating_sub(wall_ms))
 }
 
+/// A run's start on the clock that dated its end, which may have been stepped since the launch.
+pub(super) fn corrected_start(
+    spec: &ContainerRun,
+    opened_ms: u64,
+    started_ms: u64,
+    ended_ms: u64,
+) -> u64 {
+    let elapsed = of_wall(spec, ended_ms).checked_sub(started_ms);
+    // Otherwise it never started, or the clock was set back before it did.
+    let is_on_run_clock = started_ms > 0 && started_ms >= opened_ms;
+    elapsed
+        .filter(|_| is_on_run_clock)
+        .map_or(started_ms, |elapsed| {
+            mete_common::clock::corrected_start(started_ms, ended_ms, elapsed)
+        })
+}
+
 /// The origin of [`now`] for a run that is launched at this moment.
 pub(super) fn booted_ms() -> u64 {
     now_ms().saturating_sub(contact::now().0)

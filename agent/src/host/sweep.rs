@@ -18,6 +18,12 @@ use crate::{private_dir, removal};
 /// Beyond this many directories, the oldest are deleted regardless of age.
 const MAX_DIRECTORIES: usize = 20_000;
 
+/// A file whose modification time is that of the last sweep.
+const SWEPT_FILE: &str = "swept";
+
+/// Sweeps that are further apart were separated by a shutdown or a step of the clock.
+const MAX_SWEEP_GAP: Duration = Duration::from_secs(3600);
+
 /// A client may still be reading the log of a task that ended this recently. The task is collected
 /// only if its log is large and running tasks could fill the disk meanwhile.
 const RECENT: Duration = Duration::from_secs(60);
@@ -131,10 +137,37 @@ fn remove_data(task: &Path) -> io::Result<bool> {
         .map(|()| true)
 }
 
+/// Redates the ends of tasks, so that neither a shutdown nor a step of the clock adds to their age.
+fn skip_gap(state_directory: &Path, ended: &mut [(SystemTime, PathBuf)], now: SystemTime) {
+    let redate = |path: &Path, time| std::fs::File::open(path)?.set_modified(time);
+    let marker = state_directory.join(SWEPT_FILE);
+    let last = marker
+        .metadata()
+        .and_then(|it| it.modified())
+        .unwrap_or(now);
+    let gap = now
+        .duration_since(last)
+        .unwrap_or_else(|back| back.duration());
+    if gap > MAX_SWEEP_GAP {
+        for (when, task) in ended {
+            // After a step back, a task that is dated in the past has ended since.
+            if last < now || now < *when {
+                let age = last.duration_since(*when).unwrap_or_default();
+                *when = now.checked_sub(age).unwrap_or(now);
+                let _may_be_missing = redate(&task.join(END_FILE), *when);
+            }
+        }
+    }
+    if let Err(error) = private_dir::write(&marker, &[]).and_then(|()| redate(&marker, now)) {
+        tracing::debug!(%error, "cannot record the time of the sweep");
+    }
+}
+
 /// Removes expired directories, except those of known runs. Returns their number.
 pub(super) fn sweep(state_directory: &Path, keep: Span, known: &BTreeSet<String>) -> usize {
-    let ended = finished(state_directory, Some(known));
+    let mut ended = finished(state_directory, Some(known));
     let now = SystemTime::now();
+    skip_gap(state_directory, &mut ended, now);
     let age = |when: &SystemTime| now.duration_since(*when).unwrap_or(Duration::ZERO);
     let excess = ended.len().saturating_sub(MAX_DIRECTORIES);
     let mut removed = 0;
@@ -187,6 +220,23 @@ mod tests {
             [false, false, true, true, true]
         );
         assert!(task("old").join(COLLECTED_FILE).exists());
+        Ok(())
+    }
+
+    #[test]
+    fn gap_expires_nothing() -> io::Result<()> {
+        let state = tempfile::tempdir()?;
+        let task = state.path().join("tasks/a");
+        std::fs::create_dir_all(&task)?;
+        for (file, days) in [
+            (task.join(END_FILE), 33),
+            (state.path().join(SWEPT_FILE), 30),
+        ] {
+            std::fs::File::create(file)?
+                .set_modified(SystemTime::now() - Duration::from(Span::days(days)))?;
+        }
+        let removed = [7, 7, 2].map(|days| sweep(state.path(), Span::days(days), &BTreeSet::new()));
+        assert_eq!(removed, [0, 0, 1]);
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 pub mod archive;
 mod backoff;
+pub mod clock;
 pub mod fs;
 pub mod metrics;
 pub mod notice_file;

@@ -14,6 +14,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
+use mete_common::clock::corrected_start;
 use mete_common::notice_file::wall_time;
 use mete_model::partition::SILENT_GRACE;
 use mete_proto::internal::v1::{
@@ -455,6 +456,11 @@ impl Supervisor {
             self.read_report();
             self.main = None;
             self.ending.ended_ms = now_ms();
+            if let Some(started_at) = self.started_at {
+                let elapsed = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(0);
+                self.ending.started_ms =
+                    corrected_start(self.ending.started_ms, self.ending.ended_ms, elapsed);
+            }
             self.ending.main = end;
             if self.stage == Stage::Opening && self.ending.failure.is_none() {
                 // Killed between the gate and the report: whether it executed is unknown.
