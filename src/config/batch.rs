@@ -46,8 +46,8 @@ pub struct Batch {
     pub roles: Vec<String>,
     /// Further roles, and the Slurm names of roles.
     pub role_settings: RoleSettings,
-    /// How long its tasks live without it.
-    pub failover_timeout: Duration,
+    /// How long its queue and tasks live without it; `None` = forever.
+    pub failover_timeout: Option<Duration>,
     /// What happens to jobs on a node that stays unreachable.
     pub lost_nodes: LostNodes,
 }
@@ -65,7 +65,7 @@ impl Default for Batch {
             name: "batch".to_owned(),
             roles: vec!["batch".to_owned()],
             role_settings: RoleSettings::default(),
-            failover_timeout: Duration::from_secs(7 * 86_400),
+            failover_timeout: None,
             lost_nodes: LostNodes::default(),
         }
     }
@@ -84,7 +84,7 @@ impl Batch {
         let mut config = mete_batch::Config::new(self.masters.clone(), self.roles.clone());
         config.session.roles.clone_from(&self.roles);
         config.session.name.clone_from(&self.name);
-        config.session.failover_timeout = Some(self.failover_timeout);
+        config.session.failover_timeout = self.failover_timeout.or(config.session.failover_timeout);
         config.roles = self.role_settings.clone();
         config.lost_nodes = self.lost_nodes;
         config.steps_down = self.standby;
@@ -131,11 +131,12 @@ impl Daemon for Batch {
                 |batch| &mut batch.standby,
             )
             .flag("standby", ""),
-            Setting::within(
+            Setting::maybe(
                 "framework.failover_timeout",
-                "How long tasks keep running while the framework is disconnected",
+                "Delete the queue and stop all jobs when the framework has been disconnected for \
+                 this long; by default never",
                 DURATION,
-                FAILOVER_TIMEOUT_RANGE,
+                "30d",
                 |batch| &mut batch.failover_timeout,
             ),
             Setting::maybe(
@@ -197,6 +198,14 @@ impl Daemon for Batch {
             "name" => "framework.name",
             _ => "framework.roles",
         });
+        if (self.failover_timeout).is_some_and(|it| !FAILOVER_TIMEOUT_RANGE.contains(&it)) {
+            let (min, max) = FAILOVER_TIMEOUT_RANGE.into_inner();
+            let [min, max] = [min, max].map(|it| (DURATION.show)(&it));
+            faults.push((
+                "framework.failover_timeout",
+                format!("must be between {min} and {max}"),
+            ));
+        }
         let permitted = LEAST_SILENCE..=MOST_PATIENCE;
         if (self.lost_nodes.timeout).is_some_and(|timeout| !permitted.contains(&timeout)) {
             let fault = format!("must be between {LEAST_SILENCE} and {MOST_PATIENCE}");

@@ -27,7 +27,9 @@ use crate::task_records;
 
 mod allocations;
 mod claims;
+mod clock;
 mod gang;
+mod last_number;
 mod node_list;
 mod old_agents;
 mod reclaim;
@@ -86,6 +88,9 @@ pub(crate) struct EventLoop {
     /// An offer has come from an agent that cannot run every job.
     has_old_agents: bool,
     suspects: rejections::Suspects,
+    /// The highest job number that was handed to the store.
+    last_number: u64,
+    steps: clock::Steps,
     now: fn() -> Timestamp,
     lost_nodes: LostNodes,
 }
@@ -150,6 +155,8 @@ impl EventLoop {
             streams: sessions::ExecutorStreams::default(),
             has_old_agents: false,
             suspects: rejections::Suspects::default(),
+            last_number: 0,
+            steps: clock::Steps::new(),
             now,
             lost_nodes,
         }
@@ -164,7 +171,8 @@ impl EventLoop {
         } else if self.shared.read(Queue::needs_nodes) {
             node_list::POLL_INTERVAL
         } else {
-            Duration::from_secs(60)
+            // Bounds how long run times are shown wrongly after a step of the clock.
+            Duration::from_secs(5)
         };
         let due = due.into_iter().chain(self.demand_retry_at).min();
         due.map_or(longest, |at| {
@@ -185,7 +193,7 @@ impl EventLoop {
         ));
         loop {
             let mut iteration = Iteration::default();
-            let now = (self.now)();
+            let now = self.read_clock();
             let next = self.shared.change(|queue| queue.tick(now));
             let wait = self.longest_sleep(next);
             let commit_deadline = tokio::time::Instant::now() + GROUP_COMMIT_WINDOW;
@@ -225,6 +233,7 @@ impl EventLoop {
         events: &mut Events,
         iteration: &mut Iteration,
     ) -> Result<()> {
+        self.read_clock();
         match event {
             Event::Connected(connected) => {
                 let replaceable = connected
@@ -246,14 +255,14 @@ impl EventLoop {
             Event::Update(update) => {
                 let mut updates = vec![update];
                 updates.extend(events.ready_updates(MAX_UPDATES));
-                let updates: Vec<_> = updates
+                let mut updates: Vec<_> = updates
                     .into_iter()
                     .map(|it| self.session.extend(it))
                     .collect();
                 if updates.iter().any(|it| it.phase == TaskPhase::Failed) {
                     self.list_nodes(node_list::MAX_AGE).await;
                 }
-                self.updates(&updates, iteration);
+                self.updates(&mut updates, iteration);
             }
             Event::Closed(error) => return Err(error),
             Event::Disconnected(why) => tracing::info!(why, "lost the connection to the master"),
@@ -291,6 +300,7 @@ impl EventLoop {
         let answers = answers.into_iter().map(|record| record.key).collect();
         let unusable = task_records::read(&mut jobs, input, answers).map_err(Error::handler)?;
         self.unwritten.deletes.extend(unusable);
+        self.load_last_number().await?;
         let fair = self.stored(FAIR_SHARE_KEY).await?.pop();
         if jobs
             .iter()
@@ -303,11 +313,12 @@ impl EventLoop {
         let count = jobs.len();
         let runs = connected.snapshot.runs;
         let framework = self.session.framework_id().unwrap_or_default();
-        let now = (self.now)();
+        let now = self.read_clock();
         iteration.kills = self.shared.change(|queue| {
             let mut fresh = Queue::new();
             fresh.set_secure(self.shared.credentials.is_some());
             fresh.set_lost_nodes(self.lost_nodes);
+            fresh.number_after(self.last_number);
             for job in jobs {
                 fresh.insert(job);
             }
@@ -334,10 +345,11 @@ impl EventLoop {
         Ok(records.map(|record| (record.key, record.value)).collect())
     }
 
-    fn updates(&mut self, updates: &[ExtendedUpdate], iteration: &mut Iteration) {
-        let now = (self.now)();
+    fn updates(&mut self, updates: &mut [ExtendedUpdate], iteration: &mut Iteration) {
+        let now = self.read_clock();
         self.shared.change(|queue| {
-            for update in updates {
+            for update in &mut *updates {
+                update.at = queue.local_time(update, now);
                 queue.update(update, now);
             }
         });
@@ -433,7 +445,7 @@ impl EventLoop {
     }
 
     fn settle(&mut self, verdicts: &[LaunchVerdict]) {
-        let now = (self.now)();
+        let now = self.read_clock();
         for verdict in verdicts {
             let name = rejections::job_of(verdict);
             if let Some(in_flight) = self.in_flight.get_mut(name) {
@@ -461,7 +473,7 @@ impl EventLoop {
     }
 
     fn command(&mut self, command: Command, iteration: &mut Iteration) {
-        let now = (self.now)();
+        let now = self.read_clock();
         match command {
             Command::Executor(run, stream, event) => self.on_executor_event(run, stream, event),
             Command::Ping(reply) => drop(reply),
@@ -539,7 +551,7 @@ impl EventLoop {
         }
         self.follow_release().await;
         // Also here, so that timers that expired during the wait take effect in this iteration.
-        let now = (self.now)();
+        let now = self.read_clock();
         self.shared.change(|queue| queue.tick(now));
         let broker_kills = self.shared.change(|queue| {
             let kills = queue
@@ -552,7 +564,8 @@ impl EventLoop {
         self.kills.extend(broker_kills);
         // A status is acknowledged once its changes are stored, in this iteration or a later one.
         self.unacknowledged.extend(iteration.updates);
-        let newer = self.shared.change(Queue::take_writes);
+        let mut newer = self.shared.change(Queue::take_writes);
+        self.store_last_number(&mut newer);
         self.unwritten.merge(newer);
         let failed = match self.store().await {
             Ok(()) => None,

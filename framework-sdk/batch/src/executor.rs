@@ -302,7 +302,7 @@ async fn supervise_task(
     let far = Duration::from_secs(10 * 365 * 86_400);
     let started = Instant::now();
     let (mut must_exit, mut is_closed) = (false, false);
-    let (started_ms, mut exit) = (wall_clock().0, 0);
+    let mut exit = 0;
     let mut not_started = false;
     let oom_kills = oom::kills();
     let mut answer = std::pin::pin!(answer);
@@ -348,13 +348,15 @@ async fn supervise_task(
         // A stop signals this process before the task. Notice that first, or an evicted task would
         // be reported with the exit code of its signal handler.
         tokio::task::yield_now().await;
+        let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(0);
+        let ended_ms = wall_clock().0;
         let mut result = TaskResult {
             number: 0,
             work: task.work.clone(),
             outcome: outcome.into(),
             output,
-            started_ms,
-            ended_ms: wall_clock().0,
+            started_ms: ended_ms.saturating_sub(elapsed_ms),
+            ended_ms,
             exit,
             not_started,
             out_of_memory: false,

@@ -70,6 +70,9 @@ use crate::shared::Shared;
 /// How often the certificate and the masters' addresses are checked.
 const MAINTAIN_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The masters treat a failover timeout above ten years as none.
+const NEVER: Duration = Duration::from_secs(100 * 365 * 86_400);
+
 /// The framework's settings.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -96,6 +99,7 @@ impl Config {
     pub fn new(masters: Vec<String>, roles: Vec<String>) -> Self {
         let first = roles.first().cloned().unwrap_or_else(|| "batch".to_owned());
         let mut session = SessionConfig::new(masters, "batch", &first);
+        session.failover_timeout = Some(NEVER);
         if !roles.is_empty() {
             session.roles = roles;
         }

@@ -13,6 +13,7 @@ mod alter;
 mod attempts;
 mod avoidance;
 mod blocking;
+mod clock;
 mod companions;
 mod conditions;
 mod confirm;
@@ -25,6 +26,7 @@ mod fair_share;
 mod gang;
 mod gang_ends;
 mod outbox;
+mod overdue;
 mod pending;
 mod recover;
 mod restore;
@@ -113,6 +115,9 @@ pub(crate) struct Queue {
     warnings: warnings::Warnings,
     details: detail_budget::DetailBudget,
     lost_nodes: LostNodes,
+    overdue: overdue::UnreachableTasks,
+    /// Since when this process has run without a step of its clock. Only that time ages history.
+    steady_since: Timestamp,
     restore: restore::Restore,
     dirty: dirty::DirtyRecords,
     outbox: outbox::Outbox,
@@ -139,6 +144,11 @@ impl Queue {
 
     pub(crate) fn table(&self) -> &table::JobTable {
         &self.jobs
+    }
+
+    /// Makes new jobs get numbers above `last`.
+    pub(crate) fn number_after(&mut self, last: u64) {
+        self.jobs.skip_to(last);
     }
 
     /// A job by its id, its name, or a unique prefix.
@@ -294,7 +304,7 @@ impl Queue {
             .jobs
             .values()
             .filter_map(|job| Some((job.ended?, job.number)))
-            .filter(|(ended, _)| full || now.since(*ended).0 > KEEP_ENDED)
+            .filter(|(ended, _)| full || now.since(self.steady_since.max(*ended)).0 > KEEP_ENDED)
             .filter(|(_, number)| !self.conditions.is_awaited(*number))
             .map(|(_, number)| number)
             .take(MAX_JOBS / 10)
@@ -403,6 +413,7 @@ impl Queue {
     /// and sessions. Returns the time of the next timer.
     pub(crate) fn tick(&mut self, now: Timestamp) -> Option<Timestamp> {
         let timers = [
+            self.end_overdue_tasks(now),
             self.evaluate_conditions(now),
             self.gangs.expire(&self.jobs, &mut self.outbox, now),
             self.avoidance.tick(&mut self.outbox, now),

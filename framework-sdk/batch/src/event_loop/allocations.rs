@@ -228,7 +228,7 @@ impl EventLoop {
                 let job = queue.find(name).ok()?;
                 alternatives::request(job, &job.avoided)
             });
-            let is_new = now.since(next.since) < PREFERENCE_TIMEOUT;
+            let is_new = next.since <= now && now.since(next.since) < PREFERENCE_TIMEOUT;
             let bases = [
                 if is_new {
                     Basis::Immediate

@@ -173,6 +173,7 @@ impl Queue {
         }
         let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
         let next = self.lost_nodes.judge(end, next);
+        let next = unreachable::judge_overdue(&job.spec, update, next);
         let has_failed = end.phase == TaskPhase::Failed && !cancelling;
         let requeue = has_failed
             .then(|| self.note_failure((number, at), update, next, now))
@@ -215,6 +216,9 @@ impl Queue {
     pub(crate) fn set_unreachable(&mut self, run: &RunId, is_unreachable: bool) {
         if let Some(work) = self.sessions.work_of(&self.jobs, run) {
             self.set_unreachable(&work, is_unreachable);
+            if is_unreachable {
+                self.overdue.add(work);
+            }
         }
         let element = self.jobs.locate(run);
         let element = element.and_then(|(job, at)| self.jobs.get_mut(&job)?.elements.get_mut(at));

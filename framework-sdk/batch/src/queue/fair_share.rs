@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_common::clock::Step;
 use mete_proto::batch::v1::{AllocatedNode, FairRecord, FairUser, JobSpec};
 use mete_sdk::model::{Span, Timestamp};
 use prost::Message;
@@ -45,6 +46,10 @@ fn usage_key(spec: &JobSpec) -> (String, String) {
 }
 
 impl FairShare {
+    pub(super) fn clock_stepped(&mut self, step: Step) {
+        self.updated = self.updated.map(|at| step.apply(at));
+    }
+
     /// Charges an attempt that ran for `runtime` milliseconds.
     pub(super) fn charge(
         &mut self,

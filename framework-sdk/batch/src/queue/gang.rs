@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use mete_common::clock::Step;
 use mete_sdk::RunId;
 use mete_sdk::model::{Span, Timestamp};
 
@@ -67,6 +68,13 @@ pub(super) struct Gangs {
 }
 
 impl Gangs {
+    pub(super) fn clock_stepped(&mut self, step: Step) {
+        let repairs = self.repairs.iter();
+        self.repairs = repairs
+            .map(|&(when, job)| (step.apply(when), job))
+            .collect();
+    }
+
     pub(super) fn forget(&mut self, number: u64) {
         self.stopping.remove(&number);
     }

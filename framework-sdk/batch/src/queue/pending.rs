@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use mete_common::clock::Step;
 use mete_sdk::model::Timestamp;
 
 use super::outbox::Outbox;
@@ -18,6 +19,13 @@ pub(super) struct Pending {
 }
 
 impl Pending {
+    pub(super) fn clock_stepped(&mut self, step: Step) {
+        let delayed = self.delayed.iter();
+        self.delayed = delayed
+            .map(|&(when, job, at)| (step.apply(when), job, at))
+            .collect();
+    }
+
     pub(super) fn add_job(&mut self, job: &Job) {
         self.ready.insert(job.number, ready(job));
     }

@@ -18,6 +18,7 @@ impl Queue {
         started: impl Fn(&RunId) -> Option<Timestamp>,
         now: Timestamp,
     ) -> Vec<RunId> {
+        self.steady_since = now;
         let mut kills = Vec::new();
         let mut alive: BTreeSet<(u64, usize)> = BTreeSet::new();
         for info in runs.iter().filter(|it| split_run(&it.run).1 == 0) {

@@ -45,7 +45,7 @@ impl Restore {
 
     pub(super) fn take_record(&mut self, jobs: &JobTable) -> Option<(Vec<u8>, Vec<u8>)> {
         let record = NumbersRecord {
-            last_number: jobs.next_number().saturating_sub(1),
+            last_number: jobs.last_number(),
             restored_ms: self.at.0,
         };
         std::mem::take(&mut self.must_store).then(|| (NUMBERS_KEY.into(), record.encode_to_vec()))

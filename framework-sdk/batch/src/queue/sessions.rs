@@ -12,6 +12,7 @@ mod timeouts;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) use executors::framework_status;
+use mete_common::clock::Step;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, RunId};
@@ -135,6 +136,16 @@ pub(super) enum Upkeep {
 }
 
 impl Sessions {
+    pub(super) fn clock_stepped(&mut self, step: Step) {
+        for executor in self
+            .open
+            .values_mut()
+            .flat_map(|it| it.executors.values_mut())
+        {
+            executor.since = step.apply(executor.since);
+        }
+    }
+
     /// The job numbers of the open sessions.
     pub(super) fn numbers(&self) -> Vec<u64> {
         self.open.keys().copied().collect()

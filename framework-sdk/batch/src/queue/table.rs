@@ -39,6 +39,10 @@ impl JobTable {
         self.jobs.values()
     }
 
+    pub(crate) fn last_number(&self) -> u64 {
+        self.last_number
+    }
+
     pub(super) fn next_number(&self) -> u64 {
         self.last_number.saturating_add(1)
     }

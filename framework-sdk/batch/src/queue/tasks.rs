@@ -146,6 +146,7 @@ impl Queue {
         }
         let index = job.indices.get(at).copied().unwrap_or(0);
         let mut end = ended(&run, result);
+        end.at = self.local_time(&end, now);
         end.details.exec_failure = result.not_started.then_some(ExecFailure::Setup);
         if result.outcome() == wire::Outcome::Ok
             && job.spec.reuse == 0

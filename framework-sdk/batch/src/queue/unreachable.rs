@@ -6,7 +6,8 @@
 use std::borrow::Cow;
 
 use mete_common::shell::quote;
-use mete_sdk::model::Span;
+use mete_proto::batch::v1::JobSpec;
+use mete_sdk::model::{Span, StatusSource};
 use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
 
 use crate::element::State;
@@ -40,6 +41,20 @@ impl LostNodes {
         if self.forbids_requeue(end.reason) && matches!(usual, Next::Again { .. }) {
             return Next::Final(State::NodeFail);
         }
+        usual
+    }
+}
+
+/// An attempt whose own time limit passed on an unreachable node may have finished its work, so it
+/// is not repeated. An executor is replaced, and a task that ended only with its executor runs again.
+pub(super) fn judge_overdue(spec: &JobSpec, update: &ExtendedUpdate, usual: Next) -> Next {
+    let is_overdue = update.phase == TaskPhase::Lost
+        && update.reason == Some(Code::TimeLimit)
+        && spec.session.is_none()
+        && (spec.in_session.is_empty() || update.source == StatusSource::Master);
+    if is_overdue && matches!(usual, Next::Again { .. }) {
+        Next::Final(State::NodeFail)
+    } else {
         usual
     }
 }

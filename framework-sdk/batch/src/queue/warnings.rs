@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_common::clock::Step;
 use mete_proto::batch::v1::{JobSpec, Warned};
 use mete_sdk::model::quota::TicketId;
 use mete_sdk::model::{Span, Timestamp};
@@ -75,6 +76,16 @@ fn store_warning(job: &mut Job, at: usize, attempt: u32, (from, until): (Timesta
 }
 
 impl Warnings {
+    pub(super) fn clock_stepped(&mut self, step: Step) {
+        let due = self.due.iter();
+        self.due = due
+            .map(|&(when, job, at, attempt)| (step.apply(when), job, at, attempt))
+            .collect();
+        for (from, until) in self.evicted.values_mut() {
+            (*from, *until) = (step.apply(*from), step.apply(*until));
+        }
+    }
+
     /// Restores the eviction warning that an earlier process sent to a run, if any.
     pub(super) fn recall(&mut self, job: &Job, at: usize, attempt: u32) {
         let is_match =

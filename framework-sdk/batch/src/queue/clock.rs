@@ -1,0 +1,56 @@
+//! Keeps the queue's timers and run times on elapsed time when this host's clock is stepped or a
+//! node's is wrong. The dates of `--begin` and `--deadline` follow the wall clock.
+
+use mete_common::clock::Step;
+use mete_sdk::ExtendedUpdate;
+use mete_sdk::model::{Span, Timestamp};
+
+use super::Queue;
+use crate::element::State;
+
+impl Queue {
+    pub(crate) fn clock_stepped(&mut self, step: Step, now: Timestamp) {
+        self.steady_since = now;
+        self.pending.clock_stepped(step);
+        self.gangs.clock_stepped(step);
+        self.warnings.clock_stepped(step);
+        self.sessions.clock_stepped(step);
+        self.fair.clock_stepped(step);
+        self.overdue.clock_stepped(step);
+        let open = self.jobs.values().filter(|job| !job.is_over());
+        for number in open.map(|job| job.number).collect::<Vec<_>>() {
+            let Some(job) = self.jobs.get_mut(&number) else {
+                continue;
+            };
+            job.submitted = step.apply(job.submitted);
+            job.started = job.started.map(|at| step.apply(at));
+            for element in &mut job.elements {
+                if matches!(element.state, State::Running | State::Cancelling)
+                    && let Some(current) = &mut element.current
+                    && current.started.0 > 0
+                {
+                    current.started = step.apply(current.started);
+                }
+            }
+            self.dirty.mark_job(number);
+            self.conditions.changed(number);
+        }
+        self.outbox.bump_revision();
+    }
+
+    /// The time of a status on this host's clock. Its sender's time is used if it is plausible,
+    /// because the status may have been under way for long.
+    pub(crate) fn local_time(&self, update: &ExtendedUpdate, now: Timestamp) -> Timestamp {
+        let mut earliest = Timestamp(0);
+        if let Some((number, at)) = self.jobs.locate(&update.run())
+            && let Some(job) = self.jobs.get(&number)
+        {
+            let current = job.elements.get(at).and_then(|it| it.current.as_deref());
+            let started = current.filter(|it| it.running && it.attempt == update.attempt);
+            let ran = Span(update.usage.map_or(0, |usage| usage.wall_ms));
+            earliest = started.map_or(job.submitted, |it| it.started.after(ran));
+        }
+        let plausible = update.at.max(earliest).min(now);
+        Step::between(update.at, plausible).map_or(update.at, |_| now)
+    }
+}
