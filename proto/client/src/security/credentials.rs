@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use mete_model::Code;
 use mete_proto::dial::SharedDial;
 use parking_lot::Mutex;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -30,6 +31,7 @@ pub struct Credentials(Arc<Inner>);
 struct Inner {
     source: Source,
     masters: Mutex<Vec<String>>,
+    refusal: Mutex<Option<String>>,
     loaded: tokio::sync::Mutex<Option<Arc<Loaded>>>,
 }
 
@@ -58,6 +60,7 @@ impl Credentials {
         Self(Arc::new(Inner {
             source,
             masters: Mutex::new(masters),
+            refusal: Mutex::default(),
             loaded: tokio::sync::Mutex::default(),
         }))
     }
@@ -178,11 +181,23 @@ impl Credentials {
     /// Keeps the stored certificates and addresses current while a daemon opens no connection.
     pub async fn maintain(&self, interval: Duration) -> Infallible {
         loop {
-            if let Err(error) = self.rights().await {
-                tracing::debug!(%error, "cannot refresh the masters' addresses");
+            match self.rights().await {
+                Ok(_) => *self.0.refusal.lock() = None,
+                Err(error) if error.code() == Code::Denied => {
+                    if self.0.refusal.lock().replace(error.to_string()).is_none() {
+                        tracing::warn!(%error, "the masters refuse this daemon");
+                    }
+                }
+                Err(error) => tracing::debug!(%error, "cannot refresh the masters' addresses"),
             }
             tokio::time::sleep(interval).await;
         }
+    }
+
+    /// Why the masters refused these credentials when they last answered [`Self::maintain`].
+    #[must_use]
+    pub fn refusal(&self) -> Option<String> {
+        self.0.refusal.lock().clone()
     }
 
     /// The current certificates and key.
