@@ -2,14 +2,14 @@
 
 use clap::{Args, Subcommand};
 use mete_cli::command::Client;
-use mete_cli::error::Outcome;
+use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::view::Time;
 use mete_cli::output::{Table, View, display, note, view};
 use mete_client::security::join::create_token;
-use mete_client::security::rights::{KINDS, kind_word, options};
+use mete_client::security::rights::{KINDS, kind_word, token_options};
 use mete_client::security::wire::change_access_request::Change;
 use mete_client::security::wire::{MemberKind, Profile, Token};
-use mete_model::Span;
+use mete_model::{Code, Span};
 
 use super::access::{ProfileView, change, fetch};
 use crate::values;
@@ -47,6 +47,9 @@ pub struct Create {
     /// For an agent: its machine is also a login host
     #[arg(long)]
     login: bool,
+    /// For an agent: it may take the name of an unreachable node, as after a boot without a disk
+    #[arg(long)]
+    replace_unreachable: bool,
     /// For a framework: the roles that it may use, with those below them [default: all]
     #[arg(long = "role", value_name = "ROLE,…", value_delimiter = ',')]
     roles: Vec<String>,
@@ -68,6 +71,7 @@ view! {
         name: String = format!("{:.12}", token.id),
         profile: ProfileView = ProfileView::new(&profile(token)),
         uses: u32,
+        replace_unreachable: bool,
         expires: Time = Time(token.expires_ms),
     }
 }
@@ -88,7 +92,7 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
             .column("EXPIRES", |token| {
                 display::span(token.expires_ms.saturating_sub(display::now().0))
             })
-            .column("OPTIONS", |token| options(&profile(token)))
+            .column("OPTIONS", token_options)
             .finish(None)
             .print(&client.style),
         Command::Rm { id } => {
@@ -107,6 +111,12 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
 }
 
 async fn create(client: &Client, flags: Create) -> Outcome {
+    // An older master would ignore the field.
+    if flags.replace_unreachable && client.cluster.raft().await?.level < mete_state::RECOVERY_LEVEL
+    {
+        let text = "--replace-unreachable needs all masters to run this release";
+        return Err(CliError::new(Code::Unsupported, text));
+    }
     let profile = Profile {
         kind: flags.kind.into(),
         name: flags.name.unwrap_or_default(),
@@ -116,7 +126,14 @@ async fn create(client: &Client, flags: Create) -> Outcome {
         login: flags.login,
         groups: flags.groups,
     };
-    let token = create_token(&client.cluster, profile, flags.ttl.into(), flags.uses).await?;
+    let token = create_token(
+        &client.cluster,
+        profile,
+        flags.ttl.into(),
+        flags.uses,
+        flags.replace_unreachable,
+    )
+    .await?;
     let (id, text) = (format!("{:.12}", token.id()), token.to_string());
     // The secret is shown only once, so `-q` must print it instead of the id.
     let name = if client.style.format == mete_cli::output::Format::Name {

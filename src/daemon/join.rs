@@ -2,6 +2,7 @@
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use clap::ValueHint::{DirPath, FilePath};
@@ -23,6 +24,10 @@ use crate::config::flags::Flags;
 use crate::config::master::DEFAULT_PORT;
 use crate::config::sources::load_local;
 use crate::values;
+
+/// How long a node waits for its earlier boot to count as unreachable.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(120);
+const REPLACE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// `join`.
 #[derive(Clone, Debug, Args)]
@@ -117,7 +122,7 @@ pub async fn run(flags: Join, style: &Style) -> Outcome {
     let credentials = if kind == MemberKind::Master {
         join_master(&invitation, &name, &home, &flags).await?
     } else {
-        invitation.accept(&name, &home).await?
+        Box::pin(join_member(&invitation, &name, &home)).await?
     };
 
     let (member, shown) = (
@@ -148,6 +153,25 @@ pub(super) fn has_unit(daemon: &str, home: &Path) -> bool {
     let parent = if daemon == "batch" { "framework" } else { "" };
     home == Path::new("/var/lib/mete").join(parent).join(daemon)
         && Path::new(&format!("/usr/lib/systemd/system/mete-{daemon}.service")).exists()
+}
+
+/// A node may boot again before the masters have noticed that it was down.
+async fn join_member(invitation: &Invitation, name: &str, home: &Path) -> Outcome<Credentials> {
+    let mut waiting_since: Option<Instant> = None;
+    loop {
+        let joined = invitation.accept(name, home).await.map_err(CliError::from);
+        let is_in_use = joined.as_ref().is_err_and(|it| it.is(Code::InUse));
+        if !is_in_use || waiting_since.is_some_and(|it| it.elapsed() > REPLACE_TIMEOUT) {
+            return joined;
+        }
+        if waiting_since.is_none() {
+            note(&format!(
+                "node {name} is still reachable; waiting up to {REPLACE_TIMEOUT:?} to replace it"
+            ));
+            waiting_since = Some(Instant::now());
+        }
+        tokio::time::sleep(REPLACE_INTERVAL).await;
+    }
 }
 
 /// Gets the CA, and adds this master to the Raft group unless an earlier attempt has.

@@ -1,15 +1,15 @@
 //! Validates changes of grants, tokens and members, and turns them into writes.
 
 use mete_client::security::fingerprint;
-use mete_client::security::rights::{kind_word, options, rank_word};
+use mete_client::security::rights::{kind_word, rank_word, token_options};
 use mete_client::security::wire::change_access_request::Change;
 use mete_client::security::wire::{
     Grant, Grants, JoinRequest, Member, MemberKind, Profile, Rank, Token,
 };
 use mete_common::shell::quote;
 use mete_model::{Code, RolePath};
-use mete_state::State;
 use mete_state::access::AccessWrite;
+use mete_state::{AgentCondition, State};
 use prost::Message as _;
 
 use super::records::{self, EVERYONE, GRANTS, TOKENS, member_key, put, token_key};
@@ -150,7 +150,7 @@ pub(crate) fn describe(change: &Change) -> String {
                 token.uses,
                 kind_word(profile.kind()),
                 profile.name,
-                options(&profile)
+                token_options(token)
             )
         }
         Change::RemoveToken(id) => format!("remove token {id:.12}"),
@@ -210,7 +210,12 @@ pub(crate) fn change(state: &State, change: &Change, now_ms: u64) -> Writes {
 
 /// Also deletes the tokens that have expired or are used up.
 fn create_token(state: &State, token: &Token, now_ms: u64) -> Writes {
-    check_profile(&token.profile.clone().unwrap_or_default())?;
+    let profile = token.profile.clone().unwrap_or_default();
+    check_profile(&profile)?;
+    ensure(
+        !token.replace_unreachable || profile.kind() == MemberKind::Agent,
+        "--replace-unreachable is for agents only",
+    )?;
     let is_hash = token.id.len() == 64 && token.id.bytes().all(|it| it.is_ascii_hexdigit());
     ensure(
         is_hash && token.last_key.is_empty(),
@@ -240,6 +245,23 @@ fn create_token(state: &State, token: &Token, now_ms: u64) -> Writes {
 
 pub(crate) fn is_usable(token: &Token, now_ms: u64) -> bool {
     token.uses > 0 && now_ms < token.expires_ms
+}
+
+fn check_replacement(state: &State, token: &Token, profile: &Profile) -> Result<(), Refusal> {
+    let member = format!("{}:{}", kind_word(profile.kind()), profile.name);
+    if !token.replace_unreachable {
+        let detail = format!(
+            "{member} is already enrolled; to replace it, an admin first runs: mete access rm {}",
+            quote(&member)
+        );
+        return Err(Refusal::new(Code::AlreadyExists, detail));
+    }
+    let node = state.agent_of_node(&profile.name);
+    if node.is_some_and(|it| it.condition == AgentCondition::Ready) {
+        let detail = format!("{member} is still reachable, so the token cannot replace it");
+        return Err(Refusal::new(Code::InUse, detail));
+    }
+    Ok(())
 }
 
 /// The new member's profile, and the writes that enrol it.
@@ -300,12 +322,7 @@ pub(crate) fn join(
         .checked_sub(1)
         .ok_or_else(|| denied("is used up"))?;
     if present.is_some() {
-        let member = format!("{}:{}", kind_word(kind), profile.name);
-        let detail = format!(
-            "{member} is already enrolled; to replace it, an admin first runs: mete access rm {}",
-            quote(&member)
-        );
-        return Err(Refusal::new(Code::AlreadyExists, detail));
+        check_replacement(state, &token, &profile)?;
     }
     token.last_key.clone_from(&key);
     let mut writes = vec![put(state, &at, token.encode_to_vec())];

@@ -62,7 +62,7 @@ impl World {
             }),
             expires_ms: 100,
             uses: 1,
-            last_key: String::new(),
+            ..Token::default()
         }));
     }
 

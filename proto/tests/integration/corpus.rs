@@ -157,6 +157,7 @@ fn enrolment() -> Vec<Sample> {
             expires_ms: 1_700_086_400_000,
             uses: 3,
             last_key: "ab".repeat(32),
+            replace_unreachable: false,
         }],
         members: vec![access::v1::Member {
             profile: Some(profile),

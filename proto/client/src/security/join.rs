@@ -42,7 +42,7 @@ pub fn record(token: &JoinToken, profile: Profile, lifetime: Duration, uses: u32
         profile: Some(profile),
         expires_ms: u64::try_from((now() + lifetime).as_millis()).unwrap_or(u64::MAX),
         uses,
-        last_key: String::new(),
+        ..Token::default()
     }
 }
 
@@ -52,10 +52,15 @@ pub async fn create_token(
     profile: Profile,
     lifetime: Duration,
     uses: u32,
+    replace_unreachable: bool,
 ) -> Result<JoinToken, admin::Error> {
     let token = JoinToken::generate(Vec::new(), &authority(cluster).await?);
+    let record = Token {
+        replace_unreachable,
+        ..record(&token, profile, lifetime, uses)
+    };
     let request = ChangeAccessRequest {
-        change: Some(Change::CreateToken(record(&token, profile, lifetime, uses))),
+        change: Some(Change::CreateToken(record)),
         dry_run: false,
     };
     let call = |channel| async { access(channel).change_access(request.clone()).await };
@@ -69,7 +74,7 @@ pub async fn enrol(
     profile: Profile,
     state_directory: &Path,
 ) -> Result<Credentials, Error> {
-    let mut token = create_token(cluster, profile, TIMEOUT * 4, 1).await?;
+    let mut token = create_token(cluster, profile, TIMEOUT * 4, 1, false).await?;
     token.masters = cluster.masters().to_vec();
     let invitation = Invitation::check(token, MemberKind::Unspecified).await?;
     invitation.accept("", state_directory).await

@@ -1,6 +1,6 @@
 //! Questions about [`Rights`], and the words for ranks and kinds of members.
 
-use super::wire::{Grant, MemberKind, Profile, Rank, Rights};
+use super::wire::{Grant, MemberKind, Profile, Rank, Rights, Token};
 
 /// The kinds of members by name.
 pub const KINDS: [(&str, MemberKind); 5] = [
@@ -53,6 +53,16 @@ pub fn options(profile: &Profile) -> String {
     words.extend(profile.privileged.then(|| "--privileged".to_owned()));
     words.extend(profile.login.then(|| "--login".to_owned()));
     words.join(" ")
+}
+
+/// A token as the flags of `token create`.
+#[must_use]
+pub fn token_options(token: &Token) -> String {
+    let mut text = token.profile.as_ref().map(options).unwrap_or_default();
+    if token.replace_unreachable {
+        text += " --replace-unreachable";
+    }
+    text.trim_start().to_owned()
 }
 
 /// Whether `role` is `subtree` or below it. The empty path is the whole cluster.
