@@ -1,4 +1,4 @@
-//! Issues certificates to this node's tasks, and to its users if it is a login host.
+//! Issues certificates to this node's tasks and root, and to its users if it is a login host.
 
 use std::convert::Infallible;
 use std::io;
@@ -40,7 +40,7 @@ pub(super) async fn serve(
     let (home, runs, serves_users) = (home.to_owned(), runs.to_owned(), Arc::clone(&is_login));
     let vouch: Vouch = Arc::new(move |uid: u32, run: &str| {
         if run.is_empty() {
-            return if serves_users.load(Ordering::Relaxed) {
+            return if uid == 0 || serves_users.load(Ordering::Relaxed) {
                 local::person(uid)
             } else {
                 Err("this node is not a login host, or has not reached a master yet".to_owned())
@@ -70,7 +70,7 @@ pub(super) async fn serve(
             is_login.store(true, Ordering::Relaxed);
             return socket.keep_published(&credentials).await;
         }
-        std::future::pending().await
+        socket.keep_published_for_root(&credentials).await
     };
     tokio::select! {
         never = socket.serve(&credentials, vouch) => never,

@@ -33,6 +33,15 @@ pub(crate) fn check_command(
             _ => Err(caller.deny("cordon a node", NEEDS_PRIVILEGE)),
         };
     }
+    if let Command::DeactivateAgent { agent, .. } | Command::ReactivateAgent { agent, .. } = command
+        && let Some(own) = state.agent(*agent).filter(|it| it.node_name == rights.node)
+    {
+        let by_other = own.deactivation().filter(|it| it.actor != rights.identity);
+        return by_other.map_or(Ok(()), |it| {
+            let why = format!("only an operator may, because it is {it}");
+            Err(caller.deny("change its node", &why))
+        });
+    }
     if let Command::ChangeRoles(change) = command {
         return check_role_change(caller, change);
     }

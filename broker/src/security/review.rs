@@ -24,11 +24,17 @@ pub(crate) fn rights(state: &State, subject: &Subject) -> Result<Rights, Denial>
         .filter(|it| it.key == subject.key)
         .and_then(|it| it.profile);
     let profile = profile.ok_or_else(|| not_enrolled(state, subject, &identity))?;
+    let node = if kind == MemberKind::Agent {
+        name.clone()
+    } else {
+        String::new()
+    };
     if subject.user.is_empty() {
         if kind != MemberKind::User {
             return Ok(Rights {
                 identity,
                 daemon: Some(profile),
+                node,
                 ..Rights::default()
             });
         }
@@ -39,7 +45,20 @@ pub(crate) fn rights(state: &State, subject: &Subject) -> Result<Rights, Denial>
         };
         return person(state, &user, Rank::Admin);
     }
-    if is_root(&subject.user) {
+    let is_host = matches!(kind, MemberKind::Agent | MemberKind::Login);
+    if is_root(&subject.user) && is_host && subject.run.is_empty() {
+        // It gets no user, since root's tasks on other machines are not its own.
+        let viewer = Grant {
+            rank: Rank::Viewer.into(),
+            ..Grant::default()
+        };
+        Ok(Rights {
+            identity,
+            grants: vec![viewer],
+            node,
+            ..Rights::default()
+        })
+    } else if is_root(&subject.user) {
         Err(format!("{identity} cannot vouch for root").into())
     } else if !subject.run.is_empty() {
         if kind != MemberKind::Agent || is_running(state, subject) != Some(true) {

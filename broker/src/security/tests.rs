@@ -159,7 +159,7 @@ fn host_vouches_within_its_kind() {
     };
     assert_eq!(rank(&master, "u1", false), Some(Rank::Admin));
     assert_eq!(rank(&login, "u1", true), Some(Rank::Operator));
-    assert_eq!(rank(&login, "root", false), None);
+    assert_eq!(rank(&login, "root", true), Some(Rank::Viewer));
     assert_eq!(rank(&login, "left", false), None);
     assert_eq!(rank(&agent, "u1", false), None);
 }

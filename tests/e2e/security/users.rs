@@ -17,7 +17,7 @@ fn jobs_are_private_to_submitter() {
         "uid=42001(u1) gid=42001(u1) groups=42001(u1),42000(lab)"
     );
     cluster.fails("root@m1", "mete submit -- true", "DENIED");
-    cluster.fails("root@login", "mete status", "DENIED");
+    cluster.fails("root@login", "mete submit -- true", "DENIED");
     cluster.fails(
         U1,
         "mete quota set batch --weight 2",

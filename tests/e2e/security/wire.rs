@@ -70,7 +70,7 @@ async fn agent_cannot_impersonate() {
     for (user, run, reason) in [
         ("u2", task.run.as_str(), "is not running on n2"),
         ("u2", "", "not enrolled as a login host"),
-        ("root", "", "cannot vouch for root"),
+        ("root", task.run.as_str(), "cannot vouch for root"),
     ] {
         let subject = Subject {
             user: user.to_owned(),

@@ -95,7 +95,7 @@ def _on_host(framework: str | None) -> Iterator[Credentials]:
     listings = [path for directory in directories if _is_trusted(directory) for path in directory.glob("*.masters")]
     # This order puts a master's socket before a login host's and an agent's.
     for listing in sorted(listings, key=lambda path: path.name, reverse=True):
-        if _is_served(path := listing.with_suffix(".sock")):
+        if os.access(listing, os.R_OK) and _is_served(path := listing.with_suffix(".sock")):
             yield Credentials(path)
 
 

@@ -59,9 +59,16 @@ pub fn account(uid: u32) -> Result<Subject, String> {
 
 /// As [`account`], for the users whom a login host vouches for.
 pub fn person(uid: u32) -> Result<Subject, String> {
+    if uid == 0 {
+        // Root must be able to report that the name service is down.
+        return Ok(Subject {
+            user: "root".to_owned(),
+            ..Subject::default()
+        });
+    }
     if is_system_user(uid) {
         return Err(format!(
-            "uid {uid} is root or a system account, which this host does not vouch for; use your \
+            "uid {uid} is a system account, which this host does not vouch for; use your \
              own account, or run admin commands on a master's machine"
         ));
     }
@@ -96,6 +103,7 @@ pub(super) fn login_sockets() -> impl Iterator<Item = PathBuf> {
     let entries = trusted.flat_map(fs::read_dir).flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     paths.retain(|path| path.extension().is_some_and(|it| it == files::MASTERS));
+    paths.retain(|path| fs::File::open(path).is_ok());
     paths.sort_by(|a, b| b.file_name().cmp(&a.file_name()));
     let sockets = paths.into_iter().map(|it| it.with_extension(EXTENSION));
     sockets.filter(|it| is_served(it))
@@ -162,16 +170,29 @@ impl Socket {
 
     /// Lists the masters beside the socket, by which clients find it.
     pub fn publish(&self, masters: &[String]) -> io::Result<()> {
-        files::write_masters(&self.path.with_extension(files::MASTERS), masters, 0o644)
+        self.write_listing(masters, 0o644)
+    }
+
+    fn write_listing(&self, masters: &[String], mode: u32) -> io::Result<()> {
+        files::write_masters(&self.path.with_extension(files::MASTERS), masters, mode)
     }
 
     /// Publishes the masters whenever `host` learns others.
     pub async fn keep_published(&self, host: &Credentials) -> Infallible {
+        self.keep_listing(host, 0o644).await
+    }
+
+    /// The same for root only. Other users do not find the socket.
+    pub async fn keep_published_for_root(&self, host: &Credentials) -> Infallible {
+        self.keep_listing(host, 0o200).await
+    }
+
+    async fn keep_listing(&self, host: &Credentials, mode: u32) -> Infallible {
         let mut published = Vec::new();
         loop {
             if published != host.masters() {
                 published = host.masters();
-                if let Err(error) = self.publish(&published) {
+                if let Err(error) = self.write_listing(&published, mode) {
                     tracing::warn!(%error, "local users may not find the masters");
                 }
             }

@@ -115,7 +115,7 @@ impl RightsExt for Rights {
             role => (format!(" in role '{role}'"), format!(" --role {role}")),
         };
         let how = if user.is_empty() {
-            "only people hold ranks".to_owned()
+            "use a person's account, or root on a master's machine".to_owned()
         } else if !self.run.is_empty() && rank > Rank::User {
             "a task holds at most the rank user".to_owned()
         } else {

@@ -25,6 +25,8 @@ pub enum Rule {
     PersonOrFramework(Rank),
     /// A person with this rank for the whole cluster.
     Cluster(Rank),
+    /// The same, or the agent or root of a node.
+    ClusterOrNode(Rank),
 }
 
 /// Whether permitted calls enter the audit log. Refusals always do.
@@ -43,7 +45,8 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
     use MemberKind::{Agent, Framework, Master};
     use Rank::{Admin, Operator, User, Viewer};
     use Rule::{
-        Cluster, Daemon, Encrypted, Known, Person, PersonOrFramework, Public, Renewal, Task,
+        Cluster, ClusterOrNode, Daemon, Encrypted, Known, Person, PersonOrFramework, Public,
+        Renewal, Task,
     };
 
     const ACCESS: &str = "mete.access.v1.AccessService";
@@ -101,10 +104,9 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
 
         (ADMIN, "PlanRoles") => (Person(Operator), Refusals),
         (ADMIN, "SetRole" | "ChangeRoles" | "ApplyPlan" | "RemoveRole") => (Person(Operator), All),
+        (ADMIN, "DeactivateNode" | "ReactivateNode") => (ClusterOrNode(Operator), All),
         (ADMIN, "SetFramework" | "RescindOffers" | "CancelTicket")
-        | (ADMIN, "DrainNode" | "DeactivateNode" | "ReactivateNode" | "RemoveNode") => {
-            (Cluster(Operator), All)
-        }
+        | (ADMIN, "DrainNode" | "RemoveNode") => (Cluster(Operator), All),
 
         (ACCESS, "ListAccess") => (Cluster(Admin), Refusals),
         (ACCESS, "ChangeAccess" | "GetAuthorityKey")
@@ -136,6 +138,8 @@ impl Rule {
             Self::Task => Ok(()),
             Self::PersonOrFramework(_) if rights.is(MemberKind::Framework) => Ok(()),
             Self::Person(rank) | Self::PersonOrFramework(rank) if rights.holds_any(rank) => Ok(()),
+            Self::ClusterOrNode(_) if !rights.node.is_empty() => Ok(()),
+            Self::ClusterOrNode(rank) => Self::Cluster(rank).check(rights),
             Self::Cluster(rank) if rights.holds(rank, "") => Ok(()),
             Self::Person(rank) | Self::PersonOrFramework(rank) | Self::Cluster(rank) => {
                 Err(rights.lacks(rank, ""))
