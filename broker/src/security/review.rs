@@ -126,6 +126,7 @@ fn is_running(state: &State, subject: &Subject) -> Option<bool> {
 
 fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, Denial> {
     let identity = format!("user:{}", subject.user);
+    let max = if subject.in_task { Rank::User } else { max };
     let is_in = |group: &str| subject.groups.iter().any(|it| it == group);
     let mut grants = records::grants(state);
     grants.retain(|it| {
@@ -142,6 +143,7 @@ fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, Denial>
         user: subject.user.clone(),
         grants,
         run: subject.run.clone(),
+        in_task: subject.in_task,
         ..Rights::default()
     })
 }

@@ -17,7 +17,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::limits::{Class, Limits};
 use super::wire::{Bundle, LocalAnswer, Subject};
-use super::{Credentials, files, pki};
+use super::{Credentials, files, pki, task_process};
 
 pub(super) const EXTENSION: &str = "sock";
 const SHARED_DIRECTORY: &str = "/run/mete-sockets";
@@ -231,13 +231,22 @@ impl Drop for Socket {
     }
 }
 
+/// Keeps a task from acting as its owner in person. Root can read the host's key in any case.
+fn mark_task(mut local: Subject, uid: u32, pid: u32) -> Subject {
+    if uid != 0 && local.run.is_empty() && task_process::is_in_task(pid) {
+        (local.in_task, local.owns_master) = (true, false);
+    }
+    local
+}
+
 async fn answer(
     mut stream: UnixStream,
     host: Credentials,
     vouch: Vouch,
     limits: Arc<Limits>,
 ) -> io::Result<()> {
-    let uid = stream.peer_cred()?.uid();
+    let peer = stream.peer_cred()?;
+    let (uid, pid) = (peer.uid(), peer.pid().unwrap_or(0).unsigned_abs());
     let slot = limits.connect(format!("uid {uid}"), Class::Person);
     let issuing = async {
         slot.admit().map_err(io::Error::other)?;
@@ -246,7 +255,8 @@ async fn answer(
             .take(MAX_REQUEST_BYTES)
             .read_to_string(&mut run)
             .await?;
-        let local = tokio::task::spawn_blocking(move || vouch(uid, &run)).await?;
+        let identify = move || vouch(uid, &run).map(|it| mark_task(it, uid, pid));
+        let local = tokio::task::spawn_blocking(identify).await?;
         pki::vouch(&host.bundle().await?, &local.map_err(io::Error::other)?)
     };
     let (bundle, refusal) = match issuing.await {

@@ -21,6 +21,7 @@ mod review;
 pub mod rights;
 pub mod rules;
 mod subject;
+mod task_process;
 mod tls;
 mod token;
 

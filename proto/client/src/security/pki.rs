@@ -171,6 +171,11 @@ pub fn vouch(host: &Bundle, local: &Subject) -> io::Result<Bundle> {
     let key = generate_key()?;
     let mut params = params("local user", now(), LOCAL_LIFETIME);
     params.subject_alt_names = vec![uri(subject::local_uri(local))?];
+    if local.in_task {
+        params
+            .subject_alt_names
+            .push(uri(subject::IN_TASK.to_owned())?);
+    }
     Ok(Bundle {
         authority: host.authority.clone(),
         certificate: sign(&params, &public_key(&key)?, ISSUER_NAME, &host.key)? + &host.issuer,

@@ -116,7 +116,7 @@ impl RightsExt for Rights {
         };
         let how = if user.is_empty() {
             "use a person's account, or root on a master's machine".to_owned()
-        } else if !self.run.is_empty() && rank > Rank::User {
+        } else if (self.in_task || !self.run.is_empty()) && rank > Rank::User {
             "a task holds at most the rank user".to_owned()
         } else {
             format!(

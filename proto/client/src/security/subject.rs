@@ -14,6 +14,9 @@ use super::fingerprint;
 use super::rights::{kind_named, kind_word};
 use super::wire::{MemberKind, Subject};
 
+/// A further URI of a local user inside a task. Older releases read only the first.
+pub(super) const IN_TASK: &str = "mete:task";
+
 pub(super) fn member_uri(kind: MemberKind, name: &str) -> String {
     let query = Serializer::new(String::new())
         .append_pair("name", name)
@@ -59,6 +62,7 @@ fn parse(member: &str, local: Option<&str>) -> Option<Subject> {
 pub(super) fn read(chain: &[CertificateDer<'_>]) -> Option<(Subject, Range<u64>)> {
     let mut valid = 0..u64::MAX;
     let (mut uris, mut key) = (Vec::new(), String::new());
+    let mut in_task = false;
     for der in chain {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let validity = certificate.validity();
@@ -72,6 +76,11 @@ pub(super) fn read(chain: &[CertificateDer<'_>]) -> Option<(Subject, Range<u64>)
         let GeneralName::URI(uri) = names.value.general_names.first()? else {
             return None;
         };
+        in_task |= names
+            .value
+            .general_names
+            .iter()
+            .any(|it| matches!(it, GeneralName::URI(IN_TASK)));
         uris.push((*uri).to_owned());
         key = fingerprint(&certificate.public_key().subject_public_key.data);
     }
@@ -80,7 +89,14 @@ pub(super) fn read(chain: &[CertificateDer<'_>]) -> Option<(Subject, Range<u64>)
         [local, member] => parse(member, Some(local))?,
         _ => return None,
     };
-    Some((Subject { key, ..subject }, valid))
+    Some((
+        Subject {
+            key,
+            in_task,
+            ..subject
+        },
+        valid,
+    ))
 }
 
 #[cfg(test)]
