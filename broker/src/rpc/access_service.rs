@@ -169,6 +169,15 @@ impl AccessService for Access {
         Ok(Response::new(answer))
     }
 
+    async fn list_blocked(
+        &self,
+        _: Request<wire::ListBlockedRequest>,
+    ) -> Answer<wire::ListBlockedResponse> {
+        self.registry()?;
+        self.handle.wait_to_lead().await?;
+        Ok(Response::new(review::blocked(&self.handle.state())))
+    }
+
     async fn list_access(
         &self,
         request: Request<wire::ListAccessRequest>,

@@ -2,7 +2,9 @@
 
 use mete_client::Caller;
 use mete_client::security::rights::kind_word;
-use mete_client::security::wire::{Grant, Member, MemberKind, Profile, Rank, Rights, Subject};
+use mete_client::security::wire::{
+    Grant, ListBlockedResponse, Member, MemberKind, Profile, Rank, Rights, Subject,
+};
 use mete_client::security::{Denial, Reviewer};
 use mete_model::Code;
 use mete_model::cause::ErrorCause;
@@ -146,6 +148,27 @@ fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, Denial>
         in_task: subject.in_task,
         ..Rights::default()
     })
+}
+
+pub(crate) fn blocked(state: &State) -> ListBlockedResponse {
+    let mut blocked = ListBlockedResponse::default();
+    let grants = records::grants(state);
+    for grant in grants.iter().filter(|it| it.rank() == Rank::Blocked) {
+        match grant.to.split_once(':') {
+            Some(("user", name)) => blocked.users.push(name.to_owned()),
+            Some((_, name)) => blocked.groups.push(name.to_owned()),
+            None => blocked.everyone = true,
+        }
+    }
+    if !blocked.groups.is_empty() {
+        let prefix = records::member_key(MemberKind::User, "");
+        for user in records::list::<Member>(state, &prefix, "").filter_map(|it| it.profile) {
+            if user.groups.iter().any(|it| blocked.groups.contains(it)) {
+                blocked.users.push(user.name);
+            }
+        }
+    }
+    blocked
 }
 
 /// Sends an admin whose rank can be revoked to the leader, since a follower may not know of that.

@@ -26,6 +26,7 @@ use crate::signals;
 use crate::task_records;
 
 mod allocations;
+mod blocked_owners;
 mod claims;
 mod clock;
 mod gang;
@@ -187,6 +188,7 @@ impl EventLoop {
     ) -> Result<()> {
         // Dropping the set stops the task.
         let mut background = JoinSet::new();
+        background.spawn(blocked_owners::follow(Arc::clone(&self.shared)));
         background.spawn(reclaim::report_costs(
             self.session.clone(),
             Arc::clone(&self.shared),
@@ -309,6 +311,8 @@ impl EventLoop {
             // Launches look up GPU numbers in it, but can do without.
             drop(tokio::time::timeout(ANSWER_TIMEOUT, self.shared.inventory.refresh()).await);
         }
+        let owners = blocked_owners::owners(jobs.iter());
+        let blocked = blocked_owners::at_load(&self.shared, owners).await;
         self.adopt_claims();
         let count = jobs.len();
         let runs = connected.snapshot.runs;
@@ -317,6 +321,7 @@ impl EventLoop {
         iteration.kills = self.shared.change(|queue| {
             let mut fresh = Queue::new();
             fresh.set_secure(self.shared.credentials.is_some());
+            fresh.set_blocked_owners(blocked);
             fresh.set_lost_nodes(self.lost_nodes);
             fresh.number_after(self.last_number);
             for job in jobs {

@@ -108,6 +108,8 @@ pub(crate) struct Queue {
     pending: pending::Pending,
     avoidance: avoidance::Avoidance,
     conditions: conditions::Conditions,
+    /// The users whose jobs are held because an admin has blocked them.
+    blocked_owners: BTreeSet<String>,
     gangs: gang::Gangs,
     endings: companions::Endings,
     sessions: sessions::Sessions,

@@ -179,6 +179,12 @@ impl Queue {
             let detail = format!("'{selector}' has already ended");
             return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
+        if changes.held == Some(false)
+            && changes.owner.is_none()
+            && let Some(held) = self.held_for_owner(job)
+        {
+            return Err(Refused::new(Code::Denied, held.detail));
+        }
         let (number, old) = (job.number, job.depends.clone());
         if changes.closing.is_some() && job.spec.session.is_none() {
             let detail = format!("'{selector}' is not a session");

@@ -1,13 +1,15 @@
 //! Acts on start conditions: blocks and unblocks jobs, and ends those whose dependency or deadline
 //! cannot be met.
 
+use std::collections::BTreeSet;
+
 use mete_sdk::Code;
 use mete_sdk::model::Timestamp;
 
 use super::Queue;
 use super::conditions::{self, corresponding};
 use crate::element::{Attempt, State};
-use crate::job::Job;
+use crate::job::{Blocked, Job};
 
 impl Queue {
     /// Evaluates the jobs whose conditions may have changed. Returns the next timer.
@@ -24,6 +26,34 @@ impl Queue {
             self.evaluate(number, now);
         }
         self.conditions.next_timer()
+    }
+
+    /// Returns whether the set has changed.
+    pub(crate) fn set_blocked_owners(&mut self, users: BTreeSet<String>) -> bool {
+        if users == self.blocked_owners {
+            return false;
+        }
+        let changed = &users ^ &self.blocked_owners;
+        for job in self
+            .jobs
+            .values()
+            .filter(|it| changed.contains(&it.spec.user))
+        {
+            self.conditions.add(job);
+        }
+        self.blocked_owners = users;
+        true
+    }
+
+    pub(super) fn held_for_owner(&self, job: &Job) -> Option<Blocked> {
+        self.blocked_owners.get(&job.spec.user).map(|user| Blocked {
+            code: Code::Held,
+            detail: format!("the job is held until an admin unblocks its owner {user}"),
+            never_met: false,
+            unmet: None,
+            open: Vec::new(),
+            failed: Vec::new(),
+        })
     }
 
     fn evaluate(&mut self, number: u64, now: Timestamp) {
@@ -47,6 +77,7 @@ impl Queue {
             self.end_waiting(number, State::Cancelled, (Code::Dependency, &text), now);
             return;
         }
+        let blocked = self.held_for_owner(job).or(blocked);
         if job.blocked == blocked {
             return;
         }

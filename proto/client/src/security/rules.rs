@@ -75,6 +75,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         }
         ("mete.agent.v1.AgentService", "Link") => (Daemon(&[Agent, Master]), Refusals),
         (ACCESS, "Review") => (Daemon(&[Agent, Framework]), Refusals),
+        (ACCESS, "ListBlocked") => (Daemon(&[Framework]), Refusals),
         (ADMIN, "CordonNode") => (Daemon(&[Framework]), All),
         ("mete.batch.v1.ExecutorService", "Attach") => (Task, Refusals),
 

@@ -1,0 +1,92 @@
+//! Finds the owners of jobs whom an admin has blocked. The queue holds their jobs meanwhile.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mete_client::admin::{Cluster, access};
+use mete_client::security::local;
+use mete_client::security::wire::{ListBlockedRequest, ListBlockedResponse};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::job::Job;
+use crate::shared::{Command, Shared};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A slow name service delays the loading of the queue by at most this.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The blocked owners of stored jobs, which must be known before the first launch.
+pub(super) async fn at_load(shared: &Shared, owners: BTreeSet<String>) -> BTreeSet<String> {
+    let finding = Box::pin(async {
+        let blocked = list(&shared.credentials.as_ref()?.cluster()).await?;
+        select(blocked, owners).await
+    });
+    timeout(LOAD_TIMEOUT, finding)
+        .await
+        .ok()
+        .flatten()
+        .unwrap_or_default()
+}
+
+/// Keeps the queue's set current. While no master answers, the last one stands.
+pub(super) async fn follow(shared: Arc<Shared>) {
+    let Some(credentials) = &shared.credentials else {
+        return;
+    };
+    let mut cluster = credentials.cluster();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let Some(blocked) = Box::pin(list(&cluster)).await else {
+            cluster = credentials.cluster();
+            continue;
+        };
+        let candidates = if blocked.everyone || !blocked.groups.is_empty() {
+            shared.read(|queue| owners(queue.jobs()))
+        } else {
+            BTreeSet::new()
+        };
+        if let Some(users) = select(blocked, candidates).await
+            && shared.change(|queue| queue.set_blocked_owners(users))
+        {
+            drop(
+                shared
+                    .commands()
+                    .try_send(Command::Ping(oneshot::channel().0)),
+            );
+        }
+    }
+}
+
+/// The owners of the jobs that have not ended.
+pub(super) fn owners<'a>(jobs: impl Iterator<Item = &'a Job>) -> BTreeSet<String> {
+    let live: BTreeSet<&String> = jobs
+        .filter(|job| !job.is_over())
+        .map(|job| &job.spec.user)
+        .collect();
+    live.into_iter().cloned().collect()
+}
+
+async fn list(cluster: &Cluster) -> Option<ListBlockedResponse> {
+    let call = |channel| async { access(channel).list_blocked(ListBlockedRequest {}).await };
+    cluster.read(call).await.ok()
+}
+
+/// The users who are blocked by name, and the owners who are blocked with others.
+async fn select(
+    blocked: ListBlockedResponse,
+    mut owners: BTreeSet<String>,
+) -> Option<BTreeSet<String>> {
+    let selecting = tokio::task::spawn_blocking(move || {
+        owners.retain(|user| blocked.everyone || is_in_any(user, &blocked.groups));
+        owners.extend(blocked.users);
+        owners
+    });
+    selecting.await.ok()
+}
+
+fn is_in_any(user: &str, groups: &[String]) -> bool {
+    let account = || local::account(uzers::get_user_by_name(user)?.uid()).ok();
+    !groups.is_empty() && account().is_some_and(|it| it.groups.iter().any(|it| groups.contains(it)))
+}
