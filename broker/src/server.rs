@@ -301,7 +301,7 @@ async fn run_until(
         .unzip();
     opened.connect(
         urgent.handle(),
-        security.as_deref().map(Credentials::in_directory),
+        registry.as_ref().map(|it| it.credentials.clone()),
     );
     let routes = rpc::routes(&handle, registry, &opened.feed, readers.handle());
     let _metrics = crate::metrics::register(&handle, Arc::clone(&opened.feed));

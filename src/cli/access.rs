@@ -1,5 +1,7 @@
 //! `mete access`: grants ranks, lists and revokes members, and shows or exports one's credentials.
 
+mod rotate;
+
 use std::path::{Path, PathBuf};
 
 use clap::ValueHint::DirPath;
@@ -40,6 +42,8 @@ pub enum Command {
         #[arg(value_name = "KIND:NAME", value_parser = member)]
         member: Profile,
     },
+    /// Replace the cluster's CA, as after removing a master; running tasks continue
+    RotateCa,
     /// Write your certificate and key to a directory, for other gRPC clients
     Export {
         /// A new or empty directory, or that of an earlier export
@@ -195,6 +199,7 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
             )?;
             change(client, &name, "removed", Change::RemoveMember(member)).await
         }
+        Command::RotateCa => Box::pin(rotate::run(client)).await,
         Command::Export { directory } => export(client, &directory).await,
     }
 }

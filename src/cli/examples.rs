@@ -34,6 +34,7 @@ mete access revoke user --everyone --role batch
 mete access list
 mete access members
 mete access rm agent:n7
+mete access rotate-ca
 mete access export credentials
 mete admin prepare-secure --dry-run
 mete agent start --master 127.0.0.1:7443 --label rack=r1

@@ -276,8 +276,11 @@ fn authority(backup: &Backup, flags: &SnapshotRestore) -> Outcome<Option<Authori
         )
     };
     let authority = secure::read_key(&file).map_err(hint)?;
-    if !recorded.is_empty() && recorded != authority.certificate().as_bytes() {
-        let text = format!("{} is the CA key of another cluster", file.display());
+    if !recorded.is_empty() && !authority.includes(recorded) {
+        let text = format!(
+            "{} is the CA key of another cluster, or one from before a rotation",
+            file.display()
+        );
         return Err(hint(CliError::new(Code::SnapshotForeign, text)));
     }
     Ok(Some(authority))

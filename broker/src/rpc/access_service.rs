@@ -16,7 +16,7 @@ use crate::handle::Handle;
 use crate::request::Refusal;
 use crate::security::host::masters;
 use crate::security::registry::Registry;
-use crate::security::{edits, frameworks, records, review};
+use crate::security::{edits, frameworks, records, review, rotation};
 
 const MEMBERS_PER_PAGE: usize = 250;
 
@@ -44,7 +44,7 @@ impl Access {
     fn certify(&self, kind: MemberKind, name: &str, public_key: &[u8]) -> Result<Bundle, Status> {
         let bundle = self
             .registry()?
-            .authority
+            .authority()
             .certify(kind, name, public_key, now());
         bundle.map_err(|error| status::refuse(Code::Internal, format!("cannot sign: {error}")))
     }
@@ -79,8 +79,14 @@ impl AccessService for Access {
         &self,
         _: Request<wire::GetAuthorityRequest>,
     ) -> Answer<wire::GetAuthorityResponse> {
-        let authority = self.registry()?.authority.certificate().to_owned();
-        Ok(Response::new(wire::GetAuthorityResponse { authority }))
+        let authority = self.registry()?.authority();
+        let mut others = authority.rotation().authorities.clone();
+        let authority = authority.certificate().to_owned();
+        others.retain(|it| *it != authority);
+        Ok(Response::new(wire::GetAuthorityResponse {
+            authority,
+            others,
+        }))
     }
 
     async fn get_authority_key(
@@ -88,7 +94,7 @@ impl AccessService for Access {
         request: Request<wire::GetAuthorityKeyRequest>,
     ) -> Answer<wire::GetAuthorityKeyResponse> {
         review::confirm_admin(&self.handle, &Caller::of(&request)).await?;
-        let bundle = Some(self.registry()?.authority.bundle());
+        let bundle = Some(self.registry()?.authority().bundle());
         Ok(Response::new(wire::GetAuthorityKeyResponse { bundle }))
     }
 
@@ -118,7 +124,7 @@ impl AccessService for Access {
             });
             answer.masters = masters(&self.handle);
             answer.bundle = Some(if profile.kind() == MemberKind::Master {
-                registry.authority.bundle()
+                registry.authority().bundle()
             } else {
                 self.certify(profile.kind(), &profile.name, &request.public_key)?
             });
@@ -140,9 +146,14 @@ impl AccessService for Access {
         &self,
         request: Request<wire::WhoAmIRequest>,
     ) -> Answer<wire::WhoAmIResponse> {
-        self.registry()?;
+        let (caller, registry) = (Caller::of(&request), self.registry()?);
+        let confirmed = caller
+            .subject()
+            .and_then(|it| rotation::confirmed(&self.handle.state(), it.kind(), &it.name));
         Ok(Response::new(wire::WhoAmIResponse {
-            rights: Caller::of(&request).rights().map(Arc::unwrap_or_clone),
+            generation: registry.authority().rotation().generation,
+            confirmed_generation: confirmed.unwrap_or(0),
+            rights: caller.rights().map(Arc::unwrap_or_clone),
             masters: masters(&self.handle),
         }))
     }
@@ -167,6 +178,53 @@ impl AccessService for Access {
             Err(denial) => answer.refusal = denial.message,
         }
         Ok(Response::new(answer))
+    }
+
+    async fn get_rotation(
+        &self,
+        _: Request<wire::GetRotationRequest>,
+    ) -> Answer<wire::GetRotationResponse> {
+        let registry = self.registry()?;
+        let read = |state: &State| (rotation::recorded(state), rotation::is_key_exposed(state));
+        let (current, key_exposed) = registry
+            .edit(true, |state| Ok((read(state), Vec::new())))
+            .await?;
+        let waits_for = rotation::waits_for(registry, current.generation).await;
+        Ok(Response::new(wire::GetRotationResponse {
+            rotation: Some(current),
+            waits_for,
+            key_exposed,
+        }))
+    }
+
+    async fn rotate_authority(
+        &self,
+        request: Request<wire::RotateAuthorityRequest>,
+    ) -> Answer<wire::RotateAuthorityResponse> {
+        let (caller, request) = (Caller::of(&request), request.into_inner());
+        caller.describe(|| format!("rotate the CA; dry run: {}", request.dry_run));
+        Box::pin(rotation::start(
+            self.registry()?,
+            request.generation,
+            request.dry_run,
+        ))
+        .await?;
+        Ok(Response::new(wire::RotateAuthorityResponse {}))
+    }
+
+    async fn confirm_rotation(
+        &self,
+        request: Request<wire::ConfirmRotationRequest>,
+    ) -> Answer<wire::ConfirmRotationResponse> {
+        let (caller, generation) = (Caller::of(&request), request.into_inner().generation);
+        let confirming = self.registry()?.edit(false, |state| {
+            let write = caller
+                .subject()
+                .and_then(|it| rotation::confirm(state, it, generation));
+            Ok(((), Vec::from_iter(write)))
+        });
+        confirming.await?;
+        Ok(Response::new(wire::ConfirmRotationResponse {}))
     }
 
     async fn list_blocked(

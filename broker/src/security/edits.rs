@@ -331,6 +331,7 @@ pub(crate) fn join(
             profile: Some(profile.clone()),
             key,
             joined_ms: now_ms,
+            generation: 0,
         };
         writes.push(put(state, &name, member.encode_to_vec()));
     }

@@ -11,10 +11,10 @@ use mete_client::security::wire::Subject;
 use mete_client::security::{Credentials, Guard, files};
 use mete_model::Code;
 
-use super::directory;
 use super::records::AUTHORITY;
 use super::registry::Registry;
 use super::review::FromState;
+use super::{directory, rotation};
 use crate::error::RunError;
 use crate::handle::Handle;
 
@@ -60,12 +60,12 @@ impl Host {
             .flatten();
         let recorded = handle.state().access(AUTHORITY).to_vec();
         let is_right = match &authority {
-            Some(it) => recorded.is_empty() || it.certificate().as_bytes() == recorded,
+            Some(it) => recorded.is_empty() || it.includes(&recorded),
             None => recorded.is_empty() && home.is_none(),
         };
         if !is_right {
             let detail = "this cluster is secure, but the master lacks its CA key or has another";
-            let next = "copy security/ca.pem and security/ca-key.pem from another master, or use a backup's key: mete master secure --from FILE";
+            let next = "copy ca.pem, ca-key.pem and any file named rotation from the security directory of another master, or use a backup's key: mete master secure --from FILE";
             return Err(RunError::new(Code::StateDirectory, detail, next));
         }
         let (Some(home), Some(authority), Some(mut local_address)) =
@@ -77,11 +77,12 @@ impl Host {
             local_address.set_ip(Ipv4Addr::LOCALHOST.into());
         }
         files::make_tree_private(home).map_err(failed)?;
-        let credentials = Credentials::in_directory(home);
+        let registry = Arc::new(Registry::new(authority, home, handle.clone()));
+        let credentials = registry.credentials.clone();
         credentials.bundle().await.map_err(failed)?;
         let host = Self {
             guard: Guard::with_reviewer(credentials.clone(), Arc::new(FromState(handle.clone()))),
-            registry: Arc::new(Registry::new(authority, home, handle.clone())),
+            registry,
             socket: Socket::bind(&format!("master-{local_address}")).map_err(failed)?,
             local_address: local_address.to_string(),
             credentials,
@@ -114,6 +115,7 @@ impl Host {
         };
         tokio::select! {
             never = following => never,
+            never = Box::pin(rotation::run(&self.registry)) => never,
             never = self.socket.keep_published(&self.credentials) => never,
             never = self.socket.serve(&self.credentials, Arc::new(vouch)) => never,
         }

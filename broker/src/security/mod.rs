@@ -9,5 +9,6 @@ pub(crate) mod objects;
 pub mod records;
 pub(crate) mod registry;
 pub(crate) mod review;
+pub(crate) mod rotation;
 #[cfg(test)]
 mod tests;

@@ -8,6 +8,7 @@ use prost::Message;
 
 /// The CA certificate. A state that has it is never served without TLS.
 pub const AUTHORITY: &str = "authority";
+pub(crate) const ROTATION: &str = "rotation";
 pub(crate) const GRANTS: &str = "grants";
 pub(crate) const MEMBERS: &str = "member/";
 pub(crate) const TOKENS: &str = "token/";

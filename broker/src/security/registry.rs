@@ -1,12 +1,18 @@
-//! Commits changes of the access records on the leader, one at a time.
+//! Holds the master's CA, and commits changes of the access records on the leader, one at a time.
 
+use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use mete_client::Dialer;
+use mete_client::admin::{Cluster, access};
 use mete_client::security::pki::Authority;
-use mete_client::security::wire::Grants;
+use mete_client::security::wire::{Grants, WhoAmIRequest, WhoAmIResponse};
+use mete_client::security::{Credentials, files};
 use mete_model::{Code, RolePath};
 use mete_state::access::AccessWrite;
 use mete_state::{Command, State};
+use parking_lot::Mutex;
 use prost::Message as _;
 
 use super::directory;
@@ -14,22 +20,54 @@ use super::records::{self, AUTHORITY, DEFAULT_ROLE, GRANTS, put};
 use crate::handle::Handle;
 use crate::request::{Refusal, Request};
 
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
 #[derive(Debug)]
 pub(crate) struct Registry {
-    pub(crate) authority: Authority,
+    authority: Mutex<Authority>,
+    pub(crate) credentials: Credentials,
+    /// Held while the CA changes.
+    pub(super) rotating: tokio::sync::Mutex<()>,
     directory: PathBuf,
-    handle: Handle,
+    pub(super) handle: Handle,
     writing: tokio::sync::Mutex<()>,
 }
 
 impl Registry {
     pub(crate) fn new(authority: Authority, directory: &Path, handle: Handle) -> Self {
         Self {
-            authority,
+            authority: Mutex::new(authority),
+            credentials: Credentials::in_directory(directory),
+            rotating: tokio::sync::Mutex::default(),
             directory: directory.to_owned(),
             handle,
             writing: tokio::sync::Mutex::default(),
         }
+    }
+
+    pub(crate) fn authority(&self) -> Authority {
+        self.authority.lock().clone()
+    }
+
+    /// Stores the CA at a new stage, and serves with it.
+    pub(super) async fn install(&self, authority: Authority) -> io::Result<()> {
+        let (directory, bundle) = (self.directory.join(files::DIRECTORY), authority.bundle());
+        tokio::task::spawn_blocking(move || files::write(&directory, bundle)).await??;
+        self.credentials.reload().await?;
+        *self.authority.lock() = authority;
+        Ok(())
+    }
+
+    /// A client of one master.
+    pub(super) fn peer(&self, address: &str) -> Cluster {
+        let dialer = Dialer::new(Some(self.credentials.clone()));
+        Cluster::with_dialer(vec![address.to_owned()], PEER_TIMEOUT, dialer).without_probes()
+    }
+
+    /// What a master reports about itself.
+    pub(super) async fn ask(&self, address: &str) -> Option<WhoAmIResponse> {
+        let call = |channel| async { access(channel).who_am_i(WhoAmIRequest {}).await };
+        Box::pin(self.peer(address).read(call)).await.ok()
     }
 
     /// Commits the writes that `edit` derives from the current state.
@@ -71,7 +109,7 @@ impl Registry {
                 .iter()
                 .map(|it| put(&state, &records::token_key(&it.id), it.encode_to_vec()));
             let first = [
-                put(&state, AUTHORITY, self.authority.certificate().into()),
+                put(&state, AUTHORITY, self.authority().certificate().into()),
                 put(&state, GRANTS, grants.encode_to_vec()),
             ];
             (

@@ -22,6 +22,7 @@ use hyper_util::service::TowerToHyperService;
 use kube::Client;
 use mete_client::security::Credentials;
 use mete_client::security::limits::{Class, Limits};
+use mete_client::security::rotation::RotationExt as _;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -75,7 +76,7 @@ impl ExtenderTls {
     async fn acceptor(&self, client_authority: &[u8]) -> io::Result<tokio_rustls::TlsAcceptor> {
         let bundle = self.credentials.bundle().await?;
         let certificates = Certificates {
-            chain: bundle.certificate.into_bytes(),
+            chain: (bundle.certificate + &bundle.rotation.unwrap_or_default().chain()).into_bytes(),
             key: bundle.key.into_bytes(),
             client_authority: client_authority.to_vec(),
         };

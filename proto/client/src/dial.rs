@@ -62,6 +62,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 pub(crate) trait ClientTls: std::fmt::Debug + Send + Sync {
     /// A connector with the current certificate, and the name that `server` must prove.
     async fn connector(&self, server: MemberKind) -> std::io::Result<(TlsConnector, String)>;
+
+    /// Takes the cross-certificate that a verified server presented. Returns whether the client has
+    /// newer credentials as a result.
+    async fn catch_up(&self, cross_certificate: &[u8]) -> bool;
 }
 
 impl Dialer {
@@ -135,12 +139,21 @@ struct Opener {
 
 impl Opener {
     async fn open(self, address: Uri) -> Result<TokioIo<Box<dyn Io>>, StdError> {
+        loop {
+            if let Some(io) = self.clone().attempt(address.clone()).await? {
+                return Ok(io);
+            }
+        }
+    }
+
+    /// `None` if the credentials turned out to predate a rotation of the CA, and were replaced.
+    async fn attempt(self, address: Uri) -> Result<Option<TokioIo<Box<dyn Io>>>, StdError> {
         let Dialer {
             tcp,
             is_peer,
             credentials,
         } = self.dialer;
-        let tls = match credentials {
+        let tls = match &credentials {
             Some(credentials) => Some(credentials.connector(self.server).await?),
             None => None,
         };
@@ -157,13 +170,25 @@ impl Opener {
             let handshake = tls.connect(server_name.try_into()?, io);
             let done = tokio::time::timeout(tcp.answer_timeout, handshake).await;
             let done = done.map_err(|_| "the TLS handshake timed out")?;
-            io = Box::new(done.map_err(AuthError::Handshake)?);
+            let stream = Box::new(done.map_err(AuthError::Handshake)?);
+            let cross = stream
+                .get_ref()
+                .1
+                .peer_certificates()
+                .and_then(|it| it.get(1))
+                .map(|it| it.to_vec());
+            if let (Some(credentials), Some(cross)) = (&credentials, cross)
+                && credentials.catch_up(&cross).await
+            {
+                return Ok(None);
+            }
+            io = stream;
         }
-        Ok(TokioIo::new(if is_peer {
+        Ok(Some(TokioIo::new(if is_peer {
             io
         } else {
             Box::new(Gathered::new(io))
-        }))
+        })))
     }
 }
 
@@ -213,6 +238,10 @@ mod tests {
 
     #[tonic::async_trait]
     impl ClientTls for Missing {
+        async fn catch_up(&self, _: &[u8]) -> bool {
+            false
+        }
+
         async fn connector(&self, _: MemberKind) -> io::Result<(TlsConnector, String)> {
             let error = AuthError::NoCredentials("dir".to_owned(), io::Error::other("empty"));
             Err(io::Error::other(error))

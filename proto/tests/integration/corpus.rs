@@ -142,6 +142,7 @@ fn enrolment() -> Vec<Sample> {
             issuer: "issuer.pem".to_owned(),
             key: "key.pem".to_owned(),
             authority_key: "ca-key.pem".to_owned(),
+            rotation: None,
         }),
         masters: vec!["m1:7443".to_owned()],
     };
@@ -163,6 +164,7 @@ fn enrolment() -> Vec<Sample> {
             profile: Some(profile),
             key: "ab".repeat(32),
             joined_ms: 1_700_000_000_000,
+            generation: 0,
         }],
         next_page_token: "member/framework/web".to_owned(),
     };

@@ -68,6 +68,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (CHANGE | YES, &[
         "batch cancel", "batch requeue", "batch session stop", "node rm", "framework rm",
         "task kill", "quota apply", "quota rm", "admin member rm", "access rm", "usage retention",
+        "access rotate-ca",
         "admin clock sync",
     ]),
     (CHANGE | PROGRESS, &["run", "submit", "batch run", "batch submit", "node drain"]),

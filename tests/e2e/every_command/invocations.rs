@@ -377,6 +377,12 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
             0,
             Kind("AccessChanged"),
         ),
+        (
+            "access rotate-ca",
+            vec!["--dry-run"],
+            0,
+            Kind("AccessChanged"),
+        ),
         ("access members", vec![], 0, Kind("MemberList")),
         (
             "access rm",

@@ -12,7 +12,7 @@ import socket
 import tempfile
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import grpc
@@ -26,6 +26,8 @@ log = logging.getLogger("mete")
 SOCKET_TIMEOUT = 10
 RENEW_TIMEOUT = 3
 RENEW_RETRY = 60
+# How soon a rotation of the CA is noticed in the directory or at the socket.
+CHECK_INTERVAL = 10
 
 
 class Chain:
@@ -73,7 +75,8 @@ class Credentials:
         self._run = run
         self._lock = threading.Lock()
         self._tls: grpc.ChannelCredentials | None = None
-        self._reload_at = self._expiry = 0.0
+        self._reload_at = self._check_at = self._expiry = 0.0
+        self._authority = ""
         listing = path.with_suffix(".masters") if self._is_socket else self.path / "masters"
         try:
             self.masters = listing.read_text().split()
@@ -83,16 +86,25 @@ class Credentials:
     def tls(self) -> grpc.ChannelCredentials:
         with self._lock:
             now = time.time()
-            if self._tls is None or now >= self._reload_at:
+            if self._tls is None or now >= self._reload_at or self._is_rotated(now):
+                self._check_at = now + CHECK_INTERVAL
                 try:
                     bundle, chain = self._load()
                     self._tls, self._expiry, self._reload_at = _tls(bundle), chain.end, chain.half_life
+                    self._authority = bundle.authority
                 except MeteError as failure:
                     if self._tls is None or now >= self._expiry:
                         raise
                     log.warning("cannot renew the certificate yet: %s", failure)
                 self._reload_at = min(max(self._reload_at, now + RENEW_RETRY), self._expiry)
             return self._tls
+
+    def _is_rotated(self, now: float) -> bool:
+        if now >= self._check_at:
+            self._check_at = now + CHECK_INTERVAL
+            with suppress(MeteError):
+                return (self._ask_socket() if self._is_socket else self._read()).authority != self._authority
+        return False
 
     def _load(self) -> tuple[access_pb2.Bundle, Chain]:
         bundle = self._ask_socket() if self._is_socket else self._read()
@@ -102,7 +114,7 @@ class Credentials:
             raise error("DENIED", f"the certificate from {self.path} is damaged") from None
         if chain.is_member and not self._is_socket and not chain.start <= time.time() < chain.half_life:
             try:
-                bundle.certificate = self._renew(bundle, chain)
+                bundle.MergeFrom(self._renew(bundle, chain))
             except MeteError as failure:
                 if time.time() >= chain.end:
                     raise error(failure.code, f"cannot renew the expired certificate: {failure.detail}") from None
@@ -132,7 +144,7 @@ class Credentials:
             raise error(code, f"no credentials from {self.path}: {answer.refusal or 'no reply'}")
         return answer.bundle
 
-    def _renew(self, old: access_pb2.Bundle, chain: Chain) -> str:
+    def _renew(self, old: access_pb2.Bundle, chain: Chain) -> access_pb2.Bundle:
         request, tls = access_pb2.RenewRequest(public_key=chain.public_key), _tls(old)
         last = error("UNREACHABLE", "no master is known")
         for address in random.sample(self.masters, len(self.masters)):
@@ -145,7 +157,9 @@ class Credentials:
             if new.issuer:
                 self._save("issuer.pem", new.issuer)
             self._save("cert.pem", new.certificate)
-            return new.certificate
+            if new.authority and new.authority != old.authority:
+                self._save("ca.pem", new.authority)
+            return new
         raise last
 
     def _save(self, name: str, text: str) -> None:

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use mete_model::Code;
@@ -13,7 +13,11 @@ use parking_lot::Mutex;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::pki::{self, Authority};
-use super::wire::{Bundle, MemberKind, RenewRequest, Rights, Subject, WhoAmIRequest};
+use super::rotation::RotationExt as _;
+use super::wire::{
+    Bundle, ConfirmRotationRequest, MemberKind, RenewRequest, Rights, Rotation, Subject,
+    WhoAmIRequest, WhoAmIResponse,
+};
 use super::{files, local, now, subject, tls};
 use crate::Dialer;
 use crate::admin::{self, Cluster, access};
@@ -23,6 +27,8 @@ use crate::dial::{AuthError, ClientTls};
 const RENEW_TIMEOUT: Duration = Duration::from_secs(3);
 const RENEW_RETRY_SECONDS: u64 = 60;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time between two checks for the next stage of a rotation.
+const ROTATION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A cheaply cloned source of certificates.
 #[derive(Clone)]
@@ -47,6 +53,9 @@ struct Loaded {
     acceptor: Option<TlsAcceptor>,
     /// The Unix seconds in which it is used without another load.
     fresh: Range<u64>,
+    rotation: Rotation,
+    /// When it was loaded in the hope of a newer stage.
+    reloaded: Option<Instant>,
 }
 
 impl fmt::Debug for Credentials {
@@ -172,17 +181,53 @@ impl Credentials {
 
     /// Asks a master for this client's rights, and learns the masters' addresses.
     pub async fn rights(&self) -> Result<Rights, admin::Error> {
+        Ok(self.who_am_i().await?.rights.unwrap_or_default())
+    }
+
+    async fn who_am_i(&self) -> Result<WhoAmIResponse, admin::Error> {
         let call = |channel| async { access(channel).who_am_i(WhoAmIRequest {}).await };
         let answer = self.cluster().read(call).await?;
         self.learn_masters(&answer.masters);
-        Ok(answer.rights.unwrap_or_default())
+        Ok(answer)
+    }
+
+    /// Follows the masters' addresses and their CA. Returns whether a rotation is in progress.
+    async fn synchronize(&self) -> Result<bool, admin::Error> {
+        let answer = self.who_am_i().await?;
+        let is_behind = |it: &Loaded| it.rotation.generation < answer.generation;
+        let Ok(loaded) = self.current_unless(is_behind).await else {
+            return Ok(false);
+        };
+        let generation = loaded.rotation.generation;
+        let daemon = answer.rights.as_ref().and_then(|it| it.daemon.as_ref());
+        let is_server =
+            daemon.is_some_and(|it| matches!(it.kind(), MemberKind::Agent | MemberKind::Framework));
+        if is_server && generation > answer.confirmed_generation {
+            let request = ConfirmRotationRequest { generation };
+            let call = |channel| async move { access(channel).confirm_rotation(request).await };
+            self.cluster().read(call).await?;
+        }
+        Ok(loaded.rotation.is_in_progress() || is_behind(&loaded))
+    }
+
+    /// Loads the credentials again, after their directory has changed.
+    pub async fn reload(&self) -> io::Result<()> {
+        self.current_unless(|_| true).await.map(drop)
     }
 
     /// Keeps the stored certificates and addresses current while a daemon opens no connection.
     pub async fn maintain(&self, interval: Duration) -> Infallible {
+        let mut delay = interval;
         loop {
-            match self.rights().await {
-                Ok(_) => *self.0.refusal.lock() = None,
+            match Box::pin(self.synchronize()).await {
+                Ok(is_rotating) => {
+                    *self.0.refusal.lock() = None;
+                    delay = if is_rotating {
+                        ROTATION_INTERVAL
+                    } else {
+                        interval
+                    };
+                }
                 Err(error) if error.code() == Code::Denied => {
                     if self.0.refusal.lock().replace(error.to_string()).is_none() {
                         tracing::warn!(%error, "the masters refuse this daemon");
@@ -190,7 +235,7 @@ impl Credentials {
                 }
                 Err(error) => tracing::debug!(%error, "cannot refresh the masters' addresses"),
             }
-            tokio::time::sleep(interval).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
@@ -216,14 +261,22 @@ impl Credentials {
     }
 
     async fn current(&self) -> io::Result<Arc<Loaded>> {
+        self.current_unless(|_| false).await
+    }
+
+    async fn current_unless(
+        &self,
+        is_outdated: impl Fn(&Loaded) -> bool,
+    ) -> io::Result<Arc<Loaded>> {
         let mut slot = self.0.loaded.lock().await;
+        let is_outdated = slot.as_deref().is_some_and(is_outdated);
         if let Some(loaded) = slot
             .as_ref()
-            .filter(|it| it.fresh.contains(&now().as_secs()))
+            .filter(|it| !is_outdated && it.fresh.contains(&now().as_secs()))
         {
             return Ok(Arc::clone(loaded));
         }
-        let loaded = Box::pin(self.load()).await.map_err(|error| {
+        let loaded = Box::pin(self.load(is_outdated)).await.map_err(|error| {
             let path = self.path().unwrap_or(Path::new("memory")).display();
             io::Error::new(
                 error.kind(),
@@ -233,7 +286,7 @@ impl Credentials {
         Ok(Arc::clone(slot.insert(Arc::new(loaded))))
     }
 
-    async fn load(&self) -> io::Result<Loaded> {
+    async fn load(&self, is_outdated: bool) -> io::Result<Loaded> {
         let mut bundle = match &self.0.source {
             Source::Memory(bundle) => bundle.clone(),
             Source::Socket { path, run } => local::request(path, run).await?,
@@ -242,23 +295,39 @@ impl Credentials {
         if let Some(authority) = Authority::of(&bundle) {
             bundle = authority.master_bundle()?;
         } else if let Some(directory) = self.directory() {
-            bundle = self.renew_if_due(directory, bundle).await?;
+            bundle = self.renew_if_due(directory, bundle, is_outdated).await?;
         }
         let valid = describe(&bundle).map_or(0..u64::MAX, |(_, valid)| valid);
         let retry = now().as_secs() + RENEW_RETRY_SECONDS;
+        let rotation = bundle.rotation.clone().unwrap_or_default();
+        let until = if rotation.is_in_progress() {
+            retry
+        } else {
+            valid.start.midpoint(valid.end).max(retry)
+        };
         Ok(Loaded {
             connector: tls::connector(&bundle)?,
             acceptor: tls::acceptor(&bundle).ok(),
-            fresh: valid.start..valid.start.midpoint(valid.end).max(retry).min(valid.end),
+            fresh: valid.start..until.min(valid.end),
+            reloaded: is_outdated.then(Instant::now),
+            rotation,
             bundle,
         })
     }
 
-    async fn renew_if_due(&self, directory: &Path, old: Bundle) -> io::Result<Bundle> {
+    async fn renew_if_due(
+        &self,
+        directory: &Path,
+        old: Bundle,
+        is_outdated: bool,
+    ) -> io::Result<Bundle> {
         let (subject, valid) = describe(&old)?;
         let now = now().as_secs();
-        if !subject.user.is_empty() || (valid.start..valid.start.midpoint(valid.end)).contains(&now)
-        {
+        let rotation = old.rotation.clone().unwrap_or_default();
+        let is_due = is_outdated
+            || rotation.is_in_progress()
+            || !(valid.start..valid.start.midpoint(valid.end)).contains(&now);
+        if !subject.user.is_empty() || !is_due {
             return Ok(old);
         }
         let public_key = pki::public_key(&old.key)?.into();
@@ -276,6 +345,10 @@ impl Credentials {
         {
             Ok(answer) => {
                 let new = answer.bundle.unwrap_or_default();
+                // That master has not reached the stage yet.
+                if new.rotation.as_ref().map_or(0, |it| it.generation) < rotation.generation {
+                    return Ok(old);
+                }
                 if let Err(error) = files::write(directory, new.clone()) {
                     tracing::warn!(%error, "the renewed certificate was not saved");
                 }
@@ -305,6 +378,25 @@ impl ClientTls for Credentials {
     async fn connector(&self, server: MemberKind) -> io::Result<(TlsConnector, String)> {
         let connector = self.current().await?.connector.clone();
         Ok((connector, pki::server_name(server)))
+    }
+
+    async fn catch_up(&self, cross_certificate: &[u8]) -> bool {
+        let is_unknown_to = |loaded: &Loaded| {
+            let known = tls::certificates(&loaded.rotation.chain()).unwrap_or_default();
+            !known.iter().any(|it| it.as_ref() == cross_certificate)
+        };
+        if self.path().is_none() || !self.current().await.is_ok_and(|it| is_unknown_to(&it)) {
+            return false;
+        }
+        let is_outdated = |it: &Loaded| {
+            is_unknown_to(it)
+                && it
+                    .reloaded
+                    .is_none_or(|at| at.elapsed() > ROTATION_INTERVAL)
+        };
+        self.current_unless(is_outdated)
+            .await
+            .is_ok_and(|it| !is_unknown_to(&it))
     }
 }
 

@@ -6,8 +6,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use mete_common::fs::{Sync, replace};
+use prost::Message as _;
 
-use super::wire::Bundle;
+use super::rotation::RotationExt as _;
+use super::wire::{Bundle, Rotation};
 
 /// The credentials directory's name inside a daemon's state directory.
 pub const DIRECTORY: &str = "security";
@@ -18,6 +20,8 @@ pub const CERTIFICATE: &str = "cert.pem";
 /// The private key.
 pub const KEY: &str = "key.pem";
 pub(super) const MASTERS: &str = "masters";
+/// It overrides [`AUTHORITY`], so that one write changes the stage of a rotation.
+const ROTATION: &str = "rotation";
 
 fn parts(bundle: &mut Bundle) -> [(&'static str, &mut String); 5] {
     [
@@ -48,17 +52,26 @@ pub fn read(directory: &Path) -> io::Result<Bundle> {
             read => *text = read.map_err(failed("read", &path))?,
         }
     }
+    let path = directory.join(ROTATION);
+    if path.exists() {
+        let rotation = fs::read(&path).and_then(|it| Ok(Rotation::decode(it.as_slice())?));
+        let rotation = rotation.map_err(failed("read", &path))?;
+        bundle.authority = rotation.trusted().last().cloned().unwrap_or_default();
+        bundle.rotation = Some(rotation);
+    }
     Ok(bundle)
 }
 
 /// Writes the parts that are not empty, for this user only.
 pub fn write(directory: &Path, mut bundle: Bundle) -> io::Result<()> {
     make_private(directory)?;
-    for (name, text) in parts(&mut bundle) {
+    let rotation = bundle.rotation.take().unwrap_or_default().encode_to_vec();
+    let mut all = Vec::from(parts(&mut bundle).map(|(name, text)| (name, text.as_bytes())));
+    all.insert(all.len() - 1, (ROTATION, rotation.as_slice()));
+    for (name, bytes) in all {
         let path = directory.join(name);
-        if !text.is_empty() {
-            replace(&path, text.as_bytes(), 0o600, Sync::FileAndDirectory)
-                .map_err(failed("write", &path))?;
+        if !bytes.is_empty() {
+            replace(&path, bytes, 0o600, Sync::FileAndDirectory).map_err(failed("write", &path))?;
         }
     }
     Ok(())

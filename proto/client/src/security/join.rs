@@ -29,9 +29,11 @@ pub enum Error {
     File(#[from] io::Error),
 }
 
-async fn authority(cluster: &Cluster) -> Result<String, admin::Error> {
+/// The cluster's CA certificates. The first is the current one.
+async fn authorities(cluster: &Cluster) -> Result<Vec<String>, admin::Error> {
     let call = |channel| async { access(channel).get_authority(GetAuthorityRequest {}).await };
-    Ok(cluster.read(call).await?.authority)
+    let answer = cluster.read(call).await?;
+    Ok([vec![answer.authority], answer.others].concat())
 }
 
 /// The record that the masters keep of `token`.
@@ -54,7 +56,7 @@ pub async fn create_token(
     uses: u32,
     replace_unreachable: bool,
 ) -> Result<JoinToken, admin::Error> {
-    let token = JoinToken::generate(Vec::new(), &authority(cluster).await?);
+    let token = JoinToken::generate(Vec::new(), &authorities(cluster).await?[0]);
     let record = Token {
         replace_unreachable,
         ..record(&token, profile, lifetime, uses)
@@ -86,6 +88,7 @@ pub struct Invitation {
     /// What it enrols.
     pub profile: Profile,
     token: JoinToken,
+    authorities: Vec<String>,
     cluster: Cluster,
 }
 
@@ -93,10 +96,11 @@ impl Invitation {
     /// Verifies the master against the token, and only then sends it the secret.
     pub async fn check(token: JoinToken, kind: MemberKind) -> Result<Self, Error> {
         let plain = Cluster::with_dialer(token.masters.clone(), TIMEOUT, Dialer::new(None));
-        let authority = authority(&plain.without_probes()).await?;
-        if fingerprint(authority.as_bytes()) != token.authority {
-            return Err(Error::WrongAuthority);
-        }
+        let authorities = authorities(&plain.without_probes()).await?;
+        let named = authorities
+            .iter()
+            .find(|it| fingerprint(it.as_bytes()) == token.authority);
+        let authority = named.ok_or(Error::WrongAuthority)?.clone();
         let anonymous = Bundle {
             authority,
             ..Bundle::default()
@@ -105,6 +109,7 @@ impl Invitation {
         let mut invitation = Self {
             profile: Profile::default(),
             cluster: cluster.without_probes(),
+            authorities,
             token,
         };
         let request = JoinRequest {
@@ -132,8 +137,7 @@ impl Invitation {
         let stored = stored
             .ok()
             .or((!authority_key.is_empty()).then_some(MemberKind::Master));
-        let is_foreign =
-            !authority.is_empty() && fingerprint(authority.as_bytes()) != self.token.authority;
+        let is_foreign = !authority.is_empty() && !self.authorities.contains(&authority);
         if is_foreign || stored.is_some_and(|kind| kind != self.profile.kind()) {
             let text = format!(
                 "{} holds the credentials of another cluster or kind of member; choose another --state-dir",

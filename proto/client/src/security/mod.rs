@@ -19,6 +19,7 @@ pub mod local;
 pub mod pki;
 mod review;
 pub mod rights;
+pub mod rotation;
 pub mod rules;
 mod subject;
 mod task_process;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 use std::{fmt, io};
 
+use prost::Message as _;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, GeneralSubtree, IsCa, Issuer,
@@ -10,8 +11,9 @@ use rcgen::{
 };
 
 use super::rights::kind_word;
-use super::wire::{Bundle, MemberKind, Subject};
-use super::{now, subject};
+use super::rotation::{MAX_AUTHORITIES, RotationExt as _};
+use super::wire::{Bundle, MemberKind, Rotation, RotationStage, Subject};
+use super::{hex, now, subject, tls};
 
 const AUTHORITY_LIFETIME: Duration = Duration::from_hours(50 * 365 * 24);
 const MEMBER_LIFETIME: Duration = Duration::from_hours(30 * 24);
@@ -21,6 +23,9 @@ const CLOCK_SKEW: Duration = Duration::from_hours(1);
 
 const AUTHORITY_NAME: &str = "mete cluster";
 const ISSUER_NAME: &str = "mete host";
+const KEY_END: &str = "-----END PRIVATE KEY-----\n";
+/// Starts the last line of a key file, if the CA was rotated.
+const ROTATION_LINE: &str = "rotation: ";
 
 /// The DNS name in a server's certificate. Clients verify it instead of an address.
 #[must_use]
@@ -45,7 +50,9 @@ pub fn public_key(key: &str) -> io::Result<Vec<u8>> {
 #[derive(Clone)]
 pub struct Authority {
     certificate: String,
+    /// During a rotation, the keys of both CAs.
     key: String,
+    rotation: Rotation,
 }
 
 impl fmt::Debug for Authority {
@@ -59,13 +66,11 @@ impl Authority {
     pub fn generate() -> io::Result<Self> {
         let key =
             KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(io::Error::other)?;
-        let mut params = params(AUTHORITY_NAME, now(), AUTHORITY_LIFETIME);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        params.extended_key_usages.clear();
+        let params = authority_params();
         Ok(Self {
             certificate: params.self_signed(&key).map_err(io::Error::other)?.pem(),
             key: key.serialize_pem(),
+            rotation: Rotation::default(),
         })
     }
 
@@ -75,6 +80,7 @@ impl Authority {
         (!bundle.authority_key.is_empty()).then(|| Self {
             certificate: bundle.authority.clone(),
             key: bundle.authority_key.clone(),
+            rotation: bundle.rotation.clone().unwrap_or_default(),
         })
     }
 
@@ -88,17 +94,99 @@ impl Authority {
         let at = text.find("-----BEGIN PRIVATE KEY-----");
         let at = at.ok_or_else(|| io::Error::other("expected a CA certificate and its key"))?;
         let (certificate, key) = text.split_at(at);
-        super::tls::check_pair(certificate, key)?;
+        let (key, digits) = key.split_once(ROTATION_LINE).unwrap_or((key, ""));
+        key_of(certificate, key)?;
+        let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+        let bytes: Option<Vec<u8>> = (0..digits.trim().len()).step_by(2).map(byte).collect();
+        let rotation = bytes.and_then(|it| Rotation::decode(it.as_slice()).ok());
         Ok(Self {
             certificate: certificate.to_owned(),
             key: key.to_owned(),
+            rotation: rotation.ok_or_else(|| io::Error::other("its last line is damaged"))?,
         })
     }
 
     /// The certificate followed by the key.
     #[must_use]
     pub fn to_pem(&self) -> String {
-        format!("{}{}", self.certificate, self.key)
+        let rotation = self
+            .rotated()
+            .map(|it| format!("{ROTATION_LINE}{}\n", hex(&it.encode_to_vec())));
+        format!(
+            "{}{}{}",
+            self.certificate,
+            self.key,
+            rotation.unwrap_or_default()
+        )
+    }
+
+    /// Its stage and its predecessors.
+    #[must_use]
+    pub fn rotation(&self) -> &Rotation {
+        &self.rotation
+    }
+
+    fn rotated(&self) -> Option<Rotation> {
+        (self.rotation.generation > 0).then(|| self.rotation.clone())
+    }
+
+    /// Whether this PEM text is one of the cluster's CA certificates.
+    #[must_use]
+    pub fn includes(&self, certificate: &[u8]) -> bool {
+        let mut all = self.rotation.authorities.iter().chain([&self.certificate]);
+        all.any(|it| it.as_bytes() == certificate)
+    }
+
+    /// The first stage of a rotation to a new key. No rotation may be in progress.
+    pub fn announce(&self, generation: u32, removed_masters: u64) -> io::Result<Self> {
+        let next = Self::generate()?;
+        let cross = sign(
+            &authority_params(),
+            &public_key(&next.key)?,
+            AUTHORITY_NAME,
+            self.signing_key()?,
+        )?;
+        let mut authorities = vec![next.certificate, self.certificate.clone()];
+        authorities.extend(self.rotation.authorities.iter().skip(1).cloned());
+        authorities.truncate(MAX_AUTHORITIES);
+        let mut cross_certificates = self.rotation.cross_certificates.clone();
+        cross_certificates.insert(0, cross);
+        cross_certificates.truncate(MAX_AUTHORITIES - 1);
+        let rotation = Rotation {
+            generation,
+            stage: RotationStage::Announced.into(),
+            authorities,
+            cross_certificates,
+            removed_masters,
+        };
+        self.at_stage(rotation, &next.key)
+    }
+
+    /// The CA at another stage. It fails if that needs a key which is not in `more_keys` either.
+    pub fn at_stage(&self, rotation: Rotation, more_keys: &str) -> io::Result<Self> {
+        let keys = format!("{}{more_keys}", self.key);
+        let key: io::Result<String> = rotation
+            .trusted()
+            .iter()
+            .map(|it| key_of(it, &keys))
+            .collect();
+        let certificate = rotation
+            .trusted()
+            .last()
+            .ok_or(io::ErrorKind::InvalidData)?
+            .clone();
+        Ok(Self {
+            certificate,
+            key: key?,
+            rotation,
+        })
+    }
+
+    fn signing_key(&self) -> io::Result<&str> {
+        key_of(
+            self.rotation.signer().unwrap_or(&self.certificate),
+            &self.key,
+        )
     }
 
     /// The certificate, as PEM.
@@ -113,6 +201,7 @@ impl Authority {
         Bundle {
             authority: self.certificate.clone(),
             authority_key: self.key.clone(),
+            rotation: self.rotated(),
             ..Bundle::default()
         }
     }
@@ -133,7 +222,8 @@ impl Authority {
         at: Duration,
     ) -> io::Result<Bundle> {
         let uri = uri(subject::member_uri(kind, name))?;
-        let sign = |params: &CertificateParams| sign(params, public_key, AUTHORITY_NAME, &self.key);
+        let key = self.signing_key()?;
+        let sign = |params: &CertificateParams| sign(params, public_key, AUTHORITY_NAME, key);
 
         let mut own = params(kind_word(kind), at, MEMBER_LIFETIME);
         let dns = server_name(kind).try_into().map_err(io::Error::other)?;
@@ -156,6 +246,7 @@ impl Authority {
         Ok(Bundle {
             authority: self.certificate.clone(),
             certificate: sign(&own)?,
+            rotation: self.rotated(),
             issuer: if is_host {
                 sign(&issuer)?
             } else {
@@ -178,10 +269,28 @@ pub fn vouch(host: &Bundle, local: &Subject) -> io::Result<Bundle> {
     }
     Ok(Bundle {
         authority: host.authority.clone(),
+        rotation: host.rotation.clone(),
         certificate: sign(&params, &public_key(&key)?, ISSUER_NAME, &host.key)? + &host.issuer,
         key,
         ..Bundle::default()
     })
+}
+
+/// The one of `keys` that belongs to the certificate.
+fn key_of<'a>(certificate: &str, keys: &'a str) -> io::Result<&'a str> {
+    let found = keys
+        .split_inclusive(KEY_END)
+        .find(|key| tls::is_pair(certificate, key));
+    found.ok_or_else(|| io::Error::other("the key does not belong to the certificate"))
+}
+
+/// The path length is open, because each rotation adds a certificate below an earlier CA.
+fn authority_params() -> CertificateParams {
+    let mut params = params(AUTHORITY_NAME, now(), AUTHORITY_LIFETIME);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params.extended_key_usages.clear();
+    params
 }
 
 fn uri(text: String) -> io::Result<SanType> {
@@ -229,7 +338,6 @@ impl PublicKeyData for Point<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tls;
     use super::*;
 
     fn agent(authority: &Authority) -> io::Result<Bundle> {
@@ -293,6 +401,59 @@ mod tests {
             ..agent(&Authority::generate()?)?
         };
         assert!(!connects(&foreign, &master).await?);
+        Ok(())
+    }
+
+    /// The CA before a rotation and at each of its stages.
+    fn stages(old: Authority) -> io::Result<[Authority; 4]> {
+        let announced = old.announce(old.rotation.generation + 1, 0)?;
+        let signing = announced.at_stage(announced.rotation.advanced(), "")?;
+        let new = signing.at_stage(signing.rotation.advanced(), "")?;
+        Ok([old, announced, signing, new])
+    }
+
+    #[tokio::test]
+    async fn adjacent_stages_connect() -> io::Result<()> {
+        for pair in stages(Authority::generate()?)?.windows(2) {
+            let restored = Authority::from_pem(&pair[1].to_pem())?;
+            let (earlier, later) = (pair[0].master_bundle()?, restored.master_bundle()?);
+            assert!(connects(&earlier, &later).await? && connects(&later, &earlier).await?);
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn member_outlasts_rotations() -> io::Result<()> {
+        let mut authority = Authority::generate()?;
+        let host = agent(&authority)?;
+        for _ in 1..MAX_AUTHORITIES {
+            [_, _, _, authority] = stages(authority)?;
+            assert!(connects(&host, &authority.master_bundle()?).await?);
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn retired_key_is_refused() -> io::Result<()> {
+        let [old, _, _, new] = stages(Authority::generate()?)?;
+        let (removed, master, host) = (old.master_bundle()?, new.master_bundle()?, agent(&old)?);
+        let user = Subject {
+            user: "u1".to_owned(),
+            ..Subject::default()
+        };
+        assert!(connects(&vouch(&host, &user)?, &master).await?);
+        assert!(!connects(&vouch(&removed, &user)?, &master).await?);
+        assert!(!connects(&removed, &master).await?);
+        assert!(!connects(&agent(&new)?, &removed).await?);
+
+        let mut local = params("local user", now(), LOCAL_LIFETIME);
+        local.subject_alt_names = vec![uri(subject::local_uri(&user))?];
+        let leaf = sign(&local, &public_key(&removed.key)?, AUTHORITY_NAME, &old.key)?;
+        let not_from_host = Bundle {
+            certificate: leaf + &host.issuer,
+            ..removed
+        };
+        assert!(!connects(&not_from_host, &master).await?);
         Ok(())
     }
 

@@ -74,7 +74,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
             (Daemon(&[Master]), Refusals)
         }
         ("mete.agent.v1.AgentService", "Link") => (Daemon(&[Agent, Master]), Refusals),
-        (ACCESS, "Review") => (Daemon(&[Agent, Framework]), Refusals),
+        (ACCESS, "Review" | "ConfirmRotation") => (Daemon(&[Agent, Framework]), Refusals),
         (ACCESS, "ListBlocked") => (Daemon(&[Framework]), Refusals),
         (ADMIN, "CordonNode") => (Daemon(&[Framework]), All),
         ("mete.batch.v1.ExecutorService", "Attach") => (Task, Refusals),
@@ -109,8 +109,8 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         (ADMIN, "SetFramework" | "RescindOffers" | "CancelTicket")
         | (ADMIN, "DrainNode" | "RemoveNode") => (Cluster(Operator), All),
 
-        (ACCESS, "ListAccess") => (Cluster(Admin), Refusals),
-        (ACCESS, "ChangeAccess" | "GetAuthorityKey")
+        (ACCESS, "ListAccess" | "GetRotation") => (Cluster(Admin), Refusals),
+        (ACCESS, "ChangeAccess" | "RotateAuthority" | "GetAuthorityKey")
         | (ADMIN, "AddMaster" | "PromoteMaster" | "RemoveMaster" | "TransferLeadership")
         | (ACCOUNTING, "SetUsageRetention")
         | (ADMIN, "SaveSnapshot" | "SyncClock") => (Cluster(Admin), All),

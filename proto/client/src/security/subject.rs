@@ -7,6 +7,7 @@
 use std::ops::Range;
 
 use form_urlencoded::Serializer;
+use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
@@ -97,6 +98,20 @@ pub(super) fn read(chain: &[CertificateDer<'_>]) -> Option<(Subject, Range<u64>)
         },
         valid,
     ))
+}
+
+/// Whether the key in `issuer` signed `leaf`.
+pub(super) fn is_signed_by(leaf: &CertificateDer<'_>, issuer: &CertificateDer<'_>) -> bool {
+    let (Ok((_, leaf)), Ok((_, issuer))) = (
+        X509Certificate::from_der(leaf),
+        X509Certificate::from_der(issuer),
+    ) else {
+        return false;
+    };
+    let key: &[u8] = &issuer.public_key().subject_public_key.data;
+    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key)
+        .verify(leaf.tbs_certificate.as_ref(), &leaf.signature_value.data)
+        .is_ok()
 }
 
 #[cfg(test)]

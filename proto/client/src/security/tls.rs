@@ -18,8 +18,9 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::rotation::RotationExt as _;
 use super::subject;
-use super::wire::Bundle;
+use super::wire::{Bundle, MemberKind};
 
 #[expect(
     deprecated,
@@ -39,18 +40,17 @@ fn key(pem: &str) -> io::Result<PrivateKeyDer<'static>> {
         .map_err(|_| io::Error::other("the private key is missing or damaged"))
 }
 
-fn roots(bundle: &Bundle) -> io::Result<RootCertStore> {
+fn roots(pem: &str) -> io::Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
-    match roots.add_parsable_certificates(certificates(&bundle.authority)?) {
-        (1, 0) => Ok(roots),
+    match roots.add_parsable_certificates(certificates(pem)?) {
+        (1.., 0) => Ok(roots),
         _ => Err(io::Error::other("the CA certificate is missing or damaged")),
     }
 }
 
-pub(super) fn check_pair(certificate: &str, private_key: &str) -> io::Result<()> {
-    let pair = CertifiedKey::from_der(certificates(certificate)?, key(private_key)?, &provider());
-    pair.map(drop)
-        .map_err(|_| io::Error::other("the key does not belong to the certificate"))
+pub(super) fn is_pair(certificate: &str, private_key: &str) -> bool {
+    let pair = certificates(certificate).ok().zip(key(private_key).ok());
+    pair.is_some_and(|(chain, key)| CertifiedKey::from_der(chain, key, &provider()).is_ok())
 }
 
 /// A client that presents the bundle's certificate, if it has one.
@@ -58,7 +58,7 @@ pub(super) fn connector(bundle: &Bundle) -> io::Result<TlsConnector> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
-        .with_root_certificates(roots(bundle)?);
+        .with_root_certificates(roots(&bundle.authority)?);
     let mut config = if bundle.certificate.is_empty() {
         builder.with_no_client_auth()
     } else {
@@ -71,13 +71,26 @@ pub(super) fn connector(bundle: &Bundle) -> io::Result<TlsConnector> {
 }
 
 pub(super) fn acceptor(bundle: &Bundle) -> io::Result<TlsAcceptor> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots(bundle)?.into(), provider());
-    let verifier = AnyTime(verifier.build().map_err(io::Error::other)?);
+    let rotation = bundle.rotation.clone().unwrap_or_default();
+    let verifier = |authorities: &[String]| -> io::Result<Arc<dyn ClientCertVerifier>> {
+        let roots = match authorities {
+            [] => roots(&bundle.authority)?,
+            all => roots(&all.concat())?,
+        };
+        WebPkiClientVerifier::builder_with_provider(roots.into(), provider())
+            .build()
+            .map_err(io::Error::other)
+    };
+    let verifier = AnyTime {
+        trusted: verifier(rotation.trusted())?,
+        with_retired: verifier(&rotation.authorities)?,
+    };
+    let chain = bundle.certificate.clone() + &rotation.chain();
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(io::Error::other)?
         .with_client_cert_verifier(Arc::new(verifier))
-        .with_single_cert(certificates(&bundle.certificate)?, key(&bundle.key)?)
+        .with_single_cert(certificates(&chain)?, key(&bundle.key)?)
         .map_err(io::Error::other)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.send_tls13_tickets = 0;
@@ -87,7 +100,10 @@ pub(super) fn acceptor(bundle: &Bundle) -> io::Result<TlsAcceptor> {
 /// Verifies a chain as of the start of its validity, and admits clients without one. The guard
 /// refuses both with a reason, except to renew and to join.
 #[derive(Debug)]
-struct AnyTime(Arc<dyn ClientCertVerifier>);
+struct AnyTime {
+    trusted: Arc<dyn ClientCertVerifier>,
+    with_retired: Arc<dyn ClientCertVerifier>,
+}
 
 impl ClientCertVerifier for AnyTime {
     fn client_auth_mandatory(&self) -> bool {
@@ -95,7 +111,7 @@ impl ClientCertVerifier for AnyTime {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.root_hint_subjects()
+        self.trusted.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -105,9 +121,20 @@ impl ClientCertVerifier for AnyTime {
         _now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let chain = [std::slice::from_ref(leaf), issuers].concat();
-        let (_, valid) = subject::read(&chain).ok_or(CertificateError::BadEncoding)?;
+        let (client, valid) = subject::read(&chain).ok_or(CertificateError::BadEncoding)?;
         let start = UnixTime::since_unix_epoch(Duration::from_secs(valid.start));
-        self.0.verify_client_cert(leaf, issuers, start)
+        self.trusted
+            .verify_client_cert(leaf, issuers, start)
+            .or_else(|error| {
+                // A retired CA proves nothing. But the guard also checks that a member's key is
+                // enrolled, so it suffices that this key signed the handshake or the leaf.
+                let is_member = client.kind() != MemberKind::Master
+                    && issuers.iter().all(|it| subject::is_signed_by(leaf, it));
+                if !is_member {
+                    return Err(error);
+                }
+                self.with_retired.verify_client_cert(leaf, issuers, start)
+            })
     }
 
     fn verify_tls12_signature(
@@ -116,7 +143,8 @@ impl ClientCertVerifier for AnyTime {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, certificate, signed)
+        self.trusted
+            .verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -125,10 +153,11 @@ impl ClientCertVerifier for AnyTime {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, certificate, signed)
+        self.trusted
+            .verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.trusted.supported_verify_schemes()
     }
 }
