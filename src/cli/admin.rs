@@ -10,6 +10,7 @@ use mete_cli::confirm::confirm;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
 use mete_cli::masters::{footer, name, raft, warnings};
+use mete_cli::membership;
 use mete_cli::output::{Listing, Table, View, note, view};
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::{
@@ -76,8 +77,8 @@ pub enum Raft {
     /// Transfer leadership to another voter
     Transfer {
         /// The new leader, such as m2; defaults to any up-to-date voter
-        #[arg(long, value_name = "MASTER", value_parser = values::master)]
-        to: Option<u64>,
+        #[arg(long, value_name = "MASTER", value_parser = values::some_text)]
+        to: Option<String>,
     },
 }
 
@@ -91,14 +92,14 @@ pub enum Member {
     /// Promote a learner to voter when it has caught up
     Promote {
         /// The learner, such as m4
-        #[arg(value_name = "MASTER", value_parser = values::master)]
-        master: u64,
+        #[arg(value_name = "MASTER", value_parser = values::some_text)]
+        master: String,
     },
     /// Remove a master permanently; refused if the rest would lose quorum
     Rm {
-        /// The master, such as m2
-        #[arg(value_name = "MASTER", value_parser = values::master)]
-        master: u64,
+        /// The master: its host name, its address, or its number such as m2
+        #[arg(value_name = "MASTER", value_parser = values::some_text)]
+        master: String,
     },
 }
 
@@ -112,8 +113,8 @@ pub struct MemberAdd {
     #[arg(long)]
     pub learner: bool,
     /// Remove this master in the same step that makes the new one a voter
-    #[arg(long, value_name = "MASTER", value_parser = values::master)]
-    pub replaces: Option<u64>,
+    #[arg(long, value_name = "MASTER", value_parser = values::some_text)]
+    pub replaces: Option<String>,
 }
 
 /// Runs the subcommand.
@@ -129,8 +130,8 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
         }
         Command::Raft(Raft::Transfer { to }) => transfer(&client()?, to).await,
         Command::Member(Member::Add(add)) => add_member(&client()?, add).await,
-        Command::Member(Member::Promote { master }) => promote(&client()?, master).await,
-        Command::Member(Member::Rm { master }) => remove(&client()?, master).await,
+        Command::Member(Member::Promote { master }) => promote(&client()?, &master).await,
+        Command::Member(Member::Rm { master }) => remove(&client()?, &master).await,
         // Boxed: a whole state passes through it. Not all of it needs a cluster.
         Command::Snapshot(command) => Box::pin(snapshot::run(globals, command)).await,
         Command::Clock(clock::Command::Sync) => clock::sync(&client()?).await,
@@ -164,8 +165,12 @@ view! {
     }
 }
 
-async fn transfer(client: &Client, to: Option<u64>) -> Outcome {
-    let (to, dry_run) = (to.unwrap_or(0), client.globals.dry_run);
+async fn transfer(client: &Client, to: Option<String>) -> Outcome {
+    let to = match to {
+        Some(text) => membership::find(&client.cluster, &text).await?,
+        None => 0,
+    };
+    let dry_run = client.globals.dry_run;
     let request = TransferLeadershipRequest { to, dry_run };
     let call = |channel| async move { admin(channel).transfer_leadership(request).await };
     let to = client.cluster.call(call).await?.to;
@@ -178,7 +183,8 @@ async fn add_member(client: &Client, add: MemberAdd) -> Outcome {
     let request = AddMasterRequest {
         address: add.address,
         learner: add.learner,
-        replaces: add.replaces.unwrap_or(0),
+        replaces: membership::to_replace(&client.cluster, add.replaces.as_deref(), &client.globals)
+            .await?,
         dry_run: client.globals.dry_run,
     };
     let call = |channel| async { admin(channel).add_master(request.clone()).await };
@@ -197,13 +203,15 @@ async fn add_member(client: &Client, add: MemberAdd) -> Outcome {
     note(&format!(
         "                      mete master start --state-dir DIR --listen {address}"
     ));
+    membership::note_kept_key(request.replaces);
     if !request.learner {
         note("it becomes a voter when it has caught up; see mete admin raft status");
     }
     Ok(())
 }
 
-async fn promote(client: &Client, id: u64) -> Outcome {
+async fn promote(client: &Client, master: &str) -> Outcome {
+    let id = membership::find(&client.cluster, master).await?;
     let dry_run = client.globals.dry_run;
     let request = PromoteMasterRequest { id, dry_run };
     let call = |channel| async move { admin(channel).promote_master(request).await };
@@ -217,8 +225,10 @@ fn promotion_text(id: u64, dry_run: bool) -> String {
     format!("{} {verb} a voter when it has caught up", name(id))
 }
 
-async fn remove(client: &Client, id: u64) -> Outcome {
-    let (raft, name) = (raft(client).await?, name(id));
+async fn remove(client: &Client, master: &str) -> Outcome {
+    let raft = raft(client).await?;
+    let id = membership::resolve(&raft, master)?;
+    let name = name(id);
     let Some(master) = raft.masters.iter().find(|master| master.id == id) else {
         let detail = format!("master {name} is not a member of this cluster");
         let error = CliError::new(Code::NotFound, detail);
@@ -232,21 +242,26 @@ async fn remove(client: &Client, id: u64) -> Outcome {
     // Do a dry run first, so that the user is not asked to confirm a call that would fail.
     send(true).await?;
     let what = format!(
-        "master {name} at {} will be removed permanently; its number is never reused",
-        master.address,
+        "master {} will be removed permanently; its number is never reused",
+        membership::describe(master)
     );
-    confirm(client, &[what])?;
+    let mut plan = vec![what];
+    plan.extend(membership::wrong_choice(&raft, id));
+    confirm(client, &plan)?;
     let dry_run = client.globals.dry_run;
     let revision = send(dry_run).await?.revision;
     let word = client.word("is being", "would be");
     let text = format!("master {name} {word} removed from the cluster");
-    MasterNamedView::new(id, dry_run).print_as("MasterRemoved", &client.style, revision, &text)
+    MasterNamedView::new(id, dry_run).print_as("MasterRemoved", &client.style, revision, &text)?;
+    membership::note_kept_key(id);
+    Ok(())
 }
 
 view! {
     struct MasterView(master: &Master, raft: &GetRaftResponse) as "MasterList" {
         id: u64,
         address: Option<String>,
+        host: Option<String>,
         role: String,
         term: u64,
         applied: u64,
@@ -305,6 +320,7 @@ pub fn listing(raft: &GetRaftResponse) -> Listing {
             tenths.map_or_else(String::new, |it| format!("{}.{} ms", it / 10, it % 10))
         })
         .column("VERSION", |master| &master.version)
+        .column("HOST", |master| &master.host)
         .column("ADDRESS", |master| &master.address)
         .footer(footer(raft))
         .finish(None);

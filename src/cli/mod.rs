@@ -418,7 +418,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
             .map(done),
         Command::Access(command) => Box::pin(access::run(&client()?, command)).await.map(done),
         Command::Token(command) => Box::pin(token::run(&client()?, command)).await.map(done),
-        Command::Join(flags) => Box::pin(join::run(flags, &globals.style())).await.map(done),
+        Command::Join(flags) => Box::pin(join::run(flags, globals)).await.map(done),
         Command::Login(command) => Box::pin(login::run(command)).await.map(done),
         Command::Admin(command) => admin::run(globals, command).await.map(done),
         Command::Batch(command) => jobs(globals, command).await,
@@ -442,7 +442,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Demo(flags) => Box::pin(demo::run(flags, mete_ui::start_embedded))
             .await
             .map(done),
-        Command::Master(flags) => master::run(flags, &globals.style()).await.map(done),
+        Command::Master(flags) => Box::pin(master::run(flags, globals)).await.map(done),
         Command::Agent(agent::Command::Start(flags)) => {
             let settings = load(&flags, globals)?.settings;
             daemon::supervised(

@@ -9,7 +9,8 @@ use clap::ValueHint::{DirPath, FilePath};
 use mete_broker::security::directory;
 use mete_broker::store::SledStore;
 use mete_cli::error::{CliError, Outcome};
-use mete_cli::output::{Style, View, note, stderr, view};
+use mete_cli::globals::Globals;
+use mete_cli::output::{View, note, stderr, view};
 use mete_cli::text_file;
 use mete_client::security::join::Invitation;
 use mete_client::security::rights::{KINDS, kind_word};
@@ -50,9 +51,9 @@ pub struct Join {
     /// For a master: the address at which others reach it [default: this machine's, port 7443]
     #[arg(long, value_name = "HOST:PORT", value_parser = values::host_port)]
     pub advertise: Option<String>,
-    /// For a master: the master that it replaces
-    #[arg(long, value_name = "MASTER", value_parser = values::master)]
-    pub replaces: Option<u64>,
+    /// For a master: the master that it replaces, by host name, address or number
+    #[arg(long, value_name = "MASTER", value_parser = values::some_text)]
+    pub replaces: Option<String>,
     /// Then run the master, agent, login host or batch framework in the foreground
     #[arg(long)]
     pub start: bool,
@@ -66,7 +67,7 @@ view! {
 }
 
 /// Runs the command.
-pub async fn run(flags: Join, style: &Style) -> Outcome {
+pub async fn run(flags: Join, globals: &Globals) -> Outcome {
     let usage = |text: &str| CliError::new(Code::Usage, text);
     let text = flags
         .token_file
@@ -120,7 +121,7 @@ pub async fn run(flags: Join, style: &Style) -> Outcome {
         .or(configured)
         .unwrap_or_else(host);
     let credentials = if kind == MemberKind::Master {
-        join_master(&invitation, &name, &home, &flags).await?
+        join_master(&invitation, &name, &home, &flags, globals).await?
     } else {
         Box::pin(join_member(&invitation, &name, &home)).await?
     };
@@ -130,7 +131,7 @@ pub async fn run(flags: Join, style: &Style) -> Outcome {
         home.display().to_string(),
     );
     let text = format!("joined as {member}; the credentials are in {shown}");
-    JoinedView::new(member, &shown, credentials.masters()).print(style, None, &text)?;
+    JoinedView::new(member, &shown, credentials.masters()).print(&globals.style(), None, &text)?;
     match daemon {
         Some(daemon) if flags.start => return Err(start(daemon, &home, &flags.flags)),
         Some(daemon) if has_unit(daemon, &home) => {
@@ -180,6 +181,7 @@ async fn join_master(
     name: &str,
     home: &Path,
     flags: &Join,
+    globals: &Globals,
 ) -> Outcome<Credentials> {
     let has_store = SledStore::exists(home).map_err(|error| master::from_run(&error.into()))?;
     if has_store && Credentials::of_daemon(home).is_none() {
@@ -195,14 +197,17 @@ async fn join_master(
             .await
             .address;
         directory::save_address(home, &address).map_err(secure::failed(home))?;
+        directory::save_host(home, name).map_err(secure::failed(home))?;
         Credentials::set_for_process(Some(credentials.clone()));
         let request = AddMasterRequest {
             address,
-            replaces: flags.replaces.unwrap_or(0),
             ..AddMasterRequest::default()
         };
-        let (node, cluster) = master::request_membership(masters, request).await?;
+        let (node, cluster) =
+            master::request_membership(masters, request, flags.replaces.as_deref(), globals)
+                .await?;
         master::prepare(home, cluster, node)?;
+        note(&format!("host {name} is master number {node}"));
     }
     Ok(credentials)
 }

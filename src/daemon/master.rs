@@ -11,8 +11,10 @@ use mete_broker::error::RunError;
 use mete_broker::server::Listeners;
 use mete_cli::client::{Cluster, admin};
 use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::membership;
 use mete_cli::output::view::Ordered;
-use mete_cli::output::{Style, View, note, view};
+use mete_cli::output::{View, note, view};
 use mete_cli::signals::stop_signal;
 use mete_model::Code;
 use mete_proto::admin::v1::AddMasterRequest;
@@ -78,15 +80,15 @@ pub struct MasterInit {
     #[arg(long, requires = "join")]
     pub learner: bool,
     /// The master that this one replaces
-    #[arg(long, value_name = "MASTER", value_parser = values::master, requires = "join")]
-    pub replaces: Option<u64>,
+    #[arg(long, value_name = "MASTER", value_parser = values::some_text, requires = "join")]
+    pub replaces: Option<String>,
 }
 
 /// `mete master …`.
 ///
 /// # Errors
 /// The master cannot be initialized or started.
-pub async fn run(flags: Command, style: &Style) -> Outcome {
+pub async fn run(flags: Command, globals: &Globals) -> Outcome {
     match flags {
         Command::Init(flags) => {
             let directory = state_directory(flags.state_dir.as_deref())?;
@@ -94,7 +96,7 @@ pub async fn run(flags: Command, style: &Style) -> Outcome {
                 mete_client::security::files::create_traversable(&directory)
                     .map_err(secure::failed(&directory))?;
             }
-            init(&directory, init_mode(flags)?, style).await
+            init(&directory, init_mode(flags)?, globals).await
         }
         Command::Start(flags) => {
             let settings = secure::prepare_start(load_local(&flags)?)?;
@@ -105,9 +107,11 @@ pub async fn run(flags: Command, style: &Style) -> Outcome {
             )
             .await
         }
-        Command::Secure(flags) => {
-            secure::convert(&state_directory(flags.state_dir.as_deref())?, &flags, style)
-        }
+        Command::Secure(flags) => secure::convert(
+            &state_directory(flags.state_dir.as_deref())?,
+            &flags,
+            &globals.style(),
+        ),
     }
 }
 
@@ -196,7 +200,7 @@ pub enum InitMode {
         /// Join as a non-voting member.
         learner: bool,
         /// The master that this one replaces.
-        replaces: Option<u64>,
+        replaces: Option<String>,
     },
 }
 
@@ -204,7 +208,7 @@ pub enum InitMode {
 ///
 /// # Errors
 /// `STATE_DIRECTORY` if the directory is not empty, or the cluster's error for a rejected join.
-pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outcome {
+pub async fn init(directory: &Path, init_mode: InitMode, globals: &Globals) -> Outcome {
     super::make_directory(directory)?;
     let shown = directory.display().to_string();
     let (mut tokens, mut commands) = (Ordered::default(), String::new());
@@ -238,18 +242,22 @@ pub async fn init(directory: &Path, init_mode: InitMode, style: &Style) -> Outco
             let request = AddMasterRequest {
                 address: advertise.clone(),
                 learner,
-                replaces: replaces.unwrap_or(0),
-                dry_run: false,
+                ..AddMasterRequest::default()
             };
             // A secure cluster must refuse this: only `mete join` brings its CA.
             mete_client::security::Credentials::set_for_process(None);
-            let (node, cluster) = request_membership(vec![at], request).await?;
+            let (node, cluster) =
+                request_membership(vec![at], request, replaces.as_deref(), globals).await?;
             prepare(directory, cluster, node)?;
             let text = format!("{shown} is ready for master m{node} at {advertise}");
             (node, cluster, text, Vec::new())
         }
     };
-    FoundedView::new(&shown, node, cluster.to_string(), tokens).print(style, None, &text)?;
+    FoundedView::new(&shown, node, cluster.to_string(), tokens).print(
+        &globals.style(),
+        None,
+        &text,
+    )?;
     for line in notes {
         note(&line);
     }
@@ -323,15 +331,19 @@ pub(super) fn prepare(directory: &Path, cluster: Uuid, node: u64) -> Outcome {
 /// Asks a running cluster to add this master. Returns the master's id and the cluster's.
 pub(super) async fn request_membership(
     masters: Vec<String>,
-    request: AddMasterRequest,
+    mut request: AddMasterRequest,
+    replaces: Option<&str>,
+    globals: &Globals,
 ) -> Outcome<(u64, Uuid)> {
     let cluster = Cluster::new(masters, JOIN_TIMEOUT);
+    request.replaces = membership::to_replace(&cluster, replaces, globals).await?;
     let call = |channel| async { admin(channel).add_master(request.clone()).await };
     let answer = cluster.call(call).await?;
     let id = answer.cluster_id.parse().map_err(|_| {
         let message = format!("'{}' is not a valid cluster id", answer.cluster_id);
         CliError::new(Code::Internal, message)
     })?;
+    membership::note_kept_key(request.replaces);
     Ok((answer.id, id))
 }
 

@@ -18,6 +18,7 @@ use crate::master::Master;
 use crate::reconfiguration::Quorum;
 use crate::replica::{MaintenanceFailure, Role};
 use crate::request::{KnownLeader, Refusal};
+use crate::security::records::host_key;
 
 /// Maximum number of nodes named in warnings.
 const MAX_NAMED: usize = 5;
@@ -404,6 +405,9 @@ fn masters(master: &Master) -> wire::GetRaftResponse {
         let health = master.health_of(id);
         wire::Master {
             id,
+            host: master.read_state(|state| {
+                String::from_utf8_lossy(state.access(&host_key(id))).into_owned()
+            }),
             address: address_of(id, master, record),
             role: role_of(id, master, record).to_owned(),
             term: status.term,

@@ -153,6 +153,7 @@ impl AccessService for Access {
         Ok(Response::new(wire::WhoAmIResponse {
             generation: registry.authority().rotation().generation,
             confirmed_generation: confirmed.unwrap_or(0),
+            host: registry.host.clone(),
             rights: caller.rights().map(Arc::unwrap_or_clone),
             masters: masters(&self.handle),
         }))

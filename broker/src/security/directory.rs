@@ -12,6 +12,7 @@ use prost::Message as _;
 
 const INITIAL_TOKENS: &str = "initial-tokens";
 const ADDRESS: &str = "advertise";
+const HOST: &str = "host";
 const INITIAL_LIFETIME: Duration = Duration::from_hours(24);
 
 /// The CA in a master's state directory, if there is one.
@@ -79,6 +80,18 @@ pub fn address(state_directory: &Path) -> Option<String> {
             .trim()
             .to_owned(),
     )
+}
+
+/// Remembers the name that the master joined with.
+pub fn save_host(state_directory: &Path, name: &str) -> io::Result<()> {
+    write(state_directory, HOST, name.as_bytes())
+}
+
+/// That name, or else the machine's.
+pub(super) fn host(state_directory: &Path) -> String {
+    let name = read(state_directory, HOST)
+        .unwrap_or_else(|| rustix::system::uname().nodename().to_bytes().to_vec());
+    String::from_utf8_lossy(&name).trim().to_owned()
 }
 
 fn write(state_directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {

@@ -14,7 +14,7 @@ use mete_model::Code;
 use super::records::AUTHORITY;
 use super::registry::Registry;
 use super::review::FromState;
-use super::{directory, rotation};
+use super::{directory, host_names, rotation};
 use crate::error::RunError;
 use crate::handle::Handle;
 
@@ -115,6 +115,7 @@ impl Host {
         };
         tokio::select! {
             never = following => never,
+            never = Box::pin(host_names::record(&self.registry)) => never,
             never = Box::pin(rotation::run(&self.registry)) => never,
             never = self.socket.keep_published(&self.credentials) => never,
             never = self.socket.serve(&self.credentials, Arc::new(vouch)) => never,

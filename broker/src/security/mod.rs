@@ -4,6 +4,7 @@ pub mod directory;
 pub(crate) mod edits;
 pub(crate) mod frameworks;
 pub(crate) mod host;
+mod host_names;
 pub mod identity;
 pub(crate) mod objects;
 pub mod records;

@@ -20,6 +20,11 @@ pub(crate) fn member_key(kind: MemberKind, name: &str) -> String {
     mete_state::access::member_key(kind_word(kind), name)
 }
 
+/// The record of a master's host name.
+pub(crate) fn host_key(master: u64) -> String {
+    format!("master-host/{master}")
+}
+
 pub(crate) fn token_key(id: &str) -> String {
     format!("{TOKENS}{id}")
 }

@@ -28,6 +28,7 @@ pub(crate) struct Registry {
     pub(crate) credentials: Credentials,
     /// Held while the CA changes.
     pub(super) rotating: tokio::sync::Mutex<()>,
+    pub(crate) host: String,
     directory: PathBuf,
     pub(super) handle: Handle,
     writing: tokio::sync::Mutex<()>,
@@ -40,6 +41,7 @@ impl Registry {
             credentials: Credentials::in_directory(directory),
             rotating: tokio::sync::Mutex::default(),
             directory: directory.to_owned(),
+            host: directory::host(directory),
             handle,
             writing: tokio::sync::Mutex::default(),
         }

@@ -113,7 +113,7 @@ fn prompt_for_name(client: &Client, name: &str) -> Outcome {
 }
 
 /// Prompts for `word`. Returns `refused` if stdin is not a terminal.
-fn prompt(word: &str, refused: CliError) -> Outcome {
+pub(crate) fn prompt(word: &str, refused: CliError) -> Outcome {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
         return Err(refused);

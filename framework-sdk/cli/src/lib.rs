@@ -14,6 +14,7 @@ pub mod health;
 pub mod jobs;
 pub mod logs;
 pub mod masters;
+pub mod membership;
 pub mod nodes;
 pub mod objects;
 pub mod output;

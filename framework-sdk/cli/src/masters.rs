@@ -25,8 +25,12 @@ pub const CONTACT_TIMEOUT_MS: u64 = 3_000;
 /// # Errors
 /// No master answers.
 pub async fn raft(client: &Client) -> Outcome<GetRaftResponse> {
+    raft_of(&client.cluster).await
+}
+
+pub(crate) async fn raft_of(cluster: &Cluster) -> Outcome<GetRaftResponse> {
     let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
-    let answer = client.cluster.read(call).await?;
+    let answer = cluster.read(call).await?;
     if answer.leader == answer.answered_by {
         return Ok(answer);
     }

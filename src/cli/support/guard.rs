@@ -62,13 +62,13 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (CHANGE, &[
         "batch hold", "batch release", "batch signal", "batch set", "batch session start",
         "node deactivate", "node reactivate", "framework set", "offer rescind",
-        "ticket cancel", "quota set", "admin raft transfer", "admin member add",
+        "ticket cancel", "quota set", "admin raft transfer",
         "admin member promote", "access grant", "access revoke", "token rm", "admin prepare-secure",
     ]),
     (CHANGE | YES, &[
         "batch cancel", "batch requeue", "batch session stop", "node rm", "framework rm",
         "task kill", "quota apply", "quota rm", "admin member rm", "access rm", "usage retention",
-        "access rotate-ca",
+        "access rotate-ca", "admin member add",
         "admin clock sync",
     ]),
     (CHANGE | PROGRESS, &["run", "submit", "batch run", "batch submit", "node drain"]),
@@ -87,10 +87,8 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     ]),
     (CLIENT | OUTPUT | ROWS, &["kube check"]),
     (MASTER | CONTEXT | OUTPUT, &["kube manifests"]),
-    (OUTPUT, &[
-        "master init", "node capture", "admin snapshot restore", "bench",
-        "master secure", "join",
-    ]),
+    (OUTPUT, &["node capture", "admin snapshot restore", "bench", "master secure"]),
+    (OUTPUT | YES, &["master init", "join"]),
     (OUTPUT | PROGRESS | ROWS, &["framework test"]),
     (OUTPUT | PROGRESS, &["simulate"]),
     (READ_ONLY, &["config default", "completion"]),
