@@ -19,6 +19,7 @@ mod access;
 mod conditions;
 mod costs;
 mod details;
+mod failed_starts;
 mod gangs;
 mod names;
 mod sessions;

@@ -2,6 +2,7 @@
 
 mod accounting;
 mod clones;
+mod failed_starts;
 mod logging;
 mod lost_nodes;
 mod maintenance;

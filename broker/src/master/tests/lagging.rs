@@ -1,7 +1,8 @@
 //! A framework that stops reading its stream while its agents disconnect and return.
 
-use mete_model::TaskPhase;
+use mete_model::{Span, TaskPhase};
 use mete_proto::framework::v1::{self as wire, event};
+use mete_state::Command;
 
 use super::world::*;
 use crate::event::Event;
@@ -84,6 +85,40 @@ fn missed_condition_is_resent_after_drain() {
         })
         .sum();
     assert_eq!(runs, 1, "with the condition of its agent");
+}
+
+#[test]
+fn drain_cancellation_is_resent() {
+    let victims = |events: Vec<wire::Event>| -> Vec<usize> {
+        let notices = events.into_iter().filter_map(|it| match it.event {
+            Some(event::Event::Reclaim(notice)) => Some(notice.runs.len()),
+            _ => None,
+        });
+        notices.collect()
+    };
+    let mut world = World::new();
+    let (agent, framework) = world.running();
+    let (agent, actor) = (world.id_of(&agent), "ops".to_owned());
+    let (within, kill_grace) = (Span::minutes(1), Span::seconds(1));
+    let drain = Command::DrainAgent {
+        agent,
+        within,
+        kill_grace,
+        actor: actor.clone(),
+    };
+    world.operate(drain).unwrap();
+    assert_eq!(victims(framework.receive()), [1]);
+    assert!(
+        framework
+            .outbox
+            .put(|it| it.push_durable(filler(), None).queued)
+    );
+    world.operate(Command::EndDrain { agent, actor }).unwrap();
+    assert!(victims(framework.receive()).is_empty(), "there was no room");
+
+    assert_eq!(victims(drained(&mut world, &framework)), [0]);
+    let resumed = world.try_resume("f", &["a"], framework.incarnation, 0);
+    assert_eq!(victims(resumed.unwrap().receive()), [0]);
 }
 
 #[test]

@@ -328,6 +328,20 @@ fn warns_before_limit_and_eviction() {
 }
 
 #[test]
+fn sparing_cancels_warning() {
+    let (mut queue, name) = warned_job(60_000);
+    let runs = [start(&mut queue, &name).expect("a run")];
+    let ticket = "t-1".parse().expect("an id");
+    queue.update(&began(&runs[0]), NOW);
+    queue.evicted_at(&runs, Timestamp(10_000), "ticket t-1", NOW);
+    queue.spare_others(ticket, &runs);
+    assert_eq!(queue.tick(NOW), Some(Timestamp(8_000)));
+    queue.spare_others(ticket, &[]);
+    queue.tick(Timestamp(9_000));
+    assert_eq!(queue.take_signals(), []);
+}
+
+#[test]
 fn new_limit_keeps_eviction_warning() {
     let (mut queue, name) = warned_job(60_000);
     let runs = [start(&mut queue, &name).expect("a run")];

@@ -1,0 +1,114 @@
+//! Where and how often an element is tried after it has failed.
+
+use mete_sdk::model::MilliCpu;
+use mete_sdk::model::details::ExecFailure;
+
+use super::*;
+use crate::allocation::inventory::Node;
+
+/// A queue with one job, and a node for each letter.
+fn cluster(nodes: &str, spec: wire::JobSpec) -> (Queue, String) {
+    let (mut queue, name) = queue_for(wire::JobSpec {
+        shape: cpu_shape(1000),
+        ..spec
+    });
+    let node = |name: char| Node {
+        name: name.into(),
+        total: Resources {
+            cpu: MilliCpu(1000),
+            ..Resources::default()
+        },
+        ..Node::default()
+    };
+    queue.set_nodes(nodes.chars().map(node).collect());
+    (queue, name)
+}
+
+fn not_started(run: &RunId, cause: ExecFailure) -> ExtendedUpdate {
+    let mut update = ended(run, TaskPhase::Failed, Some(Code::ExecFailed), None);
+    update.details.exec_failure = Some(cause);
+    update
+}
+
+/// Offers the idle nodes each second for 100 s. Returns the node of each attempt.
+fn attempts(
+    (queue, name): &mut (Queue, String),
+    idle: &str,
+    end: impl Fn(&RunId, char) -> ExtendedUpdate,
+) -> String {
+    let mut nodes = String::new();
+    for now in (1..=100).map(|it| Timestamp(it * 1000)) {
+        queue.tick(now);
+        for node in idle.chars() {
+            let placement = || Attempt {
+                node: node.into(),
+                ..Attempt::default()
+            };
+            while let Some(start) = queue.start_next(name, placement()) {
+                nodes.push(node);
+                queue.update(&end(&start.run, node), now);
+            }
+        }
+    }
+    nodes
+}
+
+#[test]
+fn attempts_are_bounded() {
+    use ExecFailure::{NotFound, Setup, UnknownUser};
+    use wire::JobState::{Failed, Pending};
+    for (nodes, idle, cause, expected, end) in [
+        ("a", "a", Setup, "a", Failed),
+        ("abcde", "abcde", Setup, "abc", Failed),
+        ("a", "a", UnknownUser, "aaaaaa", Failed),
+        ("ab", "a", NotFound, "aa", Failed),
+        ("ab", "a", Setup, "aa", Pending),
+    ] {
+        let mut job = cluster(nodes, spec("", 0));
+        let tried = attempts(&mut job, idle, |run, _| not_started(run, cause));
+        assert_eq!(
+            (tried.as_str(), state(&job.0, &job.1)),
+            (expected, end),
+            "{nodes} {cause:?}"
+        );
+    }
+}
+
+#[test]
+fn hopeless_array_fails() {
+    let mut job = cluster("abc", spec("1-2000", 0));
+    let tried = attempts(&mut job, "abc", |run, _| {
+        not_started(run, ExecFailure::Setup)
+    });
+    assert_eq!(state(&job.0, &job.1), wire::JobState::Failed);
+    assert!(tried.len() <= 6_000, "{}", tried.len());
+}
+
+#[test]
+fn no_requeue_moves_too() {
+    let ends = Some(wire::Ends {
+        no_requeue: true,
+        ..wire::Ends::default()
+    });
+    let mut job = cluster(
+        "ab",
+        wire::JobSpec {
+            ends,
+            ..spec("1-3", 0)
+        },
+    );
+    let tried = attempts(&mut job, "ab", |run, node| match node {
+        'a' => not_started(run, ExecFailure::Setup),
+        _ => finished(run),
+    });
+    assert_eq!(tried, "abbb");
+    assert_eq!(state(&job.0, &job.1), wire::JobState::Completed);
+}
+
+#[test]
+fn retries_prefer_new_nodes() {
+    for (nodes, expected) in [("abc", "abca"), ("a", "aaaa")] {
+        let mut job = cluster(nodes, spec("", 3));
+        assert_eq!(attempts(&mut job, nodes, |run, _| exited(run, 1)), expected);
+    }
+}
