@@ -5,6 +5,7 @@ mod arrivals;
 mod backfill;
 mod call_order;
 mod cleanup;
+mod clock;
 mod deposed;
 mod devices;
 mod divergence;

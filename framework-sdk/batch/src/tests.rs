@@ -16,6 +16,7 @@ use crate::queue::Queue;
 use crate::records;
 
 mod access;
+mod clock;
 mod conditions;
 mod costs;
 mod details;

@@ -7,7 +7,7 @@ DIRECTORY holds the input files and receives the fixtures; see docs/internals/co
 
 Needs unshare, ip, curl, tar and libfaketime. Everything runs in private namespaces, so the fixtures hold
 neither the host's name nor its boot ID, and no process outlives the script. The clock is set to
-2100: a master's clock never goes back, so no retention period or failover timeout in the fixtures
+2100: only an operator sets a clock back, so no retention period or failover timeout in the fixtures
 expires before then.
 """
 

@@ -10,6 +10,7 @@ mod monitoring;
 mod names;
 mod node_health;
 mod output;
+mod queue_lifetime;
 mod rolling_upgrade;
 
 use serde_json::Value;

@@ -61,8 +61,6 @@ fn removed_frameworks_and_roles_do_not_leak() {
     for cycle in 0..CYCLES {
         add_and_remove(&mut world, &agent, cycle);
         if cycle.is_multiple_of(100) {
-            // Their tombstones expire after 14 days.
-            world.clock_offset += Span::days(15).0;
             world.pass_alive(1000, &mut [&mut agent]);
         }
     }

@@ -46,6 +46,8 @@ fn new_leader_waits_for_frameworks() {
 #[test]
 fn framework_expires_after_reconnect_window() {
     let (mut world, framework) = disconnected();
+    // The outage does not count, so at most a few seconds of the timeout remain.
+    world.pass(TIMEOUT.0 - 1000);
     world.skip(10 * TIMEOUT.0);
     let mut world = world.restart();
     world.pass(14_900);

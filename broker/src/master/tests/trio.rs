@@ -65,6 +65,8 @@ pub(super) struct Trio {
     cut_off: BTreeSet<u64>,
     /// Drops `MsgTimeoutNow`, so that leadership transfers fail.
     refuses_transfers: bool,
+    /// How far each master's wall clock is ahead.
+    pub(super) clock_offsets: BTreeMap<u64, u64>,
 }
 
 impl Trio {
@@ -88,6 +90,7 @@ impl Trio {
             roles: 0,
             cut_off: BTreeSet::new(),
             refuses_transfers: false,
+            clock_offsets: BTreeMap::new(),
         };
         trio.until("one leads", |trio| trio.leader().is_some());
         trio
@@ -183,8 +186,9 @@ impl Trio {
         self.milliseconds += 20;
         let mut in_flight: Vec<(u64, u64, Event)> = Vec::new();
         for (node, member) in &mut self.masters {
+            let offset = self.clock_offsets.get(node).unwrap_or(&0);
             let turn = LoopInput {
-                now: Timestamp(1_700_000_000_000 + self.milliseconds),
+                now: Timestamp(1_700_000_000_000 + offset + self.milliseconds),
                 monotonic: Monotonic(self.milliseconds),
                 tick: true,
                 events: std::mem::take(&mut member.arrived),

@@ -6,6 +6,7 @@
 
 mod access;
 mod accounting;
+mod clock;
 mod details;
 mod directory;
 mod extras;
@@ -966,10 +967,12 @@ fn corpus_decodes_unchanged() {
         add("snapshot", "extras", &bytes, &dump_parts(&bytes));
         let bytes = written(&details::records());
         add("snapshot", "details", &bytes, &dump_parts(&bytes));
-        for (name, stamped) in sharing::samples() {
+        for (name, stamped) in sharing::samples().into_iter().chain(clock::samples()) {
             let bytes = encode_command(&stamped);
             add("log", name, &bytes, &dump_commands(&bytes));
         }
+        let bytes = written(&clock::records());
+        add("snapshot", "clock", &bytes, &dump_parts(&bytes));
         let bytes = written(&sharing::records());
         add("snapshot", "sharing", &bytes, &dump_parts(&bytes));
     }

@@ -342,3 +342,22 @@ fn crashing_tasks_keep_session_open() {
     }
     submit(&mut queue, &session, 1, 0);
 }
+
+#[test]
+fn unreachable_task_times_out() {
+    let (mut queue, job) = queue_for(wire::JobSpec {
+        reuse: 1,
+        time_limit_ms: 60_000,
+        ..spec("0", 0)
+    });
+    let session = queue.find(&job).expect("the job").spec.in_session.clone();
+    executors(&mut queue, &session, 1);
+    let (executor, _) = dispatch_one(&mut queue);
+    queue.set_unreachable(&executor, true);
+    for after in [0, 89_000] {
+        queue.tick(Timestamp(NOW.0 + after));
+        assert_eq!(state(&queue, &job), wire::JobState::Running);
+    }
+    queue.tick(Timestamp(NOW.0 + 90_000));
+    assert_eq!(state(&queue, &job), wire::JobState::NodeFail);
+}

@@ -54,3 +54,14 @@ fn policy_applies_without_stop_report() {
         }
     }
 }
+
+#[test]
+fn overdue_job_is_final() {
+    let (mut queue, name) = queue_with("", 0);
+    let run = start(&mut queue, &name).expect("it is ready");
+    queue.update(
+        &ended(&run, TaskPhase::Lost, Some(Code::TimeLimit), None),
+        NOW,
+    );
+    assert_eq!(state(&queue, &name), wire::JobState::NodeFail);
+}

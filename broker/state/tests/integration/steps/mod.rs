@@ -143,6 +143,8 @@ pub(crate) enum Step {
     /// Agent, and whether it ends.
     Drain(u8, bool),
     Tick,
+    /// Minutes, and whether it is an outage.
+    MoveClock(i8, bool),
     Wait(u8),
     Due,
     Repeat,
@@ -270,6 +272,7 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
         1 => (0..4_u8).prop_map(Step::CancelTicket),
         1 => (0..4_u8, any::<bool>()).prop_map(|(agent, ends)| Step::Drain(agent, ends)),
         8 => any_task().prop_map(Step::Resize),
+        1 => any::<(i8, bool)>().prop_map(|(by, outage)| Step::MoveClock(by, outage)),
         1 => Just(Step::Tick),
         1 => (0..8_u8).prop_map(Step::Wait),
         2 => Just(Step::Due),
@@ -428,6 +431,11 @@ fn operator_command(state: &State, step: &Step) -> Option<Command> {
         }),
         Step::RemoveMaster(node) => Command::RemoveMaster {
             node: u64::from(node),
+            actor,
+        },
+        Step::MoveClock(minutes, outage) => Command::MoveClock {
+            by: i64::from(minutes) * 60_000,
+            outage,
             actor,
         },
         Step::RaiseLevel(level) => Command::RaiseLevel {

@@ -1,0 +1,40 @@
+//! The stored forms of clock jumps and retained values.
+
+use mete_state::timeline::Timeline;
+
+use super::*;
+
+pub(super) fn samples() -> [(&'static str, Stamped); 2] {
+    let at = Timestamp(9);
+    let step = Command::MoveClock {
+        by: -5,
+        outage: true,
+        actor: "ops".to_owned(),
+    };
+    [
+        ("move-clock", step),
+        ("agent-timeout", Command::SetAgentTimeout(Span(3))),
+    ]
+    .map(|(name, command)| (name, Stamped { at, command }))
+}
+
+pub(super) fn records() -> Vec<Part> {
+    let timeline = Timeline {
+        outages: vec![Timestamp(1)..Timestamp(2), Timestamp(3)..Timestamp(4)],
+        skipped: Span(5),
+        agent_timeout: Span(6),
+    };
+    vec![
+        Part::Meta(Meta::default()),
+        Part::Timeline(timeline),
+        Part::Retained("batch".to_owned(), vec![7]),
+    ]
+}
+
+#[test]
+fn clock_round_trips() {
+    for (_, stamped) in samples() {
+        assert_eq!(decode_command(&encode_command(&stamped)).unwrap(), stamped);
+    }
+    assert_eq!(read(&written(&records())).unwrap(), records());
+}

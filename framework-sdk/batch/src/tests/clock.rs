@@ -1,0 +1,67 @@
+//! Tests of timers and history under wrong clocks.
+
+use mete_common::clock::Step;
+use mete_sdk::model::Span;
+
+use super::*;
+
+const MONTH_LATER: Timestamp = Timestamp(NOW.0 + Span::days(30).0);
+
+fn step(queue: &mut Queue) {
+    queue.clock_stepped(
+        Step::between(NOW, MONTH_LATER).expect("a step"),
+        MONTH_LATER,
+    );
+}
+
+#[test]
+fn step_keeps_warning_time() {
+    let (mut queue, name) = queue_for(wire::JobSpec {
+        time_limit_ms: 600_000,
+        warning: Some(wire::Warning {
+            signal: 10,
+            before_ms: 60_000,
+            ..Default::default()
+        }),
+        ..spec("", 0)
+    });
+    let run = start(&mut queue, &name).expect("a run");
+    queue.update(&began(&run), NOW);
+    step(&mut queue);
+    for (minutes, signals) in [(8, 0), (9, 1)] {
+        queue.tick(MONTH_LATER.after(Span::minutes(minutes)));
+        assert_eq!(queue.take_signals().len(), signals);
+    }
+}
+
+#[test]
+fn jumps_keep_history() {
+    let restart = |queue: &mut Queue| drop(queue.recover(&[], MONTH_LATER));
+    for jump in [step, restart] {
+        let (mut queue, name) = queue_with("", 0);
+        let run = start(&mut queue, &name).expect("a run");
+        queue.update(&finished(&run), NOW);
+        jump(&mut queue);
+        for (days, is_kept) in [(0, true), (8, false)] {
+            let now = MONTH_LATER.after(Span::days(days));
+            queue
+                .submit(spec("", 0), String::new(), now)
+                .expect("a job");
+            assert_eq!(queue.find(&name).is_ok(), is_kept);
+        }
+    }
+}
+
+#[test]
+fn implausible_times_are_replaced() {
+    let mut queue = Queue::new();
+    let job = queue
+        .submit(spec("", 0), String::new(), MONTH_LATER)
+        .expect("a job");
+    let mut update = began(&start(&mut queue, &job.name).expect("a run"));
+    let [earlier, now, future] = [1, 2, 3].map(|it| MONTH_LATER.after(Span::minutes(it)));
+    for (reported, expected) in [(NOW, now), (earlier, earlier), (future, now)] {
+        update.at = reported;
+        assert_eq!(queue.local_time(&update, now), expected);
+    }
+}
