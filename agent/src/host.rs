@@ -60,6 +60,7 @@ use crate::driver::Host;
 use crate::final_status;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
+use crate::runtime::saved_exit::{EXIT_FILE, SavedExit};
 use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop, notices};
 use crate::task_dir::{COLLECTED_FILE, END_FILE, log_directory, run_name, task_directory};
 
@@ -232,12 +233,31 @@ impl NodeHost {
                 ..
             } => Some(self.stuck.insert(key, processes, *total, *step)),
             RuntimeEvent::Ended { run, ended } => {
-                let end = ending::run_end(ended);
+                let mut end = ending::run_end(ended);
+                if matches!(
+                    end.ending,
+                    Ending::SupervisorLost | Ending::Unknown | Ending::Rebooted
+                ) {
+                    end = self.saved_end(&key).unwrap_or(end);
+                }
                 telemetry::task_ended(&key, &end);
                 self.write_end(run, &end, ended.log_bytes_dropped);
                 self.finish(key, end)
             }
         }
+    }
+
+    /// The end that a run's supervisor saved in the task's directory, which also ends the run's log.
+    fn saved_end(&self, key: &RunKey) -> Option<RunEnd> {
+        let run = run_name(key);
+        // With a final status, the record is that of an earlier run with this name.
+        if final_status::find(&self.state_directory, key).is_some() {
+            return None;
+        }
+        let ended = SavedExit::beside(log_directory(&self.state_directory, &run)).read()?;
+        let end = ending::run_end(&ended);
+        self.write_end(&run, &end, ended.log_bytes_dropped);
+        Some(end)
     }
 
     /// Writes how a run ended next to its logs, for readers that come after the run is forgotten.
@@ -287,7 +307,7 @@ impl NodeHost {
             admitted.apply(&start.key, &mut launch);
         }
         // An earlier run with this name may have left these.
-        for file in [END_FILE, COLLECTED_FILE] {
+        for file in [END_FILE, EXIT_FILE, COLLECTED_FILE] {
             let _none = std::fs::remove_file(task_directory(home, &launch.run).join(file));
         }
         let _none = notices::directory(&launch).map(std::fs::remove_dir_all);
@@ -397,14 +417,6 @@ impl NodeHost {
 
 impl Host for NodeHost {
     async fn record(&mut self, records: Vec<Record>) -> io::Result<()> {
-        for record in &records {
-            if let Record::Update { framework, status } = record
-                && status.phase.is_terminal()
-            {
-                let _lost_in_a_restore =
-                    final_status::keep(&self.state_directory, *framework, status);
-            }
-        }
         let stored: Vec<_> = records
             .iter()
             .map(|record| to_entry(record).to_record())
@@ -423,7 +435,16 @@ impl Host for NodeHost {
             tokio::time::sleep(FULL_DISK_RETRY_INTERVAL).await;
             written = self.store.with(Store::compact).await?;
         }
-        written
+        written?;
+        for record in &records {
+            if let Record::Update { framework, status } = record
+                && status.phase.is_terminal()
+            {
+                let _lost_in_a_restore =
+                    final_status::keep(&self.state_directory, *framework, status);
+            }
+        }
+        Ok(())
     }
 
     fn prepare(&mut self, start: StartTask) {

@@ -26,6 +26,22 @@ pub(crate) fn are_supported() -> bool {
     Path::new("/run/systemd/system").is_dir() && Path::new(MOUNT).join("cgroup.procs").exists()
 }
 
+/// Whether systemd is about to stop the slice of all tasks.
+pub(crate) fn is_stopping() -> bool {
+    // The columns are the job's id, unit, type and state.
+    let jobs = crate::tool::output(std::process::Command::new("systemctl").args([
+        "list-jobs",
+        "--no-legend",
+        SLICE,
+    ]));
+    jobs.is_ok_and(|jobs| {
+        String::from_utf8_lossy(&jobs.stdout)
+            .split_whitespace()
+            .nth(2)
+            == Some("stop")
+    })
+}
+
 /// The slice that holds an agent's pods.
 pub(super) fn top(agent: &str) -> PathBuf {
     let hash = format!("{:08x}", crc32c::crc32c(agent.as_bytes()));

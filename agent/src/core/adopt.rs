@@ -60,6 +60,18 @@ impl AgentCore {
         rebooted: bool,
         now: Timestamp,
     ) -> Vec<Action> {
+        self.restore_with(recorded, found, rebooted, |_| None, now)
+    }
+
+    /// Like [`Self::restore`]. `saved` looks up the end of a run that cannot be adopted.
+    pub fn restore_with(
+        &mut self,
+        recorded: Vec<RecordedRun>,
+        found: Vec<Found>,
+        rebooted: bool,
+        saved: impl Fn(&RunKey) -> Option<RunEnd>,
+        now: Timestamp,
+    ) -> Vec<Action> {
         let mut actions = Vec::new();
         let mut found: BTreeMap<RunKey, Found> = found
             .into_iter()
@@ -67,7 +79,10 @@ impl AgentCore {
             .collect();
         for run in recorded {
             let found_run = found.remove(&run.start.key);
-            self.restore_run(run, found_run.as_ref(), rebooted, now, &mut actions);
+            let is_gone = !run.phase.is_terminal() && (rebooted || found_run.is_none());
+            let end = is_gone.then(|| saved(&run.start.key)).flatten();
+            let end = end.or_else(|| rebooted.then(|| RunEnd::bare(Ending::Rebooted)));
+            self.restore_run(run, found_run.as_ref(), end, now, &mut actions);
         }
         for (key, orphan) in found {
             self.keep_orphan(key, orphan, now, &mut actions);
@@ -83,7 +98,7 @@ impl AgentCore {
         &mut self,
         run: RecordedRun,
         found: Option<&Found>,
-        rebooted: bool,
+        end: Option<RunEnd>,
         now: Timestamp,
         actions: &mut Vec<Action>,
     ) {
@@ -112,8 +127,8 @@ impl AgentCore {
             }
             return;
         }
-        if rebooted {
-            self.ended(&key, &RunEnd::bare(Ending::Rebooted), now, actions);
+        if let Some(end) = end {
+            self.ended(&key, &end, now, actions);
             return;
         }
         match (found.map(|found| found.state), pending_kill) {

@@ -91,6 +91,8 @@ pub struct RunEnd {
     pub last_time_limit: Option<Span>,
     /// `stop_if_silent` caused the stop.
     pub out_of_contact: bool,
+    /// A shutdown of the node caused the stop.
+    pub node_stopped: bool,
     /// The OOM killer ended it, because of its own limit (true) or the machine's (false).
     pub out_of_memory: Option<bool>,
     /// The kernel ended it because no huge page was left for it.
@@ -112,6 +114,7 @@ impl RunEnd {
             time_limit: false,
             last_time_limit: None,
             out_of_contact: false,
+            node_stopped: false,
             out_of_memory: None,
             out_of_pages: false,
             note: String::new(),
@@ -159,6 +162,12 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
                 legacy::status::KILLED_ON_REQUEST.to_owned(),
             )
         }
+    } else if end.node_stopped {
+        (
+            TaskPhase::Killed,
+            Some(Code::Evicted),
+            "its node was shut down".to_owned(),
+        )
     } else {
         unrequested_end(end, start.resources.memory)
     };

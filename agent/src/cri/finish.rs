@@ -22,7 +22,7 @@ use super::record::end_from_wire;
 use super::run::{CALL_TIMEOUT, Halt, RETRY_INTERVAL, Run};
 use super::start::may_have_run;
 use super::state::{NOT_STARTED, OOM_KILLED, milliseconds};
-use super::watchdog;
+use super::{shutdown, watchdog};
 use crate::cgroup::{CgroupStats, OutOfMemory};
 use crate::runtime::identity::describe;
 use crate::runtime::records::now_ms;
@@ -89,6 +89,7 @@ async fn end(run: &mut Run, halt: Halt) -> Ended {
         forced,
         ..determine_end(run, halt, task.is_some(), status.as_ref(), stats)
     };
+    ended.node_stopped = shutdown::has_ended_run(run, &ended).await;
     run.state.sample_memory().await.apply(&mut ended.stats);
     run.state.record_end(&ended).await;
     run.state.publish_last().await;

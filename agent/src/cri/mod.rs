@@ -23,6 +23,7 @@
 //! image_gc     removes unused images; pulled_images: those that it may remove
 //! listing      polls all containers; processes: finds them through cgroups
 //! helpers      spawns the deadline watchdog and the connection holder
+//! shutdown     ends that must outlast a shutdown of the node
 //! client       CRI calls; api: generated types; spdy: streams for exec and attach
 //! ```
 
@@ -62,6 +63,7 @@ mod retry;
 mod run;
 mod runtime;
 mod sessions;
+mod shutdown;
 mod spdy;
 mod start;
 mod state;

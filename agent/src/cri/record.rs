@@ -5,6 +5,7 @@
 //!     asked      the spec; written before the first CRI call
 //!     progress   written before each irreversible step
 //!     end        the outcome; written after cleanup
+//!     shutdown   when the node began to shut down; written by the watchdog
 //!     supplies   the framework's last `Supply` call, without its files
 //! ```
 
@@ -27,6 +28,7 @@ use crate::runtime::{Ended, Ending, FoundRun, FoundState, RunName, Stage};
 const SPEC: &str = "asked";
 const PROGRESS: &str = "progress";
 const END: &str = "end";
+const SHUTDOWN: &str = "shutdown";
 const SUPPLIES: &str = "supplies";
 
 /// One run's directory.
@@ -49,6 +51,15 @@ impl Record {
     /// Empty if none was written.
     pub(super) fn progress(&self) -> io::Result<ContainerProgress> {
         Ok(if_found(self.0.read(PROGRESS))?.unwrap_or_default())
+    }
+
+    pub(super) fn write_shutdown(&self, at_ms: u64) -> io::Result<()> {
+        self.0.write(SHUTDOWN, &at_ms)
+    }
+
+    /// When the node began to shut down, on the run's clock.
+    pub(super) fn shutdown(&self) -> Option<u64> {
+        self.0.read(SHUTDOWN).ok()
     }
 
     pub(super) fn write_supplies(&self, supplies: &SupplyRequest) -> io::Result<()> {
@@ -141,6 +152,7 @@ pub(super) fn end_to_wire(ended: &Ended) -> ContainerEnd {
             time_limit: ended.time_limit,
             time_limit_ms: ended.time_limit_ms,
             out_of_contact: ended.out_of_contact,
+            node_stopped: ended.node_stopped,
             forced: ended.forced,
             ..ExitRecord::default()
         }),

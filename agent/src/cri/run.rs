@@ -188,6 +188,16 @@ impl Run {
         }
     }
 
+    /// Stops the run if the node has begun to shut down, so that no container restarts.
+    pub(super) async fn halt_on_shutdown(&mut self) -> Result<(), Halt> {
+        if self.cx.record.shutdown().is_none() {
+            return Ok(());
+        }
+        self.stop(Duration::from_millis(self.state.spec().kill_grace_ms))
+            .await;
+        Err(None)
+    }
+
     /// A later stop may shorten the grace, never lengthen it.
     async fn stop(&mut self, grace: Duration) {
         let grace = grace.min(NEVER);

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use mete_proto::internal::v1::ContainerRun;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
@@ -130,11 +129,8 @@ impl Shared {
         }
     }
 
-    /// Starts the watchdog if the run has a deadline.
-    pub(super) fn guard_deadlines(&self, spec: &ContainerRun) -> io::Result<()> {
-        if spec.time_limit_ms == 0 && spec.stop_if_silent_ms == 0 {
-            return Ok(());
-        }
+    /// Starts the watchdog unless it is running.
+    pub(super) fn start_watchdog(&self) -> io::Result<()> {
         self.presence.start_watchdog()
     }
 

@@ -138,7 +138,7 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
     spec.volume_directory = launch.volumes.to_string_lossy().into_owned();
     spec.contact_file = shared.contact.path().to_string_lossy().into_owned();
     let written = record.write_spec(&spec);
-    let written = written.and_then(|()| shared.guard_deadlines(&spec));
+    let written = written.and_then(|()| shared.start_watchdog());
     if written.is_err() {
         let _best_effort = shared.isolation.remove_pod(&pod_cgroup);
     }

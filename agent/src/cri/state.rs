@@ -31,7 +31,7 @@ use crate::runtime::{Ended, notices};
 /// The runtime's reason for an out-of-memory kill.
 pub(super) const OOM_KILLED: &str = "OOMKilled";
 /// The runtime's reason for an exit that it did not observe.
-const EXIT_UNSEEN: &str = "Unknown";
+pub(super) const EXIT_UNSEEN: &str = "Unknown";
 /// containerd's exit code for such an exit. It does not always come with that reason.
 const PLACEHOLDER_EXIT_CODE: i32 = 255;
 /// The runtime's reason for a container that failed to start.

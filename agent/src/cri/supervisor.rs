@@ -56,8 +56,8 @@ pub(super) async fn adopted(shared: Arc<Shared>, mailbox: Arc<Mailbox>, run: Run
         move || {
             let state = record.inspect(run, &boot).state;
             let (spec, progress) = (record.spec(), record.progress());
-            if let (FoundState::Alive, Ok(spec)) = (&state, &spec)
-                && let Err(error) = inside.guard_deadlines(spec)
+            if state == FoundState::Alive
+                && let Err(error) = inside.start_watchdog()
             {
                 tracing::warn!(%error, "cannot start the watchdog: time limits are not enforced while the agent is down");
             }
@@ -135,6 +135,7 @@ impl Supervisor {
         if run.force_at().is_some() || run.state.progress().end.is_some() {
             return Err(None);
         }
+        run.halt_on_shutdown().await?;
         let awaits_supplies = run.state.group().awaits_supplies;
         if !awaits_supplies {
             containers.resolve_images(run).await?;
@@ -287,6 +288,6 @@ impl Supervisor {
         if woken.await? {
             self.containers.reload(&mut self.run).await;
         }
-        Ok(())
+        self.run.halt_on_shutdown().await
     }
 }

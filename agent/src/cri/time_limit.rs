@@ -32,7 +32,7 @@ pub(super) async fn set(
         }
         let mut spec = record.spec().map_err(failed)?;
         spec.time_limit_ms = limit_ms;
-        inside.guard_deadlines(&spec).map_err(failed)?;
+        inside.start_watchdog().map_err(failed)?;
         record.write_spec(&spec).map_err(failed)
     });
     let stopping = || SessionError::new(Code::Busy, "the agent is stopping; try again later");

@@ -1,8 +1,8 @@
 //! Computes a run's deadlines (time limit and `stop_if_silent`), and enforces them in a watchdog
 //! process while the agent is down.
 //!
-//! One watchdog, `mete-watch`, serves all runs that have a deadline or are stopping. It blocks on a
-//! file lock that the agent holds for its lifetime. Once it has the lock, it acts like the agent:
+//! One watchdog, `mete-watch`, serves all runs, and also [saves their ends](super::shutdown). It blocks
+//! on a file lock that the agent holds for its lifetime. Once it has the lock, it acts like the agent:
 //! it records the stop, sends SIGTERM, and kills the containers after their grace. The next agent
 //! finds the recorded stop and reports the end.
 
@@ -42,6 +42,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two attempts to kill what is left.
 const KILL_RETRY_MS: u64 = 50;
+/// Time between two checks for containers that have exited.
+const END_POLL_MS: u64 = 250;
 
 /// The run's clock, in Unix milliseconds. It ignores changes of the wall clock since the launch.
 pub(super) fn now(spec: &ContainerRun) -> u64 {
@@ -174,25 +176,31 @@ pub(crate) fn parse_flag(argument: &OsStr) -> Option<PathBuf> {
     Some(OsString::from_vec(directory.to_vec()).into())
 }
 
-/// The watchdog's main loop. Returns when the agent is down and no deadline is left.
+/// The watchdog's main loop. Returns when the agent is down and nothing is left to watch.
 ///
 /// # Errors
 /// The lock or the directory cannot be opened.
 pub(crate) fn enforce_deadlines(directory: &Path) -> io::Result<()> {
     let agent_lock = open(&directory.join(AGENT_LOCK))?;
     let isolation = Isolation::detached();
+    let ends = super::shutdown::EndWatcher::start(directory)?;
     loop {
         // Blocks while an agent is alive.
         retry_on_intr(|| flock(&agent_lock, FlockOperation::LockExclusive))?;
         let runs = std::fs::read_dir(directory)?.flatten();
         let records = runs.map(|entry| Record(RunDirectory::at(entry.path())));
-        let next = records.filter_map(|record| enforce(&record, &isolation));
-        let Some(next) = next.min() else {
+        let records: Vec<Record> = records.collect();
+        let next = records
+            .iter()
+            .filter_map(|record| enforce(record, &isolation));
+        let poll = ends.is_waiting(&records).then_some(END_POLL_MS);
+        let Some(next) = next.chain(poll).min() else {
             // Release both locks together, at exit, so that a new agent finds no watchdog.
             let _until_then = Box::leak(Box::new(agent_lock));
             return Ok(());
         };
         flock(&agent_lock, FlockOperation::Unlock)?;
+        ends.save(&records);
         std::thread::sleep(
             Duration::from_millis(next).clamp(Duration::from_millis(1), MAX_SCAN_INTERVAL),
         );
@@ -211,7 +219,7 @@ pub(crate) fn has_containers(directory: &Path) -> bool {
     })
 }
 
-fn containers(
+pub(super) fn containers(
     spec: &ContainerRun,
     progress: &ContainerProgress,
 ) -> impl Iterator<Item = Processes> {
@@ -258,13 +266,23 @@ fn enforce(record: &Record, isolation: &Isolation) -> Option<u64> {
     progress.force_at_ms = now.saturating_add(grace);
     // Unless the stop is recorded, the next agent would blame the task for its end.
     if record.write_progress(&progress).is_ok() {
-        let is_pod = spec.group.is_some_and(|it| it.end() == GroupEnd::All);
-        for container in &containers {
-            container.signal(Signal::TERM);
-            if !is_pod {
-                container.signal_others(Signal::TERM);
-            }
-        }
+        terminate(&spec, &progress);
     }
     Some(KILL_RETRY_MS)
+}
+
+/// Sends SIGTERM to a run's containers.
+pub(super) fn terminate(spec: &ContainerRun, progress: &ContainerProgress) {
+    for container in containers(spec, progress) {
+        container.signal(Signal::TERM);
+        if !is_pod(spec) {
+            container.signal_others(Signal::TERM);
+        }
+    }
+}
+
+pub(super) fn is_pod(spec: &ContainerRun) -> bool {
+    spec.group
+        .as_ref()
+        .is_some_and(|it| it.end() == GroupEnd::All)
 }

@@ -53,6 +53,7 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
         time_limit: ended.time_limit,
         last_time_limit: (ended.time_limit_ms > 0).then_some(Span(ended.time_limit_ms)),
         out_of_contact: ended.out_of_contact,
+        node_stopped: ended.node_stopped,
         out_of_memory: out_of_memory.map(|cause| !matches!(cause, OutOfMemory::Node)),
         out_of_pages: is_out_of_pages(ended),
         note: note(ended),

@@ -324,7 +324,13 @@ async fn run_until(
         query_sender.clone(),
         changes.subscribe(),
     ));
-    let first = core.restore(recorded, found, rebooted, host.now());
+    let first = core.restore_with(
+        recorded,
+        found,
+        rebooted,
+        |key| host.saved_end(key),
+        host.now(),
+    );
     let (registered, name) = (changes.subscribe(), instance.name.clone());
     let (to_link, from_driver) = mpsc::channel(QUEUE);
     let (to_driver, from_link) = mpsc::channel(QUEUE);

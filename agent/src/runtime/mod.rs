@@ -46,7 +46,9 @@ pub(crate) mod launch;
 pub(crate) mod leftovers;
 pub(crate) mod listening;
 pub(crate) mod mailbox;
+pub(crate) mod node_stop;
 pub(crate) mod notices;
+pub(crate) mod saved_exit;
 pub(crate) mod shim;
 pub(crate) mod user;
 
@@ -286,6 +288,8 @@ pub struct Ended {
     pub time_limit_ms: u64,
     /// `stop_if_silent` caused the stop.
     pub out_of_contact: bool,
+    /// A shutdown of the node caused the stop.
+    pub node_stopped: bool,
     /// SIGKILL was needed.
     pub forced: bool,
     /// Output lost because the disk was full, bytes.
@@ -308,6 +312,7 @@ impl Ended {
             time_limit: false,
             time_limit_ms: 0,
             out_of_contact: false,
+            node_stopped: false,
             forced: false,
             log_bytes_dropped: 0,
             cgroup_left: None,

@@ -363,6 +363,7 @@ pub fn ended_from_wire(record: &ExitRecord) -> Ended {
         time_limit: record.time_limit,
         time_limit_ms: record.time_limit_ms,
         out_of_contact: record.out_of_contact,
+        node_stopped: record.node_stopped,
         forced: record.forced,
         log_bytes_dropped: record.log_bytes_dropped,
         ..Ended::bare(ending)

@@ -45,6 +45,7 @@ pub(super) struct Ending {
     pub(super) stop_asked: bool,
     pub(super) time_limit: bool,
     pub(super) out_of_contact: bool,
+    pub(super) node_stopped: bool,
     pub(super) forced: bool,
     pub(super) usage: Usage,
 }
@@ -94,7 +95,7 @@ impl Ending {
             log_bytes_dropped: dropped,
             boot_id: spec.boot_id.clone(),
             out_of_contact: self.out_of_contact,
-            node_stopped: false,
+            node_stopped: self.node_stopped,
         }
     }
 }

@@ -56,6 +56,7 @@ const GATE_GRACE: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
 mod requests;
+mod shutdown;
 mod start;
 mod stop_notice;
 
@@ -98,6 +99,8 @@ pub(super) struct Supervisor {
     forced_since: Option<Instant>,
     time_limit_at: Option<Instant>,
     started_at: Option<Instant>,
+    /// When the main process exited.
+    exited_at: Option<Instant>,
     lease: Option<LeaseTimer>,
     tick_at: Option<Instant>,
     sample_at: Instant,
@@ -166,6 +169,7 @@ impl Supervisor {
             forced_since: None,
             time_limit_at: None,
             started_at: None,
+            exited_at: None,
             lease,
             tick_at: None,
             sample_at: Instant::now() + MEMORY_SAMPLE_INTERVAL,
@@ -187,7 +191,10 @@ impl Supervisor {
         loop {
             self.step();
             if self.stage == Stage::Clearing && self.is_over() {
-                break;
+                let Some(until) = self.awaits_shutdown() else {
+                    break;
+                };
+                self.tick_at = Some(until);
             }
             self.wait()?;
         }
@@ -217,12 +224,8 @@ impl Supervisor {
         for (request, descriptors) in requests {
             self.handle_request(request, descriptors);
         }
-        if self.signals.take() {
-            let grace_ms = self.spec.kill_grace_ms;
-            self.stop(&ShimStop {
-                grace_ms,
-                signal: 0,
-            });
+        if let Some(sender) = self.signals.take() {
+            self.terminate(sender);
         }
         // Before the gate, so that an expired run never starts.
         self.check_lease();
@@ -462,6 +465,7 @@ impl Supervisor {
                     corrected_start(self.ending.started_ms, self.ending.ended_ms, elapsed);
             }
             self.ending.main = end;
+            self.exited_at = Some(Instant::now());
             if self.stage == Stage::Opening && self.ending.failure.is_none() {
                 // Killed between the gate and the report: whether it executed is unknown.
                 self.started();
@@ -639,6 +643,7 @@ impl Supervisor {
         if let Some(init) = self.init.take() {
             init.end();
         }
+        self.save_exit(&record);
         let mut written = self.directory.write("exit", &record);
         // As with the run record: the reference is in the file only.
         self.broadcast(shim_event::What::Ended(ExitRecord {

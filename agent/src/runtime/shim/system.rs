@@ -13,15 +13,15 @@ const HANDLED: [libc::c_int; 4] = [libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, l
 
 /// The descriptor through which signals come; reading it never blocks.
 #[derive(Debug)]
-pub(super) struct Signals {
-    pub(super) file: File,
+pub(crate) struct Signals {
+    pub(crate) file: File,
 }
 
 impl Signals {
     /// Blocks exactly these signals and opens the descriptor: the agent starts a shim with all of
     /// them blocked.
     #[expect(unsafe_code, reason = "no safe wrapper of signalfd exists")]
-    pub(super) fn open() -> io::Result<Self> {
+    pub(crate) fn open() -> io::Result<Self> {
         // SAFETY: the set is initialised before use and lives across the calls; the descriptor is
         // new and owned by nothing else.
         unsafe {
@@ -43,9 +43,9 @@ impl Signals {
         }
     }
 
-    /// Drains the pending signals, and returns whether one requests a stop.
-    pub(super) fn take(&mut self) -> bool {
-        let mut stop = false;
+    /// Drains the pending signals, and returns the pid of a process that requests a stop.
+    pub(crate) fn take(&mut self) -> Option<u32> {
+        let mut stop = None;
         let mut bytes = [0_u8; size_of::<libc::signalfd_siginfo>()];
         while self
             .file
@@ -57,9 +57,15 @@ impl Signals {
                 .first_chunk::<4>()
                 .map(|bytes| u32::from_ne_bytes(*bytes));
             // SIGHUP is ignored, because a closing terminal does not concern the run.
-            stop |= [libc::SIGTERM, libc::SIGINT]
+            let stops = [libc::SIGTERM, libc::SIGINT]
                 .iter()
                 .any(|signal| u32::try_from(*signal).ok() == number);
+            if stops {
+                let sender = bytes.get(std::mem::offset_of!(libc::signalfd_siginfo, ssi_pid)..);
+                stop = sender
+                    .and_then(|it| it.first_chunk())
+                    .map(|it| u32::from_ne_bytes(*it));
+            }
         }
         stop
     }
