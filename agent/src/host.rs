@@ -8,6 +8,7 @@ mod binding;
 mod cgroups;
 pub mod check;
 mod collector;
+mod container_socket;
 mod disk_space;
 mod ending;
 mod foreign_pages;

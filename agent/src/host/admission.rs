@@ -12,12 +12,10 @@ use mete_model::details::Trust;
 use mete_model::legacy;
 use mete_proto::internal::v1::Confinement;
 
+use super::container_socket;
 use crate::core::{RunKey, StartTask};
-use crate::device::MountEdit;
 use crate::runtime::user::UserError;
 use crate::runtime::{Launch, TaskUser, user};
-
-const SOCKET_IN_CONTAINER: &str = "/run/mete/agent.sock";
 
 /// A secure node's rules; see [`crate::config::Config`].
 #[derive(Debug, Default)]
@@ -157,19 +155,14 @@ impl Admitted {
                 return;
             }
             Some(group) => {
-                variables.push((CREDENTIALS_VARIABLE, SOCKET_IN_CONTAINER.to_owned()));
+                variables.push((CREDENTIALS_VARIABLE, container_socket::path_in_container()));
                 let group = Arc::make_mut(group);
                 for container in group.init.iter_mut().chain(&mut group.containers) {
                     for (name, _) in &variables {
                         container.environment.remove(*name);
                     }
                 }
-                // Not its directory, whose other sockets issue users' certificates.
-                let socket = MountEdit {
-                    host: self.socket.clone(),
-                    task: SOCKET_IN_CONTAINER.into(),
-                    read_only: true,
-                };
+                let socket = container_socket::mount(&self.socket);
                 for edits in launch.edits.containers.values_mut() {
                     edits.mounts.push(socket.clone());
                 }

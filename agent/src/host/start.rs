@@ -35,7 +35,10 @@ use super::run_devices::RunDevices;
 use super::runtimes::Runtimes;
 use super::store::{SharedStore, Store};
 use super::telemetry::{Telemetry, log_leader_contact};
-use super::{NodeHost, cgroups, identity_socket, launch, private_state, run_devices, state_dir};
+use super::{
+    NodeHost, cgroups, container_socket, identity_socket, launch, private_state, run_devices,
+    state_dir,
+};
 use crate::api::load::LoadMeter;
 use crate::api::node_api::{NodeApi, routes};
 use crate::cgroup::cache_slice::{self, Slice};
@@ -283,6 +286,7 @@ async fn run_until(
     tracing::info!(%node, recorded_runs = runs, found_runs, rebooted, "agent starting");
     let home = instance.home.clone();
     let (policy, socket) = secure(&config, &home, &recorded)?.unzip();
+    let socket_path = policy.as_ref().map(|it| it.socket.clone());
     let socket = socket.zip(config.credentials.clone());
     let identity_server = Box::pin(identity_socket::serve(
         socket,
@@ -381,6 +385,9 @@ async fn run_until(
     }
     // Running tasks and their cgroups stay.
     if runtimes.shut_down() {
+        if let Some(socket) = &socket_path {
+            container_socket::remove(socket);
+        }
         cgroups::remove_if_empty(&isolation).await;
     }
     result
@@ -402,6 +409,7 @@ fn secure(
         .map_err(state("restrict access to", home))?;
     let socket =
         identity_socket::bind(home).map_err(state("bind the credentials socket of", home))?;
+    container_socket::link(socket.path()).map_err(state("link", socket.path()))?;
     let policy = Policy {
         agent_uid: rustix::process::geteuid().as_raw(),
         shared: config.shared,
