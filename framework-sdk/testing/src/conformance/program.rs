@@ -33,6 +33,13 @@ const OUTPUT_LINES: usize = 30;
 /// before|after offers
 /// before|after update TASK#ATTEMPT SEQUENCE live|terminal
 /// ```
+///
+/// If `METE_TEST_WITNESS_FIELDS` is set, it can also report the fields of its launched runs: as
+/// `known` after an update, and as `snapshot` when it connects. A snapshot must change no value.
+///
+/// ```text
+/// known|snapshot TASK#ATTEMPT FIELD VALUE
+/// ```
 #[derive(Clone, Debug)]
 pub struct Program {
     command: Vec<OsString>,
@@ -160,6 +167,7 @@ impl Subject for Launcher<'_> {
             .args(arguments)
             .env("METE_MASTER", self.master.to_string())
             .env("METE_TEST_WITNESS", self.witness.to_string())
+            .env("METE_TEST_WITNESS_FIELDS", "1")
             .env("TMPDIR", self.directory.join("tmp"))
             // Buffered output would be lost when the process is killed.
             .env("PYTHONUNBUFFERED", "1")

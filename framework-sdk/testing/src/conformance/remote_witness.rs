@@ -45,6 +45,15 @@ fn handle(log: &Log, process: u32, line: &str) -> Option<Injected> {
             log.after_update(process, delivery(rest)?);
             Some(Injected::Nothing)
         }
+        [source @ ("known" | "snapshot"), run, name, value @ ..] => {
+            log.field(
+                *source == "snapshot",
+                &run.parse().ok()?,
+                name,
+                &value.join(" "),
+            );
+            Some(Injected::Nothing)
+        }
         _ => None,
     }
 }

@@ -1,12 +1,13 @@
 //! Wraps a framework to inject handler failures and to check the updates that it receives.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mete_model::RunId;
 use mete_sdk::{
     AgentChanged, Connected, Error, Framework, LaunchVerdict, Offers, Reclaim, Replaceable,
-    Rescinded, Result, Session, TaskUpdate,
+    Rescinded, Result, RunInfo, Session, TaskPhase, TaskUpdate,
 };
 
 /// How many times each handler is made to fail.
@@ -58,6 +59,8 @@ struct Observed {
     processes: u32,
     /// Runs whose end was handled by any process.
     ended: BTreeMap<RunId, u32>,
+    /// The fields of each run as the framework last saw them, by name.
+    fields: BTreeMap<(RunId, String), String>,
     connected: u32,
     offers: u32,
     updates: u32,
@@ -147,6 +150,57 @@ impl Log {
         Injected::Nothing
     }
 
+    /// Notes a field of a run. A snapshot must repeat the value that the framework had before.
+    pub(super) fn field(&self, in_snapshot: bool, run: &RunId, name: &str, value: &str) {
+        let mut observed = self.observed();
+        let before = observed
+            .fields
+            .insert((run.clone(), name.to_owned()), value.to_owned());
+        if let Some(before) = before.filter(|before| in_snapshot && before != value) {
+            let text = format!("{run}: a reconnection changed {name} from {before} to {value}");
+            observed.violations.push(text);
+        }
+    }
+
+    /// Notes the runs that are known to be launched.
+    fn runs(&self, in_snapshot: bool, session: &Session) {
+        for info in session.snapshot().runs {
+            // The node's condition and what follows from it may change at any time.
+            let RunInfo {
+                run,
+                phase,
+                role,
+                claim,
+                agent,
+                node,
+                node_address,
+                resources,
+                labels,
+                replaces,
+                agent_condition: _,
+                replaceable: _,
+            } = info;
+            if phase == TaskPhase::Staging {
+                continue;
+            }
+            let note = |name: &str, value: &dyn Debug| {
+                self.field(in_snapshot, &run, name, &format!("{value:?}"))
+            };
+            note("role", &role);
+            note("claim", &claim);
+            note("agent", &agent);
+            note("node", &node);
+            note("node_address", &node_address);
+            note("resources", &resources);
+            note("labels", &labels);
+            note("replaces", &replaces);
+            if phase == TaskPhase::Running {
+                // The masters replace the time if the node's clock is wrong, as a simulated one is.
+                note("started", &session.started(&run).is_some());
+            }
+        }
+    }
+
     pub(super) fn before_offers(&self) -> Injected {
         self.observed().offers += 1;
         if self.fails(|left| &mut left.offers_errors) {
@@ -220,6 +274,7 @@ impl<F> Witness<F> {
 
 impl<F: Framework> Framework for Witness<F> {
     async fn connected(&mut self, session: &Session, connected: Connected) -> Result<()> {
+        self.log.runs(true, session);
         self.log.before_connected().raise()?;
         self.inner.connected(session, connected).await
     }
@@ -239,6 +294,7 @@ impl<F: Framework> Framework for Witness<F> {
         self.log.before_update(self.process, &delivery).raise()?;
         self.inner.update(session, update).await?;
         self.log.after_update(self.process, delivery);
+        self.log.runs(false, session);
         Ok(())
     }
 
@@ -271,6 +327,8 @@ impl<F: Framework> Framework for Witness<F> {
     }
 
     async fn tick(&mut self, session: &Session) -> Result<()> {
-        self.inner.tick(session).await
+        self.inner.tick(session).await?;
+        self.log.runs(false, session);
+        Ok(())
     }
 }

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import dataclasses
+import json
+import os
 import socket
 from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
-    from mete import Framework, Offers, Session, Update
+    from mete import Framework, Offers, Run, Session, Update
+
+# A run's name, and the fields that may change at any time.
+_UNCHECKED = {"task", "attempt", "phase", "agent_condition", "replaceable"}
 
 
 class Witness:
@@ -20,6 +26,8 @@ class Witness:
         return getattr(self._framework, name)
 
     def connected(self, session: Session) -> None:
+        for run in session.runs:
+            self._report_fields("snapshot", run)
         self._report("before connected")
         self._framework.connected(session)
 
@@ -34,6 +42,16 @@ class Witness:
         self._report(f"before {line}")
         self._framework.update(session, update)
         self._report(f"after {line}")
+        for run in session.runs:
+            if run == update.run:
+                self._report_fields("known", run)
+
+    def _report_fields(self, source: str, run: Run) -> None:
+        if "METE_TEST_WITNESS_FIELDS" not in os.environ or run.phase.name == "STAGING":
+            return
+        fields = dataclasses.asdict(run) | {"replaces": str(run.replaces)}
+        for name in sorted(fields.keys() - _UNCHECKED):
+            self._report(f"{source} {run} {name} {json.dumps(fields[name], sort_keys=True)}")
 
     def _report(self, line: str) -> None:
         print(line, file=self._stream, flush=True)
