@@ -20,6 +20,7 @@ from mete._errors import (
 )
 from mete._events import AgentChange, ClaimStatus, Phase, Reclaim, Resources, Run, Update, Waiting
 from mete._framework import Framework
+from mete._notices import ReclaimNotice, deadline, reclaim_notice
 from mete._offers import Offers, Slot
 from mete._runner import run, start
 from mete._session import Session
@@ -41,6 +42,7 @@ __all__ = [
     "Phase",
     "PreemptionCost",
     "Reclaim",
+    "ReclaimNotice",
     "Resources",
     "RestoredError",
     "Run",
@@ -53,6 +55,8 @@ __all__ = [
     "UnavailableError",
     "Update",
     "Waiting",
+    "deadline",
+    "reclaim_notice",
     "run",
     "start",
 ]
