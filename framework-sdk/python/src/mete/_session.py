@@ -231,11 +231,17 @@ class Session:
             follow=follow,
             container=container,
         )
-        # The agent may have restarted on another port since the launch.
-        current = self._calls.read(pb.ReconcileRequest(runs=[request.run.run]), pb.ReconcileResponse).runs
-        if not (address := next((it.node_address for it in current), "") or run.node_address):
+
+        def current_address() -> str:
+            # The agent may have restarted on another port since the launch.
+            current = self._calls.read(pb.ReconcileRequest(runs=[request.run.run]), pb.ReconcileResponse).runs
+            return next((it.node_address for it in current), "") or run.node_address
+
+        if not (address := current_address()):
             raise error("NOT_FOUND", f"no node is known to have the log of {run}")
-        return read_logs(self._link.connection, address, request)
+        return read_logs(
+            self._link.connection, address, request, lambda: current_address() if run in self.runs else None
+        )
 
     def wake(self) -> None:
         """Makes the `tick` handler run soon."""

@@ -165,7 +165,7 @@ class Job:
         return "".join(f"{line}\n" for line in lines)
 
     def follow(self, index: int | None = None, *, stream: Output = None) -> Iterator[str]:
-        """Yields output lines until the job ends, through retries. Elements come in index order."""
+        """Yields output lines until the job ends, through retries and outages. Elements come in index order."""
         self._require_logs()
         for element in self._elements(index):
             seen, backoff = 0, Backoff()
@@ -196,8 +196,19 @@ class Job:
         request = node_pb2.LogsRequest(run=element.run, stream=which, tail_lines=tail, follow=follow)
         if not element.node_address:
             return False
+        latest = element
+
+        def locate() -> str | None:
+            nonlocal latest
+            latest = self._get(element.index).elements[0]
+            return latest.node_address if latest.run == element.run and latest.state == pb.JOB_STATE_RUNNING else None
+
         try:
-            yield from read_logs(self._service.connection, element.node_address, request)
+            yield from read_logs(self._service.connection, element.node_address, request, locate)
+        except UnavailableError as failure:
+            if not follow or (latest.run == element.run and latest.state not in ACTIVE):
+                raise
+            warn([f"cannot read the rest of attempt {element.run.run.attempt} of {self.id}: {failure}"])
         except NotFoundError:
             if element.started_ms and element.state not in ACTIVE:
                 raise
