@@ -14,6 +14,12 @@ from mete._units import Duration, Size, enum_value, milli, optional_ms, size_byt
 from mete.types.v1 import types_pb2
 
 MAX_SPEC_BYTES = 1 << 20
+INHERITED = ("PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR")
+
+
+def inherited_variables() -> dict[str, str]:
+    """What jobs and workers outside an image get from the submitter's environment."""
+    return {name: os.environ[name] for name in INHERITED if name in os.environ}
 
 
 @dataclass(frozen=True)

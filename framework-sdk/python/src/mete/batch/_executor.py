@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from mete._errors import error
 from mete._units import Duration, milliseconds, optional_seconds, whole
 from mete.batch._client import Batch
+from mete.batch._late_threads import allow_late_threads
 from mete.batch._pool import Pool
 from mete.batch._spec import WorkerOptions, check_names
 from mete.batch._worker import Worker, worker_spec
@@ -42,9 +43,10 @@ class Executor(concurrent.futures.Executor):
         python: The interpreter on the nodes, which needs cloudpickle and this minor version. The
             default is this interpreter's path, or `python3` in an image.
         retries: How often a call runs again after its worker crashed or was killed.
-        requeue: Whether a call runs again after a preemption or the loss of its node.
+        requeue: Whether a call runs again after a preemption, the loss of its node, or a time
+            limit that its worker had partly used up.
         idle_timeout: A worker exits after this time without a call.
-        start_timeout: How long a worker may wait for resources.
+        start_timeout: How long to wait for a worker: for resources, or for a failure to pass.
         options: The resources and environment of each worker, as in `Batch.submit`.
     """
 
@@ -74,6 +76,7 @@ class Executor(concurrent.futures.Executor):
             if initializer is not None:
                 initializer(*arguments)
 
+        allow_late_threads()
         client = batch or Batch()
         spec = worker_spec(python, options, client._connection.secure)
         start_timeout = optional_seconds(start_timeout, "start_timeout")
@@ -84,6 +87,7 @@ class Executor(concurrent.futures.Executor):
             (lambda: None) if batch else client.close,
             size=self._max_workers,
             idle_timeout=milliseconds(idle_timeout, "idle_timeout") / 1000,
+            start_timeout=start_timeout,
             retries=whole(retries, "retries"),
             requeue=requeue,
         )

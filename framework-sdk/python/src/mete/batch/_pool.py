@@ -13,15 +13,16 @@ from collections.abc import Callable
 from concurrent.futures import BrokenExecutor, Future
 from typing import Any
 
-from mete.batch._worker import Worker, WorkerLostError, decode
+from mete.batch._starts import StartPolicy
+from mete.batch._worker import RetiringError, Worker, WorkerLostError, decode
 
 log = logging.getLogger("mete.batch")
 
 MAX_REQUEUES = 10
 """Lost nodes per call. Preemptions are not counted."""
 
-START_BACKOFF = 30.0
-"""How long a pool does not grow after a worker has failed to start."""
+IDLE_CHECK_INTERVAL = 1.0
+"""How often an idle worker is asked whether it must retire."""
 
 
 def is_exiting() -> bool:
@@ -34,6 +35,7 @@ class Call:
     pickles: list[bytes]
     failures: int = 0
     requeues: int = 0
+    needs_new_worker: bool = False
 
     def begin(self) -> bool:
         """Marks the future as running, unless it was cancelled."""
@@ -48,6 +50,7 @@ class Pool:
         *,
         size: int,
         idle_timeout: float,
+        start_timeout: float | None,
         retries: int,
         requeue: bool,
     ) -> None:
@@ -62,7 +65,7 @@ class Pool:
         self._threads: dict[Worker, threading.Thread] = {}
         self._started: set[Worker] = set()
         self._unavailable: set[Worker] = set()  # Busy or stopping.
-        self._grow_after = 0.0
+        self._starts = StartPolicy(start_timeout)
         self._reported = ""
         self._closed = False
         self._broken: BaseException | None = None
@@ -129,8 +132,6 @@ class Pool:
     def _grow(self) -> None:
         try:
             with self._changed:
-                if self._started and time.monotonic() < self._grow_after:
-                    return
                 wanted = min(self._size, len(self._unavailable) + len(self._queue))
                 while len(self._threads) < wanted:
                     worker = self._new_worker()
@@ -138,15 +139,22 @@ class Pool:
                     thread.start()
                     self._threads[worker] = thread
         except RuntimeError as error:  # No thread can be started.
-            self._start_failed(error)
+            if not self._threads:
+                self.abort(error)
 
-    def _start_failed(self, error: BaseException) -> None:
-        if self._started and self._broken is None:
-            self._grow_after = time.monotonic() + START_BACKOFF
-            log.warning("cannot add a worker: %s", error)
-        elif self._broken is None:
-            log.error("cannot start a worker: %s", error)
-            self.abort(error)
+    def _start_failed(self, worker: Worker, error: BaseException) -> None:
+        with self._changed:
+            if self._broken is not None:
+                return
+            self._unavailable.add(worker)
+            fatal = self._starts.failed(error, worker.failed_on)
+            # Failing is faster than starting, so a worker that has a node gets its chance.
+            has_others = self._started or any(it.is_placed for it in self._threads.keys() - self._unavailable)
+        if fatal is not None and not has_others:
+            log.error("cannot start a worker: %s", fatal)
+            self.abort(fatal)
+        else:
+            log.warning("cannot add a worker, and will try again: %s", error)
 
     def _report_wait(self, code: str, detail: str) -> None:
         if not self._started and code != self._reported:
@@ -155,17 +163,14 @@ class Pool:
 
     def _run(self, worker: Worker) -> None:
         try:
-            since = time.monotonic()
-            if worker.start(lambda: self._is_needed(since), self._report_wait):
-                with self._changed:
-                    self._started.add(worker)
+            if self._start(worker):
                 while self._serve(worker):
                     pass
         except WorkerLostError as error:
             if not worker.is_blameless:
-                self._start_failed(error)
+                self._start_failed(worker, error)
         except BaseException as error:  # noqa: BLE001
-            self._start_failed(error)
+            self._start_failed(worker, error)
         finally:
             with self._changed:
                 self._started.discard(worker)
@@ -175,11 +180,32 @@ class Pool:
             finally:
                 self._remove(worker)
 
+    def _start(self, worker: Worker) -> bool:
+        since = time.monotonic()
+        with self._changed:
+            while (pause := self._starts.retry_at - time.monotonic()) > 0 and self._is_needed(since):
+                self._changed.wait(min(pause, 0.25))
+            if not self._is_needed(since):
+                return False
+            avoid = self._starts.nodes_to_avoid()
+            require_feasible = bool(avoid) or not self._starts.has_worked
+        if not worker.start(
+            lambda: self._is_needed(since), self._report_wait, avoid, require_feasible=require_feasible
+        ):
+            return False
+        with self._changed:
+            self._started.add(worker)
+            self._starts.started()
+            self._reported = ""
+        return True
+
     def _remove(self, worker: Worker) -> None:
         with self._changed:
             del self._threads[worker]
             self._unavailable.discard(worker)
             self._grow()  # Under the lock, so that `join` sees the replacement.
+            if self._started or not self._queue:
+                self._starts.reset_timeout()
             if self._closed and not self._threads:
                 self._on_end()
 
@@ -193,14 +219,18 @@ class Pool:
         return not is_ending and time.monotonic() - idle_since < self._idle_timeout
 
     def _take(self, worker: Worker) -> Call | None:
-        since = time.monotonic()
-        with self._changed:
-            while self._is_needed(since):
+        since = checked = time.monotonic()
+        while self._is_needed(since):
+            with self._changed:
                 if not self._queue:
                     self._changed.wait(0.25)  # The end of the main thread wakes no waiter.
-                elif (call := self._queue.popleft()).begin():
+                if self._queue and (call := self._queue.popleft()).begin():
                     self._unavailable.add(worker)
                     return call
+            if time.monotonic() - checked > IDLE_CHECK_INTERVAL:
+                if worker.is_retiring():
+                    break
+                checked = time.monotonic()
         return None
 
     def _serve(self, worker: Worker) -> bool:
@@ -209,10 +239,17 @@ class Pool:
         if call is None:
             return False
         self._grow()
+        was_new = worker.is_new
         try:
+            if call.needs_new_worker and not was_new:
+                raise RetiringError
             reply = worker.call(call.pickles)
+        except RetiringError:
+            if not self._put_back(call):
+                call.future.set_exception(self._broken_error())
+            return False
         except BaseException as error:  # noqa: BLE001
-            if not (isinstance(error, WorkerLostError) and self._retry(call, worker, error)):
+            if not (isinstance(error, WorkerLostError) and self._retry(call, worker, error, was_new=was_new)):
                 call.future.set_exception(self._broken_error() if self._broken else error)
             return False
         with self._changed:
@@ -224,17 +261,23 @@ class Pool:
             call.future.set_exception(raised)
         return True
 
-    def _retry(self, call: Call, worker: Worker, error: WorkerLostError) -> bool:
+    def _retry(self, call: Call, worker: Worker, error: WorkerLostError, *, was_new: bool) -> bool:
         if worker.is_blameless or not worker.may_have_call:
             call.requeues += error.code != "EVICTED"
             again = call.requeues <= MAX_REQUEUES and (self._requeue or not worker.may_have_call)
+        elif error.code == "TIME_LIMIT" and not was_new and self._requeue:
+            again = call.needs_new_worker = True  # It had only a part of the limit.
         else:
             call.failures += 1
             again = call.failures <= self._retries
+        if again:
+            log.info("running a call again: %s", error)
+        return again and self._put_back(call)
+
+    def _put_back(self, call: Call) -> bool:
         with self._changed:
-            if not again or self._broken:
+            if self._broken:
                 return False
             self._queue.appendleft(call)
             self._changed.notify()
-        log.info("running a call again: %s", error)
         return True

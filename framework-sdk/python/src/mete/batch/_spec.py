@@ -14,7 +14,7 @@ from typing import Any, Literal, TypedDict
 
 from mete._claim import Claim
 from mete._errors import invalid
-from mete._task import Task
+from mete._task import Task, inherited_variables
 from mete._units import Duration, Size, enum_value, memory_bytes, milliseconds, string_map, strings, whole
 from mete.batch._job import Job
 from mete.batch.v1 import batch_pb2
@@ -22,7 +22,6 @@ from mete.types.v1 import types_pb2
 
 DEFAULT_CPUS = 0.5
 MAX_SCRIPT_BYTES = 240 << 10
-INHERITED = ("PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR")
 
 
 class ClaimOptions(TypedDict, total=False):
@@ -153,7 +152,7 @@ def add_program(spec: batch_pb2.JobSpec, command: Sequence[str | os.PathLike[str
     if not command and not image:
         raise invalid("command", "must name a program, as in ['echo', 'hi']")
     if not image:
-        own["env"] = {name: os.environ[name] for name in INHERITED if name in os.environ} | dict(own.get("env", {}))
+        own["env"] = inherited_variables() | dict(own.get("env", {}))
         own["cwd"] = os.path.abspath(own.get("cwd", "."))
     task = types_pb2.TaskSpec.FromString(Task("job", command, **own)._encoded)
     if "time_limit" in own and not task.time_limit_ms:

@@ -12,7 +12,7 @@ import secrets
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from mete._connection import Backoff, Endpoint
@@ -24,7 +24,7 @@ from mete.batch import _worker_main
 from mete.batch._client import Batch
 from mete.batch._job import ACTIVE, Job, describe_end
 from mete.batch._spec import job_spec
-from mete.batch._worker_main import BANNER, HEADER, SECRET_BYTES, python_version
+from mete.batch._worker_main import BANNER, HEADER, RETIRING, SECRET_BYTES, python_version
 from mete.batch.v1 import batch_pb2
 from mete.explain.v1 import explain_pb2
 from mete.node.v1 import node_pb2
@@ -37,9 +37,20 @@ LEASE = 60
 REPORT_WAIT_AFTER = 10
 CHUNK_BYTES = 64 << 10
 
+NEW_FOR = 2
+"""For this many seconds after its start, an unused worker has as much time left as any can have."""
+
 
 class WorkerLostError(MeteError):
     """A worker ended during a call. `code` is the reason, such as `OUT_OF_MEMORY` or `SIGNAL`."""
+
+
+class InfeasibleError(MeteError):
+    """No node or quota limit fits a worker."""
+
+
+class RetiringError(Exception):
+    """A worker declined a call, because it will be stopped soon."""
 
 
 class RemoteTraceback(Exception):
@@ -113,11 +124,12 @@ class Tunnel:
 
 
 class Worker:
-    """Belongs to one thread; others may only call `interrupt`.
+    """Belongs to one thread; others may only call `interrupt` and read `is_placed`.
 
     Attributes:
         is_blameless: It was preempted or lost with its node.
         may_have_call: The last call may have reached it.
+        failed_on: The node on which it failed to start, if it got that far.
     """
 
     def __init__(
@@ -125,6 +137,7 @@ class Worker:
     ) -> None:
         self.is_blameless = False
         self.may_have_call = False
+        self.failed_on = ""
         self._batch = batch
         self._secret = secrets.token_bytes(SECRET_BYTES)
         self._spec = batch_pb2.JobSpec.FromString(spec.SerializeToString())
@@ -136,31 +149,70 @@ class Worker:
         self._port = 0
         self._tunnel: Tunnel | None = None
         self._calls = 0
+        self._ready_at = 0.0
         self._interrupted = threading.Event()
 
-    def start(self, is_needed: Callable[[], bool], report_wait: Callable[[str, str], None]) -> bool:
-        """Submits the job and initializes the worker. Gives up if it is no longer needed."""
-        begun, deadline = time.monotonic(), deadline_after(self._start_timeout)
-        job = self._job = self._batch._submit(self._spec)
-        while not self._port:
-            waited = time.monotonic() - begun
-            if self._interrupted.wait(min(0.05 + waited / 10, 2)) or not is_needed():
+    @property
+    def is_placed(self) -> bool:
+        return self._element.state == batch_pb2.JOB_STATE_RUNNING
+
+    @property
+    def is_new(self) -> bool:
+        return self._calls == 1 and time.monotonic() - self._ready_at < NEW_FOR
+
+    def start(
+        self,
+        is_needed: Callable[[], bool],
+        report_wait: Callable[[str, str], None],
+        avoid: Sequence[str],
+        *,
+        require_feasible: bool,
+    ) -> bool:
+        """Starts the job on a node outside `avoid` and initializes it. Gives up if it is no longer needed."""
+        if avoid:
+            self._spec.constraints.nodes.append(f"node!={'|'.join(avoid)}")
+        try:
+            if not self._wait_for_port(is_needed, report_wait, require_feasible):
                 return False
+            _, raised = decode(*self.call([self._initializer]))
+        except WorkerLostError:
+            if self._element.state != batch_pb2.JOB_STATE_CANCELLED:
+                self.failed_on = self._element.node
+            raise
+        if raised is not None:
+            self.failed_on = self._element.node
+            raise RuntimeError(f"the initializer failed on {self.failed_on}: {raised!r}") from raised
+        self._ready_at = time.monotonic()
+        return True
+
+    def _wait_for_port(
+        self, is_needed: Callable[[], bool], report_wait: Callable[[str, str], None], require_feasible: bool
+    ) -> bool:
+        begun, deadline = time.monotonic(), deadline_after(self._start_timeout)
+        key, detail = secrets.token_hex(16), "it is queued"
+        while True:
+            waited = time.monotonic() - begun
             try:
+                job = self._job = self._job or self._batch._submit(self._spec, key)
                 self._require_alive()
-                if self._element.node_address:
+                if self.is_placed and self._element.node_address:
+                    detail = f"it is starting on {self._element.node}"
                     self._read_port(job)
                 elif waited > 0.5:
-                    reason = self._require_feasible(job)
+                    reason = self._why(job, require_feasible=require_feasible)
+                    detail = reason.detail
                     if waited > REPORT_WAIT_AFTER:
-                        report_wait(reason.code, reason.detail)
-            except UnavailableError as failure:  # The job stays queued through an outage.
-                report_wait(failure.code, failure.detail)
-            if not self._port and time.monotonic() > deadline:
-                raise error("TIMED_OUT", f"worker {job} did not start within start_timeout: {job.why().detail}")
-        if (raised := decode(*self.call([self._initializer]))[1]) is not None:
-            raise RuntimeError(f"the initializer failed: {raised!r}") from raised
-        return True
+                        report_wait(reason.code, detail)
+            except UnavailableError as failure:
+                detail = failure.detail
+                report_wait(failure.code, detail)
+            if self._port:
+                return True
+            if time.monotonic() > deadline:
+                name = f"worker {self._job}" if self._job else "a worker"
+                raise error("TIMED_OUT", f"{name} did not start within start_timeout: {detail}")
+            if self._interrupted.wait(min(0.05 + waited / 10, 2)) or not is_needed():
+                return False
 
     def _read_port(self, job: Job) -> None:
         try:
@@ -180,13 +232,15 @@ class Worker:
         where = f"{self._element.node} ({self._element.node_address})"
         return WorkerLostError("NODE_UNREACHABLE", f"cannot reach worker {self._job} on {where}: {failure.detail}")
 
-    def _require_feasible(self, job: Job) -> explain_pb2.Reason:
+    def _why(self, job: Job, *, require_feasible: bool) -> explain_pb2.Reason:
         if self._element.agent_id and not self._node().node_address:
             raise error("UNSUPPORTED", f"node {self._element.node} is simulated or has no node API")
         reason = job.why()
+        if not require_feasible:
+            return reason
         # The only quota warning for a single task is that it exceeds a limit by itself.
         if reason.code == "INFEASIBLE" or (reason.code == "QUOTA_LIMIT" and self._batch._check_quota(self._spec)):
-            raise error(reason.code, f"worker {job} can never start: {reason.detail}")
+            raise InfeasibleError(reason.code, f"worker {job} can never start: {reason.detail}")
         return reason
 
     def _require_alive(self, timeout: float | None = None) -> None:
@@ -195,11 +249,12 @@ class Worker:
         if element.state in ACTIVE:
             return
         self.is_blameless = element.state in (batch_pb2.JOB_STATE_EVICTED, batch_pb2.JOB_STATE_NODE_FAIL)
-        detail = describe_end(f"worker {self._job}", element)
+        detail = describe_end(f"worker {self._job}" + (f" on {element.node}" if element.node else ""), element)
         if element.state == batch_pb2.JOB_STATE_FAILED:
             with contextlib.suppress(MeteError):
                 detail = "\n".join([detail, *self._job._read(element, "stderr", 10, follow=False)])
-        raise WorkerLostError(element.reason or "KILLED_BY_FRAMEWORK", detail)
+        has_exited = element.state == batch_pb2.JOB_STATE_COMPLETED
+        raise WorkerLostError(element.reason or ("EXIT_CODE" if has_exited else "KILLED_BY_FRAMEWORK"), detail)
 
     def call(self, pickles: list[bytes]) -> tuple[bytes, bytes]:
         """Runs a call once, reconnecting as needed, and returns the reply."""
@@ -213,7 +268,8 @@ class Worker:
                 if self._interrupted.is_set():
                     break
                 tunnel.write(b"".join([HEADER.pack(self._calls, sum(map(len, pickles))), *pickles]))
-                tunnel.read(1)
+                if tunnel.read(1) == RETIRING:
+                    raise RetiringError
                 self.may_have_call = was_reached = True
                 trace_size, value_size = HEADER.unpack(tunnel.read(HEADER.size))
                 return tunnel.read(trace_size), tunnel.read(value_size)
@@ -224,8 +280,7 @@ class Worker:
             if self._tunnel:
                 # Without an orderly close, the ack may have been lost after the call started.
                 self.may_have_call |= not self._tunnel.was_closed
-                self._tunnel.close()
-                self._tunnel = None
+            self._disconnect()
             if was_reached:
                 contact = time.monotonic()
             if self._interrupted.wait(backoff.next()):
@@ -235,6 +290,21 @@ class Worker:
             if time.monotonic() - contact > LEASE:
                 raise self._unreachable(failure)
         raise WorkerLostError("CLOSED", "the worker was killed")
+
+    def is_retiring(self) -> bool:
+        """Asks an idle worker whether it would decline a call. An outage is left to the next call."""
+        try:
+            tunnel = self._tunnel or self._connect()
+            tunnel.write(HEADER.pack(self._calls + 1, 0))
+            return tunnel.read(1) == RETIRING
+        except MeteError:
+            self._disconnect()
+            return False
+
+    def _disconnect(self) -> None:
+        if self._tunnel:
+            self._tunnel.close()
+            self._tunnel = None
 
     def _connect(self) -> Tunnel:
         agent = self._batch._connection.at(self._element.node_address, "agent")

@@ -4,20 +4,22 @@ It listens on a loopback port and prints the number. The client connects through
 forwarding, sends a secret whose hash is the program's argument, and then sends one call at a time:
 
     request   HEADER (call number, length), then the pickled callable and arguments
-    ack       one byte, as soon as the header has arrived
+    ack       ACCEPTED or RETIRING, as soon as the header has arrived; the latter has no reply
     reply     HEADER (length of the traceback, of the value), the traceback, the pickled value
 
 A call that is repeated after a reconnection gets its first reply again. Call 1 is the
-initializer, and call 0 ends the worker.
+initializer, and call 0 ends the worker. Any other request of length 0 asks only for the ack.
 """
 
 import contextlib
 import functools
 import hashlib
 import io
+import math
 import os
 import pickle
 import queue
+import signal
 import socket
 import struct
 import sys
@@ -31,6 +33,7 @@ import cloudpickle
 
 HEADER = struct.Struct("!QQ")
 SECRET_BYTES = 32
+ACCEPTED, RETIRING = b"\0", b"\1"
 BANNER = "mete worker listens on port "
 
 
@@ -131,12 +134,65 @@ def execute(payload: bytes, is_initializer: bool) -> tuple[bytes, bytes]:
             return trace, pickle.dumps(pickle.PicklingError(message))
 
 
+def read_time(path: str) -> float:
+    """The time in one of the agent's notice files; infinite if there is none."""
+    try:
+        with open(path) as file:
+            return float(file.read().split()[0])
+    except OSError:
+        return math.inf
+
+
+class Lifetime:
+    """Knows when the worker will be stopped, and whether that has begun."""
+
+    def __init__(self) -> None:
+        self.deadline_file = os.environ.get("METE_DEADLINE_FILE", "")
+        self.reclaim_file = os.environ.get("METE_RECLAIM_FILE", "")
+        self.time_needed = -math.inf  # The first call is always worth a try.
+        self.got_sigterm = False
+        # The wakeup descriptor reports a signal whichever handler a call has installed.
+        self.signals, self.wakeup = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self.watch_signals()
+        os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
+
+    def watch_signals(self) -> bool:
+        """Returns whether they have been watched since the last time. An event loop may take over."""
+        previous = signal.set_wakeup_fd(self.wakeup, warn_on_full_buffer=False)
+        if previous not in (-1, self.wakeup):
+            with contextlib.suppress(OSError, ValueError):
+                signal.set_wakeup_fd(previous)
+        return previous == self.wakeup
+
+    def is_terminated(self) -> bool:
+        with contextlib.suppress(OSError):
+            self.got_sigterm |= signal.SIGTERM in os.read(self.signals, 1 << 16)
+        return self.got_sigterm
+
+    def record_call(self, seconds: float) -> None:
+        self.time_needed = max(self.time_needed, 1.25 * seconds + 1)
+
+    def must_retire(self) -> bool:
+        is_late = time.time() + self.time_needed > read_time(self.deadline_file)
+        return is_late or os.path.exists(self.reclaim_file) or self.is_terminated()
+
+    def exit_if_stopped(self) -> None:
+        """Withholds the outcome of a call that SIGTERM may have cut short."""
+        if not self.watch_signals() and time.time() >= min(map(read_time, (self.deadline_file, self.reclaim_file))):
+            self.got_sigterm = True
+            time.sleep(2)  # The times are rounded down, and an exit before the stop would be a failure.
+        if self.is_terminated():
+            sys.exit(128 + signal.SIGTERM)
+
+
 class Server:
     """Reads requests in background threads, so that calls can run in the main thread."""
 
     def __init__(self, secret_hash: str, lease: float) -> None:
         self.secret_hash = secret_hash
         self.lease = lease
+        self.lifetime = Lifetime()
+        self.accepted = 1
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.clients: set[socket.socket] = set()
         self.requests: queue.SimpleQueue[tuple[socket.socket, int, bytes]] = queue.SimpleQueue()
@@ -151,19 +207,22 @@ class Server:
             if number == 0:
                 return
             if number > done:
-                done, value = number, b""
+                done, value, begun = number, b"", time.monotonic()
                 trace, value = execute(payload, number == 1)
+                self.lifetime.exit_if_stopped()
+                if number > 1:
+                    self.lifetime.record_call(time.monotonic() - begun)
             del payload
             with contextlib.suppress(OSError):
                 client.sendall(HEADER.pack(len(trace), len(value)) + trace)
                 client.sendall(value)
 
     def watch_lease(self) -> None:
-        """Frees the job's resources if the client has died."""
+        """Frees the job's resources if the client has died, or a call's thread blocks the exit."""
         unattended = 0
         while unattended < self.lease:
             time.sleep(1)
-            unattended = 0 if self.clients else unattended + 1
+            unattended = 0 if self.clients and threading.main_thread().is_alive() else unattended + 1
         os.write(2, b"the executor's client is gone\n")
         os._exit(1)
 
@@ -185,10 +244,13 @@ class Server:
             self.clients.add(client)
             try:
                 while len(header := stream.read(HEADER.size)) == HEADER.size:
-                    client.sendall(b"\0")
                     number, size = HEADER.unpack(header)
+                    retires = number > self.accepted and self.lifetime.must_retire()
+                    if size and not retires:
+                        self.accepted = max(self.accepted, number)
+                    client.sendall(RETIRING if retires else ACCEPTED)
                     payload = stream.read(size)
-                    if len(payload) == size:
+                    if len(payload) == size and number <= self.accepted:
                         self.requests.put((client, number, payload))
                     del payload
             except MemoryError:
