@@ -34,6 +34,7 @@ from distributed.utils import Log, format_dashboard_link
 from tornado.ioloop import IOLoop, PeriodicCallback
 
 import mete
+from mete._task import inherited_variables
 from mete.dask._address import reachable_host
 from mete.dask._supervisor import Supervisor, WorkerError, logger
 from mete.dask._tasks import WorkerTasks
@@ -55,7 +56,7 @@ class MeteCluster(SpecCluster):
         memory: The memory of each worker.
         gpus: The GPUs of each worker, also offered as the Dask resource `GPU`.
         role: The role that is charged.
-        env: Environment variables for the workers.
+        env: Environment variables for the workers, besides those that jobs inherit.
         python: The workers' interpreter, which needs the same Dask version. By default this one.
         worker_options: Arguments of `distributed.Nanny`.
         scheduler_options: Arguments of `distributed.Scheduler`, such as `host` or `interface`.
@@ -65,6 +66,7 @@ class MeteCluster(SpecCluster):
             the scheduler or a worker can run code as you.
         death_timeout: A worker that has no connection to the scheduler for this long is replaced.
         failover_timeout: The masters end all workers when this process is away for this long.
+        start_timeout: Once a worker has run, how long to wait while no other can start; forever by default.
         name: The framework's name, which gets a random suffix.
         masters, context, credentials: As for `mete.run`.
         asynchronous, loop, silence_logs: As for `distributed.LocalCluster`.
@@ -89,6 +91,7 @@ class MeteCluster(SpecCluster):
         security: Security | bool = True,
         death_timeout: float | str | timedelta = 120,
         failover_timeout: float | str | timedelta = 120,
+        start_timeout: float | str | timedelta | None = None,
         name: str = "dask",
         masters: str | Sequence[str] | None = None,
         context: str | None = None,
@@ -104,6 +107,9 @@ class MeteCluster(SpecCluster):
         self._death_timeout = parse_timedelta(death_timeout)
         if self._death_timeout <= 0:
             raise ValueError("death_timeout must be positive")
+        self._start_timeout = math.inf if start_timeout is None else parse_timedelta(start_timeout)
+        if self._start_timeout < 0:
+            raise ValueError("start_timeout must not be negative")
         _reject("worker_options", worker_options, "name", "port", "worker_port", "security")
         _reject("scheduler_options", scheduler_options, "security")
         _reject("claim_options", claim_options, "count", "gang", "sets", "role", "ports", "fixed_ports")
@@ -199,7 +205,9 @@ class MeteCluster(SpecCluster):
             await super()._start()
             task, address = self._tasks.task, self.scheduler.contact_address or self.scheduler.address
             self._tasks.task = replace(task, command=[*task.command, address])
-            self._supervisor = Supervisor(self.scheduler, session, self._tasks, self._death_timeout)
+            self._supervisor = Supervisor(
+                self.scheduler, session, self._tasks, self._death_timeout, self._start_timeout
+            )
 
     async def _correct_state(self) -> None:
         if not self._supervisor or self.status != Status.running:
@@ -264,8 +272,11 @@ def _task(
         # This holds the TLS key. Other users can read a process's arguments, but not its environment.
         "METE_DASK_OPTIONS": base64.b64encode(cloudpickle.dumps(nanny)).decode(),
     }
+    inherited = {} if options.get("image") else inherited_variables()
+    if options.get("user"):
+        inherited = {name: value for name, value in inherited.items() if name not in ("HOME", "USER")}
     command = [os.fspath(python), "-c", "import os; exec(os.environ.pop('METE_DASK_MAIN'))"]
-    return mete.Task("worker", command, env={**variables, **env}, **options)
+    return mete.Task("worker", command, env={**inherited, **variables, **env}, **options)
 
 
 def _import_path() -> list[str]:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import pickle
 import time
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Coroutine
 
 from distributed import Scheduler
+from distributed.scheduler import WorkerState
 
 import mete
 from mete.dask._tasks import Worker, WorkerTasks
@@ -18,6 +20,9 @@ logger = logging.getLogger("mete.dask")
 
 MAX_FAILED_STARTS = 3
 RETIRE_RETRY_INTERVAL = 5.0
+CALL_POLL_INTERVAL = 1.0
+LAUNCH_TIME = 2.0
+"""A replacement that is not launched within this time is assumed to lack room."""
 
 
 class WorkerError(RuntimeError):
@@ -25,7 +30,14 @@ class WorkerError(RuntimeError):
 
 
 class Supervisor:
-    def __init__(self, scheduler: Scheduler, session: mete.Session, tasks: WorkerTasks, death_timeout: float) -> None:
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        session: mete.Session,
+        tasks: WorkerTasks,
+        death_timeout: float,
+        start_timeout: float,
+    ) -> None:
         self.error: str | None = None
         self.log: deque[str] = deque(maxlen=1000)
         self._scheduler = scheduler
@@ -33,12 +45,16 @@ class Supervisor:
         self._tasks = tasks
         self._workers = tasks.workers
         self._death_timeout = death_timeout
+        self._start_timeout = start_timeout
+        self._has_worked = False
+        self._give_up_at = math.inf
+        self._problem: str | None = None
         self._failed_starts: deque[str] = deque(maxlen=MAX_FAILED_STARTS)
         self._wait_reason: mete.Waiting | None = None
         self._retirements: set[asyncio.Task[None]] = set()
 
     def needs_replacement(self, name: str) -> bool:
-        """Check a planned worker. If it is lost or reclaimed, the caller plans another instead."""
+        """Check a planned worker. If it is lost, reclaimed or expiring, the caller plans another instead."""
         worker = self._workers.get(name)
         if not worker or not (run := worker.run):
             return False
@@ -46,7 +62,9 @@ class Supervisor:
             self._report(logging.WARNING, f"{name} on {run.node} {worker.reclaimed}")
             return True
         if not (loss := worker.ended or self._check_connection(name, worker)):
-            return False
+            if is_expiring := worker.is_expiring:
+                self._report(logging.INFO, f"{name} on {run.node} nears its time limit")
+            return is_expiring
         message = f"{name} on {run.node} {loss}"
         self._report(logging.WARNING, message)
         self._tasks.back_off(run.node)
@@ -56,6 +74,7 @@ class Supervisor:
 
     def apply(self, plan: Collection[str]) -> None:
         """Request the planned workers, and release the others once their data has moved."""
+        self._has_worked |= bool(self._scheduler.workers)
         before = set(self._workers)
         self._workers.update({name: Worker() for name in plan if name not in before})
         self._shrink_to(plan)
@@ -73,6 +92,7 @@ class Supervisor:
         if name in self._scheduler.aliases:
             if not worker.joined:
                 self._failed_starts.clear()
+                self._give_up_at = math.inf
             worker.joined, worker.absent_since = True, None
         elif worker.absent_since is None:
             worker.absent_since = time.monotonic()
@@ -87,19 +107,50 @@ class Supervisor:
         leaving = {}
         for name in self._workers.keys() - plan:
             worker, state = self._workers[name], connected.get(name)
+            is_empty = not (state and (state.has_what or (worker.is_expiring and state.processing)))
             if not state or worker.ended or (state.has_what and not plan):
                 del self._workers[name]
             # Without a recipient it keeps working: a replacement may arrive before its deadline.
-            elif not worker.retiring and (has_recipient or not state.has_what):
+            elif not worker.retiring and (has_recipient or is_empty or self._must_make_room(worker, plan)):
                 worker.retiring = True
-                leaving[name] = worker
+                if worker.is_expiring:
+                    self._spawn(self._retire({name: worker}, finish_calls=True))
+                else:
+                    leaving[name] = worker
         if leaving:
-            retirement = asyncio.create_task(self._retire(leaving))
-            self._retirements.add(retirement)
-            retirement.add_done_callback(self._retirements.discard)
+            self._spawn(self._retire(leaving, finish_calls=False))
 
-    async def _retire(self, workers: dict[str, Worker]) -> None:
+    def _must_make_room(self, worker: Worker, plan: Collection[str]) -> bool:
+        """If all workers expire and no replacement fits, one must pass its data to the others."""
+        if time.monotonic() < worker.expires_at + LAUNCH_TIME or len(self._scheduler.running) < 2:
+            return False
+        return not any(it.retiring or (name in plan and it.run) for name, it in self._workers.items())
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        retirement = asyncio.create_task(work)
+        self._retirements.add(retirement)
+        retirement.add_done_callback(self._retirements.discard)
+
+    async def _finish_calls(self, name: str, worker: Worker) -> None:
+        """Start no more calls on a worker, and copy its data to others until the running ones end."""
+        while worker.is_expiring and name in self._scheduler.aliases:
+            await self._scheduler.retire_workers(names=[name], close_workers=False, remove=False)
+            since = time.time()
+            await asyncio.sleep(CALL_POLL_INTERVAL)
+            # Only a heartbeat updates `executing`.
+            while (state := self._state_of(name)) and state.processing and state.last_seen < since:
+                await asyncio.sleep(CALL_POLL_INTERVAL)
+            if not (state and state.processing and state.executing):
+                return
+
+    def _state_of(self, name: str) -> WorkerState | None:
+        return self._scheduler.workers.get(self._scheduler.aliases.get(name, ""))
+
+    async def _retire(self, workers: dict[str, Worker], *, finish_calls: bool) -> None:
         try:
+            if finish_calls:
+                for name, worker in workers.items():
+                    await self._finish_calls(name, worker)
             retired = await self._scheduler.retire_workers(names=list(workers), close_workers=True)
             for identity in retired.values():
                 self._report(logging.INFO, f"{identity['name']} is retired")
@@ -129,7 +180,22 @@ class Supervisor:
             except Exception as error:  # noqa: BLE001 - reported to the user as a WorkerError
                 return f"framework {self._session.name} has ended: {error}"
             return f"framework {self._session.name} has ended"
+        problem = self._find_start_problem()
+        if not problem or not self._has_worked:
+            return problem
+        # The same workers have run before, so the problem is likely to pass.
+        self._give_up_at = min(self._give_up_at, time.monotonic() + self._start_timeout)
+        if time.monotonic() >= self._give_up_at:
+            return problem
+        if problem != self._problem:
+            self._problem = problem
+            self._report(logging.WARNING, f"waiting for this to change: {problem}")
+        return None
+
+    def _find_start_problem(self) -> str | None:
         missing = [worker for worker in self._workers.values() if not worker.joined]
+        if not missing:
+            self._give_up_at, self._problem = math.inf, None
         if not missing or any(worker.run for worker in missing):
             return None
         if self._wait_reason and self._wait_reason.infeasible:

@@ -6,6 +6,7 @@ never waits for a master, so computations continue while there is no leader.
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,10 +14,13 @@ from dataclasses import dataclass
 from distributed.deploy.spec import ProcessInterface
 
 import mete
+from mete._units import optional_seconds
 
 CLAIM = "workers"
 MAX_BACKOFF = 60.0
 BACKOFF_RESET = 300.0
+MAX_HANDOVER = 300.0
+"""A worker is replaced in the last third of its time limit, but at most this long before the end."""
 
 
 class Worker(ProcessInterface):
@@ -26,12 +30,19 @@ class Worker(ProcessInterface):
         super().__init__()  # type: ignore[no-untyped-call]
         # Written by the framework.
         self.run: mete.Run | None = None
+        self.launched_at = 0.0
+        self.expires_at = math.inf
         self.reclaimed: str | None = None
         self.ended: str | None = None
         # Written by the supervisor.
         self.joined = False
         self.absent_since: float | None = None
         self.retiring = False
+
+    @property
+    def is_expiring(self) -> bool:
+        """It nears its time limit, and nobody waits for its resources."""
+        return self.joined and not self.reclaimed and time.monotonic() >= self.expires_at
 
 
 @dataclass(frozen=True)
@@ -46,6 +57,7 @@ class WorkerTasks(mete.Framework):
         self.task = task
         self.wait_reason: mete.Waiting | None = None
         self._claim = claim
+        self._time_limit = optional_seconds(task.time_limit, "time_limit")
         self._backoffs: dict[str, Backoff] = {}
         self._killed: set[mete.Run] = set()
 
@@ -73,7 +85,7 @@ class WorkerTasks(mete.Framework):
             else:
                 slots.append(slot)
         for (name, worker), slot in zip(self._unlaunched(), slots, strict=False):
-            worker.run = slot.launch(self.task, id=name)
+            worker.run, worker.launched_at = slot.launch(self.task, id=name), now
         if delays:
             offers.decline("a Dask worker failed on this node", duration=max(min(delays), 1.0))
 
@@ -84,6 +96,11 @@ class WorkerTasks(mete.Framework):
 
     def update(self, session: mete.Session, update: mete.Update) -> None:
         worker = self.workers.get(update.run.task)
+        if worker and update.phase == mete.Phase.RUNNING and self._time_limit:
+            # The update may be late, and the node's clock may be wrong.
+            started_at = max(worker.launched_at, time.monotonic() - max(time.time() - update.time, 0))
+            handover = min(self._time_limit / 3, MAX_HANDOVER)
+            worker.expires_at = min(worker.expires_at, started_at + self._time_limit - handover)
         if worker and update.terminal:
             reason = f" with {update.reason}" if update.reason else ""
             lines = [f"ended{reason}: {update.message or f'exit code {update.exit_code}'}"]
