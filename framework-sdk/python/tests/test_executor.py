@@ -165,6 +165,7 @@ def test_worker_needs_its_secret_and_ends_on_interrupt(cluster, tmp_path):
         ({"where": "rack=none"}, "INFEASIBLE"),
         ({"memory": "1500MiB"}, "QUOTA_LIMIT"),
         ({"python": "/no/python"}, "EXEC_FAILED"),
+        ({"python": "/no/python", "where": "node=n1"}, "on n1.*EXEC_FAILED"),
         ({"env": {"PYTHONHOME": "/none"}}, "encodings"),
     ],
 )
