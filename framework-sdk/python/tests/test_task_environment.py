@@ -105,7 +105,7 @@ def test_slurm_scripts(cluster):
 def test_files(cluster):
     listing = 'ls -p "${METE_GRANT_FILE%/*}"'
     (cluster.directory / "list.sh").write_text(f"#!/bin/sh\n{listing} >files\n")
-    job(cluster, "--gang=2", "--launcher", "--cpus=0.1", "--file=list.sh")
+    job(cluster, "--gang=2", "--launcher", "--cpus=0.1", "--time=1h", "--file=list.sh")
     received = (cluster.directory / "files").read_text() + task(listing, cpus=0.1)
     job(cluster, "--wrap=srun sh list.sh", via=SBATCH)
     received += "\n" + (cluster.directory / "files").read_text()
