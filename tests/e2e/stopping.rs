@@ -182,6 +182,28 @@ fn new_time_limit_reaches_containers() {
     with_containers(check_limit_change);
 }
 
+/// The job and the test take turns, through the files that the job creates.
+fn check_notices(site: &Site, modes: Modes) {
+    let script = r#"left() { read at cause <"$1" && echo $(((at - $(date +%s) + 600) / 3600)) $cause; }
+        await() { until [ "$(left "$1")" = "$2" ]; do sleep 0.1; done; }
+        [ "$(left $METE_DEADLINE_FILE)" = 1 ] || exit 1; : > started
+        await $METE_DEADLINE_FILE 3; await $METE_RECLAIM_FILE '2 DRAIN'; : > notified
+        await $METE_RECLAIM_FILE ''"#;
+    let job = submit(site, &modes.concat(), "--time=1h", script);
+    wait_for_file(&site.path("work/started"));
+    let node = site.json(&["node", "list"]).texts("name").concat();
+    site.mete(&["batch", "set", &job, "--time=3h"]).done();
+    site.mete(&["node", "drain", &node, "--deadline=2h"]).done();
+    wait_for_file(&site.path("work/notified"));
+    site.mete(&["node", "drain", &node, "--cancel"]).done();
+    assert_eq!(wait_for_end(site, &job).0, "COMPLETED");
+}
+
+#[test]
+fn notices_reach_containers() {
+    with_containers(check_notices);
+}
+
 #[test]
 fn forecast_uses_new_time_limit() {
     let site = Site::with_agents(&["n1"], &["--share=100m,512MiB"]);
