@@ -58,6 +58,13 @@ groups:
         annotations:
           summary: "The disk of the node at {{ $labels.instance }} is nearly full"
           description: "See mete help DISK_PRESSURE."
+      - alert: MeteHookFailed
+        expr: increase(mete_agent_hook_failures_total[1h]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A prolog or epilog failed on the node at {{ $labels.instance }}"
+          description: "mete why node gives the reason. The node stays out until mete node reactivate."
       - alert: MeteTaskStuck
         expr: mete_agent_stuck_tasks > 0
         for: 2m
