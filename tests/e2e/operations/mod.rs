@@ -3,6 +3,7 @@
 mod accounting;
 mod clones;
 mod failed_starts;
+mod hooks;
 mod logging;
 mod lost_nodes;
 mod maintenance;
@@ -12,6 +13,7 @@ mod node_health;
 mod output;
 mod queue_lifetime;
 mod rolling_upgrade;
+mod stuck;
 
 use serde_json::Value;
 

@@ -13,7 +13,7 @@ use crate::support::command::Answer;
 use crate::support::reap::alive_since;
 use crate::support::{Site, free_port, holds, until, within};
 
-fn agent_check(site: &Site, flags: &[&str]) -> Answer {
+pub(super) fn agent_check(site: &Site, flags: &[&str]) -> Answer {
     let (state, run, node) = (site.arg("n1"), site.arg("run"), site.node("n1"));
     let check = [
         "agent",
@@ -30,7 +30,7 @@ fn agent_check(site: &Site, flags: &[&str]) -> Answer {
 }
 
 #[track_caller]
-fn assert_fails(check: &Answer, row: &str, text: &str) {
+pub(super) fn assert_fails(check: &Answer, row: &str, text: &str) {
     let found = check
         .stdout
         .lines()
@@ -38,7 +38,7 @@ fn assert_fails(check: &Answer, row: &str, text: &str) {
     assert!(found && check.code == 1, "{check}");
 }
 
-fn wait_for_problem(site: &Site, text: &str) {
+pub(super) fn wait_for_problem(site: &Site, text: &str) {
     until(text, || {
         let shown = site.json(&["node", "show", &site.node("n1")]);
         let node = shown.one();
@@ -49,7 +49,7 @@ fn wait_for_problem(site: &Site, text: &str) {
     });
 }
 
-fn wait_for_page(address: &str, path: &str, texts: &[&str]) {
+pub(super) fn wait_for_page(address: &str, path: &str, texts: &[&str]) {
     let get = || -> std::io::Result<String> {
         let (mut stream, mut page) = (std::net::TcpStream::connect(address)?, String::new());
         write!(stream, "GET {path} HTTP/1.0\r\n\r\n")?;
