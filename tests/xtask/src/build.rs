@@ -13,6 +13,13 @@ pub(crate) fn mete_binary() -> Result<PathBuf> {
     run(&mut cargo("build"), "dev")
 }
 
+/// An example, with the features of the tests' build so that no dependency is compiled again.
+pub(crate) fn example(name: &str) -> Result<PathBuf> {
+    let artifacts = artifacts(cargo("build --workspace --example").arg(name))?;
+    let path = artifacts.iter().find_map(|it| it["executable"].as_str());
+    Ok(path.context("cargo built no example")?.into())
+}
+
 /// Completes and runs a `cargo build` command, and returns the binary's path.
 pub(crate) fn run(build: &mut Command, profile: &str) -> Result<PathBuf> {
     let artifacts = artifacts(build.args(["--bin=mete", "--profile", profile]))?;

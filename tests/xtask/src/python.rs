@@ -51,7 +51,9 @@ pub(crate) fn run_gate() -> Result<Tally> {
 
 pub(crate) fn run_long() -> Result<Tally> {
     let earlier = released_binary(LAST_RELEASE)?;
-    run(module("pytest --timeout=1200 -m long").env("METE_EARLIER", earlier))
+    run(long_pytest()?
+        .args(["-m", "long"])
+        .env("METE_EARLIER", earlier))
 }
 
 /// The tests that upgrade from the binary `earlier`.
@@ -61,7 +63,13 @@ pub(crate) fn run_upgrades(earlier: &Path) -> Result<Tally> {
 
 /// `cargo xtask pytest`.
 pub(crate) fn run_selected(args: &[String]) -> Result<Tally> {
-    run(module("pytest --timeout=1200").args(args))
+    run(long_pytest()?.args(args))
+}
+
+fn long_pytest() -> Result<Command> {
+    let mut pytest = module("pytest --timeout=1200");
+    pytest.env("METE_ARRAY_EXAMPLE", build::example("array")?);
+    Ok(pytest)
 }
 
 fn run(pytest: &mut Command) -> Result<Tally> {
