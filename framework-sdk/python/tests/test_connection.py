@@ -1,6 +1,7 @@
 """Finding the cluster and the credentials, in a secure cluster."""
 
 import os
+import subprocess
 import time
 from contextlib import closing
 from pathlib import Path
@@ -92,3 +93,25 @@ def test_missing_credentials_are_an_error(cluster, monkeypatch, tmp_path):
     monkeypatch.setenv("METE_SOCKET_DIR", str(tmp_path))
     with pytest.raises(mete.DeniedError):
         mete.start(Recorder(), name="a", role="dev")
+
+
+@pytest.mark.long
+def test_follows_ca_rotations(monkeypatch):
+    with Cluster(secure=True, agents=0) as cluster:
+        authority = cluster.credentials / "security/ca.pem"
+        old = authority.read_text()
+        monkeypatch.setenv("METE_SOCKET_DIR", cluster.variables["METE_SOCKET_DIR"])
+        with closing(Connection()) as local:
+            user = identity(local)
+            for _ in range(2):
+                subprocess.run([cluster.binary, "access", "rotate-ca", "--yes"], check=True)
+            advance_clock(monkeypatch, 60)
+            local.at(cluster.address).reset()
+            assert identity(local) == user
+        monkeypatch.setenv("METE_CREDENTIALS", str(cluster.credentials))
+        for days in (0, 20):
+            assert authority.read_text() == old
+            advance_clock(monkeypatch, days * DAY)
+            with closing(Connection()) as member:
+                assert identity(member) == "user:tester"
+        assert authority.read_text() != old
