@@ -1,6 +1,6 @@
 //! The leader frees its records of removed frameworks and roles.
 
-use mete_model::{Span, TaskPhase};
+use mete_model::TaskPhase;
 use mete_state::Command;
 
 use super::offers::audits;

@@ -24,8 +24,9 @@ impl Queue {
             };
             job.submitted = step.apply(job.submitted);
             job.started = job.started.map(|at| step.apply(at));
-            for element in &mut job.elements {
-                if matches!(element.state, State::Running | State::Cancelling)
+            for at in 0..job.elements.touched().len() {
+                if let Some(element) = job.elements.get_mut(at)
+                    && matches!(element.state, State::Running | State::Cancelling)
                     && let Some(current) = &mut element.current
                     && current.started.0 > 0
                 {

@@ -36,7 +36,7 @@ fn step_keeps_warning_time() {
 
 #[test]
 fn jumps_keep_history() {
-    let restart = |queue: &mut Queue| drop(queue.recover(&[], MONTH_LATER));
+    let restart = |queue: &mut Queue| drop(queue.recover(&[], |_| None, MONTH_LATER));
     for jump in [step, restart] {
         let (mut queue, name) = queue_with("", 0);
         let run = start(&mut queue, &name).expect("a run");
