@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_common::clock::Step;
 use mete_sdk::model::Timestamp;
 use mete_sdk::model::details::ExecFailure;
 use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
@@ -30,6 +31,13 @@ pub(super) struct Avoidance {
 }
 
 impl Avoidance {
+    pub(super) fn clock_stepped(&mut self, step: Step) {
+        self.now = step.apply(self.now);
+        let timers = self.timers.iter();
+        self.timers = timers.map(|&(when, job)| (step.apply(when), job)).collect();
+        self.jobs.values_mut().for_each(|it| it.clock_stepped(step));
+    }
+
     /// Runs the due timers, and returns the next.
     pub(super) fn tick(&mut self, outbox: &mut Outbox, now: Timestamp) -> Option<Timestamp> {
         self.now = now;

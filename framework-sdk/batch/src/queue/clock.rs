@@ -12,6 +12,7 @@ impl Queue {
     pub(crate) fn clock_stepped(&mut self, step: Step, now: Timestamp) {
         self.steady_since = now;
         self.pending.clock_stepped(step);
+        self.avoidance.clock_stepped(step);
         self.gangs.clock_stepped(step);
         self.warnings.clock_stepped(step);
         self.sessions.clock_stepped(step);

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_common::clock::Step;
 use mete_sdk::model::details::ExecFailure;
 use mete_sdk::model::{Span, Timestamp};
 
@@ -68,6 +69,17 @@ fn history_of(job: &Job, at: usize) -> usize {
 }
 
 impl Failures {
+    pub(super) fn clock_stepped(&mut self, step: Step) {
+        let histories = self.elements.values_mut().flat_map(|it| {
+            [&mut it.backoff_until, &mut it.avoid_until]
+                .into_iter()
+                .chain(&mut it.first_failure)
+        });
+        for at in histories.chain(self.paused.values_mut().map(|(_, until)| until)) {
+            *at = step.apply(*at);
+        }
+    }
+
     pub(super) fn new(has_started: bool) -> Self {
         Self {
             has_started,
