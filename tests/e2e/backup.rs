@@ -180,40 +180,24 @@ impl Fixture {
         assert!(!roles.texts("path").contains(&"forgotten"), "{}", roles.0);
     }
 
-    /// Reuses the name of the unknown run while that is still being killed.
-    fn reuse_task_name(&self) {
-        let (site, (after, first)) = (&self.site, &self.after);
-        std::fs::remove_file(site.path("work/pid.after")).expect("its file");
-        assert_eq!(submit(site, "after", 3), *after, "the same name");
-        until("the second one to be launched", || {
-            let tasks = site.json(&["task", "list", "--framework", "batch"]);
-            tasks.find("task", after).map(drop)
-        });
-        assert!(is_alive(*first), "the first one is still on its way out");
+    /// The run that the backup does not know is killed, and its job's number is not used again.
+    fn check_unknown_run(&self) {
+        let (site, (after, process)) = (&self.site, &self.after);
         std::fs::write(site.path("work/end"), "").expect("a file");
-        let second = site.process("pid.after");
-        assert!(!is_alive(*first), "one after the other");
-        assert_ne!(second, *first);
+        until("the unknown run to end", || {
+            holds(!is_alive(*process), String::new)
+        });
         release(site, "after");
-        let waited = site.mete(&["batch", "wait", after, "--timeout", "60s"]);
-        assert_eq!(waited.code, 3, "{waited}");
+        assert_ne!(submit(site, "after", 0), *after);
     }
 
-    /// Only the old cluster saw this job end, so its run is lost and batch retries the element.
+    /// Only the old cluster saw this job end, so its agent reports the end again.
     fn check_ended_job(&self) {
         let (site, between) = (&self.site, &self.between);
         site.wait_for_job(between, "state", "COMPLETED");
         let shown = site.json(&["batch", "show", between]);
         let element = &shown.one()["elements_list"][0];
-        assert_eq!(element["attempt"], 2, "{element}");
-        let events = site.json(&["events", "--since", "1h"]);
-        let lost = events.items().iter().find(|event| {
-            let is_match = event["object"] == format!("batch/{between}#1");
-            is_match && event["kind"] == "task_ended"
-        });
-        let message = lost.map(|event| event["message"].to_string());
-        let message = message.unwrap_or_else(|| panic!("{}", events.0));
-        assert!(message.contains("NOT_ON_NODE"), "{message}");
+        assert_eq!(element["attempt"], 1, "{element}");
     }
 
     /// Tasks that outlive the restore are not restarted, and report their own exit codes.
@@ -242,7 +226,7 @@ fn restore_adopts_running_tasks() {
     fixture.lose_and_restore();
     fixture.wait_for_all();
     fixture.check_lost_changes();
-    fixture.reuse_task_name();
+    fixture.check_unknown_run();
     fixture.check_ended_job();
     fixture.check_adopted_tasks();
     let done = fixture.site.mete(&["run", "--cpus", "0.1", "--", "true"]);

@@ -5,7 +5,7 @@ import sys
 
 import mete
 
-TASK = mete.Task("work", ["work"])
+TASK = mete.Task("work", ["work"], labels={"kind": "work"})
 
 
 class Once(mete.Framework):

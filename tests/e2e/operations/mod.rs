@@ -10,8 +10,11 @@ mod maintenance;
 mod monitoring;
 mod names;
 mod node_health;
+mod node_stop;
 mod output;
 mod queue_lifetime;
+mod restarts;
+mod restore;
 mod rolling_upgrade;
 mod stuck;
 

@@ -206,3 +206,30 @@ fn dns_works_with_loopback_resolver() {
     restart_agent(&mut cluster, "--resolv-conf=/run/own.conf");
     resolves(&cluster, "own", "192.0.2.3");
 }
+
+#[test]
+fn credentials_survive_agent_restart() {
+    let Some((mut cluster, _containerd)) = start(Release::Packaged) else {
+        return;
+    };
+    cluster.agent_flags += " --container-mount '~'";
+    cluster.bootstrap(&["n1", "login", "batch"]);
+    // The image has no C library.
+    let copy = "m=$(command -v mete); cp $m $(ldd $m | grep -o '/[^ ]*') .";
+    cluster.sh(U1, copy).done();
+    let script = "cd /data; touch began; until [ -e go ]; do sleep 0.1; done; \
+                  ./ld-* --library-path . ./mete access whoami > identity 2>&1";
+    let job = cluster.submit(
+        U1,
+        &format!("--image {IMAGE} --mount $PWD:/data -- sh -c '{script}'"),
+    );
+    cluster.until(U1, "test -e began");
+    cluster.site.daemon("n1").stop();
+    cluster.restart("n1");
+    cluster.wait_for("n1");
+    let identity = cluster.sh(
+        U1,
+        &format!("touch go; mete batch wait {job} >&2; code=$?; cat identity; exit $code"),
+    );
+    assert!(identity.done().contains("u1"));
+}
