@@ -329,8 +329,6 @@ impl Queue {
     }
 
     fn forget(&mut self, numbers: Vec<u64>) {
-        let newest = self.jobs.values().next_back();
-        self.restore.must_store |= newest.is_some_and(|job| numbers.contains(&job.number));
         for job in numbers.into_iter().filter_map(|it| self.jobs.remove(it)) {
             self.pending.forget_job(job.number);
             self.gangs.forget(job.number);

@@ -72,6 +72,7 @@ impl From<&FreeAgent> for Node {
             total: agent.total.clone(),
             free: agent.free.clone(),
             is_ready: true,
+            ..Self::default()
         }
     }
 }

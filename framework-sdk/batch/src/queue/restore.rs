@@ -29,8 +29,8 @@ pub(super) struct Restore {
     /// The time of the last restore; 0 = none.
     at: Timestamp,
     is_held: bool,
-    /// The stored jobs no longer show the last number.
-    pub(super) must_store: bool,
+    /// The numbers have jumped since the last write.
+    must_store: bool,
 }
 
 impl Restore {
@@ -40,6 +40,8 @@ impl Restore {
             detail: "the queue is held after a restore, until an operator releases it".to_owned(),
             never_met: false,
             unmet: None,
+            open: Vec::new(),
+            failed: Vec::new(),
         })
     }
 
