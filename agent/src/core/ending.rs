@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use mete_model::container::GroupEnd;
 use mete_model::details::{ExecFailure, GpuUsage};
 use mete_model::{Bytes, Code, Exit, Span, StatusDetails, TaskPhase, Timestamp, Usage, legacy};
 
@@ -163,11 +164,14 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
             )
         }
     } else if end.node_stopped {
-        (
-            TaskPhase::Killed,
-            Some(Code::Evicted),
-            "its node was shut down".to_owned(),
-        )
+        let text = "its node was shut down".to_owned();
+        let group = start.spec.containers.as_ref();
+        if group.is_some_and(|it| it.end == GroupEnd::All) {
+            // A pod restarts on its node, whereas an eviction would fail it.
+            (TaskPhase::Lost, Some(Code::NodeRebooted), text)
+        } else {
+            (TaskPhase::Killed, Some(Code::Evicted), text)
+        }
     } else {
         unrequested_end(end, start.resources.memory)
     };
