@@ -52,6 +52,22 @@ fn jobs_are_private_to_submitter() {
     cluster.assert_audited("m1", "user:u2", "KillTasks", "DENIED");
 }
 
+#[test]
+fn prolog_gets_verified_user() {
+    let Some(mut cluster) = Cluster::new() else {
+        return;
+    };
+    cluster.admin(
+        "cd /run/bin; echo '#!/bin/sh' > prolog; chmod +x prolog
+         echo 'echo $(id -u) $SLURM_JOB_ID $SLURM_JOB_USER $SLURM_JOB_UID > /run/seen' >> prolog",
+    );
+    cluster.agent_flags = "--share 1,2GiB --prolog /run/bin/prolog".to_owned();
+    cluster.bootstrap(&["n1", "login", "batch"]);
+    let submit = "SLURM_JOB_UID=0 mete slurm sbatch --wait --mem 256M --wrap true";
+    cluster.sh(U1, submit).done();
+    assert_eq!(cluster.admin("cat /run/seen"), "0 1 u1 42001");
+}
+
 fn marker_is_hidden(cluster: &Cluster, jobs: &str) {
     let listings = format!(
         "exec 2>&1
