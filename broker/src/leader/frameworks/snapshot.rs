@@ -6,7 +6,8 @@
 
 use std::ops::Bound;
 
-use mete_model::{AgentId, ClaimId, FrameworkId, RunId};
+use mete_common::clock;
+use mete_model::{AgentId, ClaimId, FrameworkId, RunId, Timestamp};
 use mete_proto::convert::{write_claim, write_phase, write_resources, write_run};
 use mete_proto::framework::v1::{
     AgentCondition as WireCondition, Event, RunStatus, Snapshot, SnapshotEnd, Subscribed, event,
@@ -206,6 +207,14 @@ pub fn write_claim_status(record: &ClaimRecord) -> ClaimStatus {
     }
 }
 
+/// The start as the agent reported it, unless its clock disagrees with the masters'.
+fn start_time(run: &Run) -> Option<Timestamp> {
+    let recorded = run.started?;
+    let is_plausible =
+        |at: &Timestamp| clock::Step::between(*at, (*at).max(run.launched).min(recorded)).is_none();
+    Some(run.reported_start.filter(is_plausible).unwrap_or(recorded))
+}
+
 /// Converts a run for the framework API.
 #[must_use]
 pub fn write_run_status(
@@ -245,7 +254,7 @@ pub fn write_run_status(
                 .map_or(&run.resources, |(_, size)| &size.resources),
         )),
         labels,
-        started_ms: run.reported_start.or(run.started).map_or(0, |at| at.0),
+        started_ms: start_time(run).map_or(0, |at| at.0),
         grant_id: run.grant.0,
         agent_condition: condition.into(),
         agent_condition_since_ms: agent.filter(|_| !is_ready).map_or(0, |agent| agent.since.0),

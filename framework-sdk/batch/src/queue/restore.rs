@@ -124,7 +124,8 @@ impl Queue {
     /// Applies the ends of attempts that began after the backup. A gang needs those of all ranks.
     pub(crate) fn recall(&mut self, ends: Vec<(Attempt, ExtendedUpdate)>, now: Timestamp) {
         let mut by_job: BTreeMap<u64, BTreeMap<usize, (Attempt, ExtendedUpdate)>> = BTreeMap::new();
-        for (placement, end) in ends {
+        for (placement, mut end) in ends {
+            end.base.at = self.local_time(&end, now);
             if let Some((number, at)) = self.awaits_end(&end) {
                 let latest = by_job.entry(number).or_default();
                 if latest.get(&at).is_none_or(|it| it.1.attempt < end.attempt) {
