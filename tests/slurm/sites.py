@@ -137,7 +137,7 @@ def start_mete(**options):
     with kind(**{"agents": 0, "batch": True, "roles": ["gpu"], **options}) as cluster:
         for node in NODES:
             gpus = ["--gpus=0,1"] if has_namespaces else [f"--device=gpu/a100={node}-{it}" for it in (0, 1)]
-            cluster.add_agent(*gpus, cpus=4 if has_namespaces else min(4, HOST_CPUS), memory="8GiB")
+            cluster.add_agent("--view=own", *gpus, cpus=4 if has_namespaces else min(4, HOST_CPUS), memory="8GiB")
         links = cluster.directory.parent / "slurm-bin"
         links.mkdir()
         cluster.run("slurm", "link", links)

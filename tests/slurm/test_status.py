@@ -52,6 +52,13 @@ def test_formats_and_cancels_parts_of_an_array(site):
     expect(site, f"squeue -h -j {job}")
 
 
+def test_marks_every_dependency(site):
+    first, second = (site.submit("true", "-H") for _ in range(2))
+    for options in ([], ["-H"]):
+        child = site.submit("true", "-d", f"afterok:{first}:{second}", *options)
+        expect(site, f"squeue -h -j {child} -o %E", f"afterok:{first}(unfulfilled),afterok:{second}(unfulfilled)")
+
+
 def test_updates_releases_and_accounts_for_a_job(site):
     job = site.submit("exit 3", "-H", "-t", "5", "--mem=1500")
     child = site.submit("true", "-d", f"afterany:{job}")

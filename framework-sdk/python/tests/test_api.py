@@ -205,6 +205,34 @@ def test_a_drain_without_notice_warns(cluster, framework):
     assert "at once" not in cluster.run(*drain).stderr
 
 
+def test_abbreviated_removal_warns(cluster, admin, framework):
+    for name, expanded in (("ra", "raw"), ("raw", ""), (framework.id, "")):
+        assert admin("RemoveFramework", framework=name, dry_run=True).expanded_name == expanded
+        assert ("warning" in cluster.run("framework", "rm", name, "--yes", "--dry-run").stderr) == bool(expanded)
+
+
+def test_former_name_abbreviates_nothing(cluster, admin, framework):
+    next(framework.service("Subscribe", name="r", roles=["dev"]))
+    admin("RemoveFramework", framework="r")
+    with pytest.raises(grpc.RpcError, match="NOT_FOUND"):
+        admin("RemoveFramework", framework="r")
+    assert "was removed" in cluster.run("framework", "rm", "r", "--yes", check=False).stderr
+
+
+def test_suggestions_quote_names(cluster, framework):
+    framework.launch('a<b&"c')
+    assert """mete task logs 'raw/a<b&"c#1'""" in cluster.run("why", "task", 'raw/a<b&"c').stdout
+
+
+def test_submit_names_missing_fields(admin):
+    address = admin("Get", kind="KIND_FRAMEWORK", name="batch").object.framework.service_address
+    batch = Service(batch_pb2_grpc.BatchServiceStub, batch_pb2, address)
+    for spec, field in ((None, "spec"), ({"name": "j", "command": ["x"]}, "spec.shape"), ({"shape": SIZE}, "name")):
+        with pytest.raises(grpc.RpcError) as error:
+            batch("Submit", spec=spec)
+        assert field in error.value.details()
+
+
 def test_job_lists_fit_in_a_message(admin):
     address = admin("Get", kind="KIND_FRAMEWORK", name="batch").object.framework.service_address
     batch = Service(batch_pb2_grpc.BatchServiceStub, batch_pb2, address)

@@ -8,6 +8,7 @@ mod hosts;
 mod lifecycle;
 mod permissions;
 mod rotation;
+mod setuid;
 mod standby;
 mod users;
 mod wire;

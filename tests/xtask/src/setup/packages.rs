@@ -43,6 +43,7 @@ const LONG: &[Package] = &[
     ("nft", "nftables"),
     ("openssl", "openssl"),
     ("pgrep", "procps"),
+    ("prodigal", "prodigal"),
     ("prometheus", "prometheus"),
     ("qemu-aarch64-static", "qemu-user-static"),
     ("qemu-system-aarch64", "qemu-system-arm"),
