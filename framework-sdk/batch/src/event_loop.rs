@@ -284,6 +284,8 @@ impl EventLoop {
     /// On the first connection, loads the queue from the store and reconciles it with the runs.
     async fn connected(&mut self, connected: Connected, iteration: &mut Iteration) -> Result<()> {
         if self.loaded {
+            let now = self.read_clock();
+            self.shared.change(|queue| queue.reconnected(now));
             return Ok(());
         }
         let stored = self.stored("job/").await?;

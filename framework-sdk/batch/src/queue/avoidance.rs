@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_common::clock::Step;
-use mete_sdk::model::Timestamp;
 use mete_sdk::model::details::ExecFailure;
+use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
 
 use super::Queue;
@@ -19,11 +19,16 @@ use crate::retry::{MAX_REQUEUES, Next};
 /// How many of a job's ready elements are considered for a slot.
 const LOOKAHEAD: usize = 32;
 
+/// How long agents take to find a new leader.
+const RECONNECT_TIME: Span = Span::seconds(10);
+
 #[derive(Debug, Default)]
 pub(super) struct Avoidance {
     jobs: BTreeMap<u64, Failures>,
     /// The nodes that took tasks when they were last listed.
     nodes: Vec<Node>,
+    /// Until then, the list may lack nodes whose agents are still reconnecting.
+    incomplete_until: Timestamp,
     /// When a job's demand changes.
     timers: BTreeSet<(Timestamp, u64)>,
     /// The time of the last tick.
@@ -32,6 +37,7 @@ pub(super) struct Avoidance {
 
 impl Avoidance {
     pub(super) fn clock_stepped(&mut self, step: Step) {
+        self.incomplete_until = step.apply(self.incomplete_until);
         self.now = step.apply(self.now);
         let timers = self.timers.iter();
         self.timers = timers.map(|&(when, job)| (step.apply(when), job)).collect();
@@ -148,6 +154,8 @@ impl Queue {
             .jobs
             .get(&self.placed_by(job))
             .filter(|it| !it.is_over())?;
+        let may_pass =
+            update.reason == Some(Code::PrepareFailed) || now < self.avoidance.incomplete_until;
         let Avoidance {
             jobs,
             nodes,
@@ -162,7 +170,7 @@ impl Queue {
                 .details
                 .exec_failure
                 .unwrap_or(ExecFailure::NotExecutable);
-            let cause = (update.reason != Some(Code::PrepareFailed)).then_some(cause);
+            let cause = (!may_pass).then_some(cause);
             let no_requeue = job.spec.ends.as_ref().is_some_and(|it| it.no_requeue);
             // The tasks of a session share one history, which each success resets.
             let max = if job.is_in_session() {
@@ -245,6 +253,11 @@ impl Queue {
             .keys()
             .any(|it| self.pending.ready_count(*it) > 0)
             || self.sessions.any_spawns(&self.jobs)
+    }
+
+    /// Records that the leader may have changed.
+    pub(crate) fn reconnected(&mut self, now: Timestamp) {
+        self.avoidance.incomplete_until = now.after(RECONNECT_TIME);
     }
 
     /// Replaces the list of the nodes that take tasks.

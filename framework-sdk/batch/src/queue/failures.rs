@@ -104,7 +104,7 @@ impl Failures {
         history.avoid_until = now.after(RETRY_WAIT);
     }
 
-    /// Records a failed start, whose cause is `None` if the node could not prepare the task.
+    /// Records a failed start, whose cause is `None` if it is worth waiting in any case.
     /// Returns whether to try again.
     pub(super) fn not_started(
         &mut self,
