@@ -1,0 +1,61 @@
+// Adds the seconds in /mnt/clock (a native long) to the wall clock of each program that preloads it.
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <fcntl.h>
+#include <linux/futex.h>
+#include <stdarg.h>
+#include <sys/mman.h>
+#include <sys/syscall.h>
+#include <sys/time.h>
+#include <time.h>
+#include <unistd.h>
+
+static const long zero;
+static const volatile long *offset = &zero;
+
+__attribute__((constructor)) static void map_offset(void) {
+  int file = open("/mnt/clock", O_RDONLY);
+  if (file < 0) return;
+  offset = mmap(NULL, sizeof *offset, PROT_READ, MAP_SHARED, file, 0);
+  close(file);
+}
+
+int clock_gettime(clockid_t clock, struct timespec *now) {
+  static int (*real)(clockid_t, struct timespec *);
+  if (!real) real = dlsym(RTLD_NEXT, "clock_gettime");
+  int result = real(clock, now);
+  if (!result && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) now->tv_sec += *offset;
+  return result;
+}
+
+int gettimeofday(struct timeval *result, void *zone) {
+  struct timespec now;
+  clock_gettime(CLOCK_REALTIME, &now);
+  TIMESPEC_TO_TIMEVAL(result, &now);
+  return 0;
+}
+
+time_t time(time_t *result) {
+  struct timespec now;
+  clock_gettime(CLOCK_REALTIME, &now);
+  if (result) *result = now.tv_sec;
+  return now.tv_sec;
+}
+
+// gRPC's C core waits until a time of day, which the kernel compares with the true clock.
+long syscall(long number, ...) {
+  static long (*real)(long, ...);
+  if (!real) real = dlsym(RTLD_NEXT, "syscall");
+  long args[6];
+  va_list list;
+  va_start(list, number);
+  for (int i = 0; i < 6; i++) args[i] = va_arg(list, long);
+  va_end(list);
+  struct timespec until;
+  if (number == SYS_futex && (args[1] & FUTEX_CLOCK_REALTIME) && args[3]) {
+    until = *(struct timespec *)args[3];
+    if (until.tv_sec > *offset) until.tv_sec -= *offset;
+    args[3] = (long)&until;
+  }
+  return real(number, args[0], args[1], args[2], args[3], args[4], args[5]);
+}

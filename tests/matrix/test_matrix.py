@@ -1,0 +1,51 @@
+"""Every kind of work in `kinds.py` against every event in `events.py`; see docs/internals/testing.md."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import uuid
+
+import pytest
+from events import EVENTS
+from kinds import KINDS
+from machine import HERE, remove_cgroups
+from mete.testing import wait_until
+
+pytestmark = pytest.mark.long
+
+TOOLS = ("cc", "containerd", "ctr", "ip", "pgrep", "runc")
+# The PID namespace ends all daemons and tasks with the scenario, even if pytest is killed.
+ISOLATE = "setpriv --pdeathsig KILL unshare --net --mount --pid --mount-proc --kill-child"
+
+
+@pytest.fixture(scope="module", params=EVENTS, ids=lambda it: it.name)
+def outcome(request, tmp_path_factory):
+    """Runs an event once for all its cells, and returns the directory with its faults and logs."""
+    event = request.param
+    if os.geteuid() or not all(map(shutil.which, TOOLS)):
+        pytest.skip(f"needs root and {', '.join(TOOLS)}")
+    for variable in ("METE_BINARY", "METE_ARRAY_EXAMPLE", *(["METE_EARLIER"] if event.release == "earlier" else [])):
+        if variable not in os.environ:
+            pytest.skip(f"needs {variable}, which the long suite sets")
+    directory, cgroup = tmp_path_factory.mktemp(event.name), f"mete-matrix-{uuid.uuid4().hex[:8]}"
+    scenario = [sys.executable, HERE / "scenario.py", event.name, directory, cgroup]
+    try:
+        with (directory / "scenario.log").open("w") as log:
+            command = [*ISOLATE.split(), "sh", "-c", '"$@" & wait $!', "init", *scenario]
+            result = subprocess.run(command, stdout=log, stderr=log, check=False)
+    finally:
+        wait_until(lambda: remove_cgroups(f"{cgroup}-*"), "the cgroups to be empty")
+    assert result.returncode == 0, (directory / "scenario.log").read_text()
+    return directory
+
+
+@pytest.mark.parametrize("column", [*(it.name for it in KINDS), "status"])
+def test_work_survives(outcome, column):
+    if faults := json.loads((outcome / "faults.json").read_text())[column]:
+        print((outcome / "scenario.log").read_text())
+        for log in sorted(outcome.glob("*.log")):
+            if log.stem in (column, "batch", "n1"):
+                print(f"--- {log.stem}", *log.read_text().splitlines()[-40:], sep="\n")
+        pytest.fail("\n".join(faults), pytrace=False)
