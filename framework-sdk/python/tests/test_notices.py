@@ -94,10 +94,29 @@ def test_notice_survives_restarts():
 
 
 @pytest.mark.long
+def test_reused_executor_retires():
+    with Cluster(batch=True) as cluster:
+        # The first element ends while the framework is down.
+        script = """echo $METE_INDEX >>starts; mkdir first || exit 0
+            until [ -e "$METE_RECLAIM_FILE" ]; do sleep 0.1; done; touch end"""
+        job = Batch(cluster.masters).submit(["sh", "-c", script], array="0-2", reuse=1, cwd=cluster.directory)
+        wait_until((cluster.directory / "first").exists, "the first element")
+        cluster.kill("batch")
+        cluster.add_agent()
+        cluster.run("node", "drain", "n1", "--deadline=1h")
+        wait_until((cluster.directory / "end").exists, "the notice")
+        cluster.restart("batch")
+        job.wait(120)
+        assert [it.node for it in job.elements()][1:] == ["n2", "n2"]
+        assert (cluster.directory / "starts").read_text().split() == ["0", "1", "2"]
+
+
+@pytest.mark.long
 def test_session_executor_retires(cluster):
     program = """echo '{"ready":true}'; while read -r _; do echo >>starts; sleep 3; echo '{"ok":true}'; done"""
     (cluster.directory / "inputs.jsonl").write_text("1\n" * 5)
-    session = cluster.run("batch", "session", "start", "s", "--max=1", "--time=8s", "--", "sh", "-c", program)
+    session = cluster.run("batch", "session", "start", "s", "--max=1", "--", "sh", "-c", program)
+    cluster.run("batch", "set", session.stdout.strip(), "--time=8s")
     job = cluster.run("submit", "--session", session.stdout.strip(), "inputs.jsonl")
     Batch().job(job.stdout.strip()).wait(120)
     assert (cluster.directory / "starts").read_text() == "\n" * 5
