@@ -25,7 +25,7 @@ const ACTOR: &str = "failed-starts";
 const WINDOW: Span = Span::minutes(30);
 
 const MAX_COMMANDS: usize = 4_096;
-const MAX_MESSAGE_CHARS: usize = 200;
+const MAX_MESSAGE_CHARS: usize = 300;
 
 /// Hashes of what decides whether a task can start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -148,7 +148,11 @@ impl FailedStarts {
                 self.started(run.agent, Key::context(run), || Key::of(run), now);
             }
         } else if matches!(status.reason, Some(Code::ExecFailed | Code::PrepareFailed)) {
-            self.failed(run.agent, Key::of(run), &status.message, now);
+            let message = match run.spec.working_directory.as_str() {
+                "" => status.message.clone(),
+                directory => format!("{} (in {directory})", status.message),
+            };
+            self.failed(run.agent, Key::of(run), &message, now);
         }
     }
 
