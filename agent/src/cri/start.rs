@@ -40,7 +40,7 @@ use crate::cgroup::{CgroupName, ContainerCpus, limit_disk};
 use crate::private_dir::inherited_mode;
 use crate::runtime::launch::write_grant;
 use crate::runtime::records::{cgroup_to_wire, limits_to_wire};
-use crate::runtime::{Ending, Launch, Stage, StageKind, logs, notices};
+use crate::runtime::{CHECK_CONTAINERS, Ending, Launch, Stage, StageKind, logs, notices};
 
 /// Name of the pod cgroup below the run's group.
 const POD_CGROUP: &str = "containers";
@@ -100,7 +100,7 @@ fn create_records(shared: &Shared, launch: &Launch, record: &Record) -> Result<(
             .map_err(at("create the notice directory"))?;
     }
     let invalid = |text: String| Ending::ExecFailed {
-        stage: "check the containers".into(),
+        stage: CHECK_CONTAINERS.into(),
         errno: 0,
         text,
     };

@@ -63,7 +63,7 @@ mod ulimit;
 
 pub use self::session::Sessions;
 pub use self::stage::Stage;
-pub(crate) use self::stage::StageKind;
+pub(crate) use self::stage::{CHECK_CONTAINERS, StageKind};
 pub use crate::run_name::RunName;
 
 /// Whether a prepared run waits before it starts.

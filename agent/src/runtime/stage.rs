@@ -11,6 +11,9 @@ pub(super) const EXECVE: &str = "execve";
 pub(super) const CHDIR: &str = "change directory";
 pub(super) const OPEN_OUTPUT: &str = "open the output file";
 
+/// Checks a group's settings and mounts. A file that is missing there is not the program.
+pub(crate) const CHECK_CONTAINERS: &str = "check the containers";
+
 /// The steps that callers distinguish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StageKind {
@@ -36,7 +39,7 @@ impl Stage {
         match (self.as_str(), errno) {
             (CHDIR | OPEN_OUTPUT, _) => ExecFailure::Setup,
             (_, libc::ENOENT) => ExecFailure::NotFound,
-            (_, 0) => legacy::status::read_exec_failure(text),
+            (stage, 0) if stage != CHECK_CONTAINERS => legacy::status::read_exec_failure(text),
             _ => ExecFailure::NotExecutable,
         }
     }
@@ -62,5 +65,17 @@ impl<T: Into<String>> From<T> for Stage {
 impl fmt::Display for Stage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.description)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_mount_or_program() {
+        let failure = |stage| Stage::from(stage).exec_failure(0, "No such file or directory");
+        assert_eq!(failure(CHECK_CONTAINERS), ExecFailure::NotExecutable);
+        assert_eq!(failure("start the container main"), ExecFailure::NotFound);
     }
 }
