@@ -2,7 +2,8 @@
 set -e
 cd "$(dirname "$0")"
 film=${FILM:-$(pwd)}
-frames=$(mktemp -d)
+# Not in /tmp, of which each task may have its own.
+frames=$(mktemp -d "$PWD/frames.XXXXXX")
 trap 'rm -rf "$frames"' EXIT
 drawn=$(mete submit --name frame --array 0-11%4 --retries 2 --cpus 0.1 --memory 64MiB \
   --env FRAMES="$frames" -- python3 frame.py)
