@@ -536,6 +536,7 @@ fn dev_cleans_up_only_dead_clusters() {
             let text = std::fs::read_to_string(site.path("work/pids")).unwrap_or_default();
             let pids = text.lines().filter_map(|line| line.parse::<u32>().ok());
             let alive: Vec<_> = pids
+                .map(|pid| site.host_pid(pid))
                 .filter_map(|pid| alive_since(pid).map(|start_time| (pid, start_time)))
                 .collect();
             holds(alive.len() == count, || text.clone()).map(|()| alive)
@@ -613,10 +614,7 @@ fn dev_state_survives_restart() {
     site.wait_for_log("dev", "DevReady");
     let script = "echo $$ > pid; exec sleep 1000";
     let job = site.sh("submit --name kept --cpus 0.1", script).done();
-    let pid: u32 = until("the task to say its process id", || {
-        let text = std::fs::read_to_string(site.path("work/pid")).unwrap_or_default();
-        text.trim().parse().map_err(|_| text)
-    });
+    let (pid, _) = site.process("pid");
     let before = alive_since(pid);
     assert!(before.is_some(), "it lives");
     for graceful in [true, false] {

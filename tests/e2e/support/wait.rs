@@ -76,7 +76,28 @@ impl Site {
         let text = std::fs::read_to_string(self.path("work").join(file)).unwrap_or_default();
         let pid = text.trim().parse::<u32>();
         let pid = pid.map_err(|_| format!("{file}: '{text}'"))?;
+        let pid = self.host_pid(pid);
         let since = alive_since(pid).ok_or_else(|| format!("{file}: {pid} is gone"))?;
         Ok((pid, since))
+    }
+
+    /// Translates the pid that a task in `work` has reported, if it has its own PID namespace.
+    pub(crate) fn host_pid(&self, reported: u32) -> u32 {
+        let (work, suffix) = (self.path("work"), format!("\t{reported}"));
+        let matching = |entry: std::fs::DirEntry| {
+            entry
+                .path()
+                .join("cwd")
+                .read_link()
+                .ok()
+                .filter(|it| *it == work)?;
+            let status = std::fs::read_to_string(entry.path().join("status")).ok()?;
+            status
+                .lines()
+                .find(|it| it.starts_with("NSpid:") && it.ends_with(&suffix))?;
+            entry.file_name().to_str()?.parse::<u32>().ok()
+        };
+        let entries = std::fs::read_dir("/proc").expect("procfs");
+        entries.flatten().find_map(matching).unwrap_or(reported)
     }
 }
