@@ -172,6 +172,7 @@ impl Queue {
                 .unwrap_or(ExecFailure::NotExecutable);
             let cause = (!may_pass).then_some(cause);
             let no_requeue = job.spec.ends.as_ref().is_some_and(|it| it.no_requeue);
+            let may_have_run = job.spec.gang || current.nodes.len() > 1 && update.exit.is_some();
             // The tasks of a session share one history, which each success resets.
             let max = if job.is_in_session() {
                 MAX_ATTEMPTS - 1
@@ -180,7 +181,7 @@ impl Queue {
             };
             failures.not_started((owner, at), (node, cause), nodes, now)
                 && element.requeues < max
-                && (!no_requeue || is_single(job, current))
+                && !(no_requeue && may_have_run)
         } else {
             failures.failed(owner, at, node, now);
             false
