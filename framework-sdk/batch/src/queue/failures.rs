@@ -21,7 +21,7 @@ const MAX_NODES: usize = 3;
 /// How long an element first waits for another node before it tries the same one again.
 const FIRST_WAIT: Span = Span::minutes(1);
 
-/// How long a missing program, which is most often a typo, waits for other nodes in all.
+/// How long a single job whose program is missing, most often by a typo, waits for other nodes.
 const NOT_FOUND_WAIT: Span = Span::seconds(30);
 
 /// How long a retry waits for another node after the command itself has failed.
@@ -124,7 +124,7 @@ impl Failures {
             history.attempts = history.attempts.saturating_add(1);
             history.backoff_until = now.after(Span::seconds(backoff(history.attempts).as_secs()));
         }
-        if cause == Some(ExecFailure::NotFound) && !self.has_started {
+        if cause == Some(ExecFailure::NotFound) && !self.has_started && job.elements.len() == 1 {
             history.avoid_until = history
                 .first_failure
                 .get_or_insert(now)

@@ -85,6 +85,15 @@ fn hopeless_array_fails() {
 }
 
 #[test]
+fn array_awaits_busy_nodes() {
+    let mut job = cluster("ab", spec("1-3", 0));
+    attempts(&mut job, "a", |run, _| {
+        not_started(run, ExecFailure::NotFound)
+    });
+    assert_eq!(job.0.find(&job.1).expect("the job").counts().pending, 3);
+}
+
+#[test]
 fn no_requeue_moves_too() {
     let ends = Some(wire::Ends {
         no_requeue: true,
