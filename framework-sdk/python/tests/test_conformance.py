@@ -40,6 +40,12 @@ def test_sdk_passes_every_script(command, kind):
     assert set(results.values()) == {"passed"}
 
 
+def test_labels_survive_reconnection():
+    scripts = ["stream-drops-running", "process-dies-running"]
+    results = conformance([*SUBJECTS, "Always"], tasks=3, kind="always", scripts=scripts)
+    assert results == dict.fromkeys(scripts, "passed")
+
+
 def test_catches_a_double_launch():
     scripts = ["stream-drops-running", "process-dies-running"]
     command = [*SUBJECTS, "DoublesAfterRestart", "ml/vision"]
