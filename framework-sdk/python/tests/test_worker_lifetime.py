@@ -175,12 +175,12 @@ def dask_cluster(workers, **options):
 @long
 @pytest.mark.parametrize("workers", [1, 2], ids=["room", "full"])
 def test_dask_outlives_limit(cluster, workers):
-    with dask_cluster(workers, task_options={"time_limit": 75}) as dasks, Client(dasks) as client:
+    with dask_cluster(workers, task_options={"time_limit": 105}) as dasks, Client(dasks) as client:
         client.wait_for_workers(workers, TIMEOUT)
         first = dasks.observed
         parts = [client.scatter(n, workers=[name]) for n, name in enumerate(first)]
         if workers == 1:
-            until_late = 'until [ $(($(date +%s) + 7)) -ge "$(cat "$METE_DEADLINE_FILE")" ]; do sleep 0.2; done'
+            until_late = 'sleep $(($(cat "$METE_DEADLINE_FILE") - $(date +%s) - 10))'
             assert client.submit(os.system, f"mkdir {cluster.directory}/once && {until_late}").result(TIMEOUT) == 0
         wait_until(lambda: not first & dasks.observed, "the workers' end", timeout=TIMEOUT)
         assert client.gather(parts) == list(range(workers))

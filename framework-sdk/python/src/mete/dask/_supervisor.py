@@ -93,6 +93,7 @@ class Supervisor:
             if not worker.joined:
                 self._failed_starts.clear()
                 self._give_up_at = math.inf
+                self._tasks.allow_for_startup(worker)
             worker.joined, worker.absent_since = True, None
         elif worker.absent_since is None:
             worker.absent_since = time.monotonic()
@@ -122,7 +123,8 @@ class Supervisor:
 
     def _must_make_room(self, worker: Worker, plan: Collection[str]) -> bool:
         """If all workers expire and no replacement fits, one must pass its data to the others."""
-        if time.monotonic() < worker.expires_at + LAUNCH_TIME or len(self._scheduler.running) < 2:
+        requested_at = worker.expires_at - worker.lead_time
+        if time.monotonic() < requested_at + LAUNCH_TIME or len(self._scheduler.running) < 2:
             return False
         return not any(it.retiring or (name in plan and it.run) for name, it in self._workers.items())
 

@@ -38,11 +38,12 @@ class Worker(ProcessInterface):
         self.joined = False
         self.absent_since: float | None = None
         self.retiring = False
+        self.lead_time = 0.0
 
     @property
     def is_expiring(self) -> bool:
         """It nears its time limit, and nobody waits for its resources."""
-        return self.joined and not self.reclaimed and time.monotonic() >= self.expires_at
+        return self.joined and not self.reclaimed and time.monotonic() >= self.expires_at - self.lead_time
 
 
 @dataclass(frozen=True)
@@ -68,6 +69,10 @@ class WorkerTasks(mete.Framework):
             is_recent = last.delay and now < last.until + BACKOFF_RESET
             delay = min(2 * last.delay, MAX_BACKOFF) if is_recent else 1.0
             self._backoffs[node] = Backoff(delay, now + delay)
+
+    def allow_for_startup(self, worker: Worker) -> None:
+        """A worker has joined. Its replacement will take as long, so request that earlier."""
+        worker.lead_time = min(time.monotonic() - worker.launched_at, (self._time_limit or 0) / 6)
 
     def tick(self, session: mete.Session) -> None:
         if (missing := len(self._unlaunched())) != session.wanted:
