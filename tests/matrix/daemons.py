@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -54,6 +55,12 @@ def mete(line, **options):
 
 def items(line, **options):
     return json.loads(mete(f"-o json {line}", **options).stdout)["items"]
+
+
+def each(function, values):
+    """`map`, a few at a time, for functions that wait for commands."""
+    with ThreadPoolExecutor(4) as pool:
+        return list(pool.map(function, values))
 
 
 def install(release):
@@ -166,10 +173,9 @@ class Cluster:
             cluster, key = f"--cluster {created[0]['cluster_id']}", "--from"
             self.masters[address] = Daemon(name, f"mete master start {state} --listen {address}", "listens on")
         self.leader()
-        for role in roles:
-            mete(f"quota set {role}")
-            mete(f"access grant user --everyone --role {role}")
-        self.nodes = [Node(name, cgroup) for name in NODES]
+        each(mete, [f"quota set {it}" for it in roles])
+        each(mete, [f"access grant user --everyone --role {it}" for it in roles])
+        self.nodes = each(lambda name: Node(name, cgroup), NODES)
         join("framework --name batch --run-as *", f"--state-dir {ROOT}/batch")
         line = f"env METE_CREDENTIALS={ROOT}/batch mete batch start --role {' --role '.join(roles)}"
         self.frameworks = [Daemon("batch", line)]

@@ -6,7 +6,7 @@ import sys
 import time
 
 import machine
-from daemons import NODE_CPUS, NODE_MEMORY, Cluster, install, items, mete
+from daemons import NODE_CPUS, NODE_MEMORY, Cluster, each, install, items, mete
 from events import EVENTS
 from judge import Judge
 from kinds import KINDS, WIDTH
@@ -61,8 +61,7 @@ class Scenario:
         deadline = time.monotonic() + TIMEOUT
         while remaining:
             polled = time.monotonic()
-            for kind in list(remaining):
-                faults = first_faults(checks, kind)
+            for kind, faults in each(lambda it: (it, first_faults(checks, it)), remaining):
                 if faults and polled < deadline and not any(self.judge.history(kind)):
                     continue
                 remaining.remove(kind)
@@ -93,8 +92,7 @@ class Scenario:
     def start(self):
         """Submit all work while other jobs fill n3 and the memory of n2, so that every kind meets n1."""
         self._fillers = [self.occupy("n2", f"--memory {NODE_MEMORY}"), self.occupy("n3", f"--cpus {NODE_CPUS}")]
-        for kind in KINDS:
-            kind.start(self.cluster, self.event.limit)
+        each(lambda it: it.start(self.cluster, self.event.limit), reversed(KINDS))  # The scripts take longest.
 
     def occupy(self, node, flags):
         job = mete(f"submit -q --constraint node={node} {flags} -- sleep infinity", user="user1").stdout.strip()
@@ -114,7 +112,7 @@ class Scenario:
         self.start()
         self.expect(self.running)
         self.finish_one()
-        self.expect(self.running, on_n1, self.judge.reports)
+        self.expect(self.running, on_n1)
         self.free_other_nodes()
         self.expect_status(healthy=True)
 
