@@ -117,7 +117,10 @@ class Scenario:
         self.expect_status(healthy=True)
 
     def running(self, kind):
-        if len(live := self.ledger.live(kind)) != WIDTH * kind.ranks:
+        live = self.ledger.live(kind)
+        units = len({it.index for it in live})
+        # A retiring worker finishes its calls while its replacement takes new ones.
+        if len(live) != units * kind.ranks or units < WIDTH or (units > WIDTH and not kind.moves):
             yield f"{WIDTH} units should run, but the ledger has {list(map(str, live))}"
 
     def finish_one(self, unless=lambda kind: False):
