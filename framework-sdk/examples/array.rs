@@ -24,7 +24,7 @@ struct Item {
 
 impl Item {
     fn attempt(&self) -> u32 {
-        self.history.len() as u32 + 1
+        u32::try_from(self.history.len() + 1).unwrap_or(u32::MAX)
     }
 
     fn is_open(&self) -> bool {

@@ -52,7 +52,7 @@ pub(super) async fn sync(client: &Client) -> Outcome {
 async fn call(client: &Client, dry_run: bool) -> Outcome<SyncClockResponse> {
     let request = SyncClockRequest { dry_run };
     let call = |channel| async move { admin(channel).sync_clock(request).await };
-    Ok(client.cluster.call(call).await?)
+    client.cluster.call(call).await
 }
 
 fn describe(answer: &SyncClockResponse) -> String {
