@@ -109,6 +109,9 @@ impl Offers {
         if parts.len() < tickets.len() {
             return self.wake_ticket(ticket.id);
         }
+        self.released_ports.exchange(&mut parts, cx.state, |agent| {
+            self.free_on(agent, cx.state).ports().clone()
+        });
         let parts: Vec<OfferSpec> = parts
             .into_iter()
             .map(|it| round::offer_spec(it, cx.state))

@@ -19,6 +19,7 @@ use mete_state::{Caller, Command, LaunchVerdict, State};
 
 use super::accept::{self, ValidLaunches, Validated, refusal};
 use super::book::{OfferSpec, RescindReason};
+use super::ports::ReleasedPorts;
 use super::round::PatchMode;
 use super::{Context, Offers, slots, view};
 use crate::leader::counters::Counters;
@@ -149,6 +150,7 @@ fn pick(
     framework: FrameworkId,
     launch: &mut AcceptLaunch,
     free: &Resources,
+    released: &ReleasedPorts,
     state: &State,
 ) -> Option<LaunchVerdict> {
     let (id, agent) = (slots::to_pick(launch)?, state.agent(launch.agent?)?);
@@ -162,7 +164,9 @@ fn pick(
         .linked_topology()
         .or_else(|| inventory.topology.clone());
     match mete_model::fit_on(&claim.shape, &suitable, topology.as_deref()) {
-        Ok(resources) => {
+        Ok(mut resources) => {
+            let fixed = &claim.shape.ports().fixed;
+            released.pick(agent.id, &mut resources, fixed, free.ports());
             launch.resources = slots::for_launch(resources);
             None
         }
@@ -245,7 +249,8 @@ impl Offers {
             let entry = capacities.entry(agent);
             let capacities =
                 entry.or_insert_with(|| self.free_for(caller.framework, agent, cx.state));
-            *no = pick(caller.framework, launch, &capacities.left, cx.state)
+            let (free, released) = (&capacities.left, &self.released_ports);
+            *no = pick(caller.framework, launch, free, released, cx.state)
                 .or_else(|| unsuitable_device(caller.framework, launch, cx.state))
                 .or_else(|| self.subtract_launch(launch, agent, capacities, cx).err());
         }

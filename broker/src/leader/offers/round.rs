@@ -171,12 +171,11 @@ impl Offers {
     /// Makes the round's offers, and returns the claims that still wait.
     fn apply_round(&mut self, mut round: Round, cx: Context<'_>) -> Vec<Waiting> {
         let Context { state, now, .. } = cx;
-        self.released_ports.exchange(
-            &mut round.placements,
-            self.cache.view(),
-            state,
-            now.monotonic,
-        );
+        self.released_ports
+            .exchange(&mut round.placements, state, |agent| {
+                let node = self.cache.view().agent(agent);
+                node.map(|it| it.free.ports().clone()).unwrap_or_default()
+            });
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
         let mut bundles: BTreeMap<(FrameworkId, ClaimId), Vec<OfferSpec>> = BTreeMap::new();
         for placement in round.placements {

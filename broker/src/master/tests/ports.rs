@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mete_model::quota::{Kind, RolePatch};
-use mete_model::{Claim, ClaimTerms, Code, Inventory, PortSet, Span, TaskPhase};
+use mete_model::{Claim, ClaimTerms, Code, Inventory, PortSet, Resources, Span, TaskPhase};
 use mete_state::{PORTS_LEVEL, State};
 
 use super::world::*;
@@ -179,4 +179,64 @@ fn waiting_for_service_port_reserves_nothing() {
         world.demand(&mut holder, vec![claim("later", "a", 1000, 1)]);
         assert_eq!(holder.offers().len(), offers);
     }
+}
+
+#[test]
+fn released_ports_go_last() {
+    let (mut world, agent, mut holder) = all_taken();
+    for port in ["81", "80", "82"] {
+        world.report(&agent, holder.id, port, TaskPhase::Finished);
+        world.pass(100);
+    }
+    world.demand(&mut holder, vec![port_claim("a", 1, "")]);
+    let (_, offer) = holder.offers().remove(0);
+    assert_eq!(offer.resources.unwrap().ports, "81");
+
+    let task = AcceptLaunch {
+        resources: Resources::default(),
+        ..launch("t", "c", 1000)
+    };
+    let direct = super::grants::grant("a", world.id_of(&agent), vec![task]);
+    assert_eq!(
+        codes(&launched(world.call(&mut holder, direct))),
+        [Code::Ok]
+    );
+    let granted = world.read(|state| state.run(holder.id, &run("t")).unwrap().resources.clone());
+    assert_eq!(granted.ports().to_string(), "81");
+}
+
+#[test]
+fn preemptor_avoids_released_port() {
+    let (mut world, mut agent, mut holder) = all_taken();
+    offer_ports(&mut world, &agent, "70-83");
+    assert_eq!(grant(&mut world, &mut holder, "83", "83"), Code::Ok);
+    let guarantee = BTreeMap::from([(Kind::Cpu, Some(4000))]);
+    world.change_role(
+        "b",
+        RolePatch {
+            guarantee,
+            ..RolePatch::default()
+        },
+    );
+    let mut owner = world.framework("owner", &["b"]);
+    world.demand(&mut owner, vec![port_claim("b", 1, "")]);
+    world.pass_alive(3000, &mut [&mut agent]);
+    let victim = world.read(|state| {
+        let mut victims = state.open_tickets().flat_map(|ticket| ticket.live());
+        victims.next().unwrap().1.run.task.to_string()
+    });
+    world.report(&agent, holder.id, &victim, TaskPhase::Finished);
+    world.pass(100);
+
+    let (id, offer) = owner.offers().remove(0);
+    assert_eq!(offer.resources.unwrap().ports, "79");
+    let task = AcceptLaunch {
+        resources: Resources::default(),
+        ..launch("t", "c", 1000)
+    };
+    assert_eq!(
+        codes(&world.accept(&mut owner, &[id], vec![task])),
+        [Code::Ok]
+    );
+    assert_eq!(world.read(|state| state.open_tickets().count()), 0);
 }

@@ -294,6 +294,15 @@ pub(crate) fn launched(state: &mut State, ctx: &mut ApplyContext, run: &Run) {
             .slots
             .iter()
             .position(|slot| *slot == run.resources);
+        // The leader may have offered a slot with other ports.
+        let ports = run.resources.ports();
+        let taken =
+            if taken.is_none() && !ports.is_empty() && state.level() >= crate::RECOVERY_LEVEL {
+                let mut slots = placement.slots.iter();
+                slots.position(|slot| slot.clone().with_ports(ports.clone()) == run.resources)
+            } else {
+                taken
+            };
         let last = placement.slots.len().saturating_sub(1);
         placement.slots.remove(taken.unwrap_or(last));
         ticket.launched = ticket.launched.saturating_add(1);
