@@ -246,8 +246,15 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         Command::RemoveMaster { node, .. } => vec![EventKind::MasterRemoved(*node, actor())],
         Command::MarkReplaceable { agent } => {
             let runs = outcome.changes.iter();
-            let runs = runs.filter(|change| matches!(change, Change::Run(..)));
-            vec![EventKind::TasksReplaceable(*agent, count(runs.count()))]
+            // Runs past their time limit have ended instead.
+            let runs = runs.filter(|change| {
+                matches!(change, Change::Run(framework, id)
+                    if state.run(*framework, id).is_some_and(|run| !run.phase.is_terminal()))
+            });
+            match count(runs.count()) {
+                0 => Vec::new(),
+                runs => vec![EventKind::TasksReplaceable(*agent, runs)],
+            }
         }
         Command::RecordStatuses { .. }
         | Command::Acknowledge { .. }

@@ -36,6 +36,7 @@ pub enum Command {
         condition: AgentCondition,
     },
     /// Marks the runs of an unreachable agent whose `replace_after` has passed.
+    /// Those past their time limit are lost.
     MarkReplaceable {
         /// The agent.
         agent: AgentId,
@@ -317,8 +318,7 @@ pub enum Command {
     },
     /// Records how long after its last contact the leader marks an agent unreachable.
     SetAgentTimeout(Span),
-    /// Records the time. Expires history, tombstones, temporary deactivations, and runs on
-    /// unreachable agents.
+    /// Records the time. Expires history, tombstones and temporary deactivations.
     Tick,
 }
 

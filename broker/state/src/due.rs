@@ -40,11 +40,9 @@ impl State {
                         }
                     }));
                 }
-                Timer::Agent(_)
-                | Timer::Tombstone(_)
-                | Timer::Deactivation(_)
-                | Timer::Runs(_)
-                | Timer::TimeLimit(_) => tick = true,
+                Timer::Agent(_) | Timer::Tombstone(_) | Timer::Deactivation(_) | Timer::Runs(_) => {
+                    tick = true
+                }
             }
         }
         if tick {
@@ -78,7 +76,6 @@ impl State {
     pub(crate) fn refresh_agent(&mut self, id: AgentId) {
         self.refresh_timer(Timer::Agent(id));
         self.refresh_timer(Timer::Runs(id));
-        self.refresh_timer(Timer::TimeLimit(id));
         self.refresh_timer(Timer::Deactivation(id));
     }
 
@@ -118,9 +115,9 @@ impl State {
                 }
                 let runs = self.runs_on(id);
                 runs.filter_map(|run| replace::when(self, run, agent.since))
+                    .chain(unreachable::deadlines(self, id).map(|(_, end)| end))
                     .min()
             }
-            Timer::TimeLimit(id) => unreachable::deadlines(self, id).map(|(_, end)| end).min(),
             Timer::Deactivation(id) => {
                 let agent = self.agents.get(&id)?;
                 let may_return = agent.condition != AgentCondition::Gone;
@@ -149,12 +146,7 @@ impl State {
         let runs = self.agents.keys().copied().map(Timer::Runs);
         let pauses = self.agents.keys().copied().map(Timer::Deactivation);
         let tickets = self.tickets.open.keys().copied().map(Timer::Ticket);
-        let limits = self.agents.keys().copied().map(Timer::TimeLimit);
-        let of_agents = agents
-            .chain(runs)
-            .chain(limits)
-            .chain(pauses)
-            .chain(tickets);
+        let of_agents = agents.chain(runs).chain(pauses).chain(tickets);
         for timer in of_agents.chain(frameworks).chain(tombstones) {
             timers.set(timer, self.deadline_of(timer));
         }

@@ -21,10 +21,8 @@ pub(crate) enum Timer {
     Deactivation(AgentId),
     /// A ticket's victims are evicted, or the capacity that it holds is released.
     Ticket(TicketId),
-    /// Runs of an unreachable agent have passed their time limit.
-    TimeLimit(AgentId),
-    /// Runs of an unreachable agent become replaceable. These timers have their own queue, because
-    /// the leader paces or suspends them and they must not block the others.
+    /// Runs of an unreachable agent become replaceable or pass their time limit. These timers have
+    /// their own queue, because the leader paces or suspends them and they must not block the others.
     Runs(AgentId),
 }
 
@@ -45,7 +43,6 @@ impl Timers {
                 | Timer::Framework(_)
                 | Timer::Tombstone(_)
                 | Timer::Deactivation(_)
-                | Timer::TimeLimit(_)
                 | Timer::Ticket(_) => self.order.remove(&(before, timer)),
             };
         }
@@ -57,7 +54,6 @@ impl Timers {
                 | Timer::Framework(_)
                 | Timer::Tombstone(_)
                 | Timer::Deactivation(_)
-                | Timer::TimeLimit(_)
                 | Timer::Ticket(_) => self.order.insert((when, timer), ()),
             };
         }

@@ -201,11 +201,25 @@ fn limit_ends_unreachable_run() {
     let (mut agent, _framework) = world.running_as(limited);
     world.pass_alive(20_000, &mut [&mut agent]);
 
-    world.pass(105_000);
+    world.pass(310_000);
     assert_eq!(task(&world).phase, TaskPhase::Running);
     world.pass(10_000);
     assert_eq!(task(&world).end().unwrap().reason, Some(Code::TimeLimit));
     assert_charged(&world, 20, 2);
+}
+
+#[test]
+fn partition_keeps_results() {
+    let mut world = World::new();
+    let mut limited = launch("t", "c", 1000);
+    Arc::make_mut(&mut limited.spec).time_limit = Some(Span::minutes(2));
+    let (agent, framework) = world.running_as(limited);
+    let _other = world.agent("n2", 1000);
+    world.pass(400_000);
+
+    let agent = world.reconnect_agent(agent, 8000, vec![held_run(&framework, "t")]);
+    world.status(&agent, framework.id, status("t", 2, TaskPhase::Finished));
+    assert_eq!(task(&world).phase, TaskPhase::Finished);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use mete_model::{AgentId, Code, FrameworkId, Keep, RunId, Span, TaskPhase, Timestamp};
 
-use super::{ApplyContext, Plan, preview_of, runs};
+use super::{ApplyContext, Plan, preview_of, runs, unreachable};
 use crate::command::{AgentCondition, HeldRun};
 use crate::effect::{Change, Effect, Verdict};
 use crate::record::{Kill, Places, Run};
@@ -21,6 +21,8 @@ use crate::timers::Timer;
 pub(crate) struct Mark {
     agent: AgentId,
     runs: Vec<(FrameworkId, RunId)>,
+    /// Some run has passed its time limit.
+    has_overdue: bool,
 }
 
 pub(crate) fn mark(state: &State, at: Timestamp, id: AgentId) -> Result<Mark, Rejection> {
@@ -31,7 +33,12 @@ pub(crate) fn mark(state: &State, at: Timestamp, id: AgentId) -> Result<Mark, Re
         let due = state.runs_on(id).filter(due);
         runs.extend(due.map(|run| (run.framework, run.id.clone())));
     }
-    Ok(Mark { agent: id, runs })
+    let has_overdue = unreachable::deadlines(state, id).any(|(_, end)| end <= at);
+    Ok(Mark {
+        agent: id,
+        runs,
+        has_overdue,
+    })
 }
 
 /// When a run on an agent lost at `lost` becomes replaceable; `None` = never, or already marked.
@@ -43,7 +50,7 @@ pub(crate) fn when(state: &State, run: &Run, lost: Timestamp) -> Option<Timestam
 
 impl Plan for Mark {
     fn preview(&self) -> Preview {
-        preview_of(!self.runs.is_empty(), &Verdict::Done)
+        preview_of(self.has_overdue || !self.runs.is_empty(), &Verdict::Done)
     }
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
@@ -54,6 +61,7 @@ impl Plan for Mark {
             });
             notify(state, ctx, *framework, run);
         }
+        unreachable::end_overdue(state, ctx, self.agent);
         state.refresh_timer(Timer::Runs(self.agent));
         Verdict::Done
     }

@@ -83,7 +83,7 @@ pub(crate) fn record(
             replace::notify(state, ctx, framework, &old);
         }
     } else {
-        state.refresh_timer(Timer::TimeLimit(agent));
+        state.refresh_timer(Timer::Runs(agent));
     }
 }
 

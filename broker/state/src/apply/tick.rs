@@ -1,5 +1,4 @@
-//! Expires old history, settled tombstones, long-gone agents, temporary deactivations, and runs
-//! that have passed their time limit on an unreachable agent.
+//! Expires old history, settled tombstones, long-gone agents and temporary deactivations.
 
 use mete_model::{AgentId, FrameworkId, Timestamp};
 
@@ -15,7 +14,6 @@ pub(crate) struct Tick {
     agents: Vec<AgentId>,
     tombstones: Vec<FrameworkId>,
     deactivations: Vec<AgentId>,
-    time_limits: Vec<AgentId>,
     history: bool,
 }
 
@@ -24,7 +22,6 @@ pub(crate) fn tick(state: &State, now: Timestamp) -> Tick {
         agents: Vec::new(),
         tombstones: Vec::new(),
         deactivations: Vec::new(),
-        time_limits: Vec::new(),
         history: state
             .history
             .next_due(&state.timeline)
@@ -35,7 +32,6 @@ pub(crate) fn tick(state: &State, now: Timestamp) -> Tick {
             Timer::Agent(id) => tick.agents.push(id),
             Timer::Tombstone(id) => tick.tombstones.push(id),
             Timer::Deactivation(id) => tick.deactivations.push(id),
-            Timer::TimeLimit(id) => tick.time_limits.push(id),
             // Commands of their own: `ExpireFramework`, `MarkReplaceable`, `EvictTicket`.
             Timer::Framework(_) | Timer::Runs(_) | Timer::Ticket(_) => {}
         }
@@ -46,7 +42,6 @@ pub(crate) fn tick(state: &State, now: Timestamp) -> Tick {
 impl Plan for Tick {
     fn preview(&self) -> Preview {
         let changes = self.history
-            || !self.time_limits.is_empty()
             || !self.agents.is_empty()
             || !self.tombstones.is_empty()
             || !self.deactivations.is_empty();
@@ -54,9 +49,6 @@ impl Plan for Tick {
     }
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
-        for id in self.time_limits {
-            super::unreachable::end_overdue(state, ctx, id);
-        }
         for id in self.agents {
             state.drop_agent(ctx, id);
         }

@@ -76,7 +76,7 @@ impl Plan for RecordTimeLimit<'_> {
             ctx.changed(Change::Run(self.framework, run.id.clone()));
             ctx.holdings_changed(run);
             let agent = run.agent;
-            state.refresh_timer(Timer::TimeLimit(agent));
+            state.refresh_timer(Timer::Runs(agent));
         }
         Verdict::Done
     }

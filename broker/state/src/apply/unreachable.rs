@@ -14,8 +14,9 @@ use crate::record::{Agent, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 
-/// An agent that only restarts gets at least this long to report how its runs ended.
-const MIN_WAIT: Span = Span::seconds(30);
+/// An agent gets at least this long to return and report how its runs ended. It is the default of
+/// Slurm's `SlurmdTimeout`.
+const MIN_WAIT: Span = Span::minutes(5);
 
 #[derive(Debug)]
 pub(crate) struct SetTimeout(Span);
