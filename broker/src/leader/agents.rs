@@ -523,16 +523,14 @@ impl Agents {
         self.recovering.lost(agent);
     }
 
-    /// The command that deactivates one agent that flaps, fails starts or has asked for it.
-    pub(crate) fn next_deactivation(&mut self, state: &State, now: Now) -> Option<Command> {
-        self.confirm_deactivations(state);
+    /// The next commands that deactivate agents that flap, fail starts or have asked for it.
+    pub(crate) fn next_deactivations(&mut self, state: &State, now: Now) -> Vec<Command> {
         let failing = self
             .failed_starts
             .review(&self.timing, state, now.monotonic);
-        self.flapping
-            .next_deactivation(state, now)
-            .or_else(|| self.requested_deactivation())
-            .or(failing)
+        let mut commands = Vec::from_iter(self.flapping.next_deactivation(state, now).or(failing));
+        commands.extend(self.requested_deactivations(state, now.at));
+        commands
     }
 
     /// See [`Replacements::next_agent`].

@@ -178,8 +178,11 @@ impl LeaderTerm {
         if now.monotonic >= self.next_liveness_check {
             self.next_liveness_check = now.monotonic.after(self.timing.slow_turn.0);
             self.find_losses(state, now);
-            if let Some(command) = self.agents.next_deactivation(state, now) {
-                self.log_own(command, state, now);
+            let commands = self.agents.next_deactivations(state, now);
+            if self.pending.in_flight().own == 0 {
+                for command in commands {
+                    self.log_if_change(command, Waiting::Own, state, now);
+                }
             }
         }
         self.log_due_commands(state, now);

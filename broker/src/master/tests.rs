@@ -6,6 +6,7 @@ mod backfill;
 mod call_order;
 mod cleanup;
 mod clock;
+mod deactivation;
 mod deposed;
 mod devices;
 mod divergence;

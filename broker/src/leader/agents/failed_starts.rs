@@ -212,6 +212,14 @@ impl FailedStarts {
         }
     }
 
+    /// Whether the node has recently failed to start tasks of more than one user.
+    pub(super) fn affects_several_users(&self, agent: AgentId) -> bool {
+        self.suspects.get(&agent).is_some_and(|suspect| {
+            let contexts = &suspect.contexts;
+            contexts.first().map(|it| it.0) != contexts.last().map(|it| it.0)
+        })
+    }
+
     /// The nodes that are reported, each with the reason.
     pub(crate) fn reported(&self) -> &BTreeMap<AgentId, String> {
         &self.reported

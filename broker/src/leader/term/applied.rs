@@ -366,7 +366,7 @@ impl LeaderTerm {
                     .agent_disconnected(*agent, &self.frameworks, now);
             }
             Command::DeactivateAgent { agent, .. } => {
-                self.agents.confirm_deactivations(state);
+                self.agents.confirm_deactivation(*agent, state);
                 self.agent_changed(*agent, state, now);
             }
             Command::ReactivateAgent { agent, .. } => self.agents.reactivated(*agent),
