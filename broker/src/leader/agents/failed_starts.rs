@@ -24,6 +24,10 @@ const ACTOR: &str = "failed-starts";
 /// How long a command's failures on a node count after the last one.
 const WINDOW: Span = Span::minutes(30);
 
+/// A review reads every record, so reviews are rarer after a fault of many nodes.
+const REVIEWED_PER_MILLISECOND: u64 = 10;
+const MAX_REVIEW_INTERVAL: Span = Span::seconds(30);
+
 const MAX_COMMANDS: usize = 4_096;
 const MAX_MESSAGE_CHARS: usize = 300;
 
@@ -88,6 +92,8 @@ struct Failures {
 struct Outcomes {
     failed: BTreeMap<AgentId, Failures>,
     started: BTreeSet<AgentId>,
+    /// The nodes on which it has failed since its last start.
+    unconfirmed: BTreeSet<AgentId>,
 }
 
 /// The confirmed failures of one node.
@@ -131,6 +137,7 @@ pub(crate) struct FailedStarts {
     commands: BTreeMap<Key, Outcomes>,
     suspects: BTreeMap<AgentId, Suspect>,
     reported: BTreeMap<AgentId, String>,
+    next_review: Monotonic,
 }
 
 impl FailedStarts {
@@ -170,6 +177,7 @@ impl FailedStarts {
             .insert(key.context);
         let outcomes = self.commands.entry(key).or_default();
         outcomes.started.remove(&agent);
+        outcomes.unconfirmed.insert(agent);
         let failures = outcomes.failed.entry(agent).or_default();
         failures.count = failures.count.saturating_add(1);
         failures.last = now;
@@ -197,7 +205,10 @@ impl FailedStarts {
             && let Some(outcomes) = self.commands.get_mut(&key())
         {
             outcomes.started.insert(agent);
-            for failures in outcomes.failed.values_mut() {
+            for node in std::mem::take(&mut outcomes.unconfirmed) {
+                let Some(failures) = outcomes.failed.get_mut(&node) else {
+                    continue;
+                };
                 failures.confirmed = failures.count;
                 failures.first_confirmed.get_or_insert(now);
             }
@@ -270,6 +281,16 @@ impl FailedStarts {
         state: &State,
         now: Monotonic,
     ) -> Option<Command> {
+        if now < self.next_review {
+            return None;
+        }
+        let records: u64 = self
+            .commands
+            .values()
+            .map(|it| it.failed.len() as u64)
+            .sum();
+        self.next_review =
+            now.after((records / REVIEWED_PER_MILLISECOND).min(MAX_REVIEW_INTERVAL.0));
         for (id, suspect) in &mut self.suspects {
             if state
                 .agent(*id)

@@ -52,3 +52,11 @@ fn failures_expire() {
     assert!(starts.evidence(Monotonic(1).after(WINDOW.0)).is_empty());
     assert!(starts.commands.is_empty() && starts.suspects.is_empty());
 }
+
+#[test]
+fn cluster_recovers_from_outage() {
+    let words = |sign: char| (1..=20_000).map(move |node| format!("a{sign}{node}"));
+    let history: Vec<String> = words('-').chain(words('+')).collect();
+    let mut starts = replay(&history.join(" "));
+    assert!(starts.evidence(Monotonic(50_000)).is_empty());
+}
