@@ -138,8 +138,10 @@ impl Offers {
         }
     }
 
-    /// Drops what was dated before a jump of the clock, and has a full round compute it again.
-    pub(crate) fn forget_times(&mut self) {
+    /// Shifts or drops what was dated before a jump of the clock, and schedules a full round.
+    pub(crate) fn clock_moved(&mut self, by: i64) {
+        self.cache.view_mut().move_clock(by);
+        self.cache.mark_all_dirty();
         self.reasons = Reasons::default();
         self.starts = Starts::default();
         self.usage = UsageReading::default();

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use mete_model::quota::Kind;
 use mete_model::{ClaimId, FrameworkId, RolePath, Timestamp};
 
-/// Only [`crate::reservation::compute`] changes this.
+use super::store::View;
+
+/// Only [`crate::reservation::compute`] adds and removes records.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Waits {
     pub(crate) claims: BTreeMap<(FrameworkId, ClaimId), Wait>,
@@ -34,4 +36,37 @@ pub(crate) struct Cooldown {
     pub(crate) running: Option<(Kind, u64)>,
     pub(crate) updated: Timestamp,
     pub(crate) until: Timestamp,
+}
+
+impl View {
+    /// Follows a jump of the clock by `by` milliseconds, so that waits keep their lengths.
+    pub fn move_clock(&mut self, by: i64) {
+        let shift = |at: &mut Timestamp| at.0 = at.0.saturating_add_signed(by);
+        for wait in self.waits.claims.values_mut() {
+            shift(&mut wait.first_seen);
+            wait.starving_since.iter_mut().for_each(shift);
+        }
+        for cooldown in self.waits.cooldowns.values_mut() {
+            shift(&mut cooldown.updated);
+            shift(&mut cooldown.until);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cooldown_follows_clock() {
+        let (mut view, role) = (View::default(), RolePath::new("a").expect("a role"));
+        let cooldown = Cooldown {
+            running: None,
+            updated: Timestamp(1000),
+            until: Timestamp(1500),
+        };
+        view.waits.cooldowns.insert(role.clone(), cooldown);
+        view.move_clock(-900);
+        assert_eq!(view.waits.cooldowns[&role].until, Timestamp(600));
+    }
 }

@@ -31,6 +31,16 @@ impl Agents {
         self.is_connected(agent) && self.unhealthy(agent).is_none()
     }
 
+    pub(crate) fn clock_moved(&mut self, by: i64) {
+        for unhealthy in self
+            .links
+            .values_mut()
+            .filter_map(|it| it.unhealthy.as_mut())
+        {
+            unhealthy.since.0 = unhealthy.since.0.saturating_add_signed(by);
+        }
+    }
+
     /// Stores a report. Returns the link's agent if it is admitted and became healthy or unhealthy.
     pub(crate) fn set_problems(
         &mut self,

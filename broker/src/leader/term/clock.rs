@@ -25,6 +25,7 @@ impl LeaderTerm {
         self.propose_statuses();
         self.pending.clock_moved(by);
         self.preemption = Preemption::default();
-        self.offers.forget_times();
+        self.offers.clock_moved(by);
+        self.agents.clock_moved(by);
     }
 }

@@ -257,3 +257,13 @@ fn old_queue_never_expires() {
     let exists = [old.id, new.id].map(|id| world.read(|state| state.framework(id).is_some()));
     assert_eq!(exists, [true, false]);
 }
+
+#[test]
+fn step_keeps_waiting_reasons() {
+    let mut world = World::new();
+    let (mut agent, mut framework) = world.running();
+    world.demand(&mut framework, vec![claim("large", "a", 8000, 1)]);
+    world.clock_offset = TWO_YEARS;
+    world.pass_alive(6000, &mut [&mut agent]);
+    assert!(world.leader().reasons().anything_waits());
+}
