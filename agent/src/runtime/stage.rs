@@ -39,7 +39,14 @@ impl Stage {
         match (self.as_str(), errno) {
             (CHDIR | OPEN_OUTPUT, _) => ExecFailure::Setup,
             (_, libc::ENOENT) => ExecFailure::NotFound,
-            (stage, 0) if stage != CHECK_CONTAINERS => legacy::status::read_exec_failure(text),
+            (stage, 0) => {
+                let failure = legacy::status::read_exec_failure(text);
+                if stage == CHECK_CONTAINERS && failure == ExecFailure::NotFound {
+                    ExecFailure::MissingMount
+                } else {
+                    failure
+                }
+            }
             _ => ExecFailure::NotExecutable,
         }
     }
@@ -75,7 +82,7 @@ mod tests {
     #[test]
     fn missing_mount_or_program() {
         let failure = |stage| Stage::from(stage).exec_failure(0, "No such file or directory");
-        assert_eq!(failure(CHECK_CONTAINERS), ExecFailure::NotExecutable);
+        assert_eq!(failure(CHECK_CONTAINERS), ExecFailure::MissingMount);
         assert_eq!(failure("start the container main"), ExecFailure::NotFound);
     }
 }

@@ -43,7 +43,7 @@ impl ErrorCause {
             Self::NoCredentials => "NO_CREDENTIALS",
             Self::NodeRemoved => "NODE_REMOVED",
             Self::ReusedCallNumber => "REUSED_CALL_NUMBER",
-            Self::Exec(ExecFailure::NotFound) => "COMMAND_NOT_FOUND",
+            Self::Exec(ExecFailure::NotFound | ExecFailure::MissingMount) => "COMMAND_NOT_FOUND",
             Self::Exec(ExecFailure::NotExecutable | ExecFailure::UnknownUser) => {
                 "COMMAND_NOT_EXECUTABLE"
             }

@@ -20,7 +20,7 @@ const DNS_POLICIES: [(DnsPolicy, i32); 2] = [
     (DnsPolicy::Cluster, wire::DnsPolicy::Cluster as i32),
     (DnsPolicy::Node, wire::DnsPolicy::Node as i32),
 ];
-const EXEC_FAILURES: [(ExecFailure, i32); 4] = [
+const EXEC_FAILURES: [(ExecFailure, i32); 5] = [
     (ExecFailure::NotFound, wire::ExecFailure::NotFound as i32),
     (
         ExecFailure::NotExecutable,
@@ -30,6 +30,10 @@ const EXEC_FAILURES: [(ExecFailure, i32); 4] = [
     (
         ExecFailure::UnknownUser,
         wire::ExecFailure::UnknownUser as i32,
+    ),
+    (
+        ExecFailure::MissingMount,
+        wire::ExecFailure::MissingMount as i32,
     ),
 ];
 

@@ -46,4 +46,6 @@ pub enum ExecFailure {
     Setup,
     /// The node's name service does not know the task's user.
     UnknownUser,
+    /// The node lacks a path that a container mounts.
+    MissingMount,
 }
