@@ -162,11 +162,11 @@ impl Admitted {
                         container.environment.remove(*name);
                     }
                 }
-                let socket = container_socket::mount(&self.socket);
+                let mounts = container_socket::mounts(&self.socket);
                 for edits in launch.edits.containers.values_mut() {
-                    edits.mounts.push(socket.clone());
+                    edits.mounts.extend_from_slice(&mounts);
                 }
-                launch.edits.mounts.push(socket);
+                launch.edits.mounts.extend(mounts);
             }
         }
         for (name, value) in variables {
