@@ -33,6 +33,7 @@ mod stuck;
 mod sweep;
 mod telemetry;
 mod topology;
+mod user_fuse;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -232,7 +233,13 @@ impl NodeHost {
                 total,
                 step,
                 ..
-            } => Some(self.stuck.insert(key, processes, *total, *step)),
+            } => {
+                let is_user_fault = user_fuse::explains(processes);
+                Some(
+                    self.stuck
+                        .insert(key, processes, *total, *step, is_user_fault),
+                )
+            }
             RuntimeEvent::Ended { run, ended } => {
                 let mut end = ending::run_end(ended);
                 if matches!(

@@ -1,4 +1,5 @@
-//! Tracks the runs that cannot be killed or whose start hangs. They make the node unhealthy.
+//! Tracks the runs that cannot be killed or whose start hangs. They make the node unhealthy,
+//! unless their user is at fault.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 struct Report {
     message: String,
     starting: bool,
+    is_user_fault: bool,
     sent: Instant,
 }
 
@@ -54,8 +56,12 @@ impl StuckRuns {
         processes: &[StuckProcess],
         total: u32,
         step: Option<&str>,
+        is_user_fault: bool,
     ) -> Event {
-        let message = describe(processes, total, step);
+        let mut message = describe(processes, total, step);
+        if is_user_fault {
+            message += "; a FUSE mount of its user is not responding";
+        }
         if self
             .reports
             .get(&key)
@@ -66,6 +72,7 @@ impl StuckRuns {
         let mut report = Report {
             message,
             starting: step.is_some(),
+            is_user_fault,
             sent: Instant::now(),
         };
         let event = report.send(&key);
@@ -89,16 +96,14 @@ impl StuckRuns {
     }
 
     fn publish(&self) {
-        let count = self.reports.len();
-        let runs = self
-            .reports
-            .iter()
-            .map(|(key, it)| format!("task {} is stuck: {}", key.run, it.message));
+        let faults = self.reports.iter().filter(|(_, it)| !it.is_user_fault);
+        let count = faults.clone().count();
+        let runs = faults.map(|(key, it)| format!("task {} is stuck: {}", key.run, it.message));
         self.health.set(
             Source::Stuck,
             (count > 0).then(|| abridge(runs, count, "; ")),
         );
-        telemetry::set_stuck_tasks(count);
+        telemetry::set_stuck_tasks(self.reports.len());
     }
 }
 
