@@ -80,11 +80,9 @@ impl RunHooks {
                 hooks.release(&run);
             }
         }
-        let mut failure = runner.failure.subscribe();
+        let failure = runner.failure.subscribe();
         hooks.running.spawn(async move {
-            while failure.changed().await.is_ok() {
-                runner.publish().await;
-            }
+            runner.follow(failure).await;
             None
         });
         hooks

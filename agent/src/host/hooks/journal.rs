@@ -80,12 +80,16 @@ impl Journal {
         kill_process_group(Pid::from_raw(pid.cast_signed())?, Signal::KILL).ok()
     }
 
+    pub(super) fn failure_path(&self) -> PathBuf {
+        self.directory.join(FAILURE)
+    }
+
     pub(super) fn failure(&self) -> Option<String> {
-        std::fs::read_to_string(self.directory.join(FAILURE)).ok()
+        std::fs::read_to_string(self.failure_path()).ok()
     }
 
     pub(super) fn set_failure(&self, reason: Option<&str>) -> io::Result<()> {
-        let path = self.directory.join(FAILURE);
+        let path = self.failure_path();
         match reason {
             Some(reason) => self.write(&path, reason.as_bytes()),
             None if path.exists() => std::fs::remove_file(path),

@@ -24,6 +24,9 @@ use crate::task_dir::log_directory;
 
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// After this long, the leader is probably of a release that ignores the request.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+
 #[derive(Debug)]
 pub(super) struct Runner {
     pub(super) settings: Hooks,
@@ -159,8 +162,34 @@ impl Runner {
         self.publish().await;
     }
 
+    /// Publishes each change of the failure, and how to clear one that no leader confirms.
+    pub(super) async fn follow(&self, mut changes: watch::Receiver<Option<String>>) {
+        loop {
+            if tokio::time::timeout(CONFIRM_TIMEOUT, changes.changed())
+                .await
+                .is_err()
+            {
+                self.publish_remedy();
+                let _never_closed = changes.changed().await;
+            }
+            self.publish().await;
+        }
+    }
+
+    fn publish_remedy(&self) {
+        // The reason comes last, because masters truncate problems.
+        let problem = self.failure.borrow().as_ref().map(|reason| {
+            format!(
+                "a hook failed (with masters older than 0.2.0, return the node by deleting {} and \
+                 restarting its agent): {reason}",
+                self.journal.failure_path().display()
+            )
+        });
+        self.health.set(Source::Hook, problem);
+    }
+
     /// Copies the failure to the node's health and to the journal.
-    pub(super) async fn publish(&self) {
+    async fn publish(&self) {
         let _exclusive = self.publishing.lock().await;
         let failure = self.failure.borrow().clone();
         self.health.set(Source::Hook, failure.clone());
