@@ -165,6 +165,17 @@ fn lone_sigterm_fails_job() {
 }
 
 #[test]
+fn job_cannot_evict_itself() {
+    let site = Site::cluster();
+    // The shim reads the signal after its sender has exited.
+    let script = "echo >> starts; [ $(wc -l < starts) = 1 ] || exit 0; trap '' TERM; \
+                  kill -STOP $PPID; sh -c \"kill $PPID\"; kill -CONT $PPID; exit 3";
+    let job = site.sh("submit --cpus 0.1", script).done();
+    let waited = site.mete(&["batch", "wait", &job]);
+    assert_eq!(waited.code, 3, "{waited}");
+}
+
+#[test]
 fn ends_survive_reboot() {
     for mut node in Node::both() {
         let (good, bad) = (node.start("good", SAVES, 0), node.start("bad", SAVES, 3));

@@ -5,6 +5,8 @@ use std::time::Instant;
 
 use mete_common::fs::Sync;
 use mete_proto::internal::v1::{ExitRecord, ShimStop};
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
 
 use super::super::ending::MainEnd;
 use super::super::log_error;
@@ -18,7 +20,7 @@ impl Supervisor {
         let is_shutdown = !self.ending.stop_asked
             && self.exited_at.is_none_or(|at| at.elapsed() <= WINDOW)
             // A task that signals its parent would be requeued forever.
-            && !self.processes.ids().contains(&sender);
+            && self.is_outsider(sender);
         if is_shutdown && self.exited_at.is_some() {
             // The remaining processes get the whole grace, as after any other stop.
             (self.ending.stop_asked, self.force_at) = (true, None);
@@ -34,6 +36,17 @@ impl Supervisor {
                 log_error(&format!("cannot record the node's shutdown: {error}"));
             }
         }
+    }
+
+    /// Whether a signal came from outside the run. A service manager outlives its signal, whereas a
+    /// sender that has exited may have been the task's own `kill` or `pkill`.
+    fn is_outsider(&self, sender: u32) -> bool {
+        // A process in an outer PID namespace has the pid 0.
+        let Some(pid) = Pid::from_raw(sender.cast_signed().max(0)) else {
+            return true;
+        };
+        !self.processes.ids().contains(&sender)
+            && (self.is_agent_down() || test_kill_process(pid) != Err(Errno::SRCH))
     }
 
     /// Until when a SIGTERM may still explain the command's exit; `None` once the exit stands.
