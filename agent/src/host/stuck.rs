@@ -137,3 +137,20 @@ fn describe(processes: &[StuckProcess], total: u32, step: Option<&str>) -> Strin
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::task_dir::test_key;
+
+    #[test]
+    fn user_fault_spares_node() {
+        let health: Arc<Health> = Arc::default();
+        let mut runs = StuckRuns::new(Arc::clone(&health));
+        for is_user_fault in [false, true] {
+            let event = runs.insert(test_key(), &[], 1, None, is_user_fault);
+            assert!(matches!(event, Event::Stuck { .. }));
+            assert_eq!(health.get(Source::Stuck).is_none(), is_user_fault);
+        }
+    }
+}

@@ -1,6 +1,6 @@
 //! Recognizes processes that may be blocked on a FUSE mount of their own user.
 //!
-//! The [control file system](https://docs.kernel.org/filesystems/fuse.html) lists every connection,
+//! The control file system (`fs/fuse/control.c` in Linux) lists every connection with its owner,
 //! even if its mount is detached or in another namespace. Reading it never waits for a server.
 
 use std::collections::BTreeSet;

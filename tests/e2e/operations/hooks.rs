@@ -172,6 +172,7 @@ fn unconfirmed_failure_names_remedy() {
     std::fs::remove_file(site.path("n1/hooks/failure")).expect("a file");
     site.restart("n1");
     site.restart("master");
+    site.wait_for_master();
     site.wait_for_node("n1", "ready");
     site.wait_for_job(&job, "state", "COMPLETED");
     site.cli("run --cpus=0.1 -- true").done();
