@@ -3,12 +3,16 @@
 //! A task's cgroup has its run's name. Without cgroups, its processes still descend from its shim,
 //! which adopts orphans. A process that imitates either sign only loses rights.
 
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// The start of a shim's command line.
 const SHIM: &[u8] = b"mete-shim\0";
 /// An ancestor may exit during a search.
 const ATTEMPTS: usize = 3;
+const CGROUP_MOUNT: &str = "/sys/fs/cgroup";
+const PROCESS_LIST: &str = "cgroup.procs";
 
 #[derive(Debug, PartialEq, Eq)]
 enum Task {
@@ -21,11 +25,20 @@ enum Task {
 ///
 /// A process that has vanished counts as a task's, since it may have left its socket to a child.
 pub(super) fn is_in_task(pid: u32) -> bool {
-    // Another PID namespace, or the mount option `hidepid`, hides people and tasks alike.
-    if pid == 0 || fs::read("/proc/1/stat").is_err() {
+    // Another PID namespace hides people and tasks alike.
+    if pid == 0 {
         return false;
     }
-    let search = |pid| (0..ATTEMPTS).find_map(|_| tasks_of(pid).ok());
+    // The mount option `hidepid` hides other users' processes, but their cgroups still list them.
+    let is_hidden = fs::read("/proc/1/stat").is_err();
+    let attempt = |pid: u32| {
+        if is_hidden {
+            tasks_that_list(pid, Path::new(CGROUP_MOUNT))
+        } else {
+            tasks_of(pid).ok()
+        }
+    };
+    let search = |pid: u32| (0..ATTEMPTS).find_map(|_| attempt(pid));
     search(pid).is_none_or(|tasks| !tasks.is_empty() && Some(tasks) != search(std::process::id()))
 }
 
@@ -41,6 +54,43 @@ fn tasks_of(mut pid: u32) -> io::Result<Vec<Task>> {
         }
     }
     Ok(tasks)
+}
+
+/// `None` unless every hierarchy has a readable cgroup that lists the process.
+fn tasks_that_list(pid: u32, mount: &Path) -> Option<Vec<Task>> {
+    let hierarchies = if mount.join(PROCESS_LIST).exists() {
+        vec![mount.to_owned()]
+    } else {
+        subdirectories(mount)
+    };
+    let mut tasks = Vec::new();
+    for root in hierarchies {
+        if root.join(PROCESS_LIST).exists() {
+            tasks.extend(in_cgroups(&find_cgroup(pid, root)?.to_string_lossy()));
+        }
+    }
+    Some(tasks)
+}
+
+/// The search is breadth first, so the subtrees that users may create do not delay it for others.
+fn find_cgroup(pid: u32, root: PathBuf) -> Option<PathBuf> {
+    let (pid, mut pending) = (pid.to_string(), VecDeque::from([root]));
+    while let Some(cgroup) = pending.pop_front() {
+        let list = fs::read_to_string(cgroup.join(PROCESS_LIST)).unwrap_or_default();
+        if list.lines().any(|line| line == pid) {
+            return Some(cgroup);
+        }
+        pending.extend(subdirectories(&cgroup));
+    }
+    None
+}
+
+fn subdirectories(path: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    entries
+        .filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir()))
+        .map(|it| it.path())
+        .collect()
 }
 
 /// A run's name ends with `.ATTEMPT.DIGEST`.
@@ -75,6 +125,28 @@ mod tests {
         ] {
             assert_eq!(in_cgroups(&format!("0::/{path}\n")).len(), count, "{path}");
         }
+    }
+
+    #[test]
+    fn finds_hidden_processes() -> io::Result<()> {
+        let mount = tempfile::tempdir()?;
+        let task = format!("pids/mete/t-a_0.1.{}.main", "5e".repeat(16));
+        for (cgroup, list) in [
+            ("blkio", "7\n77\n8\n"),
+            ("pids", ""),
+            ("pids/user.slice", "7\n"),
+            (task.as_str(), "77\n"),
+        ] {
+            let cgroup = mount.path().join(cgroup);
+            fs::create_dir_all(&cgroup)?;
+            fs::write(cgroup.join(PROCESS_LIST), list)?;
+        }
+        // Several hierarchies, as in cgroup v1, and a single one.
+        for root in [mount.path().to_owned(), mount.path().join("pids")] {
+            let counts = [7, 77, 8].map(|pid| tasks_that_list(pid, &root).map(|it| it.len()));
+            assert_eq!(counts, [Some(0), Some(1), None]);
+        }
+        Ok(())
     }
 
     #[test]
