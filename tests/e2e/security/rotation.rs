@@ -1,5 +1,8 @@
 //! Replacing the CA of a running cluster.
 
+use mete_client::security::files;
+use mete_client::security::pki::Authority;
+
 use super::fixture::{Cluster, SMALL, U1};
 
 const ROTATE: &str = "mete access rotate-ca --yes";
@@ -99,4 +102,49 @@ fn absent_node_and_backup() {
         "u1"
     );
     cluster.until_admin(&format!("{ROTATE} --dry-run"));
+}
+
+#[test]
+fn restore_with_old_key() {
+    let Some(mut cluster) = Cluster::with(&[]) else {
+        return;
+    };
+    cluster.enrol("laptop", "user --name u2");
+    let status = status_as(&cluster, "laptop");
+    cluster.admin(&format!("mete admin snapshot save old; {ROTATE}; {status}"));
+    assert!(cluster.bundle("laptop").rotation.is_some());
+
+    cluster.site.kill("m1");
+    let state = cluster.site.arg("m1");
+    cluster.admin(&format!(
+        "rm -r {state}; mete admin snapshot restore old --state-dir {state}"
+    ));
+    cluster.restart("m1");
+    cluster.until_admin("mete token list");
+    cluster.until_admin(&format!(
+        "mete admin member list | grep -F {}",
+        cluster.masters["m1"]
+    ));
+    cluster.enrol("laptop", "user --name u2");
+    cluster.admin(&status);
+}
+
+/// A restore has undone the start of a rotation that the member saw.
+#[test]
+fn member_ahead_renews() {
+    let Some(cluster) = Cluster::with(&[]) else {
+        return;
+    };
+    cluster.enrol("laptop", "user --name u2");
+    let authority = Authority::of(&cluster.bundle("m1")).expect("the CA");
+    let mut ahead = cluster.expired("laptop");
+    ahead.rotation = authority
+        .announce(1, 0)
+        .expect("a new CA")
+        .bundle()
+        .rotation;
+    let directory = cluster.site.path("laptop").join(files::DIRECTORY);
+    files::write(&directory, ahead).expect("old certificates");
+    cluster.admin(&status_as(&cluster, "laptop"));
+    assert!(cluster.bundle("laptop").rotation.is_none());
 }

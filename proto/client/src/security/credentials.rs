@@ -324,9 +324,8 @@ impl Credentials {
         let (subject, valid) = describe(&old)?;
         let now = now().as_secs();
         let rotation = old.rotation.clone().unwrap_or_default();
-        let is_due = is_outdated
-            || rotation.is_in_progress()
-            || !(valid.start..valid.start.midpoint(valid.end)).contains(&now);
+        let is_fresh = (valid.start..valid.start.midpoint(valid.end)).contains(&now);
+        let is_due = is_outdated || rotation.is_in_progress() || !is_fresh;
         if !subject.user.is_empty() || !is_due {
             return Ok(old);
         }
@@ -345,8 +344,9 @@ impl Credentials {
         {
             Ok(answer) => {
                 let new = answer.bundle.unwrap_or_default();
-                // That master has not reached the stage yet.
-                if new.rotation.as_ref().map_or(0, |it| it.generation) < rotation.generation {
+                // That master has not reached the stage yet. After a restore, it never will.
+                let generation = new.rotation.as_ref().map_or(0, |it| it.generation);
+                if is_fresh && generation < rotation.generation {
                     return Ok(old);
                 }
                 if let Err(error) = files::write(directory, new.clone()) {

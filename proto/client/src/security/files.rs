@@ -66,6 +66,11 @@ pub fn read(directory: &Path) -> io::Result<Bundle> {
 pub fn write(directory: &Path, mut bundle: Bundle) -> io::Result<()> {
     make_private(directory)?;
     let rotation = bundle.rotation.take().unwrap_or_default().encode_to_vec();
+    // The masters were restored with a key from before their first rotation.
+    let stage = directory.join(ROTATION);
+    if rotation.is_empty() && !bundle.authority.is_empty() && stage.exists() {
+        fs::remove_file(&stage).map_err(failed("remove", &stage))?;
+    }
     let mut all = Vec::from(parts(&mut bundle).map(|(name, text)| (name, text.as_bytes())));
     all.insert(all.len() - 1, (ROTATION, rotation.as_slice()));
     for (name, bytes) in all {

@@ -129,6 +129,7 @@ impl Invitation {
             mut key,
             authority,
             authority_key,
+            rotation,
             ..
         } = files::read(&directory)?;
         let stored = Credentials::in_directory(&directory)
@@ -137,7 +138,10 @@ impl Invitation {
         let stored = stored
             .ok()
             .or((!authority_key.is_empty()).then_some(MemberKind::Master));
-        let is_foreign = !authority.is_empty() && !self.authorities.contains(&authority);
+        // After a restore, the cluster may have an earlier CA than its member.
+        let history = rotation.unwrap_or_default().authorities;
+        let is_known = |it: &String| *it == authority || history.contains(it);
+        let is_foreign = !authority.is_empty() && !self.authorities.iter().any(is_known);
         if is_foreign || stored.is_some_and(|kind| kind != self.profile.kind()) {
             let text = format!(
                 "{} holds the credentials of another cluster or kind of member; choose another --state-dir",

@@ -287,6 +287,8 @@ fn key_of<'a>(certificate: &str, keys: &'a str) -> io::Result<&'a str> {
 /// The path length is open, because each rotation adds a certificate below an earlier CA.
 fn authority_params() -> CertificateParams {
     let mut params = params(AUTHORITY_NAME, now(), AUTHORITY_LIFETIME);
+    // It is never renewed, so it must be valid even if this clock is ahead.
+    params.not_before = rcgen::date_time_ymd(2000, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.extended_key_usages.clear();
@@ -455,6 +457,11 @@ mod tests {
         };
         assert!(!connects(&not_from_host, &master).await?);
         Ok(())
+    }
+
+    #[test]
+    fn authority_is_backdated() {
+        assert!(authority_params().not_before < rcgen::date_time_ymd(2020, 1, 1));
     }
 
     #[test]
