@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from mete._errors import error
 from mete._units import Duration, milliseconds, optional_seconds, whole
 from mete.batch._client import Batch
-from mete.batch._late_threads import allow_late_threads
 from mete.batch._pool import Pool
 from mete.batch._spec import WorkerOptions, check_names
 from mete.batch._worker import Worker, worker_spec
@@ -76,7 +75,6 @@ class Executor(concurrent.futures.Executor):
             if initializer is not None:
                 initializer(*arguments)
 
-        allow_late_threads()
         client = batch or Batch()
         spec = worker_spec(python, options, client._connection.secure)
         start_timeout = optional_seconds(start_timeout, "start_timeout")
