@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -63,3 +64,10 @@ def test_reports_mistakes():
             cluster.run("node", "show", "n9")
         with pytest.raises(ValueError, match="simulated agents"):
             cluster.kill_leader()
+
+
+def test_tasks_share_tmp():
+    with Cluster(batch=True) as cluster, tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        mark = Path(directory, "mark")
+        cluster.run("run", "--", "touch", mark)
+        assert mark.exists()

@@ -177,6 +177,8 @@ def dask_cluster(workers, **options):
 def test_dask_outlives_limit(cluster, workers):
     with dask_cluster(workers, task_options={"time_limit": 105}) as dasks, Client(dasks) as client:
         client.wait_for_workers(workers, TIMEOUT)
+        # The cluster object learns of workers after the client.
+        wait_until(lambda: len(dasks.observed) == workers, "the workers' names")
         first = dasks.observed
         parts = [client.scatter(n, workers=[name]) for n, name in enumerate(first)]
         if workers == 1:
