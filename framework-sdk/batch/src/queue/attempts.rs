@@ -5,7 +5,7 @@ use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
 
 use super::gang::running;
 use super::sessions::framework_status;
-use super::{Queue, Start, end_rules, unreachable};
+use super::{Queue, Start, end_rules, gang_ends, unreachable};
 use crate::element::{Attempt, State};
 use crate::job::Ownership;
 use crate::retry::{AttemptHistory, End, Next, wait};
@@ -174,6 +174,7 @@ impl Queue {
         let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
         let next = self.lost_nodes.judge(end, next);
         let next = unreachable::judge_overdue(&job.spec, update, next);
+        let next = gang_ends::share_timeout(job, next);
         let has_failed = end.phase == TaskPhase::Failed && !cancelling;
         let requeue = has_failed
             .then(|| self.note_failure((number, at), update, next, now))

@@ -12,6 +12,16 @@ use crate::element::State;
 use crate::job::Job;
 use crate::retry::{End, MAX_REQUEUES, Next};
 
+/// Members reach the time limit moments apart, so those killed after the first time out too.
+pub(super) fn share_timeout(job: &Job, usual: Next) -> Next {
+    let is_killed = job.spec.gang && usual == Next::Final(State::Cancelled);
+    if is_killed && job.elements.iter().any(|it| it.state == State::Timeout) {
+        Next::Final(State::Timeout)
+    } else {
+        usual
+    }
+}
+
 impl Queue {
     /// Applies the end of one member to the rest of its gang.
     pub(super) fn follow_gang(&mut self, number: u64, next: Next, now: Timestamp) {

@@ -211,3 +211,15 @@ fn cancelling_member_cancels_pending_gang() {
         .expect("it waits");
     assert_eq!(state(&queue, &name), wire::JobState::Cancelled);
 }
+
+#[test]
+fn members_time_out_together() {
+    let (mut queue, name) = gang(0);
+    let runs = start(&mut queue, &name);
+    let late = |run: &RunId| ended(run, TaskPhase::Failed, Some(Code::TimeLimit), None);
+    for end in [late(&runs[1]), late(&runs[0]), killed(&runs[2])] {
+        queue.update(&end, NOW);
+    }
+    let job = queue.find(&name).expect("the job");
+    assert!(job.elements.iter().all(|it| it.state == State::Timeout));
+}
