@@ -15,6 +15,9 @@ use crate::launch::LaunchTemplate;
 use crate::refused::Refused;
 use crate::task_spec::TIME_LIMIT;
 
+/// How many earlier tasks are examined to estimate a start. More than a session has executors.
+const LOOKBACK: usize = 2_048;
+
 impl Queue {
     /// Registers an executor that has connected or reconnected, with its current task.
     ///
@@ -47,7 +50,15 @@ impl Queue {
             return Err(Refused::new(Code::NotFound, detail));
         }
         let placement = element.current.as_deref().cloned().unwrap_or_default();
-        let started = Timestamp(now.0.saturating_sub(elapsed_ms));
+        // Executors of older releases send no elapsed time.
+        let estimate = work
+            .as_ref()
+            .filter(|_| elapsed_ms == 0)
+            .and_then(|work| self.earliest_start(number, work, now));
+        let started = match estimate {
+            Some(earliest) => earliest.max(placement.started).min(now),
+            None => Timestamp(now.0.saturating_sub(elapsed_ms)),
+        };
         let unwanted = work
             .clone()
             .filter(|work| !self.adopt_task(work, placement, started));
@@ -63,6 +74,28 @@ impl Queue {
             );
         }
         Ok(())
+    }
+
+    /// Estimates the start of a first attempt. Tasks start in order, so with N at a time, one starts
+    /// at the Nth latest end among those before it.
+    fn earliest_start(&self, session: u64, task: &RunId, now: Timestamp) -> Option<Timestamp> {
+        let (number, at) = self.jobs.locate(task).filter(|_| task.attempt == 1)?;
+        let job = self.jobs.get(&number)?;
+        let executors = self.jobs.get(&session)?.counts().running;
+        let width = match job.throttle {
+            0 => executors,
+            throttle => throttle.min(executors),
+        };
+        let end_of = |position: usize| {
+            let element = job.elements.get(position).filter(|it| it.state.is_final());
+            element
+                .and_then(|it| it.current.as_deref())
+                .map_or(now, |it| it.ended)
+        };
+        let mut ends: Vec<Timestamp> = (at.saturating_sub(LOOKBACK)..at).map(end_of).collect();
+        ends.sort_unstable();
+        let nth = usize::try_from(width).ok()?.checked_sub(1)?;
+        ends.into_iter().nth_back(nth).max(job.started)
     }
 
     /// An executor is a user's process, so it may report only the tasks of its own session.

@@ -361,3 +361,31 @@ fn unreachable_task_times_out() {
     queue.tick(Timestamp(NOW.0 + 90_000));
     assert_eq!(state(&queue, &job), wire::JobState::NodeFail);
 }
+
+#[test]
+fn adopted_task_keeps_start() {
+    let [freed, restart] = [60_000, 200_000].map(Timestamp);
+    for (elapsed_ms, expected) in [(0, freed.0), (130_000, 70_000)] {
+        let (mut queue, job) = queue_for(wire::JobSpec {
+            reuse: 1,
+            ..spec("0-1", 0)
+        });
+        let session = queue.find(&job).expect("the job").spec.in_session.clone();
+        executors(&mut queue, &session, 1);
+        let (executor, first) = dispatch_one(&mut queue);
+        let mut end = result(&first, wire::Outcome::Ok);
+        end.ended_ms = freed.0;
+        queue.result(&executor, &end, freed);
+        let (_, second) = dispatch_one(&mut queue);
+
+        let mut queue = reloaded(&mut BTreeMap::new(), &mut queue);
+        queue.recover(&[running(&executor)], |_| Some(NOW), restart);
+        queue
+            .attach(&executor, Some(second.clone()), elapsed_ms, restart)
+            .expect("it is back");
+        assert_eq!(
+            queue.live_attempt(&second).expect("it runs").started.0,
+            expected
+        );
+    }
+}
