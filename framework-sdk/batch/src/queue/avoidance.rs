@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_common::clock::Step;
+use mete_proto::batch::v1::JobState;
 use mete_sdk::model::details::ExecFailure;
 use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
@@ -97,6 +98,15 @@ fn has_started(job: &Job) -> bool {
         })
 }
 
+/// How many of an element's recorded attempts were evicted.
+fn evictions(job: &Job, at: usize) -> usize {
+    let own = job
+        .past
+        .iter()
+        .filter(|it| job.indices.get(at) == Some(&it.index));
+    own.filter(|it| it.state() == JobState::Evicted).count()
+}
+
 impl Queue {
     /// The job whose claim places this one's elements.
     fn placed_by(&self, job: &Job) -> u64 {
@@ -180,7 +190,7 @@ impl Queue {
                 MAX_REQUEUES
             };
             failures.not_started((owner, at), (node, cause), nodes, now)
-                && element.requeues < max
+                && usize::from(element.requeues) < usize::from(max) + evictions(job, at)
                 && !(no_requeue && may_have_run)
         } else {
             failures.failed(owner, at, node, now);

@@ -21,7 +21,7 @@ const MAX_NODES: usize = 3;
 /// How long an element first waits for another node before it tries the same one again.
 const FIRST_WAIT: Span = Span::minutes(1);
 
-/// How long a single job whose program is missing, most often by a typo, waits for other nodes.
+/// How long a job whose program may be misspelled waits for other nodes.
 const NOT_FOUND_WAIT: Span = Span::seconds(30);
 
 /// How long a retry waits for another node after the command itself has failed.
@@ -66,6 +66,15 @@ fn history_of(job: &Job, at: usize) -> usize {
     } else {
         at
     }
+}
+
+/// Whether a missing program is more likely misspelled than on a file system that the node lacks.
+fn may_be_typo(job: &Job) -> bool {
+    let spec = &job.spec;
+    // A script names its interpreter by an absolute path.
+    let is_absolute =
+        !spec.script.is_empty() || spec.command.first().is_some_and(|it| it.starts_with('/'));
+    job.elements.len() == 1 && (!is_absolute || spec.containers.is_some())
 }
 
 impl Failures {
@@ -124,7 +133,7 @@ impl Failures {
             history.attempts = history.attempts.saturating_add(1);
             history.backoff_until = now.after(Span::seconds(backoff(history.attempts).as_secs()));
         }
-        if cause == Some(ExecFailure::NotFound) && !self.has_started && job.elements.len() == 1 {
+        if cause == Some(ExecFailure::NotFound) && !self.has_started && may_be_typo(job) {
             history.avoid_until = history
                 .first_failure
                 .get_or_insert(now)

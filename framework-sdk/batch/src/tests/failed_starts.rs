@@ -121,3 +121,30 @@ fn retries_prefer_new_nodes() {
         assert_eq!(attempts(&mut job, nodes, |run, _| exited(run, 1)), expected);
     }
 }
+
+#[test]
+fn unmounted_program_waits() {
+    let command = vec!["/apps/solver".to_owned()];
+    let mut job = cluster(
+        "ab",
+        wire::JobSpec {
+            command,
+            ..spec("", 0)
+        },
+    );
+    attempts(&mut job, "a", |run, _| {
+        not_started(run, ExecFailure::NotFound)
+    });
+    assert_eq!(state(&job.0, &job.1), wire::JobState::Pending);
+}
+
+#[test]
+fn evictions_use_no_attempts() {
+    let mut job = cluster("ab", spec("", 0));
+    attempts(&mut job, "ab", |run, node| match node {
+        _ if run.attempt <= 12 => evicted(run),
+        'a' => not_started(run, ExecFailure::Setup),
+        _ => finished(run),
+    });
+    assert_eq!(state(&job.0, &job.1), wire::JobState::Completed);
+}
