@@ -25,6 +25,10 @@ impl Queue {
             };
             job.submitted = step.apply(job.submitted);
             job.started = job.started.map(|at| step.apply(at));
+            for warned in &mut job.warned {
+                warned.from_ms = step.apply(Timestamp(warned.from_ms)).0;
+                warned.until_ms = step.apply(Timestamp(warned.until_ms)).0;
+            }
             for at in 0..job.elements.touched().len() {
                 if let Some(element) = job.elements.get_mut(at)
                     && matches!(element.state, State::Running | State::Cancelling)

@@ -65,3 +65,32 @@ fn implausible_times_are_replaced() {
         assert_eq!(queue.local_time(&update, now), expected);
     }
 }
+
+#[test]
+fn step_moves_stored_warning() {
+    let (mut queue, name) = queue_for(wire::JobSpec {
+        warning: Some(wire::Warning {
+            signal: 10,
+            before_ms: 60_000,
+            ..Default::default()
+        }),
+        ..spec("", 0)
+    });
+    let run = start(&mut queue, &name).expect("a run");
+    queue.update(&began(&run), NOW);
+    queue.evicted_at(
+        std::slice::from_ref(&run),
+        NOW.after(Span::minutes(1)),
+        "",
+        NOW,
+    );
+    queue.tick(NOW);
+    step(&mut queue);
+
+    let mut queue = reloaded(&mut BTreeMap::new(), &mut queue);
+    queue.recover(&[running(&run)], |_| Some(MONTH_LATER), MONTH_LATER);
+    let mut end = finished(&run);
+    end.at = MONTH_LATER;
+    queue.update(&end, MONTH_LATER);
+    assert_eq!(state(&queue, &name), wire::JobState::Pending);
+}
