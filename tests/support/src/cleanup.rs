@@ -1,5 +1,6 @@
 //! Removes the cgroups and mounts of daemons that a test has killed.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,9 +22,22 @@ pub fn entries(directory: &Path) -> Vec<PathBuf> {
 pub fn remove_agent_cgroups(part: &str) {
     let mut hierarchies = entries("/sys/fs/cgroup".as_ref());
     hierarchies.push("/sys/fs/cgroup".into());
+    // Agents create theirs below the cgroups that they inherit from the test.
+    let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let inherited: BTreeSet<&str> = own
+        .lines()
+        .filter_map(|it| Some(it.split_once(":/")?.1))
+        .filter(|it| !it.is_empty())
+        .collect();
+    for root in hierarchies.clone() {
+        hierarchies.extend(inherited.iter().map(|it| root.join(it)));
+    }
     let agents = hierarchies.iter().flat_map(|it| entries(&it.join("mete")));
     let mut remaining: Vec<_> = agents
-        .filter(|it| it.to_string_lossy().contains(part))
+        .filter(|it| {
+            it.file_name()
+                .is_some_and(|name| name.to_string_lossy().contains(part))
+        })
         .collect();
     let start = Instant::now();
     loop {
