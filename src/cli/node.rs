@@ -164,7 +164,13 @@ async fn reactivate(client: &Client, node: String) -> Outcome {
     let call = |channel| async { admin(channel).reactivate_node(request.clone()).await };
     let revision = client.cluster.call(call).await?.revision;
     let would = client.word("", "would be ");
-    let text = format!("node {} {would}reactivated", request.node);
+    let mut text = format!("node {} {would}reactivated", request.node);
+    if let Ok((_, node)) = Box::pin(mete_cli::nodes::get(client, &request.node)).await
+        && node.state == "unhealthy"
+    {
+        text += ", but it gets no tasks while it is unhealthy: ";
+        text += &node.problems.join("; ");
+    }
     let view = NodeActivityView::new(&request.node, false, dry_run);
     view.print_as("NodeReactivated", &client.style, revision, &text)
 }

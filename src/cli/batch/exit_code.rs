@@ -85,7 +85,7 @@ const NEVER_RAN: [&str; 5] = [
 #[must_use]
 pub fn not_executed(failure: Option<ExecFailure>) -> u8 {
     match failure {
-        Some(ExecFailure::NotFound) => exit::COMMAND_NOT_FOUND,
+        Some(ExecFailure::NotFound | ExecFailure::MissingMount) => exit::COMMAND_NOT_FOUND,
         Some(ExecFailure::Setup) => exit::METE_FAILED,
         Some(_) | None => exit::NOT_EXECUTABLE,
     }
@@ -145,6 +145,11 @@ mod tests {
     use super::ExitSource::{Command, Mete};
     use super::JobState::{Cancelled, Completed, Failed, NodeFail, OutOfMemory, Timeout};
     use super::*;
+
+    #[test]
+    fn missing_mount_is_127() {
+        assert_eq!(not_executed(Some(ExecFailure::MissingMount)), 127);
+    }
 
     #[test]
     fn exit_code_mapping() {
