@@ -156,13 +156,16 @@ async fn revocation_ends_streams_not_tasks() {
     cluster.site.wait_for_log("n1", "no longer enrolled");
 
     cluster.fail_over();
-    cluster.fails(U2, "mete status", "blocked");
+    // A follower admits clients until it has applied their revocation.
+    let refused =
+        |line: &str, why: &str| format!("! out=$({line} 2>&1) && echo \"$out\" | grep '{why}'");
+    cluster.until(U2, &refused("mete status", "blocked"));
     for member in ["u3", "n1"] {
         let line = format!(
             "METE_CREDENTIALS={} mete access whoami",
             cluster.site.arg(member)
         );
-        cluster.fails("root@login", &line, "no longer enrolled");
+        cluster.until("root@login", &refused(&line, "no longer enrolled"));
     }
     cluster.enrol("n1", "agent");
     cluster.restart("n1");
