@@ -347,13 +347,7 @@ fn known_and_unknown_entries_round_trip() {
 #[test]
 fn first_format_still_loads() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/corpus/checkpoint-1");
-    if std::env::var_os("METE_WRITE_CORPUS").is_some() {
-        let (directory, _, ends) = written();
-        let bytes = fs::read(directory.path().join(CURRENT)).expect("written");
-        let end = usize::try_from(ends[2]).expect("small");
-        fs::create_dir_all(corpus.parent().expect("has one")).expect("writable");
-        fs::write(&corpus, &bytes[..end]).expect("writable");
-    }
+
     let directory = tempfile::tempdir().expect("a temporary directory");
     fs::copy(&corpus, directory.path().join(CURRENT)).expect("in the repository");
 
