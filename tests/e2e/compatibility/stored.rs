@@ -42,6 +42,10 @@ fn differences(path: &str, old: &Value, new: Option<&Value>, ignored: &[&str]) -
     match (old, new) {
         (_, None) => vec![format!("{path} is missing")],
         (_, Some(new)) if is_ignored || old == new => Vec::new(),
+        // The releases lost a running element's start time when the batch framework restarted.
+        (Value::Null, Some(Value::String(_))) if path.ends_with("elements_list.started") => {
+            Vec::new()
+        }
         (Value::Object(old), Some(Value::Object(new))) => old
             .iter()
             .flat_map(|(key, old)| {
