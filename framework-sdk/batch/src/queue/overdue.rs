@@ -13,6 +13,9 @@ use super::sessions::framework_status;
 /// The time for a live executor to stop the task and report that.
 const MARGIN: Span = Span::seconds(30);
 
+/// A node gets at least this long to return with the result, as it does from the masters.
+const MIN_WAIT: Span = Span::minutes(5);
+
 /// Tasks on unreachable nodes, each with the time of the first tick that saw it.
 #[derive(Debug, Default)]
 pub(super) struct UnreachableTasks(BTreeMap<RunId, Option<Timestamp>>);
@@ -39,7 +42,7 @@ impl Queue {
                 continue;
             };
             let since = since.unwrap_or(now);
-            let due = limit.max(since).after(MARGIN);
+            let due = limit.after(MARGIN).max(since.after(MIN_WAIT));
             next = next.into_iter().chain([due]).min();
             if now < due {
                 self.overdue.0.insert(task, Some(since));

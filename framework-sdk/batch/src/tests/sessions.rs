@@ -354,11 +354,11 @@ fn unreachable_task_times_out() {
     executors(&mut queue, &session, 1);
     let (executor, _) = dispatch_one(&mut queue);
     queue.set_unreachable(&executor, true);
-    for after in [0, 89_000] {
+    for after in [0, 299_000] {
         queue.tick(Timestamp(NOW.0 + after));
         assert_eq!(state(&queue, &job), wire::JobState::Running);
     }
-    queue.tick(Timestamp(NOW.0 + 90_000));
+    queue.tick(Timestamp(NOW.0 + 300_000));
     assert_eq!(state(&queue, &job), wire::JobState::NodeFail);
 }
 
