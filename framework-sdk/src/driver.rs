@@ -212,6 +212,8 @@ impl Driver {
                     self.connector.learn(&hello.masters);
                     self.core.view().restored_ms = hello.restored_ms;
                     self.core.view().held = hello.held;
+                    self.core.view().clock = (hello.now_ms > 0)
+                        .then(|| (mete_model::Timestamp(hello.now_ms), Instant::now()));
                     subscribed = Some((self.identity_of(&hello)?, hello.known));
                 }
                 Wire::Snapshot(page) => add_page(&mut received, page).map_err(End::Fatal)?,

@@ -157,6 +157,15 @@ impl Session {
         self.core.view().held
     }
 
+    /// The cluster's time, counted on from the last subscription. It dates the starts in snapshots,
+    /// and may differ from this host's clock. Older masters do not send it.
+    #[must_use]
+    pub fn cluster_time(&self) -> Option<mete_model::Timestamp> {
+        let (at, received) = self.core.view().clock?;
+        let elapsed = u64::try_from(received.elapsed().as_millis()).ok()?;
+        Some(at.after(mete_model::Span(elapsed)))
+    }
+
     /// When a run's command started, also if an earlier process of the framework launched it.
     #[must_use]
     pub fn started(&self, run: &RunId) -> Option<mete_model::Timestamp> {

@@ -71,6 +71,8 @@ pub(crate) struct View {
     pub(crate) keeps_costs: bool,
     pub(crate) restored_ms: u64,
     pub(crate) held: bool,
+    /// The cluster's time at the last subscription, and when it was received.
+    pub(crate) clock: Option<(Timestamp, tokio::time::Instant)>,
     pub(crate) suppressed: Vec<String>,
 }
 

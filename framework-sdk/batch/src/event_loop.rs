@@ -320,6 +320,7 @@ impl EventLoop {
         let runs = connected.snapshot.runs;
         let framework = self.session.framework_id().unwrap_or_default();
         let now = self.read_clock();
+        let to_local = clock::to_local(self.session.cluster_time(), now);
         iteration.kills = self.shared.change(|queue| {
             let mut fresh = Queue::new();
             fresh.set_secure(self.shared.credentials.is_some());
@@ -333,7 +334,7 @@ impl EventLoop {
                 fresh.read_fair(record);
             }
             *queue = fresh;
-            queue.recover(&runs, |run| self.session.started(run), now)
+            queue.recover(&runs, |run| self.session.started(run).map(&to_local), now)
         });
         self.load_restore().await?;
         self.reset_exclusions();

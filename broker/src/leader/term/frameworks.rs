@@ -93,6 +93,7 @@ impl LeaderTerm {
             return;
         }
         let subscribed = Subscribed {
+            now_ms: now.at.0,
             framework_id: framework.to_string(),
             incarnation,
             term: self.term,

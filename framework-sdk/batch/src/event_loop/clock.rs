@@ -1,6 +1,6 @@
 //! Notices steps of the wall clock before any timer is evaluated.
 
-use mete_common::clock::StepDetector;
+use mete_common::clock::{Step, StepDetector};
 use mete_sdk::model::Timestamp;
 use tokio::time::Instant;
 
@@ -20,6 +20,15 @@ impl Steps {
     }
 }
 
+/// Converts the cluster's times to this host's clock, given a reading of both.
+pub(super) fn to_local(
+    cluster: Option<Timestamp>,
+    now: Timestamp,
+) -> impl Fn(Timestamp) -> Timestamp {
+    let skew = cluster.and_then(|it| Step::between(it, now));
+    move |at| skew.map_or(at, |it| it.apply(at))
+}
+
 impl EventLoop {
     /// Reads the clock, and moves the timers along if it was stepped.
     pub(super) fn read_clock(&mut self) -> Timestamp {
@@ -35,5 +44,22 @@ impl EventLoop {
             self.shared.change(|queue| queue.clock_stepped(step, now));
         }
         now
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skew_keeps_run_time() {
+        for (cluster, started) in [
+            (Some(90_000), 80_000),
+            (Some(50_100), 40_000),
+            (None, 40_000),
+        ] {
+            let convert = to_local(cluster.map(Timestamp), Timestamp(50_000));
+            assert_eq!(convert(Timestamp(started)), Timestamp(40_000));
+        }
     }
 }

@@ -214,6 +214,7 @@ pub(crate) fn subscribed(incarnation: u64) -> fw::Subscribed {
         max_message_bytes: 4 << 20,
         divides_offers: true,
         restored_ms: 0,
+        now_ms: 0,
         held: false,
         changes_only: false,
         masters: Vec::new(),
