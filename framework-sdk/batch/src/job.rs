@@ -83,6 +83,8 @@ pub(crate) struct Blocked {
     pub open: Vec<u32>,
     /// The positions of the conditions that can never be met.
     pub failed: Vec<u32>,
+    /// An admin has blocked the job's owner.
+    pub owner_blocked: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -442,6 +444,7 @@ impl Job {
                 .blocked
                 .as_ref()
                 .map_or_else(Vec::new, |it| it.failed.clone()),
+            owner_blocked: self.blocked.as_ref().is_some_and(|it| it.owner_blocked),
             redacted: false,
             time_limit_ms: self.spec.time_limit_ms,
             nodes: Vec::new(),

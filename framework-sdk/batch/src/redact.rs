@@ -19,7 +19,7 @@ pub(crate) fn row(caller: &Caller, row: wire::JobRow) -> wire::JobRow {
         job, state, user, role, submitted_ms, started_ms, ended_ms, elements, pending, running,
         completed, failed, cancelled, exit_code, exit_signal, reason, array, throttle, waits,
         waits_detail, is_session, in_session, time_limit_ms, nodes, dependency_never_met,
-        unmet_dependency, open_dependencies, failed_dependencies
+        unmet_dependency, open_dependencies, failed_dependencies, owner_blocked
     );
     public.redacted = true;
     public

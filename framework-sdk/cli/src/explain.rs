@@ -139,6 +139,13 @@ fn explain_failure(answer: &mut ExplainResponse, row: &JobRow) {
 /// The command that lifts the setting which holds the job back.
 fn unblock(row: &JobRow) -> Option<Help> {
     let (job, code) = (&row.job, held_back(row)?.code.parse::<Code>().ok()?);
+    if row.owner_blocked {
+        return Some(Help {
+            who: "admin".to_owned(),
+            text: "unblock its owner, or the owner's group with --group".to_owned(),
+            command: format!("mete access revoke blocked --user {}", row.user),
+        });
+    }
     if code == Code::QueueHeld {
         return Some(Help {
             who: "admin".to_owned(),
@@ -261,6 +268,17 @@ mod tests {
         ] {
             assert_eq!(without_claim(state, attempt, dependency), expected);
         }
+    }
+
+    #[test]
+    fn blocked_owner_needs_admin() {
+        let row = JobRow {
+            pending: 1,
+            waits: Code::Held.to_string(),
+            owner_blocked: true,
+            ..JobRow::default()
+        };
+        assert_eq!(unblock(&row).expect("advice").who, "admin");
     }
 
     #[test]

@@ -53,6 +53,7 @@ impl Queue {
             unmet: None,
             open: Vec::new(),
             failed: Vec::new(),
+            owner_blocked: true,
         })
     }
 

@@ -363,6 +363,7 @@ pub(super) fn blocked(
             code,
             detail,
             never_met: false,
+            owner_blocked: false,
             unmet: None,
             open: positions(Status::Open),
             failed: positions(Status::Never),
@@ -419,6 +420,7 @@ pub(super) fn blocked(
         code: Code::Dependency,
         detail,
         never_met,
+        owner_blocked: false,
         open: positions(Status::Open),
         failed: positions(Status::Never),
         unmet: never

@@ -42,6 +42,7 @@ impl Restore {
             unmet: None,
             open: Vec::new(),
             failed: Vec::new(),
+            owner_blocked: false,
         })
     }
 

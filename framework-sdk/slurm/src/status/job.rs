@@ -328,6 +328,7 @@ impl Row {
             code => code,
         };
         match code {
+            "HELD" if job.owner_blocked => "JobHeldAdmin",
             "HELD" => "JobHeldUser",
             "QUEUE_HELD" => "JobHeldAdmin",
             "BEGIN_TIME" => "BeginTime",
