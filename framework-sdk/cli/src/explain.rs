@@ -72,7 +72,7 @@ async fn job(client: &Client, name: &str, nodes: bool) -> Outcome<ExplainRespons
     if answer.reasons.first().is_some_and(is_nothing) {
         if let Ok((latest, spec, elements)) = jobs::get(client, name).await {
             explain_unclaimed(&mut answer, &latest, &spec, &elements);
-            explain_failure(&mut answer, &latest);
+            explain_failure(&mut answer, &latest, &elements);
             unreachable::explain(&mut answer, &elements, spec.time_limit_ms);
             row = Some(latest);
         }
@@ -118,12 +118,33 @@ fn explain_unclaimed(
     }
 }
 
-/// Says that a job has failed. The master knows only that it has no waiting tasks.
-fn explain_failure(answer: &mut ExplainResponse, row: &JobRow) {
+/// Where and why an element failed. The message of an allocation names the node at fault.
+fn failure_cause(element: &Element) -> String {
+    let Element { node, message, .. } = element;
+    let cause = if message.is_empty() {
+        &element.reason
+    } else {
+        message
+    };
+    if node.is_empty() || element.nodes.len() > 1 {
+        cause.clone()
+    } else {
+        format!("on node {node}: {cause}")
+    }
+}
+
+/// Says why a job has failed. The master knows only that it has no waiting tasks.
+fn explain_failure(answer: &mut ExplainResponse, row: &JobRow, elements: &[Element]) {
     let (JobState::Failed, Some(first)) = (row.state(), answer.reasons.first_mut()) else {
         return;
     };
-    first.detail = format!("job {} has failed", row.job);
+    let failed = elements
+        .iter()
+        .filter(|it| it.state() == JobState::Failed && !it.reason.is_empty());
+    first.detail = match failed.min_by_key(|it| it.ended_ms) {
+        Some(element) => format!("job {} has failed: {}", row.job, failure_cause(element)),
+        None => format!("job {} has failed", row.job),
+    };
     let steps = [
         ("see the exit codes", "batch show"),
         ("read its output", "logs"),
@@ -279,6 +300,31 @@ mod tests {
             ..JobRow::default()
         };
         assert_eq!(unblock(&row).expect("advice").who, "admin");
+    }
+
+    #[test]
+    fn failure_names_cause() {
+        let row = JobRow {
+            job: "a-1".to_owned(),
+            state: JobState::Failed.into(),
+            ..JobRow::default()
+        };
+        let element = Element {
+            state: row.state,
+            node: "n1".to_owned(),
+            reason: Code::ExecFailed.to_string(),
+            message: "no /home".to_owned(),
+            ..Element::default()
+        };
+        let mut answer = ExplainResponse {
+            reasons: vec![Reason::default()],
+            ..ExplainResponse::default()
+        };
+        explain_failure(&mut answer, &row, &[element]);
+        assert_eq!(
+            answer.reasons[0].detail,
+            "job a-1 has failed: on node n1: no /home"
+        );
     }
 
     #[test]

@@ -43,6 +43,8 @@ fn combine(
         (first.phase, first.reason) = (cause.phase, cause.reason);
         first.agent = cause.agent;
         first.details.exec_failure = cause.details.exec_failure;
+    } else if let Some(own) = nodes.first().filter(|_| has_failed && first.exit.is_none()) {
+        first.message = format!("on node {}: {}", own.node, first.message);
     }
     Some(first)
 }
