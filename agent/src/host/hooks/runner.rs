@@ -108,6 +108,7 @@ impl Runner {
             let name = run.clone();
             match self.with_journal(move |it| it.variables(&name)).await {
                 Ok(mut all) => {
+                    let exit = exit.filter(|_| !all.contains_key(variables::NODE_RANK));
                     all.extend(exit.into_iter().flat_map(variables::of_exit));
                     let _reported = self.execute("epilog", program, &run, all).await;
                 }

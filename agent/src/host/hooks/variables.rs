@@ -16,6 +16,9 @@ pub(super) type Variables = BTreeMap<String, String>;
 /// Only this framework's job ids are passed on. A user's own framework could name another's job.
 const BATCH: &str = "batch";
 
+/// Set on the further nodes of a job. Their tasks only hold the node, so their exits mean nothing.
+pub(super) const NODE_RANK: &str = "METE_NODE_RANK";
+
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 fn collect<const N: usize>(all: [(&str, String); N]) -> Variables {
@@ -40,6 +43,7 @@ pub(super) fn of_task(start: &StartTask, devices: &Devices) -> Variables {
     let gpus = gpu_numbers(start, devices).join(",");
     collect([
         ("METE_RUN_NAME", run),
+        (NODE_RANK, node_rank(start).unwrap_or_default()),
         (
             "METE_ROLE",
             start.role.iter().map(ToString::to_string).collect(),
@@ -95,6 +99,12 @@ fn job_id(start: &StartTask) -> Option<String> {
     (start.framework_name == BATCH && is_numeric).then_some(id)
 }
 
+fn node_rank(start: &StartTask) -> Option<String> {
+    let (_first, rank) = start.key.run.task.as_str().split_once('+')?;
+    let rank: u32 = rank.parse().ok()?;
+    (start.framework_name == BATCH).then(|| rank.to_string())
+}
+
 /// The GPUs' indices on the node, or their ids if they have none.
 fn gpu_numbers(start: &StartTask, devices: &Devices) -> Vec<String> {
     let listed = devices.list();
@@ -119,6 +129,16 @@ mod tests {
 
     use super::*;
     use crate::task_dir::test_key;
+
+    #[test]
+    fn further_nodes_have_ranks() {
+        for (task, expected) in [("a-7/3", None), ("a-7/3+2", Some("2"))] {
+            let mut start = StartTask::bare(test_key());
+            start.key.run.task = TaskId::new(task).expect("a task id");
+            start.framework_name = BATCH.to_owned();
+            assert_eq!(node_rank(&start).as_deref(), expected);
+        }
+    }
 
     #[test]
     fn only_batch_names_jobs() {
