@@ -184,7 +184,9 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
     let message = clauses.join("; ");
     let mut details = StatusDetails::default();
     details.gpu_usage.clone_from(&end.gpu_usage);
-    if let (Ending::ExecFailed(failure, _), Some(Code::ExecFailed)) = (&end.ending, reason) {
+    if let (Ending::ExecFailed(failure, _), Some(Code::ExecFailed | Code::PrepareFailed)) =
+        (&end.ending, reason)
+    {
         details.exec_failure = Some(*failure);
     }
     FinalStatus {
@@ -239,6 +241,7 @@ fn unrequested_end(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, Str
         Ending::Code(0) => (TaskPhase::Finished, None, String::new()),
         Ending::Code(_) => failed(Code::ExitCode, text),
         Ending::Signal(_) => failed(Code::Signal, text),
+        Ending::ExecFailed(ExecFailure::Prolog, _) => failed(Code::PrepareFailed, text),
         Ending::ExecFailed(..) => failed(Code::ExecFailed, text),
         // This is the task's fault, like any other `OUT_OF_MEMORY`: another node would not help.
         Ending::MemoryTooSmall(_) => failed(Code::OutOfMemory, text),

@@ -10,6 +10,8 @@ mod variables;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mete_model::details::ExecFailure;
+use mete_model::legacy;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -102,16 +104,16 @@ impl RunHooks {
         }
         let (run, variables) = (run_name(&start.key), variables::of_task(start, devices));
         let (runner, mut late) = (Arc::clone(&self.runner), self.late_epilogs.subscribe());
+        let claimed =
+            legacy::task::accounting_user(&start.spec).filter(|_| start.spec.user.is_empty());
+        let owner = claimed.unwrap_or(&start.spec.user).to_owned();
         self.stages.insert(run.clone(), Stage::Prolog);
         self.running.spawn(async move {
             late.wait_for(|count| *count == 0).await.ok()?;
             let result = runner
-                .prolog(&run, variables, allocated.run_as.user.clone())
+                .prolog(&run, variables, allocated.run_as.user.clone(), owner)
                 .await;
-            Some(HookEvent::Prolog(
-                Box::new(allocated),
-                result.map_err(Ending::PrepareFailed),
-            ))
+            Some(HookEvent::Prolog(Box::new(allocated), result))
         });
         None
     }
@@ -125,7 +127,9 @@ impl RunHooks {
         if std::mem::replace(stage, Stage::Epilog) != Stage::Epilog {
             let (runner, key) = (Arc::clone(&self.runner), key.clone());
             self.running.spawn(async move {
-                runner.epilog(run, end.ending.exit()).await;
+                let prolog_failed =
+                    matches!(end.ending, Ending::ExecFailed(ExecFailure::Prolog, _));
+                runner.epilog(run, end.ending.exit(), prolog_failed).await;
                 Some(HookEvent::Epilog(key, Box::new(end)))
             });
         }
@@ -160,7 +164,7 @@ impl RunHooks {
         late.send_modify(|count| *count += 1);
         self.running.spawn(async move {
             let exit = runner.saved_exit(&run).await;
-            runner.epilog(run, exit).await;
+            runner.epilog(run, exit, false).await;
             late.send_modify(|count| *count -= 1);
             None
         });

@@ -47,7 +47,7 @@ impl ErrorCause {
             Self::Exec(ExecFailure::NotExecutable | ExecFailure::UnknownUser) => {
                 "COMMAND_NOT_EXECUTABLE"
             }
-            Self::Exec(ExecFailure::Setup) => "COMMAND_SETUP",
+            Self::Exec(ExecFailure::Setup | ExecFailure::Prolog) => "COMMAND_SETUP",
         }
     }
 

@@ -20,13 +20,14 @@ const DNS_POLICIES: [(DnsPolicy, i32); 2] = [
     (DnsPolicy::Cluster, wire::DnsPolicy::Cluster as i32),
     (DnsPolicy::Node, wire::DnsPolicy::Node as i32),
 ];
-const EXEC_FAILURES: [(ExecFailure, i32); 5] = [
+const EXEC_FAILURES: [(ExecFailure, i32); 6] = [
     (ExecFailure::NotFound, wire::ExecFailure::NotFound as i32),
     (
         ExecFailure::NotExecutable,
         wire::ExecFailure::NotExecutable as i32,
     ),
     (ExecFailure::Setup, wire::ExecFailure::Setup as i32),
+    (ExecFailure::Prolog, wire::ExecFailure::Prolog as i32),
     (
         ExecFailure::UnknownUser,
         wire::ExecFailure::UnknownUser as i32,

@@ -1,4 +1,4 @@
-//! Executes hooks, and takes the node out when one fails.
+//! Executes hooks, and takes the node out when an epilog fails, or the prolog for two users in a row.
 //!
 //! A failure is a health problem until the leader confirms that it has deactivated the node.
 
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::Exit;
+use mete_model::details::ExecFailure;
 use tokio::process::Command;
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
@@ -15,6 +16,7 @@ use tokio::task::spawn_blocking;
 use super::journal::Journal;
 use super::variables::{self, Variables};
 use crate::config::{Config, Hooks};
+use crate::core::Ending;
 use crate::host::health::{Health, Source};
 use crate::host::instance::Instance;
 use crate::host::{ending, program, state_dir, telemetry};
@@ -37,6 +39,8 @@ pub(super) struct Runner {
     state_directory: PathBuf,
     health: Arc<Health>,
     publishing: Mutex<()>,
+    /// The user of the last prolog, if that failed.
+    failed_for: Mutex<Option<String>>,
 }
 
 impl Runner {
@@ -57,6 +61,7 @@ impl Runner {
             state_directory: instance.home.clone(),
             health,
             publishing: Mutex::default(),
+            failed_for: Mutex::default(),
         }
     }
 
@@ -75,22 +80,35 @@ impl Runner {
         run: &RunName,
         mut all: Variables,
         user: Option<TaskUser>,
-    ) -> Result<(), String> {
+        owner: String,
+    ) -> Result<(), Ending> {
         if let Some(failure) = self.failure.borrow().as_ref() {
-            return Err(format!("the node is being deactivated: {failure}"));
+            return Err(Ending::PrepareFailed(format!(
+                "the node is being deactivated: {failure}"
+            )));
         }
         let name = run.clone();
         let recorded = self.with_journal(move |journal| {
             all.extend(variables::of_user(user.as_ref()));
             journal.add(&name, &all).map(|()| all)
         });
-        let all = recorded
-            .await
-            .map_err(|error| format!("cannot record the task for its hooks: {error}"))?;
-        match &self.settings.prolog {
-            Some(program) => self.execute("prolog", program, run, all).await,
-            None => Ok(()),
+        let all = recorded.await.map_err(|error| {
+            Ending::PrepareFailed(format!("cannot record the task for its hooks: {error}"))
+        })?;
+        let Some(program) = &self.settings.prolog else {
+            return Ok(());
+        };
+        let Err(reason) = self.execute("prolog", program, run, all).await else {
+            *self.failed_for.lock().await = None;
+            return Ok(());
+        };
+        let previous = self.failed_for.lock().await.replace(owner.clone());
+        if previous.is_some_and(|it| it != owner) {
+            self.fail(&reason).await;
+        } else {
+            telemetry::hook_failed(&reason);
         }
+        Err(Ending::ExecFailed(ExecFailure::Prolog, reason))
     }
 
     /// The exit status of a run that no runtime knows any more.
@@ -103,14 +121,19 @@ impl Runner {
     }
 
     /// Executes the epilog of a recorded run, and removes the record.
-    pub(super) async fn epilog(&self, run: RunName, exit: Option<Exit>) {
+    pub(super) async fn epilog(&self, run: RunName, exit: Option<Exit>, prolog_failed: bool) {
         if let Some(program) = &self.settings.epilog {
             let name = run.clone();
             match self.with_journal(move |it| it.variables(&name)).await {
                 Ok(mut all) => {
                     let exit = exit.filter(|_| !all.contains_key(variables::NODE_RANK));
                     all.extend(exit.into_iter().flat_map(variables::of_exit));
-                    let _reported = self.execute("epilog", program, &run, all).await;
+                    match self.execute("epilog", program, &run, all).await {
+                        Ok(()) => {}
+                        // The task never ran, so it left nothing behind.
+                        Err(reason) if prolog_failed => telemetry::hook_failed(&reason),
+                        Err(reason) => self.fail(&reason).await,
+                    }
                 }
                 // It was refused before its prolog.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -150,9 +173,7 @@ impl Runner {
             return Ok(());
         };
         let job = all.get("SLURM_JOB_ID").map_or(run.as_str(), String::as_str);
-        let reason = format!("{hook} {} for job {job} {failure}", path.display());
-        self.fail(&reason).await;
-        Err(reason)
+        Err(format!("{hook} {} for job {job} {failure}", path.display()))
     }
 
     async fn fail(&self, reason: &str) {

@@ -47,7 +47,10 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     if let Some(session) = &mut spec.session {
         session.closing = changes.closing.unwrap_or(session.closing);
     }
-    conditions.held = changes.held.unwrap_or(conditions.held);
+    if let Some(held) = changes.held {
+        conditions.held = held;
+        conditions.hold_cause.clear();
+    }
     conditions.begin_ms = changes.begin_ms.unwrap_or(conditions.begin_ms);
     conditions.deadline_ms = changes.deadline_ms.unwrap_or(conditions.deadline_ms);
     if let Some(dependency) = &changes.dependency {

@@ -23,6 +23,8 @@ const LOOKAHEAD: usize = 32;
 /// How long agents take to find a new leader.
 const RECONNECT_TIME: Span = Span::seconds(10);
 
+const MAX_CAUSE_BYTES: usize = 512;
+
 #[derive(Debug, Default)]
 pub(super) struct Avoidance {
     jobs: BTreeMap<u64, Failures>,
@@ -164,8 +166,8 @@ impl Queue {
             .jobs
             .get(&self.placed_by(job))
             .filter(|it| !it.is_over())?;
-        let may_pass =
-            update.reason == Some(Code::PrepareFailed) || now < self.avoidance.incomplete_until;
+        let is_listed = now >= self.avoidance.incomplete_until;
+        let may_pass = update.reason == Some(Code::PrepareFailed) || !is_listed;
         let Avoidance {
             jobs,
             nodes,
@@ -189,9 +191,26 @@ impl Queue {
             } else {
                 MAX_REQUEUES
             };
-            failures.not_started((owner, at), (node, cause), nodes, now)
-                && usize::from(element.requeues) < usize::from(max) + evictions(job, at)
-                && !(no_requeue && may_have_run)
+            let may_repeat = !(no_requeue && may_have_run);
+            let has_attempts = failures.not_started((owner, at), (node, cause), nodes, now)
+                && usize::from(element.requeues) < usize::from(max) + evictions(job, at);
+            let is_held = job.spec.conditions.as_ref().is_some_and(|it| it.held);
+            if update.details.exec_failure == Some(ExecFailure::Prolog)
+                && may_repeat
+                && job.spec.session.is_none()
+                && (is_held
+                    || !has_attempts
+                    || failures.prolog_failed(job, node, is_listed.then_some(nodes.as_slice())))
+            {
+                let cause = if current.nodes.len() > 1 {
+                    update.message.clone()
+                } else {
+                    format!("on node {node}: {}", update.message)
+                };
+                self.hold(number, cause);
+                return Some(Next::Again { free: true });
+            }
+            has_attempts && may_repeat
         } else {
             failures.failed(owner, at, node, now);
             false
@@ -221,6 +240,21 @@ impl Queue {
             current.message = format!("{summary}; last error: {}", current.message);
         }
         is_requeued.then_some(Next::Again { free: true })
+    }
+
+    /// Holds a job for a failed launch. After its release, it may try all nodes again.
+    fn hold(&mut self, number: u64, mut cause: String) {
+        let Some(job) = self.jobs.get_mut(&number) else {
+            return;
+        };
+        cause.truncate(cause.floor_char_boundary(MAX_CAUSE_BYTES));
+        let conditions = job.spec.conditions.get_or_insert_default();
+        (conditions.held, conditions.hold_cause) = (true, cause);
+        job.avoided.clear();
+        self.avoidance.forget(number);
+        self.conditions.add(job);
+        self.outbox.spec_changed(job);
+        self.dirty.mark_job(number);
     }
 
     /// The ready element to launch on a node. Gangs and planned layouts rely on their claims.

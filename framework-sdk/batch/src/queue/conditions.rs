@@ -373,8 +373,12 @@ pub(super) fn blocked(
         return (because(Code::Held, unconfirmed(job)), None);
     }
     if conditions.held {
+        let cause = match conditions.hold_cause.as_str() {
+            "" => String::new(),
+            cause => format!(" ({cause})"),
+        };
         let detail = format!(
-            "the job is held; release it with mete batch release {}",
+            "the job is held{cause}; release it with mete batch release {}",
             job.name
         );
         return (because(Code::Held, detail), None);

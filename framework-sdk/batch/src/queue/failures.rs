@@ -50,6 +50,7 @@ pub(super) struct Failures {
     elements: BTreeMap<usize, History>,
     /// For each node that failed a start: how often in a row it was paused, and until when.
     paused: BTreeMap<String, (u8, Timestamp)>,
+    prolog_failed_on: Names,
     /// Some element has started, so the job itself is sound.
     has_started: bool,
     /// An element has been given up before any started. The others get one attempt each.
@@ -155,6 +156,15 @@ impl Failures {
             !self.is_hopeless && (may_wait || may_move && self.can_exclude(job, nodes, &tried));
         self.is_hopeless = !is_retried && !self.has_started;
         is_retried
+    }
+
+    /// Records a failed prolog. Returns whether the job has started nowhere, and this is its second
+    /// node or the only one. `nodes` is `None` while the list may be incomplete.
+    pub(super) fn prolog_failed(&mut self, job: &Job, node: &str, nodes: Option<&[Node]>) -> bool {
+        self.prolog_failed_on.insert(node.to_owned());
+        let tried = self.prolog_failed_on.clone();
+        !self.has_started
+            && (tried.len() > 1 || nodes.is_some_and(|it| !self.can_exclude(job, it, &tried)))
     }
 
     /// Describes an element's failed starts, if there were several.

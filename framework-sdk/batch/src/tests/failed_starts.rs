@@ -148,3 +148,22 @@ fn evictions_use_no_attempts() {
     });
     assert_eq!(state(&job.0, &job.1), wire::JobState::Completed);
 }
+
+#[test]
+fn failed_prologs_hold_job() {
+    for (nodes, expected) in [("abc", "ab"), ("a", "a")] {
+        let mut job = cluster(nodes, spec("", 0));
+        let tried = attempts(&mut job, nodes, |run, _| {
+            let mut update = not_started(run, ExecFailure::Prolog);
+            update.reason = Some(Code::PrepareFailed);
+            update.message.push_str("no scratch");
+            update
+        });
+        assert_eq!(tried, expected);
+        let mut queue = reloaded(&mut BTreeMap::new(), &mut job.0);
+        queue.tick(NOW);
+        let row = queue.find(&job.1).expect("the job").row();
+        assert_eq!(row.waits, "HELD");
+        assert!(row.waits_detail.contains("no scratch"), "{row:?}");
+    }
+}

@@ -321,6 +321,7 @@ impl Row {
 
     fn waiting_reason(&self) -> &str {
         let job = &self.job.summary;
+        let conditions = self.job.spec.conditions.as_ref();
         let code = match job.waits.as_str() {
             "" if !self.element.reason.is_empty() => self.element.reason.as_str(),
             "" if (1..=job.running).contains(&job.throttle) => "THROTTLED",
@@ -329,6 +330,9 @@ impl Row {
         };
         match code {
             "HELD" if job.owner_blocked => "JobHeldAdmin",
+            "HELD" if conditions.is_some_and(|it| !it.hold_cause.is_empty()) => {
+                "launch_failed_requeued_held"
+            }
             "HELD" => "JobHeldUser",
             "QUEUE_HELD" => "JobHeldAdmin",
             "BEGIN_TIME" => "BeginTime",

@@ -6,7 +6,7 @@
 pub struct StatusDetails {
     /// In the last status of a run whose GPUs were sampled.
     pub gpu_usage: Option<Box<GpuUsage>>,
-    /// With the reason `EXEC_FAILED`.
+    /// With the reason `EXEC_FAILED`, or `PREPARE_FAILED` for a prolog.
     pub exec_failure: Option<ExecFailure>,
 }
 
@@ -48,4 +48,6 @@ pub enum ExecFailure {
     UnknownUser,
     /// The node lacks a path that a container mounts.
     MissingMount,
+    /// The node's prolog failed for this task.
+    Prolog,
 }
