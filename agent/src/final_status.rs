@@ -5,13 +5,42 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use mete_model::{ExtendedStatus, FrameworkId};
+use mete_model::{Code, ExtendedStatus, FrameworkId, Status, StatusSource, TaskPhase, Timestamp};
 use mete_proto::convert::{At, read_extended_status, whole, write_extended_status};
 use mete_proto::internal::v1::EndTrailer;
 use prost::Message as _;
 
 use crate::core::RunKey;
+use crate::runtime::records::now_ms;
 use crate::task_dir::{END_FILE, run_name, task_directory};
+
+/// Holds the status of a run that was stopped because the masters did not know it.
+const DISCARDED_FILE: &str = "discarded";
+
+/// A status with only a phase.
+pub(crate) fn bare(key: &RunKey, phase: TaskPhase) -> ExtendedStatus {
+    ExtendedStatus::from(Status {
+        run: key.run.clone(),
+        sequence: 1,
+        phase,
+        reason: (phase == TaskPhase::Lost).then_some(Code::NotOnNode),
+        message: String::new(),
+        source: StatusSource::Agent,
+        at: Timestamp(now_ms()),
+        exit: None,
+        usage: None,
+        coalesced: true,
+        resized: 0,
+    })
+}
+
+/// Makes [`list`] report a discarded run as lost. Such a run gets no terminal status.
+pub(crate) fn keep_discarded(home: &Path, key: &RunKey) -> io::Result<()> {
+    let status = bare(key, TaskPhase::Lost);
+    let statuses = vec![write_extended_status(key.framework, &status, String::new())];
+    let path = task_directory(home, &run_name(key)).join(DISCARDED_FILE);
+    File::create_new(path)?.write_all(&EndTrailer { statuses }.encode_to_vec())
+}
 
 /// Fails for a run without an end file.
 pub(crate) fn keep(home: &Path, framework: FrameworkId, status: &ExtendedStatus) -> io::Result<()> {
@@ -24,16 +53,25 @@ pub(crate) fn keep(home: &Path, framework: FrameworkId, status: &ExtendedStatus)
 
 pub(crate) fn find(home: &Path, key: &RunKey) -> Option<ExtendedStatus> {
     // Run names are not collision-resistant.
-    read(&task_directory(home, &run_name(key)), key.framework).filter(|it| it.run == key.run)
+    read(
+        &task_directory(home, &run_name(key)).join(END_FILE),
+        key.framework,
+    )
+    .filter(|it| it.run == key.run)
 }
 
 pub(crate) fn list(home: &Path, framework: FrameworkId) -> impl Iterator<Item = ExtendedStatus> {
     let tasks = fs::read_dir(home.join("tasks")).into_iter().flatten();
-    tasks.filter_map(move |task| read(&task.ok()?.path(), framework))
+    tasks.filter_map(move |task| {
+        let task = task.ok()?.path();
+        [END_FILE, DISCARDED_FILE]
+            .into_iter()
+            .find_map(|file| read(&task.join(file), framework))
+    })
 }
 
-fn read(task: &Path, framework: FrameworkId) -> Option<ExtendedStatus> {
-    let bytes = fs::read(task.join(END_FILE)).ok()?;
+fn read(file: &Path, framework: FrameworkId) -> Option<ExtendedStatus> {
+    let bytes = fs::read(file).ok()?;
     let stored = EndTrailer::decode(bytes.as_slice()).ok()?.statuses.pop()?;
     let (owner, mut status) =
         whole(|faults| read_extended_status(stored, At::root("status"), faults)).ok()?;

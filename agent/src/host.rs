@@ -450,6 +450,11 @@ impl Host for NodeHost {
             {
                 let _lost_in_a_restore =
                     final_status::keep(&self.state_directory, *framework, status);
+            } else if let Record::Kill {
+                key, discard: true, ..
+            } = record
+            {
+                let _may_run_again = final_status::keep_discarded(&self.state_directory, key);
             }
         }
         Ok(())

@@ -118,8 +118,9 @@ impl NodeClient {
         }
     }
 
-    /// The terminal updates of the framework's runs that the node still has on disk. After a
-    /// [restore](crate::Session::restored), they include runs that the masters never knew.
+    /// The terminal updates of the framework's runs that the node still has on disk, followed by
+    /// the phases of its live runs. After a [restore](crate::Session::restored), they include runs
+    /// that the masters never knew.
     ///
     /// # Errors
     /// The node is unreachable, or its agent is too old.

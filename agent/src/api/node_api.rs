@@ -252,8 +252,15 @@ impl NodeService for NodeApi {
         let framework = framework.map_err(|bad| invalid_field("framework_id", &bad.to_string()))?;
         access::require_framework(&Caller::of(&request), framework, "list ended runs")?;
         let home = self.state_directory.clone();
+        let rows = self.query_ledger().await?.rows;
+        let live: Vec<_> = rows
+            .iter()
+            .filter(|it| it.key.framework == framework && !it.phase.is_terminal())
+            .map(|it| crate::final_status::bare(&it.key, it.phase))
+            .collect();
         let listing = tokio::task::spawn_blocking(move || {
             crate::final_status::list(&home, framework)
+                .chain(live)
                 .map(|status| write_extended_status(framework, &status, String::new()))
                 .collect()
         });

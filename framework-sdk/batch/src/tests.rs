@@ -23,6 +23,7 @@ mod details;
 mod failed_starts;
 mod gangs;
 mod names;
+mod restore;
 mod sessions;
 mod unreachable;
 

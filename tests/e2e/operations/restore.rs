@@ -125,3 +125,24 @@ fn hold_lasts_until_release() {
     assert_eq!(names.map(|name| starts(&site, name)), [3, 3]);
     site.until_done(&["status", "--check"]);
 }
+
+#[test]
+fn no_requeue_runs_once() {
+    let mut site = Site::cluster();
+    let names = ["running", "cancelled"];
+    let gate = submit(&site, "gate", "--retries 0", 0);
+    wait_for_start(&site, "gate");
+    let flags = "--no-requeue --dependency afterany:gate";
+    let jobs = names.map(|name| submit(&site, name, flags, 0));
+    site.cli("admin snapshot save backup").done();
+    site.mete(&["batch", "cancel", &gate]).done();
+    names.iter().for_each(|name| wait_for_start(&site, name));
+    site.mete(&["batch", "cancel", &jobs[1]]).done();
+    site.wait_for_job(&jobs[1], "state", "CANCELLED");
+
+    restore(&mut site, &[]);
+    for job in &jobs {
+        site.wait_for_job(job, "state", "NODE_FAIL");
+    }
+    assert_eq!(names.map(|name| starts(&site, name)), [1, 1]);
+}

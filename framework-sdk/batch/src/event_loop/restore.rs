@@ -78,7 +78,9 @@ impl EventLoop {
         {
             match answer {
                 Ok(all) => self.shared.read(|queue| {
-                    let wanted = all.into_iter().filter(|it| queue.awaits_end(it).is_some());
+                    let wanted = all
+                        .into_iter()
+                        .filter(|it| queue.awaits_end(&it.run()).is_some());
                     ends.extend(wanted.map(|end| (placement.clone(), end)));
                 }),
                 Err(error) => {

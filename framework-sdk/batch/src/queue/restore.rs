@@ -4,15 +4,16 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use mete_proto::batch::v1::NumbersRecord;
+use mete_proto::batch::v1::{AllocatedNode, NumbersRecord};
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
+use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
 use prost::Message as _;
 
 use super::Queue;
 use super::table::JobTable;
+use crate::allocation::{node_of, split_run};
 use crate::element::{Attempt, State};
-use crate::job::Blocked;
+use crate::job::{Blocked, Job};
 
 pub(crate) const NUMBERS_KEY: &str = "numbers";
 
@@ -53,6 +54,40 @@ impl Restore {
         };
         std::mem::take(&mut self.must_store).then(|| (NUMBERS_KEY.into(), record.encode_to_vec()))
     }
+}
+
+/// Whether a recalled status can stand as its element's result.
+fn is_result(job: &Job, end: &ExtendedUpdate) -> bool {
+    let has_failed = end.phase == TaskPhase::Failed && end.exit.is_some() && !job.spec.gang;
+    (end.phase == TaskPhase::Finished || has_failed) && job.spec.warning.is_none()
+}
+
+/// Whether a recalled status shows that a `--no-requeue` job may have run.
+fn forbids_rerun(job: &Job, end: &ExtendedUpdate) -> bool {
+    let was_live = matches!(
+        end.phase,
+        TaskPhase::Running | TaskPhase::Finishing | TaskPhase::Lost
+    );
+    (was_live || end.exit.is_some()) && job.spec.ends.as_ref().is_some_and(|it| it.no_requeue)
+}
+
+/// The nodes of a recalled allocation. Their amounts are estimates, because its layout is lost.
+fn recalled_nodes(
+    job: &Job,
+    first: &Attempt,
+    others: &BTreeMap<usize, Attempt>,
+) -> Vec<AllocatedNode> {
+    let count = u32::try_from(others.len() + 1).unwrap_or(u32::MAX);
+    let tasks = job.requested().tasks.div_ceil(count);
+    let shape = job.spec.shape.clone().unwrap_or_default();
+    let all = std::iter::once(first).chain(others.values());
+    all.map(|it| AllocatedNode {
+        node: it.node.clone(),
+        agent_id: it.agent.clone(),
+        node_address: it.node_address.clone(),
+        ..node_of(&job.spec, &shape, Some(tasks))
+    })
+    .collect()
 }
 
 impl Queue {
@@ -108,39 +143,55 @@ impl Queue {
         update
     }
 
-    /// The pending element that this exit belongs to.
-    pub(crate) fn awaits_end(&self, end: &ExtendedUpdate) -> Option<(u64, usize)> {
-        let (number, at) = self.jobs.locate(&end.run())?;
+    /// The pending element that a run or its companion belongs to.
+    pub(crate) fn awaits_end(&self, run: &RunId) -> Option<(u64, usize)> {
+        let (number, at) = self.jobs.locate(&split_run(run).0)?;
         let job = self.jobs.get(&number)?;
         let element = job.elements.get(at)?;
-        let has_failed = end.phase == TaskPhase::Failed && end.exit.is_some() && !job.spec.gang;
-        let applies = (end.phase == TaskPhase::Finished || has_failed)
-            && element.state == State::Pending
-            && (element.attempt()..=u8::MAX.into()).contains(&end.attempt)
-            && job.spec.session.is_none()
-            && job.spec.warning.is_none();
+        let applies = element.state == State::Pending
+            && (element.attempt()..=u8::MAX.into()).contains(&run.attempt)
+            && job.spec.session.is_none();
         applies.then_some((number, at))
     }
 
     /// Applies the ends of attempts that began after the backup. A gang needs those of all ranks.
+    /// A `--no-requeue` element that began and has no result is lost.
     pub(crate) fn recall(&mut self, ends: Vec<(Attempt, ExtendedUpdate)>, now: Timestamp) {
         let mut by_job: BTreeMap<u64, BTreeMap<usize, (Attempt, ExtendedUpdate)>> = BTreeMap::new();
+        let mut companions: BTreeMap<RunId, BTreeMap<usize, Attempt>> = BTreeMap::new();
         for (placement, mut end) in ends {
             end.base.at = self.local_time(&end, now);
-            if let Some((number, at)) = self.awaits_end(&end) {
+            let (first, rank) = split_run(&end.run());
+            if rank > 0 {
+                companions.entry(first).or_default().insert(rank, placement);
+            } else if let Some((number, at)) = self.awaits_end(&first)
+                && let Some(job) = self.jobs.get(&number)
+                && (is_result(job, &end) || forbids_rerun(job, &end))
+            {
                 let latest = by_job.entry(number).or_default();
                 if latest.get(&at).is_none_or(|it| it.1.attempt < end.attempt) {
                     latest.insert(at, (placement, end));
                 }
             }
         }
-        for (number, ends) in by_job {
-            let job = self.jobs.get_mut(&number);
-            let Some(job) = job.filter(|it| !it.spec.gang || it.elements.len() == ends.len())
-            else {
+        for (number, mut ends) in by_job {
+            let Some(job) = self.jobs.get_mut(&number) else {
                 continue;
             };
-            for (at, (placement, end)) in &ends {
+            let is_partial = job.spec.gang && job.elements.len() != ends.len();
+            if is_partial && !ends.values().any(|(_, end)| forbids_rerun(job, end)) {
+                continue;
+            }
+            for (at, (placement, end)) in &mut ends {
+                if is_partial || !is_result(job, end) {
+                    let lost = &mut end.base;
+                    (lost.phase, lost.reason) = (TaskPhase::Lost, Some(Code::NotOnNode));
+                    "it started after the restored backup, and must not run twice"
+                        .clone_into(&mut lost.message);
+                }
+                if let Some(others) = companions.get(&end.run()) {
+                    placement.nodes = recalled_nodes(job, placement, others);
+                }
                 if let Some(element) = job.elements.get_mut(*at) {
                     // Why the attempts in between ended is unknown, so they use no retries.
                     let skipped = end.attempt.saturating_sub(element.attempt());
