@@ -15,7 +15,7 @@ use crate::runtime::records::now_ms;
 use crate::task_dir::{END_FILE, run_name, task_directory};
 
 /// Holds the status of a run that was stopped because the masters did not know it.
-const DISCARDED_FILE: &str = "discarded";
+pub(crate) const DISCARDED_FILE: &str = "discarded";
 
 /// A status with only a phase.
 pub(crate) fn bare(key: &RunKey, phase: TaskPhase) -> ExtendedStatus {

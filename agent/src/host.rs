@@ -315,7 +315,12 @@ impl NodeHost {
             admitted.apply(&start.key, &mut launch);
         }
         // An earlier run with this name may have left these.
-        for file in [END_FILE, EXIT_FILE, COLLECTED_FILE] {
+        for file in [
+            END_FILE,
+            EXIT_FILE,
+            COLLECTED_FILE,
+            final_status::DISCARDED_FILE,
+        ] {
             let _none = std::fs::remove_file(task_directory(home, &launch.run).join(file));
         }
         let _none = notices::directory(&launch).map(std::fs::remove_dir_all);

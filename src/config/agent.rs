@@ -538,7 +538,7 @@ fn hooks() -> Vec<Setting> {
     vec![
         Setting::maybe(
             "hooks.prolog",
-            "Program that runs before each task; if it fails, the node is deactivated",
+            "Program that runs before each task; if it fails, the task does not start",
             DIRECTORY,
             "/etc/mete/prolog",
             |agent| &mut agent.agent.hooks.prolog,

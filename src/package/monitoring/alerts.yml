@@ -64,7 +64,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A prolog or epilog failed on the node at {{ $labels.instance }}"
-          description: "mete why node gives the reason. The node stays out until mete node reactivate."
+          description: "The agent's log gives the reason. Look for held jobs, and run mete why node."
       - alert: MeteTaskStuck
         expr: mete_agent_stuck_tasks > 0
         for: 2m

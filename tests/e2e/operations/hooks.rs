@@ -7,7 +7,7 @@ use mete_test_support::containers::{IMAGE, Release};
 use super::node_health::{agent_check, assert_fails};
 use super::{SHARE, finish_job, show, start_job};
 use crate::support::reap::alive_since;
-use crate::support::{Site, holds, until};
+use crate::support::{Site, command, holds, until};
 
 /// Both hooks. The files `HOOK.hang` and `HOOK.fail` control it.
 const HOOK: &str = r#"#!/bin/sh
@@ -113,15 +113,22 @@ fn containers_have_hooks() {
 }
 
 #[test]
-fn failed_prolog_moves_job() {
+fn prolog_blames_job_first() {
     let mut site = cluster(&[]);
     create(&site, "prolog.fail");
     let job = submit(&site, "");
-    let reason = "for job 1 failed (exit status: 4): no scratch";
+    site.wait_for_reason(&job, "the job is held");
+    site.wait_for_reason(&job, "for job 1 failed (exit status: 4): no scratch");
+    site.wait_for_node("n1", "ready");
+
+    let other = ["submit", "--cpus=0.1", "--", "true"];
+    command::run(&site, &other, &[("USER", "other")]).done();
+    let reason = "for job 2 failed (exit status: 4): no scratch";
     wait_for_deactivation(&site, reason);
     site.start_agent("n2", SHARE);
+    site.mete(&["batch", "release", &job]).done();
     site.wait_for_job(&job, "state", "COMPLETED");
-    wait_for_calls(&site, &["prolog 1", "epilog 1", "task"]);
+    assert!(read(&site, "calls").starts_with("prolog 1\nepilog 1\n"));
     assert!(show(&site, &job).to_string().contains("PREPARE_FAILED"));
 
     site.daemon("n2").stop();

@@ -339,6 +339,7 @@ pub(crate) fn would_block(jobs: &JobTable, job: &Job, now: Timestamp) -> Option<
         unmet: None,
         open: Vec::new(),
         failed: Vec::new(),
+        owner_blocked: false,
     })
 }
 
