@@ -11,6 +11,7 @@ use mete_cli::globals::Globals;
 use mete_cli::output::Style;
 use mete_cli::output::checks::{Check, Found, any_fails, listing};
 use mete_client::address::publish;
+use mete_client::security::{self, Credentials};
 use mete_client::{AuthError, cause_of, connect, root_cause};
 use mete_common::shell::quote;
 use mete_model::cause::ErrorCause;
@@ -32,6 +33,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The largest clock skew that passes. More makes task timestamps misleading.
 const MAX_CLOCK_SKEW: Span = Span(500);
+const CLOCK_FIX: &str = "run timedatectl set-ntp true on both machines";
 
 /// Runs all checks. The exit code is 0 if an agent would work here, or the running one does.
 ///
@@ -241,6 +243,12 @@ async fn masters(addresses: &[String]) -> Vec<Check> {
     let mut answers = queries.join_all().await;
     answers.sort_by_key(|(index, _)| *index);
     let reached = answers.iter().any(|(_, answer)| answer.is_ok());
+    if !reached
+        && let Some(credentials) = Credentials::of_process()
+        && let Some(Err(problem)) = Box::pin(security::clock::check(&credentials)).await
+    {
+        return vec![Check::new("clock", Found::Fail, problem, CLOCK_FIX)];
+    }
     let resolved = addresses.iter().zip(&answers);
     let mut rows: Vec<Check> = resolved
         .map(|(address, (_, answer))| master(address, answer, reached))
@@ -412,8 +420,7 @@ fn skew_row(answer: &Answer) -> Check {
     };
     let detail = format!("{off} {direction} {reference}");
     if off > MAX_CLOCK_SKEW {
-        let fix = "run timedatectl set-ntp true on both machines";
-        Check::new("clock", Found::Warn, detail, fix)
+        Check::new("clock", Found::Warn, detail, CLOCK_FIX)
     } else {
         Check::new("clock", Found::Ok, detail, "")
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mete_client::security::{Credentials, clock, now};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -19,6 +20,10 @@ use crate::runtime::spawn;
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
 const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 const SPAWN_INTERVAL: Duration = Duration::from_secs(5);
+const CLOCK_INTERVAL: Duration = Duration::from_secs(2);
+const CLOCK_RETRY: Duration = Duration::from_secs(10);
+/// A clock that moves this far between two readings is compared with the masters' again.
+const CLOCK_STEP: Duration = Duration::from_secs(60);
 
 /// How long registration waits for the first result of the health check.
 const FIRST_RESULT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,6 +38,7 @@ pub(super) enum Source {
     Program,
     Stuck,
     Hook,
+    Clock,
 }
 
 /// The node's current problems.
@@ -136,6 +142,27 @@ impl Health {
             let cgroup = self.shim_cgroup.clone();
             let probe = tokio::task::spawn_blocking(move || spawn_problem(cgroup.as_deref()));
             self.set(Source::Spawn, probe.await.unwrap_or_default());
+        }
+    }
+
+    /// The link to the leader outlives a step of the clock, but tasks could no longer connect.
+    pub(super) async fn watch_clock(&self, credentials: Option<&Credentials>) {
+        let Some(credentials) = credentials else {
+            return;
+        };
+        loop {
+            let mut last = now();
+            let result = Box::pin(clock::check(credentials)).await;
+            let agrees = result == Some(Ok(()));
+            self.set(Source::Clock, result.and_then(Result::err));
+            if !agrees {
+                sleep(CLOCK_RETRY).await;
+                continue;
+            }
+            while now().abs_diff(last) < CLOCK_STEP {
+                last = now();
+                sleep(CLOCK_INTERVAL).await;
+            }
         }
     }
 

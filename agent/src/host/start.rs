@@ -636,6 +636,7 @@ fn maintenance<'a>(
         tokio::join!(
             health.watch_disk(&collector.home, thresholds),
             health.watch_spawn(),
+            health.watch_clock(config.credentials.as_ref()),
             health.watch_program(&config.health_check),
             log_leader_contact(node, state),
             collector.run(&health),

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use mete_model::Span;
 use mete_proto::access::v1::MemberKind;
 use mete_proto::dial::{Dial, Dialing, SharedDial, TcpDial, endpoint};
 use mete_proto::gathered::Gathered;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::{self, CertificateError};
 use tonic::codegen::http::Uri;
 use tonic::codegen::{BoxFuture, Service, StdError};
 
@@ -30,9 +32,48 @@ pub enum AuthError {
         "the TLS handshake failed ({0}); the server may belong to an open cluster or another one"
     )]
     Handshake(std::io::Error),
+    /// The server's certificate is not valid at this machine's time. Servers renew theirs, so one
+    /// of the two clocks is wrong.
+    #[error(
+        "this machine's clock is at least {span} {side} the server's, which TLS does not allow"
+    )]
+    Clock {
+        /// The distance from the certificate's validity.
+        span: String,
+        /// "ahead of" or "behind".
+        side: &'static str,
+    },
 }
 
 impl AuthError {
+    pub(crate) fn of_handshake(error: std::io::Error) -> Self {
+        let cause = error
+            .get_ref()
+            .and_then(|it| it.downcast_ref::<rustls::Error>());
+        let (local, limit) = match cause {
+            Some(rustls::Error::InvalidCertificate(
+                CertificateError::ExpiredContext {
+                    time,
+                    not_after: limit,
+                }
+                | CertificateError::NotValidYetContext {
+                    time,
+                    not_before: limit,
+                },
+            )) => (time.as_secs(), limit.as_secs()),
+            Some(_) | None => return Self::Handshake(error),
+        };
+        Self::clock(local, limit)
+    }
+
+    /// Takes both times in Unix seconds.
+    pub(crate) fn clock(local: u64, remote: u64) -> Self {
+        Self::Clock {
+            span: Span::seconds(local.abs_diff(remote)).rough(),
+            side: if local > remote { "ahead of" } else { "behind" },
+        }
+    }
+
     /// Searches an error and its sources.
     #[must_use]
     pub fn find<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Self> {
@@ -170,7 +211,7 @@ impl Opener {
             let handshake = tls.connect(server_name.try_into()?, io);
             let done = tokio::time::timeout(tcp.answer_timeout, handshake).await;
             let done = done.map_err(|_| "the TLS handshake timed out")?;
-            let stream = Box::new(done.map_err(AuthError::Handshake)?);
+            let stream = Box::new(done.map_err(AuthError::of_handshake)?);
             let cross = stream
                 .get_ref()
                 .1

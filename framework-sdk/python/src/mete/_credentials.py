@@ -117,7 +117,8 @@ class Credentials:
                 bundle.MergeFrom(self._renew(bundle, chain))
             except MeteError as failure:
                 if time.time() >= chain.end:
-                    raise error(failure.code, f"cannot renew the expired certificate: {failure.detail}") from None
+                    why = "by this machine's clock the certificate has expired, and it was not renewed"
+                    raise error(failure.code, f"{why}: {failure.detail}") from None
                 log.warning("cannot renew the certificate yet: %s", failure)
         return bundle, Chain(bundle.certificate)
 

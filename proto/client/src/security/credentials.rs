@@ -26,6 +26,9 @@ use crate::dial::{AuthError, ClientTls};
 /// Connections wait for a renewal, so it is short.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(3);
 const RENEW_RETRY_SECONDS: u64 = 60;
+/// A master whose clock jumps ahead takes its clients for expired. Once it has signed its own
+/// certificate again, they fail the handshake instead, and try another master.
+const MASTER_RENEW_SECONDS: u64 = 12 * 3600;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time between two checks for the next stage of a rotation.
 const ROTATION_INTERVAL: Duration = Duration::from_secs(2);
@@ -292,7 +295,8 @@ impl Credentials {
             Source::Socket { path, run } => local::request(path, run).await?,
             Source::Directory(directory) => files::read(directory)?,
         };
-        if let Some(authority) = Authority::of(&bundle) {
+        let authority = Authority::of(&bundle);
+        if let Some(authority) = &authority {
             bundle = authority.master_bundle()?;
         } else if let Some(directory) = self.directory() {
             bundle = self.renew_if_due(directory, bundle, is_outdated).await?;
@@ -302,6 +306,8 @@ impl Credentials {
         let rotation = bundle.rotation.clone().unwrap_or_default();
         let until = if rotation.is_in_progress() {
             retry
+        } else if authority.is_some() {
+            now().as_secs() + MASTER_RENEW_SECONDS
         } else {
             valid.start.midpoint(valid.end).max(retry)
         };
@@ -361,8 +367,11 @@ impl Credentials {
                 tracing::warn!(%error, "cannot renew the certificate yet");
                 Ok(old)
             }
+            Err(error) if now < valid.start => Err(io::Error::other(format!(
+                "the certificate is not valid yet, so this machine's clock is probably behind: {error}"
+            ))),
             Err(error) => Err(io::Error::other(format!(
-                "the certificate has expired and was not renewed: {error}"
+                "by this machine's clock the certificate has expired, and it was not renewed: {error}"
             ))),
         }
     }

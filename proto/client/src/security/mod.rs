@@ -8,6 +8,7 @@
 
 mod audit;
 pub(crate) mod caller;
+pub mod clock;
 mod connection;
 mod credentials;
 mod discovery;

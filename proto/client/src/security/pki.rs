@@ -17,9 +17,11 @@ use super::{hex, now, subject, tls};
 
 const AUTHORITY_LIFETIME: Duration = Duration::from_hours(50 * 365 * 24);
 const MEMBER_LIFETIME: Duration = Duration::from_hours(30 * 24);
-const LOCAL_LIFETIME: Duration = Duration::from_hours(12);
-/// Certificates are valid from this long before they are issued, since clocks differ.
-const CLOCK_SKEW: Duration = Duration::from_hours(1);
+/// At its renewal, more than [`CLOCK_SKEW`] must remain, because the host may be behind.
+const LOCAL_LIFETIME: Duration = Duration::from_hours(24);
+/// Certificates are valid from this long before they are issued, since clocks differ. One that was
+/// set to local time is off by up to 14 hours.
+pub(super) const CLOCK_SKEW: Duration = Duration::from_hours(15);
 
 const AUTHORITY_NAME: &str = "mete cluster";
 const ISSUER_NAME: &str = "mete host";
@@ -456,6 +458,32 @@ mod tests {
             ..removed
         };
         assert!(!connects(&not_from_host, &master).await?);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn handshake_tolerates_time_zones() -> io::Result<()> {
+        let (authority, key) = (Authority::generate()?, generate_key()?);
+        let connector = tls::connector(&agent(&authority)?)?;
+        let (zone, year) = (Duration::from_hours(14), Duration::from_hours(365 * 24));
+        for (at, is_valid) in [
+            (now() + zone, true),
+            (now() + year, false),
+            (now() - year, false),
+        ] {
+            let mut master = authority.certify(MemberKind::Master, "", &public_key(&key)?, at)?;
+            master.key.clone_from(&key);
+            let acceptor = tls::acceptor(&master)?;
+            let (near, far) = tokio::io::duplex(1 << 16);
+            let name = server_name(MemberKind::Master)
+                .try_into()
+                .map_err(io::Error::other)?;
+            let (done, _server) = tokio::join!(connector.connect(name, near), acceptor.accept(far));
+            match done.map_err(crate::AuthError::of_handshake) {
+                Ok(_) => assert!(is_valid),
+                Err(error) => assert!(!is_valid && error.to_string().contains("clock"), "{error}"),
+            }
+        }
         Ok(())
     }
 
