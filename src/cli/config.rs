@@ -8,7 +8,7 @@ use clap::ValueHint::FilePath;
 use mete_cli::client::context::{self, ClientConfig, config_path, flag_or_variable};
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
-use mete_cli::output::{Style, Table, View, display, out, view};
+use mete_cli::output::{Style, Table, View, display, note, out, view};
 use mete_cli::text_file::{self, Mistakes, refusal};
 use mete_model::{Code, RolePath};
 use toml::de::{DeTable, DeValue};
@@ -200,7 +200,11 @@ fn require_valid(path: &Path, errors: Vec<String>) -> Outcome<String> {
 }
 
 fn validate_settings(path: &Path, daemon: &Known, style: &Style) -> Outcome {
-    let shown = require_valid(path, (daemon.mistakes)(&text_of(path)?))?;
+    let file = text_of(path)?;
+    let shown = require_valid(path, (daemon.mistakes)(&file))?;
+    for warning in (daemon.warnings)(&file) {
+        note(&format!("warning: {warning}"));
+    }
     let text = format!("{shown} is a valid file for mete {} start", daemon.name);
     ValidView::new(shown, daemon.name, None).print(style, None, &text)
 }

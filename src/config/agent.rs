@@ -14,7 +14,7 @@ use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 use super::kinds::{
     ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
     DIRECTORY, DRAW, GPU, GPUS, KUBELET, KUBELET_NODE, Kind, NODE, PAGES, PLUGINS, PORTS, PRIVATE,
-    SETUID, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
+    PROGRAM, SETUID, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
 use super::{Daemon, common};
 use crate::values::Share;
@@ -291,6 +291,12 @@ impl Daemon for Agent {
             .collect()
     }
 
+    fn warnings(&self) -> Vec<String> {
+        let rows = mete_agent::host::check::unusable_hooks(&self.agent);
+        rows.map(|row| format!("{} on this machine", row.fact))
+            .collect()
+    }
+
     fn masters(&mut self) -> Option<&mut Vec<String>> {
         Some(&mut self.agent.masters)
     }
@@ -539,7 +545,7 @@ fn hooks() -> Vec<Setting> {
         Setting::maybe(
             "hooks.prolog",
             "Program that runs before each task; if it fails, the task does not start",
-            DIRECTORY,
+            PROGRAM,
             "/etc/mete/prolog",
             |agent| &mut agent.agent.hooks.prolog,
         )
@@ -547,7 +553,7 @@ fn hooks() -> Vec<Setting> {
         Setting::maybe(
             "hooks.epilog",
             "Program that runs after each task; if it fails, the node is deactivated",
-            DIRECTORY,
+            PROGRAM,
             "/etc/mete/epilog",
             |agent| &mut agent.agent.hooks.epilog,
         )

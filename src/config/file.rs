@@ -50,6 +50,13 @@ pub fn mistakes<S: Daemon>(text: &str) -> Vec<String> {
     messages.collect()
 }
 
+/// Returns what in a valid file would not work on this machine.
+pub fn warnings<S: Daemon>(text: &str) -> Vec<String> {
+    let mut settings = S::default();
+    read(text, &mut settings);
+    settings.warnings()
+}
+
 struct Reader<'a, S> {
     text: &'a str,
     known: Vec<Setting<S>>,

@@ -150,6 +150,22 @@ pub const DIRECTORY: Kind<PathBuf> = Kind {
     show: |path| path.display().to_string(),
 };
 
+/// The path of a program. What looks like a command line or a pattern must exist as a file.
+pub const PROGRAM: Kind<PathBuf> = Kind {
+    read: |text| {
+        let path = values::directory(text)?;
+        let is_shell_syntax = |it: char| it.is_whitespace() || "*?[".contains(it);
+        if text.contains(is_shell_syntax) && !path.is_file() {
+            return Err(format!(
+                "there is no file {text:?}; expected the path of one program, without arguments, \
+                 wildcards or extra spaces"
+            ));
+        }
+        Ok(path)
+    },
+    show: DIRECTORY.show,
+};
+
 /// A boolean.
 pub const SWITCH: Kind<bool> = Kind {
     read: |text| match text {

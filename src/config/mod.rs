@@ -52,6 +52,11 @@ pub trait Daemon: Clone + Debug + Default + Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Valid settings that would not work on this machine.
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// The listen address, if any, and whether it may be other than loopback.
     fn listens(&self) -> Option<(&str, bool)> {
         None
@@ -312,6 +317,8 @@ pub struct Known {
     pub default: fn() -> String,
     /// Returns all errors in a file, each with its line.
     pub mistakes: fn(&str) -> Vec<String>,
+    /// Returns what in a valid file would not work on this machine.
+    pub warnings: fn(&str) -> Vec<String>,
     /// Returns the effective settings, given this file or the default one.
     pub show: fn(Option<PathBuf>, &Globals) -> Outcome<Shown>,
     variables: fn() -> Vec<String>,
@@ -323,6 +330,7 @@ impl Known {
             name: S::NAME,
             default: file::default::<S>,
             mistakes: file::mistakes::<S>,
+            warnings: file::warnings::<S>,
             show: sources::show::<S>,
             variables: || S::settings().iter().map(Setting::variable).collect(),
         }

@@ -328,3 +328,16 @@ fn conflicts_name_their_origin() {
         "{errors:?}"
     );
 }
+
+#[test]
+fn reports_unusable_hooks() {
+    let text = |program: &str| format!("[hooks]\nprolog = '{program}'\n");
+    for program in ["/bin/sh ", "/bin/sh -x", "/etc/mete/prolog.d/*"] {
+        let errors = mistakes("agent", &text(program)).concat();
+        assert!(errors.contains("without arguments"), "{program}: {errors}");
+    }
+    for (program, count) in [("/bin/sh", 0), ("/bin", 1), ("/nonexistent/prolog", 1)] {
+        assert_eq!(mistakes("agent", &text(program)), Vec::<String>::new());
+        assert_eq!(file::warnings::<Agent>(&text(program)).len(), count);
+    }
+}

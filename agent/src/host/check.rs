@@ -198,7 +198,8 @@ pub(super) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
     devices.chain(limits).chain(unusable_hooks(config))
 }
 
-fn unusable_hooks(config: &Config) -> impl Iterator<Item = Row> {
+/// A failure for each hook that is not an executable file.
+pub fn unusable_hooks(config: &Config) -> impl Iterator<Item = Row> {
     let hooks = [
         ("prolog", &config.hooks.prolog),
         ("epilog", &config.hooks.epilog),
