@@ -10,7 +10,7 @@ use mete_cli::command::Client;
 use mete_cli::confirm::confirm;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::view::Time;
-use mete_cli::output::{Table, View, display, view};
+use mete_cli::output::{Table, View, display, note, view};
 use mete_client::admin::access;
 use mete_client::security::rights::{RANKS, kind_named, kind_word, options, rank_word};
 use mete_client::security::wire::change_access_request::Change;
@@ -18,7 +18,7 @@ use mete_client::security::wire::{
     Bundle, ChangeAccessRequest, Grant, ListAccessRequest, ListAccessResponse, Member, Profile,
     Rank, Rights, WhoAmIRequest, WhoAmIResponse,
 };
-use mete_client::security::{Credentials, files};
+use mete_client::security::{Credentials, files, local};
 use mete_model::Code;
 
 use crate::values;
@@ -74,6 +74,15 @@ pub struct GrantFlags {
 }
 
 impl GrantFlags {
+    /// Not an error, because the name may exist on a login host or in a user token.
+    fn unknown_name(&self) -> Option<String> {
+        match (&self.user, &self.group) {
+            (Some(name), _) if !local::has_user(name) => Some(format!("user '{name}'")),
+            (_, Some(name)) if !local::has_group(name) => Some(format!("group '{name}'")),
+            _ => None,
+        }
+    }
+
     fn read(self) -> (String, Grant) {
         let user = self.user.map(|name| format!("user:{name}"));
         let to = user.or(self.group.map(|name| format!("group:{name}")));
@@ -170,8 +179,15 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
             IdentityView::new(&rights).print(&client.style, None, &text)
         }
         Command::Grant(flags) => {
+            let unknown = flags.unknown_name();
             let (name, grant) = flags.read();
-            change(client, &name, "granted", Change::Grant(grant)).await
+            change(client, &name, "granted", Change::Grant(grant)).await?;
+            if let Some(unknown) = unknown {
+                note(&format!(
+                    "warning: this machine has no {unknown}; a grant applies only to the exact name"
+                ));
+            }
+            Ok(())
         }
         Command::Revoke(flags) => {
             let (name, grant) = flags.read();

@@ -164,3 +164,19 @@ fn masters_go_by_host() {
     cluster.sh("root@m4", &format!("{join} m3.example")).done();
     cluster.admin("mete admin member list | grep 'for m2'");
 }
+
+#[test]
+fn unknown_grantee_warns() {
+    let Some(cluster) = Cluster::with(&[]) else {
+        return;
+    };
+    for (who, warns) in [
+        ("--user U1", true),
+        ("--group Lab", true),
+        ("--user u1", false),
+        ("--group lab", false),
+    ] {
+        let output = cluster.admin(&format!("mete access grant blocked {who} 2>&1"));
+        assert_eq!(output.contains("this machine has no"), warns, "{output}");
+    }
+}

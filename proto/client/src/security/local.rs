@@ -57,6 +57,18 @@ pub fn account(uid: u32) -> Result<Subject, String> {
     })
 }
 
+/// Whether this host has a user of exactly this name. It may block.
+#[must_use]
+pub fn has_user(name: &str) -> bool {
+    uzers::get_user_by_name(name).is_some_and(|it| it.name() == name)
+}
+
+/// As [`has_user`], for a group.
+#[must_use]
+pub fn has_group(name: &str) -> bool {
+    uzers::get_group_by_name(name).is_some_and(|it| it.name() == name)
+}
+
 /// As [`account`], for the users whom a login host vouches for.
 pub fn person(uid: u32) -> Result<Subject, String> {
     if uid == 0 {
