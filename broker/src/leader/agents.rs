@@ -3,7 +3,7 @@
 //!
 //! `Agents` decides what to send and when an agent has failed, but proposes nothing itself.
 
-mod deactivation;
+pub(crate) mod deactivation;
 pub(crate) mod failed_starts;
 mod fencing;
 pub mod flapping;

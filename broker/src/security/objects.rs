@@ -12,6 +12,7 @@ use mete_state::{ChangeRoles, Command, Drain, State};
 use tonic::Status;
 
 use super::frameworks::{NEEDS_PRIVILEGE, owns};
+use crate::leader::agents::deactivation;
 
 /// Checks an operator's command. `state` must be the leader's.
 pub(crate) fn check_command(
@@ -36,7 +37,10 @@ pub(crate) fn check_command(
     if let Command::DeactivateAgent { agent, .. } | Command::ReactivateAgent { agent, .. } = command
         && let Some(own) = state.agent(*agent).filter(|it| it.node_name == rights.node)
     {
-        let by_other = own.deactivation().filter(|it| it.actor != rights.identity);
+        // Root controls the agent and its hooks, so their requests count as root's own.
+        let by_other = own
+            .deactivation()
+            .filter(|it| it.actor != rights.identity && it.actor != deactivation::ACTOR);
         return by_other.map_or(Ok(()), |it| {
             let why = format!("only an operator may, because it is {it}");
             Err(caller.deny("change its node", &why))

@@ -31,6 +31,21 @@ fn root_drains_own_node() {
 }
 
 #[test]
+fn root_resumes_after_hook() {
+    let Some(mut cluster) = Cluster::new() else {
+        return;
+    };
+    cluster.agent_flags += " --epilog /bin/false";
+    cluster.bootstrap(&["n1", "login", "batch"]);
+    cluster.submit(U1, "-- true");
+    let is_deactivated = "mete why node n1 | grep 'deactivated by agent'";
+    cluster.until_admin(is_deactivated);
+    cluster.until_admin("! mete why node n1 | grep unhealthy");
+    cluster.sh("root@n1", "mete node reactivate n1").done();
+    cluster.admin(&format!("! {is_deactivated}"));
+}
+
+#[test]
 fn task_lacks_owners_rank() {
     let Some(mut cluster) = Cluster::new() else {
         return;

@@ -14,7 +14,8 @@ use super::Agents;
 use super::replacements::is_mass_outage;
 use crate::event::LinkId;
 
-const ACTOR: &str = "agent";
+/// The actor of a deactivation that the node asked for.
+pub(crate) const ACTOR: &str = "agent";
 
 /// Failures on different nodes within this time count as related.
 const WINDOW: Span = Span::minutes(30);
