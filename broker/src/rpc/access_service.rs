@@ -154,6 +154,7 @@ impl AccessService for Access {
             generation: registry.authority().rotation().generation,
             confirmed_generation: confirmed.unwrap_or(0),
             host: registry.host.clone(),
+            host_clock_ms: u64::try_from(now().as_millis()).unwrap_or(u64::MAX),
             rights: caller.rights().map(Arc::unwrap_or_clone),
             masters: masters(&self.handle),
         }))

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use mete_proto::admin::v1::GetRaftRequest;
-use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
-
 use super::pki::CLOCK_SKEW;
-use super::wire::MemberKind;
+use super::wire::{MemberKind, WhoAmIRequest};
 use super::{Credentials, files, now};
+use crate::admin::access;
 use crate::{AuthError, Dialer};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,14 +31,14 @@ pub async fn check(credentials: &Credentials) -> Option<Result<(), String>> {
 
 async fn compare(dialer: &Dialer, address: &str) -> Option<Result<(), String>> {
     let mut client = match dialer.dial_as(MemberKind::Master, address).await {
-        Ok(channel) => AdminServiceClient::new(channel),
+        Ok(channel) => access(channel),
         Err(error) => {
             let cause = AuthError::find(&error)?;
             return matches!(cause, AuthError::Clock { .. }).then(|| Err(cause.to_string()));
         }
     };
-    let answer = client.get_raft(GetRaftRequest {}).await.ok()?.into_inner();
-    Some(check_skew(now().as_secs(), answer.clock_ms / 1000))
+    let answer = client.who_am_i(WhoAmIRequest {}).await.ok()?.into_inner();
+    Some(check_skew(now().as_secs(), answer.host_clock_ms / 1000))
 }
 
 /// Takes Unix seconds. An older master reports 0.
