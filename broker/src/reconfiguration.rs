@@ -203,6 +203,17 @@ impl MembershipView<'_> {
         transferee.filter(|transferee| !self.health(*transferee).space_low)
     }
 
+    /// A suitable transferee that has no reason to hand leadership back.
+    pub(crate) fn healthy_transferee(&self, is_suitable: impl Fn(u64) -> bool) -> Option<u64> {
+        self.transferees().find(|voter| {
+            let health = self.health(*voter);
+            !health.space_low
+                && !health.disk_slow
+                && !self.may_have_diverged(*voter)
+                && is_suitable(*voter)
+        })
+    }
+
     /// A healthy transferee whose flushes are much faster than `own_flush_us` microseconds.
     #[must_use]
     pub fn faster_transferee(&self, own_flush_us: u32) -> Option<u64> {

@@ -20,6 +20,9 @@ const TOLERANCE: Span = Span::seconds(5);
 /// The wall clocks must be ahead for this long before the cluster's time follows them.
 const STEP_DELAY: Span = Span::seconds(3);
 
+/// A leader whose own clock is further off hands over, because it dates certificates and tokens.
+const MAX_LEADER_SKEW: Span = Span::minutes(60);
+
 const CHECK_INTERVAL: Span = Span(500);
 
 /// An idle leader logs the time this often, so that its successor can tell when an outage began.
@@ -37,6 +40,8 @@ pub(super) struct Clock {
     /// The term began after an outage that is not logged yet.
     after_outage: bool,
     behind_since: Option<Monotonic>,
+    /// Since when this leader's clock is far off, while the others confirm the cluster's time.
+    outvoted_since: Option<Monotonic>,
     skips_records: bool,
 }
 
@@ -118,6 +123,7 @@ impl Master {
         let clock = &mut self.clock;
         clock.now.at = if after_outage { last } else { agreed.max(last) };
         (clock.after_outage, clock.behind_since) = (after_outage, None);
+        clock.outvoted_since = None;
         clock.next_check = clock.now.monotonic;
         clock.now
     }
@@ -132,6 +138,8 @@ impl Master {
         let (state, clock) = (self.state.read(), &mut self.clock);
         clock.next_check = now.monotonic.after(CHECK_INTERVAL.0);
         clock.behind_since = (by > 0).then(|| clock.behind_since.unwrap_or(now.monotonic));
+        let is_outvoted = by == 0 && offset(clock.wall, now.at).unsigned_abs() > MAX_LEADER_SKEW.0;
+        clock.outvoted_since = is_outvoted.then(|| clock.outvoted_since.unwrap_or(now.monotonic));
         clock.after_outage &= by > 0;
         let Some(leader) = self
             .leader
@@ -151,6 +159,19 @@ impl Master {
         {
             leader.log_time(Command::Tick, now);
         }
+    }
+
+    /// A voter with the right time, if this leader's clock has been outvoted for a while.
+    pub(super) fn clock_transferee(&self) -> Option<u64> {
+        let now = self.now();
+        if now.monotonic.since(self.clock.outvoted_since?) < STEP_DELAY.0 {
+            return None;
+        }
+        let is_right = |node: u64| {
+            let wall = self.health_of(node).wall;
+            wall.is_some_and(|it| !is_skew(offset(it, now.at)))
+        };
+        self.read_membership(|view| view.healthy_transferee(is_right))
     }
 
     /// Refuses an operator's correction if another one has overtaken it.

@@ -64,7 +64,7 @@ impl Master {
     }
 
     /// Reports this master's health to its peers. A leader transfers leadership if its state is
-    /// outvoted or alone violates an invariant, or if its disk is full or slow.
+    /// outvoted or alone violates an invariant, its disk is full or slow, or its clock is wrong.
     pub(super) fn check_health(&mut self, now: Now) {
         let flushes = self.health.flushes.evaluate(now.monotonic);
         let health = PeerHealth {
@@ -97,6 +97,8 @@ impl Master {
             // The other master can log what this one must refuse.
             let transferee = self.read_membership(|view| view.transferee_with_space());
             (transferee, "this master's disk is nearly full")
+        } else if let Some(transferee) = self.clock_transferee() {
+            (Some(transferee), "this master's clock is wrong")
         } else if health.disk_slow && now.monotonic.since(leader.started().monotonic) >= MIN_TERM {
             let transferee = self.read_membership(|view| view.faster_transferee(health.flush_us));
             (transferee, "this master's disk is slow")

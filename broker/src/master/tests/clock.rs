@@ -157,11 +157,14 @@ fn peers_outvote_wrong_clock() {
         dry_run: false,
     };
     trio.deliver(leader, Event::Call { request, reply });
-    trio.write_for(10_000);
-
+    trio.write_for(2000);
     assert_eq!(trio.leader(), Some(wrong));
-    assert!(trio.master(wrong).now().at.since(before) < Span::seconds(11));
-    assert_eq!(trio.master(wrong).clock_warnings().len(), 1);
+    trio.write_for(8000);
+
+    let next = trio.leader().unwrap();
+    assert_ne!(next, wrong);
+    assert!(trio.master(next).now().at.since(before) < Span::seconds(11));
+    assert_eq!(trio.master(next).clock_warnings().len(), 1);
 }
 
 #[test]
