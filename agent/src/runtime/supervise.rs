@@ -31,6 +31,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// How often a run that has not started is checked for blocked processes.
 const START_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// A set-up that is blocked at this many checks in a row is stopped, so that it can run elsewhere.
+const MAX_BLOCKED_CHECKS: u32 = 2;
 const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
 struct Run {
@@ -48,6 +50,8 @@ struct Run {
     timed_out: bool,
     /// When to check whether the start hangs; `None` once it is over.
     check_start_at: Option<Instant>,
+    /// How many checks in a row have found the set-up blocked.
+    blocked_checks: u32,
     /// The shim's pid, which an adopted run that is not prepared has only from its socket.
     peer_pid: Option<u32>,
     /// The shim has reported processes that survive SIGKILL.
@@ -148,6 +152,7 @@ impl Run {
             kill_shim_at: None,
             timed_out: false,
             check_start_at: Some(Instant::now() + START_CHECK_INTERVAL),
+            blocked_checks: 0,
             peer_pid: None,
             unkillable: false,
             reported: [false; 3],
@@ -292,7 +297,8 @@ impl Run {
                 return self.apply_timeout(ended_from_wire(&record));
             }
             if matches!(is_alive, Ok(false)) {
-                return self.lost().await;
+                let ended = self.lost().await;
+                return self.apply_timeout(ended);
             }
             stream = connected.and_then(|stream| {
                 stream.set_nonblocking(true).ok()?;
@@ -311,9 +317,17 @@ impl Run {
         }
     }
 
-    /// Reports a stop that the launch timeout caused as that timeout.
-    fn apply_timeout(&self, ended: Ended) -> Ended {
-        if self.timed_out && ended.started_ms == 0 && ended.ending == Ending::NeverStarted {
+    /// Reports a stop that the launch timeout or a blocked set-up caused as that failure.
+    fn apply_timeout(&self, mut ended: Ended) -> Ended {
+        if ended.started_ms != 0 || ended.ending != Ending::NeverStarted {
+            return ended;
+        }
+        if self.blocked_checks >= MAX_BLOCKED_CHECKS {
+            ended.ending = Ending::PrepareFailed {
+                stage: "open its mounts, working directory or output files".into(),
+                text: "a file system or driver is not responding".to_owned(),
+            };
+        } else if self.timed_out {
             return self.timeout("set up the process");
         }
         ended
@@ -394,21 +408,26 @@ impl Run {
         Some(())
     }
 
-    /// Handles the launch timeout and the deadline for an unresponsive shim.
+    /// Handles a blocked start, the launch timeout and the deadline for an unresponsive shim.
     async fn deadlines(&mut self) {
         let now = Instant::now();
         if self.check_start_at.is_some_and(|at| at <= now) {
             self.check_start_at = Some(now + START_CHECK_INTERVAL);
-            self.check_start().await;
+            // Once the run is prepared, its shim cannot tell whether a killed command had begun.
+            let is_blocked = self.check_start().await.is_some() && !self.reported[0];
+            self.blocked_checks = if is_blocked {
+                self.blocked_checks + 1
+            } else {
+                0
+            };
+            if self.blocked_checks == MAX_BLOCKED_CHECKS {
+                self.abort_start(now);
+            }
         }
         let late = !self.reported[0] && self.ready_by.is_some_and(|at| at <= now);
         if late && !self.timed_out {
             self.timed_out = true;
-            self.kill_shim_at = Some(now + STOP_TIMEOUT);
-            self.mailbox.stop(Stop {
-                grace_ms: 0,
-                signal: 0,
-            });
+            self.abort_start(now);
         }
         if self.kill_shim_at.is_some_and(|at| at <= now) {
             self.kill_shim_at = None;
@@ -417,6 +436,14 @@ impl Run {
                 shim.process.signal(rustix::process::Signal::KILL);
             }
         }
+    }
+
+    fn abort_start(&mut self, now: Instant) {
+        self.kill_shim_at = Some(now + STOP_TIMEOUT);
+        self.mailbox.stop(Stop {
+            grace_ms: 0,
+            signal: 0,
+        });
     }
 
     async fn forward_requests(&mut self, stream: &mut UnixStream) -> io::Result<()> {

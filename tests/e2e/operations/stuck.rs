@@ -94,3 +94,24 @@ fn frozen_file_system() {
     site.mete(&["batch", "cancel", &harmless]).done();
     site.wait_for_job(&harmless, "state", "CANCELLED");
 }
+
+#[test]
+fn hung_start_is_requeued() {
+    let mut site = Site::with_master();
+    let Some(disk) = SmallDisk::ext4(&site.path("work/home"), 20_000_000) else {
+        return;
+    };
+    site.start_agent("n1", &["--containers=off"]);
+    site.start_batch();
+    let frozen = Frozen::new(disk.path());
+    // A second run of this command would fail.
+    let job = site
+        .cli("submit --cpus=0.1 --out home/out -- mkdir once")
+        .done();
+    within(Duration::from_secs(120), "the start to be killed", || {
+        let status = site.cli("status --check").to_string();
+        holds(status.contains("survived SIGKILL"), || status.clone())
+    });
+    drop(frozen);
+    site.wait_for_job(&job, "state", "COMPLETED");
+}
