@@ -212,8 +212,7 @@ impl Driver {
                     self.connector.learn(&hello.masters);
                     self.core.view().restored_ms = hello.restored_ms;
                     self.core.view().held = hello.held;
-                    self.core.view().clock = (hello.now_ms > 0)
-                        .then(|| (mete_model::Timestamp(hello.now_ms), Instant::now()));
+                    self.core.view().clock.observe(hello.now_ms, Instant::now());
                     subscribed = Some((self.identity_of(&hello)?, hello.known));
                 }
                 Wire::Snapshot(page) => add_page(&mut received, page).map_err(End::Fatal)?,
@@ -322,6 +321,7 @@ impl Driver {
                     view.demand_version = view.demand_version.max(beat.demand_version);
                     view.suppressed = beat.suppressed_roles;
                     view.held = beat.held;
+                    view.clock.observe(beat.now_ms, Instant::now());
                 }
                 Wire::Moved(moved) => return Err(moved_end(moved)),
                 Wire::Subscribed(_) | Wire::Snapshot(_) | Wire::SnapshotEnd(_) => {

@@ -105,6 +105,7 @@ mod call_stream;
 mod calls;
 mod claims;
 pub mod client;
+mod cluster_clock;
 mod config;
 mod core;
 mod cost;

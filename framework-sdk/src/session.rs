@@ -157,13 +157,11 @@ impl Session {
         self.core.view().held
     }
 
-    /// The cluster's time, counted on from the last subscription. It dates the starts in snapshots,
+    /// The cluster's time, as the leader's heartbeats report it. It dates the starts in snapshots,
     /// and may differ from this host's clock. Older masters do not send it.
     #[must_use]
     pub fn cluster_time(&self) -> Option<mete_model::Timestamp> {
-        let (at, received) = self.core.view().clock?;
-        let elapsed = u64::try_from(received.elapsed().as_millis()).ok()?;
-        Some(at.after(mete_model::Span(elapsed)))
+        self.core.view().clock.time_at(tokio::time::Instant::now())
     }
 
     /// When a run's command started, also if an earlier process of the framework launched it.

@@ -11,6 +11,7 @@ use mete_model::{
     ClaimId, Code, PreemptionCost, RunId, Shape, StatusDetails, StatusSource, TaskPhase, Timestamp,
 };
 
+use crate::cluster_clock::ClusterClock;
 use crate::event::{AgentChanged, Replaceable, Snapshot};
 use crate::task::{AgentCondition, ClaimInfo, ExtendedUpdate, RunInfo, TaskUpdate};
 use crate::wire::SnapshotRun;
@@ -71,8 +72,7 @@ pub(crate) struct View {
     pub(crate) keeps_costs: bool,
     pub(crate) restored_ms: u64,
     pub(crate) held: bool,
-    /// The cluster's time at the last subscription, and when it was received.
-    pub(crate) clock: Option<(Timestamp, tokio::time::Instant)>,
+    pub(crate) clock: ClusterClock,
     pub(crate) suppressed: Vec<String>,
 }
 

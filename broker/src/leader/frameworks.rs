@@ -356,6 +356,7 @@ impl Frameworks {
                 revision: state.revision(),
                 demand_version: version,
                 demand_hash: hash,
+                now_ms: now.at.0,
                 held: record.held,
                 suppressed_roles: record
                     .settings

@@ -92,7 +92,6 @@ pub(crate) struct EventLoop {
     /// The highest job number that was handed to the store.
     last_number: u64,
     steps: clock::Steps,
-    now: fn() -> Timestamp,
     lost_nodes: LostNodes,
 }
 
@@ -131,12 +130,7 @@ struct Iteration {
 }
 
 impl EventLoop {
-    pub(crate) fn new(
-        session: Session,
-        shared: Arc<Shared>,
-        now: fn() -> Timestamp,
-        lost_nodes: LostNodes,
-    ) -> Self {
+    pub(crate) fn new(session: Session, shared: Arc<Shared>, lost_nodes: LostNodes) -> Self {
         Self {
             session,
             shared,
@@ -158,7 +152,6 @@ impl EventLoop {
             suspects: rejections::Suspects::default(),
             last_number: 0,
             steps: clock::Steps::new(),
-            now,
             lost_nodes,
         }
     }
@@ -177,7 +170,7 @@ impl EventLoop {
         };
         let due = due.into_iter().chain(self.demand_retry_at).min();
         due.map_or(longest, |at| {
-            Duration::from_millis(at.since((self.now)()).0.max(1)).min(longest)
+            Duration::from_millis(at.since(self.shared.now()).0.max(1)).min(longest)
         })
     }
 
@@ -320,7 +313,6 @@ impl EventLoop {
         let runs = connected.snapshot.runs;
         let framework = self.session.framework_id().unwrap_or_default();
         let now = self.read_clock();
-        let to_local = clock::to_local(self.session.cluster_time(), now);
         iteration.kills = self.shared.change(|queue| {
             let mut fresh = Queue::new();
             fresh.set_secure(self.shared.credentials.is_some());
@@ -334,7 +326,7 @@ impl EventLoop {
                 fresh.read_fair(record);
             }
             *queue = fresh;
-            queue.recover(&runs, |run| self.session.started(run).map(&to_local), now)
+            queue.recover(&runs, |run| self.session.started(run), now)
         });
         self.load_restore().await?;
         self.reset_exclusions();
@@ -430,7 +422,7 @@ impl EventLoop {
                 break;
             };
             launched = launched.saturating_add(1);
-            let mut launch = plan.launch_in(&start, &slot, (self.now)());
+            let mut launch = plan.launch_in(&start, &slot, self.shared.now());
             plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
             offers.launch_extended(slot, launch);
         }

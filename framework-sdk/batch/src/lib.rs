@@ -78,7 +78,7 @@ const NEVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 pub struct Config {
     /// The SDK session's settings. An empty service address is filled in from the listener.
     pub session: SessionConfig,
-    /// The clock for backoff, deadlines and reported times.
+    /// This host's clock. The cluster's time overrides it, if the masters send one.
     pub clock: fn() -> Timestamp,
     /// What happens to jobs on a node that stays unreachable.
     pub lost_nodes: queue::LostNodes,
@@ -224,12 +224,7 @@ where
     if config.steps_down {
         watchdog.spawn(standby::watchdog(shared.clone()));
     }
-    let event_loop = EventLoop::new(
-        session.clone(),
-        shared.clone(),
-        config.clock,
-        config.lost_nodes,
-    );
+    let event_loop = EventLoop::new(session.clone(), shared.clone(), config.lost_nodes);
     let opened = session.clone();
     let running = async move {
         let _registrations = registrations;

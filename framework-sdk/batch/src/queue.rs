@@ -120,6 +120,8 @@ pub(crate) struct Queue {
     overdue: overdue::UnreachableTasks,
     /// Since when this process has run without a step of its clock. Only that time ages history.
     steady_since: Timestamp,
+    /// When the queue was loaded, unless the clock has been stepped since.
+    loaded_at: Option<Timestamp>,
     restore: restore::Restore,
     dirty: dirty::DirtyRecords,
     outbox: outbox::Outbox,

@@ -307,7 +307,7 @@ impl BatchService for Api {
                 0 => job.wanted(),
                 limit => job.wanted().min(limit),
             };
-            let now = (self.shared.clock)();
+            let now = self.shared.now();
             let blocked = self
                 .shared
                 .read(|queue| would_block(queue.table(), &job, now));
@@ -449,7 +449,7 @@ impl BatchService for Api {
     ) -> Result<Response<wire::QueryResponse>, Status> {
         self.loaded().await?;
         let (caller, request) = (Caller::of(&request), request.get_ref());
-        let (framework, now) = (self.shared.framework(), (self.shared.clock)());
+        let (framework, now) = (self.shared.framework(), self.shared.now());
         let page = |queue: &Queue| crate::query::page(queue, &caller, request, framework, now);
         Ok(Response::new(self.shared.read(page)?))
     }

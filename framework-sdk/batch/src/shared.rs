@@ -76,7 +76,7 @@ pub(crate) struct Shared {
     pub(crate) roles: Roles,
     pub(crate) inventory: Inventory,
     pub(crate) session: Session,
-    pub(crate) clock: fn() -> Timestamp,
+    clock: fn() -> Timestamp,
     /// Held while a time limit is sent to agents, so that the last change wins everywhere.
     pub(crate) changing_time_limit: tokio::sync::Mutex<()>,
     /// Set in a secure cluster.
@@ -105,6 +105,16 @@ impl Shared {
             credentials,
         };
         (Arc::new(shared), receiver)
+    }
+
+    /// The cluster's time. This host's clock stands in under older masters, and while the two
+    /// agree, because it does not lag by a message's delay.
+    pub(crate) fn now(&self) -> Timestamp {
+        const TOLERANCE_MS: u64 = 1_000;
+        let (cluster, host) = (self.session.cluster_time(), (self.clock)());
+        cluster
+            .filter(|it| it.0.abs_diff(host.0) > TOLERANCE_MS)
+            .unwrap_or(host)
     }
 
     // A panic in `change` ends the event loop and then the process; reads continue until then.

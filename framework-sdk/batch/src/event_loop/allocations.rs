@@ -156,7 +156,7 @@ impl EventLoop {
                         name.to_owned(),
                         Waiting {
                             run,
-                            since: (self.now)(),
+                            since: self.shared.now(),
                             planned: None,
                             layout: None,
                         },
@@ -214,7 +214,7 @@ impl EventLoop {
     }
 
     pub(super) fn plan_layouts(&mut self, nodes: &[Node]) {
-        let now = (self.now)();
+        let now = self.shared.now();
         let mut by_age: Vec<_> = self.allocations.waiting.iter_mut().collect();
         by_age.sort_by_key(|(_, it)| (it.planned, it.since));
         if by_age
@@ -301,7 +301,7 @@ impl EventLoop {
         let start = self
             .shared
             .change(|queue| queue.start_next(name, attempt))?;
-        let launches = plan.launch_allocation(&start, first, &nodes, (self.now)());
+        let launches = plan.launch_allocation(&start, first, &nodes, self.shared.now());
         for (slot, mut launch) in slots.into_iter().zip(launches) {
             plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
             offers.launch_extended(slot, launch);

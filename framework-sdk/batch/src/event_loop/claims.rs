@@ -25,13 +25,16 @@ const MAX_CLAIMED: u32 = 100_000;
 impl EventLoop {
     pub(super) fn retry_demand_in(&mut self, time: Duration) {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let at = Timestamp((self.now)().0.saturating_add(millis));
+        let at = Timestamp(self.shared.now().0.saturating_add(millis));
         self.demand_retry_at = Some(self.demand_retry_at.map_or(at, |earlier| earlier.min(at)));
     }
 
     /// Updates the claims of the jobs whose demand has changed.
     pub(super) async fn update_claims(&mut self) -> Result<()> {
-        if self.demand_retry_at.is_some_and(|at| at <= (self.now)()) {
+        if self
+            .demand_retry_at
+            .is_some_and(|at| at <= self.shared.now())
+        {
             self.demand_retry_at = None;
         }
         let changed_specs = self.shared.change(Queue::take_changed_specs);

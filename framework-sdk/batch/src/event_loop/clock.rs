@@ -1,6 +1,6 @@
-//! Notices steps of the wall clock before any timer is evaluated.
+//! Notices steps of the cluster's time before any timer is evaluated.
 
-use mete_common::clock::{Step, StepDetector};
+use mete_common::clock::StepDetector;
 use mete_sdk::model::Timestamp;
 use tokio::time::Instant;
 
@@ -20,21 +20,14 @@ impl Steps {
     }
 }
 
-/// Converts the cluster's times to this host's clock, given a reading of both.
-pub(super) fn to_local(
-    cluster: Option<Timestamp>,
-    now: Timestamp,
-) -> impl Fn(Timestamp) -> Timestamp {
-    let skew = cluster.and_then(|it| Step::between(it, now));
-    move |at| skew.map_or(at, |it| it.apply(at))
-}
-
 impl EventLoop {
     /// Reads the clock, and moves the timers along if it was stepped.
     pub(super) fn read_clock(&mut self) -> Timestamp {
-        let now = (self.now)();
+        let now = self.shared.now();
         let elapsed = u64::try_from(self.steps.origin.elapsed().as_millis()).unwrap_or(u64::MAX);
-        if let Some(step) = self.steps.detector.observe(now, elapsed) {
+        if let Some(step) = self.steps.detector.observe(now, elapsed)
+            && self.loaded
+        {
             tracing::warn!(
                 ?step,
                 "the clock was stepped; timers keep their remaining time"
@@ -44,22 +37,5 @@ impl EventLoop {
             self.shared.change(|queue| queue.clock_stepped(step, now));
         }
         now
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn skew_keeps_run_time() {
-        for (cluster, started) in [
-            (Some(90_000), 80_000),
-            (Some(50_100), 40_000),
-            (None, 40_000),
-        ] {
-            let convert = to_local(cluster.map(Timestamp), Timestamp(50_000));
-            assert_eq!(convert(Timestamp(started)), Timestamp(40_000));
-        }
     }
 }

@@ -107,7 +107,7 @@ impl RankMap {
 impl EventLoop {
     /// Stops waiting for runs that the broker has declared replaceable.
     pub(super) fn mark_lost(&self, runs: &[RunId]) {
-        let now = (self.now)();
+        let now = self.shared.now();
         self.shared.change(|queue| queue.mark_lost(runs, now));
     }
 
@@ -138,7 +138,7 @@ impl EventLoop {
                 offers.put_back(slot);
                 continue;
             };
-            let mut launch = plan.launch_in(start, &slot, (self.now)());
+            let mut launch = plan.launch_in(start, &slot, self.shared.now());
             let variables = map.variables(start.rank).into_iter().chain(slurm.clone());
             let variables = variables.map(|(variable, value)| (variable.to_owned(), value));
             launch.environment.extend(variables);

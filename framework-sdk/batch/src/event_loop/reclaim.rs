@@ -21,7 +21,7 @@ impl EventLoop {
     /// Schedules warnings for the victims and drains the executors among them. They run until the
     /// deadline, since many finish before it.
     pub(super) fn on_reclaim(&self, notice: &Reclaim) {
-        let now = (self.now)();
+        let now = self.shared.now();
         let left = notice.deadline.saturating_duration_since(Instant::now());
         let left = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
         let deadline = Timestamp(now.0.saturating_add(left));

@@ -93,7 +93,7 @@ impl EventLoop {
             late_nodes = calls.len(),
             "recalled ends from the nodes"
         );
-        let now = (self.now)();
+        let now = self.shared.now();
         self.shared.change(|queue| queue.recall(ends, now));
     }
 }

@@ -77,7 +77,7 @@ fn wire_order(order: &Order) -> What {
 impl EventLoop {
     /// Applies an executor's event to the queue.
     pub(super) fn on_executor_event(&mut self, run: RunId, stream: u64, event: ExecutorEvent) {
-        let now = (self.now)();
+        let now = self.shared.now();
         match event {
             ExecutorEvent::Attached { ready, line, reply } => {
                 let work = ready.work.as_ref();
@@ -139,7 +139,7 @@ impl EventLoop {
 
     fn disconnect(&mut self, run: &RunId) {
         self.streams.0.remove(run);
-        let now = (self.now)();
+        let now = self.shared.now();
         self.shared.change(|queue| queue.detach(run, now));
     }
 
@@ -149,7 +149,7 @@ impl EventLoop {
         if self.streams.0.is_empty() {
             return;
         }
-        let now = (self.now)();
+        let now = self.shared.now();
         let unstored = &self.unstored;
         let orders = self
             .shared

@@ -1,5 +1,5 @@
-//! Keeps the queue's timers and run times on elapsed time when this host's clock is stepped or a
-//! node's is wrong. The dates of `--begin` and `--deadline` follow the wall clock.
+//! Keeps the queue's timers and run times on elapsed time when the cluster's time is stepped or a
+//! node's clock is wrong. The dates of `--begin` and `--deadline` stay as they are.
 
 use mete_common::clock::Step;
 use mete_sdk::ExtendedUpdate;
@@ -18,13 +18,23 @@ impl Queue {
         self.sessions.clock_stepped(step);
         self.fair.clock_stepped(step);
         self.overdue.clock_stepped(step);
+        // A step back may undo a jump from before the load, which moved no stored time. Times that
+        // still precede the load therefore keep their dates.
+        let loaded_at = self.loaded_at.take();
+        let keep_until = loaded_at
+            .filter(|at| step.apply(*at) < *at)
+            .map(|at| step.apply(at));
+        let shift = |at: Timestamp| match keep_until {
+            Some(until) if at <= until => at,
+            Some(_) | None => step.apply(at),
+        };
         let open = self.jobs.values().filter(|job| !job.is_over());
         for number in open.map(|job| job.number).collect::<Vec<_>>() {
             let Some(job) = self.jobs.get_mut(&number) else {
                 continue;
             };
-            job.submitted = step.apply(job.submitted);
-            job.started = job.started.map(|at| step.apply(at));
+            job.submitted = shift(job.submitted);
+            job.started = job.started.map(shift);
             for warned in &mut job.warned {
                 warned.from_ms = step.apply(Timestamp(warned.from_ms)).0;
                 warned.until_ms = step.apply(Timestamp(warned.until_ms)).0;
@@ -35,7 +45,7 @@ impl Queue {
                     && let Some(current) = &mut element.current
                     && current.started.0 > 0
                 {
-                    current.started = step.apply(current.started);
+                    current.started = shift(current.started);
                 }
             }
             self.dirty.mark_job(number);
@@ -44,7 +54,7 @@ impl Queue {
         self.outbox.bump_revision();
     }
 
-    /// The time of a status on this host's clock. Its sender's time is used if it is plausible,
+    /// The time of a status on the queue's clock. Its sender's time is used if it is plausible,
     /// because the status may have been under way for long.
     pub(crate) fn local_time(&self, update: &ExtendedUpdate, now: Timestamp) -> Timestamp {
         let mut earliest = Timestamp(0);

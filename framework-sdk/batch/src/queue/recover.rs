@@ -19,6 +19,7 @@ impl Queue {
         now: Timestamp,
     ) -> Vec<RunId> {
         self.steady_since = now;
+        self.loaded_at = Some(now);
         let mut kills = Vec::new();
         let mut alive: BTreeSet<(u64, usize)> = BTreeSet::new();
         for info in runs.iter().filter(|it| split_run(&it.run).1 == 0) {

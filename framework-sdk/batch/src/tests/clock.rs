@@ -94,3 +94,18 @@ fn step_moves_stored_warning() {
     queue.update(&end, MONTH_LATER);
     assert_eq!(state(&queue, &name), wire::JobState::Pending);
 }
+
+#[test]
+fn correction_keeps_true_start() {
+    // The job started either before the clock went wrong, or after.
+    for started in [NOW, MONTH_LATER] {
+        let (mut queue, name) = queue_with("", 0);
+        let run = start(&mut queue, &name).expect("a run");
+        let [wrong, right] = [MONTH_LATER, NOW].map(|it| it.after(Span::minutes(8)));
+        queue.recover(&[running(&run)], |_| Some(started), wrong);
+        queue.clock_stepped(Step::between(wrong, right).expect("a step"), right);
+        let job = queue.find(&name).expect("the job");
+        let attempt = job.elements.get(0).and_then(|it| it.current.as_deref());
+        assert_eq!(attempt.map(|it| it.started), Some(NOW));
+    }
+}

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use mete_batch::Config;
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
-use mete_proto::batch::v1::{JobSpec, ListRequest, SubmitRequest};
+use mete_proto::batch::v1::{Conditions, JobSpec, ListRequest, SubmitRequest};
 use mete_proto::dial::SharedDial;
 use mete_proto::types::v1::Shape;
 use mete_sdk::TaskPhase;
+use mete_sdk::model::Span;
 use mete_testing::conformance::{NAME, Script, conform_process_to};
 use mete_testing::{
     Expect, NodeBuilder, Running, Tasks, TestBroker, broker, conformance_of, virtual_clock,
@@ -284,4 +285,31 @@ async fn gang_restarts_after_node_timeout() {
         "none begins before all are ready"
     );
     until_count(&broker, "all to run again", Tasks::running, 6).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn begin_follows_cluster_time() {
+    let (broker, site) = (one_node().await, Site::default());
+    let mut config = Config::new(vec![broker::ADDRESS.to_owned()], vec!["dev".to_owned()]);
+    config.session.dial = broker.dial();
+    config.clock = || virtual_clock().after(Span::days(1));
+    let address = site.address();
+    let (session, running) = mete_batch::open(config, broker.listen(&address)).expect("good");
+    let _batch = Running::of(session.clone(), running);
+    broker.advance(Duration::from_secs(5)).await;
+
+    let now = session.cluster_time().expect("it has subscribed");
+    let mut request = submission("later");
+    request.spec.as_mut().expect("a spec").conditions = Some(Conditions {
+        begin_ms: now.after(Span::seconds(30)).0,
+        deadline_ms: now.after(Span::minutes(30)).0,
+        ..Conditions::default()
+    });
+    let mut user = site.user(&broker.dial()).await.expect("it listens");
+    user.submit(request).await.expect("it is accepted");
+    for has_started in [false, true] {
+        broker.advance(Duration::from_secs(20)).await;
+        let list = user.list(ListRequest::default()).await.expect("a list");
+        assert_eq!(list.into_inner().jobs[0].started_ms > 0, has_started);
+    }
 }
