@@ -169,8 +169,7 @@ impl Connection {
             address,
             is_encrypted,
             subject,
-            // A start in the future only shows that this clock is behind the issuer's.
-            is_expired: valid.is_some_and(|it| it.end <= now().as_secs()),
+            is_expired: valid.is_some_and(|it| !it.contains(&now().as_secs())),
             rights: Mutex::default(),
             lost_rights: Notify::new(),
         });

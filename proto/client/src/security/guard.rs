@@ -164,7 +164,7 @@ async fn authorize(session: &Session, rule: Rule) -> Result<Result<(), Denial>, 
     }
     if session.is_expired && rule != Rule::Renewal {
         // A framework exits on DENIED, but its next connection renews, and a clock may be corrected.
-        let why = "the client's certificate has expired; check both machines' \
+        let why = "the client's certificate has expired or is not valid yet; check both machines' \
                    clocks, or repeat mete access export";
         if subject.kind() == MemberKind::Framework {
             return Err(refusal(
