@@ -287,6 +287,7 @@ impl Queue {
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
+        let evictions = u8::try_from(super::avoidance::evictions(job, at)).unwrap_or(u8::MAX);
         end_rules::note_past(job, at, end);
         job.set(at, State::Pending);
         let Some(element) = job.elements.get_mut(at) else {
@@ -296,7 +297,8 @@ impl Queue {
         if free {
             element.requeues = element.requeues.saturating_add(1);
         }
-        let wait = u64::try_from(wait(end, element.attempts).as_millis()).unwrap_or(u64::MAX);
+        let failures = element.attempts.saturating_sub(evictions);
+        let wait = u64::try_from(wait(end, failures).as_millis()).unwrap_or(u64::MAX);
         self.pending.delay(number, at, now.after(Span(wait)));
         self.changed(number, at);
     }

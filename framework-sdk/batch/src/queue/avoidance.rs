@@ -101,7 +101,7 @@ fn has_started(job: &Job) -> bool {
 }
 
 /// How many of an element's recorded attempts were evicted.
-fn evictions(job: &Job, at: usize) -> usize {
+pub(super) fn evictions(job: &Job, at: usize) -> usize {
     let own = job
         .past
         .iter()
