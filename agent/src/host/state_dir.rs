@@ -13,7 +13,7 @@ use crate::driver::AgentState;
 use crate::private_dir;
 
 /// The entries that an agent creates, and those that file systems put at their roots.
-const KNOWN_ENTRIES: [&str; 13] = [
+const KNOWN_ENTRIES: [&str; 14] = [
     crate::kubelet::pairing::FILE,
     mete_client::security::files::DIRECTORY,
     "lock",
@@ -26,6 +26,7 @@ const KNOWN_ENTRIES: [&str; 13] = [
     IMAGES,
     IMAGE_ACCESS,
     PROBE,
+    SWEPT,
     "lost+found",
 ];
 
@@ -51,6 +52,9 @@ pub(super) const PODS_RESTRICTED: &str = "pods-restricted";
 
 /// Written and removed to test the disk.
 pub(super) const PROBE: &str = "probe";
+
+/// Its modification time is that of the last sweep of task directories.
+pub(super) const SWEPT: &str = "swept";
 
 const CHECKPOINT: &str = "checkpoint";
 

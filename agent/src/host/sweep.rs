@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use mete_model::Span;
 
 use super::disk_space::DiskSpace;
+use super::state_dir::SWEPT;
 use crate::config::DiskThresholds;
 use crate::cri::last_state;
 use crate::runtime::{contact, logs};
@@ -17,9 +18,6 @@ use crate::{private_dir, removal};
 
 /// Beyond this many directories, the oldest are deleted regardless of age.
 const MAX_DIRECTORIES: usize = 20_000;
-
-/// A file whose modification time is that of the last sweep.
-const SWEPT_FILE: &str = "swept";
 
 /// Sweeps that are further apart were separated by a shutdown or a step of the clock.
 const MAX_SWEEP_GAP: Duration = Duration::from_secs(3600);
@@ -140,7 +138,7 @@ fn remove_data(task: &Path) -> io::Result<bool> {
 /// Redates the ends of tasks, so that neither a shutdown nor a step of the clock adds to their age.
 fn skip_gap(state_directory: &Path, ended: &mut [(SystemTime, PathBuf)], now: SystemTime) {
     let redate = |path: &Path, time| std::fs::File::open(path)?.set_modified(time);
-    let marker = state_directory.join(SWEPT_FILE);
+    let marker = state_directory.join(SWEPT);
     let last = marker
         .metadata()
         .and_then(|it| it.modified())
@@ -228,10 +226,7 @@ mod tests {
         let state = tempfile::tempdir()?;
         let task = state.path().join("tasks/a");
         std::fs::create_dir_all(&task)?;
-        for (file, days) in [
-            (task.join(END_FILE), 33),
-            (state.path().join(SWEPT_FILE), 30),
-        ] {
+        for (file, days) in [(task.join(END_FILE), 33), (state.path().join(SWEPT), 30)] {
             std::fs::File::create(file)?
                 .set_modified(SystemTime::now() - Duration::from(Span::days(days)))?;
         }
