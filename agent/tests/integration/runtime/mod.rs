@@ -85,6 +85,7 @@ fn signals_output_and_environment_are_exact() {
             format!("HOME={work}"),
             format!("METE_RUN={run}"),
             "OWN=value with = and blanks".to_owned(),
+            "TMPDIR=/tmp".to_owned(),
             work.to_string(),
             "error".to_owned(),
             "0022".to_owned(),
