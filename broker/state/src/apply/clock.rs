@@ -1,7 +1,7 @@
 //! Moves the cluster's clock, while every timer keeps its remaining time and every charge its amount.
 //!
 //! After an outage, past events keep their dates and deadlines are postponed. A step corrects a
-//! wrong clock, so it moves all timestamps from which time is measured. Whoever adds such a
+//! wrong clock, so it moves all timestamps from which time is measured. A change that adds such a
 //! timestamp to the state must add it to [`step`].
 
 use std::sync::Arc;
