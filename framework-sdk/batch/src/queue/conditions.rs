@@ -386,8 +386,10 @@ pub(super) fn blocked(
     }
     let begin = Timestamp(conditions.begin_ms);
     if begin > now {
-        let left = begin.since(now).rough();
-        let detail = format!("the job's begin time is in {left}");
+        // The text is kept until then, so it cannot count down.
+        let date = jiff::Timestamp::from_second((begin.0 / 1000).cast_signed())
+            .unwrap_or(jiff::Timestamp::MAX);
+        let detail = format!("the job's begin time is {date}");
         return (because(Code::BeginTime, detail), Some(begin));
     }
     let mut later = None;

@@ -109,3 +109,20 @@ fn correction_keeps_true_start() {
         assert_eq!(attempt.map(|it| it.started), Some(NOW));
     }
 }
+
+#[test]
+fn begin_reason_names_date() {
+    let (mut queue, name) = queue_for(wire::JobSpec {
+        conditions: Some(wire::Conditions {
+            begin_ms: 4_102_444_800_000,
+            ..Default::default()
+        }),
+        ..spec("", 0)
+    });
+    queue.tick(NOW);
+    let row = queue.find(&name).expect("the job").row();
+    assert!(
+        row.waits_detail.ends_with("2100-01-01T00:00:00Z"),
+        "{row:?}"
+    );
+}
