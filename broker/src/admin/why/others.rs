@@ -364,7 +364,8 @@ pub(super) async fn node(
     answer
         .helps
         .push(if agent.condition == AgentCondition::Unreachable {
-            let text = "restart its agent, or remove the node permanently";
+            let text =
+                "run mete agent check there and restart its agent, or remove the node permanently";
             help("admin", text, format!("mete node rm {}", quote(&name)))
         } else if agent.deactivation().is_some() {
             let text = "allow new tasks on the node";
