@@ -98,6 +98,12 @@ impl Planning<'_> {
     /// bookings with a later deadline are no substitute, so they do not count.
     fn has_other_place(&mut self, index: usize, old: &Booking, record: &ClaimRecord) -> bool {
         let (state, ticket) = (self.sources.state, self.open[index]);
+        // Tickets that have lost all their slots no longer tie the claim to a domain.
+        let open = self.open.iter().zip(self.schedule.bookings());
+        let moved: Vec<_> = open
+            .filter(|(it, booking)| it.id == ticket.id || booking.slots.is_empty())
+            .map(|(it, _)| it.id)
+            .collect();
         let mut later = Vec::new();
         for other in 0..self.schedule.bookings().len() {
             let booking = &self.schedule.bookings()[other];
@@ -125,10 +131,7 @@ impl Planning<'_> {
             planner.plan_owned(&claimant).is_ok()
         };
         let found = planner.up(old.role).any(owns)
-            && self
-                .claimants(record, Some(ticket.id))
-                .into_iter()
-                .any(has_plan);
+            && self.claimants(record, &moved).into_iter().any(has_plan);
         for (other, booking) in later {
             self.schedule.replace(other, booking);
         }
@@ -245,7 +248,7 @@ impl Planning<'_> {
             return Vec::new();
         }
         let tasks = candidate.together.max(1);
-        let domains = self.claimants(candidate.record, None).into_iter();
+        let domains = self.claimants(candidate.record, &[]).into_iter();
         let found = domains
             .map(|it| {
                 self.schedule.yielding(

@@ -21,18 +21,18 @@ pub(super) struct Group {
     pub(super) unsuitable: BTreeMap<usize, BTreeSet<DeviceId>>,
 }
 
-/// Where the tasks of a claim are or will be: live, offered, or in a ticket other than `moved`.
+/// Where the tasks of a claim are or will be: live, offered, or in a ticket that is not `moved`.
 fn members(
     state: &State,
     view: &View,
     record: &ClaimRecord,
-    moved: Option<TicketId>,
+    moved: &[TicketId],
 ) -> Vec<(AgentId, u32)> {
     let (framework, claim) = (record.framework, &record.claim.id);
     let there = view.members(framework, claim).into_iter().flatten();
     let places = state
         .tickets_of_claim(framework, claim)
-        .filter(|it| Some(it.id) != moved)
+        .filter(|it| !moved.contains(&it.id))
         .flat_map(|it| &it.places);
     let places = places.map(|it| (it.agent, u32::try_from(it.slots.len()).unwrap_or(u32::MAX)));
     let all = there.map(|(agent, tasks)| (*agent, *tasks)).chain(places);
@@ -53,7 +53,7 @@ pub(super) fn take_turns(view: &View, record: &ClaimRecord) -> bool {
 /// The groups of agents to try for a claim in a round.
 pub(super) fn groups(
     (state, view): (&State, &View),
-    (record, moved): (&ClaimRecord, Option<TicketId>),
+    (record, moved): (&ClaimRecord, &[TicketId]),
     (agents, declined): (&[AgentId], &BTreeSet<AgentId>),
     round: u64,
 ) -> Vec<Group> {

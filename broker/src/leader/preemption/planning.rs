@@ -98,11 +98,11 @@ impl<'a> Planning<'a> {
     }
 
     /// The planner's description of a claim, once for each domain that it may use. Agents that its
-    /// framework has declined are left out, and the slots of the ticket `moved` are ignored.
+    /// framework has declined are left out, and the slots of the `moved` tickets are ignored.
     pub(super) fn claimants(
         &self,
         record: &ClaimRecord,
-        moved: Option<TicketId>,
+        moved: &[TicketId],
     ) -> Vec<reclaim::Claimant> {
         let (
             Sources {
@@ -151,7 +151,7 @@ impl<'a> Planning<'a> {
         plan: impl Fn(&Planner<'_>, &mut reclaim::Claimant) -> Result<Plan, NoPlan>,
     ) -> Result<Planned, NoPlan> {
         let (mut best, mut obstacle) = (None::<Planned>, None);
-        for claimant in self.claimants(candidate.record, None) {
+        for claimant in self.claimants(candidate.record, &[]) {
             let mut claimant = reclaim::Claimant {
                 band: candidate.band,
                 count: candidate.tasks(),

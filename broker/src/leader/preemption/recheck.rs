@@ -199,7 +199,7 @@ impl Planning<'_> {
             return true;
         };
         let Some(mut claimant) = self
-            .claimants(record, self.open.get(index).map(|it| it.id))
+            .claimants(record, self.open.get(index).map(|it| it.id).as_slice())
             .pop()
         else {
             return true;

@@ -242,7 +242,7 @@ impl<'a> Planning<'a> {
             u32::try_from(old.slots.len()).ok()?,
             self.open.get(index).map(|it| it.id),
         );
-        self.claimants(record, ticket)
+        self.claimants(record, ticket.as_slice())
             .into_iter()
             .find_map(|claimant| {
                 let shortens_notices = ticket.is_none() && is_for_guarantee(cause);
