@@ -30,7 +30,7 @@ use crate::view::{
     Binds, Change, ClaimView, Reservation, ReservedSlots, RoleEntry, View, rank_in_role,
 };
 use depth::{Depth, Holder};
-use starvation::Status;
+use starvation::{Stage, Status};
 
 /// Claims examined per role once it has `reserve_depth` reservations, in case they need other
 /// agents.
@@ -224,6 +224,8 @@ struct Head<'a> {
     quota: &'a RoleQuota,
     /// Whether to plan as if [permanent](Self::is_permanent) runs never ended.
     skips_permanent: bool,
+    /// Whether it can bind only its own role, so that other roles' reservations are not in its way.
+    is_role_only: bool,
     /// Earlier results of [`Reserver::tasks_that_fit`].
     fits: &'a RefCell<Fits>,
 }
@@ -338,6 +340,7 @@ impl<'a> Reserver<'a> {
             min_tasks: place::min_tasks(claim, view.members(key.0, &key.1)).min(claim.remaining),
             quota,
             skips_permanent: status.is_wide,
+            is_role_only: status.is_wide && status.stage == Stage::Overdue,
             fits: &RefCell::default(),
         };
         if !self.may_hold(view, &head, status) {
@@ -597,6 +600,7 @@ impl<'a> Reserver<'a> {
         let before = view.reservations_on(agent).filter(|other| {
             *other != head.key
                 && view.concerns(other, role)
+                && (!head.is_role_only || view.reservations_of(role).any(|own| own == *other))
                 && view.goes_before(other, head.key)
                 && view.planned_end(other, role).is_none_or(|end| at < end)
         });

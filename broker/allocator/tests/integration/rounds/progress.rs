@@ -86,6 +86,16 @@ fn wide_claim_reserves_after_starving() {
 }
 
 #[test]
+fn gang_outlasts_own_stream() {
+    let mut world = cluster(4, &[("a", plain()), ("b", plain()), ("c", plain())]);
+    stream(&mut world, (0, "a"), 2, 5);
+    stream(&mut world, (1, "b"), 2, 4);
+    stream(&mut world, (2, "c"), 1, 4);
+    world.declare(0, "wide", gang(&world, "a", 4));
+    assert!(wait_of(&mut world, "wide").is_some());
+}
+
+#[test]
 fn owners_tiers_and_bands_pass() {
     let usual = Band::default();
     for (quota, band, tasks) in [
