@@ -10,7 +10,7 @@ use mete_broker::master::Master;
 use mete_model::quota::{Cause, Kind, TicketId};
 use mete_model::{ClaimId, Code, FrameworkId, MilliCpu, RolePath, Span};
 use mete_state::limits::EVICTION_GRACE;
-use mete_state::{ClaimRecord, State, Ticket, VictimEnd};
+use mete_state::{AgentCondition, ClaimRecord, State, Ticket, VictimEnd};
 
 use super::SeedResult;
 use super::cycles::{CycleDetector, stable_placement};
@@ -81,6 +81,8 @@ pub(super) struct Checker<'a> {
     previous: BTreeMap<RolePath, (u64, u64)>,
     waits: BTreeMap<(FrameworkId, ClaimId), Wait>,
     cycles: CycleDetector,
+    /// How many nodes the master knows to be unreachable.
+    unreachable: usize,
     reclaimed: usize,
     /// A node is unreachable.
     is_lost: bool,
@@ -103,6 +105,7 @@ impl<'a> Checker<'a> {
             previous: BTreeMap::new(),
             waits: BTreeMap::new(),
             cycles: CycleDetector::default(),
+            unreachable: 0,
             reclaimed: 0,
             is_lost: false,
             is_short: false,
@@ -240,6 +243,14 @@ impl<'a> Checker<'a> {
         self.gangs(state);
         let tickets = state.closed_tickets().chain(state.open_tickets());
         self.reclaimed = tickets.map(Ticket::reclaimed).sum();
+        // A node's loss changes the guarantees only when the master learns of it.
+        let unreachable = state
+            .agents()
+            .filter(|it| it.condition == AgentCondition::Unreachable)
+            .count();
+        if std::mem::replace(&mut self.unreachable, unreachable) != unreachable {
+            self.cycles.reset();
+        }
         if let Some(placement) = stable_placement(state)
             && self.cycles.is_cycle(placement)
         {

@@ -14,7 +14,7 @@ use mete_test_support::{env_number, seed};
 const DEFAULT_SEEDS: u64 = 40;
 
 /// Seeds that once broke a promise, for a fault of the product or of the checker.
-const REGRESSION_SEEDS: [u64; 34] = [
+const REGRESSION_SEEDS: [u64; 35] = [
     42,
     108,
     291,
@@ -49,6 +49,7 @@ const REGRESSION_SEEDS: [u64; 34] = [
     3_007_239,
     135_117_151_076_493,
     135_117_151_076_496,
+    216_481_254_080_662,
 ];
 
 /// Each injected defect must be found within this many seeds.
