@@ -29,9 +29,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Rarely set, and larger than the rest of their messages.
         .boxed(".mete.types.v1.RoleQuota.sharing")
         .boxed(".mete.types.v1.RootQuota.sharing")
+        .boxed(".mete.types.v1.ClaimTerms.job")
         .boxed(".mete.types.v1.TaskSpec.details")
         .boxed(".mete.types.v1.Status.details")
         .boxed(".mete.internal.v1.StoredStatus.details")
+        .boxed(".mete.admin.v1.ClaimRow.cap")
         .boxed(".mete.admin.v1.Task.details")
         .boxed(".mete.admin.v1.Task.preemption_cost")
         .boxed(".mete.batch.v1.Element.details")

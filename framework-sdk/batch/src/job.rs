@@ -445,6 +445,9 @@ impl Job {
                 .as_ref()
                 .map_or_else(Vec::new, |it| it.failed.clone()),
             owner_blocked: self.blocked.as_ref().is_some_and(|it| it.owner_blocked),
+            partition: self.spec.partition.clone(),
+            qos: self.spec.qos.clone(),
+            held_by_operator: self.spec.decisions.is_some_and(|it| it.held),
             redacted: false,
             time_limit_ms: self.spec.time_limit_ms,
             nodes: Vec::new(),
@@ -522,6 +525,7 @@ impl Job {
             }),
             usage: current.usage.map(wire_usage),
             details_dropped,
+            partition: String::new(),
             nodes: self.allocated_nodes(at),
         })
     }

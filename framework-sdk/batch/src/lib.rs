@@ -18,7 +18,6 @@ mod element;
 mod event_loop;
 pub mod executor;
 mod executor_service;
-pub mod hostlist;
 mod input;
 mod job;
 mod launch;
@@ -52,6 +51,7 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mete_client::security::{Credentials, Guard};
+pub use mete_common::hostlist;
 use mete_proto::batch::v1::batch_service_server::BatchServiceServer;
 use mete_proto::batch::v1::executor_service_server::ExecutorServiceServer;
 use mete_sdk::model::Timestamp;

@@ -304,6 +304,7 @@ pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
             node_bytes <= MAX_NODE_BYTES
         });
         record.elements.push(wire::EndedElement {
+            partition: String::new(),
             position: *position,
             attempt: current.attempt,
             place: u32::try_from(location).unwrap_or(u32::MAX),

@@ -317,6 +317,7 @@ impl BatchService for Api {
                     .map_or_else(String::new, |it| it.code.to_string()),
                 waits_detail: blocked.map_or_else(String::new, |it| it.detail),
                 job: String::new(),
+                notes: Vec::new(),
                 elements,
                 claim: (!job.is_in_session()).then(|| forecast_claim(&job, grants)),
                 framework_id: self.shared.framework().to_owned(),

@@ -4,6 +4,7 @@ pub mod archive;
 mod backoff;
 pub mod clock;
 pub mod fs;
+pub mod hostlist;
 pub mod metrics;
 pub mod notice_file;
 pub mod shell;

@@ -26,6 +26,9 @@ mod interconnect;
 pub mod legacy;
 pub mod offer;
 pub mod partition;
+// Shared among mete's own crates; not a stable API, because its enums gain variants.
+#[doc(hidden)]
+pub mod policy;
 pub mod ports;
 pub mod quantity;
 pub mod quota;
@@ -62,7 +65,7 @@ pub use reason::Code;
 pub use resources::{Enforcement, Inventory, Resources};
 pub use size::{ContainerSize, GroupSize, Size};
 pub use task::{Exit, Status, StatusSource, TaskPhase, TaskSpec, Usage};
-pub use terms::{ClaimTerms, Sets, Terms};
+pub use terms::{ClaimTerms, JobTerms, Sets, Terms};
 pub use time::{Span, Timestamp};
 pub use topology::{Align, Layout, Level, Local, NodeMemory, Pages, Topology};
 

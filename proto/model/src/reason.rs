@@ -332,6 +332,14 @@ codes! {
     Waiting {
         /// The queue is held after a restore from a backup.
         QueueHeld "QUEUE_HELD";
+        /// The job would exceed a cap of the site policy.
+        Capped "CAPPED";
+    }
+    Answer {
+        /// The site policy or the site's submit hook refuses the job or the change.
+        Policy "POLICY";
+        /// The site's submit hook failed or did not answer in time.
+        HookFailed "HOOK_FAILED";
     }
 }
 

@@ -160,7 +160,28 @@ impl ClaimTerms {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
-pub struct ClaimDetails {}
+pub struct ClaimDetails {
+    /// The job behind the claim. Without it, only the caps of the claim's role apply.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobTerms>,
+}
+
+/// Whose job a claim is for, which decides its caps and its place in the role's queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct JobTerms {
+    /// The user. For a person's own framework in a secure cluster, it is always that person.
+    pub user: String,
+    /// Empty = none or, for a person's own framework, the default.
+    pub partition: String,
+    /// The same for the QOS.
+    pub qos: String,
+    /// The job has another claim that it prefers, so this one neither preempts nor reserves.
+    pub alternative: bool,
+    /// How long the job had waited when the claim was declared.
+    pub waited: Span,
+}
 
 /// The terms of a claim with their details.
 pub type ExtendedTerms = Extended<ClaimTerms, ClaimDetails>;
@@ -197,6 +218,24 @@ impl Terms {
     #[must_use]
     pub fn extended(&self) -> &ExtendedTerms {
         self.0.as_deref().unwrap_or(&DEFAULT_TERMS)
+    }
+
+    /// The job behind the claim.
+    #[must_use]
+    pub fn job(&self) -> Option<&JobTerms> {
+        self.0.as_ref()?.details.job.as_ref()
+    }
+
+    /// The same terms for another job, or for none.
+    #[must_use]
+    pub fn with_job(&self, job: Option<JobTerms>) -> Self {
+        if self.job() == job.as_ref() {
+            return self.clone();
+        }
+        Self::new(Extended {
+            base: self.extended().base.clone(),
+            details: ClaimDetails { job },
+        })
     }
 
     /// Whether all terms have their defaults.

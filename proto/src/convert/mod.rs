@@ -19,6 +19,8 @@ pub mod faults;
 pub mod ids;
 pub mod inventory;
 pub mod offer;
+#[doc(hidden)]
+pub mod policy;
 mod ports;
 pub mod quantity;
 pub mod quota;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use mete_model::constraints::MOST_CONSTRAINTS;
 use mete_model::text::BadText;
-use mete_model::{ClaimDetails, ClaimTerms, Constraints, Extended, Sets, Span, Terms};
+use mete_model::{ClaimDetails, ClaimTerms, Constraints, Extended, JobTerms, Sets, Span, Terms};
 
 use super::faults::{At, Faults};
 use super::ids::read_claim_id;
@@ -14,6 +14,8 @@ use crate::types::v1 as wire;
 
 /// Maximum gang size. One accept must carry the whole gang.
 pub const MOST_TOGETHER: u32 = 10_000;
+
+const MAX_NAME_BYTES: usize = 256;
 
 /// Reads terms. An absent message means the defaults.
 pub fn read_terms(
@@ -53,7 +55,10 @@ pub fn read_terms(
         shortest: terms.shortest_ms.map(Span),
         barrier: terms.barrier,
     };
-    let details = ClaimDetails::default();
+    let mut details = ClaimDetails::default();
+    if let Some(job) = terms.job {
+        details.job = Some(read_job(*job, at.field("job"), faults)?);
+    }
     Some(Terms::new(Extended { base, details }))
 }
 
@@ -77,7 +82,33 @@ pub fn write_terms(terms: &Terms) -> Option<wire::ClaimTerms> {
         sets_needed: sets.map_or(0, |sets| sets.needed),
         shortest_ms: terms.shortest.map(|span| span.0),
         barrier: terms.barrier,
+        job: terms.job().map(|job| {
+            Box::new(wire::JobTerms {
+                user: job.user.clone(),
+                partition: job.partition.clone(),
+                qos: job.qos.clone(),
+                alternative: job.alternative,
+                waited_ms: job.waited.0,
+            })
+        }),
     })
+}
+
+fn read_job(job: wire::JobTerms, at: At<'_>, faults: &mut Faults) -> Option<JobTerms> {
+    if [&job.user, &job.partition, &job.qos]
+        .iter()
+        .any(|it| it.len() > MAX_NAME_BYTES)
+    {
+        faults.add(
+            at,
+            format_args!("a name has at most {MAX_NAME_BYTES} bytes"),
+        );
+        return None;
+    }
+    let mut read = JobTerms::default();
+    (read.user, read.partition, read.qos) = (job.user, job.partition, job.qos);
+    (read.alternative, read.waited) = (job.alternative, Span(job.waited_ms));
+    Some(read)
 }
 
 fn read_sets(ids: &[String], needed: u32, at: At<'_>, faults: &mut Faults) -> Option<Sets> {

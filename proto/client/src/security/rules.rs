@@ -56,6 +56,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
     const FRAMEWORK: &str = "mete.framework.v1.FrameworkService";
     const GROUP: &str = "mete.node.v1.GroupService";
     const NODE: &str = "mete.node.v1.NodeService";
+    const POLICY: &str = "mete.admin.v1.PolicyService";
 
     Some(match path.strip_prefix('/')?.split_once('/')? {
         ("grpc.health.v1.Health", "Check" | "Watch") | (ACCESS, "GetAuthority") => {
@@ -82,6 +83,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         (ADMIN, "GetStatus" | "List" | "Get" | "Watch" | "GetRoleHistory" | "WatchRoles")
         | (ADMIN, "GetUtilization")
         | (ACCOUNTING, "GetUsage")
+        | (POLICY, "GetPolicy" | "GetPolicyHistory" | "GetShares" | "GetQueueOrder")
         | ("mete.events.v1.EventService", "Watch")
         | ("mete.explain.v1.ExplainService", "Explain" | "Preview" | "CheckClaim")
         | (NODE, "Ledger" | "Load") => (PersonOrFramework(Viewer), Refusals),
@@ -107,7 +109,8 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         (ADMIN, "SetRole" | "ChangeRoles" | "ApplyPlan" | "RemoveRole") => (Person(Operator), All),
         (ADMIN, "DeactivateNode" | "ReactivateNode") => (ClusterOrNode(Operator), All),
         (ADMIN, "SetFramework" | "RescindOffers" | "CancelTicket")
-        | (ADMIN, "DrainNode" | "RemoveNode") => (Cluster(Operator), All),
+        | (ADMIN, "DrainNode" | "RemoveNode")
+        | (POLICY, "SetPolicy") => (Cluster(Operator), All),
 
         (ACCESS, "ListAccess" | "GetRotation") => (Cluster(Admin), Refusals),
         (ACCESS, "ChangeAccess" | "RotateAuthority" | "GetAuthorityKey")

@@ -1,0 +1,97 @@
+//! The scope of a table of rules: the jobs that it applies to.
+
+use std::fmt;
+
+/// What a table applies to. Later kinds are more specific.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ScopeKind {
+    /// Every job.
+    Cluster,
+    /// The jobs in a partition.
+    Partition,
+    /// The jobs with a QOS.
+    Qos,
+    /// The work of a role and its descendants.
+    Role,
+    /// The jobs of a user.
+    User,
+    /// The jobs of a user in exactly one role.
+    RoleUser,
+}
+
+/// Identifies a table. It prints as the table's header in a policy file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Scope {
+    /// What it applies to.
+    pub kind: ScopeKind,
+    /// The partition, QOS, role or user; empty for the cluster.
+    pub name: String,
+    /// Only for [`ScopeKind::RoleUser`], whose `name` is the role.
+    pub user: String,
+}
+
+impl Scope {
+    /// The scope of every job.
+    pub const CLUSTER: Self = Self {
+        kind: ScopeKind::Cluster,
+        name: String::new(),
+        user: String::new(),
+    };
+
+    /// A partition, QOS, role or user.
+    #[must_use]
+    pub fn new(kind: ScopeKind, name: &str) -> Self {
+        Self {
+            kind,
+            name: name.to_owned(),
+            user: String::new(),
+        }
+    }
+
+    /// A user in a role.
+    #[must_use]
+    pub fn role_user(role: &str, user: &str) -> Self {
+        Self {
+            user: user.to_owned(),
+            ..Self::new(ScopeKind::RoleUser, role)
+        }
+    }
+
+    /// The scope in a sentence: `partition 'gpu'`.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let Self { name, user, .. } = self;
+        match self.kind {
+            ScopeKind::Cluster => "the cluster".to_owned(),
+            ScopeKind::Partition => format!("partition '{name}'"),
+            ScopeKind::Qos => format!("QOS '{name}'"),
+            ScopeKind::Role => format!("role '{name}'"),
+            ScopeKind::User => format!("user '{name}'"),
+            ScopeKind::RoleUser => format!("user '{user}' in role '{name}'"),
+        }
+    }
+}
+
+/// A name as a TOML key.
+fn key(name: &str) -> String {
+    let is_bare = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+    if !name.is_empty() && name.chars().all(is_bare) {
+        name.to_owned()
+    } else {
+        format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\""))
+    }
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = key(&self.name);
+        match self.kind {
+            ScopeKind::Cluster => f.write_str("cluster"),
+            ScopeKind::Partition => write!(f, "partitions.{name}"),
+            ScopeKind::Qos => write!(f, "qos.{name}"),
+            ScopeKind::Role => write!(f, "roles.{name}"),
+            ScopeKind::User => write!(f, "users.{name}"),
+            ScopeKind::RoleUser => write!(f, "roles.{name}.users.{}", key(&self.user)),
+        }
+    }
+}
