@@ -8,6 +8,7 @@
 //! - [`address`] chooses the address that a daemon publishes.
 //! - [`owner`] can restrict a process's servers to the user who started it.
 //! - [`admin`] is a client of the admin API that retries across a failover.
+//! - [`policy`] reads, writes and fetches the site policy.
 
 pub mod address;
 pub mod admin;
@@ -16,6 +17,7 @@ mod dial;
 pub mod metrics;
 pub mod owner;
 pub mod peer;
+pub mod policy;
 pub mod quota;
 pub mod security;
 mod server;

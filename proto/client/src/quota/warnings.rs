@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use mete_common::values::quota_kind;
+use mete_model::policy::{Scope, ScopeKind};
 use mete_model::quota::Kind;
 use mete_model::quota::settings::AmountSetting;
 use mete_proto::admin::v1::Role;
@@ -12,6 +13,9 @@ use super::amounts_of;
 
 /// A smaller size above zero probably lacks its unit.
 const MIN_PLAUSIBLE_BYTES: u64 = 1 << 20;
+
+/// What only the caps of the site policy count.
+const POLICY_COUNTS: [&str; 4] = ["jobs", "queued", "pods", "nodes"];
 
 /// The kinds that a cluster has, as the API spells them.
 pub type Kinds = BTreeSet<String>;
@@ -61,6 +65,15 @@ pub fn of_role(path: &str, quota: &types::RoleQuota, known: Option<&Kinds>) -> V
                      --count {}=N`",
                     counted.as_str()
                 ),
+                Kind::Device(class)
+                    if is_known != Some(true) && POLICY_COUNTS.contains(&class.as_str()) =>
+                {
+                    format!(
+                        "names a device class and counts nothing; set `cap = {{ {class} = N }}` \
+                         under [{}] in the site policy, and see `mete policy --help`",
+                        Scope::new(ScopeKind::Role, path)
+                    )
+                }
                 Kind::Device(class) if is_known != Some(true) && class.as_str() != "gpu" => {
                     match quota_kind(class.as_str()) {
                         Ok(intended) if intended != kind => format!(
