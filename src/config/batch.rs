@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use mete_batch::RoleSettings;
 use mete_batch::queue::LostNodes;
+use mete_batch::{HookSettings, RoleSettings};
 use mete_client::security::Credentials;
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
-use super::kinds::{DURATION, Kind, LISTENER, ROLE, TEXT, TIME};
+use super::kinds::{DURATION, Kind, LISTENER, PROGRAM, ROLE, TEXT, TIME};
 use super::{Daemon, common};
 
 /// Whether jobs on a lost node fail.
@@ -50,6 +50,8 @@ pub struct Batch {
     pub failover_timeout: Option<Duration>,
     /// What happens to jobs on a node that stays unreachable.
     pub lost_nodes: LostNodes,
+    /// The submit hook.
+    pub hook: HookSettings,
 }
 
 impl Default for Batch {
@@ -67,6 +69,7 @@ impl Default for Batch {
             role_settings: RoleSettings::default(),
             failover_timeout: None,
             lost_nodes: LostNodes::default(),
+            hook: HookSettings::default(),
         }
     }
 }
@@ -87,6 +90,7 @@ impl Batch {
         config.session.failover_timeout = self.failover_timeout.or(config.session.failover_timeout);
         config.roles = self.role_settings.clone();
         config.lost_nodes = self.lost_nodes;
+        config.hook = self.hook.clone();
         config.steps_down = self.standby;
         config
     }
@@ -156,6 +160,21 @@ impl Daemon for Batch {
                 |batch| &mut batch.lost_nodes.fail,
             )
             .flag("lost-node-action", "ACTION"),
+            Setting::maybe(
+                "submit_hook.program",
+                "Program that reads each job as JSON, and may change or refuse it",
+                PROGRAM,
+                "/etc/mete/submit-hook",
+                |batch| &mut batch.hook.program,
+            )
+            .flag("submit-hook", "PROGRAM"),
+            Setting::within(
+                "submit_hook.timeout",
+                "Kill the submit hook and refuse the job after this time",
+                DURATION,
+                Duration::from_millis(100)..=Duration::from_secs(10),
+                |batch| &mut batch.hook.timeout,
+            ),
             Setting::maybe(
                 "slurm.default_partition",
                 "Partition of Slurm jobs that name none; by default the first role",
@@ -232,6 +251,10 @@ impl Daemon for Batch {
             }
         }
         faults
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.hook.fault().into_iter().collect()
     }
 
     fn masters(&mut self) -> Option<&mut Vec<String>> {

@@ -24,6 +24,12 @@ pub async fn start(settings: &Batch) -> Outcome {
     if let Some(credentials) = Credentials::of_process() {
         super::check_enrolled(&credentials, MemberKind::Framework)?;
     }
+    // The queue keeps running without its hook, which may be on a file system that comes up later.
+    if let Some(fault) = settings.hook.fault() {
+        note(&format!(
+            "warning: {fault}; every submission fails until it can"
+        ));
+    }
     let mut config = settings.config();
     config.credentials = Credentials::of_process();
     let mut stop = pin!(stop_signal());

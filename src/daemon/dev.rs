@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use clap::ValueHint::DirPath;
+use clap::ValueHint::{DirPath, FilePath};
 use mete_agent::cri::Socket;
 use mete_agent::discover::separate::runtime_directory_of;
 use mete_agent::driver::AgentState;
 use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
+use mete_batch::HookSettings;
 use mete_broker::config::{Config as MasterConfig, Storage};
 use mete_broker::server::Listeners;
 use mete_cli::client::context::{ClientConfig, Context, config_path};
@@ -38,6 +39,7 @@ use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
 use super::{address_of, bind, machine, make_directory, publish};
 use crate::config::agent::Agent;
+use crate::config::batch::Batch;
 use crate::config::sources::load_variables;
 use crate::values;
 
@@ -110,6 +112,9 @@ pub struct Dev {
     /// A role to create besides `batch`, `service` and `dev`; may be repeated
     #[arg(long = "role", value_name = "NAME")]
     pub roles: Vec<String>,
+    /// Program that reads each job as JSON, and may change or refuse it
+    #[arg(long, value_name = "PROGRAM", value_parser = values::directory, value_hint = FilePath)]
+    pub submit_hook: Option<PathBuf>,
 }
 
 /// What the cluster is made of.
@@ -137,6 +142,8 @@ pub struct Settings {
     pub roles: Vec<String>,
     /// Whether to run the batch framework.
     pub batch: bool,
+    /// Its submit hook.
+    pub hook: HookSettings,
     /// The container runtime's socket.
     pub containers: Socket,
 }
@@ -155,6 +162,7 @@ impl Default for Settings {
             secure: false,
             roles: Vec::new(),
             batch: true,
+            hook: HookSettings::default(),
             containers: Socket::Usual,
         }
     }
@@ -418,6 +426,7 @@ impl DevCluster {
         }
         let mut config = mete_batch::Config::new(vec![self.address.clone()], roles);
         config.roles.all = true;
+        config.hook = settings.hook.clone();
         config.session.service_address = published;
         let profile = Profile {
             kind: MemberKind::Framework.into(),
@@ -573,7 +582,13 @@ pub async fn run(flags: Dev, start_page: StartPage) -> Outcome {
     if let Some(size) = &flags.fake_size {
         machine::check_gpus("--fake-size", size, flags.fake)?;
     }
+    let mut hook = load_variables::<Batch>("METE_SUBMIT_HOOK__")?.hook;
+    hook.program = flags.submit_hook.or(hook.program);
+    if let Some(fault) = hook.fault() {
+        return Err(CliError::new(Code::Usage, fault));
+    }
     let settings = Settings {
+        hook,
         nodes: flags.nodes,
         fake: flags.fake,
         fake_size: flags.fake_size,

@@ -1,0 +1,140 @@
+//! Runs the hook's program once, within bounds on its time and output.
+
+use std::io;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::{Child, ChildStderr, Command};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::HookSettings;
+
+/// Maximum size of an answer.
+const MAX_OUTPUT_BYTES: u64 = 4 << 20;
+
+/// How much of the end of the error output is logged.
+const MAX_STDERR_BYTES: usize = 8 << 10;
+
+/// How long to wait for the rest of the error output, which a background process may keep open.
+const STDERR_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// A running hook. Unless it has succeeded, dropping it kills its process group.
+struct Process {
+    child: Child,
+    group: Option<Pid>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if let Some(group) = self.group {
+            kill_process_group(group, Signal::KILL).ok();
+        }
+    }
+}
+
+impl Process {
+    /// Uses a thread of its own, because loading a program from a network file system can block.
+    async fn spawn(program: PathBuf, permit: OwnedSemaphorePermit) -> io::Result<Self> {
+        let spawn = move || {
+            let child = Command::new(program)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped())
+                .process_group(0)
+                .kill_on_drop(true)
+                .spawn()?;
+            Ok(Self {
+                group: child.id().and_then(|it| Pid::from_raw(it.cast_signed())),
+                child,
+                _permit: permit,
+            })
+        };
+        tokio::task::spawn_blocking(spawn).await?
+    }
+
+    /// Writes the input while it waits for the output, so that neither pipe blocks the other.
+    async fn exchange(&mut self, input: String) -> Result<Vec<u8>, String> {
+        let stdin = self.child.stdin.take();
+        let write = async {
+            if let Some(mut stdin) = stdin {
+                // A hook need not read its input.
+                stdin.write_all(input.as_bytes()).await.ok();
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            output = self.output() => output,
+            never = write => never,
+        }
+    }
+
+    async fn output(&mut self) -> Result<Vec<u8>, String> {
+        let broken = |error| format!("cannot be read: {error}");
+        let mut output = Vec::new();
+        if let Some(stdout) = self.child.stdout.take() {
+            let mut stdout = stdout.take(MAX_OUTPUT_BYTES + 1);
+            stdout.read_to_end(&mut output).await.map_err(broken)?;
+            if stdout.limit() == 0 {
+                return Err(format!("printed more than {} MiB", MAX_OUTPUT_BYTES >> 20));
+            }
+        }
+        let status = self.child.wait().await.map_err(broken)?;
+        match (status.code(), status.signal().unwrap_or(0)) {
+            (Some(0), _) => {
+                self.group = None;
+                Ok(output)
+            }
+            (Some(code), _) => Err(format!("exited with code {code}")),
+            (None, signal) => Err(format!("was killed by signal {signal}")),
+        }
+    }
+}
+
+/// Reads to the end, and keeps the last bytes.
+async fn read_tail(stderr: Option<ChildStderr>, tail: &mut Vec<u8>) {
+    let Some(mut stderr) = stderr else { return };
+    tail.reserve(2 * MAX_STDERR_BYTES);
+    while stderr.read_buf(tail).await.is_ok_and(|count| count > 0) {
+        tail.drain(..tail.len().saturating_sub(MAX_STDERR_BYTES));
+    }
+}
+
+/// Returns the program's output, or how it failed, and the end of its error output.
+pub(super) async fn run(
+    settings: &HookSettings,
+    permit: OwnedSemaphorePermit,
+    input: String,
+) -> (Result<Vec<u8>, String>, String) {
+    let deadline = Instant::now() + settings.timeout;
+    let late = || format!("did not finish within {:?}", settings.timeout);
+    let spawn = Process::spawn(settings.program.clone().unwrap_or_default(), permit);
+    let mut process = match timeout_at(deadline, spawn).await {
+        Ok(Ok(process)) => process,
+        Ok(Err(error)) => return (Err(format!("cannot be started: {error}")), String::new()),
+        Err(_late) => return (Err(late()), String::new()),
+    };
+    let mut tail = Vec::new();
+    let output = {
+        let mut stderr = pin!(read_tail(process.child.stderr.take(), &mut tail));
+        let mut exchange = pin!(timeout_at(deadline, process.exchange(input)));
+        tokio::select! {
+            () = &mut stderr => exchange.await,
+            output = &mut exchange => {
+                timeout(STDERR_TIMEOUT, stderr).await.ok();
+                output
+            }
+        }
+    };
+    let output = output.unwrap_or_else(|_late| match process.child.try_wait() {
+        Ok(Some(_)) => Err(late() + ": it left a process behind that keeps its output open"),
+        Ok(None) | Err(_) => Err(late()),
+    });
+    (output, String::from_utf8_lossy(&tail).trim().to_owned())
+}
