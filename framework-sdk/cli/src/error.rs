@@ -62,9 +62,11 @@ pub struct CliError {
     /// Exit code of the process.
     pub exit: u8,
     /// The underlying errors, for `-v` only.
-    pub trace: String,
+    pub trace: Box<str>,
     /// Refines the code.
     pub cause: Option<ErrorCause>,
+    /// For a refusal by the site's policy: the table and the rule, by name.
+    pub metadata: Option<Box<BTreeMap<String, String>>>,
 }
 
 /// An error as JSON.
@@ -105,7 +107,8 @@ impl CliError {
             facts_printed: false,
             next: Vec::new(),
             exit: exit_of(code),
-            trace: String::new(),
+            trace: Box::default(),
+            metadata: None,
             cause: None,
         }
     }
@@ -200,7 +203,7 @@ impl CliError {
         }
         let mut error = Self {
             cause: mete_client::cause_of(status),
-            trace: format!("gRPC status {:?}: {}", status.code(), status.message()),
+            trace: format!("gRPC status {:?}: {}", status.code(), status.message()).into(),
             ..Self::from_verdict(&code, &message)
         };
         if let Some(bad) = status.get_details_bad_request() {
@@ -214,7 +217,28 @@ impl CliError {
         if error.is(Code::NoLeader) {
             error = error.next("mete status --timeout 60s", "retry with a longer timeout");
         }
-        error
+        error.with_policy_step(&info.into_iter().flat_map(|it| it.metadata).collect())
+    }
+
+    /// Adds the next step after a refusal by the site's policy or its submit hook, which depends
+    /// on the refusal's machine-readable details.
+    #[must_use]
+    pub fn with_policy_step(mut self, facts: &BTreeMap<String, String>) -> Self {
+        if self.is(Code::HookFailed) {
+            return self
+                .detail("try again, or tell an operator; the batch framework's log has more");
+        }
+        if !self.is(Code::Policy) {
+            return self;
+        }
+        self.metadata = Some(Box::new(facts.clone()));
+        let fact = |name| facts.get(name).map_or("", String::as_str);
+        match (fact("rule"), fact("measure")) {
+            ("hook", _) => self,
+            ("operator", _) => self.detail("ask an operator to make this change"),
+            (_, "queued") => self.next("mete ps", "submit again when some jobs have ended"),
+            _ => self.next("mete policy show", "see the site's rules"),
+        }
     }
 
     /// Returns whether the error has this code.
@@ -243,7 +267,8 @@ impl CliError {
             facts_printed: false,
             next: Vec::new(),
             exit: known.map_or(exit::FAILED, exit_of),
-            trace: String::new(),
+            trace: Box::default(),
+            metadata: None,
             cause: None,
         }
     }
@@ -424,6 +449,19 @@ mod tests {
         );
         assert_eq!(error.exit, exit::UNREACHABLE);
         assert_eq!(error.to_json()["error"]["code"], "NO_CONTEXT");
+    }
+
+    #[test]
+    fn policy_step_follows_rule() {
+        let error = |rule: &str| {
+            let facts = [("rule".to_owned(), rule.to_owned())];
+            let details = tonic_types::ErrorDetails::with_error_info("POLICY", "mete", facts);
+            let code = tonic::Code::FailedPrecondition;
+            CliError::from(tonic::Status::with_error_details(code, "no", details))
+        };
+        assert_eq!(error("max_time").next[0].0, "mete policy show");
+        assert!(error("hook").next.is_empty());
+        assert!(error("hook").exit == exit::FAILED && !error("hook").is_transient());
     }
 
     #[test]

@@ -19,7 +19,8 @@ use mete_proto::batch::v1::{
     CancelRequest, Element, GetRequest, JobRow, JobSpec, JobState, ListRequest, OutputFiles,
     PastAttempt,
 };
-use mete_proto::types::v1::Verdict;
+use mete_proto::explain::v1::Reason;
+use mete_proto::types::v1::{CapUsage, Verdict};
 
 use crate::command::Client;
 use crate::error::{CliError, Outcome};
@@ -80,8 +81,29 @@ pub fn command(row: &JobRow) -> String {
     }
 }
 
-/// Why jobs wait, by name: `(code, detail)`.
-pub type Waits = BTreeMap<String, (String, String)>;
+/// Why a job waits.
+#[derive(Clone, Debug, Default)]
+pub struct Wait {
+    /// The reason code.
+    pub code: String,
+    /// The reason in words.
+    pub detail: String,
+    /// For `CAPPED`: the cap and its numbers.
+    pub cap: Option<CapUsage>,
+}
+
+impl From<Reason> for Wait {
+    fn from(reason: Reason) -> Self {
+        Self {
+            code: reason.code,
+            detail: reason.detail,
+            cap: reason.cap,
+        }
+    }
+}
+
+/// Why jobs wait, by name.
+pub type Waits = BTreeMap<String, Wait>;
 
 /// Fetches the leader's waiting reason for every pending job in one request.
 pub async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
@@ -116,24 +138,31 @@ pub async fn waits_of(
             .cloned()
             .unwrap_or_else(|| {
                 if reasons::is_between_attempts(job) {
-                    let retry = reasons::retry();
-                    return (retry.code, retry.detail);
+                    return reasons::retry().into();
                 }
                 let detail = "the leader has not evaluated the job's claim yet";
-                (Code::NotDecided.to_string(), detail.to_owned())
+                reasons::reason(Code::NotDecided.as_str(), "", detail.to_owned()).into()
             });
         waits.insert(job.job.clone(), reason);
     }
     Ok(waits)
 }
 
-/// The job that a claim belongs to, and its waiting reason.
-fn claim_reason(object: Object) -> Option<(String, (String, String))> {
+/// The job that a claim belongs to, and its waiting reason. Of the claims of a job with several
+/// partitions, only the preferred one counts.
+fn claim_reason(object: Object) -> Option<(String, Wait)> {
     let Some(Content::Claim(row)) = object.object else {
         return None;
     };
-    let job = row.status?.claim?.labels.remove(LABEL)?;
-    (!row.reason.is_empty()).then_some((job, (row.reason, row.reason_detail)))
+    let mut claim = row.status?.claim?;
+    let job = claim.labels.remove(LABEL)?;
+    let terms = claim.terms.and_then(|it| it.job).unwrap_or_default();
+    let wait = Wait {
+        code: row.reason,
+        detail: row.reason_detail,
+        cap: row.cap.map(|cap| *cap),
+    };
+    (!wait.code.is_empty() && !terms.alternative).then_some((job, wait))
 }
 
 /// The name of a state in tables and JSON.
@@ -310,6 +339,17 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
         ("exit", exit(row)),
         ("user", row.user.clone()),
         ("role", row.role.clone()),
+        ("partition", row.partition.clone()),
+        ("qos", row.qos.clone()),
+        (
+            "held",
+            if row.held_by_operator {
+                "by an operator"
+            } else {
+                ""
+            }
+            .to_owned(),
+        ),
         ("band", band_name(spec.band()).to_owned()),
         ("command", command(row)),
         ("directory", spec.working_directory.clone()),

@@ -7,15 +7,28 @@ use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::confirm::confirm_protected;
 use mete_cli::error::{CliError, Outcome};
+use mete_client::admin::Error as AdminError;
 use mete_model::{Code, Span};
 use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest, SignalRequest};
+use tonic_types::StatusExt as _;
 
 use crate::cli::support::verdicts;
 
-/// `hold`, `requeue`.
+/// `hold`.
+#[derive(Clone, Debug, Args)]
+pub struct Hold {
+    /// Jobs, such as train-41
+    #[arg(value_name = "JOB", required = true, add = completions::jobs())]
+    pub jobs: Vec<String>,
+    /// As an operator, let the owners release their jobs
+    #[arg(long)]
+    pub owner_may_release: bool,
+}
+
+/// `requeue`.
 #[derive(Clone, Debug, Args)]
 pub struct Jobs {
-    /// Jobs, such as train-41; `requeue` also accepts elements: train-41/7, train-41/1-3
+    /// Jobs or elements: train-41, train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
 }
@@ -76,6 +89,44 @@ pub struct Set {
     /// Jobs to wait for, in the syntax of `submit --dependency`; "" removes the dependency
     #[arg(short = 'd', long, alias = "after", value_name = "SPEC")]
     pub dependency: Option<String>,
+    /// Partitions for the elements that have not started, such as short,long
+    #[arg(long, value_name = "NAME,…", value_parser = mete_batch::submit::values::partitions)]
+    pub partition: Option<String>,
+    /// QOS for the elements that have not started
+    #[arg(long, value_name = "NAME", value_parser = crate::values::some_text)]
+    pub qos: Option<String>,
+}
+
+/// Fails if the framework would ignore a new partition or QOS, and apply the other changes.
+async fn check_support(client: &Client, jobs: &[String], changes: &Changes) -> Outcome {
+    let probe = Changes {
+        partition: changes.partition.clone(),
+        qos: changes.qos.clone(),
+        ..Changes::default()
+    };
+    if probe == Changes::default() {
+        return Ok(());
+    }
+    let request = ChangeRequest {
+        jobs: jobs.iter().take(1).cloned().collect(),
+        changes: Some(probe),
+        dry_run: true,
+    };
+    let answer = client
+        .cluster
+        .ask_batch(|mut batch| async move { batch.change(request).await });
+    // To an older framework, the probe changes nothing.
+    let is_empty = |status: &tonic::Status| {
+        let faults = status.get_details_bad_request().into_iter();
+        (faults.flat_map(|it| it.field_violations)).any(|it| it.field == "changes")
+    };
+    match answer.await {
+        Err(AdminError::Status(status)) if is_empty(&status) => {
+            let message = "the batch framework is too old for --partition and --qos; upgrade it";
+            Err(CliError::new(Code::Unsupported, message))
+        }
+        answer => Ok(answer.map(drop)?),
+    }
 }
 
 async fn change(client: &Client, jobs: &[String], changes: Changes, done: &str) -> Outcome {
@@ -88,20 +139,25 @@ async fn change(client: &Client, jobs: &[String], changes: Changes, done: &str) 
         .cluster
         .ask_batch(|mut batch| async move { batch.change(request).await });
     let answer = answer.await?;
-    verdicts::show(client, "ChangedJobs", jobs, &answer.jobs, done, 0)
+    let shown = verdicts::show(client, "ChangedJobs", jobs, &answer.jobs, done, 0);
+    match answer.jobs.iter().find(|it| it.code != Code::Ok.as_str()) {
+        Some(first) => shown.map_err(|error| error.with_policy_step(&first.facts)),
+        None => shown,
+    }
 }
 
 /// Holds jobs.
 ///
 /// # Errors
 /// The first rejected job; the others are still changed.
-pub async fn hold(client: &Client, jobs: Vec<String>) -> Outcome {
+pub async fn hold(client: &Client, flags: Hold) -> Outcome {
     let changes = Changes {
         held: Some(true),
+        owner_may_release: flags.owner_may_release,
         ..Changes::default()
     };
     let done = client.word("is held", "would be held");
-    change(client, &jobs, changes, done).await
+    change(client, &flags.jobs, changes, done).await
 }
 
 /// Releases jobs, which also confirms an unverified owner.
@@ -148,12 +204,15 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
         begin_ms: flags.begin.map(|begin| begin.0),
         deadline_ms: flags.deadline.map(|deadline| deadline.0),
         dependency: flags.dependency,
+        partition: flags.partition,
+        qos: flags.qos,
         ..Changes::default()
     };
     if changes == Changes::default() {
         let message = "no change given; pass a flag such as --priority 5";
         return Err(CliError::new(Code::Usage, message));
     }
+    check_support(client, &flags.jobs, &changes).await?;
     let done = client.word("is changed", "would be changed");
     change(client, &flags.jobs, changes, done).await
 }

@@ -49,6 +49,9 @@ view! {
         state: String = state_name(row.state()),
         user: String,
         role: String,
+        partition: Option<String>,
+        qos: Option<String>,
+        held_by_operator: bool,
         submitted: Time = Time(row.submitted_ms),
         started: Time = Time(row.started_ms),
         ended: Time = Time(row.ended_ms),
@@ -69,7 +72,7 @@ view! {
     struct JobView(row: &JobRow, waits: &Waits) as "JobList" {
         #[serde(flatten)]
         summary: JobSummary = JobSummary::new(row),
-        waits: Option<String> = waits.get(&row.job).map(|(code, text)| format!("{code}: {text}")),
+        waits: Option<String> = waits.get(&row.job).map(|it| format!("{}: {}", it.code, it.detail)),
         time_limit_ms: Option<u64>,
         nodes: Vec<String>,
     }
@@ -99,7 +102,7 @@ pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
     });
     waits.extend(jobs.iter().filter_map(|job| {
         let held = reasons::held_back(job)?;
-        Some((job.job.clone(), (held.code, held.detail)))
+        Some((job.job.clone(), held.into()))
     }));
     let mut listing = listing(&jobs, &waits, client.style.format == Format::Wide);
     listing.warnings = warnings;
@@ -122,7 +125,12 @@ fn state(word: &str) -> Outcome<i32> {
 }
 
 fn listing(jobs: &[JobRow], waits: &Waits, is_wide: bool) -> Listing {
-    let reason = |job: &JobRow| waits.get(&job.job).map_or(&job.reason, |it| &it.0).clone();
+    let reason = |job: &JobRow| {
+        waits
+            .get(&job.job)
+            .map_or(&job.reason, |it| &it.code)
+            .clone()
+    };
     let mut table = Table::new("JobList", jobs, |job| JobView::new(job, waits))
         .column("JOB", |job| &job.job)
         .column("STATE", |job| state_name(job.state()))
@@ -133,7 +141,7 @@ fn listing(jobs: &[JobRow], waits: &Waits, is_wide: bool) -> Listing {
         .column("TIME", |job| display::elapsed(job.started_ms, job.ended_ms))
         .column("EXIT", exit)
         .column("REASON", reason);
-    // LIMIT and NODES come last in both forms, because scripts count the other columns.
+    // New columns come last in both forms, because scripts count the others.
     if is_wide {
         table = table
             .column("PENDING", |job| job.pending)
@@ -142,13 +150,20 @@ fn listing(jobs: &[JobRow], waits: &Waits, is_wide: bool) -> Listing {
             .column("FAILED", |job| job.failed)
             .column("COMMAND", command);
     }
-    table
+    table = table
         .column("LIMIT", |job| {
             non_zero(job.time_limit_ms)
                 .map(display::span)
                 .unwrap_or_default()
         })
-        .column("NODES", nodes)
+        .column("NODES", nodes);
+    if jobs.iter().any(|job| !job.partition.is_empty()) {
+        table = table.column("PARTITION", |job| &job.partition);
+    }
+    if is_wide && jobs.iter().any(|job| !job.qos.is_empty()) {
+        table = table.column("QOS", |job| &job.qos);
+    }
+    table
         .problem(|job| problem(job.state(), &reason(job)))
         .finish(None)
 }
@@ -232,7 +247,7 @@ mod tests {
             reason: "EXIT_CODE".to_owned(),
             ..JobRow::default()
         };
-        let why = ("NO_CAPACITY".to_owned(), "one task wants 2 cpu".to_owned());
+        let why = reasons::reason("NO_CAPACITY", "", "one task wants 2 cpu".to_owned()).into();
         let waits = Waits::from([("train-41".to_owned(), why)]);
         let listing = listing(&[row], &waits, false);
         let text = listing.text(&Style::default()).expect("a table");

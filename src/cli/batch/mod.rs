@@ -19,6 +19,7 @@ pub mod remote;
 pub mod run;
 pub mod session;
 pub mod show;
+mod slurm_names;
 pub mod stats;
 pub mod submit;
 pub mod wait;
@@ -29,7 +30,7 @@ use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
 
-use self::alter::{Jobs, Release, Set, Signal};
+use self::alter::{Hold, Jobs, Release, Set, Signal};
 use self::cancel::Cancel;
 use self::exec::BatchExec;
 use self::job_spec::Convert;
@@ -73,7 +74,7 @@ pub enum Batch {
     Cancel(Cancel),
     /// Prevent pending jobs from starting
     #[command(after_help = "Example:\n  mete batch hold train-41")]
-    Hold(Jobs),
+    Hold(Hold),
     /// Release held jobs, and confirm jobs from before the cluster was secured
     #[command(after_help = "Example:\n  mete batch release train-41")]
     Release(Release),
@@ -128,7 +129,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Cancel(flags) => cancel::cancel(&client()?, flags.jobs, flags.user)
             .await
             .map(done),
-        Batch::Hold(flags) => alter::hold(&client()?, flags.jobs).await.map(done),
+        Batch::Hold(flags) => alter::hold(&client()?, flags).await.map(done),
         Batch::Release(flags) => alter::release(&client()?, flags).await.map(done),
         Batch::Requeue(flags) => alter::requeue(&client()?, flags.jobs).await.map(done),
         Batch::Signal(flags) => alter::signal(&client()?, flags).await.map(done),

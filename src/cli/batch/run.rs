@@ -12,7 +12,7 @@ use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::jobs::watch::JobWatch;
-use mete_cli::jobs::{self, label, source, state_name, submission, unreachable};
+use mete_cli::jobs::{self, label, source, state_name, unreachable};
 use mete_cli::logs::{self, CopyOptions, Reading, Source, Target};
 use mete_cli::output::progress::Progress;
 use mete_cli::output::{View, note};
@@ -23,7 +23,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::exit_code::{self, ExitSource, INTERRUPTED, JobEndView, JobExit};
 use super::logs::{LogCopier, Logs, launch_failure};
 use super::missing_output::MissingOutput;
-use super::{cancel, dry_run, interactive, job_spec, show};
+use super::{cancel, dry_run, interactive, job_spec, show, slurm_names, submit};
 use crate::cli::sessions::attach::send_input;
 
 /// How often the waiting reason of a pending job is fetched.
@@ -65,7 +65,7 @@ pub struct Run {
 /// # Errors
 /// Exit code 125 if mete could not start the command or lost its output; 2 for an invalid job.
 pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
-    let spec = job_spec::build(&flags.job, None, flags.command)?;
+    let mut spec = job_spec::build(&flags.job, None, flags.command)?;
     interactive::check(&spec)?;
     if spec.reuse > 0 {
         let message = "mete run does not support --reuse: the elements share their executors' logs";
@@ -77,7 +77,10 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let (has_input, has_terminal) = (spec.stdin, spec.terminal);
     let as_mete_failure = |error: CliError| error.exit(exit::METE_FAILED);
     let is_dry_run = client.globals.dry_run;
-    let answer = submission::send(client, spec, is_dry_run)
+    slurm_names::apply(client, &mut spec, flags.job.needs.role.is_some())
+        .await
+        .map_err(as_mete_failure)?;
+    let answer = submit::send(client, spec, Vec::new())
         .await
         .map_err(as_mete_failure)?;
     if is_dry_run {

@@ -11,7 +11,7 @@ use mete_batch::submit::{job, rules};
 use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
-use mete_cli::jobs::{self, submission};
+use mete_cli::jobs;
 use mete_cli::output::{note, out};
 use mete_model::{Code, Span};
 use mete_proto::batch::v1::{Answer, AnswersRequest, JobRow, JobSpec, Session as Settings};
@@ -108,7 +108,7 @@ pub async fn run(client: &Client, command: Session) -> Outcome<u8> {
 
 async fn start(client: &Client, flags: StartSession) -> Outcome {
     let spec = spec(flags)?;
-    let answer = submission::send(client, spec, client.globals.dry_run).await?;
+    let answer = submit::send(client, spec, Vec::new()).await?;
     let name = &answer.job;
     if client.globals.dry_run {
         note("the session would be started");

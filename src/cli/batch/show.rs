@@ -46,6 +46,7 @@ view! {
         node: Option<String>,
         agent_id: Option<String>,
         node_address: Option<String>,
+        partition: Option<String>,
         exit_code: Option<u32> = exit_code(&element.exit),
         exit_signal: Option<u32> = exit_signal(&element.exit),
         reason: Option<String>,

@@ -11,10 +11,10 @@ use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::jobs::submission::{needs_trial, send_with};
 use mete_cli::output::{View, display, note, out, view};
-use mete_proto::batch::v1::SubmitResponse;
+use mete_proto::batch::v1::{JobSpec, SubmitResponse};
 use mete_proto::explain::v1::{ClaimPreview, NodeTasks};
 
-use super::{dry_run, job_spec, session, wait};
+use super::{dry_run, job_spec, session, slurm_names, wait};
 use crate::cli::why::{AdviceView, ReasonView};
 
 /// How long a submitted job's warnings may delay the command.
@@ -89,21 +89,35 @@ pub(super) fn print_id(client: &Client, answer: &SubmitResponse) -> Outcome {
     out(&format!("{}\n", answer.job))
 }
 
+/// Sends a job, and prints what the site's policy and its submit hook have to say about it.
+pub(super) async fn send(
+    client: &Client,
+    spec: JobSpec,
+    input: Vec<u8>,
+) -> Outcome<SubmitResponse> {
+    let answer = send_with(client, spec, input, client.globals.dry_run).await?;
+    for text in &answer.notes {
+        note(&format!("note: {text}"));
+    }
+    Ok(answer)
+}
+
 /// Submits a job, and waits for it with `--wait`.
 ///
 /// # Errors
 /// Invalid flags or file, or the framework rejected the job.
 pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     let is_dry_run = client.globals.dry_run;
-    let (spec, input) = match (&flags.session, &flags.path) {
+    let (mut spec, input) = match (&flags.session, &flags.path) {
         (Some(session), Some(path)) => session::tasks(&flags.job, session, path)?,
         _ => (
             job_spec::build(&flags.job, flags.path.as_ref(), flags.command)?,
             Vec::new(),
         ),
     };
+    slurm_names::apply(client, &mut spec, flags.job.needs.role.is_some()).await?;
     let is_checked = needs_trial(&spec);
-    let answer = send_with(client, spec, input, is_dry_run).await?;
+    let answer = send(client, spec, input).await?;
     if is_dry_run && answer.claim.is_none() {
         note(&format!("{} tasks would be accepted", answer.elements));
         return Ok(0);

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use mete_cli::error::CliError;
-use mete_cli::jobs::{self, Waits, reasons};
+use mete_cli::jobs::{self, Wait, Waits, reasons};
 use mete_cli::output::display;
 use mete_proto::batch::v1::{JobRow, JobState};
 
@@ -115,10 +115,11 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
 
 /// The code and the text of why a job waits or has ended.
 fn reason(job: &JobRow, waits: &Waits) -> (String, String) {
-    let held = reasons::held_back(job).map(|it| (it.code, it.detail));
+    let held = reasons::held_back(job).map(Wait::from);
     let waiting = held
         .or_else(|| waits.get(&job.job).cloned())
-        .filter(|_| is_waiting(job));
+        .filter(|_| is_waiting(job))
+        .map(|it| (it.code, it.detail));
     waiting.unwrap_or_else(|| (job.reason.clone(), String::new()))
 }
 

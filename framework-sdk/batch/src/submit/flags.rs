@@ -17,6 +17,8 @@ use super::values::{self, DeviceCount};
 pub(super) const FILE_KEYS: &[(&str, &str)] = &[
     ("name", "name"),
     ("role", "role"),
+    ("partition", "partition"),
+    ("qos", "qos"),
     ("environment", "run.env"),
     ("export_all", "run.export_all"),
     ("slurm_names", "run.slurm_names"),
@@ -55,7 +57,7 @@ pub(super) const WITHOUT_FILE_KEY: &[&str] = &[
 /// Resources, role and environment of each element of a job, or of each executor of a session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub struct Needs {
-    /// CPUs per element, such as 2, 0.5 or 500m [default: 0.5]
+    /// CPUs per element, such as 2, 0.5 or 500m [default: the site policy's, or 0.5]
     #[arg(
         long,
         value_name = "CPUS",
@@ -117,6 +119,13 @@ pub struct Needs {
     /// Role to charge the resources to
     #[arg(long, value_name = "NAME", value_parser = values::some_text)]
     pub role: Option<String>,
+    /// Partition of the site policy; with several, such as short,long, the job runs in the first
+    /// that can start it
+    #[arg(long, value_name = "NAME,…", value_parser = values::partitions)]
+    pub partition: Option<String>,
+    /// QOS of the site policy
+    #[arg(long, value_name = "NAME", value_parser = values::some_text)]
+    pub qos: Option<String>,
     /// Set an environment variable; may be repeated
     #[arg(long = "env", value_name = "NAME=VALUE", value_parser = values::key_value)]
     pub environment: Vec<(String, String)>,

@@ -93,6 +93,8 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
         (spec.name, spec.full_name) = (name.clone(), String::new());
     }
     set(&mut spec.role, &flags.needs.role);
+    set(&mut spec.partition, &flags.needs.partition);
+    set(&mut spec.qos, &flags.needs.qos);
     set(&mut spec.array, &flags.array);
     if let Some(gang) = flags.gang {
         spec.array = format!("0-{}", gang.saturating_sub(1));
@@ -186,6 +188,7 @@ fn fill_defaults(spec: &mut JobSpec) {
         && shape.cores == 0
     {
         shape.cpu_milli = DEFAULT_CPUS.0;
+        spec.default_cpus = true;
     }
     if spec.name.is_empty() {
         let mut images = spec.containers.iter().flat_map(|group| &group.containers);
@@ -369,7 +372,7 @@ mod tests {
             SUBMITTER,
         )
         .expect("a job");
-        assert_eq!(spec.name, "my-tool");
+        assert_eq!((&*spec.name, spec.default_cpus), ("my-tool", true));
         assert_eq!(spec.shape.expect("a shape").cpu_milli, 500);
         assert_eq!(spec.command, words("/usr/bin/my+tool -x"));
         assert!(!spec.working_directory.is_empty());
@@ -418,7 +421,7 @@ mod tests {
             count: 1,
             milli: 500,
         };
-        assert_eq!(shape.devices, [gpu]);
+        assert_eq!((shape.devices, spec.default_cpus), (vec![gpu], false));
         assert_eq!(spec.environment["A"], "1");
         assert_eq!(spec.environment["B"], "2");
     }

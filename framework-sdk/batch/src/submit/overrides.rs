@@ -15,6 +15,14 @@ pub(crate) fn apply_overrides(spec: &mut JobSpec) -> Outcome {
         update_variables(spec);
         return Ok(());
     };
+    for (flag, directive) in [
+        (&spec.partition, &mut slurm.partition),
+        (&spec.qos, &mut slurm.qos),
+    ] {
+        if !flag.is_empty() {
+            directive.clone_from(flag);
+        }
+    }
     let shape = spec.shape.take().unwrap_or_default();
     if !shape.devices.is_empty() {
         spec.environment.retain(|name, _| {
@@ -91,15 +99,17 @@ fn update_variables(spec: &mut JobSpec) -> Option<()> {
             cpus.checked_div(tasks)?.max(1).to_string(),
         ),
         ("SLURM_JOB_CPUS_PER_NODE", per_node(cpus, nodes)),
+        ("SLURM_JOB_PARTITION", spec.partition.clone()),
+        ("SLURM_JOB_QOS", spec.qos.clone()),
         ("SLURM_MEM_PER_CPU", memory.checked_div(cpus)?.to_string()),
         ("SLURM_MEM_PER_NODE", memory.to_string()),
         ("SLURM_NPROCS", tasks.saturating_mul(nodes).to_string()),
         ("SLURM_NTASKS", tasks.saturating_mul(nodes).to_string()),
         ("SLURM_TASKS_PER_NODE", per_node(tasks, nodes)),
     ] {
-        spec.environment
-            .entry(name.to_owned())
-            .and_modify(|it| *it = value);
+        if let Some(old) = spec.environment.get_mut(name).filter(|_| !value.is_empty()) {
+            *old = value;
+        }
     }
     Some(())
 }

@@ -143,6 +143,13 @@ mod tests {
     }
 
     #[test]
+    fn directives_set_partition_and_qos() {
+        let spec = read_text("#!/bin/sh\n#BATCH --partition 'a, b' --qos long\n").expect("a job");
+        assert_eq!((&*spec.partition, &*spec.qos), ("a,b", "long"));
+        read_text("#!/bin/sh\n#BATCH --partition a,,b\n").expect_err("an empty name");
+    }
+
+    #[test]
     fn keeps_full_script_name() {
         let spec = read(
             Path::new("d/训练.sh"),

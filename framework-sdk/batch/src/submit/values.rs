@@ -23,6 +23,15 @@ pub fn mount(text: &str) -> Result<Mount, String> {
     })
 }
 
+/// Names of partitions, separated by commas.
+pub fn partitions(text: &str) -> Result<String, String> {
+    let names: Vec<&str> = text.split(',').map(str::trim).collect();
+    if names.contains(&"") {
+        return Err("expected a partition, or several such as short,long".to_owned());
+    }
+    Ok(names.join(","))
+}
+
 /// `JOB` or `JOB:HOW` as a condition in Slurm's spelling.
 pub fn after(text: &str) -> Result<After, String> {
     const WORDS: [(&str, &str); 5] = [

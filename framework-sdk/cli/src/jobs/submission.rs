@@ -6,6 +6,7 @@ use mete_model::legacy::errors::MISSING_SHAPE;
 use mete_model::legacy::task::UMASK;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use mete_proto::explain::v1::{PreviewRequest, PreviewResponse};
+use mete_proto::types::v1::Claim;
 use tokio::time::Instant;
 
 use crate::client::explain;
@@ -55,7 +56,24 @@ pub async fn send(client: &Client, spec: JobSpec, dry_run: bool) -> Outcome<Subm
 
 /// Whether the leader checks the job against its role's quota before it is submitted.
 pub fn needs_trial(spec: &JobSpec) -> bool {
-    spec.gang || spec.band != 0
+    spec.gang || spec.band != 0 || names_policy(spec)
+}
+
+fn names_policy(spec: &JobSpec) -> bool {
+    !spec.partition.is_empty() || !spec.qos.is_empty()
+}
+
+/// Fails if a dry run's claim shows that the framework ignores an option. One that knows the site
+/// policy may change the band.
+fn check_support(spec: &JobSpec, claim: &Claim) -> Outcome {
+    let terms = claim.terms.clone().unwrap_or_default();
+    let flag = match terms.job {
+        None if names_policy(spec) => "--partition and --qos",
+        None if spec.band != 0 && terms.band == 0 => "--band",
+        Some(_) | None => return Ok(()),
+    };
+    let message = format!("the batch framework is too old for {flag}; upgrade it");
+    Err(CliError::new(Code::Unsupported, message))
 }
 
 /// Like [`send`], with the input of a session's tasks.
@@ -68,10 +86,7 @@ pub async fn send_with(
     if dry_run || needs_trial(&spec) {
         let trial = Box::pin(call(client, spec.clone(), input.clone(), true)).await?;
         if let Some(claim) = &trial.claim {
-            if claim.terms.as_ref().map_or(0, |terms| terms.band) != spec.band {
-                let message = "the batch framework is too old for --band; upgrade it";
-                return Err(CliError::new(Code::Unsupported, message));
-            }
+            check_support(&spec, claim)?;
             check_claim(&client.cluster, claim).await?;
         }
         if dry_run {
