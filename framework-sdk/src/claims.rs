@@ -380,6 +380,21 @@ impl Claim {
         self
     }
 
+    /// Runs the tasks in this partition of the site policy instead of the default one. The masters
+    /// apply a partition to a person's own framework in a secure cluster.
+    #[must_use]
+    pub fn partition(mut self, name: impl Into<String>) -> Self {
+        self.terms.details.job.get_or_insert_default().partition = name.into();
+        self
+    }
+
+    /// The same for a QOS.
+    #[must_use]
+    pub fn qos(mut self, name: impl Into<String>) -> Self {
+        self.terms.details.job.get_or_insert_default().qos = name.into();
+        self
+    }
+
     pub(crate) fn terms(&self) -> Result<Terms> {
         let mut terms = self.terms.clone();
         let constraints = &mut terms.base.constraints;

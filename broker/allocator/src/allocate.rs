@@ -3,6 +3,7 @@
 
 use mete_model::{Bytes, MilliCpu, Resources, Shape};
 
+use crate::caps::{Caps, Uncapped};
 use crate::fill::{Fill, Scope};
 use crate::plain_offers::Takers;
 use crate::round::{Dirty, Limits, Placement, Round};
@@ -17,8 +18,15 @@ const MAX_DIRTY_AGENTS: usize = 64;
 /// round.
 #[must_use]
 pub fn allocate(view: &View, dirty: &Dirty, limits: Limits) -> Round {
+    allocate_under(view, dirty, limits, &Uncapped)
+}
+
+/// Like [`allocate`], within bounds that claims share. A claim that they stop gets no reason.
+#[must_use]
+pub fn allocate_under(view: &View, dirty: &Dirty, limits: Limits, caps: &dyn Caps) -> Round {
     let scope = scope(view, dirty);
     let mut fill = Fill::new(view, &scope, limits);
+    fill.caps = caps;
     fill.run();
     let mut takers = Takers::default();
     let base = fill.examined.len();

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use mete_model::{AgentId, ClaimId, FrameworkId, RolePath};
 
+use crate::caps::{Caps, Uncapped};
 use crate::contend::{
     Contender, ContenderHeap, Domain, Head, Occupancy, Outstanding, Rank, RoleState,
 };
@@ -75,6 +76,7 @@ pub(crate) struct Scope {
 /// The state of one round.
 pub(crate) struct Fill<'a> {
     pub(crate) view: &'a View,
+    pub(crate) caps: &'a dyn Caps,
     pub(crate) scratch: Scratch<'a>,
     /// The current turn's search, reused to avoid allocations.
     search: Search,
@@ -125,6 +127,7 @@ impl<'a> Fill<'a> {
         let dirty = dirty.filter_map(|agent| scratch.find(*agent)).collect();
         Self {
             view,
+            caps: &Uncapped,
             scratch,
             search: Search::default(),
             scale,

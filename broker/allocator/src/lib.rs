@@ -10,7 +10,7 @@
 //! A round has three passes ([`Pass`]): guarantees, fair-share targets, and spill. Without any
 //! guarantee or limit only spill runs. Spill serves the role with the smallest dominant share ÷
 //! weight, within it the framework with the smallest share, and within that the most urgent claim
-//! by band, priority and age. A share includes one task of the claim that would be served.
+//! by band, [`QueueRank`], priority and age. A share includes one task of the claim that would be served.
 //! Leftovers go as plain offers to frameworks that opted in. Recent [`usage`], if the caller supplies
 //! it, corrects the weights and breaks ties.
 //!
@@ -58,6 +58,7 @@
 #![forbid(unsafe_code)]
 
 mod allocate;
+mod caps;
 mod contend;
 mod direct;
 mod exhausted;
@@ -82,13 +83,14 @@ pub mod unavailable;
 pub mod usage;
 pub mod view;
 
-pub use allocate::allocate;
+pub use allocate::{allocate, allocate_under};
+pub use caps::Caps;
 pub use direct::{Direct, DirectRequest, Withheld};
 pub use explain::{Explanation, NodeGroup, explain};
 pub use preview::{Preview, preview};
 pub use quota::{RoleTargets, Targets, targets};
 pub use round::{Bound, Dirty, Limits, Pass, Placement, Round, Short, Waiting};
 pub use view::{
-    AgentView, Change, ClaimView, CountedView, FrameworkView, Promised, RefusalView, Reservation,
+    AgentView, Change, ClaimView, CountedView, FrameworkView, Promised, QueueRank, RefusalView, Reservation,
     ReservedSlots, RoleView, Site, Tenancy, View,
 };

@@ -37,7 +37,10 @@ impl<'a> Fill<'a> {
             let Some(examined) = self.examined.get(index) else {
                 continue;
             };
-            if !examined.done || examined.placed >= examined.claim.remaining {
+            if !examined.done
+                || examined.placed >= examined.claim.remaining
+                || self.caps.room(examined.framework, examined.id) == 0
+            {
                 continue;
             }
             let Some(shape) = self.shapes.get(examined.shape) else {

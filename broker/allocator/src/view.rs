@@ -26,7 +26,8 @@ pub(crate) mod waits;
 pub use counted::CountedView;
 pub(crate) use feasible::{fits, has_classes, runs_when_empty};
 pub(crate) use patch::classes_of;
-pub(crate) use queues::{Queue, QueueKey, ShapeEntry, urgency};
+pub use queues::QueueRank;
+pub(crate) use queues::{Queue, QueueKey, ShapeEntry, Urgency, urgency};
 pub(crate) use reservations::{
     Binds, QuotaBound, QuotaReservation, Requester, ReservedQuota, rank_in_role,
 };
@@ -108,7 +109,9 @@ pub struct ClaimView {
     pub shape: Shape,
     /// count − launched − offered.
     pub remaining: u32,
-    /// Higher first inside the role. A point is worth ten minutes of waiting.
+    /// Orders the claims of one band inside the role.
+    pub rank: QueueRank,
+    /// Higher first among those of equal rank. A point is worth ten minutes of waiting.
     pub priority: i32,
     /// Orders claims of equal priority: lower first (the time of submission in ms).
     pub submitted: u64,

@@ -261,6 +261,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         | Command::WriteStore { .. }
         | Command::WriteAccess(_)
         | Command::SetUsageRetention { .. }
+        | Command::SetPolicy { .. }
         | Command::RaiseLevel { .. }
         | Command::MoveClock { .. }
         | Command::SetAgentTimeout(_)

@@ -224,6 +224,9 @@ fn apply(row: &mut Row, fields: LeaderFields) {
             if let Some(record) = reason {
                 claim.reason = record.reason.to_string();
                 claim.reason_detail = super::reason_text::detail_of(&record);
+                claim.cap = record
+                    .cap
+                    .map(|it| Box::new(mete_proto::convert::policy::write_cap_usage(&it)));
             }
         }
         // Unreachable: rows and their additions are built in the same order.

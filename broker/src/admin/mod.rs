@@ -25,6 +25,7 @@ mod reason_text;
 pub mod role_history;
 pub mod role_watch;
 pub mod rows;
+pub(crate) mod shares;
 mod tickets;
 pub mod usage;
 pub(crate) mod utilization;

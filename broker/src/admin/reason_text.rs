@@ -43,6 +43,9 @@ pub(super) fn tasks(count: usize) -> String {
 /// The message of a decision, with its numbers.
 #[must_use]
 pub(super) fn detail_of(record: &Record) -> String {
+    if let Some(excess) = &record.cap {
+        return excess.to_string();
+    }
     let of_quota = [Code::QuotaLimit, Code::FairWait, Code::QuotaBorrowExhausted];
     let bound = record.bound.as_ref();
     if let Some(bound) = bound.filter(|_| of_quota.contains(&record.reason)) {
@@ -241,6 +244,7 @@ fn fixed_text(code: Code) -> String {
             Code::Ending,
             "tasks that are about to end will free capacity for it",
         ),
+        (Code::Capped, "it would exceed a cap of the site policy"),
         (
             Code::Throttled,
             "it already runs as many tasks as its throttle allows",

@@ -245,6 +245,7 @@ pub fn claim(state: &State, record: &ClaimRecord) -> wire::ClaimRow {
         offered: 0,
         reason: String::new(),
         reason_detail: String::new(),
+        cap: None,
     }
 }
 

@@ -200,11 +200,10 @@ impl WhatIf {
             return Err(Refusal::busy(detail, RETRY_DELAY).into());
         };
         self.renew(&mut copied, framework).await?;
-        let requested = claims.clone();
-        let now = self.handle.state().clock().0;
+        let (views, capped) = self.forecasts(framework, claims.clone()).await?;
         let previews = tokio::task::spawn_blocking(move || {
             let copied = copied.as_ref()?;
-            let previews = compute(copied.view.clone(), framework, &requested, now);
+            let previews = preview(copied.view.clone(), framework, views);
             Some((copied.revision, previews))
         });
         let failed = || Refusal::new(Code::Internal, "computing the preview failed");
@@ -223,17 +222,47 @@ impl WhatIf {
             claims: claims
                 .iter()
                 .zip(previews)
-                .map(|(claim, preview)| {
-                    to_wire(
-                        &state,
-                        framework,
-                        claim,
-                        &preview,
-                        preemptions.remove(&claim.id),
-                    )
+                .zip(capped)
+                .map(|((claim, preview), capped)| {
+                    let preemption = preemptions.remove(&claim.id);
+                    let mut answer = to_wire(&state, framework, claim, &preview, preemption);
+                    if let Some(excess) = capped.filter(|_| preview.waiting.is_none()) {
+                        let (reason, helps) = why::of_cap(&excess);
+                        (answer.reason, answer.helps) = (Some(reason), helps);
+                    }
+                    answer
                 })
                 .collect(),
         })
+    }
+}
+
+/// New claims as the allocator would see them, and the cap that would hold back each.
+type Forecasts = (
+    Vec<(mete_model::ClaimId, ClaimView)>,
+    Vec<Option<mete_model::policy::CapExcess>>,
+);
+
+impl WhatIf {
+    async fn forecasts(
+        &self,
+        framework: FrameworkId,
+        claims: Vec<Claim>,
+    ) -> Result<Forecasts, ReadError> {
+        let forecasts = self.handle.read(move |master| {
+            let jobs = master.leader()?.job_order();
+            Some(master.read_state(|state| {
+                let forecasts = (state.clock().0..).zip(&claims).map(|(at, claim)| {
+                    let (view, excess) =
+                        jobs.forecast(state, (framework, claim), mete_model::Timestamp(at));
+                    ((claim.id.clone(), view), excess)
+                });
+                forecasts.unzip()
+            }))
+        });
+        Ok(forecasts
+            .await?
+            .ok_or_else(|| Refusal::busy("the leader has changed; try again", RETRY_DELAY))?)
     }
 }
 
@@ -255,22 +284,6 @@ fn check_roles(state: &State, id: FrameworkId, claims: &[Claim]) -> Result<(), R
         }
     }
     Ok(())
-}
-
-fn compute(view: View, framework: FrameworkId, claims: &[Claim], now: u64) -> Vec<Preview> {
-    let views = (now..).zip(claims).map(|(submitted, claim)| {
-        let view = ClaimView {
-            role: claim.role.clone(),
-            shape: claim.shape.clone(),
-            remaining: claim.count,
-            priority: claim.priority,
-            submitted,
-            lasts: claim.expected_runtime,
-            terms: claim.terms.clone(),
-        };
-        (claim.id.clone(), view)
-    });
-    preview(view, framework, views.collect())
 }
 
 fn to_wire(

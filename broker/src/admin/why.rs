@@ -103,7 +103,36 @@ fn reason(code: &str, layer: &str, detail: impl Into<String>) -> wire::Reason {
         detail: detail.into(),
         amounts: Vec::new(),
         since_ms: 0,
+        cap: None,
     }
+}
+
+/// The reason of a claim that a cap holds back, and what would help.
+pub(super) fn of_cap(excess: &mete_model::policy::CapExcess) -> (wire::Reason, Vec<wire::Help>) {
+    let reason = wire::Reason {
+        cap: Some(mete_proto::convert::policy::write_cap_usage(excess)),
+        ..reason(
+            Code::Capped.as_str(),
+            layer(Code::Capped),
+            excess.to_string(),
+        )
+    };
+    (reason, cap_helps())
+}
+
+fn cap_helps() -> Vec<wire::Help> {
+    vec![
+        help(
+            "wait",
+            "it can start when other work under this cap ends",
+            "mete policy shares",
+        ),
+        help(
+            "change",
+            "choose another partition or QOS",
+            "mete policy show",
+        ),
+    ]
 }
 
 fn help(audience: &str, text: impl Into<String>, command: impl Into<String>) -> wire::Help {
@@ -126,7 +155,8 @@ fn layer(code: Code) -> &'static str {
         Code::BeginTime,
         Code::Dependency,
     ];
-    const ROLE: [Code; 4] = [
+    const ROLE: [Code; 5] = [
+        Code::Capped,
         Code::Order,
         Code::QuotaLimit,
         Code::FairWait,
@@ -308,6 +338,9 @@ fn helps(
             "mete task list --state running",
         )
     };
+    if code == Code::Capped {
+        return cap_helps();
+    }
     if let Some(helps) = quota_helps(state, code, role, (short, bound)) {
         return helps;
     }

@@ -309,6 +309,15 @@ fn put(command: &Command) -> Stored {
                 actor: actor.clone(),
             })
         }
+        Command::SetPolicy {
+            policy,
+            expected_revision,
+            actor,
+        } => Stored::SetPolicy(stored::StoredSetPolicy {
+            policy: Some(mete_proto::convert::policy::write_policy(policy)),
+            expected_revision: *expected_revision,
+            actor: actor.clone(),
+        }),
         Command::MoveClock { by, outage, actor } => Stored::MoveClock(stored::StoredMoveClock {
             by_ms: *by,
             outage: *outage,
@@ -593,6 +602,16 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
         }
         Stored::SetUsageRetention(set) => Command::SetUsageRetention {
             retention: Span(set.retention_ms),
+            actor: set.actor,
+        },
+        Stored::SetPolicy(set) => Command::SetPolicy {
+            policy: mete_proto::convert::policy::read_policy(
+                set.policy.unwrap_or_default(),
+                root("policy"),
+                faults,
+            )?
+            .into(),
+            expected_revision: set.expected_revision,
             actor: set.actor,
         },
         Stored::MoveClock(it) => Command::MoveClock {

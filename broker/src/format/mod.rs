@@ -11,6 +11,7 @@ pub mod command;
 mod digest;
 mod edit;
 mod launch;
+pub(crate) mod policy;
 mod read;
 mod recent_usage;
 mod settings;

@@ -1,11 +1,13 @@
-//! The stored form of the roles' recent usage.
+//! The stored form of the recent usage of roles and users.
 
 use std::collections::BTreeMap;
 
 use mete_model::Timestamp;
 use mete_model::quota::Kind;
-use mete_proto::convert::{At, Faults};
+use mete_proto::convert::{At, Faults, read_role};
 use mete_proto::internal::v1 as stored;
+use mete_state::Part;
+use mete_state::accounting::Account;
 use mete_state::recent_usage::{MeanUsage, Meter, RoleUsage};
 use prost::bytes::Bytes;
 
@@ -15,6 +17,30 @@ pub(super) fn put_role_usage(usage: &RoleUsage) -> stored::SnapshotRoleUsage {
         own: Some(put_meter(&usage.own)),
         below: Some(put_meter(&usage.below)),
     }
+}
+
+pub(super) fn put_user_usage(account: &Account, meter: &Meter) -> stored::SnapshotUserUsage {
+    stored::SnapshotUserUsage {
+        user: account.user.to_string(),
+        role: account.role.to_string(),
+        meter: Some(put_meter(meter)),
+    }
+}
+
+pub(super) fn read_user_usage(
+    usage: stored::SnapshotUserUsage,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<Part> {
+    let account = Account {
+        user: usage.user.into(),
+        role: read_role(&usage.role, at.field("role"), faults)?,
+    };
+    let Some(meter) = usage.meter.and_then(read_meter) else {
+        faults.add(at, "needs a meter with valid kinds and 16-byte means");
+        return None;
+    };
+    Some(Part::UserUsage(account, meter.into()))
 }
 
 fn put_meter(meter: &Meter) -> stored::SnapshotMeter {

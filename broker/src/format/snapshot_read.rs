@@ -147,6 +147,14 @@ fn read_part(
         Stored::RoleUsage(usage) => Part::RoleUsage(Box::new(read_role_usage(usage, at, faults)?)),
         Stored::Timeline(timeline) => Part::Timeline(super::timeline::read(&timeline)),
         Stored::Retained(it) => Part::Retained(it.framework_name, it.value.into()),
+        Stored::PolicyTable(table) => {
+            let (scope, rules) = mete_proto::convert::policy::read_table(table, at, faults)?;
+            Part::PolicyTable(scope, rules)
+        }
+        Stored::PolicyEdit(edit) => {
+            Part::PolicyEdit(super::policy::read_policy_edit(edit, at, faults)?.into())
+        }
+        Stored::UserUsage(usage) => super::recent_usage::read_user_usage(usage, at, faults)?,
         Stored::RoleEdit(edit) => Part::RoleEdit(Box::new(read_edit(edit, at, faults)?)),
         Stored::Verdict(verdict) => Part::Verdict(read_verdict(verdict, at, faults)?),
     })

@@ -91,6 +91,13 @@ pub(super) fn put_part(
             framework_name: name.clone(),
             value: value.clone().into(),
         }),
+        Part::PolicyTable(scope, rules) => {
+            Stored::PolicyTable(mete_proto::convert::policy::write_table(scope, rules))
+        }
+        Part::PolicyEdit(edit) => Stored::PolicyEdit(super::policy::put_policy_edit(edit)),
+        Part::UserUsage(account, meter) => {
+            Stored::UserUsage(super::recent_usage::put_user_usage(account, meter))
+        }
         Part::RoleEdit(edit) => Stored::RoleEdit(put_edit(edit)),
     };
     stored::SnapshotPart { part: Some(part) }

@@ -8,12 +8,14 @@ pub mod accept;
 mod backfill;
 pub(crate) mod balance;
 pub mod book;
+pub(crate) mod caps;
 pub mod declines;
 mod declining;
 pub(crate) mod earmarks;
 pub mod free;
 pub mod grants;
 mod idle;
+pub mod jobs;
 pub(crate) mod launches;
 pub(crate) mod overcommit;
 mod pacing;
@@ -28,6 +30,7 @@ pub(crate) mod slots;
 pub(crate) mod starts;
 pub mod targets;
 mod usage;
+pub(crate) mod users;
 pub mod view;
 
 use mete_allocator::View;
@@ -43,6 +46,7 @@ use book::OfferBook;
 use declines::Declines;
 use earmarks::Earmarks;
 use grants::Grants;
+use jobs::JobOrder;
 use pacing::Pacing;
 use penalties::Penalties;
 use reasons::Reasons;
@@ -85,6 +89,7 @@ pub(crate) struct Offers {
     declines: Declines,
     earmarks: Earmarks,
     grants: Grants,
+    jobs: JobOrder,
     pacing: Pacing,
     penalties: Penalties,
     pub(super) released_ports: ports::ReleasedPorts,
@@ -105,11 +110,12 @@ impl Offers {
     /// Builds the view, with no agent or framework connected.
     pub(crate) fn begin(term: u64, timing: Timing, state: &State) -> Self {
         let book = OfferBook::new(term, timing.offer_lifetime);
-        let declines = Declines::default();
+        let (declines, jobs) = (Declines::default(), JobOrder::default());
         let cache = ViewCache::build(ViewSources {
             state,
             book: &book,
             declines: &declines,
+            jobs: &jobs,
             agent_is_unhealthy: &|_| false,
             agent_is_connected: &|_| false,
             framework_is_connected: &|_| false,
@@ -122,6 +128,7 @@ impl Offers {
             declines,
             earmarks: Earmarks::default(),
             grants: Grants::default(),
+            jobs,
             pacing: Pacing::default(),
             penalties: Penalties::default(),
             released_ports: ports::ReleasedPorts::default(),
@@ -145,6 +152,7 @@ impl Offers {
         self.reasons = Reasons::default();
         self.starts = Starts::default();
         self.usage = UsageReading::default();
+        self.jobs.reset();
         self.last_full_round = None;
     }
 
@@ -154,6 +162,10 @@ impl Offers {
 
     pub(crate) fn declines(&self) -> &Declines {
         &self.declines
+    }
+
+    pub(crate) fn jobs(&self) -> &JobOrder {
+        &self.jobs
     }
 
     pub(crate) fn earmarks(&self) -> &Earmarks {

@@ -346,6 +346,10 @@ impl LeaderTerm {
         self.offers.book()
     }
 
+    pub(crate) fn job_order(&self) -> &super::offers::jobs::JobOrder {
+        self.offers.jobs()
+    }
+
     /// The declines in force.
     #[must_use]
     pub fn declines(&self) -> &Declines {

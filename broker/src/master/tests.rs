@@ -33,6 +33,7 @@ mod offers;
 mod overhead;
 mod pair;
 mod plans;
+mod policy;
 mod ports;
 mod queues;
 mod quota;

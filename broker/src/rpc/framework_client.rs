@@ -52,6 +52,9 @@ impl Client {
                 self.authorized.get_or_init(|| id);
             }
         }
+        if rights.daemon.is_none() {
+            crate::security::policy::check_action(&self.handle.state(), &rights, id, action)?;
+        }
         frameworks::check_action(&self.sender, &rights, action)
     }
 

@@ -16,10 +16,13 @@ use tonic::server::NamedService;
 use super::status::refuse;
 
 /// Calls that walk over much of the state. Each answers with one message.
-const LONG_READS: [&str; 4] = [
+const LONG_READS: [&str; 7] = [
     "/mete.admin.v1.AccountingService/GetUsage",
     "/mete.admin.v1.AdminService/List",
     "/mete.admin.v1.AdminService/GetStatus",
+    "/mete.admin.v1.PolicyService/GetPolicyHistory",
+    "/mete.admin.v1.PolicyService/GetQueueOrder",
+    "/mete.admin.v1.PolicyService/GetShares",
     "/mete.explain.v1.ExplainService/Explain",
 ];
 

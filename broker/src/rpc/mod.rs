@@ -18,6 +18,7 @@ pub mod framework_service;
 mod low_priority;
 mod malformed;
 pub mod peer_service;
+mod policy_service;
 mod recall;
 pub mod redirect;
 mod refusal;
@@ -30,6 +31,7 @@ use std::sync::Arc;
 use mete_proto::access::v1::access_service_server::AccessServiceServer;
 use mete_proto::admin::v1::accounting_service_server::AccountingServiceServer;
 use mete_proto::admin::v1::admin_service_server::AdminServiceServer;
+use mete_proto::admin::v1::policy_service_server::PolicyServiceServer;
 use mete_proto::agent::v1::agent_service_server::AgentServiceServer;
 use mete_proto::events::v1::event_service_server::EventServiceServer;
 use mete_proto::explain::v1::explain_service_server::ExplainServiceServer;
@@ -56,6 +58,7 @@ const SERVICES: &[&str] = &[
     "mete.access.v1.AccessService",
     "mete.admin.v1.AdminService",
     "mete.admin.v1.AccountingService",
+    "mete.admin.v1.PolicyService",
     "mete.explain.v1.ExplainService",
     "mete.events.v1.EventService",
     "mete.internal.v1.PeerService",
@@ -83,6 +86,13 @@ pub(crate) fn routes(
             handle: handle.clone(),
             admin: admin.clone(),
         }),
+        readers: readers.clone(),
+    };
+    let policies = LowPriority {
+        service: PolicyServiceServer::new(policy_service::Policies::new(
+            handle.clone(),
+            admin.clone(),
+        )),
         readers: readers.clone(),
     };
     let admin = AdminServiceServer::new(admin)
@@ -116,6 +126,7 @@ pub(crate) fn routes(
         .add_service(access)
         .add_service(admin)
         .add_service(accounting)
+        .add_service(policies)
         .add_service(explain)
         .add_service(events);
     // The descriptors are compiled in, and tests check that they decode.

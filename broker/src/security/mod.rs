@@ -7,6 +7,7 @@ pub(crate) mod host;
 mod host_names;
 pub mod identity;
 pub(crate) mod objects;
+pub(crate) mod policy;
 pub mod records;
 pub(crate) mod registry;
 pub(crate) mod review;

@@ -159,6 +159,7 @@ pub(crate) fn describe(state: &State, command: &Command) -> String {
         | Command::ReactivateAgent { agent, .. } => format!("node {}", node(*agent)),
         Command::CancelTicket { ticket, .. } => format!("ticket {ticket}"),
         Command::SetUsageRetention { retention, .. } => format!("usage retention {retention}"),
+        Command::SetPolicy { .. } => "the site policy".to_owned(),
         Command::MoveClock { .. } => "the cluster's time".to_owned(),
         Command::AddMaster(add) => format!("master {}", add.address),
         Command::SetMaster(set) => format!("master m{}", set.node),

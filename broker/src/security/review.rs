@@ -8,6 +8,7 @@ use mete_client::security::wire::{
 use mete_client::security::{Denial, Reviewer};
 use mete_model::Code;
 use mete_model::cause::ErrorCause;
+use mete_model::policy::Key;
 use mete_state::State;
 use tonic::Status;
 
@@ -106,6 +107,7 @@ fn of_master(subject: &Subject) -> Option<Rights> {
             format!("user:{}", subject.user)
         },
         user: subject.user.clone(),
+        groups: subject.groups.clone(),
         grants: vec![Grant {
             rank: Rank::Admin.into(),
             ..Grant::default()
@@ -146,6 +148,12 @@ fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, Denial>
         grants,
         run: subject.run.clone(),
         in_task: subject.in_task,
+        groups: subject.groups.clone(),
+        fixed_time_limits: state
+            .policy()
+            .tables
+            .values()
+            .any(|it| it.has(Key::MaxTime) || it.has(Key::UsersExtendTime)),
         ..Rights::default()
     })
 }

@@ -307,6 +307,15 @@ pub enum Command {
         /// The requester.
         actor: String,
     },
+    /// Replaces the site policy.
+    SetPolicy {
+        /// The new policy.
+        policy: Arc<mete_model::policy::Policy>,
+        /// The revision that the present one must have.
+        expected_revision: Option<u64>,
+        /// The requester.
+        actor: String,
+    },
     /// Moves the clock. Timers keep their remaining time, and nothing is charged for the jump.
     MoveClock {
         /// In milliseconds.
@@ -488,6 +497,7 @@ impl Command {
             | Self::CancelTicket { actor, .. }
             | Self::DrainAgent { actor, .. }
             | Self::SetUsageRetention { actor, .. }
+            | Self::SetPolicy { actor, .. }
             | Self::MoveClock { actor, .. }
             | Self::EndDrain { actor, .. }
             | Self::AddMaster(AddMaster { actor, .. })

@@ -58,6 +58,13 @@ impl State {
             decay.hash(&mut hash);
             feed(&mut hash, self.accounting.recent.roles.values());
         }
+        if !self.accounting.recent.users.is_empty() {
+            feed(&mut hash, self.accounting.recent.users.iter());
+        }
+        if !self.policy.edits.is_empty() {
+            self.policy.current.hash(&mut hash);
+            feed(&mut hash, self.policy.edits.iter());
+        }
         hash.finish()
     }
 }

@@ -332,6 +332,7 @@ fn rebuilt_ledger(state: &State) -> Ledger {
     for run in state.all_runs().filter(|run| !run.phase.is_terminal()) {
         rebuilt.book(run);
     }
+    rebuilt.caps = crate::caps::CapLedger::of(state);
     rebuilt
 }
 

@@ -11,6 +11,7 @@ use mete_model::{
     AgentId, ClaimId, Counters, DeviceShare, FrameworkId, Resources, RolePath, RunId, TaskPhase,
 };
 
+use crate::caps::CapLedger;
 use crate::cow_map::CowMap;
 use crate::record::Run;
 
@@ -73,6 +74,7 @@ pub(crate) struct Ledger {
     members: CowMap<(FrameworkId, ClaimId), Arc<BTreeMap<AgentId, u32>>>,
     /// Tasks that wait at the gate of their gang, and those that have passed it.
     gates: CowMap<(FrameworkId, ClaimId), Gate>,
+    pub(crate) caps: CapLedger,
 }
 
 /// The start barrier of a gang.
@@ -219,6 +221,7 @@ impl Ledger {
     }
 
     pub(crate) fn book(&mut self, run: &Run) {
+        self.caps.change(run, u64::saturating_add);
         self.pass_gate(run, None, Stage::of(run));
         if let Some(key) = member_of(run) {
             self.members.change(key, |agents| {
@@ -279,6 +282,7 @@ impl Ledger {
 
     /// Releases a run's resources. The caller must do this only once.
     pub(crate) fn release(&mut self, run: &Run) {
+        self.caps.change(run, u64::saturating_sub);
         self.remove_member(run);
         if let Some(holdings) = self.agents.get_mut(&run.agent) {
             let holdings = Arc::make_mut(holdings);

@@ -24,6 +24,7 @@ pub mod accounting;
 mod apply;
 #[cfg(debug_assertions)]
 pub mod broken;
+pub mod caps;
 pub mod command;
 mod counted;
 mod cow_map;
@@ -40,6 +41,7 @@ mod kubelet;
 mod ledger;
 pub mod limits;
 pub mod owed;
+pub mod policy;
 pub mod recent_usage;
 pub mod record;
 pub mod rejection;
@@ -59,7 +61,10 @@ mod timers;
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
 /// A role setting that declares a higher level raises it.
-pub const LEVEL: u32 = mete_model::quota::settings::max_level(SHARING_LEVEL);
+pub const LEVEL: u32 = mete_model::quota::settings::max_level(POLICY_LEVEL);
+
+/// The feature level of the site policy, the jobs of claims, and the usage of each user.
+pub const POLICY_LEVEL: u32 = 8;
 
 /// The feature level of shared victims, preemption costs, role defaults, owned nodes and usage.
 pub const SHARING_LEVEL: u32 = 7;

@@ -122,3 +122,9 @@ pub const USAGE_BUCKETS: usize = 200_000;
 pub const DEFAULT_USAGE_RETENTION: Span = Span::days(400);
 /// The longest retention of usage.
 pub const USAGE_RETENTION_DAYS: u64 = 3_653;
+/// Changes of the site policy that the history keeps.
+pub const POLICY_EDITS: usize = 100;
+/// Changed rules that the history keeps of each.
+pub const POLICY_CHANGES: usize = 1_000;
+/// Pairs of a user and a role whose recent usage is kept, besides those with live runs.
+pub const USER_METERS: usize = 20_000;

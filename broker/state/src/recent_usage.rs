@@ -1,8 +1,10 @@
-//! Each role's recent usage: an exponentially weighted mean of what it held.
+//! The recent usage of each role and user: an exponentially weighted mean of what it held.
 //!
 //! A meter stores its mean at the last launch, resize or end, and what has been held since. The
 //! value at a later time follows from those, so neither timers nor other commands affect it. Means
 //! are divided by the weight of the recorded time, so they compare with guarantees from the start.
+
+mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,6 +12,7 @@ use std::sync::Arc;
 use mete_model::quota::{Amounts, Charge, Kind};
 use mete_model::{Span, Timestamp};
 
+use crate::accounting::Account;
 use crate::cow_map::CowMap;
 use crate::record::Run;
 
@@ -157,6 +160,21 @@ impl Meter {
         self.at = now;
     }
 
+    /// Adds or subtracts a charge from `at` on.
+    fn change(
+        &mut self,
+        charge: &Charge,
+        (at, decay): (Timestamp, UsageDecay),
+        combine: fn(u64, u64) -> u64,
+    ) {
+        self.advance(at, decay.half_life);
+        for (kind, amount) in charge.iter() {
+            let held = self.held.entry(kind.clone()).or_default();
+            *held = combine(*held, amount);
+        }
+        self.held.retain(|_, held| *held > 0);
+    }
+
     /// The mean over the recorded time.
     fn read(&self, now: Timestamp, decay: UsageDecay) -> MeanUsage {
         let mut meter = self.clone();
@@ -189,6 +207,9 @@ pub(crate) struct RecentUsage {
     /// `None` while nothing is recorded.
     pub(crate) decay: Option<UsageDecay>,
     pub(crate) roles: CowMap<String, Arc<RoleUsage>>,
+    pub(crate) users: CowMap<Account, Arc<Meter>>,
+    /// Set from [`crate::POLICY_LEVEL`] on.
+    pub(crate) has_users: bool,
 }
 
 impl RecentUsage {
@@ -207,13 +228,11 @@ impl RecentUsage {
                 } else {
                     &mut usage.below
                 };
-                meter.advance(at, decay.half_life);
-                for (kind, amount) in charge.iter() {
-                    let held = meter.held.entry(kind.clone()).or_default();
-                    *held = combine(*held, amount);
-                }
-                meter.held.retain(|_, held| *held > 0);
+                meter.change(&charge, (at, decay), combine);
             });
+        }
+        if let Some(meter) = self.meter_of(run) {
+            meter.change(&charge, (at, decay), combine);
         }
     }
 
@@ -224,6 +243,15 @@ impl RecentUsage {
         };
         let weight = ONE.saturating_sub(decay(span.min(now.since(since)), half_life));
         let charge = Charge::of(&run.resources);
+        let refund = |meter: &mut Meter| {
+            meter.advance(now, half_life);
+            for (kind, amount) in charge.iter() {
+                if let Some(mean) = meter.mean.0.get_mut(kind) {
+                    *mean = mean.saturating_sub(scale(fixed(amount), weight));
+                }
+            }
+        };
+        self.meter_of(run).into_iter().for_each(refund);
         for path in run.role.with_ancestors() {
             let Some(usage) = self.roles.get_mut(path).map(Arc::make_mut) else {
                 continue;
@@ -233,12 +261,7 @@ impl RecentUsage {
             } else {
                 &mut usage.below
             };
-            meter.advance(now, half_life);
-            for (kind, amount) in charge.iter() {
-                if let Some(mean) = meter.mean.0.get_mut(kind) {
-                    *mean = mean.saturating_sub(scale(fixed(amount), weight));
-                }
-            }
+            refund(meter);
         }
     }
 
@@ -246,6 +269,7 @@ impl RecentUsage {
     pub(crate) fn move_clock(&mut self, by: i64) {
         let roles = self.roles.values_mut().map(Arc::make_mut);
         let times = roles.flat_map(|it| [&mut it.own.at, &mut it.below.at]);
+        let times = times.chain(self.users.values_mut().map(|it| &mut Arc::make_mut(it).at));
         for at in times.chain(self.decay.as_mut().map(|it| &mut it.since)) {
             at.0 = at.0.saturating_add_signed(by);
         }
@@ -257,14 +281,12 @@ impl RecentUsage {
             return;
         };
         let new = UsageDecay { half_life, ..old };
-        for (path, usage) in std::mem::take(&mut self.roles) {
-            let mut usage = Arc::unwrap_or_clone(usage);
-            for meter in [&mut usage.own, &mut usage.below] {
-                meter.mean = meter.read(now, old);
-                meter.mean.multiply(new.weight(now));
-                meter.at = now;
-            }
-            self.roles.insert(path, Arc::new(usage));
+        let roles = self.roles.values_mut().map(Arc::make_mut);
+        let meters = roles.flat_map(|it| [&mut it.own, &mut it.below]);
+        for meter in meters.chain(self.users.values_mut().map(Arc::make_mut)) {
+            meter.mean = meter.read(now, old);
+            meter.mean.multiply(new.weight(now));
+            meter.at = now;
         }
         self.decay = Some(new);
     }
@@ -275,6 +297,13 @@ impl RecentUsage {
         let stale: Vec<String> = stale.cloned().collect();
         for path in &stale {
             self.roles.remove(path.as_str());
+        }
+        let stale = self
+            .users
+            .keys()
+            .filter(|it| !paths.contains(it.role.as_str()));
+        for account in stale.cloned().collect::<Vec<_>>() {
+            self.users.remove(&account);
         }
     }
 

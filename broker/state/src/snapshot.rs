@@ -6,14 +6,16 @@
 use std::fmt;
 use std::sync::Arc;
 
+use mete_model::policy::{Rules, Scope};
 use mete_model::{AgentId, FrameworkId, Resources};
 
 use crate::access::AccessRecord;
-use crate::accounting::{UsageRecord, UsageWindow};
+use crate::accounting::{Account, UsageRecord, UsageWindow};
 use crate::apply;
 use crate::command::AgentCondition;
 use crate::edits::RoleEdit;
-use crate::recent_usage::{RoleUsage, UsageDecay};
+use crate::policy::PolicyEdit;
+use crate::recent_usage::{Meter, RoleUsage, UsageDecay};
 use crate::record::{
     Agent, ClaimRecord, EndedRun, Framework, Master, Meta, NodeOwner, Role, Run, StoreRecord,
     StoredVerdict, Tombstone,
@@ -70,6 +72,12 @@ pub enum Part {
     Timeline(Timeline),
     /// The name of a torn-down framework, and its value of [`mete_model::RETAINED_KEY`].
     Retained(String, Vec<u8>),
+    /// A table of the site policy.
+    PolicyTable(Scope, Rules),
+    /// A change of the site policy, oldest first.
+    PolicyEdit(Arc<PolicyEdit>),
+    /// A user's recent usage in a role.
+    UserUsage(Account, Arc<Meter>),
 }
 
 /// Why a sequence of parts is not a valid state.
@@ -119,6 +127,10 @@ impl State {
         let usage = self.accounting.recent.roles.values();
         let timeline = Some(self.timeline.clone()).filter(|it| *it != Timeline::default());
         let retained = self.retained.iter();
+        let (tables, users) = (
+            self.policy().tables.iter(),
+            self.accounting.recent.users.iter(),
+        );
         std::iter::once(Part::Meta(self.meta.clone()))
             .chain(self.masters.values().cloned().map(Part::Master))
             .chain(self.roles.values().cloned().map(Part::Role))
@@ -156,6 +168,9 @@ impl State {
             .chain(usage.map(|it| Part::RoleUsage(Box::new((**it).clone()))))
             .chain(timeline.map(Part::Timeline))
             .chain(retained.map(|(name, value)| Part::Retained(name.clone(), value.clone())))
+            .chain(tables.map(|(scope, rules)| Part::PolicyTable(scope.clone(), rules.clone())))
+            .chain(self.policy.edits.iter().cloned().map(Part::PolicyEdit))
+            .chain(users.map(|(account, it)| Part::UserUsage(account.clone(), Arc::clone(it))))
     }
 
     /// Rebuilds a state from the output of [`State::to_parts`].
@@ -175,6 +190,8 @@ impl State {
             state.restore(part)?;
         }
         state.timers = state.rebuilt_timers();
+        state.ledger.caps = crate::caps::CapLedger::of(&state);
+        state.accounting.recent.has_users = state.level() >= crate::POLICY_LEVEL;
         Ok(state)
     }
 
@@ -272,6 +289,21 @@ impl State {
                 self.retained.insert(name, value).is_none(),
                 "a retained value",
             ),
+            Part::PolicyTable(scope, rules) => {
+                let tables = &mut Arc::make_mut(&mut self.policy.current).tables;
+                require_unique(
+                    tables.insert(scope, rules).is_none(),
+                    "a table of the policy",
+                )
+            }
+            Part::PolicyEdit(edit) => {
+                self.policy.edits.push_back(edit);
+                Ok(())
+            }
+            Part::UserUsage(account, meter) => {
+                let before = self.accounting.recent.users.insert(account, meter);
+                require_unique(before.is_none(), "a user's usage")
+            }
             Part::RoleEdit(edit) => {
                 // It was within its limits when written, so nothing is evicted.
                 self.edits.put(*edit);

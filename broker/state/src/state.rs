@@ -81,6 +81,7 @@ pub struct State {
     pub(crate) timeline: Timeline,
     /// The retained values of torn-down frameworks, by name.
     pub(crate) retained: CowMap<String, Vec<u8>>,
+    pub(crate) policy: crate::policy::SitePolicy,
 
     // Derived from the above.
     pub(crate) ledger: Ledger,

@@ -45,7 +45,7 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// How many tasks of a claim the quota and the free counted resources permit in this stage.
+    /// How many tasks of a claim the quota, the caps and the free counted resources permit in this stage.
     pub(super) fn permitted_tasks(&self, index: usize, head: usize) -> u32 {
         let shape = self
             .examined
@@ -55,8 +55,9 @@ impl<'a> Fill<'a> {
             self.view
                 .tasks_within_counted(it.entry, &self.scratch.taken)
         });
-        self.quota_tasks(index, head)
-            .map_or(by_counted, |(all, _)| all.min(by_counted))
+        let examined = self.examined.get(head);
+        let tasks = by_counted.min(examined.map_or(0, |it| self.caps.room(it.framework, it.id)));
+        self.quota_tasks(index, head).map_or(tasks, |(all, _)| all.min(tasks))
     }
 
     /// The tasks that the quota permits in all, and on unowned nodes.

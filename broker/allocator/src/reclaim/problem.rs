@@ -28,6 +28,8 @@ pub struct Cluster<'a> {
     /// Indexes of units exempt from fair-share preemption, because they started recently or were
     /// preempted repeatedly.
     pub settling: BTreeSet<usize>,
+    /// Indexes of units that no claim may preempt.
+    pub non_preemptible: BTreeSet<usize>,
     /// How much may be taken for the sake of fairness alone at this moment; `None`: any amount.
     pub pace: Option<Pace>,
     /// Pairs of (claimant, victim) roles that preempted each other in turn. Fair-share preemption

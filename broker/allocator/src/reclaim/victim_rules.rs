@@ -61,6 +61,7 @@ impl Judge<'_> {
             || rule == Cause::R0 && (unit.band >= self.claim.band || self.has_overtaken(index))
             || rule.is_fair() && is_spared()
             || planner.is_exempt(index)
+            || planner.cluster().non_preemptible.contains(&index)
         {
             return false;
         }

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use mete_model::quota::{Band, Charge};
-use mete_model::{ClaimId, FrameworkId, RolePath};
+use mete_model::{ClaimId, FrameworkId, RolePath, Span};
 
 use super::free::Free;
 use super::kinds::{Amounts, add};
@@ -17,16 +17,38 @@ const PRIORITY_POINT_MS: i64 = 10 * 60 * 1000;
 
 /// A claim's urgency within its role; the smallest goes first. All claims age at the same rate, so
 /// their order never changes while they wait.
-pub(crate) fn urgency(claim: &ClaimView) -> (Reverse<Band>, i64) {
-    let bonus = i64::from(claim.priority).saturating_mul(PRIORITY_POINT_MS);
-    let submitted = i64::try_from(claim.submitted).unwrap_or(i64::MAX);
-    (Reverse(claim.terms.band), submitted.saturating_sub(bonus))
+pub(crate) fn urgency(claim: &ClaimView) -> Urgency {
+    let within_band = claim.rank.urgency(claim.submitted, claim.priority);
+    (Reverse(claim.terms.band), within_band)
+}
+
+pub(crate) type Urgency = (Reverse<Band>, (Reverse<i32>, i64, i64));
+
+/// What the site policy and fair share between users say about a claim's place in its role.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueRank {
+    /// Higher first.
+    pub priority: i32,
+    /// Lower first, among equal priorities.
+    pub usage: i64,
+    /// Counts as waiting time before the claim's submission.
+    pub waited: Span,
+}
+
+impl QueueRank {
+    /// The sort key of a claim within its band, given its own priority.
+    #[must_use]
+    pub fn urgency(self, submitted: u64, priority: i32) -> (Reverse<i32>, i64, i64) {
+        let bonus = i64::from(priority).saturating_mul(PRIORITY_POINT_MS);
+        let since = i64::try_from(submitted.saturating_sub(self.waited.0)).unwrap_or(i64::MAX);
+        (Reverse(self.priority), self.usage, since.saturating_sub(bonus))
+    }
 }
 
 /// A claim's sort key in its framework's queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QueueKey {
-    pub(crate) urgency: (Reverse<Band>, i64),
+    pub(crate) urgency: Urgency,
     pub(crate) submitted: u64,
     pub(crate) claim: ClaimId,
 }

@@ -51,6 +51,7 @@ pub(crate) fn claim_view(role: RolePath, shape: Shape, remaining: u32) -> ClaimV
         shape,
         remaining,
         priority: 0,
+        rank: Default::default(),
         submitted: 0,
         lasts: None,
         terms: Terms::default(),

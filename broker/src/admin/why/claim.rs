@@ -220,6 +220,15 @@ fn build_response(
     let Some(details) = details else {
         return response(state.revision(), title, "waiting", Vec::new());
     };
+    if let Some(decided) = &details.record
+        && let Some(excess) = &decided.cap
+    {
+        let (mut first, helps) = super::of_cap(excess);
+        first.since_ms = decided.since.0;
+        let mut answer = response(state.revision(), title, "waiting", vec![first]);
+        answer.helps = helps;
+        return answer;
+    }
     let explanation = details.explanation.as_ref();
     let (code, short) = details.reason();
     let mut first = match &details.record {

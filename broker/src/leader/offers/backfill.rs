@@ -98,7 +98,7 @@ fn end_of_offer<'a>(offer: &'a Offer, state: &State, now: Timestamp) -> End<'a> 
         at: runtime.map_or(NEVER, |runtime| now.after(runtime)),
         started: now,
         band: claim
-            .map(|it| state.terms_of(&it.claim).band)
+            .map(|it| state.terms_of(it.framework, &it.claim).band)
             .unwrap_or_default(),
         role: &offer.role,
         resources: &offer.resources,

@@ -17,6 +17,7 @@ impl Offers {
             || self.cache.is_dirty()
             || self.hold != Hold::None
             || !self.stale.is_empty()
+            || self.jobs.is_behind(state)
             || !self.book.is_empty()
             || self.declines.iter().any(|(_, it)| it.until.is_some())
             || above_limit(state).next().is_some()

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use mete_allocator::{Bound, Short, Waiting};
 use mete_common::metrics::{Histogram, start_timer};
+use mete_model::policy::CapExcess;
 use mete_model::{ClaimId, Code, FrameworkId, Span, Timestamp};
 
 /// Earlier decisions kept, over all claims.
@@ -36,6 +37,8 @@ pub struct Record {
     pub bound: Option<Bound>,
     /// The claim that goes first, for `ORDER`.
     pub behind: Option<(FrameworkId, ClaimId)>,
+    /// The cap that holds it back, for `CAPPED`.
+    pub cap: Option<Box<CapExcess>>,
     /// Since when this reason holds.
     pub since: Timestamp,
     /// When it was last decided.
@@ -71,7 +74,7 @@ impl Reasons {
         };
         if matches!(
             waiting.reason,
-            Code::FrameworkAway | Code::Declined | Code::Infeasible | Code::NoAgents
+            Code::FrameworkAway | Code::Declined | Code::Infeasible | Code::NoAgents | Code::Capped
         ) {
             self.competes_since.remove(&key);
         } else if since == at {
@@ -85,10 +88,34 @@ impl Reasons {
             short: waiting.short,
             bound: waiting.bound,
             behind: waiting.behind,
+            cap: None,
             since,
             decided: at,
         };
         self.now.insert(key, record);
+    }
+
+    /// Records that a cap holds back so many tasks of a claim.
+    pub(super) fn note_capped(
+        &mut self,
+        key: (FrameworkId, ClaimId),
+        (excess, remaining): (&CapExcess, u32),
+        at: Timestamp,
+    ) {
+        let waiting = Waiting {
+            framework: key.0,
+            claim: key.1.clone(),
+            remaining,
+            pass: mete_allocator::Pass::Spill,
+            reason: Code::Capped,
+            short: None,
+            bound: None,
+            behind: None,
+        };
+        self.note(waiting, at);
+        if let Some(record) = self.now.get_mut(&key) {
+            record.cap = Some(Box::new(excess.clone()));
+        }
     }
 
     /// Moves the claim's reason to the history, because it has stopped waiting.

@@ -85,7 +85,7 @@ impl<'a> Rivals<'a> {
 
     fn could_preempt(&mut self, state: &State, placement: &Placement, claim: &Claim) -> bool {
         let role = &claim.role;
-        Some(state.terms_of(claim).band) < self.band
+        Some(state.terms_of(placement.framework, claim).band) < self.band
             || self.owners.iter().any(|owner| *owner != role)
                 && match state.node_owner(placement.agent) {
                     Some(owner) => owner != role,
@@ -135,7 +135,7 @@ impl Offers {
 
     pub(crate) fn lowest_held_band(&self, state: &State) -> Option<Band> {
         with_claims(state, self.held())
-            .map(|(_, claim)| state.terms_of(claim).band)
+            .map(|(it, claim)| state.terms_of(it.framework, claim).band)
             .min()
     }
 

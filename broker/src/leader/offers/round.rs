@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use mete_allocator::{Limits, Placement, Round, Targets, View, Waiting, allocate, unavailable};
+use mete_allocator::{
+    Limits, Placement, Round, Targets, View, Waiting, allocate_under, unavailable,
+};
 use mete_model::quota::Charge;
 use mete_model::{ClaimId, FrameworkId, OfferId, Span};
 use mete_proto::convert::write_offer;
@@ -14,6 +16,7 @@ use prost::Message as _;
 
 use super::balance::above_limit;
 use super::book::OfferSpec;
+use super::caps::Budget;
 use super::rivals::Hold;
 use super::view::ViewSources;
 use super::{Context, Offers, slots};
@@ -69,6 +72,12 @@ impl Offers {
         counters: &mut Counters,
     ) -> RoundEnd {
         self.cache.set_clock(cx.now.at);
+        let full_is_due = self
+            .last_full_round
+            .is_none_or(|last| cx.now.monotonic.since(last) >= self.timing.full_round.0);
+        if full_is_due {
+            self.jobs.sweep(cx.state);
+        }
         self.patch(cx, PatchMode::MarkDirty);
         if self.stopped {
             return RoundEnd::Partial;
@@ -81,9 +90,6 @@ impl Offers {
         self.offer_earmarks(cx);
         self.patch(cx, PatchMode::MarkDirty);
         let has_changes = self.cache.is_dirty();
-        let full_is_due = self
-            .last_full_round
-            .is_none_or(|last| cx.now.monotonic.since(last) >= self.timing.full_round.0);
         if full_is_due
             && (self.reasons.anything_waits()
                 || above_limit(cx.state).next().is_some()
@@ -105,7 +111,10 @@ impl Offers {
             self.last_full_round = Some(cx.now.monotonic);
             counters.full_rounds = counters.full_rounds.saturating_add(1);
         }
-        let mut round = allocate(self.cache.view(), &dirty, LIMITS);
+        let budget = Budget::new(&self.jobs.caps, cx.state);
+        let mut round = allocate_under(self.cache.view(), &dirty, LIMITS, &budget);
+        let refused = budget.into_refused();
+        self.jobs.caps.recheck(refused);
         self.hold_round(&mut round.placements, cx);
         if self.is_holding() {
             self.cache.restore_dirty(dirty.clone());
@@ -129,7 +138,13 @@ impl Offers {
         };
         let view = self.cache.view();
         let free = view.free();
-        for waiting in waiting {
+        let is_open = |it: &Waiting| {
+            self.jobs
+                .caps
+                .held(&(it.framework, it.claim.clone()))
+                .is_none()
+        };
+        for waiting in waiting.into_iter().filter(is_open) {
             let waiting = explain(waiting, (&self.published.targets, view, &free));
             self.reasons.note(waiting, cx.now.at);
         }
@@ -143,7 +158,16 @@ impl Offers {
         self.grants.invalidate_quota();
         self.stale.touched(self.book.take_touched());
         self.stale.declined(self.declines.take_touched());
-        let stale = std::mem::take(&mut self.stale);
+        let mut stale = std::mem::take(&mut self.stale);
+        let reorders = matches!(patching, PatchMode::MarkDirty);
+        for key in self
+            .jobs
+            .update(&mut stale, (cx.state, &self.book), (cx.now.at, reorders))
+        {
+            if let Some(held) = self.jobs.caps.held(&key) {
+                self.reasons.note_capped(key, held, cx.now.at);
+            }
+        }
         self.published.is_stale |= !stale.is_empty();
         if stale.changes_quota(self.cache.view(), cx.state) {
             self.starts.roles_changed = cx.now.at;
@@ -153,6 +177,7 @@ impl Offers {
             state: cx.state,
             book: &self.book,
             declines: &self.declines,
+            jobs: &self.jobs,
             agent_is_unhealthy: &|agent| cx.agents.unhealthy(agent).is_some(),
             agent_is_connected: &|agent| cx.agents.is_connected(agent),
             framework_is_connected: &|framework| cx.frameworks.is_connected(framework),

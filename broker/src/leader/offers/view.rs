@@ -11,13 +11,14 @@ use mete_allocator::{
     RoleView, Site, Tenancy, View, reservation,
 };
 use mete_model::quota::{Band, Charge, TicketId};
-use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, Timestamp};
+use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, RunId, Timestamp};
 use mete_state::{AgentCondition, Change, ClaimRecord, State};
 
 use super::balance::promised;
 use super::book::{OfferBook, Touched};
 use super::declines::{Decline, Declines, Key};
 use super::free::AgentChanges;
+use super::jobs::JobOrder;
 use super::overcommit;
 
 /// The inputs of the view.
@@ -29,6 +30,8 @@ pub struct ViewSources<'a> {
     pub book: &'a OfferBook,
     /// The declines in force.
     pub declines: &'a Declines,
+    /// The ranks and allowances of the jobs' claims.
+    pub jobs: &'a JobOrder,
     /// Agents whose stream is open.
     pub agent_is_connected: &'a dyn Fn(AgentId) -> bool,
     /// Whether the agent reports problems.
@@ -52,12 +55,14 @@ impl std::fmt::Debug for ViewSources<'_> {
 pub struct Stale {
     agents: BTreeSet<AgentId>,
     frameworks: BTreeSet<FrameworkId>,
-    roles: BTreeSet<RolePath>,
-    claims: BTreeSet<(FrameworkId, ClaimId)>,
+    pub(super) roles: BTreeSet<RolePath>,
+    pub(super) claims: BTreeSet<(FrameworkId, ClaimId)>,
+    /// They matter only to caps.
+    pub(super) runs: Vec<(FrameworkId, RunId)>,
     declines: BTreeSet<Key>,
     /// Frameworks that reconnected, changed their settings, or have fewer outstanding offers.
     relieved: BTreeSet<FrameworkId>,
-    tickets: bool,
+    pub(super) tickets: bool,
 }
 
 impl Stale {
@@ -87,9 +92,9 @@ impl Stale {
             Change::Claim(framework, claim) => {
                 self.claims.insert((*framework, claim.clone()));
             }
-            // A run appears in the view through its agent, framework and claim. Masters have no
-            // resources.
-            Change::Run(..) | Change::Master(_) => {}
+            // A run appears in the view through its agent, framework and claim.
+            Change::Run(framework, run) => self.runs.push((*framework, run.clone())),
+            Change::Master(_) => {}
             Change::Ticket(_) => self.tickets = true,
         }
     }
@@ -543,15 +548,29 @@ fn claim_view(sources: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) ->
     let mut sets = sources.state.waiting_sets(record);
     let is_blocked = sources.state.missing_sets(record) > 1
         && sets.any(|set| sources.book.slots_of(framework, &set.claim.id) > 0);
-    let waiting = if is_blocked { 0 } else { waiting };
+    let allowed = sources
+        .jobs
+        .caps
+        .allowance(framework, id)
+        .map_or(waiting, |it| it.tasks);
+    let waiting = if is_blocked { 0 } else { waiting.min(allowed) };
+    let (priority, mut rank) = (
+        priority_of(sources.state, record),
+        sources.jobs.ranks.get(framework, id),
+    );
+    if priority == i32::MAX {
+        (rank.priority, rank.usage) = (i32::MAX, 0);
+    }
+    let terms = sources.state.terms_of(framework, &record.claim);
     Some(ClaimView {
         role: record.claim.role.clone(),
         shape: record.claim.shape.clone(),
         remaining: waiting.saturating_sub(sources.book.slots_of(framework, id)),
-        priority: priority_of(sources.state, record),
+        rank,
+        priority,
         submitted: record.submitted.0,
         lasts: record.claim.expected_runtime,
-        terms: sources.state.terms_of(&record.claim),
+        terms: sources.jobs.terms_for_view((framework, id), terms),
     })
 }
 

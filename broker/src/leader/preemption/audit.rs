@@ -104,7 +104,7 @@ impl Planning<'_> {
         let claimant = Claimant {
             role: booking.role,
             shape: record.claim.shape.clone(),
-            band: state.terms_of(&record.claim).band,
+            band: state.terms_of(record.framework, &record.claim).band,
             count: tasks,
             min: tasks,
             insists: state.insists(&record.claim.role),

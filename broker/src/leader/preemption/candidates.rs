@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
+use mete_allocator::Caps as _;
 use mete_allocator::reclaim::{Pace, Rules};
 use mete_model::quota::{Band, Charge, ReclaimPolicy, RoleQuota};
 use mete_model::{ClaimId, Code, FrameworkId, RolePath, Span, Timestamp};
@@ -17,6 +18,7 @@ use super::fair_share::{self, is_within};
 use super::lapses::RecentLapses;
 use crate::leader::guarantees::Guarantees;
 use crate::leader::offers::Offers;
+use crate::leader::offers::caps::Budget;
 
 /// Identifies claims that the planner cannot tell apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +44,10 @@ impl Class {
         )
             .hash(&mut hasher);
         (terms.min, terms.band, terms.no_reclaim, &terms.constraints).hash(&mut hasher);
+        terms
+            .job()
+            .map(|it| (&it.partition, &it.qos))
+            .hash(&mut hasher);
         Self(hasher.finish())
     }
 }
@@ -154,12 +160,13 @@ impl Preemption {
             let starves = record.submitted.after(quota.starve_after) <= now;
             let is_below = entitlement.is_due || starves && entitlement.is_below;
             let lacks = quota.reclaim == ReclaimPolicy::Fair && is_below && pause.is_none();
-            let band = state.terms_of(claim).band;
+            let band = state.terms_of(record.framework, claim).band;
             if !(entitlement.is_owned || lacks || outranks(band))
                 || pause == Some(Pause::All)
                 || quota.reclaim == ReclaimPolicy::Never
                 || waiting.reason == Code::QuotaLimit && state.level() < QuotaKinds::LEVEL
                 || is_ending(record)
+                || claim.terms.job().is_some_and(|it| it.alternative)
                 || goes_later(offers, record, &entitlement.task)
             {
                 continue;
@@ -203,17 +210,36 @@ impl Preemption {
             .note(lacking.into_iter().collect(), targets, (self.rounds, now));
         candidates.retain(|it| it.is_owned || it.outranks || it.rules != Rules::Guarantee);
         candidates.sort_by_key(|it| {
+            let claim = &it.record.claim;
+            let rank = offers.jobs().ranks.get(it.record.framework, &claim.id);
+            let policy = Reverse((claim.terms.band, rank.priority));
             (
-                Reverse((it.record.claim.terms.band, it.record.claim.priority)),
+                policy,
+                rank.usage,
+                Reverse(claim.priority),
                 it.record.submitted,
             )
         });
+        within_caps(&mut candidates, offers, state);
         if state.level() < SHARING_LEVEL {
             candidates
         } else {
             joined(candidates)
         }
     }
+}
+
+/// Keeps the tasks that fit under the caps together.
+fn within_caps(candidates: &mut Vec<Candidate<'_>>, offers: &Offers, state: &State) {
+    let budget = Budget::new(&offers.jobs().caps, state);
+    candidates.retain_mut(|candidate| {
+        for (record, tasks) in &mut candidate.claims {
+            let key = (record.framework, record.claim.id.clone());
+            *tasks = budget.room_beside(&key, true).min(*tasks);
+            budget.set_placed(key.0, &key.1, *tasks);
+        }
+        candidate.tasks() >= candidate.together.max(1)
+    });
 }
 
 fn victims_by_claim(state: &State) -> BTreeMap<(FrameworkId, &ClaimId), u32> {
@@ -276,6 +302,7 @@ pub(super) fn wants_room(reason: Code) -> bool {
             | Code::Infeasible
             | Code::Declined
             | Code::NoAgents
+            | Code::Capped
             | Code::NotDecided
             | Code::NothingWaits
     )

@@ -121,7 +121,7 @@ impl Planning<'_> {
         let owns = |role| planner.owned_tasks(role, &task, &Charge::default()) >= tasks;
         let has_plan = |domain| {
             let claimant = Claimant {
-                band: state.terms_of(&record.claim).band,
+                band: state.terms_of(record.framework, &record.claim).band,
                 count: tasks,
                 min: tasks,
                 grace: ticket.deadline.since(ticket.opened).0,
@@ -168,10 +168,14 @@ impl Planning<'_> {
             self.open[index],
             &candidate.record.claim,
         );
-        let other = &self.purpose(index)?.record?.claim;
+        let record = self.purpose(index)?.record?;
+        let other = &record.claim;
         let is_in_reach = match reach {
             Some(reach) => reach.excludes(&claim.role, &other.role),
-            None => state.terms_of(other).band < candidate.band && !other.terms.no_reclaim,
+            None => {
+                state.terms_of(record.framework, other).band < candidate.band
+                    && !other.terms.no_reclaim
+            }
         };
         if !is_in_reach || self.has_offered_quota(index) {
             return None;
@@ -218,7 +222,12 @@ impl Planning<'_> {
         for (index, booking) in self.schedule.bookings().iter().enumerate() {
             if let Some(record) = self.purpose(index).and_then(|it| it.record)
                 && record.claim.role == candidate.record.claim.role
-                && self.sources.state.terms_of(&record.claim).band >= candidate.band
+                && self
+                    .sources
+                    .state
+                    .terms_of(record.framework, &record.claim)
+                    .band
+                    >= candidate.band
             {
                 charge.add(&booking.charge());
             }

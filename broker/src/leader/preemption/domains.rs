@@ -57,7 +57,8 @@ pub(super) fn groups(
     (agents, declined): (&[AgentId], &BTreeSet<AgentId>),
     round: u64,
 ) -> Vec<Group> {
-    let constraints = &record.claim.terms.constraints;
+    let terms = state.terms_of(record.framework, &record.claim);
+    let constraints = &terms.constraints;
     let members = members(state, view, record, moved);
     let together = constraints.together.iter().find(|level| level.required);
     let domain_of = |agent: AgentId| together.map_or(Some(""), |it| view.label(agent, &it.label));
@@ -65,7 +66,7 @@ pub(super) fn groups(
     let mut groups: BTreeMap<&str, Group> = BTreeMap::new();
     for (place, &agent) in agents.iter().enumerate() {
         let domain = domain_of(agent).filter(|it| taken.is_empty() || taken.contains(it));
-        let is_admitted = !declined.contains(&agent) && view.admits(&record.claim.terms, agent);
+        let is_admitted = !declined.contains(&agent) && view.admits(&terms, agent);
         let Some(domain) = domain.filter(|_| is_admitted) else {
             continue;
         };

@@ -8,7 +8,7 @@ use mete_allocator::Targets;
 use mete_model::quota::{Cause, Charge};
 use mete_model::{RolePath, Timestamp};
 use mete_state::command::TicketRevision;
-use mete_state::{Command, PlacePlan, Run, SHARING_LEVEL, State, Ticket, TicketPhase};
+use mete_state::{Claimant, Command, PlacePlan, Run, SHARING_LEVEL, State, Ticket, TicketPhase};
 
 use super::planning::is_for_guarantee;
 use crate::leader::guarantees::Guarantees;
@@ -23,6 +23,8 @@ const NO_QUOTA: &str = "its tasks would now exceed a role's limit";
 
 const RESERVED: &str = "its tasks would now use another role's reserve";
 
+const CAPPED: &str = "its tasks would now exceed a cap of the site policy";
+
 /// The commands that shrink such tickets.
 pub(crate) fn excess(state: &State, offers: &Offers) -> Vec<Command> {
     let mut commands = beyond_guarantees(state, &offers.published().targets);
@@ -30,9 +32,36 @@ pub(crate) fn excess(state: &State, offers: &Offers) -> Vec<Command> {
         commands = beyond_limits(state);
     }
     if commands.is_empty() {
-        commands.extend(beyond_reserves(state, offers));
+        commands.extend(beyond_reserves(state, offers).or_else(|| beyond_caps(state, offers)));
     }
     commands
+}
+
+/// Shrinks the newest ticket of a claim that has more slots in tickets than its caps allow.
+fn beyond_caps(state: &State, offers: &Offers) -> Option<Command> {
+    let shrunk = state.open_tickets().filter_map(|ticket| {
+        let Claimant {
+            framework, claim, ..
+        } = ticket.claimant.as_ref()?;
+        let allowance = offers
+            .jobs()
+            .caps
+            .allowance(*framework, claim)
+            .filter(|it| it.excess.is_some())?;
+        let promised: usize = state
+            .tickets_of_claim(*framework, claim)
+            .map(Ticket::slots)
+            .sum();
+        let surplus = promised
+            .checked_sub(allowance.tasks as usize)
+            .filter(|it| *it > 0)?;
+        Some(shrink(
+            ticket,
+            ticket.slots().saturating_sub(surplus),
+            CAPPED,
+        ))
+    });
+    shrunk.last()
 }
 
 pub(super) fn shrink(ticket: &Ticket, keep: usize, reason: &str) -> Command {
@@ -189,7 +218,7 @@ fn outranks_victims(state: &State, ticket: &Ticket, guarantees: &mut Guarantees<
     let Some(record) = claimant.and_then(|it| state.claim(it.framework, &it.claim)) else {
         return false;
     };
-    let terms = state.terms_of(&record.claim);
+    let terms = state.terms_of(record.framework, &record.claim);
     let mut victims = ticket
         .live()
         .filter_map(|(_, it)| state.run(it.framework, &it.run));

@@ -1,4 +1,4 @@
-//! Tells the planner which runs and roles are exempt from fair-share preemption.
+//! Tells the planner which runs and roles are exempt from preemption, or from fair share alone.
 
 use mete_allocator::reclaim::Cluster;
 use mete_model::{Span, Timestamp};
@@ -28,6 +28,9 @@ pub(super) fn restrict_fair_share(
             || starts.was_reserved(run)
         {
             cluster.settling.insert(index);
+        }
+        if !state.is_preemptible(&run.role, &run.terms) {
+            cluster.non_preemptible.insert(index);
         }
         let since = now.after(LAUNCH_DELAY).since(run.launched);
         cluster

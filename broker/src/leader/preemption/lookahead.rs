@@ -100,7 +100,7 @@ impl<'a> Snapshot<'a> {
                     role,
                     agent,
                     resources: Cow::Owned(task),
-                    band: state.terms_of(claim).band,
+                    band: state.terms_of(it.framework, claim).band,
                     gang,
                     states_cost: true,
                     host: node.owner,

@@ -421,7 +421,12 @@ impl<'a> Planning<'a> {
                 .any(|it| self.rules.get(it) == Some(&rule))
         };
         let suits_band = |unit: &usize| {
-            self.snapshot.runs[*unit].terms.band < self.sources.state.terms_of(&record.claim).band
+            self.snapshot.runs[*unit].terms.band
+                < self
+                    .sources
+                    .state
+                    .terms_of(record.framework, &record.claim)
+                    .band
                 && (self.rules.get(unit) != Some(&Cause::R1)
                     || self.schedule.bookings_of(*unit).min() != Some(index))
         };

@@ -204,7 +204,11 @@ impl Planning<'_> {
         else {
             return true;
         };
-        claimant.band = self.sources.state.terms_of(&record.claim).band;
+        claimant.band = self
+            .sources
+            .state
+            .terms_of(record.framework, &record.claim)
+            .band;
         claimant.count = 1;
         for (other, booking) in self.schedule.bookings().iter().enumerate() {
             if booking.role == claimant.role && self.cause(other).is_some_and(is_for_guarantee) {

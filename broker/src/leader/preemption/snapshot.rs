@@ -274,7 +274,10 @@ fn movable_shape<'a>(state: &'a State, run: &Run) -> Option<&'a Shape> {
     let is_soft = (constraints.spread.as_ref())
         .is_some_and(|it| it.most == 0 && it.label == mete_model::constraints::NODE);
     let is_free = quota_of(state, run)?.movable && constraints.len() == usize::from(is_soft);
-    let claim = run.claim.as_ref().filter(|_| is_free)?;
+    let claim = run
+        .claim
+        .as_ref()
+        .filter(|_| is_free && state.is_preemptible(&run.role, &run.terms))?;
     Some(&state.claim(run.framework, claim)?.claim.shape)
 }
 

@@ -413,6 +413,7 @@ pub(super) fn audits(world: &World) -> (String, String) {
             state,
             book: leader.book(),
             declines: leader.declines(),
+            jobs: leader.job_order(),
             agent_is_unhealthy: &|agent| leader.agent_unhealthy(agent).is_some(),
             agent_is_connected: &|agent| leader.agent_is_connected(agent),
             framework_is_connected: &|framework| leader.framework_is_connected(framework),

@@ -39,6 +39,7 @@ pub(super) struct World {
     pub(super) clock_offset: u64,
     /// The failover timeout of new subscriptions.
     pub(super) failover_timeout: Span,
+    principal: String,
     /// The labels of new agents.
     pub(super) labels: BTreeMap<String, String>,
     last_stream: u64,
@@ -152,6 +153,7 @@ impl World {
             milliseconds: 0,
             clock_offset: 0,
             failover_timeout: Span::days(7),
+            principal: "local".to_owned(),
             labels: BTreeMap::new(),
             last_stream: 0,
             restarts: 0,
@@ -421,6 +423,19 @@ impl World {
         self.try_subscribe(name, roles, 0).unwrap()
     }
 
+    /// A person's own framework in a secure cluster.
+    pub(super) fn personal_framework(
+        &mut self,
+        name: &str,
+        user: &str,
+        roles: &[&str],
+    ) -> Framework {
+        self.principal = format!("user:{user}");
+        let framework = self.framework(name, roles);
+        self.principal = "local".to_owned();
+        framework
+    }
+
     pub(super) fn try_subscribe(
         &mut self,
         name: &str,
@@ -442,7 +457,7 @@ impl World {
             stream: StreamId(self.next_stream()),
             outbox: Outbox::new(FrameworkQueue::new(OUTBOX_BYTES)),
             request: SubscribeRequest {
-                principal: "local".to_owned(),
+                principal: self.principal.clone(),
                 name: name.to_owned(),
                 incarnation,
                 resume_revision: 0,

@@ -72,6 +72,9 @@ impl State {
             self.accounting.recent = RecentUsage::default();
             return;
         };
+        if !self.accounting.recent.has_users && self.level() >= crate::POLICY_LEVEL {
+            self.begin_user_usage(now);
+        }
         let recent = &mut self.accounting.recent;
         recent.set_half_life(half_life, now);
         if recent.decay.is_none() && !self.ledger.all().is_zero() {

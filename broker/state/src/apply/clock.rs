@@ -162,6 +162,9 @@ fn step(state: &mut State, ctx: &mut ApplyContext, now: Timestamp, shift: Shift<
         shift_date(&mut edit.at);
         state.edits.put(edit);
     }
+    for edit in &mut state.policy.edits {
+        shift_date(&mut std::sync::Arc::make_mut(edit).at);
+    }
     if let Some(window) = &mut state.accounting.window {
         window.backup.iter_mut().for_each(shift);
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use mete_model::quota::Band;
-use mete_model::{Claim, ClaimId, Code, FrameworkId, RolePath, Terms};
+use mete_model::{Claim, ClaimId, Code, FrameworkId, RolePath};
 
 use super::roles::QUOTA_LEVEL;
 use super::validate::Faults;
@@ -56,7 +56,7 @@ pub(crate) fn update<'a>(
             faults.add(format!("{field}.terms.band"), fault);
         }
     }
-    let is_new = |claim: &Claim| !claim.terms.are_usual() || !claim.shape.counted.is_empty();
+    let is_new = |it: &Claim| !it.terms.with_job(None).are_usual() || !it.shape.counted.is_empty();
     if state.level() < QUOTA_LEVEL && upsert.iter().any(is_new) {
         return Err(Rejection::new(
             Code::Unsupported,
@@ -77,7 +77,7 @@ pub(crate) fn update<'a>(
     }
     let puts: Vec<Claim> = upsert
         .iter()
-        .map(normalize)
+        .map(|claim| normalize(state, claim))
         .filter(|claim| {
             let current = state.claim(framework, &claim.id);
             current.is_none_or(|current| current.claim != *claim)
@@ -103,18 +103,6 @@ pub(crate) fn update<'a>(
 }
 
 impl State {
-    /// A claim's effective terms, with its band capped at the role's `max_band`.
-    #[must_use]
-    pub fn terms_of(&self, claim: &Claim) -> Terms {
-        let highest = self.highest_band(&claim.role);
-        if claim.terms.band <= highest {
-            return claim.terms.clone();
-        }
-        let mut terms = claim.terms.extended().clone();
-        terms.band = highest;
-        Terms::new(terms)
-    }
-
     pub(crate) fn highest_band(&self, role: &RolePath) -> Band {
         let role = self.role(role);
         role.map_or_else(Band::default, |role| role.quota.max_band)
@@ -166,8 +154,11 @@ fn limit(
 }
 
 /// Sorts the device requests by class, so that equivalent claims compare equal.
-fn normalize(claim: &Claim) -> Claim {
+fn normalize(state: &State, claim: &Claim) -> Claim {
     let mut claim = claim.clone();
+    if state.level() < crate::POLICY_LEVEL {
+        claim.terms = claim.terms.with_job(None);
+    }
     claim.shape.devices.sort();
     claim
 }

@@ -12,12 +12,13 @@ use mete_model::quota::Charge;
 use mete_model::resources::Shortage;
 use mete_model::{
     AgentId, ClaimId, Code, Counters, Counts, ExtendedSpec, FrameworkId, GrantId, Resources, RunId,
-    TaskDetails, Terms,
+    TaskDetails,
 };
 
 use super::role_tree::{self, Limit};
 use super::validate::{Faults, bytes_of};
-use super::{ApplyContext, Plan, calls, gangs, preview_of, replace, tickets};
+use super::{ApplyContext, Plan, calls, gangs, policy, preview_of, replace, tickets};
+use crate::caps::LaunchCaps;
 use crate::command::{AgentCondition, Caller, Launch, LaunchTask, LaunchTogether};
 use crate::cow_map::CowMap;
 use crate::effect::{Change, Effect, LaunchVerdict, Verdict};
@@ -134,6 +135,7 @@ pub(super) fn check_growth(
         return validator.take_adopted(more);
     }
     validator.within_limits(more)?;
+    policy::admit_growth(state, run, &Charge::of(more))?;
     validator.take(more)
 }
 
@@ -222,6 +224,7 @@ struct Validator<'a> {
     counted: Counts,
     sums: Sums,
     limits: Vec<Limit<'a>>,
+    caps: LaunchCaps,
 }
 
 /// The sums of all grants in the cluster, which must not overflow.
@@ -249,6 +252,7 @@ impl<'a> Validator<'a> {
                 disk: all.get(&Kind::Disk),
             },
             limits: role_tree::limits_of(state, &launch.role),
+            caps: LaunchCaps::default(),
         }
     }
 
@@ -287,6 +291,11 @@ impl<'a> Validator<'a> {
             Err(_) if is_adopted => Charge::of(&task.resources),
             Err(verdict) => return verdict,
         };
+        let admitted = match policy::admit(self.state, (self.launch, task), &self.caps) {
+            Ok(admitted) => admitted,
+            Err(_) if is_adopted => None,
+            Err(verdict) => return verdict,
+        };
         if let Some(short) = self.counted.shortage(&task.resources.counted) {
             return refused(
                 Code::NotEnough,
@@ -302,6 +311,9 @@ impl<'a> Validator<'a> {
             return verdict;
         }
         self.counted.subtract(&task.resources.counted);
+        if let Some((caps, charge)) = admitted {
+            self.caps.add(self.state, caps, charge);
+        }
         for limit in &mut self.limits {
             limit.take(&charge);
         }
@@ -581,6 +593,7 @@ fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &Launc
     let holdings = state.ledger.holdings(launch.agent);
     resources.counters =
         holdings.map_or(Counters::NONE, |held| held.counters_of(&resources.devices));
+    let terms = policy::terms_of(state, launch, task);
     let run = Run {
         framework,
         id: task.run.clone(),
@@ -589,8 +602,8 @@ fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &Launc
         claim: task.claim.clone(),
         grant,
         resources,
-        terms: terms_of(state, framework, task.claim.as_ref()),
-        spec: Arc::clone(&task.spec),
+        spec: policy::spec_of(state, (framework, &launch.role, &terms), &task.spec),
+        terms,
         environment: Texts::from(&task.environment),
         labels: Texts::from(&task.labels),
         phase: mete_model::TaskPhase::Staging,
@@ -632,13 +645,6 @@ fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &Launc
         replace::replaced(state, ctx, framework, old, &task.run);
     }
     grant
-}
-
-fn terms_of(state: &State, framework: FrameworkId, claim: Option<&ClaimId>) -> Terms {
-    let record = claim.and_then(|id| state.claim(framework, id));
-    record
-        .map(|record| state.terms_of(&record.claim))
-        .unwrap_or_default()
 }
 
 impl State {

@@ -26,6 +26,7 @@ pub(crate) mod launch;
 pub(crate) mod masters;
 mod owned_nodes;
 mod percent;
+mod policy;
 pub(crate) mod replace;
 pub(crate) mod resize;
 mod retained;

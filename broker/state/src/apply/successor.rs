@@ -40,6 +40,7 @@ pub(super) fn pass_on(state: &State, ticket: &mut Ticket) {
                 .sum()
         };
         Some(role) == ticket.role.as_ref()
+            && !terms.job().is_some_and(|it| it.alternative)
             && record.remaining() as usize > promised()
             && !(terms.constraints.mind_others() || terms.no_reclaim || terms.sets.is_some())
             && (!terms.is_gang() || state.start_together(record) as usize == ticket.slots())
@@ -53,7 +54,7 @@ pub(super) fn pass_on(state: &State, ticket: &mut Ticket) {
     });
     let next = queue
         .into_iter()
-        .find_map(|it| Some((it.claim.id.clone(), slots_for(state, ticket, &it.claim)?)));
+        .find_map(|it| Some((it.claim.id.clone(), slots_for(state, ticket, it)?)));
     if let Some((claim, slots)) = next {
         ticket.claimant = Some(Claimant { framework, claim });
         for (old, new) in ticket
@@ -69,7 +70,11 @@ pub(super) fn pass_on(state: &State, ticket: &mut Ticket) {
 
 /// One task of a claim in each of the ticket's slots. It must need all their devices, or the victims
 /// could be out of proportion.
-fn slots_for(state: &State, ticket: &Ticket, claim: &Claim) -> Option<Vec<Resources>> {
+fn slots_for(state: &State, ticket: &Ticket, record: &ClaimRecord) -> Option<Vec<Resources>> {
+    let (claim, terms) = (
+        &record.claim,
+        state.terms_of(record.framework, &record.claim),
+    );
     let slots = ticket
         .places
         .iter()
@@ -82,7 +87,7 @@ fn slots_for(state: &State, ticket: &Ticket, claim: &Claim) -> Option<Vec<Resour
         more.subtract(&Charge::of(slot));
         let suits = more.is_zero()
             && task.devices == slot.devices
-            && admits(state, &claim.terms.constraints, agent);
+            && admits(state, &terms.constraints, agent);
         suits.then_some(task)
     });
     tasks.collect()

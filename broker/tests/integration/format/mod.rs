@@ -10,6 +10,7 @@ mod clock;
 mod details;
 mod directory;
 mod extras;
+mod policy;
 mod sharing;
 
 use std::collections::BTreeMap;
@@ -967,10 +968,16 @@ fn corpus_decodes_unchanged() {
         add("snapshot", "extras", &bytes, &dump_parts(&bytes));
         let bytes = written(&details::records());
         add("snapshot", "details", &bytes, &dump_parts(&bytes));
-        for (name, stamped) in sharing::samples().into_iter().chain(clock::samples()) {
+        for (name, stamped) in sharing::samples()
+            .into_iter()
+            .chain(clock::samples())
+            .chain(policy::samples())
+        {
             let bytes = encode_command(&stamped);
             add("log", name, &bytes, &dump_commands(&bytes));
         }
+        let bytes = written(&policy::records());
+        add("snapshot", "policy", &bytes, &dump_parts(&bytes));
         let bytes = written(&clock::records());
         add("snapshot", "clock", &bytes, &dump_parts(&bytes));
         let bytes = written(&sharing::records());

@@ -150,6 +150,7 @@ pub(crate) fn change(bytes: &[u8; 8]) -> Change {
                 shape: shape(bytes),
                 remaining: u32::from(bytes[7] / 8 % 6),
                 priority: i32::from(bytes[2] / 4 % 3),
+                rank: Default::default(),
                 submitted: u64::from(bytes[2] / 16),
                 lasts: None,
                 terms: mete_model::Terms::default(),

@@ -263,6 +263,7 @@ fn contest(claims: &[(u8, u8, u8, u8)], weights: [u8; 3], frameworks: u8) -> Vie
             },
             remaining: u32::from(*count),
             priority: i32::from(memory / 4 % 2),
+            rank: Default::default(),
             submitted: u64::from(at),
             lasts: None,
             terms: mete_model::Terms::default(),

@@ -1,0 +1,177 @@
+//! Keeps the users' ranks and the caps' allowances in step with the state and the offers.
+
+use std::collections::BTreeSet;
+
+use mete_allocator::ClaimView;
+use mete_model::policy::CapExcess;
+use mete_model::{Claim, ClaimId, FrameworkId, Span, Terms, Timestamp};
+use mete_state::State;
+
+use super::book::OfferBook;
+use super::caps::{Budget, CappedClaims, Request};
+use super::users::UserRanks;
+use super::view::Stale;
+
+type ClaimKey = (FrameworkId, ClaimId);
+
+/// What the site policy and fair share between users add to the allocator's view.
+#[derive(Debug, Default)]
+pub struct JobOrder {
+    pub(crate) ranks: UserRanks,
+    pub(crate) caps: CappedClaims,
+    /// The policy's revision when all claims were last read; `None` if they must be read again.
+    revision: Option<u64>,
+    /// The owned nodes at the last sweep. Work that cannot be preempted avoids them.
+    owners: Vec<(mete_model::AgentId, mete_model::RolePath)>,
+}
+
+impl JobOrder {
+    /// Whether an update would change anything, although no object is stale.
+    pub(super) fn is_behind(&self, state: &State) -> bool {
+        self.caps.is_behind() || self.revision != Some(state.policy_revision())
+    }
+
+    /// Has every claim read again.
+    pub(super) fn reset(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Before a full round: has all claims checked whose caps have changed.
+    pub(super) fn sweep(&mut self, state: &State) {
+        self.caps.sweep();
+        let owners = || {
+            state
+                .owned_nodes()
+                .map(|(agent, role)| (agent, role.clone()))
+        };
+        if !state.policy().is_empty() && !owners().eq(self.owners.iter().cloned()) {
+            self.owners = owners().collect();
+            self.revision = None;
+        }
+    }
+
+    /// Adds to `stale` the claims whose rank or allowance changes. Returns those whose waiting reason
+    /// may have changed. Usage is read only if `reorders` is set.
+    pub(super) fn update(
+        &mut self,
+        stale: &mut Stale,
+        (state, book): (&State, &OfferBook),
+        (now, reorders): (Timestamp, bool),
+    ) -> Vec<ClaimKey> {
+        if self.revision.replace(state.policy_revision()) != Some(state.policy_revision()) {
+            let claims = state.frameworks().flat_map(|it| state.claims(it.id));
+            stale
+                .claims
+                .extend(claims.map(|it| (it.framework, it.claim.id.clone())));
+        }
+        if !self.caps.is_empty() {
+            self.note_usage(stale, state);
+        }
+        let effective = |key: &ClaimKey| {
+            let record = state.claim(key.0, &key.1).filter(|it| it.remaining() > 0)?;
+            Some((record, state.terms_of(key.0, &record.claim)))
+        };
+        for key in &stale.claims {
+            let claim = effective(key);
+            let claim = claim.as_ref().map(|(record, terms)| (&record.claim, terms));
+            self.ranks.set(key, claim, state, now);
+        }
+        if reorders && !stale.is_empty() {
+            self.ranks.refresh(state, now);
+        }
+        stale.claims.extend(self.ranks.take_changed());
+        if state.policy().is_empty() && self.caps.is_empty() {
+            return Vec::new();
+        }
+        let records = stale
+            .claims
+            .iter()
+            .filter_map(|it| state.claim(it.0, &it.1));
+        let sets = records.flat_map(|it| state.waiting_sets(it));
+        let sets: BTreeSet<ClaimKey> = sets.map(|it| (it.framework, it.claim.id.clone())).collect();
+        stale.claims.extend(sets);
+        for key in &stale.claims {
+            let (claim, rank) = (effective(key), self.ranks.get(key.0, &key.1));
+            let claim = claim.as_ref().map(|(record, terms)| (*record, terms, rank));
+            self.caps.set(key, claim, (state, book));
+        }
+        let changed = self.caps.check(state);
+        let visible = changed.iter().filter(|(_, is_visible)| *is_visible);
+        stale.claims.extend(visible.map(|(key, _)| key.clone()));
+        changed.into_iter().map(|(key, _)| key).collect()
+    }
+
+    /// Notes the caps whose use the stale runs, tickets and roles have changed.
+    fn note_usage(&mut self, stale: &mut Stale, state: &State) {
+        for (framework, id) in &stale.runs {
+            let run = state.run(*framework, id);
+            let Some(run) = run.or_else(|| state.past_run(*framework, id)) else {
+                continue;
+            };
+            for (cap, _) in state.caps_of(&run.role, &run.terms) {
+                if run.phase.is_terminal() {
+                    self.caps.released(&cap, 1);
+                } else {
+                    self.caps.mark_changed(&cap);
+                }
+            }
+        }
+        if stale.tickets {
+            let claimants = state.open_tickets().filter_map(|it| it.claimant.as_ref());
+            stale
+                .claims
+                .extend(claimants.map(|it| (it.framework, it.claim.clone())));
+            stale.claims.extend(self.caps.with_tickets().cloned());
+        }
+        if !stale.roles.is_empty() || !stale.agents().is_empty() {
+            self.caps.guarantees_changed();
+        }
+    }
+
+    /// A new claim as the allocator would see it, and the cap that would hold back its other tasks.
+    pub(crate) fn forecast(
+        &self,
+        state: &State,
+        (framework, claim): (FrameworkId, &Claim),
+        submitted: Timestamp,
+    ) -> (ClaimView, Option<CapExcess>) {
+        let terms = state.terms_of(framework, claim);
+        let request = Request::of(state, framework, (claim, &terms));
+        let allowance =
+            request.map(|it| Budget::new(&self.caps, state).allowance(&it, 0, claim.count));
+        let view = ClaimView {
+            role: claim.role.clone(),
+            shape: claim.shape.clone(),
+            remaining: allowance.as_ref().map_or(claim.count, |it| it.tasks),
+            rank: self.ranks.forecast(state, (claim, &terms), submitted),
+            priority: claim.priority,
+            submitted: submitted.0,
+            lasts: claim.expected_runtime,
+            terms: terms.with_job(None),
+        };
+        let mut excess = allowance.and_then(|it| it.excess);
+        if let Some(excess) = &mut excess {
+            // The tasks that start count before the one that waits.
+            let starting = excess.wanted.saturating_mul(view.remaining.into());
+            excess.used = excess.used.saturating_add(starting);
+        }
+        (view, excess)
+    }
+
+    /// A claim's effective terms as the allocator needs them. Its job is left out, so that equal
+    /// claims of different users share their search results.
+    pub(super) fn terms_for_view(&self, key: (FrameworkId, &ClaimId), terms: Terms) -> Terms {
+        let is_alternative = terms.job().is_some_and(|it| it.alternative);
+        let allowance = self.caps.allowance(key.0, key.1);
+        let devices = allowance.map_or(&[][..], |it| &it.devices);
+        if !is_alternative && devices.is_empty() {
+            return terms.with_job(None);
+        }
+        let mut base = terms.extended().base.clone();
+        base.constraints.devices.extend_from_slice(devices);
+        if is_alternative {
+            base.reserve_after = Some(Span::days(36_500));
+        }
+        base.into()
+    }
+}

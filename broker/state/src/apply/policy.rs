@@ -1,0 +1,178 @@
+//! Replaces the site policy, and applies it to launches.
+
+use std::sync::Arc;
+
+use mete_model::policy::{Cap, Limits, Policy};
+use mete_model::quota::Charge;
+use mete_model::{Code, ExtendedSpec, FrameworkId, RolePath, Terms};
+
+use super::launch::refused;
+use super::validate::Faults;
+use super::{ApplyContext, Plan, masters, preview_of};
+use crate::POLICY_LEVEL;
+use crate::caps::{CapCharge, CapLedger, LaunchCaps};
+use crate::command::{Launch, LaunchTask};
+use crate::effect::{LaunchVerdict, Verdict};
+use crate::limits::{POLICY_CHANGES, POLICY_EDITS};
+use crate::policy::PolicyEdit;
+use crate::rejection::Rejection;
+use crate::state::{Preview, State};
+
+#[derive(Debug)]
+pub(crate) struct SetPolicy<'a> {
+    policy: &'a Arc<Policy>,
+    actor: &'a str,
+    changes: bool,
+}
+
+/// A repeated call finds its policy in place, and passes whatever revision it expected.
+pub(crate) fn set<'a>(
+    state: &State,
+    policy: &'a Arc<Policy>,
+    expected_revision: Option<u64>,
+    actor: &'a str,
+) -> Result<SetPolicy<'a>, Rejection> {
+    masters::require_level(state, POLICY_LEVEL, "a site policy")?;
+    let mut faults = Faults::default();
+    faults.short_text("actor", actor);
+    for (field, fault) in policy.validate() {
+        faults.add(field, fault);
+    }
+    faults.result()?;
+    let (changes, revision) = (policy != state.policy(), state.policy_revision());
+    if changes && expected_revision.is_some_and(|it| it != revision) {
+        let detail =
+            format!("the policy has changed meanwhile, in revision {revision}; plan again");
+        return Err(Rejection::new(Code::Conflict, detail));
+    }
+    Ok(SetPolicy {
+        policy,
+        actor,
+        changes,
+    })
+}
+
+impl Plan for SetPolicy<'_> {
+    fn preview(&self) -> Preview {
+        preview_of(self.changes, &Verdict::Done)
+    }
+
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
+        if !self.changes {
+            return Verdict::Done;
+        }
+        let mut changes = state.policy().changes_to(self.policy);
+        let omitted = changes.len().saturating_sub(POLICY_CHANGES);
+        changes.truncate(POLICY_CHANGES);
+        if state.policy.edits.len() >= POLICY_EDITS {
+            state.policy.edits.pop_front();
+        }
+        state.policy.edits.push_back(Arc::new(PolicyEdit {
+            revision: ctx.revision,
+            at: ctx.at,
+            actor: self.actor.to_owned(),
+            changes,
+            omitted: u32::try_from(omitted).unwrap_or(u32::MAX),
+        }));
+        state.policy.current = Arc::clone(self.policy);
+        state.ledger.caps = CapLedger::of(state);
+        Verdict::Done
+    }
+}
+
+/// The effective terms of a task. One without a claim has those of its framework.
+pub(super) fn terms_of(state: &State, launch: &Launch, task: &LaunchTask) -> Terms {
+    let framework = launch.caller.framework;
+    match task
+        .claim
+        .as_ref()
+        .and_then(|id| state.claim(framework, id))
+    {
+        Some(record) => state.terms_of(framework, &record.claim),
+        None => state.terms_under_policy(framework, &launch.role, &Terms::default()),
+    }
+}
+
+/// The task's spec, with the policy's time limit if a person's framework states none.
+pub(super) fn spec_of(
+    state: &State,
+    (framework, role, terms): (FrameworkId, &RolePath, &Terms),
+    spec: &Arc<ExtendedSpec>,
+) -> Arc<ExtendedSpec> {
+    let mut spec = Arc::clone(spec);
+    if spec.time_limit.is_none()
+        && state.person_of(framework).is_some()
+        && let Some(limit) = state.rules_of(role, terms).default_time()
+    {
+        Arc::make_mut(&mut spec).time_limit = Some(limit);
+    }
+    spec
+}
+
+/// A task that the policy admits, and its caps.
+pub(super) type Admitted = (Vec<(Cap, Limits)>, CapCharge);
+
+/// Checks a task against the policy; `None` if there is none.
+pub(super) fn admit(
+    state: &State,
+    (launch, task): (&Launch, &LaunchTask),
+    earlier: &LaunchCaps,
+) -> Result<Option<Admitted>, LaunchVerdict> {
+    let is_overhead = || {
+        mete_model::legacy::task::is_node_overhead(&task.spec, |it| task.labels.contains_key(it))
+    };
+    if state.policy().is_empty() {
+        return Ok(None);
+    }
+    let (framework, terms) = (launch.caller.framework, terms_of(state, launch, task));
+    let resources = Charge::of(&task.resources);
+    if let Some((_, agent)) = state.person_of(framework).zip(state.agent(launch.agent)) {
+        let record = task
+            .claim
+            .as_ref()
+            .and_then(|id| state.claim(framework, id));
+        let tasks = record.map_or(1, |it| {
+            it.remaining()
+                .saturating_add(state.members(framework, &it.claim.id))
+        });
+        state
+            .check_personal_launch(
+                (&launch.role, &terms),
+                (agent, &resources, tasks),
+                task.spec.time_limit,
+            )
+            .map_err(|violation| refused(Code::Policy, violation.detail))?;
+    } else if is_overhead() {
+        return Ok(None);
+    }
+    let is_pod = task.spec.details.pod.name.is_some();
+    let charge = CapCharge::new((framework, task.claim.as_ref()), &terms, &resources, is_pod);
+    let caps = state.caps_of(&launch.role, &terms);
+    // Released frameworks know how to wait after this code.
+    earlier
+        .check(state, &caps, &charge)
+        .map_err(|excess| refused(Code::QuotaLimit, excess.to_string()))?;
+    Ok(Some((caps, charge)))
+}
+
+/// Checks that a run may grow by `more`.
+pub(super) fn admit_growth(
+    state: &State,
+    run: &crate::record::Run,
+    more: &Charge,
+) -> Result<(), LaunchVerdict> {
+    if state.policy().is_empty() || run.is_overhead() {
+        return Ok(());
+    }
+    if state.person_of(run.framework).is_some() {
+        let mut all = Charge::of(&run.resources);
+        all.add(more);
+        state
+            .check_personal_task((&run.role, &run.terms), (&all, 1))
+            .map_err(|violation| refused(Code::Policy, violation.detail))?;
+    }
+    let charge = CapCharge::new((run.framework, None), &Terms::default(), more, false);
+    LaunchCaps::default()
+        .check(state, &state.caps_of(&run.role, &run.terms), &charge)
+        .map_err(|excess| refused(Code::QuotaLimit, excess.to_string()))
+}
