@@ -4,6 +4,7 @@
 
 pub mod commands;
 pub mod getopt;
+pub mod import;
 mod inputs;
 pub(crate) mod job_option;
 pub mod mpi;

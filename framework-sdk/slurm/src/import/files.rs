@@ -1,0 +1,127 @@
+//! Reads text files as lines, and finds the files that an `Include` names.
+
+use std::io::Read;
+use std::path::{Component, Path, PathBuf};
+
+use super::Error;
+
+const MAX_FILE_BYTES: u64 = 64 << 20;
+
+/// A file's text with Unix line ends. Comments and descriptions may be in any encoding.
+pub(super) fn read(path: &Path) -> Result<String, Error> {
+    let unreadable =
+        |fault: &str| Error::Unreadable(format!("cannot read {}: {fault}", path.display()));
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)
+        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
+        .map_err(|error| unreadable(&error.to_string()))?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(unreadable("it is larger than 64MiB"));
+    }
+    if bytes.contains(&0) {
+        return Err(unreadable("it is binary or UTF-16; save it as UTF-8"));
+    }
+    let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+/// A line with its continuations.
+#[derive(Debug, Default)]
+pub(super) struct Line {
+    pub(super) text: String,
+    /// The offset in `text` and the number of each physical line.
+    starts: Vec<(usize, usize)>,
+}
+
+impl Line {
+    /// The number of the physical line in which a tail of the text begins.
+    pub(super) fn number_of(&self, tail: &str) -> usize {
+        let offset = self.text.len() - tail.len();
+        let start = self.starts.iter().rfind(|it| it.0 <= offset);
+        start.map_or(1, |it| it.1)
+    }
+}
+
+/// The lines that are not blank. One that ends in a backslash after `uncomment` continues.
+pub(super) fn lines(text: &str, uncomment: fn(&str) -> String) -> Vec<Line> {
+    let (mut lines, mut line) = (Vec::new(), Line::default());
+    for (physical, number) in text.lines().chain([""]).zip(1..) {
+        let physical = uncomment(physical);
+        let physical = physical.trim_end();
+        let continued = physical.strip_suffix('\\');
+        line.starts.push((line.text.len(), number));
+        line.text += continued.unwrap_or(physical);
+        if continued.is_none() {
+            lines.push(std::mem::take(&mut line));
+        }
+    }
+    lines.retain(|it| !it.text.trim().is_empty());
+    lines
+}
+
+/// The files of an `Include`, which is relative to one of `directories`. If an absolute path does
+/// not exist, the configuration was probably copied, so its tails are tried there too.
+pub(super) fn included(pattern: &Path, directories: [&Path; 2]) -> Vec<PathBuf> {
+    let parts: Vec<Component<'_>> = pattern.components().collect();
+    let tails = if pattern.is_absolute() {
+        parts.len()
+    } else {
+        1
+    };
+    let tails = (0..tails).map(|at| parts[at..].iter().collect::<PathBuf>());
+    let candidates = tails.flat_map(|tail| directories.map(|it| it.join(&tail)));
+    // A bare pattern such as `*.conf` would match other files than were meant.
+    let is_specific = |path: &PathBuf| {
+        !is_pattern(&pattern.to_string_lossy())
+            || pattern.is_relative()
+            || path.parent().and_then(Path::file_name) == pattern.parent().and_then(Path::file_name)
+    };
+    let mut matches = candidates.filter(is_specific).map(|it| glob(&it));
+    matches.find(|it| !it.is_empty()).unwrap_or_default()
+}
+
+pub(super) fn is_pattern(text: &str) -> bool {
+    text.contains(['*', '?', '['])
+}
+
+/// The existing paths that match, in order.
+fn glob(pattern: &Path) -> Vec<PathBuf> {
+    if pattern.exists() {
+        return vec![pattern.to_owned()];
+    }
+    let (Some(parent), Some(name)) = (pattern.parent(), pattern.file_name()) else {
+        return vec![PathBuf::new()];
+    };
+    let name: Vec<char> = name.to_string_lossy().chars().collect();
+    let mut paths = Vec::new();
+    for directory in glob(parent) {
+        let entries = std::fs::read_dir(Path::new(".").join(&directory));
+        for entry in entries.into_iter().flatten().flatten() {
+            let found: Vec<char> = entry.file_name().to_string_lossy().chars().collect();
+            let is_hidden = found.first() == Some(&'.') && name.first() != Some(&'.');
+            if !is_hidden && matches(&name, &found) {
+                paths.push(directory.join(entry.file_name()));
+            }
+        }
+    }
+    paths.sort();
+    paths
+}
+
+fn matches(pattern: &[char], name: &[char]) -> bool {
+    match (pattern, name) {
+        (['*', rest @ ..], _) => (0..=name.len()).any(|at| matches(rest, &name[at..])),
+        (['[', rest @ ..], [letter, tail @ ..]) => {
+            rest.iter().position(|it| *it == ']').is_some_and(|end| {
+                let set = &rest[..end];
+                let in_range = |it: &[char]| it[1] == '-' && (it[0]..=it[2]).contains(letter);
+                let is_member = set.contains(letter) || set.windows(3).any(in_range);
+                is_member != set.starts_with(&['!']) && matches(&rest[end + 1..], tail)
+            })
+        }
+        ([wanted, rest @ ..], [letter, tail @ ..]) => {
+            (*wanted == '?' || wanted == letter) && matches(rest, tail)
+        }
+        _ => pattern.is_empty() && name.is_empty(),
+    }
+}
