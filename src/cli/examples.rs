@@ -117,6 +117,20 @@ mete quota apply -f roles.toml
 mete quota export > roles.toml
 mete quota history ml --limit 10
 mete quota rm ml/lab
+mete policy show
+mete policy show partition gpu
+mete policy show user u1 --role ml
+mete policy shares
+mete policy shares --all --role ml
+mete policy queue
+mete policy queue --all -o wide
+mete policy plan -f policy.toml
+mete policy plan -f policy.toml --check
+mete policy apply -f policy.toml
+mete policy export > policy.toml
+mete policy history --limit 5
+mete policy import --slurm-conf /etc/slurm/slurm.conf > policy.toml
+mete policy import --slurm-conf slurm.conf --accounts accounts.dump --qos qos.txt
 mete usage report --since 7d --by user
 mete usage report --since 2026-03-01 --until 2026-04-01 --role ml -o csv
 mete usage retention 730d
@@ -138,6 +152,7 @@ mete bench launches --agents 1000 --tasks 20000
 mete bench allocator --agents 50000 --roles 1000 --frameworks 1000
 mete bench batch --tasks 100000 --agents 100
 mete bench sessions --tasks 60
+mete bench policy --users 1000 --pairs 3
 mete bench reclaim --agents 1000 --gang 64
 mete bench commit --clients 64
 mete bench failover --rounds 5

@@ -48,6 +48,7 @@ pub mod framework_test;
 pub mod help;
 pub mod node;
 pub mod offer;
+pub mod policy;
 pub mod quota;
 pub mod replay;
 #[cfg(test)]
@@ -198,6 +199,9 @@ pub enum Command {
     /// Manage roles and their guarantees, limits and weights
     #[command(subcommand)]
     Quota(quota::Command),
+    /// Manage the site policy: partitions, QOS, caps and fair share between users
+    #[command(subcommand)]
+    Policy(policy::Command),
     /// Report CPU, memory and GPU hours by user and role
     #[command(subcommand)]
     Usage(accounting::Command),
@@ -413,6 +417,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
             quota::scenario::simulate(&file, &globals.style()).map(done)
         }
         Command::Quota(command) => quota::run(&client()?, command).await.map(done),
+        Command::Policy(command) => Box::pin(policy::run(globals, command)).await.map(done),
         Command::Usage(command) => Box::pin(accounting::run(&client()?, command))
             .await
             .map(done),
@@ -623,6 +628,7 @@ mod tests {
         ticket:list,show,cancel \
         task:list,show,kill,logs,exec,attach,port-forward,cp \
         quota:tree,show,set,plan,apply,export,history,rm,simulate \
+        policy:show,shares,queue,plan,apply,export,history,import \
         admin:raft,member,snapshot,upgrade,debug \
         bench:launches,allocator,commit,failover,node,replay,snapshot \
         context:list,use,set,show,rm config:default,show,validate completion man help version";

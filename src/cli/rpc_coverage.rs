@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 55] = [
+const REACHED: [(&str, &str); 60] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     (
         "AccountingService.SetUsageRetention",
@@ -73,6 +73,14 @@ const REACHED: [(&str, &str); 55] = [
     ("AdminService.DrainNode", "mete node drain n1 --deadline 5m"),
     ("AdminService.CordonNode", "mete kube start --mode kubelet"),
     ("AdminService.CancelTicket", "mete ticket cancel t-17"),
+    ("PolicyService.GetPolicy", "mete policy export"),
+    (
+        "PolicyService.SetPolicy",
+        "mete policy apply -f policy.toml",
+    ),
+    ("PolicyService.GetPolicyHistory", "mete policy history"),
+    ("PolicyService.GetShares", "mete policy shares --all"),
+    ("PolicyService.GetQueueOrder", "mete policy queue"),
     ("ExplainService.Explain", "mete why job train-41 --nodes"),
     ("ExplainService.Preview", "mete submit --dry-run -- true"),
     ("ExplainService.CheckClaim", "mete submit --gang 2 -- true"),

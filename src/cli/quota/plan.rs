@@ -20,13 +20,13 @@ use mete_cli::output::{View, view};
 use mete_model::Code;
 use mete_model::quota::ReclaimPolicy;
 use mete_proto::admin::v1::{
-    ApplyPlanRequest, Filter, Kind, PlanRolesRequest, PlannedReclaim, PlannedTasks, Role, RoleEdit,
-    RoleNumbers, RoleOutlook, RolePlan,
+    ApplyPlanRequest, ApplyPlanResponse, Filter, Kind, PlanRolesRequest, PlannedReclaim,
+    PlannedTasks, Role, RoleEdit, RoleNumbers, RoleOutlook, RolePlan,
 };
 use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1 as types;
 
-use super::change::RoleFlags;
+use super::change::{Change, RoleFlags};
 use super::views::{RoleEditView, RoleNumbersView};
 use super::{edits, warnings};
 
@@ -69,21 +69,22 @@ pub struct QuotaPlan {
 pub(super) async fn plan(client: &Client, args: QuotaPlan) -> Outcome {
     let request = request::build(client, args).await?;
     let check = client.style.check;
-    let plan = request_plan(client, request).await.map_err(|error| {
-        let is_impossible = check && (error.is(Code::Invalid) || error.is(Code::InUse));
-        let exit = if is_impossible {
-            exit::INFEASIBLE
-        } else {
-            error.exit
-        };
-        error.exit(exit)
-    })?;
+    let plan = request_plan(client, request).await;
+    let plan = plan.map_err(|error| with_check_exit(client, error))?;
     print(client, &plan).await?;
     if !check || plan.edits.is_empty() {
         return Ok(());
     }
     let message = format!("{} would change", count(plan.edits.len(), "role"));
     Err(CliError::new(Code::CheckFailed, message).exit(exit::CHANGES))
+}
+
+/// With `--check`, gives an impossible change its own exit code.
+pub(crate) fn with_check_exit(client: &Client, error: CliError) -> CliError {
+    if client.style.check && (error.is(Code::Invalid) || error.is(Code::InUse)) {
+        return error.exit(exit::INFEASIBLE);
+    }
+    error
 }
 
 async fn request_plan(client: &Client, request: PlanRolesRequest) -> Outcome<RolePlan> {
@@ -96,14 +97,29 @@ async fn request_plan(client: &Client, request: PlanRolesRequest) -> Outcome<Rol
 /// # Errors
 /// The file is invalid; as [`apply`].
 pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
-    let (roles, root) = super::change::request(super::scenario::roles(file)?, client).await?;
+    let plan = plan_change(client, super::scenario::roles(file)?).await?;
+    apply(client, &plan.id, &plan.reclaims).await
+}
+
+/// Has the leader plan a change.
+pub(crate) async fn plan_change(client: &Client, change: Change) -> Outcome<RolePlan> {
+    let (roles, root) = super::change::request(change, client).await?;
     let request = PlanRolesRequest {
         roles,
         root,
         ..PlanRolesRequest::default()
     };
-    let plan = request_plan(client, request).await?;
-    apply(client, &plan.id, &plan.reclaims).await
+    request_plan(client, request).await
+}
+
+/// Applies a plan without asking or printing.
+pub(crate) async fn apply_plan(client: &Client, plan: &str) -> Outcome<ApplyPlanResponse> {
+    let request = ApplyPlanRequest {
+        plan: plan.to_owned(),
+        dry_run: client.globals.dry_run,
+    };
+    let call = |channel| async { admin(channel).apply_plan(request.clone()).await };
+    client.cluster.call(call).await
 }
 
 /// Applies a plan, and lists the preemptions in `unseen`, which the user has not been shown yet.
@@ -113,12 +129,7 @@ pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
 /// `CONFLICT` if the plan is out of date; any other refusal by the leader.
 pub(super) async fn apply(client: &Client, plan: &str, unseen: &[PlannedReclaim]) -> Outcome {
     confirm_protected(client, &[format!("plan {plan} will be applied")])?;
-    let request = ApplyPlanRequest {
-        plan: plan.to_owned(),
-        dry_run: client.globals.dry_run,
-    };
-    let call = |channel| async { admin(channel).apply_plan(request.clone()).await };
-    let response = match client.cluster.call(call).await {
+    let response = match apply_plan(client, plan).await {
         Err(error) if error.is(Code::Conflict) => return Err(replan(client, plan, error).await),
         response => response?,
     };
@@ -130,7 +141,8 @@ pub(super) async fn apply(client: &Client, plan: &str, unseen: &[PlannedReclaim]
     }
     text += &section("changes", edit_lines(&response.edits));
     text += &section("reclaims", reclaims(unseen));
-    QuotaAppliedView::new(&request, &response.edits).print(&client.style, response.revision, &text)
+    let view = QuotaAppliedView::new(plan, &response.edits, client.globals.dry_run);
+    view.print(&client.style, response.revision, &text)
 }
 
 /// Prints a fresh plan for the same changes, and adds its apply command to the error.
@@ -150,17 +162,23 @@ async fn replan(client: &Client, stale: &str, error: CliError) -> CliError {
 }
 
 async fn print(client: &Client, plan: &RolePlan) -> Outcome {
+    let text = text(plan, &effects(client, plan).await?);
+    QuotaPlanView::new(plan).print(&client.style, plan.revision, &text)
+}
+
+/// A plan's changes and forecast as text. Prints the warnings about it.
+pub(crate) async fn effects(client: &Client, plan: &RolePlan) -> Outcome<String> {
     let (_, objects) = client.cluster.list(Kind::Role, Filter::default()).await?;
     let current: Vec<Role> = objects.into_iter().filter_map(role_of).collect();
     warnings::print(warnings::of_named_nodes(client, &plan.edits).await);
-    QuotaPlanView::new(plan).print(&client.style, plan.revision, &text(plan, &current))
+    Ok(forecast(plan, &current))
 }
 
 view! {
-    struct QuotaAppliedView(request: &ApplyPlanRequest, edits: &[RoleEdit]) as "QuotaApplied" {
-        name: String = request.plan.clone(),
+    struct QuotaAppliedView(plan: &str, edits: &[RoleEdit], dry_run: bool) as "QuotaApplied" {
+        name: String = plan.to_owned(),
         edits: Vec<RoleEditView> = edits.iter().map(RoleEditView::new).collect(),
-        dry_run: bool,
+        dry_run: bool = dry_run,
     }
     struct QuotaPlanView(plan: &RolePlan) as "QuotaPlan" {
         name: String = plan.id.clone(),
@@ -208,15 +226,22 @@ view! {
 }
 
 /// Formats a plan as text.
-fn text(plan: &RolePlan, current: &[Role]) -> String {
-    let mut text = format!(
+fn text(plan: &RolePlan, forecast: &str) -> String {
+    let text = format!(
         "plan {} of revision {} (a forecast; actual results may differ)\n",
         plan.id, plan.revision
     );
     if plan.edits.is_empty() {
         return text + "no changes\n";
     }
-    text += &section("changes", edit_lines(&plan.edits));
+    let command = format!("mete quota apply --plan {}", plan.id);
+    format!(
+        "{text}{forecast}next        {command}   refused if it would preempt more than planned\n"
+    )
+}
+
+fn forecast(plan: &RolePlan, current: &[Role]) -> String {
+    let mut text = section("changes", edit_lines(&plan.edits));
     text += &section("reclaims", reclaims(&plan.reclaims));
     text += &section("starts", plan.starts.iter().map(starts).collect());
     text += &section("then waits", plan.waits.iter().map(waits).collect());
@@ -231,8 +256,7 @@ fn text(plan: &RolePlan, current: &[Role]) -> String {
     if plan.partial {
         text += "the simulation did not settle: only the first effects are shown\n";
     }
-    let command = format!("mete quota apply --plan {}", plan.id);
-    text + &format!("next        {command}   refused if it would preempt more than planned\n")
+    text
 }
 
 /// A section: its lines, with the name in front of the first.

@@ -48,12 +48,13 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (QUERY | WATCH | CHECK, &["why", "node fit", "agent show"]),
     (QUERY | WATCH | ROWS, &[
         "events", "offer list", "offer history", "ticket list", "quota history",
-        "admin raft status", "admin member list", "usage report",
+        "admin raft status", "admin member list", "usage report", "policy history", "policy queue",
     ]),
     (QUERY | WATCH, &[
         "top", "node topo", "offer show", "ticket show", "quota export", "batch stats",
+        "policy show", "policy shares", "policy export",
     ]),
-    (QUERY | CHECK, &["quota plan"]),
+    (QUERY | CHECK, &["quota plan", "policy plan"]),
     (QUERY | PROGRESS, &["logs", "batch logs", "task logs"]),
     (QUERY | PROGRESS | ROWS, &["batch wait", "admin upgrade wait"]),
     (QUERY | ROWS, &["config show", "access list", "access members", "token list"]),
@@ -69,7 +70,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
         "batch cancel", "batch requeue", "batch session stop", "node rm", "framework rm",
         "task kill", "quota apply", "quota rm", "admin member rm", "access rm", "usage retention",
         "access rotate-ca", "admin member add",
-        "admin clock sync",
+        "admin clock sync", "policy apply",
     ]),
     (CHANGE | PROGRESS, &["run", "submit", "batch run", "batch submit", "node drain"]),
     (CLIENT | OUTPUT | PROGRESS | LOCAL, &["admin snapshot save"]),
@@ -83,7 +84,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (OUTPUT | ROWS | READ_ONLY, &["context list", "quota simulate", "help"]),
     (OUTPUT | READ_ONLY, &[
         "batch convert", "admin snapshot inspect", "context show", "config validate", "version",
-        "replay",
+        "replay", "policy import",
     ]),
     (CLIENT | OUTPUT | ROWS, &["kube check"]),
     (MASTER | CONTEXT | OUTPUT, &["kube manifests"]),

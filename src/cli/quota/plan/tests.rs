@@ -86,7 +86,7 @@ fn preemptions_are_summed_per_job() {
         reclaims_total: 2,
         ..RolePlan::default()
     };
-    let text = text(&plan, &[]);
+    let text = text(&plan, &forecast(&plan, &[]));
     let line = "batch/bert-7  2 tasks of ml/nlp, 8 cpu   grace 30s   for batch/train-41";
     assert!(text.contains(line), "{text}");
     assert!(text.contains("mete quota apply --plan p-3-1"), "{text}");
@@ -95,7 +95,7 @@ fn preemptions_are_summed_per_job() {
 
 #[test]
 fn empty_plan_prints_no_changes() {
-    let text = text(&RolePlan::default(), &[]);
+    let text = text(&RolePlan::default(), "");
     assert!(text.contains("no changes"), "{text}");
     assert!(!text.contains("apply"), "{text}");
 }
@@ -124,7 +124,7 @@ fn warns_of_fair_share() {
     };
     let line = "ml/lab  uses 4 cpu, above its target of 1 cpu, while web waits";
     assert_eq!(above_target(&plan, &[]), [line]);
-    let shown = text(&plan, &[]);
+    let shown = text(&plan, &forecast(&plan, &[]));
     assert!(
         shown.contains(line) && !shown.contains("no task"),
         "{shown}"
@@ -142,5 +142,5 @@ fn warns_of_fair_share() {
     let quota = plan.edits[0].after.insert(types::RoleQuota::default());
     quota.set_reclaim(types::ReclaimPolicy::Guarantee);
     assert!(above_target(&plan, &unchanged).is_empty());
-    assert!(text(&plan, &[]).contains("no task would be preempted"));
+    assert!(text(&plan, &forecast(&plan, &[])).contains("no task would be preempted"));
 }

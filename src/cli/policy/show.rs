@@ -1,0 +1,331 @@
+//! `mete policy show`: the policy's tables, and what they mean for a user's jobs.
+
+use clap::{Args, ValueEnum};
+use mete_cli::client::completions;
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::own_user;
+use mete_cli::output::view::{Ordered, non_empty};
+use mete_cli::output::{Table, View, display, view};
+use mete_client::policy::{fetch, render, render_value};
+use mete_client::security::local;
+use mete_client::security::rights::is_within;
+use mete_common::suggest::did_you_mean;
+use mete_model::policy::{
+    DefaultMemory, JobRules, Key, Limits, Policy, Rules, Scope, ScopeKind, Submission, Value,
+};
+use mete_model::{Code, RolePath, Span};
+use serde_json::json;
+
+use super::batch_roles;
+
+/// A longer list of nodes is cut in the table of partitions.
+const MAX_NODES_WIDTH: usize = 40;
+
+/// `policy show`.
+#[derive(Clone, Debug, Args)]
+pub struct PolicyShow {
+    /// What to show in full
+    #[arg(value_name = "KIND", requires = "name")]
+    pub kind: Option<Subject>,
+    /// Its name
+    #[arg(value_name = "NAME")]
+    pub name: Option<String>,
+    /// Show what applies to jobs in this role instead of the default one
+    #[arg(long, value_name = "ROLE", add = completions::roles())]
+    pub role: Option<String>,
+}
+
+/// What `policy show` can describe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[allow(missing_docs, reason = "doc comments would lengthen the help")]
+pub enum Subject {
+    Partition,
+    Qos,
+    Role,
+    User,
+}
+
+view! {
+    /// The tables, and the outcome for a job of `user` that states nothing but the subject.
+    struct PolicyView(job: &Job<'_>, name: &str, tables: Vec<PolicyTableView>) as "Policy"
+    where rules = job.rules();
+    {
+        name: String = name.to_owned(),
+        user: String = job.user.to_owned(),
+        role: String = job.role.to_string(),
+        partition: Option<String> = non_empty(rules.partition),
+        qos: Option<String> = non_empty(rules.qos),
+        refusal: Option<String> = job.refusal(),
+        default_time_ms: Option<u64> = rules.default_time().map(|it| it.0),
+        max_time_ms: Option<u64> = rules.max_time().map(|it| it.0),
+        band: Option<&'static str> = rules.band(None).map(|it| it.as_str()),
+        preemptible: bool = rules.is_preemptible(),
+        priority: i32 = rules.priority(),
+        tables: Vec<PolicyTableView> = tables,
+    }
+    struct PolicyTableView(scope: &Scope, rules: &Rules, refusal: Option<String>) {
+        name: String = scope.to_string(),
+        rules: Ordered<serde_json::Value> = rules.0.iter().map(|it| rule_json(*it.0, it.1)).collect(),
+        refusal: Option<String> = refusal,
+    }
+}
+
+/// A rule in the units of the API, which its name states.
+fn rule_json(key: Key, value: &Value) -> (String, serde_json::Value) {
+    let (unit, value) = match value {
+        Value::Flag(it) => ("", json!(it)),
+        Value::Number(it) => ("", json!(it)),
+        Value::Weight(it) => ("_milli", json!(it)),
+        Value::Time(it) => ("_ms", json!(it.0)),
+        Value::Bytes(it) => ("_bytes", json!(it.0)),
+        Value::Band(it) => ("", json!(it.as_str())),
+        Value::Name(it) => ("", json!(it)),
+        Value::Names(it) => ("", json!(it)),
+        Value::Limits(it) => ("", it.iter().map(|it| (it.0.to_string(), *it.1)).collect()),
+    };
+    (format!("{}{unit}", key.name()), value)
+}
+
+/// The person whose jobs are described.
+struct Viewer {
+    user: String,
+    groups: Vec<String>,
+    /// The role that was asked for.
+    role: Option<RolePath>,
+    /// The role of jobs for which the policy names none.
+    fallback: RolePath,
+}
+
+/// A job that states at most its partition or QOS.
+pub(crate) struct Job<'a> {
+    policy: &'a Policy,
+    user: &'a str,
+    groups: &'a [String],
+    role: RolePath,
+    partition: &'a str,
+    qos: &'a str,
+}
+
+impl Viewer {
+    async fn new(client: &Client, args: &PolicyShow) -> Outcome<Self> {
+        let named = |kind| args.name.clone().filter(|_| args.kind == Some(kind));
+        let path = |role: &str| RolePath::new(role).map_err(|it| CliError::flag("ROLE", it));
+        let role = named(Subject::Role).or_else(|| args.role.clone());
+        let user = match named(Subject::User) {
+            Some(user) => user,
+            None => own_user(client).await?,
+        };
+        let account = uzers::get_user_by_name(&user).and_then(|it| local::account(it.uid()).ok());
+        let served = batch_roles(&client.cluster).await.unwrap_or_default();
+        let first = served.partitions.first().and_then(|it| path(&it.role).ok());
+        Ok(Self {
+            user,
+            groups: account.unwrap_or_default().groups,
+            role: role.as_deref().map(path).transpose()?,
+            fallback: first.map_or_else(|| path("batch"), Ok)?,
+        })
+    }
+
+    /// The viewer's job in the partition or QOS of a table, or else in the default ones.
+    fn job<'a>(&'a self, policy: &'a Policy, scope: &'a Scope) -> Job<'a> {
+        let named = |kind| {
+            if scope.kind == kind {
+                scope.name.as_str()
+            } else {
+                ""
+            }
+        };
+        let role = |partition| {
+            let role = self.role.clone();
+            let role = role.or_else(|| policy.default_role(&self.user, partition));
+            role.unwrap_or_else(|| self.fallback.clone())
+        };
+        let mut job = Job {
+            policy,
+            user: &self.user,
+            groups: &self.groups,
+            role: role(named(ScopeKind::Partition)),
+            partition: named(ScopeKind::Partition),
+            qos: named(ScopeKind::Qos),
+        };
+        // The default partition may have its own default role.
+        let partition = job.rules().partition.to_owned();
+        job.role = role(&partition);
+        job
+    }
+}
+
+impl Job<'_> {
+    fn rules(&self) -> JobRules<'_> {
+        self.policy.rules_with_defaults(Submission {
+            user: self.user,
+            role: &self.role,
+            partition: self.partition,
+            qos: self.qos,
+        })
+    }
+
+    fn refusal(&self) -> Option<String> {
+        Some(self.rules().check_access(self.groups).err()?.detail)
+    }
+
+    fn matches(&self, rules: &JobRules<'_>, scope: &Scope) -> bool {
+        match scope.kind {
+            ScopeKind::Cluster => true,
+            ScopeKind::Partition => scope.name == rules.partition,
+            ScopeKind::Qos => scope.name == rules.qos,
+            ScopeKind::Role => is_within(self.role.as_str(), &scope.name),
+            ScopeKind::User => scope.name == self.user,
+            ScopeKind::RoleUser => scope.name == self.role.as_str() && scope.user == self.user,
+        }
+    }
+
+    /// What the matching tables amount to.
+    fn sheet(&self) -> String {
+        let rules = self.rules();
+        let memory = |has_gpus| match rules.default_memory(has_gpus) {
+            Some(DefaultMemory::PerNode(it)) if !has_gpus => format!("{it} per node"),
+            Some(DefaultMemory::PerCpu(it)) if !has_gpus => format!("{it} per CPU"),
+            Some(DefaultMemory::PerGpu(it)) => format!("{it} per GPU"),
+            Some(_) | None => String::new(),
+        };
+        let access = self.refusal().map(|it| format!("refused: {it}"));
+        let mut lines = vec![
+            ("user", self.user.to_owned()),
+            ("role", self.role.to_string()),
+            ("partition", rules.partition.to_owned()),
+            ("qos", rules.qos.to_owned()),
+            ("access", access.unwrap_or_else(|| "allowed".to_owned())),
+            ("default time", time(rules.default_time())),
+            ("max time", time(rules.max_time())),
+            ("default memory", memory(false)),
+            ("default memory", memory(true)),
+            (
+                "band",
+                rules.band(None).map_or("", |it| it.as_str()).to_owned(),
+            ),
+            ("preemptible", yes_no(rules.is_preemptible())),
+            ("priority", rules.priority().to_string()),
+        ];
+        let caps = rules.caps().into_iter().filter(|it| !it.1.is_empty());
+        lines.extend(caps.map(|(cap, limits)| {
+            let (table, key) = (cap.scope, cap.key.name());
+            ("cap", format!("{} ({table}.{key})", amounts(Some(&limits))))
+        }));
+        display::sheet(&lines)
+    }
+}
+
+fn time(span: Option<Span>) -> String {
+    let text = span.map(|it| render_value(Key::MaxTime, &Value::Time(it)));
+    text.unwrap_or_default().replace('"', "")
+}
+
+fn yes_no(is: bool) -> String {
+    if is { "yes" } else { "no" }.to_owned()
+}
+
+fn amounts(limits: Option<&Limits>) -> String {
+    let amounts = limits.into_iter().flatten().map(|it| it.0.amount(*it.1));
+    amounts.collect::<Vec<_>>().join(", ")
+}
+
+fn nodes(rules: &Rules) -> String {
+    let keys = [Key::Nodes, Key::NodeLabels].into_iter();
+    let parts = keys.filter_map(|key| Some(render_value(key, rules.0.get(&key)?)));
+    let parts = parts.map(|it| it.replace("[\"", "").replace("\"]", "").replace('"', ""));
+    let text = parts.collect::<Vec<_>>().join(" with ");
+    match rules.names(Key::Nodes) {
+        Some(names) if text.len() > MAX_NODES_WIDTH => display::count(names.len(), "node"),
+        _ if text.is_empty() => "all".to_owned(),
+        Some(_) | None => text,
+    }
+}
+
+/// The table of all partitions or all QOS, with a blank line after it.
+fn overview(client: &Client, policy: &Policy, viewer: &Viewer, kind: ScopeKind) -> Outcome<String> {
+    let rows: Vec<(&Scope, &Rules)> = policy.of_kind(kind).collect();
+    if rows.is_empty() {
+        return Ok(String::new());
+    }
+    let cluster = Scope::CLUSTER;
+    let default = viewer.job(policy, &cluster);
+    let name = |(scope, _): &(&Scope, &Rules)| {
+        let is_default = default.matches(&default.rules(), scope);
+        format!("{}{}", scope.name, if is_default { "*" } else { "" })
+    };
+    let table = if kind == ScopeKind::Partition {
+        let table = Table::plain(&rows).column("PARTITION", name);
+        table.column("NODES", |it| nodes(it.1))
+    } else {
+        Table::plain(&rows).column("QOS", name)
+    };
+    let table = table
+        .column("ALLOWED", |it| {
+            yes_no(viewer.job(policy, it.0).refusal().is_none())
+        })
+        .column("MAX-TIME", |it| time(it.1.time(Key::MaxTime)))
+        .column("MAX-JOB", |it| amounts(it.1.limits(Key::MaxJob)))
+        .column("CAP-PER-USER", |it| amounts(it.1.limits(Key::CapPerUser)))
+        .column("PRIORITY", |it| it.1.number(Key::Priority).unwrap_or(0));
+    Ok(table.finish(None).text(&client.style.as_table())? + "\n")
+}
+
+/// The table that the arguments name; the cluster's if they name none.
+fn subject(policy: &Policy, args: &PolicyShow) -> Outcome<Scope> {
+    let (Some(kind), Some(name)) = (args.kind, &args.name) else {
+        return Ok(Scope::CLUSTER);
+    };
+    let scope = match kind {
+        Subject::Partition => Scope::new(ScopeKind::Partition, name),
+        Subject::Qos => Scope::new(ScopeKind::Qos, name),
+        // Roles and users have rules even without a table of their own.
+        Subject::Role => return Ok(Scope::new(ScopeKind::Role, name)),
+        Subject::User => return Ok(Scope::new(ScopeKind::User, name)),
+    };
+    if policy.tables.contains_key(&scope) {
+        return Ok(scope);
+    }
+    let known: Vec<&str> = policy.of_kind(scope.kind).map(|it| &*it.0.name).collect();
+    let message = format!("no {}{}", scope.describe(), did_you_mean(name, &known));
+    Err(CliError::new(Code::NotFound, message)
+        .next("mete policy show", "list the partitions and QOS"))
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// `NOT_FOUND`; a read fails.
+pub(super) async fn show(client: &Client, args: PolicyShow) -> Outcome {
+    let (revision, policy) = fetch(&client.cluster).await?;
+    let subject = subject(&policy, &args)?;
+    let viewer = Box::pin(Viewer::new(client, &args)).await?;
+    let job = viewer.job(&policy, &subject);
+    let (rules, is_overview) = (job.rules(), args.kind.is_none());
+    let is_choice = |it: &Scope| matches!(it.kind, ScopeKind::Partition | ScopeKind::Qos);
+    let mut shown = policy.clone();
+    shown.tables.retain(|it, _| {
+        let is_member = match args.kind {
+            Some(Subject::Role) => it.kind == ScopeKind::RoleUser && it.name == subject.name,
+            Some(Subject::User) => it.kind == ScopeKind::RoleUser && it.user == subject.name,
+            Some(Subject::Partition | Subject::Qos) => false,
+            None => is_choice(it),
+        };
+        is_member || job.matches(&rules, it)
+    });
+    let text = if policy.is_empty() {
+        "the cluster has no policy".to_owned()
+    } else if is_overview {
+        let partitions = overview(client, &policy, &viewer, ScopeKind::Partition)?;
+        partitions + &overview(client, &policy, &viewer, ScopeKind::Qos)? + &job.sheet()
+    } else {
+        format!("{}\n{}", job.sheet(), render(&shown))
+    };
+    let tables = shown.tables.iter().map(|(scope, rules)| {
+        let refusal = is_choice(scope).then(|| viewer.job(&policy, scope).refusal());
+        PolicyTableView::new(scope, rules, refusal.flatten())
+    });
+    let name = args.name.as_deref().unwrap_or("policy");
+    PolicyView::new(&job, name, tables.collect()).print(&client.style, revision, &text)
+}
