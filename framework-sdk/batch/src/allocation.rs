@@ -5,6 +5,7 @@
 //! node with the same shape, and is scheduled like any other array. For the others, [`layout`] plans
 //! each attempt.
 
+pub(crate) mod bounds;
 pub(crate) mod inventory;
 pub(crate) mod layout;
 pub(crate) mod request;
@@ -16,8 +17,9 @@ use mete_proto::batch::v1::{AllocatedNode, JobSpec};
 use mete_proto::convert::{write_run, write_shape};
 use mete_proto::types::v1::Shape;
 use mete_sdk::RunId;
+use mete_sdk::model::policy::JobRules;
 
-use self::inventory::Inventory;
+use self::inventory::Node;
 use self::layout::{Basis, Layout};
 use self::request::Request;
 use crate::job::{Job, run_id};
@@ -41,33 +43,14 @@ pub(crate) struct Totals {
     pub gpu_milli: u64,
 }
 
-/// Refuses to exclude an unknown node, which is probably a typo.
-async fn check_excluded(inventory: &Inventory, spec: &JobSpec) -> Result<(), Refused> {
-    let is_valid = |nodes: &[self::inventory::Node]| {
-        let tests = spec.constraints.iter().flat_map(|it| &it.nodes);
-        tests
-            .filter_map(|it| it.strip_prefix("node!="))
-            .flat_map(|it| it.split('|'))
-            .all(|name| nodes.iter().any(|node| node.name == name))
-    };
-    if inventory.recent().is_some_and(|it| is_valid(&it)) {
-        return Ok(());
-    }
-    let nodes = inventory.refresh().await?;
-    if nodes.is_empty() || is_valid(&nodes) {
-        return Ok(());
-    }
-    Err(Refused::field(FIELD, "Invalid node name specified"))
-}
-
 /// Whether the job uses a feature that an allocation cannot have.
 pub(crate) fn is_excluded_by(spec: &JobSpec) -> bool {
     let has_executors = spec.session.is_some() || !spec.in_session.is_empty() || spec.reuse > 0;
     spec.gang || has_executors || spec.containers.is_some()
 }
 
-/// Checks a new job's request against the nodes, and fills in its shape.
-pub(crate) async fn admit(inventory: &Inventory, spec: &mut JobSpec) -> Result<(), Refused> {
+/// Checks a new job's request. Excluding an unknown node is refused, because it is probably a typo.
+pub(crate) fn check_request(spec: &JobSpec, nodes: &[Node]) -> Result<(), Refused> {
     let Some(request) = Request::of(spec)? else {
         return Ok(());
     };
@@ -75,33 +58,65 @@ pub(crate) async fn admit(inventory: &Inventory, spec: &mut JobSpec) -> Result<(
         let detail = "a Slurm allocation cannot be combined with a gang, executors or containers";
         return Err(Refused::field(FIELD, detail));
     }
-    if !request.given.wait_for_nodes {
-        check_excluded(inventory, spec).await?;
+    let tests = spec.constraints.iter().flat_map(|it| &it.nodes);
+    let excluded = tests
+        .filter_map(|it| it.strip_prefix("node!="))
+        .flat_map(|it| it.split('|'));
+    let mut named = excluded.chain(request.given.required_nodes.iter().map(String::as_str));
+    if request.expects(nodes) && !named.all(|name| nodes.iter().any(|node| node.name == name)) {
+        return Err(Refused::field(FIELD, "Invalid node name specified"));
     }
-    let mut layout = (inventory.recent()).and_then(|it| Layout::plan(&request, &it, Basis::All));
-    if layout.is_none() {
-        let nodes = inventory.refresh().await?;
-        layout = Layout::plan(&request, &nodes, Basis::All);
-        // A cluster without nodes is still starting.
-        if layout.is_none() && !request.given.wait_for_nodes && !nodes.is_empty() {
-            let is_known = |name: &String| nodes.iter().any(|node| node.name == *name);
-            let detail = if request.given.required_nodes.iter().all(is_known) {
-                "Requested node configuration is not available"
-            } else {
-                "Invalid node name specified"
-            };
-            return Err(Refused::field(FIELD, detail));
+    Ok(())
+}
+
+/// A Slurm job's layout on all nodes of a partition; `None` if it may wait for further nodes.
+pub(crate) fn fit(
+    spec: &JobSpec,
+    rules: &JobRules<'_>,
+    nodes: &[Node],
+) -> Result<Option<Layout>, Refused> {
+    let Some(mut request) = Request::of(spec)? else {
+        return Ok(None);
+    };
+    request.restrict(rules);
+    match request.plan(Some(rules), nodes, Basis::All) {
+        Ok(layout) => Ok(Some(layout)),
+        Err(Some(violation)) => Err(violation.into()),
+        Err(None) if request.expects(nodes) => {
+            bounds::check_partition(&request, rules, nodes)?;
+            Err(Refused::field(
+                FIELD,
+                "Requested node configuration is not available",
+            ))
         }
+        Err(None) => Ok(None),
     }
-    let first = layout.as_ref().and_then(|it| it.groups.first());
-    let shape = first.map_or_else(|| request.nominal_shape(), |group| group.shape.clone());
-    let fits_one_node =
-        layout.is_some_and(|it| it.node_count() == 1) && !request.prefers_more_nodes();
-    if let Some(given) = &mut spec.slurm
-        && (fits_one_node || request.max_nodes == 1)
-    {
+}
+
+/// Fills in a Slurm job's shape from its layout in each of its partitions. The layout is fixed if
+/// it is one node in all of them, unless any gives whole nodes.
+pub(crate) fn set_shape(
+    spec: &mut JobSpec,
+    layouts: &[Option<Layout>],
+    has_whole_nodes: bool,
+) -> Result<(), Refused> {
+    let (Some(request), Some(given)) = (Request::of(spec)?, &mut spec.slurm) else {
+        return Ok(());
+    };
+    let is_one_node = |it: &Option<Layout>| it.as_ref().is_some_and(|it| it.node_count() == 1);
+    let fits_one_node = layouts.iter().all(is_one_node) && !request.prefers_more_nodes();
+    if has_whole_nodes && !given.exclusive {
+        // The same count, but not marked as fixed.
+        if given.max_nodes == 1 {
+            (given.min_nodes, given.max_nodes) = (1, 0);
+        }
+    } else if fits_one_node || request.max_nodes == 1 {
         (given.min_nodes, given.max_nodes) = (1, 1);
     }
+    let groups = layouts.iter().flatten().filter_map(|it| it.groups.first());
+    // Shared CPUs fit in every partition.
+    let group = groups.min_by_key(|it| it.shape.cores > 0);
+    let shape = group.map_or_else(|| request.nominal_shape(), |it| it.shape.clone());
     spec.shape = Some(write_shape(&shape));
     spec.slurm_names = true;
     Ok(())
@@ -143,7 +158,7 @@ pub(crate) fn read_label(text: &str) -> Option<(usize, AllocatedNode)> {
     Some((count, node))
 }
 
-fn totals_of(shape: &Shape) -> Totals {
+pub(crate) fn totals_of(shape: &Shape) -> Totals {
     let gpus = shape
         .devices
         .iter()

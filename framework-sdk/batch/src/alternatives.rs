@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use mete_sdk::model::constraints::{MOST_CONSTRAINTS, NODE, Predicate, Test};
 use mete_sdk::model::fit::carve;
 
+use crate::allocation::bounds::NoLayout;
 use crate::allocation::inventory::Node;
 use crate::allocation::layout::{Basis, Layout};
 use crate::allocation::request::Request;
 use crate::demand;
 use crate::job::Job;
+use crate::partitions::Target;
 
 /// What a planned layout leaves of the size limit of a claim's constraints.
 const MAX_NAME_BYTES: usize = 3 << 10;
@@ -19,8 +21,13 @@ const ADDED_CONSTRAINTS: usize = 4;
 
 /// Whether `nodes`, less the excluded ones, can hold an element or a gang's minimum.
 pub(crate) fn exist(job: &Job, nodes: &[Node], excluded: &BTreeSet<String>) -> bool {
+    let targets = job.open_targets();
+    targets.iter().any(|it| exist_in(job, it, nodes, excluded))
+}
+
+fn exist_in(job: &Job, target: &Target, nodes: &[Node], excluded: &BTreeSet<String>) -> bool {
     let size = u32::try_from(job.min_size()).unwrap_or(u32::MAX);
-    let claim = demand::checked(job, demand::unrestricted_claim(job, size), false);
+    let claim = demand::checked(job, demand::unrestricted_claim(job, target, size), false);
     let Ok(mut claim) = claim else { return false };
     let constraints = &claim.terms.constraints;
     if excluded.iter().map(|it| it.len() + 1).sum::<usize>() > MAX_NAME_BYTES
@@ -29,8 +36,7 @@ pub(crate) fn exist(job: &Job, nodes: &[Node], excluded: &BTreeSet<String>) -> b
         return false;
     }
     if job.is_planned() {
-        return request(job, excluded)
-            .is_some_and(|it| Layout::plan(&it, nodes, Basis::Ready).is_some());
+        return plan(job, target, nodes, excluded, &[Basis::Ready]).is_ok();
     }
     // Only the masters know the topology.
     claim.shape.layout = Default::default();
@@ -50,12 +56,24 @@ pub(crate) fn exist(job: &Job, nodes: &[Node], excluded: &BTreeSet<String>) -> b
         })
 }
 
-/// A Slurm job's request, without the excluded nodes.
-pub(crate) fn request(job: &Job, excluded: &BTreeSet<String>) -> Option<Request> {
-    let mut request = Request::of(&job.spec).ok()??;
+/// A Slurm job's layout in a partition, without the excluded nodes, on the first basis that has one.
+pub(crate) fn plan(
+    job: &Job,
+    target: &Target,
+    nodes: &[Node],
+    excluded: &BTreeSet<String>,
+    bases: &[Basis],
+) -> Result<Layout, NoLayout> {
+    let mut request = Request::of(&job.spec).ok().flatten().ok_or(None)?;
     request.constraints.nodes.push(Predicate {
         label: NODE.to_owned(),
         test: Test::NotIn(excluded.iter().cloned().collect()),
     });
-    Some(request)
+    let rules = job.claim_rules(target);
+    if let Some(rules) = &rules {
+        request.restrict(rules);
+    }
+    bases.iter().fold(Err(None), |found, basis| {
+        found.or_else(|_| request.plan(rules.as_ref(), nodes, *basis))
+    })
 }

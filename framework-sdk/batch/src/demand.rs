@@ -1,34 +1,47 @@
 //! Builds the claim with which a job requests resources from the broker.
 
 use mete_proto::batch::v1 as wire;
-use mete_proto::convert::{At, Faults, read_claim, read_shape, whole};
+use mete_proto::convert::{
+    At, Faults, read_band, read_claim, read_shape, read_terms, whole, write_band,
+};
 use mete_proto::types::v1 as types;
 use mete_sdk::model::container::RUNTIME;
+use mete_sdk::model::policy::JobRules;
 use mete_sdk::{Shape, model};
 
 use crate::argv::needs_exec;
 use crate::job::Job;
+use crate::partitions::Target;
+use crate::refused::Refused;
 
-/// The shape of a job's elements.
-pub(crate) fn shape(spec: &wire::JobSpec) -> Result<Shape, Faults> {
-    whole(|faults| read_shape(spec.shape.clone(), At::root("spec").field("shape"), faults))
+/// Validates the shape of a job's elements.
+pub(crate) fn read(shape: Option<types::Shape>) -> Result<Shape, Refused> {
+    whole(|faults| read_shape(shape, At::root("spec").field("shape"), faults))
+        .map_err(|faults| Refused::field("spec.shape", faults.to_string()))
 }
 
-/// The claim of a job for `count` tasks in total.
+/// The shape of a job's elements.
+pub(crate) fn shape(spec: &wire::JobSpec) -> Result<Shape, Refused> {
+    read(spec.shape.clone())
+}
+
+/// The constraints that a job itself states.
+pub(crate) fn constraints(spec: &wire::JobSpec) -> Result<model::Constraints, Refused> {
+    let terms = types::ClaimTerms {
+        constraints: spec.constraints.clone(),
+        ..Default::default()
+    };
+    let terms = whole(|faults| read_terms(Some(terms), At::root("spec"), faults));
+    let terms = terms.map_err(|faults| Refused::field("spec", faults.to_string()))?;
+    Ok(terms.constraints.clone())
+}
+
+/// The claim of a job for `count` tasks in total, in the partition that it prefers.
 ///
 /// Constraints have a cost (such tasks are never moved), so agents of older releases are excluded
 /// only once one has been seen.
-pub(crate) fn claim(
-    job: &Job,
-    count: u32,
-    priority: i32,
-    has_old_agents: bool,
-) -> Result<model::Claim, Faults> {
-    let claim = types::Claim {
-        priority,
-        ..wire_claim(job, count)
-    };
-    checked(job, claim, has_old_agents)
+pub(crate) fn claim(job: &Job, count: u32, has_old_agents: bool) -> Result<model::Claim, Faults> {
+    checked(job, wire_claim(job, count), has_old_agents)
 }
 
 /// The constraint that limits a claim to these nodes, if any are named.
@@ -50,9 +63,15 @@ pub(crate) fn checked(
     whole(|faults| read_claim(claim, At::root("claim"), faults))
 }
 
-/// The claim in protobuf form.
+/// Like [`claim`], in protobuf form.
 pub(crate) fn wire_claim(job: &Job, count: u32) -> types::Claim {
-    let mut claim = unrestricted_claim(job, count);
+    let preferred = job.open_targets().into_iter().next();
+    claim_in(job, &preferred.unwrap_or_default(), count)
+}
+
+/// The claim for one of the job's partitions.
+pub(crate) fn claim_in(job: &Job, target: &Target, count: u32) -> types::Claim {
+    let mut claim = unrestricted_claim(job, target, count);
     if !job.avoided.is_empty() {
         let names: Vec<&str> = job.avoided.iter().map(String::as_str).collect();
         let terms = claim.terms.get_or_insert_default();
@@ -63,16 +82,16 @@ pub(crate) fn wire_claim(job: &Job, count: u32) -> types::Claim {
 }
 
 /// The claim as if no node were avoided.
-pub(crate) fn unrestricted_claim(job: &Job, count: u32) -> types::Claim {
+pub(crate) fn unrestricted_claim(job: &Job, target: &Target, count: u32) -> types::Claim {
     types::Claim {
-        id: job.name.clone(),
+        id: target.claim_id(&job.name),
         role: job.spec.role.clone(),
         shape: job.spec.shape.clone(),
         count,
         priority: job.spec.priority,
         labels: std::iter::once(("job".to_owned(), job.name.clone())).collect(),
         expected_runtime_ms: job.spec.time_limit_ms,
-        terms: terms(job),
+        terms: Some(terms(job, target)),
     }
 }
 
@@ -89,10 +108,11 @@ pub(crate) fn reserves(job: &Job) -> bool {
     (job.spec.gang || job.is_planned() || job.spec.time_limit_ms > 0) && !has_begun
 }
 
-fn terms(job: &Job) -> Option<types::ClaimTerms> {
+fn terms(job: &Job, target: &Target) -> types::ClaimTerms {
     let mut terms = types::ClaimTerms {
         band: job.spec.band,
         no_reclaim: job.spec.no_reclaim,
+        job: Some(Box::new(job.terms(target))),
         ..types::ClaimTerms::default()
     };
     if job.spec.gang {
@@ -118,5 +138,27 @@ fn terms(job: &Job) -> Option<types::ClaimTerms> {
         let constraints = terms.constraints.get_or_insert_default();
         constraints.nodes.push(RUNTIME.to_owned());
     }
-    (terms != types::ClaimTerms::default()).then_some(terms)
+    if let Some(rules) = job.claim_rules(target) {
+        add_rules(&mut terms, &rules);
+    }
+    terms
+}
+
+/// Adds the partition's nodes, the tolerations and the band that the site policy gives a job.
+fn add_rules(terms: &mut types::ClaimTerms, rules: &JobRules<'_>) {
+    let (nodes, tolerations) = (rules.node_constraints(), rules.tolerations());
+    if !nodes.is_empty() || !tolerations.is_empty() {
+        let constraints = terms.constraints.get_or_insert_default();
+        constraints
+            .nodes
+            .extend(nodes.iter().map(ToString::to_string));
+        constraints
+            .tolerates
+            .extend(tolerations.iter().map(ToString::to_string));
+    }
+    if let Ok(wanted) = whole(|faults| read_band(terms.band, At::root("band"), faults))
+        && let Some(band) = rules.band(wanted)
+    {
+        terms.band = write_band(band).into();
+    }
 }

@@ -85,6 +85,7 @@ pub(crate) fn cost(current: &Attempt) -> usize {
         current.node.len(),
         current.agent.len(),
         current.node_address.len(),
+        current.partition.len(),
         current.reason.len(),
         current.message.len(),
         current.details.gpu_usage.as_ref().map_or(0, |_| FIXED),

@@ -101,6 +101,8 @@ pub(crate) struct Attempt {
     pub limit_ms: u64,
     /// All its nodes, if its layout was planned.
     pub nodes: Vec<AllocatedNode>,
+    /// Its partition of the site policy, if it has one.
+    pub partition: String,
 }
 
 /// An element that has never been launched.

@@ -17,13 +17,13 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout_at;
 
 use crate::element::Attempt;
-use crate::job::Job;
 use crate::launch::{LaunchTemplate, limit_of};
-use crate::queue::{Alteration, FAIR_SHARE_KEY, LostNodes, Queue};
+use crate::partitions::{NodeFilter, Target};
+use crate::queue::{Alteration, LostNodes, Queue};
 use crate::records::{self, Writes};
 use crate::shared::{Command, Shared};
 use crate::signals;
-use crate::task_records;
+use crate::{site, task_records};
 
 mod allocations;
 mod blocked_owners;
@@ -54,6 +54,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before a rejected or unanswered broker call is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long to refuse a job's offers in one partition after it has started in another.
+const SURPLUS_REFUSAL: Duration = Duration::from_millis(100);
+
 /// Group commit: executor results wait up to this long after the last iteration, because a store
 /// write costs more than a short task.
 const GROUP_COMMIT_WINDOW: Duration = Duration::from_millis(10);
@@ -82,6 +85,8 @@ pub(crate) struct EventLoop {
     /// Kills that the broker has not confirmed.
     kills: BTreeSet<RunId>,
     killing: Option<Killing>,
+    /// Claims whose terms have changed, until the broker has accepted them.
+    outdated: BTreeSet<String>,
     /// When to retry rejected demand.
     demand_retry_at: Option<Timestamp>,
     /// The streams of connected executors.
@@ -146,6 +151,7 @@ impl EventLoop {
             maybe_stored: BTreeSet::new(),
             kills: BTreeSet::new(),
             killing: None,
+            outdated: BTreeSet::new(),
             demand_retry_at: None,
             streams: sessions::ExecutorStreams::default(),
             has_old_agents: false,
@@ -181,6 +187,7 @@ impl EventLoop {
     ) -> Result<()> {
         // Dropping the set stops the task.
         let mut background = JoinSet::new();
+        background.spawn(site::follow(Arc::clone(&self.shared)));
         background.spawn(blocked_owners::follow(Arc::clone(&self.shared)));
         background.spawn(reclaim::report_costs(
             self.session.clone(),
@@ -281,6 +288,10 @@ impl EventLoop {
             self.shared.change(|queue| queue.reconnected(now));
             return Ok(());
         }
+        tokio::select! {
+            () = self.shared.site.loaded() => {}
+            () = self.shared.closed() => return Err(self.session.closed().unwrap_or(Error::Closed)),
+        }
         let stored = self.stored("job/").await?;
         let mut jobs = records::read(&stored).map_err(Error::handler)?;
         for (key, why) in records::read_ended(&mut jobs, &self.stored("ended/").await?) {
@@ -298,7 +309,6 @@ impl EventLoop {
         let unusable = task_records::read(&mut jobs, input, answers).map_err(Error::handler)?;
         self.unwritten.deletes.extend(unusable);
         self.load_last_number().await?;
-        let fair = self.stored(FAIR_SHARE_KEY).await?.pop();
         if jobs
             .iter()
             .any(|job| job.spec.slurm.is_some() && !job.is_over())
@@ -318,18 +328,17 @@ impl EventLoop {
             fresh.set_secure(self.shared.credentials.is_some());
             fresh.set_blocked_owners(blocked);
             fresh.set_lost_nodes(self.lost_nodes);
+            fresh.set_policy(Arc::clone(queue.policy()));
             fresh.number_after(self.last_number);
             for job in jobs {
                 fresh.insert(job);
-            }
-            if let Some((_, record)) = &fair {
-                fresh.read_fair(record);
             }
             *queue = fresh;
             queue.recover(&runs, |run| self.session.started(run), now)
         });
         self.load_restore().await?;
-        self.reset_exclusions();
+        // The policy may have changed, and nothing would end an earlier process's exclusions.
+        self.shared.change(Queue::resend_all_claims);
         self.shared.ready(framework);
         self.loaded = true;
         tracing::info!(
@@ -366,25 +375,47 @@ impl EventLoop {
             .iter()
             .map(|it| allocations::job_of(it.as_str()))
             .collect();
-        let (mut is_outdated, mut is_avoiding) = (false, false);
-        for job in jobs.into_iter().filter(|job| !unusable.contains(*job)) {
-            let Some(plan) = self.plan(job) else { continue };
-            if self
-                .shared
-                .read(|queue| queue.find(job).is_ok_and(Job::is_planned))
-            {
-                is_outdated |= self.fill_allocation(&mut offers, job, &plan).is_none();
-            } else {
-                self.fill(&mut offers, job, &plan);
-                is_avoiding |= self.shared.read(|queue| queue.avoids_nodes(job));
+        let (mut is_outdated, mut is_avoiding, mut has_choice) = (false, false, false);
+        for name in jobs.into_iter().filter(|job| !unusable.contains(*job)) {
+            let Some(plan) = self.plan(name) else {
+                continue;
+            };
+            let job = self.shared.read(|queue| {
+                let job = queue.find(name).ok()?;
+                Some((job.is_planned(), job.spec.gang, job.open_targets()))
+            });
+            let (is_planned, is_gang, targets) = job.unwrap_or_default();
+            has_choice |= targets.len() > 1;
+            if is_planned {
+                let mut targets = targets.iter();
+                let launched =
+                    targets.find_map(|it| self.fill_allocation(&mut offers, name, it, &plan));
+                is_outdated |= launched.is_none();
+                continue;
             }
+            for target in &targets {
+                if !is_gang {
+                    is_outdated |= self.fill(&mut offers, name, target, &plan);
+                } else if self.fill_gang(&mut offers, name, target, &plan) {
+                    break;
+                }
+            }
+            is_avoiding |= self.shared.read(|queue| queue.avoids_nodes(name));
         }
         if is_outdated {
-            offers.decline("the job's layout has changed", Refuse::For(RETRY_INTERVAL));
+            offers.decline(
+                "the job's layout or partition has changed",
+                Refuse::For(RETRY_INTERVAL),
+            );
         } else if is_avoiding {
             offers.decline(
                 "the job has failed on this node",
                 Refuse::For(RETRY_INTERVAL),
+            );
+        } else if has_choice && unusable.is_empty() {
+            offers.decline(
+                "the job has started in another partition",
+                Refuse::For(SURPLUS_REFUSAL),
             );
         } else if unusable.is_empty() {
             offers.decline("the job has no pending element", refusal(&self.in_flight));
@@ -404,16 +435,30 @@ impl EventLoop {
         Ok(())
     }
 
-    fn fill(&mut self, offers: &mut Offers, name: &str, plan: &Arc<LaunchTemplate>) {
-        let is_gang = |queue: &Queue| queue.find(name).is_ok_and(|job| job.spec.gang);
-        if self.shared.read(is_gang) {
-            self.fill_gang(offers, name, plan);
-            return;
-        }
-        let mut launched: u32 = 0;
+    /// The conditions on the nodes of one of a job's partitions.
+    fn node_filter(&self, name: &str, target: &Target) -> NodeFilter {
+        let filter = |queue: &Queue| Some(queue.find(name).ok()?.node_filter(target));
+        self.shared.read(filter).unwrap_or_default()
+    }
+
+    /// Launches elements in one partition. Returns whether any offer was outside it.
+    fn fill(
+        &mut self,
+        offers: &mut Offers,
+        name: &str,
+        target: &Target,
+        plan: &LaunchTemplate,
+    ) -> bool {
+        let (claim, filter) = (target.claim_id(name), self.node_filter(name, target));
+        let (mut launched, mut is_outdated) = (0_u32, false);
         let mut unused = Vec::new();
-        while let Some(slot) = offers.take(name) {
-            let attempt = attempt_in(&slot);
+        while let Some(slot) = offers.take(&claim) {
+            if !filter.admits(&slot) {
+                is_outdated = true;
+                unused.push(slot);
+                continue;
+            }
+            let attempt = attempt_in(&slot, target);
             let Some(start) = self.shared.change(|queue| queue.start_next(name, attempt)) else {
                 unused.push(slot);
                 if self.shared.read(|queue| queue.avoids_nodes(name)) {
@@ -429,6 +474,7 @@ impl EventLoop {
         unused.into_iter().for_each(|slot| offers.put_back(slot));
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();
         *in_flight = in_flight.saturating_add(launched);
+        is_outdated
     }
 
     /// The job's cached launch template.
@@ -507,7 +553,7 @@ impl EventLoop {
                 }
             }
             Command::Alter {
-                caller,
+                requester,
                 jobs,
                 what,
                 dry_run,
@@ -516,9 +562,11 @@ impl EventLoop {
                 let mut kills = Vec::new();
                 let answers = self.shared.change(|queue| {
                     let one = |job: &String| {
-                        self.shared.access(&caller, queue).alter(job, &what)?;
+                        self.shared
+                            .access(&requester.caller, queue)
+                            .alter(job, &what)?;
                         queue
-                            .alter(job, &what, dry_run, now)
+                            .alter_as(&requester, job, &what, dry_run, now)
                             .map(|runs| kills.extend(runs))
                     };
                     jobs.iter().map(one).collect::<Vec<_>>()
@@ -702,8 +750,9 @@ impl EventLoop {
     }
 }
 
-fn attempt_in(slot: &Slot) -> Attempt {
+fn attempt_in(slot: &Slot, target: &Target) -> Attempt {
     Attempt {
+        partition: target.partition.clone(),
         node: slot.node.clone(),
         agent: slot.agent.to_string(),
         node_address: slot.node_address.clone(),

@@ -1,12 +1,14 @@
 //! A job: its spec, its elements, and the state and counts derived from them.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use mete_client::security::{CREDENTIALS_VARIABLE, RUN_VARIABLE};
 use mete_proto::batch::v1 as wire;
 use mete_proto::convert::write_status_details;
 use mete_proto::types::v1 as types;
-use mete_sdk::model::{Timestamp, Usage};
+use mete_sdk::model::policy::Policy;
+use mete_sdk::model::{RolePath, Timestamp, Usage};
 use mete_sdk::{Code, Exit, PreemptionCost, RunId, TaskId};
 
 use crate::array::Array;
@@ -14,6 +16,7 @@ use crate::dependency::Dependency;
 use crate::details::Details;
 use crate::element::{Element, Elements, State};
 use crate::input::Input;
+use crate::partitions::Admitted;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
@@ -22,7 +25,12 @@ pub(crate) struct Job {
     /// `name-number`.
     pub name: String,
     pub spec: wire::JobSpec,
+    /// `spec.role`, if it is valid.
+    pub role: Option<RolePath>,
     pub ownership: Ownership,
+    /// The current site policy.
+    pub policy: Arc<Policy>,
+    pub admitted: Admitted,
     /// The submit's idempotency key.
     pub key: String,
     pub submitted: Timestamp,
@@ -72,7 +80,7 @@ pub(crate) enum Ownership {
 /// Why a job may not launch elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Blocked {
-    /// `HELD`, `BEGIN_TIME` or `DEPENDENCY`.
+    /// `HELD`, `BEGIN_TIME`, `DEPENDENCY` or `POLICY`.
     pub code: Code,
     pub detail: String,
     /// The job's dependency can never be met.
@@ -85,6 +93,20 @@ pub(crate) struct Blocked {
     pub failed: Vec<u32>,
     /// An admin has blocked the job's owner.
     pub owner_blocked: bool,
+}
+
+impl Blocked {
+    pub(crate) fn new(code: Code, detail: String) -> Self {
+        Self {
+            code,
+            detail,
+            never_met: false,
+            unmet: None,
+            open: Vec::new(),
+            failed: Vec::new(),
+            owner_blocked: false,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,8 +183,11 @@ impl Job {
         let mut job = Self {
             number,
             name: format!("{}-{number}", spec.name),
+            role: RolePath::new(&spec.role).ok(),
             spec,
             ownership: Ownership::Open,
+            policy: Arc::default(),
+            admitted: Admitted::default(),
             key,
             submitted,
             started: None,
@@ -525,7 +550,7 @@ impl Job {
             }),
             usage: current.usage.map(wire_usage),
             details_dropped,
-            partition: String::new(),
+            partition: current.partition,
             nodes: self.allocated_nodes(at),
         })
     }

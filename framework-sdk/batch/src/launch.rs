@@ -28,6 +28,9 @@ pub(crate) const LAUNCHED_LABEL: &str = "launched";
 /// The run label that holds its time limit in milliseconds, which may differ from the job's.
 pub(crate) const TIME_LIMIT_LABEL: &str = "time-limit-ms";
 
+/// The run label that holds its partition, from which a restart learns it.
+pub(crate) const PARTITION_LABEL: &str = "partition";
+
 /// An element that was chosen for a launch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Start {
@@ -40,12 +43,16 @@ pub(crate) struct Start {
     pub is_gang: bool,
     /// The element's position in its job, from 0.
     pub rank: usize,
+    /// As in [`Attempt`](crate::element::Attempt).
+    pub partition: String,
 }
 
 impl Start {
     /// An attempt of the element at a position of its job.
     pub(crate) fn of(job: &Job, at: usize, attempt: u32) -> Option<Self> {
+        let current = job.elements.get(at).and_then(|it| it.current.as_ref());
         Some(Self {
+            partition: current.map(|it| it.partition.clone()).unwrap_or_default(),
             run: run_id(&job.task(at), attempt)?,
             id: job.id(at),
             index: job.indices.get(at).copied().unwrap_or(0),
@@ -184,6 +191,8 @@ impl LaunchTemplate {
         let labels = &mut launch.labels;
         labels.insert("job".to_owned(), self.id.clone());
         labels.insert("element".to_owned(), start.index.to_string());
+        let partition = Some(start.partition.clone()).filter(|it| !it.is_empty());
+        labels.extend(partition.clone().map(|it| (PARTITION_LABEL.to_owned(), it)));
         if self.labels_launch_time {
             labels.insert(LAUNCHED_LABEL.to_owned(), now.0.to_string());
             labels.extend(
@@ -230,6 +239,7 @@ impl LaunchTemplate {
             let amounts = self.request.as_ref().map(|_| &self.node);
             all.extend(variables::of_run(&names, amounts));
             all.extend(self.node_variables([node]));
+            all.extend(partition.map(|it| ("SLURM_JOB_PARTITION", Some(it))));
             if self.request.is_some() {
                 all.retain(|(name, value)| self.spec.environment.get(*name) != value.as_ref());
             }

@@ -7,6 +7,7 @@
 //! of its runs. It answers offers immediately and never holds them.
 
 mod access;
+mod admission;
 mod allocation;
 mod alternatives;
 mod argv;
@@ -18,11 +19,13 @@ mod element;
 mod event_loop;
 pub mod executor;
 mod executor_service;
+mod hook;
 mod input;
 mod job;
 mod launch;
 mod launcher;
 mod metrics;
+mod partitions;
 pub mod pattern;
 mod query;
 pub mod queue;
@@ -36,6 +39,7 @@ mod service;
 mod shared;
 mod signals;
 pub mod simulated;
+mod site;
 pub mod standby;
 pub mod step_helper;
 pub mod submit;
@@ -63,6 +67,7 @@ use tonic::transport::server::Connected;
 
 use crate::event_loop::EventLoop;
 use crate::executor_service::Executors;
+pub use crate::hook::HookSettings;
 pub use crate::roles::RoleSettings;
 use crate::service::Api;
 use crate::shared::Shared;
@@ -89,6 +94,8 @@ pub struct Config {
     pub steps_down: bool,
     /// Further roles that jobs may use, and the Slurm names of roles.
     pub roles: RoleSettings,
+    /// The site's program that reviews each job.
+    pub hook: HookSettings,
     /// The roles that the previous process was subscribed to.
     previous_roles: Vec<String>,
 }
@@ -110,6 +117,7 @@ impl Config {
             credentials: None,
             steps_down: false,
             roles: RoleSettings::default(),
+            hook: HookSettings::default(),
             previous_roles: Vec::new(),
         }
     }
@@ -194,8 +202,17 @@ where
             credentials.learn_masters(&config.session.masters);
         }
     }
+    let site = site::SiteCache::new(config.session.dial.clone());
+    let hook = hook::Hook::new(config.hook);
     let (session, events) = Session::open(config.session)?;
-    let (shared, commands) = Shared::new(session.clone(), roles, config.clock, credentials.clone());
+    let (shared, commands) = Shared::new(
+        session.clone(),
+        roles,
+        site,
+        hook,
+        config.clock,
+        credentials.clone(),
+    );
     let api = BatchServiceServer::new(Api::new(shared.clone()))
         .max_decoding_message_size(service::MAX_BYTES.saturating_add(input::MAX_BYTES))
         .max_encoding_message_size(service::MAX_BYTES);

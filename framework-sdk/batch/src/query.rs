@@ -161,7 +161,10 @@ fn summary(spec: &wire::JobSpec) -> wire::JobSpec {
         files,
         constraints,
         slurm,
-        element_ids
+        element_ids,
+        partition,
+        qos,
+        decisions
     )
 }
 

@@ -7,7 +7,8 @@
 //!
 //! `Queue` is composed of parts that own their state and never call back into it. The transitions
 //! that span several parts are its methods: submission here, and the others in `attempts`,
-//! `avoidance`, `gang_ends`, `companions`, `blocking`, `tasks`, `alter`, `confirm` and `recover`.
+//! `avoidance`, `gang_ends`, `companions`, `blocking`, `tasks`, `alter`, `confirm`, `policy` and
+//! `recover`.
 
 mod alter;
 mod attempts;
@@ -18,16 +19,18 @@ mod companions;
 mod conditions;
 mod confirm;
 mod costs;
+mod decisions;
 mod detail_budget;
 mod dirty;
 mod end_rules;
 mod failures;
-mod fair_share;
 mod gang;
 mod gang_ends;
 mod outbox;
 mod overdue;
 mod pending;
+mod policy;
+mod queued;
 mod recover;
 mod restore;
 mod reuse;
@@ -39,14 +42,17 @@ mod unreachable;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-pub(crate) use alter::Alteration;
+pub(crate) use alter::{Alteration, changed};
 pub(crate) use conditions::{resolve, would_block};
-pub(crate) use fair_share::KEY as FAIR_SHARE_KEY;
+pub(crate) use decisions::Authority;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
+use mete_sdk::model::policy::Policy;
 use mete_sdk::model::quota::TicketId;
 use mete_sdk::{Code, RunId};
+pub(crate) use policy::Requester;
 pub(crate) use restore::NUMBERS_KEY;
 pub(crate) use sessions::Order;
 pub use unreachable::LostNodes;
@@ -113,7 +119,8 @@ pub(crate) struct Queue {
     gangs: gang::Gangs,
     endings: companions::Endings,
     sessions: sessions::Sessions,
-    fair: fair_share::FairShare,
+    policy: Arc<Policy>,
+    queued: queued::Queued,
     warnings: warnings::Warnings,
     details: detail_budget::DetailBudget,
     lost_nodes: LostNodes,
@@ -163,6 +170,12 @@ impl Queue {
         self.jobs.find(name)
     }
 
+    /// The job that a user has submitted with this idempotency key.
+    pub(crate) fn by_key(&self, user: &str, key: &str) -> Option<&Job> {
+        self.jobs
+            .by_key(if self.is_secure { user } else { "" }, key)
+    }
+
     /// Validates a spec against the open sessions, and fills in what it inherits from its own.
     pub(crate) fn join_session(
         &self,
@@ -175,7 +188,7 @@ impl Queue {
     /// Adds a job. Repeating an idempotency key returns the same job.
     ///
     /// # Errors
-    /// `INVALID` with the field, or `BUSY` when the queue is full.
+    /// `INVALID` with the field, `BUSY` when the queue is full, or `POLICY` for a `queued` cap.
     pub(crate) fn submit(
         &mut self,
         spec: wire::JobSpec,
@@ -196,12 +209,7 @@ impl Queue {
         key: String,
         now: Timestamp,
     ) -> Result<Submitted, Refused> {
-        let owner = if self.is_secure {
-            spec.user.as_str()
-        } else {
-            ""
-        };
-        if let Some(job) = self.jobs.by_key(owner, &key) {
+        if let Some(job) = self.by_key(&spec.user, &key) {
             return Ok(Submitted::of(job, false));
         }
         self.prune(now);
@@ -218,6 +226,15 @@ impl Queue {
             job.verify();
         }
         resolve(&self.jobs, &mut job)?;
+        job.admit_under(&self.policy);
+        if let Some(session) = self
+            .jobs
+            .number_of(&job.spec.in_session)
+            .and_then(|it| self.jobs.get(&it))
+        {
+            job.admitted = session.admitted;
+        }
+        self.queued.check_job(&job, queued::live(&job))?;
         if job.spec.reuse > 0 {
             let executors = reuse::session_spec(&job);
             let session = self.submit(executors, String::new(), now)?;
@@ -244,6 +261,7 @@ impl Queue {
         number: u64,
         now: Timestamp,
     ) -> Result<Job, Refused> {
+        spec.decisions = None;
         spec.script_is_file = !spec.script.is_empty();
         spec.element_ids = spec.slurm.is_some() && !spec.array.is_empty();
         let name = &spec.name;
@@ -291,6 +309,8 @@ impl Queue {
             job.ownership = Ownership::Claimed;
         }
         let number = job.number;
+        job.policy = Arc::clone(&self.policy);
+        self.queued.reset(&job);
         self.pending.add_job(&job);
         self.details.add_job(&job);
         self.conditions.add(&job);
@@ -361,7 +381,8 @@ impl Queue {
     /// The run that a job with a planned layout launches next, if it may launch one now.
     pub(crate) fn next_run(&self, name: &str) -> Option<RunId> {
         let job = self.jobs.get(&self.jobs.number_of(name)?)?;
-        let may_start = self.wanted(job) > 0 && job.counts().running < MAX_ALLOCATIONS;
+        let may_start =
+            job.is_planned() && self.wanted(job) > 0 && job.counts().running < MAX_ALLOCATIONS;
         job.run(self.pending.first_ready(job.number).filter(|_| may_start)?)
     }
 
@@ -397,13 +418,6 @@ impl Queue {
         }
     }
 
-    /// Has a job's claim sent again.
-    pub(crate) fn resend_claim(&mut self, name: &str) {
-        if let Ok(job) = self.jobs.find(name) {
-            self.outbox.spec_changed(job);
-        }
-    }
-
     /// Has the claim of every unfinished job sent again.
     pub(crate) fn resend_all_claims(&mut self) {
         let open = self.jobs.values().filter(|job| !job.is_over());
@@ -411,8 +425,8 @@ impl Queue {
         self.touch_all_demand();
     }
 
-    /// Runs everything that is due: conditions, gang timeouts, backoff, warning signals, fair share
-    /// and sessions. Returns the time of the next timer.
+    /// Runs everything that is due: conditions, gang timeouts, backoff, warning signals and
+    /// sessions. Returns the time of the next timer.
     pub(crate) fn tick(&mut self, now: Timestamp) -> Option<Timestamp> {
         let timers = [
             self.end_overdue_tasks(now),
@@ -422,7 +436,6 @@ impl Queue {
             self.pending.release(&mut self.outbox, now),
             self.warnings
                 .queue_due(&mut self.jobs, &mut self.dirty, now),
-            self.fair.update(&self.jobs, &mut self.outbox, now),
             self.maintain_sessions(now),
         ];
         timers.into_iter().flatten().min()
@@ -432,6 +445,7 @@ impl Queue {
     pub(crate) fn withdraw(&mut self, number: u64) {
         if let Some(job) = self.jobs.remove(number) {
             self.pending.withdraw_job(number);
+            self.queued.remove(number);
             self.conditions.remove(number, &job.depends);
             self.details.remove_job(&job);
             self.dirty.withdraw_job(&job);
@@ -442,7 +456,6 @@ impl Queue {
     pub(crate) fn take_writes(&mut self) -> records::Writes {
         let answers = self.sessions.take_answers(&mut self.jobs);
         let mut writes = self.dirty.take(&self.jobs, answers);
-        writes.puts.extend(self.fair.take_record());
         writes.puts.extend(self.restore.take_record(&self.jobs));
         writes
     }
@@ -491,16 +504,6 @@ impl Queue {
     /// Cancels the warnings of a ticket's earlier victims that are not among `runs`.
     pub(crate) fn spare_others(&mut self, ticket: TicketId, runs: &[RunId]) {
         self.warnings.spare_others(&self.jobs, ticket, runs);
-    }
-
-    /// A job's priority after the fair-share penalty.
-    pub(crate) fn priority(&self, job: &Job) -> i32 {
-        job.spec.priority.saturating_sub(self.fair.penalty(job))
-    }
-
-    /// Restores the fair-share record.
-    pub(crate) fn read_fair(&mut self, record: &[u8]) {
-        self.fair.restore(record);
     }
 
     /// Must be called before any job is added.

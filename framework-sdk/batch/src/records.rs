@@ -14,6 +14,7 @@ use prost::Message;
 use crate::details::{self, Kind, PageId};
 use crate::element::{Attempt, Element, STORED_BYTES};
 use crate::job::{Job, Ownership, wire_usage};
+use crate::partitions::Admitted;
 use crate::task_records;
 
 /// Elements in one record.
@@ -166,6 +167,9 @@ fn record(job: &Job) -> wire::JobRecord {
         started_ms: job.started.map_or(0, |at| at.0),
         ended_ms: job.ended.map_or(0, |at| at.0),
         verified: job.ownership == Ownership::Verified,
+        under_policy: job.admitted.policy,
+        has_partitions: job.admitted.partitions,
+        has_qos: job.admitted.qos,
         past: job.past.clone(),
         warned: job.warned.clone(),
         requeued: (job.requeued.iter().take(MAX_REQUEUED))
@@ -256,6 +260,11 @@ fn read_job(record: wire::JobRecord) -> Result<Job, String> {
     if record.verified {
         job.ownership = Ownership::Verified;
     }
+    job.admitted = Admitted {
+        policy: record.under_policy,
+        partitions: record.has_partitions,
+        qos: record.has_qos,
+    };
     job.past = record.past;
     job.warned = record.warned;
     let requeued = record.requeued.into_iter();
@@ -304,7 +313,7 @@ pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
             node_bytes <= MAX_NODE_BYTES
         });
         record.elements.push(wire::EndedElement {
-            partition: String::new(),
+            partition: current.partition.clone(),
             position: *position,
             attempt: current.attempt,
             place: u32::try_from(location).unwrap_or(u32::MAX),
@@ -395,6 +404,7 @@ fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -> bool {
         let location = location.unwrap_or_default();
         let current = Attempt {
             limit_ms: 0,
+            partition: ended.partition.clone(),
             nodes: ended.nodes.clone(),
             attempt: ended.attempt,
             node: location.node,

@@ -19,7 +19,8 @@ pub(crate) fn row(caller: &Caller, row: wire::JobRow) -> wire::JobRow {
         job, state, user, role, submitted_ms, started_ms, ended_ms, elements, pending, running,
         completed, failed, cancelled, exit_code, exit_signal, reason, array, throttle, waits,
         waits_detail, is_session, in_session, time_limit_ms, nodes, dependency_never_met,
-        unmet_dependency, open_dependencies, failed_dependencies, owner_blocked
+        unmet_dependency, open_dependencies, failed_dependencies, owner_blocked, partition, qos,
+        held_by_operator
     );
     public.redacted = true;
     public
@@ -63,14 +64,14 @@ pub(crate) fn spec(mut spec: wire::JobSpec) -> wire::JobSpec {
     keep!(spec as JobSpec:
         name, role, user, shape, array, throttle, retries, time_limit_ms, time_min_ms, priority,
         band, gang, gang_min, launcher, conditions, constraints, session, in_session, reuse,
-        cpu_limit_milli, pids_limit, slurm, element_ids
+        cpu_limit_milli, pids_limit, slurm, element_ids, partition, qos, decisions
     )
 }
 
 pub(crate) fn element(element: wire::Element) -> wire::Element {
     keep!(element as Element:
         index, state, attempt, node, agent_id, node_address, exit, reason, started_ms, ended_ms,
-        run, usage, details_dropped, nodes
+        run, usage, details_dropped, nodes, partition
     )
 }
 

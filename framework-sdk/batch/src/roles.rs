@@ -1,6 +1,7 @@
 //! Decides which role a job is charged to, and keeps the framework subscribed to the roles in use.
 //!
-//! A Slurm account or partition is the role of the same name, unless a table says otherwise. With
+//! The site policy names the roles of accounts, and default roles. Otherwise a Slurm account or
+//! partition is the role of the same name, unless a table says otherwise. With
 //! [`RoleSettings::all`], the framework subscribes to a role only while jobs use it, because a
 //! subscribed role cannot be removed.
 
@@ -13,17 +14,15 @@ use mete_client::security::rights::is_within;
 use mete_client::security::wire::Profile;
 use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::batch::v1::{JobSpec, Partition, PartitionsResponse};
+use mete_sdk::model::policy::{Key, Policy, Scope, ScopeKind};
 use mete_sdk::{Code, Session};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::refused::Refused;
-use crate::{Config, registration};
+use crate::{Config, admission, registration};
 
 pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Each partition in a job's list may take a request to the masters.
-const MAX_PARTITIONS: usize = 64;
 
 /// How long a role stays subscribed after its last use.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -101,7 +100,7 @@ impl Roles {
             .or(self.fixed.first())
     }
 
-    pub(crate) async fn partitions(&self) -> Result<PartitionsResponse, Refused> {
+    pub(crate) async fn partitions(&self, policy: &Policy) -> Result<PartitionsResponse, Refused> {
         let served = self.served().await?;
         let list = |table: &BTreeMap<String, String>| -> Vec<Partition> {
             let unlisted = served.iter().filter(|role| !table.contains_key(*role));
@@ -115,56 +114,148 @@ impl Roles {
         };
         let mut partitions = list(&self.settings.partitions);
         partitions.sort_by_key(|it| Some(&it.name) != self.default_partition());
+        if policy.has(ScopeKind::Partition) {
+            partitions = self.policy_partitions(policy);
+        }
+        let mut accounts = self.settings.accounts.clone();
+        accounts.extend(
+            policy
+                .of_kind(ScopeKind::Role)
+                .filter_map(|(scope, rules)| {
+                    Some((rules.name(Key::Account)?.to_owned(), scope.name.clone()))
+                }),
+        );
         Ok(PartitionsResponse {
             partitions,
-            accounts: list(&self.settings.accounts),
+            accounts: list(&accounts),
         })
     }
 
-    /// Fills in the job's role: that of its account, else that of its first partition, else the
-    /// default. A job that names its role, or that waits for nodes as mete's own jobs do, only
-    /// records Slurm's names.
-    pub(crate) async fn assign(&self, spec: &mut JobSpec) -> Result<(), Refused> {
+    /// The policy's partitions with their default roles, the default one first.
+    fn policy_partitions(&self, policy: &Policy) -> Vec<Partition> {
+        let all = policy.of_kind(ScopeKind::Partition).map(|(scope, _)| {
+            let role = policy
+                .default_role("", &scope.name)
+                .map(|it| it.to_string());
+            let other = self
+                .settings
+                .partitions
+                .get(&scope.name)
+                .or(self.fixed.first());
+            Partition {
+                name: scope.name.clone(),
+                role: role.or(other.cloned()).unwrap_or_default(),
+            }
+        });
+        let cluster = policy.tables.get(&Scope::CLUSTER);
+        let default = cluster.and_then(|it| it.name(Key::DefaultPartition));
+        let mut all: Vec<_> = all.collect();
+        all.sort_by_key(|it| Some(&*it.name) != default);
+        all
+    }
+
+    /// Fills in the job's role, unless it names one. Under a policy, its account is then that role's.
+    pub(crate) async fn assign(&self, policy: &Policy, spec: &mut JobSpec) -> Result<(), Refused> {
+        admission::merge_names(spec)?;
         if !spec.in_session.is_empty() {
             return Ok(());
         }
-        if let Some(slurm) = &mut spec.slurm
-            && spec.role.is_empty()
-            && !slurm.wait_for_nodes
-        {
-            if slurm.partition.is_empty() {
-                slurm.partition = self.default_partition().cloned().unwrap_or_default();
-            }
-            if slurm.partition.split(',').count() > MAX_PARTITIONS {
-                let detail = format!("a job may name at most {MAX_PARTITIONS} partitions");
-                return Err(Refused::field("spec.slurm.partition", detail));
-            }
-            for name in slurm.partition.clone().rsplit(',') {
-                let (table, what) = (&self.settings.partitions, "partition name");
-                if !table.contains_key(name) && !self.serves(&String::from(name)).await? {
-                    let known = self.partitions().await?.partitions;
-                    let known: Vec<String> = known.into_iter().map(|it| it.name).collect();
-                    let detail = format!(
-                        "Invalid {what} specified: '{name}' is not one of {}. An operator can add \
-                         it under [slurm.partitions] in batch.toml",
-                        known.join(", ")
-                    );
-                    return Err(Refused::field("spec.role", detail));
-                }
-                spec.role = self.look_up(table, name, what).await?;
-                name.clone_into(&mut slurm.partition);
-            }
-            if !slurm.account.is_empty() {
-                let what = "account or account/partition combination";
-                let table = &self.settings.accounts;
-                spec.role = self.look_up(table, &slurm.account, what).await?;
-            }
-        } else if spec.role.is_empty() {
-            spec.role = self.fixed.first().cloned().unwrap_or_default();
-        } else if !self.serves(&spec.role).await? {
+        if spec.role.is_empty() {
+            spec.role = self.select(policy, spec).await?;
+        }
+        if !self.serves(&spec.role).await? {
             return Err(Refused::field("spec.role", self.not_served(&spec.role)));
         }
+        if let Some(slurm) = spec.slurm.as_mut().filter(|_| !policy.is_empty())
+            && self.settings.accounts.get(&slurm.account) != Some(&spec.role)
+        {
+            let account = policy.account_of_role(&spec.role);
+            if !slurm.account.is_empty() || account != spec.role {
+                account.clone_into(&mut slurm.account);
+            }
+        }
         Ok(())
+    }
+
+    /// The role of the job's account, else the policy's default, else that of its partition. While
+    /// the policy has no partitions, one that `sbatch` names precedes the default, and other jobs
+    /// only record it.
+    async fn select(&self, policy: &Policy, spec: &mut JobSpec) -> Result<String, Refused> {
+        let is_sbatch = spec.slurm.as_ref().is_some_and(|it| !it.wait_for_nodes);
+        let (is_named, has_partitions) =
+            (!spec.partition.is_empty(), policy.has(ScopeKind::Partition));
+        let mut of_partition = None;
+        if is_sbatch && !has_partitions {
+            of_partition = Some(self.select_partition(policy, spec).await?);
+        }
+        let account = spec.slurm.as_ref().map(|it| &*it.account);
+        if let Some(account) = account.filter(|it| !it.is_empty()) {
+            if let Some(role) = policy.role_of_account(account) {
+                return Ok(role.to_owned());
+            } else if is_sbatch {
+                return self.role_of_account(policy, account).await;
+            }
+        }
+        let default = admission::default_role(policy, spec).map(|it| it.to_string());
+        if let Some(role) = default
+            .filter(|_| !is_named || of_partition.is_none())
+            .or(of_partition)
+        {
+            return Ok(role);
+        }
+        let name = admission::preferred_partition(policy, spec).to_owned();
+        match self
+            .settings
+            .partitions
+            .get(&name)
+            .filter(|_| has_partitions)
+        {
+            Some(role) => Ok(role.clone()),
+            None if has_partitions && is_named && self.serves(&name).await? => Ok(name),
+            None => Ok(self.fixed.first().cloned().unwrap_or_default()),
+        }
+    }
+
+    /// Checks names that stand for roles, keeps the first or else the default, and returns its role.
+    async fn select_partition(
+        &self,
+        policy: &Policy,
+        spec: &mut JobSpec,
+    ) -> Result<String, Refused> {
+        let named = Some(&spec.partition).filter(|it| !it.is_empty());
+        let names = named
+            .or(self.default_partition())
+            .cloned()
+            .unwrap_or_default();
+        let (table, what) = (&self.settings.partitions, "partition name");
+        let mut role = String::new();
+        for name in names.rsplit(',') {
+            if !table.contains_key(name) && !self.serves(&String::from(name)).await? {
+                let known = self.partitions(policy).await?.partitions;
+                let known: Vec<String> = known.into_iter().map(|it| it.name).collect();
+                let detail = format!(
+                    "Invalid {what} specified: '{name}' is not one of {}. An operator can add it \
+                     under [slurm.partitions] in batch.toml",
+                    known.join(", ")
+                );
+                return Err(Refused::field("spec.role", detail));
+            }
+            role = self.look_up(table, name, what).await?;
+            admission::set_names(spec, Some(name), None);
+        }
+        Ok(role)
+    }
+
+    /// The role of an account that the policy does not name.
+    async fn role_of_account(&self, policy: &Policy, account: &str) -> Result<String, Refused> {
+        let what = "account or account/partition combination";
+        match self.look_up(&self.settings.accounts, account, what).await {
+            Err(refused) if refused.code == Code::Invalid && !policy.is_empty() => {
+                let scope = Scope::new(ScopeKind::Role, account);
+                Err(Refused::policy(&scope, "account", refused.detail))
+            }
+            found => found,
+        }
     }
 
     async fn look_up(

@@ -1,6 +1,8 @@
 //! The gRPC `BatchService`, which users call. Reads lock the queue directly; changes are sent to
 //! the event loop and answered once they are stored.
 
+mod intake;
+
 use std::pin::Pin;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -19,11 +21,11 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 use tonic_types::StatusExt;
 
-use crate::access::{refuse_system_account, require_owner};
+use crate::access::require_owner;
 use crate::input::Input;
 use crate::job::Job;
 use crate::queue::{Alteration, Queue, resolve, user_signals, would_block};
-use crate::refused::{Refused, error_info, stopping};
+use crate::refused::{Refused, stopping};
 use crate::shared::{Command, Shared};
 use crate::watch::watch_job;
 use crate::{demand, redact, signals, task_records, time_limit};
@@ -100,7 +102,7 @@ pub(crate) struct Api {
 
 impl From<Refused> for Status {
     fn from(refused: Refused) -> Self {
-        const GRPC: [(Code, tonic::Code); 9] = [
+        const GRPC: [(Code, tonic::Code); 11] = [
             (Code::NotFound, tonic::Code::NotFound),
             (Code::Invalid, tonic::Code::InvalidArgument),
             (Code::Ambiguous, tonic::Code::InvalidArgument),
@@ -110,10 +112,12 @@ impl From<Refused> for Status {
             (Code::NoLeader, tonic::Code::Unavailable),
             (Code::Unknown, tonic::Code::Unknown),
             (Code::AlreadyTerminal, tonic::Code::FailedPrecondition),
+            (Code::Policy, tonic::Code::FailedPrecondition),
+            (Code::HookFailed, tonic::Code::FailedPrecondition),
         ];
         let known = GRPC.iter().find(|(code, _)| *code == refused.code);
         let grpc = known.map_or(tonic::Code::Internal, |(_, grpc)| *grpc);
-        let mut details = error_info(refused.code);
+        let mut details = refused.error_info();
         let detail = cut(&refused.detail);
         if !refused.field.is_empty() {
             details.add_bad_request_violation(refused.field, detail);
@@ -204,40 +208,37 @@ impl Api {
             Alteration::Change(_) | Alteration::Cancel | Alteration::Requeue => String::new(),
         };
         describe(&caller, dry_run, || detail + &jobs.join(" "));
+        let (mut reviews, mut reviewed) = (Vec::new(), Vec::new());
+        for job in jobs {
+            let review = self.review_change(&caller, &job, &what).await;
+            reviewed.extend(review.is_ok().then_some(job));
+            reviews.push(review);
+        }
         let (reply, answer) = oneshot::channel();
         let command = Command::Alter {
-            caller: caller.clone(),
-            jobs,
+            requester: Box::pin(self.requester(&caller, &reviewed, &what)).await?,
+            jobs: reviewed,
             what,
             dry_run,
             reply,
         };
-        let answers = self.send_command(command, answer).await?;
-        let verdicts: Vec<Verdict> = answers.into_iter().map(verdict).collect();
+        let mut answers = self.send_command(command, answer).await?.into_iter();
+        let answers = reviews.into_iter().filter_map(|review| match review {
+            Ok(()) => answers.next(),
+            Err(_) => Some(review),
+        });
+        let verdicts: Vec<Verdict> = answers.map(verdict).collect();
         caller.report(&verdicts);
         Ok(verdicts)
-    }
-
-    /// Fills in defaults and validates the spec against the launch rules.
-    fn complete(&self, mut spec: wire::JobSpec, input: &Input) -> Result<wire::JobSpec, Refused> {
-        self.shared
-            .read(|queue| queue.join_session(&mut spec, input))?;
-        if !spec.in_session.is_empty() {
-            // A session's tasks make no claim.
-            return Ok(spec);
-        }
-        check_launch(&spec)?;
-        Ok(spec)
     }
 }
 
 /// Rejects at submission what the broker would reject at launch.
 pub(crate) fn check_launch(spec: &wire::JobSpec) -> Result<(), Refused> {
-    demand::shape(spec).map_err(|faults| Refused::field("spec.shape", faults.to_string()))?;
+    demand::shape(spec)?;
     let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
     crate::task_spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
-    demand::claim(&job, 1, 0, false)
-        .map_err(|faults| Refused::field("spec", faults.to_string()))?;
+    demand::claim(&job, 1, false).map_err(|faults| Refused::field("spec", faults.to_string()))?;
     Ok(())
 }
 
@@ -283,8 +284,8 @@ impl BatchService for Api {
         self.loaded().await?;
         self.load_profile().await?;
         let caller = Caller::of(&request);
-        let request = request.into_inner();
-        let Some(mut spec) = request.spec else {
+        let mut request = request.into_inner();
+        let Some(mut spec) = request.spec.take() else {
             return Err(Refused::field("spec", "spec: must be given").into());
         };
         let input = Input::read(&request.input).map_err(|fault| Refused::field("input", fault))?;
@@ -292,16 +293,20 @@ impl BatchService for Api {
             spec.user.clone_from(&rights.user);
         }
         describe(&caller, request.dry_run, || spec.name.clone());
-        self.shared.roles.assign(&mut spec).await?;
-        crate::allocation::admit(&self.shared.inventory, &mut spec).await?;
-        let spec = self.complete(spec, &input)?;
-        self.shared
-            .read(|queue| self.shared.access(&caller, queue).submit(&spec))?;
-        refuse_system_account(&caller, self.shared.roles.profile.get(), &spec.user).await?;
-        self.shared.subscribe(&spec.role).await?;
+        let is_repeat = |queue: &Queue| queue.by_key(&spec.user, &request.key).is_some();
+        let mut notes = Vec::new();
+        if !request.dry_run && self.shared.read(is_repeat) {
+            // It is not admitted again, so it must not pass as a new job if the first is gone.
+            spec.name.clear();
+        } else {
+            notes = Box::pin(self.admit(&caller, &request, &mut spec, &input)).await?;
+        }
         if request.dry_run {
             let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;
-            self.shared.read(|queue| resolve(queue.table(), &mut job))?;
+            self.shared.read(|queue| {
+                job.admit_under(queue.policy());
+                resolve(queue.table(), &mut job)
+            })?;
             let elements = u32::try_from(job.elements.len()).unwrap_or(u32::MAX);
             let grants = match job.spec.reuse {
                 0 => job.wanted(),
@@ -317,7 +322,7 @@ impl BatchService for Api {
                     .map_or_else(String::new, |it| it.code.to_string()),
                 waits_detail: blocked.map_or_else(String::new, |it| it.detail),
                 job: String::new(),
-                notes: Vec::new(),
+                notes,
                 elements,
                 claim: (!job.is_in_session()).then(|| forecast_claim(&job, grants)),
                 framework_id: self.shared.framework().to_owned(),
@@ -344,6 +349,7 @@ impl BatchService for Api {
             elements,
             claim,
             framework_id: self.shared.framework().to_owned(),
+            notes,
             ..wire::SubmitResponse::default()
         }))
     }
@@ -459,8 +465,10 @@ impl BatchService for Api {
         &self,
         _request: Request<wire::PartitionsRequest>,
     ) -> Result<Response<wire::PartitionsResponse>, Status> {
+        self.loaded().await?;
         self.load_profile().await?;
-        Ok(Response::new(self.shared.roles.partitions().await?))
+        let policy = self.shared.current_site().await.policy;
+        Ok(Response::new(self.shared.roles.partitions(&policy).await?))
     }
 
     type WatchStream = Watching;
@@ -640,14 +648,11 @@ fn check_jobs(jobs: &[String]) -> Result<(), Refused> {
 }
 
 fn verdict(answer: Result<(), Refused>) -> Verdict {
-    let (code, detail) = match answer {
-        Ok(()) => (Code::Ok, String::new()),
-        Err(refused) => (refused.code, refused.detail),
-    };
+    let refused = answer.err().unwrap_or_else(|| Refused::new(Code::Ok, ""));
     Verdict {
-        code: code.as_str().to_owned(),
-        detail,
-        ..Verdict::default()
+        code: refused.code.as_str().to_owned(),
+        facts: refused.facts().collect(),
+        detail: refused.detail,
     }
 }
 
@@ -684,11 +689,7 @@ mod tests {
     #[test]
     fn long_error_fits_in_headers() {
         let name = "ü".repeat(10_000);
-        let refused = Refused {
-            code: Code::Invalid,
-            field: "role",
-            detail: format!("no role {name}"),
-        };
+        let refused = Refused::field("role", format!("no role {name}"));
         let status = Status::from(refused);
         assert!(status.message().len() <= MAX_ERROR_BYTES);
         // The text appears in the message and in the field violation, plus framing.

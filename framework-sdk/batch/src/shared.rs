@@ -16,10 +16,12 @@ use tokio::time::sleep;
 
 use crate::access::Access;
 use crate::allocation::inventory::Inventory;
+use crate::hook::Hook;
 use crate::input::Input;
-use crate::queue::{Alteration, Queue};
+use crate::queue::{Alteration, Queue, Requester};
 use crate::refused::Refused;
 use crate::roles::{IDLE_TIMEOUT, RECONCILE_INTERVAL, Roles};
+use crate::site::SiteCache;
 
 /// Capacity of the event loop's command channel.
 const MAX_CALLS: usize = 1024;
@@ -34,7 +36,7 @@ pub(crate) enum Command {
         reply: oneshot::Sender<Result<(String, usize), Refused>>,
     },
     Alter {
-        caller: Caller,
+        requester: Requester,
         jobs: Vec<String>,
         what: Alteration,
         dry_run: bool,
@@ -74,6 +76,8 @@ pub(crate) struct Shared {
     framework: OnceLock<String>,
     pub(crate) ready: watch::Sender<bool>,
     pub(crate) roles: Roles,
+    pub(crate) site: SiteCache,
+    pub(crate) hook: Hook,
     pub(crate) inventory: Inventory,
     pub(crate) session: Session,
     clock: fn() -> Timestamp,
@@ -87,6 +91,8 @@ impl Shared {
     pub(crate) fn new(
         session: Session,
         roles: Roles,
+        site: SiteCache,
+        hook: Hook,
         clock: fn() -> Timestamp,
         credentials: Option<Credentials>,
     ) -> (Arc<Self>, mpsc::Receiver<Command>) {
@@ -98,6 +104,8 @@ impl Shared {
             framework: OnceLock::new(),
             ready: watch::Sender::new(false),
             roles,
+            site,
+            hook,
             inventory: Inventory::new(session.clone(), credentials.clone()),
             session,
             clock,
@@ -166,10 +174,15 @@ impl Shared {
     /// Makes sure that the framework can make claims in a served role.
     pub(crate) async fn subscribe(&self, role: &String) -> Result<(), Refused> {
         if self.roles.subscribe(&self.session, role).await? {
-            // Wakes the loop, which then retries the claims of a requeued job.
-            drop(self.commands.try_send(Command::Ping(oneshot::channel().0)));
+            // The loop then retries the claims of a requeued job.
+            self.wake();
         }
         Ok(())
+    }
+
+    /// Makes the event loop act on a change of the queue.
+    pub(crate) fn wake(&self) {
+        drop(self.commands.try_send(Command::Ping(oneshot::channel().0)));
     }
 
     /// Subscribes to the roles of requeued jobs, and unsubscribes from idle roles.

@@ -23,6 +23,7 @@ mod details;
 mod failed_starts;
 mod gangs;
 mod names;
+mod policy;
 mod restore;
 mod sessions;
 mod unreachable;
@@ -303,7 +304,7 @@ fn submit_applies_launch_validation() {
     let group = task.containers.expect("containers");
     assert!(task.command.is_empty(), "{:?}", task.command);
     assert_eq!(group.containers[0].arguments, words);
-    let claim = crate::demand::claim(&job, 1, 0, false).expect("a claim");
+    let claim = crate::demand::claim(&job, 1, false).expect("a claim");
     assert!(
         format!("{claim:?}").contains("container-runtime"),
         "{claim:?}"

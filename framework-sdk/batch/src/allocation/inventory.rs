@@ -115,7 +115,7 @@ impl Inventory {
         cluster.clone()
     }
 
-    pub(super) fn recent(&self) -> Option<Nodes> {
+    pub(crate) fn recent(&self) -> Option<Nodes> {
         let (at, nodes) = self.last.lock().clone()?;
         (at.elapsed() < MAX_AGE).then_some(nodes)
     }

@@ -16,7 +16,7 @@ use super::request::{self, Request, Size};
 const MAX_GROUPS: usize = 8;
 
 /// A claim's constraints have at most 16 KiB.
-const MAX_NAME_BYTES: usize = 12 << 10;
+pub(crate) const MAX_NAME_BYTES: usize = 12 << 10;
 
 /// The resources that a layout is planned on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,9 +149,7 @@ fn candidates<'a>(
     [tasks, gpus]: [Divided; 2],
 ) -> Vec<Candidate<'a>> {
     let min = request.need(tasks.min_each, gpus.min_each);
-    let admitted = nodes
-        .iter()
-        .filter(|node| request.constraints.admit(&node.labels));
+    let admitted = nodes.iter().filter(|node| request.admits(node));
     let candidates = admitted.filter_map(|node| {
         let total = usable_size(request, node, &node.total).filter(|it| it.holds(min))?;
         let available = match basis {
@@ -162,7 +160,10 @@ fn candidates<'a>(
             Basis::All => Some(total),
         };
         let fits = |need| {
-            available.is_some_and(|it| it.holds(need) && it.holds(request.take(need, total)))
+            let taken = request.take(need, total);
+            available.is_some_and(|it| it.holds(need) && it.holds(taken))
+                && request.max_each.holds(taken)
+                && taken.holds(request.min_each)
         };
         let fits_min = u32::from(fits(min));
         Some(Candidate {

@@ -1,10 +1,13 @@
 //! The arithmetic of a Slurm request: how many nodes it allows, and what its tasks take on each.
 
+use std::collections::BTreeSet;
+
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 use mete_proto::convert::{At, read_shape, read_terms, whole};
 use mete_proto::types::v1 as types;
 use mete_sdk::model::{Bytes, ClassPath, Constraints, DeviceWant, MilliCpu, Shape};
 
+use super::inventory::Node;
 use super::{FIELD, Totals};
 use crate::refused::Refused;
 
@@ -12,7 +15,7 @@ use crate::refused::Refused;
 const MAX_NODES: u32 = 10_000;
 
 /// The amounts that a node has or that an allocation takes of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Size {
     pub gpus: u32,
     pub cpu_milli: u64,
@@ -20,13 +23,19 @@ pub(super) struct Size {
 }
 
 impl Size {
+    const MAX: Self = Self {
+        gpus: u32::MAX,
+        cpu_milli: u64::MAX,
+        memory: u64::MAX,
+    };
+
     pub(super) fn holds(self, other: Self) -> bool {
         self.gpus >= other.gpus && self.cpu_milli >= other.cpu_milli && self.memory >= other.memory
     }
 }
 
 /// A validated request, with the values that its options imply.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(super) given: SlurmRequest,
     pub(crate) constraints: Constraints,
@@ -35,6 +44,12 @@ pub(crate) struct Request {
     pub(super) gpu_class: ClassPath,
     pub(super) min_nodes: u32,
     pub(super) max_nodes: u32,
+    /// The rest is set by the site policy. The nodes that its partition lists.
+    pub(super) partition_nodes: Option<BTreeSet<String>>,
+    /// Bounds on what it takes of each node.
+    pub(super) min_each: Size,
+    pub(super) max_each: Size,
+    pub(super) max_memory_per_cpu: Option<u64>,
 }
 
 fn first_set<const N: usize>(values: [u32; N]) -> Option<u32> {
@@ -113,7 +128,22 @@ impl Request {
             gpu_class,
             min_nodes,
             max_nodes,
+            partition_nodes: None,
+            min_each: Size::default(),
+            max_each: Size::MAX,
+            max_memory_per_cpu: None,
         }))
+    }
+
+    /// Whether its constraints and its partition allow a node.
+    pub(super) fn admits(&self, node: &Node) -> bool {
+        let is_listed = |names: &BTreeSet<String>| names.contains(&node.name);
+        self.partition_nodes.as_ref().is_none_or(is_listed) && self.constraints.admit(&node.labels)
+    }
+
+    /// Whether these nodes must be able to hold it. A cluster without any is still starting.
+    pub(super) fn expects(&self, nodes: &[Node]) -> bool {
+        !self.given.wait_for_nodes && !nodes.is_empty()
     }
 
     /// Whether it takes as many nodes as are free, rather than as few as it needs.
@@ -165,6 +195,11 @@ impl Request {
         }
         if self.given.memory_per_node_bytes == Some(0) {
             size.memory = all_memory;
+            if let Some(max) = self.max_memory_per_cpu {
+                let for_memory = all_memory.div_ceil(max.max(1)).saturating_mul(1000);
+                size.cpu_milli = size.cpu_milli.max(for_memory.min(total.cpu_milli));
+                size.memory = all_memory.min(max.saturating_mul(size.cpu_milli / 1000));
+            }
         }
         size
     }

@@ -93,6 +93,15 @@ pub(crate) fn of_job(job: &Job) -> Variables {
                 ),
             ),
         ]);
+    } else if job.admitted.policy {
+        let qos = Some(&job.spec.qos).filter(|it| !it.is_empty());
+        all.extend([
+            (
+                "SLURM_JOB_ACCOUNT",
+                text(job.policy.account_of_role(&job.spec.role)),
+            ),
+            ("SLURM_JOB_QOS", text(qos.map_or("normal", String::as_str))),
+        ]);
     }
     all
 }

@@ -1,8 +1,8 @@
 //! Claims and launches the elements of jobs whose layout is planned.
 //!
 //! Only a job's next element waits at the broker. It has its own claims, one for each group of its
-//! layout, because a claim's gang minimum counts the tasks that already run. While it waits, its
-//! layout is planned again from new lists of the nodes.
+//! layout in each of its partitions, because a claim's gang minimum counts the tasks that already
+//! run. While it waits, its layouts are planned again from new lists of the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,12 +11,13 @@ use std::time::Duration;
 use mete_proto::batch::v1::AllocatedNode;
 use mete_proto::convert::write_shape;
 use mete_proto::types::v1 as types;
-use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Claim, Offers, RunId};
+use mete_sdk::model::{Claim, Span, Timestamp};
+use mete_sdk::{Offers, RunId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::{EventLoop, RETRY_INTERVAL, attempt_in};
+use crate::allocation::bounds::NoLayout;
 use crate::allocation::inventory::{Node, Nodes};
 use crate::allocation::layout::{Basis, Layout};
 use crate::allocation::node_of;
@@ -26,6 +27,7 @@ use crate::element::Attempt;
 use crate::hostlist::sort_key;
 use crate::job::{Job, run_id};
 use crate::launch::LaunchTemplate;
+use crate::partitions::Target;
 
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -35,32 +37,34 @@ const MAX_PLANS: usize = 64;
 /// How long an element asks for its preferred layout. Quota or a reservation may rule that one out.
 const PREFERENCE_TIMEOUT: Span = Span(3_000);
 
-/// The waiting time for which the broker adds a point of priority.
-const AGING_STEP_MS: u64 = 600_000;
-
 /// A label that no node has. It keeps a job that cannot be laid out visible to `mete why`.
 const NO_LAYOUT: &str = "fits-the-requested-layout";
+
+/// The same if only the site policy's sizes stand in the way.
+const NO_ALLOWED_LAYOUT: &str = "fits-the-size-that-the-policy-allows";
 
 /// The next element of a job.
 struct Waiting {
     run: RunId,
+    /// The job's partitions and QOS.
+    names: (String, String),
     since: Timestamp,
     planned: Option<Timestamp>,
-    layout: Option<Layout>,
+    layouts: Vec<(Target, Result<Layout, NoLayout>)>,
 }
 
 #[derive(Default)]
 pub(super) struct Allocations {
     waiting: BTreeMap<String, Waiting>,
-    /// For each job, the claims that the broker may have.
+    /// For each job, the claims that the broker may have, besides the one with its name.
     declared: BTreeMap<String, BTreeSet<String>>,
     pub(super) listing: JoinSet<Option<Nodes>>,
     /// Ends the wait before the next list.
     wake: Arc<Notify>,
 }
 
-fn claim_id(run: &RunId, group: usize) -> String {
-    format!("{}+{}+{group}", run.task, run.attempt)
+fn claim_id(run: &RunId, group: usize, target: &Target) -> String {
+    target.claim_id(&format!("{}+{}+{group}", run.task, run.attempt))
 }
 
 fn run_of(claim: &str) -> Option<RunId> {
@@ -74,30 +78,57 @@ pub(super) fn job_of(id: &str) -> &str {
 }
 
 impl Waiting {
-    fn claims(&self, job: &Job, priority: i32) -> Vec<types::Claim> {
-        let groups = self.layout.as_ref().map_or(&[][..], |it| &it.groups);
-        let count = groups.len().max(self.planned.is_some().into());
-        let ids: Vec<String> = (0..count).map(|it| claim_id(&self.run, it)).collect();
-        // New claims have not waited, but the rest of an array has.
-        let waited = job.started.map_or(0, |started| self.since.since(started).0);
-        let priority = priority.saturating_add(i32::try_from(waited / AGING_STEP_MS).unwrap_or(0));
+    fn claims(&self, job: &Job) -> Vec<types::Claim> {
+        let (mut claims, mut is_alternative) = (Vec::new(), false);
+        for (target, layout) in &self.layouts {
+            let target = Target {
+                is_alternative,
+                ..target.clone()
+            };
+            claims.extend(self.claims_in(job, &target, layout));
+            is_alternative |= layout.is_ok();
+        }
+        claims
+    }
+
+    fn claims_in(
+        &self,
+        job: &Job,
+        target: &Target,
+        layout: &Result<Layout, NoLayout>,
+    ) -> Vec<types::Claim> {
+        let groups = layout.as_ref().map_or(&[][..], |it| &it.groups);
+        let ids = (0..groups.len().max(1)).map(|it| claim_id(&self.run, it, target));
+        let ids: Vec<String> = ids.collect();
         let claims = ids.iter().enumerate().map(|(at, id)| {
             let mut claim = types::Claim {
                 id: id.clone(),
-                priority,
-                ..demand::wire_claim(job, 1)
+                ..demand::claim_in(job, target, 1)
             };
             let terms = claim.terms.get_or_insert_default();
+            // New claims have not waited, but the rest of an array has.
+            let waited = job.started.map_or(0, |started| self.since.since(started).0);
+            terms.job.get_or_insert_default().waited_ms = waited;
             let constraints = terms.constraints.get_or_insert_default();
             let Some(group) = groups.get(at) else {
-                constraints.nodes.push(NO_LAYOUT.to_owned());
+                let is_policy = matches!(layout, Err(Some(_)));
+                let label = if is_policy {
+                    NO_ALLOWED_LAYOUT
+                } else {
+                    NO_LAYOUT
+                };
+                constraints.nodes.push(label.to_owned());
                 return claim;
             };
             claim.shape = Some(write_shape(&group.shape));
             claim.count = u32::try_from(group.tasks.len()).unwrap_or(u32::MAX);
             (terms.min, terms.barrier) = (claim.count, claim.count > 1);
             "node:1".clone_into(&mut constraints.spread);
-            constraints.nodes.extend(demand::among(&group.nodes));
+            if let Some(among) = demand::among(&group.nodes) {
+                // They are a part of every other list, for which a claim has no room.
+                constraints.nodes.retain(|it| !it.starts_with("node="));
+                constraints.nodes.push(among);
+            }
             if ids.len() > 1 {
                 terms.sets.clone_from(&ids);
             }
@@ -107,20 +138,27 @@ impl Waiting {
     }
 }
 
+impl Allocations {
+    /// Records that the broker may have a claim.
+    pub(super) fn declare(&mut self, id: &str) {
+        if id.contains('+') {
+            let declared = self.declared.entry(job_of(id).to_owned()).or_default();
+            declared.insert(id.to_owned());
+        }
+    }
+
+    /// A job's claims for further partitions, unless they belong to a planned layout.
+    pub(super) fn further_claims(&self, name: &str) -> impl Iterator<Item = &String> {
+        let declared = self.declared.get(name).into_iter().flatten();
+        declared.filter(|id| run_of(id).is_none())
+    }
+}
+
 impl EventLoop {
     /// Takes over the claims of an earlier process.
     pub(super) fn adopt_claims(&mut self) {
-        let ids = self
-            .session
-            .claims()
-            .into_iter()
-            .map(|it| it.claim.id.to_string());
-        for id in ids.filter(|id| run_of(id).is_some()) {
-            self.allocations
-                .declared
-                .entry(job_of(&id).to_owned())
-                .or_default()
-                .insert(id);
+        for known in self.session.claims() {
+            self.allocations.declare(known.claim.id.as_str());
         }
     }
 
@@ -138,10 +176,7 @@ impl EventLoop {
 
     /// The claims of a job to declare, and those to remove. A running element keeps its claims, so
     /// that preemption treats its nodes as a gang.
-    pub(super) fn allocation_claims(
-        &mut self,
-        name: &str,
-    ) -> (BTreeMap<String, Claim>, Vec<String>) {
+    pub(super) fn allocation_claims(&mut self, name: &str) -> (Vec<Claim>, Vec<String>) {
         let Allocations {
             waiting,
             declared,
@@ -149,45 +184,51 @@ impl EventLoop {
             ..
         } = &mut self.allocations;
         self.shared.read(|queue| {
-            match queue.next_run(name) {
-                Some(run) if waiting.get(name).is_some_and(|it| it.run == run) => {}
-                Some(run) => {
+            let job = queue.find(name).ok();
+            let names = job.map(|it| (it.spec.partition.clone(), it.spec.qos.clone()));
+            match queue.next_run(name).zip(names) {
+                Some((run, names))
+                    if waiting
+                        .get(name)
+                        .is_some_and(|it| it.run == run && it.names == names) => {}
+                Some((run, names)) => {
                     waiting.insert(
                         name.to_owned(),
                         Waiting {
                             run,
+                            names,
                             since: self.shared.now(),
                             planned: None,
-                            layout: None,
+                            layouts: Vec::new(),
                         },
                     );
                     wake.notify_one();
                 }
                 None => drop(waiting.remove(name)),
             }
-            let (next, mut claims) = (waiting.get(name), BTreeMap::new());
-            if let (Some(next), Ok(job)) = (next, queue.find(name)) {
-                for mut claim in next.claims(job, queue.priority(job)) {
-                    let id = claim.id.clone();
-                    claim.count += self.session.claim(&id).map_or(0, |it| it.launched);
-                    declared
-                        .entry(name.to_owned())
-                        .or_default()
-                        .insert(id.clone());
-                    claims.extend(
-                        demand::checked(job, claim, self.has_old_agents)
-                            .map(|it| (id, Claim::from(&it))),
-                    );
+            let (next, mut claims) = (waiting.get(name), Vec::new());
+            if let (Some(next), Some(job)) = (next, job) {
+                for mut claim in next.claims(job) {
+                    claim.count += self.session.claim(&claim.id).map_or(0, |it| it.launched);
+                    claims.extend(demand::checked(job, claim, self.has_old_agents));
                 }
             }
+            // An element runs in only one of its partitions. Its launch may still be in flight.
+            let is_used =
+                |id: &str, run: &RunId| match self.session.run(run).and_then(|it| it.claim) {
+                    Some(used) => Target::index_of(used.as_str()) == Target::index_of(id),
+                    None => true,
+                };
             // After a restart, a claim keeps its queue position until it is planned again.
-            let is_needed = |run: RunId| {
-                queue.live_attempt(&run).is_some()
-                    || next.is_some_and(|it| it.run == run && it.planned.is_none())
+            let is_stale = |id: &str, run: RunId| match queue.live_attempt(&run) {
+                Some(_) => !is_used(id, &run),
+                None => !next.is_some_and(|it| it.run == run && it.planned.is_none()),
             };
             let ids = declared.get(name).into_iter().flatten();
-            let stale =
-                ids.filter(|id| !claims.contains_key(*id) && !run_of(id).is_some_and(is_needed));
+            let stale = ids.filter(|id| {
+                !claims.iter().any(|it| it.id.as_str() == *id)
+                    && run_of(id).is_some_and(|run| is_stale(id, run))
+            });
             let stale = stale.cloned().collect();
             (claims, stale)
         })
@@ -224,10 +265,6 @@ impl EventLoop {
             self.allocations.wake.notify_one();
         }
         for (name, next) in by_age.into_iter().take(MAX_PLANS) {
-            let request = self.shared.read(|queue| {
-                let job = queue.find(name).ok()?;
-                alternatives::request(job, &job.avoided)
-            });
             let is_new = next.since <= now && now.since(next.since) < PREFERENCE_TIMEOUT;
             let bases = [
                 if is_new {
@@ -238,36 +275,48 @@ impl EventLoop {
                 Basis::Ready,
                 Basis::All,
             ];
-            let layout = bases
-                .into_iter()
-                .find_map(|it| Layout::plan(request.as_ref()?, nodes, it));
-            if next.planned.replace(now).is_none() || next.layout != layout {
-                next.layout = layout;
+            let layouts = self.shared.read(|queue| {
+                let job = queue.find(name).ok()?;
+                let layouts = job.open_targets().into_iter().map(|target| {
+                    let layout = alternatives::plan(job, &target, nodes, &job.avoided, &bases);
+                    (target, layout)
+                });
+                Some(layouts.collect::<Vec<_>>())
+            });
+            let layouts = layouts.unwrap_or_default();
+            if next.planned.replace(now).is_none() || next.layouts != layouts {
+                next.layouts = layouts;
                 self.shared.change(|queue| queue.touch_demand(name));
             }
         }
     }
 
-    /// Launches a job's next element in one accept, if the offers match its layout.
+    /// Launches a job's next element in one accept, if the offers match its layout in a partition.
     pub(super) fn fill_allocation(
         &mut self,
         offers: &mut Offers,
         name: &str,
+        target: &Target,
         plan: &LaunchTemplate,
     ) -> Option<()> {
         let next = self.allocations.waiting.get(name)?;
-        let mut placements = Vec::new();
+        let (_, layout) = next
+            .layouts
+            .iter()
+            .find(|it| it.0.partition == target.partition)?;
+        let (filter, mut placements) = (self.node_filter(name, target), Vec::new());
         self.shared.read(|queue| {
             let job = queue
                 .find(name)
                 .ok()
                 .filter(|_| queue.next_run(name).as_ref() == Some(&next.run))?;
-            for (at, group) in next.layout.as_ref()?.groups.iter().enumerate() {
+            for (at, group) in layout.as_ref().ok()?.groups.iter().enumerate() {
                 // The offers may be for an earlier layout.
-                let id = claim_id(&next.run, at);
+                let id = claim_id(&next.run, at, target);
                 let mut slots = offers.take_gang(&id);
                 slots.retain(|it| {
-                    group.nodes.is_empty() || group.nodes.binary_search(&it.node).is_ok()
+                    filter.admits(it)
+                        && (group.nodes.is_empty() || group.nodes.binary_search(&it.node).is_ok())
                 });
                 slots.sort_by(|a, b| sort_key(&a.node).cmp(&sort_key(&b.node)));
                 slots.dedup_by(|a, b| a.node == b.node);
@@ -296,7 +345,7 @@ impl EventLoop {
         first.longest = window;
         let attempt = Attempt {
             nodes: nodes.clone(),
-            ..attempt_in(first)
+            ..attempt_in(first, target)
         };
         let start = self
             .shared

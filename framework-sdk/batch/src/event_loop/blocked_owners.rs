@@ -7,11 +7,10 @@ use std::time::Duration;
 use mete_client::admin::{Cluster, access};
 use mete_client::security::local;
 use mete_client::security::wire::{ListBlockedRequest, ListBlockedResponse};
-use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::job::Job;
-use crate::shared::{Command, Shared};
+use crate::shared::Shared;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A slow name service delays the loading of the queue by at most this.
@@ -50,11 +49,7 @@ pub(super) async fn follow(shared: Arc<Shared>) {
         if let Some(users) = select(blocked, candidates).await
             && shared.change(|queue| queue.set_blocked_owners(users))
         {
-            drop(
-                shared
-                    .commands()
-                    .try_send(Command::Ping(oneshot::channel().0)),
-            );
+            shared.wake();
         }
     }
 }

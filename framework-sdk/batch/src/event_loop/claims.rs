@@ -1,16 +1,16 @@
 //! Keeps the broker's claims in sync with the jobs' demand.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mete_sdk::model::Timestamp;
 use mete_sdk::model::quota::Band;
-use mete_sdk::{Claim, Error, Result};
+use mete_sdk::model::{Claim, Timestamp};
+use mete_sdk::{Error, Result};
 
 use super::allocations::job_of;
 use super::{EventLoop, RETRY_INTERVAL};
 use crate::demand;
 use crate::job::Job;
+use crate::partitions::Target;
 use crate::queue::Queue;
 
 /// Retry delay after the broker rejects a claim. It is long because only an outside change helps.
@@ -21,6 +21,37 @@ const RECREATE_AFTER: u32 = 90_000;
 
 /// The largest count of one claim. Further elements wait until the claim is recreated.
 const MAX_CLAIMED: u32 = 100_000;
+
+/// The approximate size of one call. A partition's list of nodes makes each of its claims large.
+const MAX_CALL_BYTES: usize = 2 << 20;
+
+/// Changes of the broker's claims.
+#[derive(Default)]
+struct Changes {
+    /// The claims of one job are adjacent.
+    upsert: Vec<Claim>,
+    remove: Vec<String>,
+}
+
+/// Splits claims into calls. Those of one job stay together.
+fn calls(claims: &[Claim]) -> impl Iterator<Item = &[Claim]> {
+    let mut bytes = 0;
+    claims.chunk_by(move |last, next| {
+        bytes += 256
+            + last
+                .terms
+                .constraints
+                .texts()
+                .map(|it| it.len())
+                .sum::<usize>();
+        let goes_on =
+            bytes < MAX_CALL_BYTES || job_of(last.id.as_str()) == job_of(next.id.as_str());
+        if !goes_on {
+            bytes = 0;
+        }
+        goes_on
+    })
+}
 
 impl EventLoop {
     pub(super) fn retry_demand_in(&mut self, time: Duration) {
@@ -42,83 +73,105 @@ impl EventLoop {
             .iter()
             .for_each(|name| drop(self.plans.remove(name)));
         let wanted = self.shared.change(Queue::take_demand);
-        let mut upsert: BTreeMap<String, Claim> = BTreeMap::new();
-        let mut remove = Vec::new();
+        let mut changes = Changes::default();
+        let shared = std::sync::Arc::clone(&self.shared);
         for (name, wanted) in wanted {
-            let number = self
-                .shared
-                .read(|queue| queue.find(&name).map(|job| job.number));
+            let number = shared.read(|queue| queue.find(&name).map(|job| job.number));
             if number.is_ok_and(|number| self.unstored.contains(&number)) {
-                self.shared.change(|queue| queue.touch_demand(&name));
+                shared.change(|queue| queue.touch_demand(&name));
                 self.retry_demand_in(RETRY_INTERVAL);
                 continue;
             }
-            let is_planned = self
-                .shared
-                .read(|queue| queue.find(&name).is_ok_and(Job::is_planned));
-            if is_planned {
-                let (claims, stale) = self.allocation_claims(&name);
-                upsert.extend(claims);
-                remove.extend(stale);
-            }
-            let in_flight_count = self.in_flight.get(&name).copied().unwrap_or(0);
-            let known = self.session.claim(&name);
-            let launched = known.as_ref().map_or(0, |info| info.launched);
-            let over = self
-                .shared
-                .read(|queue| queue.find(&name).map_or(true, Job::is_over));
-            if over || (launched > RECREATE_AFTER && in_flight_count == 0) {
-                self.plans.remove(&name);
-                if known.is_some() {
-                    remove.push(name.clone());
-                }
-                if over {
-                    self.suspects.forget(&name);
-                    continue;
-                }
-            }
-            if is_planned {
-                continue;
-            }
-            let base = if remove.last() == Some(&name) {
-                0
-            } else {
-                launched
-            };
-            let count = base
-                .saturating_add(in_flight_count)
-                .saturating_add(wanted)
-                .min(MAX_CLAIMED);
-            if count == 0 {
-                // Withdraw the claim, or the broker would keep sending offers for it.
-                if known.is_some() && remove.last() != Some(&name) {
-                    remove.push(name);
-                }
-                continue;
-            }
-            let reserves = |queue: &Queue| queue.find(&name).is_ok_and(demand::reserves);
-            let declared = known.map(|it| (it.claim.count, it.claim.terms.reserve_after.is_some()));
-            let same = declared == Some((count, self.shared.read(reserves)));
-            if same && base == launched && !changed_specs.contains(&name) {
-                continue;
-            }
-            let claim = self.shared.read(|queue| {
-                let job = queue.find(&name).ok()?;
-                demand::claim(job, count, queue.priority(job), self.has_old_agents).ok()
+            let (claims, stale) = self.allocation_claims(&name);
+            changes.upsert.extend(claims);
+            changes.remove.extend(stale);
+            let is_changed = changed_specs.contains(&name);
+            shared.read(|queue| {
+                let job = queue.find(&name).ok().filter(|it| !it.is_over());
+                self.job_claims(&name, job, (wanted, is_changed), &mut changes);
             });
-            if let Some(claim) = claim {
-                upsert.insert(name, Claim::from(&claim));
-            }
         }
-        self.change_demand(remove, upsert).await
+        self.change_demand(changes).await
     }
 
-    async fn change_demand(
+    /// Updates the claims of a job whose layout is not planned, one for each of its partitions.
+    /// `job` is `None` once it has ended.
+    fn job_claims(
         &mut self,
-        remove: Vec<String>,
-        upsert: BTreeMap<String, Claim>,
-    ) -> Result<()> {
+        name: &str,
+        job: Option<&Job>,
+        (wanted, is_changed): (u32, bool),
+        changes: &mut Changes,
+    ) {
+        if job.is_none() {
+            self.plans.remove(name);
+            self.suspects.forget(name);
+        }
+        let mut kept = Vec::new();
+        if let Some(job) = job.filter(|it| !it.is_planned()) {
+            for target in job.targets() {
+                let id = target.claim_id(name);
+                self.outdated.extend(is_changed.then(|| id.clone()));
+                let wanted = if target.is_open { wanted } else { 0 };
+                if self.partition_claim(job, &target, wanted, changes) {
+                    kept.push(id);
+                } else {
+                    self.outdated.remove(&id);
+                }
+            }
+        }
+        // Withdraw the others, or the broker would keep sending offers for them.
+        let own = self.session.claim(name).map(|_| name.to_owned());
+        let declared = self.allocations.further_claims(name).cloned().chain(own);
+        changes
+            .remove
+            .extend(declared.filter(|id| !kept.contains(id)));
+    }
+
+    /// Returns whether the job needs the claim. Each asks for all elements that may start, and the
+    /// queue hands an element out only once.
+    fn partition_claim(
+        &self,
+        job: &Job,
+        target: &Target,
+        wanted: u32,
+        changes: &mut Changes,
+    ) -> bool {
+        let id = target.claim_id(&job.name);
+        let in_flight = self.in_flight.get(&job.name).filter(|_| target.is_open);
+        let in_flight = in_flight.copied().unwrap_or(0);
+        let known = self.session.claim(&id);
+        let launched = known.as_ref().map_or(0, |info| info.launched);
+        let is_recreated = launched > RECREATE_AFTER && !self.in_flight.contains_key(&job.name);
+        let base = if is_recreated { 0 } else { launched };
+        let count = base
+            .saturating_add(in_flight)
+            .saturating_add(wanted)
+            .min(MAX_CLAIMED);
+        if count == 0 {
+            return false;
+        }
+        let is_same = known.is_some_and(|it| {
+            let terms = &it.claim.terms;
+            it.claim.count == count
+                && terms.reserve_after.is_some() == demand::reserves(job)
+                && terms
+                    .job()
+                    .is_none_or(|it| it.alternative == target.is_alternative)
+        });
+        if !is_same || is_recreated || self.outdated.contains(&id) {
+            let claim = demand::claim_in(job, target, count);
+            changes
+                .upsert
+                .extend(demand::checked(job, claim, self.has_old_agents));
+            changes.remove.extend(is_recreated.then_some(id));
+        }
+        true
+    }
+
+    async fn change_demand(&mut self, Changes { upsert, remove }: Changes) -> Result<()> {
         if !remove.is_empty() {
+            remove.iter().for_each(|id| drop(self.outdated.take(id)));
             let withdrawn = self
                 .session
                 .withdraw(remove.iter().map(String::as_str))
@@ -129,31 +182,36 @@ impl EventLoop {
                 self.schedule_retry(&remove);
             }
         }
-        if upsert.is_empty() {
-            return Ok(());
-        }
-        let claims = upsert
-            .iter()
-            .map(|(name, claim)| (name.as_str(), claim.clone()));
-        let all = self.session.want_all(claims).await;
-        if self.was_accepted(all)? {
-            return Ok(());
-        }
-        // Retry one by one, so that one invalid claim, such as one for a role that is not served
-        // any more, does not block the others.
-        for (name, claim) in upsert {
-            let mut result = self.session.want(&name, claim.clone()).await;
-            // The role's max_band may have been lowered since the job was submitted.
-            for band in [Band::Production, Band::Batch] {
-                if result.as_ref().is_err_and(Error::is_band_refused) {
-                    result = self.session.want(&name, claim.clone().band(band)).await;
-                }
+        for claims in calls(&upsert).collect::<Vec<_>>() {
+            for claim in claims {
+                self.allocations.declare(claim.id.as_str());
             }
-            if !self.was_accepted(result)? {
-                self.schedule_retry(&[name]);
+            let all = claims.iter().map(|it| (it.id.as_str(), it.into()));
+            let all = self.session.want_all(all.collect::<Vec<_>>()).await;
+            let is_accepted = self.was_accepted(all)?;
+            // Retry one by one, so that one invalid claim, such as one for a role that is not
+            // served any more, does not block the others.
+            for claim in claims {
+                if is_accepted || self.declare_alone(claim).await? {
+                    self.outdated.remove(claim.id.as_str());
+                } else {
+                    self.schedule_retry(&[claim.id.to_string()]);
+                }
             }
         }
         Ok(())
+    }
+
+    async fn declare_alone(&mut self, claim: &Claim) -> Result<bool> {
+        let (id, claim) = (claim.id.as_str(), mete_sdk::Claim::from(claim));
+        let mut result = self.session.want(id, claim.clone()).await;
+        // The role's max_band may be below the band of the job or of its partition.
+        for band in [Band::Production, Band::Batch] {
+            if result.as_ref().is_err_and(Error::is_band_refused) {
+                result = self.session.want(id, claim.clone().band(band)).await;
+            }
+        }
+        self.was_accepted(result)
     }
 
     /// Schedules a retry of these jobs' claims.

@@ -2,7 +2,6 @@
 //! others).
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 
 use mete_sdk::{Offers, RunId};
 
@@ -10,6 +9,7 @@ use super::{EventLoop, attempt_in};
 use crate::element::{Element, State};
 use crate::job::run_id;
 use crate::launch::LaunchTemplate;
+use crate::partitions::Target;
 use crate::queue::Queue;
 
 /// The placement of a gang's ranks.
@@ -111,15 +111,22 @@ impl EventLoop {
         self.shared.change(|queue| queue.mark_lost(runs, now));
     }
 
-    /// Launches a gang in one accept, or nothing if the offers are too few.
+    /// Launches a gang in one accept, or nothing if the offers are too few. Returns whether it did.
     pub(super) fn fill_gang(
         &mut self,
         offers: &mut Offers,
         name: &str,
-        plan: &Arc<LaunchTemplate>,
-    ) {
-        let slots = offers.take_gang(name);
-        let attempts = slots.iter().map(attempt_in).collect();
+        target: &Target,
+        plan: &LaunchTemplate,
+    ) -> bool {
+        let (filter, slots) = (
+            self.node_filter(name, target),
+            offers.take_gang(&target.claim_id(name)),
+        );
+        let (slots, outside): (Vec<_>, Vec<_>) =
+            slots.into_iter().partition(|it| filter.admits(it));
+        outside.into_iter().for_each(|slot| offers.put_back(slot));
+        let attempts = slots.iter().map(|it| attempt_in(it, target)).collect();
         let starts = self.shared.change(|queue| queue.start_gang(name, attempts));
         let starting: HashMap<_, _> = starts.iter().map(|start| &start.run).zip(&slots).collect();
         let granted = |run: &RunId| match starting.get(run) {
@@ -147,5 +154,6 @@ impl EventLoop {
         }
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();
         *in_flight = in_flight.saturating_add(launched);
+        launched > 0
     }
 }

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use mete_sdk::FreeView;
-use mete_sdk::model::constraints::{NODE, Test};
 use tokio::time::{Instant, timeout};
 
-use super::allocations::job_of;
 use super::{ANSWER_TIMEOUT, EventLoop};
 use crate::allocation::inventory::Node;
 use crate::hostlist::sort_key;
@@ -38,16 +36,5 @@ impl EventLoop {
             *view = FreeView::default();
         }
         *read_at = Some(Instant::now());
-    }
-
-    /// Lifts the exclusions of an earlier process, which nothing would ever end.
-    pub(super) fn reset_exclusions(&self) {
-        for known in self.session.claims() {
-            let mut tests = known.claim.terms.constraints.nodes.iter();
-            if tests.any(|it| it.label == NODE && matches!(it.test, Test::NotIn(_))) {
-                self.shared
-                    .change(|queue| queue.resend_claim(job_of(known.claim.id.as_str())));
-            }
-        }
     }
 }

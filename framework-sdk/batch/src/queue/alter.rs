@@ -6,7 +6,11 @@ use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Reason, RunId};
 
-use super::{MAX_RETRIES, Queue, conditions, end_rules, gang, unreachable};
+use super::decisions::{self, Authority};
+use super::{
+    MAX_RETRIES, Queue, Requester, conditions, end_rules, gang, policy, queued, unreachable,
+};
+use crate::admission::set_names;
 use crate::element::State;
 use crate::job::Job;
 use crate::records;
@@ -25,12 +29,23 @@ pub(crate) enum Alteration {
     Change(wire::Changes),
 }
 
+fn is_move(changes: &wire::Changes) -> bool {
+    changes.partition.is_some() || changes.qos.is_some()
+}
+
 /// A copy of the spec with the changes applied.
-fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
+pub(crate) fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     let mut spec = spec.clone();
     spec.priority = changes.priority.unwrap_or(spec.priority);
     spec.retries = changes.retries.unwrap_or(spec.retries);
     spec.time_limit_ms = changes.time_limit_ms.unwrap_or(spec.time_limit_ms);
+    if is_move(changes) {
+        set_names(
+            &mut spec,
+            changes.partition.as_deref(),
+            changes.qos.as_deref(),
+        );
+    }
     if let Some(name) = &changes.full_name {
         spec.full_name.clone_from(name);
     }
@@ -65,9 +80,10 @@ impl Queue {
     /// only validates.
     ///
     /// # Errors
-    /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, or `ALREADY_TERMINAL`.
-    pub(crate) fn alter(
+    /// `NOT_FOUND`, `AMBIGUOUS`, `INVALID`, `ALREADY_TERMINAL` or `POLICY`.
+    pub(crate) fn alter_as(
         &mut self,
+        requester: &Requester,
         selector: &str,
         what: &Alteration,
         dry_run: bool,
@@ -75,30 +91,46 @@ impl Queue {
     ) -> Result<Vec<RunId>, Refused> {
         match what {
             Alteration::Cancel => self.cancel(selector, dry_run, now),
-            Alteration::Requeue => self.run_again(selector, dry_run, now),
+            Alteration::Requeue => self.run_again(requester, selector, dry_run, now),
             Alteration::Change(changes) => {
                 let confirmed = self.jobs_to_confirm(selector, changes)?;
-                self.change(selector, changes, dry_run)?;
+                // The claim of a `--reuse` job belongs to its executors.
+                let job = self.jobs.named(selector).ok();
+                let job = job.filter(|it| it.spec.reuse > 0 && changes.priority.is_some());
+                let executors = job.map(|it| it.spec.in_session.clone());
+                let executor_changes = wire::Changes {
+                    priority: changes.priority,
+                    ..wire::Changes::default()
+                };
+                if let Some(executors) = &executors {
+                    self.change(requester, selector, changes, true)?;
+                    self.change(requester, executors, &executor_changes, dry_run)?;
+                }
+                self.change(requester, selector, changes, dry_run)?;
                 for number in confirmed.into_iter().filter(|_| !dry_run) {
                     self.confirm(number, changes.owner.as_deref());
-                }
-                let spec = &self.jobs.named(selector)?.spec;
-                if spec.reuse > 0 && changes.priority.is_some() {
-                    // The claim belongs to the job's executors.
-                    let executor_changes = wire::Changes {
-                        priority: changes.priority,
-                        ..wire::Changes::default()
-                    };
-                    self.change(&spec.in_session.clone(), &executor_changes, dry_run)?;
                 }
                 Ok(Vec::new())
             }
         }
     }
 
+    /// Like [`Self::alter_as`], in an open cluster.
+    #[cfg(test)]
+    pub(crate) fn alter(
+        &mut self,
+        selector: &str,
+        what: &Alteration,
+        dry_run: bool,
+        now: Timestamp,
+    ) -> Result<Vec<RunId>, Refused> {
+        self.alter_as(&Requester::default(), selector, what, dry_run, now)
+    }
+
     /// Requeues elements. Running ones are killed first.
     fn run_again(
         &mut self,
+        requester: &Requester,
         selector: &str,
         dry_run: bool,
         now: Timestamp,
@@ -145,9 +177,16 @@ impl Queue {
                 format!("nothing was requeued: an executor of '{selector}' is not connected");
             return Err(Refused::new(Code::NotReady, detail));
         }
+        let ended = states.iter().filter(|it| it.1.is_final()).count() as u64;
+        let readmitted = self.admit_requeued(job, ended, requester)?;
         let mut ending = Vec::new();
         if dry_run {
             return Ok(ending);
+        }
+        if let Some((job, spec)) = self.jobs.get_mut(&number).zip(readmitted) {
+            job.spec = spec;
+            job.admit_under(&self.policy);
+            self.outbox.spec_changed(job);
         }
         for (at, state, _) in states {
             if state == State::Running {
@@ -169,6 +208,7 @@ impl Queue {
     /// Changes a job's spec, if the result passes the checks of a submission.
     fn change(
         &mut self,
+        requester: &Requester,
         selector: &str,
         changes: &wire::Changes,
         dry_run: bool,
@@ -193,6 +233,10 @@ impl Queue {
             let detail = format!("'{selector}' is not a session");
             return Err(Refused::field("changes.closing", detail));
         }
+        if changes.closing == Some(false) && job.spawns() {
+            let detail = format!("'{selector}' runs only the elements of its own job");
+            return Err(Refused::field("changes.closing", detail));
+        }
         if changes.time_limit_ms.is_some() && job.is_in_session() && job.spec.reuse == 0 {
             let detail = format!("the time limit of '{selector}' is its session's --task-timeout");
             return Err(Refused::field("changes.time_limit_ms", detail));
@@ -203,7 +247,11 @@ impl Queue {
                 "only a Slurm job has a comment",
             ));
         }
-        let spec = changed(&job.spec, changes);
+        let mut spec = changed(&job.spec, changes);
+        if is_move(changes) {
+            policy::check_movable(job, changes)?;
+            self.readmit(job, &mut spec, queued::live(job), requester)?;
+        }
         super::check_full_name(&spec.full_name)?;
         if spec.retries > MAX_RETRIES {
             let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
@@ -214,6 +262,16 @@ impl Queue {
         if changes.dependency.is_some() {
             conditions::resolve(&self.jobs, &mut fresh)?;
         }
+        fresh.admit_under(&self.policy);
+        if !is_move(changes) {
+            fresh.admitted = job.admitted;
+        }
+        decisions::review(
+            Authority::of(&requester.caller, job),
+            job,
+            &mut fresh,
+            changes,
+        )?;
         gang::check(&fresh)?;
         end_rules::check(&fresh)?;
         if records::job_bytes(&fresh) > records::MAX_JOB_BYTES {
@@ -228,6 +286,8 @@ impl Queue {
         job.spec = fresh.spec;
         job.depends = fresh.depends;
         job.throttle = fresh.throttle;
+        job.admitted = fresh.admitted;
+        self.queued.reset(job);
         if changes.dependency.is_some() {
             self.pending.reset_job(job);
             self.conditions.remove(number, &old);
@@ -239,6 +299,9 @@ impl Queue {
         self.outbox.spec_changed(job);
         if changes.time_limit_ms.is_some() {
             self.sessions.send_timeouts(&self.jobs, number);
+        }
+        if is_move(changes) {
+            self.move_executors(number);
         }
         self.conditions.replay_parents(&self.jobs, number);
         self.dirty.mark_job(number);

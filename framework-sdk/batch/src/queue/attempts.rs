@@ -7,7 +7,6 @@ use super::gang::running;
 use super::sessions::framework_status;
 use super::{Queue, Start, end_rules, gang_ends, unreachable};
 use crate::element::{Attempt, State};
-use crate::job::Ownership;
 use crate::retry::{AttemptHistory, End, Next, wait};
 
 impl Queue {
@@ -154,7 +153,6 @@ impl Queue {
             return;
         }
         note_end(current, update, element.state == State::Cancelling);
-        let ran = current.ended.since(current.started).0;
         element.exit = update.exit;
         let cancelling = element.state == State::Cancelling;
         let mut end = self.warnings.end_of((number, at), update, current);
@@ -168,9 +166,6 @@ impl Queue {
             requeues: element.requeues,
             retries: job.spec.retries,
         };
-        if job.ownership != Ownership::Claimed {
-            self.fair.charge(&job.spec, &current.nodes, ran, now);
-        }
         let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
         let next = self.lost_nodes.judge(end, next);
         let next = unreachable::judge_overdue(&job.spec, update, next);
@@ -317,6 +312,9 @@ impl Queue {
     /// Notifies every component that an element's stored state has changed.
     pub(super) fn changed(&mut self, number: u64, at: usize) {
         self.dirty.mark_element(number, at);
+        if let Some(job) = self.jobs.get(&number) {
+            self.queued.update(job);
+        }
         self.conditions.changed(number);
         self.demand_changed(number);
         self.outbox.bump_revision();

@@ -314,10 +314,10 @@ impl Queue {
         }
     }
 
-    /// Records that the masters find no node for a job's claim.
+    /// Records that the masters find no node for a job's claim. Another partition may have one.
     pub(crate) fn claim_is_infeasible(&mut self, name: &str) {
         let job = self.jobs.number_of(name).and_then(|it| self.jobs.get(&it));
-        if let Some(job) = job.filter(|it| !it.avoided.is_empty())
+        if let Some(job) = job.filter(|it| !it.avoided.is_empty() && it.open_targets().len() < 2)
             && let Some(failures) = self.avoidance.jobs.get_mut(&job.number)
         {
             failures.mark_infeasible(job.avoided.clone());

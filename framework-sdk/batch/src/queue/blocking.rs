@@ -46,14 +46,11 @@ impl Queue {
     }
 
     pub(super) fn held_for_owner(&self, job: &Job) -> Option<Blocked> {
-        self.blocked_owners.get(&job.spec.user).map(|user| Blocked {
-            code: Code::Held,
-            detail: format!("the job is held until an admin unblocks its owner {user}"),
-            never_met: false,
-            unmet: None,
-            open: Vec::new(),
-            failed: Vec::new(),
+        let user = self.blocked_owners.get(&job.spec.user)?;
+        let detail = format!("the job is held until an admin unblocks its owner {user}");
+        Some(Blocked {
             owner_blocked: true,
+            ..Blocked::new(Code::Held, detail)
         })
     }
 
@@ -67,7 +64,9 @@ impl Queue {
             return;
         }
         let (blocked, later) = conditions::blocked(&self.jobs, job, now);
-        let blocked = blocked.or_else(|| self.restore.blocked());
+        let blocked = blocked
+            .or_else(|| self.restore.blocked())
+            .or_else(|| super::policy::blocked(job));
         self.conditions.set_timer(number, again);
         self.conditions.set_timer(number, later);
         if let Some(blocked) = blocked

@@ -332,15 +332,7 @@ pub(crate) fn would_block(jobs: &JobTable, job: &Job, now: Timestamp) -> Option<
             ),
         )
     };
-    Some(Blocked {
-        code,
-        detail,
-        never_met: false,
-        unmet: None,
-        open: Vec::new(),
-        failed: Vec::new(),
-        owner_blocked: false,
-    })
+    Some(Blocked::new(code, detail))
 }
 
 /// Why the job is blocked, and when time alone may change it.
@@ -372,6 +364,10 @@ pub(super) fn blocked(
     };
     if job.ownership == Ownership::Claimed {
         return (because(Code::Held, unconfirmed(job)), None);
+    }
+    if conditions.held && job.spec.decisions.is_some_and(|it| it.held) {
+        let detail = "the job is held by an operator, and only an operator can release it";
+        return (because(Code::Held, detail.to_owned()), None);
     }
     if conditions.held {
         let cause = match conditions.hold_cause.as_str() {

@@ -71,6 +71,7 @@ impl Queue {
             }
         }
         job.verify();
+        self.queued.reset(&job);
         self.conditions.add(&job);
         self.outbox.spec_changed(&job);
         self.dirty.mark_job(number);

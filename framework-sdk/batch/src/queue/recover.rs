@@ -46,6 +46,8 @@ impl Queue {
             current.attempt = info.run.attempt;
             current.node.clone_from(&info.node);
             current.node_address.clone_from(&info.node_address);
+            let partition = info.labels.get(crate::launch::PARTITION_LABEL);
+            current.partition = partition.cloned().unwrap_or_default();
             current.agent = info
                 .agent
                 .map(|agent| agent.to_string())

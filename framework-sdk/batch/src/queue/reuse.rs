@@ -2,6 +2,8 @@
 //! setting up a task per element. It is opt-in because the elements then share limits.
 
 use mete_proto::batch::v1 as wire;
+use mete_proto::types::v1::Shape;
+use mete_sdk::model::Span;
 
 use super::sessions::MAX_EXECUTORS;
 use crate::job::Job;
@@ -45,6 +47,20 @@ pub(super) fn configures_executor(name: &str) -> bool {
     name.starts_with("METE_")
 }
 
+/// The shape that the job of this private session has asked for.
+pub(super) fn element_shape(session: &wire::JobSpec) -> Option<Shape> {
+    let mut shape = session.shape.clone()?;
+    shape.memory_bytes = shape.memory_bytes.saturating_sub(OWN_MEMORY);
+    Some(shape)
+}
+
+/// For how long an executor takes further elements. It has no time limit of its own, and must not
+/// keep its grant far beyond the site's maximum.
+pub(super) fn max_age(session: &Job, partition: &str) -> Option<Span> {
+    let is_bound = session.spawns() && session.admitted.policy;
+    is_bound.then(|| session.rules(partition)?.max_time())?
+}
+
 /// The spec of the private session that runs a job's elements.
 pub(super) fn session_spec(job: &Job) -> wire::JobSpec {
     let mut spec = wire::JobSpec {
@@ -65,6 +81,7 @@ pub(super) fn session_spec(job: &Job) -> wire::JobSpec {
         conditions: None,
         slurm_names: false,
         reuse: 0,
+        decisions: None,
         ends: job.spec.ends.as_ref().map(|ends| wire::Ends {
             end_with_device: ends.end_with_device,
             ..wire::Ends::default()

@@ -210,6 +210,13 @@ impl Sessions {
             );
             return Err(Refused::field("input", detail));
         }
+        let (partition, qos) = (&session.spec.partition, &session.spec.qos);
+        let differs = |own: &String, other| !own.is_empty() && own != other;
+        if differs(&spec.partition, partition) || differs(&spec.qos, qos) {
+            let detail = format!("the tasks of {} have its partition and QOS", session.name);
+            return Err(Refused::field("spec.partition", detail));
+        }
+        crate::admission::set_names(spec, Some(partition), Some(qos));
         spec.in_session.clone_from(&session.name);
         spec.role.clone_from(&session.spec.role);
         spec.array = match input.len() {

@@ -39,6 +39,10 @@ impl JobTable {
         self.jobs.values()
     }
 
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Job> {
+        self.jobs.values_mut()
+    }
+
     pub(crate) fn last_number(&self) -> u64 {
         self.last_number
     }

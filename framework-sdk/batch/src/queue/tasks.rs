@@ -240,6 +240,14 @@ impl Queue {
                 else {
                     break;
                 };
+                let max_age = self.jobs.get(&session);
+                let max_age =
+                    max_age.and_then(|it| super::reuse::max_age(it, &placement.partition));
+                if placement.running && max_age.is_some_and(|it| now.since(placement.started) > it)
+                {
+                    self.sessions.drain_executors(&self.jobs, &[executor]);
+                    continue;
+                }
                 let node = placement.node.clone();
                 let Some(at) = self.next_task_for((session, job), &node) else {
                     skipped_nodes.push(node);

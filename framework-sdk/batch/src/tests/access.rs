@@ -9,7 +9,7 @@ use crate::queue::Alteration;
 use crate::redact;
 use crate::task_spec::task_spec;
 
-fn person(user: &str, rank: Rank) -> Caller {
+pub(super) fn person(user: &str, rank: Rank) -> Caller {
     let role = if rank == Rank::Admin { "" } else { "batch" };
     Caller::with_rights(Rights {
         user: user.to_owned(),

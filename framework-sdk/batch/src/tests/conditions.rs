@@ -1,4 +1,4 @@
-//! Tests of dependencies, holds, deadlines, end rules, warning signals and fair share.
+//! Tests of dependencies, holds, deadlines, end rules and warning signals.
 
 use super::*;
 use crate::queue::{Alteration, Signal};
@@ -414,43 +414,6 @@ fn long_past_messages() {
     job.key = "k".repeat(crate::records::MAX_JOB_BYTES);
     job.past = vec![job.past[0].clone(); 40];
     assert!(crate::records::job(&job).1.len() <= 256 << 10);
-}
-
-#[test]
-fn recent_usage_lowers_priority() {
-    let mut queue = Queue::new();
-    let of = |user: &str| wire::JobSpec {
-        user: user.to_owned(),
-        shape: cpu_shape(1_000),
-        ..wire::JobSpec::default()
-    };
-    for (user, ran) in [("ada", 90_000), ("bob", 10_000)] {
-        let name = submit(&mut queue, user, of(user));
-        let run = start(&mut queue, &name).expect("a run");
-        queue.update(&began(&run), NOW);
-        let mut over = finished(&run);
-        over.at = Timestamp(NOW.0 + ran);
-        queue.update(&over, NOW);
-    }
-    let names = ["ada", "bob", "eve"].map(|user| submit(&mut queue, "waits", of(user)));
-    let minute = Timestamp(NOW.0 + 60_000);
-    assert_eq!(queue.tick(NOW), Some(minute));
-    queue.tick(minute);
-    let priorities = |queue: &Queue| {
-        names
-            .clone()
-            .map(|name| queue.priority(queue.find(&name).expect("it is there")))
-    };
-    assert_eq!(priorities(&queue), [-28, 0, 0]);
-    assert!(queue.take_changed_specs().contains(&names[0]));
-    // Usage survives a restart.
-    let writes = queue.take_writes();
-    let record = writes.puts.iter().find(|(key, _)| key == b"fair");
-    let mut again = Queue::new();
-    again.read_fair(&record.expect("it is stored").1);
-    again.tick(Timestamp(minute.0 + 60_000));
-    let ada = queue.find(&names[0]).expect("it is there");
-    assert_eq!(again.priority(ada), -28);
 }
 
 #[test]

@@ -1,4 +1,5 @@
 //! Integration tests of the batch framework, against the in-process master.
 
 mod conformance;
+mod policy;
 mod quota;

@@ -1,0 +1,162 @@
+//! A job's default CPUs and memory, and the CPUs that its memory costs.
+
+use mete_proto::batch::v1::SlurmRequest;
+use mete_proto::types::v1::Shape;
+use mete_sdk::model::Bytes;
+use mete_sdk::model::policy::{DefaultMemory, JobRules, Key, Rules};
+
+use super::{Draft, takes_whole_nodes, whole_nodes};
+use crate::allocation::inventory::Node;
+use crate::allocation::request::Request;
+use crate::allocation::totals_of;
+use crate::refused::Refused;
+
+/// Adapts the job's resources to a partition. Only the first one supplies defaults.
+pub(super) fn adapt(
+    draft: &mut Draft,
+    rules: &JobRules<'_>,
+    nodes: &[Node],
+    is_first: bool,
+) -> Result<(), Refused> {
+    let max = rules.lowest(Rules::bytes, Key::MaxMemoryPerCpu);
+    let max_bytes = max.map(|it| it.0);
+    // Without a default, the job's memory would have no limit at all.
+    let memory = |has_gpus| {
+        let default = rules.default_memory(has_gpus).filter(|_| is_first);
+        default.or(max_bytes.map(DefaultMemory::PerCpu))
+    };
+    let spec = &mut draft.spec;
+    let mut raised = None;
+    if let Some(given) = &mut spec.slurm {
+        let has_gpus =
+            (given.gpus | given.gpus_per_node | given.gpus_per_task) > 0 || given.tasks_per_gpu > 0;
+        if is_first {
+            default_slurm_cpus(given, rules, has_gpus);
+        }
+        default_slurm_memory(given, memory(has_gpus));
+        if let Some(Bytes(max)) = max_bytes {
+            let before = Request::of(spec)?.map(|it| it.min_size().total);
+            raised = spec.slurm.as_mut().and_then(|it| raise_slurm_cpus(it, max));
+            let after = Request::of(spec)?.map(|it| it.min_size().total);
+            raised = raised.filter(|_| before != after);
+        }
+    } else if let Some(shape) = &mut spec.shape {
+        let gpus = totals_of(shape).gpu_milli.div_ceil(1000);
+        if is_first && spec.default_cpus {
+            default_cpus(shape, rules, gpus);
+        }
+        let default = memory(gpus > 0).filter(|_| shape.memory_bytes == 0);
+        shape.memory_bytes = default.map_or(shape.memory_bytes, |it| amount(it, shape));
+        raised = max_bytes.and_then(|it| raise_cpus(shape, it.0));
+        if takes_whole_nodes(rules) {
+            let default = default.filter(|_| is_first);
+            draft
+                .notes
+                .extend(whole_nodes::widen(spec, rules, nodes, default)?);
+        }
+    }
+    if let Some((raised, (max, scope))) = raised.zip(max) {
+        let table = scope.describe();
+        let note = format!(
+            "the job gets {raised}, because {table} allows at most {max} of memory per CPU"
+        );
+        draft.notes.push(note);
+    }
+    Ok(())
+}
+
+fn number(rules: &JobRules<'_>, key: Key) -> Option<u32> {
+    u32::try_from(rules.first(Rules::number, key)?).ok()
+}
+
+fn default_slurm_cpus(given: &mut SlurmRequest, rules: &JobRules<'_>, has_gpus: bool) {
+    if given.cpus_per_task > 0 || given.cpus_per_gpu > 0 {
+        return;
+    }
+    match number(rules, Key::DefaultCpusPerGpu).filter(|_| has_gpus) {
+        Some(cpus) => given.cpus_per_gpu = cpus,
+        None => given.cpus_per_task = number(rules, Key::DefaultCpus).unwrap_or(0),
+    }
+}
+
+fn default_slurm_memory(given: &mut SlurmRequest, default: Option<DefaultMemory>) {
+    let is_stated = given.memory_per_node_bytes.is_some()
+        || (given.memory_per_cpu_bytes | given.memory_per_gpu_bytes) > 0;
+    match default.filter(|_| !is_stated) {
+        Some(DefaultMemory::PerNode(Bytes(it))) => given.memory_per_node_bytes = Some(it),
+        Some(DefaultMemory::PerCpu(Bytes(it))) => given.memory_per_cpu_bytes = it,
+        Some(DefaultMemory::PerGpu(Bytes(it))) => given.memory_per_gpu_bytes = it,
+        None => {}
+    }
+}
+
+/// Adds CPUs until none has more than `max` bytes, as Slurm does. Returns the new count in words.
+/// All memory of a node is left to the layout.
+fn raise_slurm_cpus(given: &mut SlurmRequest, max: u64) -> Option<String> {
+    const MIB: u64 = 1 << 20;
+    let cpus_for = |bytes: u64| u32::try_from(bytes.div_ceil(max.max(1))).unwrap_or(u32::MAX);
+    let raise = |count: &mut u32, bytes, each: &str| {
+        let cpus = cpus_for(bytes);
+        (cpus > (*count).max(1)).then(|| {
+            *count = cpus;
+            format!("{cpus} CPUs per {each}")
+        })
+    };
+    if let Some(bytes) = given.memory_per_node_bytes {
+        return raise(&mut given.min_cpus_per_node, bytes, "node");
+    }
+    let per_gpu = raise(&mut given.cpus_per_gpu, given.memory_per_gpu_bytes, "GPU");
+    let ratio = cpus_for(given.memory_per_cpu_bytes);
+    if ratio < 2 {
+        return per_gpu;
+    }
+    let each = given.memory_per_cpu_bytes.div_ceil(ratio.into());
+    given.memory_per_cpu_bytes = each.checked_next_multiple_of(MIB).unwrap_or(each).min(max);
+    given.min_cpus_per_node = given.min_cpus_per_node.saturating_mul(ratio);
+    if given.cpus_per_gpu > 0 && given.cpus_per_task == 0 {
+        given.cpus_per_gpu = given.cpus_per_gpu.saturating_mul(ratio);
+        return Some(format!("{} CPUs per GPU", given.cpus_per_gpu));
+    }
+    given.cpus_per_task = given.cpus_per_task.max(1).saturating_mul(ratio);
+    Some(format!("{} CPUs per task", given.cpus_per_task))
+}
+
+fn cpu_milli(shape: &Shape) -> u64 {
+    shape
+        .cpu_milli
+        .saturating_add(u64::from(shape.cores) * 1000)
+}
+
+/// Sets a shape's CPUs in total. Exclusive cores stay exclusive.
+fn set_cpus(shape: &mut Shape, milli: u64) {
+    if shape.cores > 0 && shape.cpu_milli == 0 {
+        shape.cores = u32::try_from(milli.div_ceil(1000)).unwrap_or(u32::MAX);
+    } else {
+        shape.cpu_milli = milli.saturating_sub(u64::from(shape.cores) * 1000);
+    }
+}
+
+fn default_cpus(shape: &mut Shape, rules: &JobRules<'_>, gpus: u64) {
+    let for_gpus = number(rules, Key::DefaultCpusPerGpu).filter(|_| gpus > 0);
+    let for_gpus = for_gpus.map(|it| u64::from(it).saturating_mul(gpus));
+    if let Some(cpus) = for_gpus.or(number(rules, Key::DefaultCpus).map(u64::from)) {
+        set_cpus(shape, cpus.saturating_mul(1000));
+    }
+}
+
+/// The default memory of a shape. A fraction of a CPU or GPU gets that fraction of the default.
+pub(super) fn amount(default: DefaultMemory, shape: &Shape) -> u64 {
+    let (Bytes(each), milli) = match default {
+        DefaultMemory::PerNode(each) => (each, 1000),
+        DefaultMemory::PerCpu(each) => (each, cpu_milli(shape)),
+        DefaultMemory::PerGpu(each) => (each, totals_of(shape).gpu_milli),
+    };
+    each.saturating_mul(milli) / 1000
+}
+
+fn raise_cpus(shape: &mut Shape, max: u64) -> Option<String> {
+    let is_over = shape.memory_bytes > amount(DefaultMemory::PerCpu(Bytes(max)), shape);
+    let cpus = is_over.then(|| shape.memory_bytes.div_ceil(max.max(1)))?;
+    set_cpus(shape, cpus.saturating_mul(1000));
+    Some(format!("{cpus} CPU{}", if cpus == 1 { "" } else { "s" }))
+}

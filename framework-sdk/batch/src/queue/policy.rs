@@ -1,0 +1,177 @@
+//! The queue's part in the site policy: follows its changes, and admits a job again when it moves
+//! to another partition or QOS, or is requeued after its end.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mete_client::Caller;
+use mete_proto::batch::v1::{Changes, JobSpec};
+use mete_sdk::Code;
+use mete_sdk::model::policy::{JobRules, Policy, Scope, ScopeKind, Violation};
+
+use super::decisions::Authority;
+use super::{Queue, queued, reuse};
+use crate::admission::{Admission, set_names};
+use crate::allocation::inventory::Nodes;
+use crate::job::{Blocked, Job};
+use crate::refused::Refused;
+use crate::service::check_launch;
+
+/// Who asks for a change, and what is needed to admit the jobs again.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Requester {
+    pub caller: Caller,
+    /// The Unix groups of the jobs' owners.
+    pub groups: BTreeMap<String, Vec<String>>,
+    pub nodes: Nodes,
+}
+
+/// Why a job waits for a partition or QOS that no longer exists.
+pub(super) fn blocked(job: &Job) -> Option<Blocked> {
+    if job.is_in_session() && job.spec.reuse == 0 {
+        return None;
+    }
+    let scope = job.removed_table()?;
+    let flag = if scope.kind == ScopeKind::Qos {
+        "qos"
+    } else {
+        "partition"
+    };
+    let detail = format!(
+        "{} was removed from the site policy; choose another with mete batch set {} --{flag} NAME",
+        scope.describe(),
+        job.name
+    );
+    Some(Blocked::new(Code::Policy, detail))
+}
+
+/// Checks that a change of partition or QOS would have an effect.
+pub(super) fn check_movable(job: &Job, changes: &Changes) -> Result<(), Refused> {
+    let name = &job.name;
+    if job.spawns() || (job.is_in_session() && job.spec.reuse == 0) {
+        let detail = format!("{name} has the partition and QOS of the job that it belongs to");
+        return Err(Refused::field("changes.partition", detail));
+    }
+    if job.counts().pending == 0 || (job.spec.gang && job.counts().running > 0) {
+        let detail = format!("{name} has started, so its partition and QOS cannot change");
+        return Err(Refused::new(Code::NotReady, detail));
+    }
+    let partition = changes.partition.as_ref().filter(|it| !it.is_empty());
+    if let Some(partition) = partition.filter(|_| !job.policy.has(ScopeKind::Partition)) {
+        let detail = "the site policy has no partitions, and a job's role cannot change";
+        let scope = Scope::new(ScopeKind::Partition, partition);
+        return Err(Refused::policy(&scope, "partition", detail));
+    }
+    Ok(())
+}
+
+impl Queue {
+    pub(crate) fn policy(&self) -> &Arc<Policy> {
+        &self.policy
+    }
+
+    /// Applies a new policy to all jobs, and has their claims sent again.
+    pub(crate) fn set_policy(&mut self, policy: Arc<Policy>) {
+        for job in self.jobs.values_mut() {
+            job.policy = Arc::clone(&policy);
+            if !job.is_over() {
+                self.queued.reset(job);
+                self.conditions.add(job);
+                self.outbox.spec_changed(job);
+            }
+        }
+        self.policy = policy;
+    }
+
+    /// Checks the `queued` caps for a new job. Its submission checks them again.
+    pub(crate) fn check_queued(
+        &self,
+        rules: &JobRules<'_>,
+        spec: &JobSpec,
+        elements: u64,
+    ) -> Result<(), Violation> {
+        self.queued.check(rules, spec, elements, None)
+    }
+
+    /// Admits `spec` in place of the job's, with so many elements that have not ended. A job that
+    /// uses `--reuse` comes back with the shape of its elements.
+    pub(super) fn readmit(
+        &self,
+        job: &Job,
+        spec: &mut JobSpec,
+        elements: u64,
+        requester: &Requester,
+    ) -> Result<(), Refused> {
+        // A name that was only recorded gives way to the default.
+        let is_obsolete = |kind, new: &str, old: &str, is_admitted: bool| {
+            let is_unknown = self.policy.has(kind) && self.policy.get(kind, old).is_none();
+            (new == old && !is_admitted && is_unknown).then_some("")
+        };
+        let (old, admitted) = (&job.spec, job.admitted);
+        let partition = is_obsolete(
+            ScopeKind::Partition,
+            &spec.partition,
+            &old.partition,
+            admitted.partitions,
+        );
+        let qos = is_obsolete(ScopeKind::Qos, &spec.qos, &old.qos, admitted.qos);
+        set_names(spec, partition, qos);
+        if spec.reuse > 0 {
+            spec.shape = reuse::element_shape(&self.jobs.named(&spec.in_session)?.spec);
+            spec.in_session.clear();
+        }
+        let admission = Admission {
+            policy: &self.policy,
+            groups: requester.groups.get(&spec.user).map_or(&[], Vec::as_slice),
+            nodes: &requester.nodes,
+            by_operator: Authority::of(&requester.caller, job).is_operator(),
+            check_queued: &|rules, spec, _| {
+                self.queued.check(rules, spec, elements, Some(job.number))
+            },
+        };
+        admission.admit(spec)?;
+        if spec.in_session.is_empty() {
+            check_launch(spec)?;
+        }
+        spec.in_session.clone_from(&old.in_session);
+        Ok(())
+    }
+
+    /// Checks that so many ended elements may wait again. A job that has ended as a whole is
+    /// admitted like a new one, unless an operator requeues it; then its new spec is returned.
+    pub(super) fn admit_requeued(
+        &self,
+        job: &Job,
+        ended: u64,
+        requester: &Requester,
+    ) -> Result<Option<JobSpec>, Refused> {
+        let elements = queued::live(job) + ended;
+        let is_operator = Authority::of(&requester.caller, job).is_operator();
+        if !job.is_over() || is_operator || self.policy.is_empty() {
+            self.queued.check_job(job, elements)?;
+            return Ok(None);
+        }
+        let mut spec = job.spec.clone();
+        self.readmit(job, &mut spec, elements, requester)?;
+        Ok(Some(spec))
+    }
+
+    /// Moves the executors of a `--reuse` job along with it. They take over its shape.
+    pub(super) fn move_executors(&mut self, number: u64) -> Option<()> {
+        let job = self.jobs.get_mut(&number).filter(|it| it.spec.reuse > 0)?;
+        let (moved, admitted) = (reuse::session_spec(job), job.admitted);
+        job.spec.shape = None;
+        let session = self.jobs.session_of(number)?;
+        let session = self.jobs.get_mut(&session)?;
+        set_names(&mut session.spec, Some(&moved.partition), Some(&moved.qos));
+        (session.spec.shape, session.spec.constraints) = (moved.shape, moved.constraints);
+        session.admitted = admitted;
+        self.conditions.add(session);
+        self.outbox.spec_changed(session);
+        self.dirty.mark_job(session.number);
+        // Elements that have not started must not run in the old partition.
+        let running: Vec<_> = session.running().collect();
+        self.sessions.drain_executors(&self.jobs, &running);
+        Some(())
+    }
+}
