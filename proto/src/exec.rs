@@ -30,9 +30,9 @@ pub const SMALL_HEAP: &str = "METE_SMALL_HEAP";
 pub const STEPS: &str = "METE_STEPS";
 
 /// The names under which `mete` acts as a Slurm command.
-pub const SLURM_COMMANDS: [&str; 10] = [
-    "sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun",
-    "sshare",
+pub const SLURM_COMMANDS: [&str; 11] = [
+    "sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "sprio", "squeue",
+    "srun", "sshare",
 ];
 
 /// The name under which `mete` starts the tasks of a job step.

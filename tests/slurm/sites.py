@@ -2,6 +2,7 @@
 
 Both have the nodes n1 to n3, each with 4 CPUs, 8 GiB and two A100s, and the partitions `batch` (the
 default) and `gpu`. With root, each node has its own host name, which resolves on all nodes.
+With `users`, a site also knows the Unix users u1 to u4 and their groups; the machine does not.
 
 `python sites.py slurm|mete FILE` keeps one running until it is terminated. Source FILE to use it.
 """
@@ -26,6 +27,8 @@ ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_F
 IS_ROOT = os.geteuid() == 0
 HOST_CPUS = len(os.sched_getaffinity(0))
 SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+USERS = {"u1": 61001, "u2": 61002, "u3": 61003, "u4": 61004}
+GROUPS = {"chem": (61101, "u1,u2"), "phys": (61102, "u2,u3")}
 
 
 class Site:
@@ -38,6 +41,15 @@ class Site:
         self.env["SLURM_CONF"] = str(directory.parent / "slurm.conf") if cluster is None else os.devnull
         self.directory = directory
         self.cluster = cluster
+        self.prefix = []
+
+    def as_user(self, user):
+        """Slurm knows a user by the uid, and an open mete cluster by the name that the client states."""
+        site = copy.copy(self)
+        site.env = self.env | {"USER": user, "LOGNAME": user}
+        if self.cluster is None:
+            site.prefix = [*self.prefix, "setpriv", f"--reuid={user}", f"--regid={user}", "--init-groups"]
+        return site
 
     def in_new_directory(self):
         site = copy.copy(self)
@@ -50,7 +62,7 @@ class Site:
         """Start a command. A single string is a line of bash; `env` adds variables."""
         args = ["bash", "-c", *command] if len(command) == 1 else list(map(str, command))
         options = {"cwd": self.directory, "stdin": subprocess.DEVNULL, "text": True, **options}
-        return subprocess.Popen(args, env=self.env | (env or {}), **options)
+        return subprocess.Popen([*self.prefix, *args], env=self.env | (env or {}), **options)
 
     def run(self, *command, check=True, input="", timeout=120, **options):
         """Like `spawn`, but returns a `CompletedProcess`."""
@@ -117,10 +129,27 @@ def as_node(name, directory):
     return ["unshare", "--uts", "--mount", HERE / "as-node", name, hosts]
 
 
+def with_users(directory):
+    """A command prefix under which `USERS` and `GROUPS` exist."""
+    users = [f"{name}:x:{uid}:{uid}::/:/bin/sh\n" for name, uid in USERS.items()]
+    groups = {name: (uid, "") for name, uid in USERS.items()} | GROUPS
+    groups = [f"{name}:x:{gid}:{members}\n" for name, (gid, members) in groups.items()]
+    for name, lines in {"passwd": users, "group": groups}.items():
+        if not (directory / name).exists():
+            (directory / name).write_text(Path("/etc", name).read_text() + "".join(lines))
+    return ["unshare", "--mount", HERE / "with-users", directory]
+
+
 class NamedHostsCluster(Cluster):
     """Runs each agent under its own host name and with simulated GPUs. Needs root."""
 
+    def __init__(self, *, users=False, **options):
+        self.has_users = users
+        super().__init__(**options)
+
     def spawn(self, *command, **options):
+        if command[1:3] == ("batch", "start") and self.has_users:
+            command = (*with_users(self.directory.parent), *command, "--all-roles")
         if command[1:4] == ("agent", "start", "--name"):
             name, root = command[4], self.directory.parent
             if HOST_CPUS < 4:
@@ -131,7 +160,7 @@ class NamedHostsCluster(Cluster):
 
 @contextmanager
 def start_mete(**options):
-    """`options` are those of `Cluster`. A secure cluster's agents are not root, and may have fewer CPUs."""
+    """`options` are `users` and those of `Cluster`. A secure cluster's agents are not root, and may have fewer CPUs."""
     has_namespaces = IS_ROOT and not options.get("secure")
     kind = NamedHostsCluster if has_namespaces else Cluster
     with kind(**{"agents": 0, "batch": True, "roles": ["gpu"], **options}) as cluster:
@@ -141,7 +170,9 @@ def start_mete(**options):
         links = cluster.directory.parent / "slurm-bin"
         links.mkdir()
         cluster.run("slurm", "link", links)
-        yield Site("mete", cluster.env | {"PATH": f"{links}:{cluster.env['PATH']}"}, cluster.directory, cluster)
+        site = Site("mete", cluster.env | {"PATH": f"{links}:{cluster.env['PATH']}"}, cluster.directory, cluster)
+        site.prefix = with_users(cluster.directory.parent) if options.get("users") else []
+        yield site
 
 
 SLURM_CONF = """\
@@ -159,7 +190,6 @@ SlurmdPidFile={home}/%n.pid
 SlurmdParameters=config_overrides
 ProctrackType=proctrack/linuxproc
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
 SchedulerParameters=batch_sched_delay=0,sched_interval=1,bf_interval=1
 MessageTimeout=60
 MinJobAge=3600
@@ -176,8 +206,18 @@ NodeName=DEFAULT CPUs=4 Sockets=1 CoresPerSocket=4 ThreadsPerCore=1 RealMemory=8
 NodeName=n1 NodeAddr=127.0.0.1 Port={ports[2]}
 NodeName=n2 NodeAddr=127.0.0.1 Port={ports[3]}
 NodeName=n3 NodeAddr=127.0.0.1 Port={ports[4]}
+"""
+
+RULES = """\
+SelectTypeParameters=CR_CPU
 PartitionName=batch Nodes=ALL Default=YES
 PartitionName=gpu Nodes=ALL
+"""
+
+ACCOUNTS = """\
+add account batch,gpu
+add user root account=batch,gpu
+modify user root set defaultaccount=batch
 """
 
 SLURMDBD_CONF = """\
@@ -207,12 +247,14 @@ def reserve_port(cleanup):
 
 
 @contextmanager
-def start_slurm():
+def start_slurm(rules=RULES, accounts=ACCOUNTS, users=False):
+    """`rules` are lines of slurm.conf, and `accounts` commands of sacctmgr."""
     with ExitStack() as cleanup:
         temporary = tempfile.TemporaryDirectory(prefix="slurm-test-", ignore_cleanup_errors=True)
         home = Path(cleanup.enter_context(temporary)).resolve()
         ports = [reserve_port(cleanup) for _ in range(5)]
-        (home / "slurm.conf").write_text(SLURM_CONF.format(home=home, ports=ports))
+        common = SLURM_CONF.format(home=home, ports=ports)
+        (home / "slurm.conf").write_text(common + RULES)
         (home / "slurmdbd.conf").write_text(SLURMDBD_CONF.format(home=home, ports=ports))
         (home / "slurmdbd.conf").chmod(0o600)
         (home / "gres.conf").write_text(f"Name=gpu Type=a100 File={home}/gpu[0-1] Flags=nvidia_gpu_env\n")
@@ -220,6 +262,9 @@ def start_slurm():
             (home / name).symlink_to(device)
         (home / "work").mkdir()
         site = Site("slurm", os.environ, home / "work")
+        if users:
+            home.chmod(0o755)
+            site.prefix = with_users(home)
         env = {"PATH": SYSTEM_PATH, "MYSQL_UNIX_PORT": f"{home}/db.socket"}
 
         def daemon(name, line):
@@ -229,6 +274,7 @@ def start_slurm():
                 child = site.spawn(*guard, "sh", "-c", f"{line} & wait", env=env, stdout=log, stderr=log)
             cleanup.enter_context(child)
             cleanup.callback(child.kill)
+            return child
 
         def wait_for(line):
             try:
@@ -241,15 +287,23 @@ def start_slurm():
         site.run(f"mungekey --create --keyfile={home}/munge.key", env=env)
         files = " ".join(f"--{it}-file={home}/munge.{it}" for it in ("key", "pid", "seed"))
         daemon("munged", f"munged --foreground --force --socket={home}/munge.socket {files}")
-        database = f"--no-defaults --datadir={home}/db --innodb-flush-log-at-trx-commit=0 --debug-no-sync"
+        database = f"--no-defaults --datadir={home}/db --tmpdir={home} --innodb-flush-log-at-trx-commit=0"
+        database += " --debug-no-sync"
         site.run(f"mariadb-install-db {database} --force --skip-test-db", env=env)
         daemon("mariadbd", f"mariadbd {database} --user=root --skip-networking --socket={home}/db.socket")
         wait_for(f"test -S {home}/db.socket -a -S {home}/munge.socket")
         daemon("slurmdbd", "slurmdbd -D")
         wait_for("sacctmgr -i add cluster mete")
-        site.run("sacctmgr -i add account batch,gpu && sacctmgr -i add user root account=batch,gpu")
-        site.run("sacctmgr -i modify user root set defaultaccount=batch", check=False)
-        daemon("slurmctld", "slurmctld -D")
+        # Limits can name GPUs only after a controller has registered them, and partitions only an existing QOS.
+        first = daemon("registration", "slurmctld -D")
+        wait_for("scontrol ping && sacctmgr -n show tres | grep gpu")
+        site.run("scontrol shutdown slurmctld")
+        first.wait(60)
+        for line in accounts.splitlines():
+            # `modify` fails if nothing changes.
+            site.run(f"sacctmgr -i {line}", check=not line.startswith("modify user root"))
+        (home / "slurm.conf").write_text(common + rules)
+        daemon("slurmctld", "slurmctld -D -c")
         for node in NODES:
             (home / f"tmp-{node}").mkdir()
         # One PID namespace for all nodes, which MPICH's shared memory needs.

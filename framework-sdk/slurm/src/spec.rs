@@ -205,6 +205,10 @@ pub(crate) fn build(
     slurm.recorded = recorded
         .map(|it| (it.name.to_owned(), it.value.clone()))
         .collect();
+    if let Some(time) = options.get("time").filter(|_| spec.time_limit_ms == 0) {
+        // The job asks for no limit, so it does not get the site's default.
+        slurm.recorded.insert("time".to_owned(), time.to_owned());
+    }
     slurm.extra = spec.shape.take();
     spec.slurm = Some(slurm);
     Ok(spec)

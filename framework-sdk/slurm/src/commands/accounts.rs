@@ -1,119 +1,140 @@
-//! `sacctmgr` and `sshare`, as far as workflow tools use them: they list the accounts that a job
-//! may name. A user's right to an account is checked at submission.
+//! The accounts, which are roles, and the users who may use each: Slurm's associations.
+
+use std::collections::BTreeSet;
 
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
-use mete_cli::globals::Globals;
 use mete_cli::jobs::own_user;
-use mete_cli::output::out;
+use mete_client::admin::access;
+use mete_client::security::rights::RightsExt as _;
+use mete_client::security::wire::{Rank, Rights, WhoAmIRequest};
+use mete_client::security::{Credentials, local};
+use mete_model::RolePath;
+use mete_model::policy::{Key, Policy, ScopeKind, Submission};
+use mete_proto::batch::v1::Partition;
 
-use super::syntax::{Syntax, accounting_table};
-use super::{query, usage};
-use crate::getopt::{Parsed, flag, value};
-use crate::status::CLUSTER;
-use crate::status::format::{Field, field, text};
+use super::query;
 
-const SACCTMGR: Syntax = Syntax {
-    name: "sacctmgr",
-    operands: "list account|association|user [USER] [format=Cluster,Account,User]",
-    options: &[
-        (flag("noheader", 'n'), "Leave out the header"),
-        (flag("parsable", 'p'), "End each value with |"),
-        (flag("parsable2", 'P'), "Separate values by |"),
-        (
-            flag("associations", 's'),
-            "No effect: accounts are always listed",
-        ),
-    ],
-    variables: &[],
-};
-
-const SSHARE: Syntax = Syntax {
-    name: "sshare",
-    operands: "",
-    options: &[
-        (flag("noheader", 'n'), "Leave out the header"),
-        (flag("parsable", 'p'), "End each value with |"),
-        (flag("parsable2", 'P'), "Separate values by |"),
-        (value("format", 'o'), "Some of Cluster,Account,User"),
-        (flag("Users", 'U'), "No effect: only your lines are listed"),
-    ],
-    variables: &[],
-};
-
-/// The fields of an account and a user.
-const FIELDS: &[Field<(String, String)>] = &[
-    field("", "", "Cluster%10", |_| text(CLUSTER)),
-    field("", "", "Account%10", |it| text(&it.0)),
-    field("", "", "User%10", |it| text(&it.1)),
+/// The rules that say who may charge a role.
+const ACCESS: [Key; 6] = [
+    Key::AllowUsers,
+    Key::AllowGroups,
+    Key::AllowRoles,
+    Key::DenyUsers,
+    Key::DenyGroups,
+    Key::DenyRoles,
 ];
 
-pub(super) async fn sacctmgr(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let Some(options) = SACCTMGR.parse(words)? else {
-        return Ok(0);
-    };
-    let unsupported = |what: &str| {
-        usage(format!(
-            "'{what}' is not supported; use {}",
-            SACCTMGR.operands
-        ))
-        .detail("`mete quota` manages accounts, which are roles")
-    };
-    let command = options
-        .operands
-        .get(..2)
-        .unwrap_or(&options.operands)
-        .join(" ");
-    let mut format = match command.to_lowercase().trim_end_matches('s').split_once(' ') {
-        Some(("list" | "show", "account")) => "Account",
-        Some(("list" | "show", "user")) => "User,Account",
-        Some(("list" | "show", "assoc" | "association")) => "Cluster,Account,User",
-        _ => return Err(unsupported(&command)),
-    };
-    let (is_about_user, mut user) = (format.starts_with("User"), None);
-    for word in options
-        .operands
-        .iter()
-        .skip(2)
-        .filter(|it| !["where", "withassoc"].contains(&&*it.to_lowercase()))
-    {
-        let (key, value) = word.split_once('=').unwrap_or(("name", word));
-        match key.to_lowercase().as_str() {
-            "format" => format = value,
-            "user" => user = Some(value),
-            "name" if is_about_user => user = Some(value),
-            _ => return Err(unsupported(word)),
+/// The user of a command.
+pub(super) struct Caller {
+    pub user: String,
+    pub groups: Vec<String>,
+    /// Only in a secure cluster.
+    rights: Option<Rights>,
+}
+
+impl Caller {
+    pub(super) async fn find(client: &Client) -> Outcome<Self> {
+        if Credentials::of_process().is_none() {
+            let user = own_user(client).await?;
+            return Ok(Self {
+                groups: local_groups(&user),
+                user,
+                rights: None,
+            });
         }
+        let call = |channel| async move { access(channel).who_am_i(WhoAmIRequest {}).await };
+        let rights = client.cluster.read(call).await?.rights.unwrap_or_default();
+        Ok(Self {
+            user: rights.user.clone(),
+            groups: rights.groups.clone(),
+            rights: Some(rights),
+        })
     }
-    list(globals, &options, format, user).await
+
+    pub(super) fn is_operator(&self) -> bool {
+        let rights = self.rights.as_ref();
+        rights.map_or(self.user == "root", |it| it.holds(Rank::Operator, ""))
+    }
 }
 
-pub(super) async fn sshare(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let Some(options) = SSHARE.parse(words)? else {
-        return Ok(0);
-    };
-    list(
-        globals,
-        &options,
-        options.get("format").unwrap_or("Account%-20,User"),
-        None,
-    )
-    .await
+fn local_groups(user: &str) -> Vec<String> {
+    let account = uzers::get_user_by_name(user).and_then(|it| local::account(it.uid()).ok());
+    account.map(|it| it.groups).unwrap_or_default()
 }
 
-async fn list(
-    globals: &Globals,
-    options: &Parsed,
-    format: &str,
-    user: Option<&str>,
-) -> Outcome<u8> {
-    let table = accounting_table(options, FIELDS, format)?;
-    let client = Client::new(globals)?;
-    let user = match user {
-        Some(user) => user.to_owned(),
-        None => own_user(&client).await?,
-    };
-    let accounts = query::partitions(&client).await?.accounts.into_iter();
-    let rows: Vec<_> = accounts.map(|it| (it.name, user.clone())).collect();
-    out(&table.render(&rows, !options.has("noheader"))).map(|()| 0)
+/// The accounts that jobs may name.
+pub(super) struct Accounts {
+    /// Their names and roles.
+    pub all: Vec<Partition>,
+    pub policy: Policy,
+    pub caller: Caller,
+    /// The part of the policy that [`ACCESS`] names.
+    access: Policy,
+    names_groups: bool,
+}
+
+impl Accounts {
+    pub(super) async fn fetch(client: &Client) -> Outcome<Self> {
+        let policy = query::policy(client).await?;
+        let (mut all, mut seen) = (query::partitions(client).await?.accounts, BTreeSet::new());
+        for account in all.iter_mut().filter(|it| it.name == it.role) {
+            policy
+                .account_of_role(&account.role)
+                .clone_into(&mut account.name);
+        }
+        all.retain(|it| seen.insert(it.name.clone()));
+        let mut access = policy.clone();
+        for rules in access.tables.values_mut() {
+            rules.0.retain(|key, _| ACCESS.contains(key));
+        }
+        let mut tables = access.tables.values();
+        Ok(Self {
+            names_groups: tables.any(|it| it.has(Key::AllowGroups) || it.has(Key::DenyGroups)),
+            caller: Caller::find(client).await?,
+            all,
+            policy,
+            access,
+        })
+    }
+
+    /// The caller, and the users that the policy gives an account or settings.
+    pub(super) fn known_users(&self) -> BTreeSet<String> {
+        let mut users = BTreeSet::from([self.caller.user.clone()]);
+        for (scope, rules) in &self.policy.tables {
+            match scope.kind {
+                ScopeKind::User => users.extend([scope.name.clone()]),
+                ScopeKind::RoleUser => users.extend([scope.user.clone()]),
+                ScopeKind::Cluster | ScopeKind::Role => {
+                    users.extend(rules.names(Key::AllowUsers).into_iter().flatten().cloned());
+                }
+                ScopeKind::Partition | ScopeKind::Qos => {}
+            }
+        }
+        users
+    }
+
+    /// The accounts that the policy opens to a user. Only the caller's own grants can be checked.
+    pub(super) fn of_user(&self, user: &str) -> Vec<&Partition> {
+        let caller = (user == self.caller.user).then_some(&self.caller);
+        let groups = match caller {
+            Some(caller) => caller.groups.clone(),
+            None if self.names_groups => local_groups(user),
+            None => Vec::new(),
+        };
+        let rights = caller.and_then(|it| it.rights.as_ref());
+        let may_use = |role: RolePath| {
+            let job = Submission {
+                user,
+                role: &role,
+                partition: "",
+                qos: "",
+            };
+            self.access.rules_for(job).check_access(&groups).is_ok()
+                && rights.is_none_or(|it| it.holds(Rank::User, role.as_str()))
+        };
+        let all = self.all.iter();
+        all.filter(|it| self.policy.is_empty() || RolePath::new(&it.role).is_ok_and(may_use))
+            .collect()
+    }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mete_batch::submit::export::Environment;
 use mete_batch::submit::job::name_after;
 use mete_cli::command::Client;
-use mete_cli::error::{CliError, Outcome};
+use mete_cli::error::Outcome;
 use mete_cli::jobs::state_name;
 use mete_cli::jobs::watch::JobWatch;
 use mete_cli::output::note;
@@ -17,10 +17,12 @@ use mete_proto::batch::v1::JobState;
 use tokio::time::{sleep, timeout};
 
 use super::job_nodes::JobNodes;
-use super::{sbatch, usage};
+use super::{refusal, sbatch, usage};
 use crate::options::Options;
 use crate::spec;
 use crate::step::{HOLD, Link, Settings};
+
+const UNABLE: &str = "Unable to allocate resources";
 
 /// A job that starts within this time is not reported as queued.
 const QUEUED_AFTER: Duration = Duration::from_secs(2);
@@ -60,14 +62,22 @@ impl<'a> Allocation<'a> {
         spec.environment
             .retain(|name, _| name.starts_with("SLURM_"));
         spec.ends.get_or_insert_default().no_requeue = true;
-        let failed = |error: CliError| CliError {
-            message: format!("Unable to allocate resources: {}", error.message),
-            ..error
+        let answer = match Box::pin(sbatch::submit(client, spec)).await {
+            Ok(answer) => answer,
+            Err(error) => {
+                let is_refused = caller == "salloc" && error.is(Code::Policy);
+                let prefix = if is_refused {
+                    "Job submit/allocate failed"
+                } else {
+                    UNABLE
+                };
+                return Err(refusal::failed(client, caller, prefix, error).await);
+            }
         };
-        let job = Box::pin(sbatch::submit(client, spec))
-            .await
-            .map_err(failed)?
-            .job;
+        if !options.has("quiet") {
+            sbatch::print_notes(caller, &answer);
+        }
+        let job = answer.job;
         let id = job.rsplit('-').next().unwrap_or_default();
         let watchdog = Watchdog::start(client, id)
             .map_err(|error| usage(format!("cannot start the watchdog of job {id}: {error}")))?;
@@ -79,7 +89,9 @@ impl<'a> Allocation<'a> {
         let mut start = Box::pin(wait_for_start(client, &job));
         match timeout(immediate.unwrap_or_default().max(QUEUED_AFTER), &mut start).await {
             Ok(started) => started?,
-            Err(_) if immediate.is_some() => return Err(failed(usage("Requested nodes are busy"))),
+            Err(_) if immediate.is_some() => {
+                return Err(usage(format!("{UNABLE}: Requested nodes are busy")));
+            }
             Err(_) => {
                 info("queued and waiting for resources");
                 start.await?;

@@ -8,14 +8,18 @@ mod allocation;
 mod job_nodes;
 mod link;
 mod query;
+mod refusal;
 mod sacct;
+mod sacctmgr;
 mod salloc;
 mod sbatch;
 mod scancel;
 mod scontrol;
 mod sinfo;
+mod sprio;
 mod squeue;
 mod srun;
+mod sshare;
 mod syntax;
 
 use std::ffi::{OsStr, OsString};
@@ -59,12 +63,15 @@ pub enum Command {
     /// Show and change jobs
     #[command(after_help = "Example:\n  mete slurm scontrol show job 41")]
     Scontrol(Words),
-    /// List accounts and their users
+    /// List accounts, users and QOS with their limits
     #[command(after_help = "Example:\n  mete slurm sacctmgr list account")]
     Sacctmgr(Words),
-    /// List your accounts
+    /// Show the shares and recent usage of accounts and users
     #[command(after_help = "Example:\n  mete slurm sshare -U")]
     Sshare(Words),
+    /// Show the order of waiting jobs and what decides it
+    #[command(after_help = "Example:\n  mete slurm sprio -l")]
+    Sprio(Words),
 }
 
 /// The unparsed arguments of a Slurm command.
@@ -113,12 +120,10 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
         ),
         Command::Sacctmgr(it) => (
             "sacctmgr",
-            Box::pin(accounts::sacctmgr(globals, &it.words)).await,
+            Box::pin(sacctmgr::run(globals, &it.words)).await,
         ),
-        Command::Sshare(it) => (
-            "sshare",
-            Box::pin(accounts::sshare(globals, &it.words)).await,
-        ),
+        Command::Sshare(it) => ("sshare", Box::pin(sshare::run(globals, &it.words)).await),
+        Command::Sprio(it) => ("sprio", Box::pin(sprio::run(globals, &it.words)).await),
     };
     Ok(outcome.unwrap_or_else(|error| {
         report(name, &error);

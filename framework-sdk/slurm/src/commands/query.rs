@@ -1,6 +1,6 @@
-//! Fetches jobs, steps and nodes for the status commands.
+//! Fetches jobs, steps, nodes and the site policy for the status commands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,19 +11,24 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs::{own_user, waits};
 use mete_cli::nodes;
 use mete_cli::output::{display, note, out, reader_is_gone};
+use mete_client::policy::service;
 use mete_model::Code;
+use mete_model::policy::{Key, Policy, ScopeKind};
 use mete_proto::admin::v1::{self as admin, Kind, Node};
 use mete_proto::batch::v1::{JobRow, JobState, PartitionsRequest, PartitionsResponse};
+use mete_proto::convert::policy::read_cap_usage;
 use mete_sdk::node::NodeClient;
 use mete_sdk::{RunId, TaskId};
 use tonic::Status;
 
+use super::accounts::Caller;
 use super::usage;
 use crate::getopt::Parsed;
-use crate::status::CLUSTER;
 use crate::status::job::{self, RUNNING, Row};
 use crate::status::node::Group;
+use crate::status::partition::Terms;
 use crate::status::select::Filter;
+use crate::status::{CLUSTER, limits};
 use crate::{step, time};
 
 /// As a bound on the end time, selects the jobs that have not ended.
@@ -33,6 +38,9 @@ pub(super) const ACTIVE: u64 = u64::MAX;
 pub(super) const INVALID_ID: &str = "Invalid job id specified";
 
 const CONCURRENT_CALLS: usize = 16;
+
+/// For more jobs, the order of the queue is selected only by their users.
+const MAX_NAMED_JOBS: usize = 1_000;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -71,13 +79,81 @@ pub(super) async fn partitions(client: &Client) -> Outcome<PartitionsResponse> {
     Box::pin(call).await
 }
 
+pub(super) async fn policy(client: &Client) -> Outcome<Policy> {
+    Ok(Box::pin(mete_client::policy::fetch(&client.cluster))
+        .await?
+        .1)
+}
+
+/// The shares of all roles and users. Older masters have none.
+pub(super) async fn shares(client: &Client) -> Outcome<admin::GetSharesResponse> {
+    let call = |it| async {
+        service(it)
+            .get_shares(admin::GetSharesRequest::default())
+            .await
+    };
+    match Box::pin(client.cluster.read(call)).await {
+        Err(error) if error.is(Code::Unsupported) => Ok(admin::GetSharesResponse::default()),
+        answer => Ok(answer?),
+    }
+}
+
+/// The places of the waiting rows in their roles' queues, and perhaps those of other jobs.
+pub(super) async fn queue_order(
+    client: &Client,
+    rows: &[Row],
+) -> Outcome<admin::GetQueueOrderResponse> {
+    let waiting = rows
+        .iter()
+        .filter(|it| it.is_pending())
+        .map(|it| &it.job.summary);
+    let (users, jobs): (BTreeSet<_>, BTreeSet<_>) =
+        waiting.map(|it| (it.user.clone(), it.job.clone())).unzip();
+    let request = match jobs.len() {
+        0 => return Ok(admin::GetQueueOrderResponse::default()),
+        1..=MAX_NAMED_JOBS => admin::GetQueueOrderRequest {
+            users: Vec::new(),
+            jobs: jobs.into_iter().collect(),
+        },
+        _ => admin::GetQueueOrderRequest {
+            users: users.into_iter().collect(),
+            jobs: Vec::new(),
+        },
+    };
+    let call = |it| async { service(it).get_queue_order(request.clone()).await };
+    match Box::pin(client.cluster.read(call)).await {
+        Err(error) if error.is(Code::Unsupported) => {
+            let message = "the masters are too old to report the order of the queue; upgrade them";
+            Err(CliError::new(Code::Unsupported, message))
+        }
+        answer => Ok(answer?),
+    }
+}
+
+/// Under a site policy, adds the positions that the priorities of waiting rows follow from.
+pub(super) async fn rank(client: &Client, rows: &mut [Row]) -> Outcome {
+    if rows.first().is_none_or(|it| it.job.policy.is_empty()) {
+        return Ok(());
+    }
+    // A job with several partitions has several entries, of which the first counts.
+    let entries = queue_order(client, rows).await?.entries.into_iter().rev();
+    let positions: BTreeMap<_, _> = entries.map(|it| (it.job, it.position)).collect();
+    for row in rows {
+        row.position = positions.get(&row.job.summary.job).copied();
+    }
+    Ok(())
+}
+
 /// The matching jobs in the order of their ids, without those that ended before `ended_after_ms`.
 pub(super) async fn jobs(
     client: &Client,
     filter: &Filter,
     ended_after_ms: u64,
 ) -> Outcome<Vec<Row>> {
-    let mut request = filter.request(ended_after_ms);
+    let (mut request, policy) = (
+        filter.request(ended_after_ms),
+        Arc::new(policy(client).await?),
+    );
     let call = client.cluster.ask_batch(|mut batch| async move {
         let mut pages = Vec::new();
         while pages.is_empty() || !request.page_token.is_empty() {
@@ -90,7 +166,7 @@ pub(super) async fn jobs(
             pages.push(page);
         }
         let names = batch.partitions(PartitionsRequest {}).await?;
-        Ok(names.map(|names| job::rows(pages, &names)))
+        Ok(names.map(|names| job::rows(pages, &names, &policy)))
     });
     let rows = Box::pin(call).await?.into_iter();
     Ok(rows.filter_map(|row| filter.narrow(row)).collect())
@@ -110,8 +186,9 @@ pub(super) async fn explain(client: &Client, rows: &mut [Row]) -> Outcome {
     let jobs: Vec<JobRow> = jobs.into_values().map(as_pending).collect();
     let reasons = Box::pin(waits(client, &jobs)).await?;
     for row in rows {
-        if let Some((code, _)) = reasons.get(&row.job.summary.job) {
-            row.claim_reason.clone_from(code);
+        if let Some(wait) = reasons.get(&row.job.summary.job) {
+            let cap = wait.cap.clone().and_then(read_cap_usage);
+            row.claim_reason = cap.map_or(wait.code.clone(), |it| limits::waiting_reason(&it));
         }
     }
     Ok(())
@@ -202,16 +279,48 @@ pub(super) async fn named_nodes(
     }
 }
 
-/// Every partition, each with all of `nodes`.
-pub(super) async fn partition_groups(client: &Client, nodes: &[Arc<Node>]) -> Outcome<Vec<Group>> {
-    let all = partitions(client).await?.partitions.into_iter().enumerate();
-    Ok(all
-        .map(|(at, it)| Group {
-            partition: it.name,
-            is_default: at == 0,
-            nodes: nodes.to_vec(),
-        })
-        .collect())
+/// The partitions, each with its part of `nodes`; the default comes first. Unless `all`, those that
+/// are closed to the caller are left out. Without any in the policy, they stand for roles.
+pub(super) async fn partition_groups(
+    client: &Client,
+    nodes: &[Arc<Node>],
+    all: bool,
+) -> Outcome<Vec<Group>> {
+    let policy = policy(client).await?;
+    let (names, default): (Vec<String>, _) = if policy.has(ScopeKind::Partition) {
+        let cluster = policy.get(ScopeKind::Cluster, "");
+        let default = cluster.and_then(|it| it.name(Key::DefaultPartition));
+        let names = policy
+            .of_kind(ScopeKind::Partition)
+            .map(|it| it.0.name.clone());
+        (names.collect(), default.map(str::to_owned))
+    } else {
+        let names = partitions(client).await?.partitions.into_iter();
+        let names: Vec<String> = names.map(|it| it.name).collect();
+        let default = names.first().cloned();
+        (names, default)
+    };
+    let group = |partition: String| {
+        let terms = Terms::of(&policy, &partition);
+        Group {
+            is_default: default.as_ref() == Some(&partition),
+            nodes: nodes
+                .iter()
+                .filter(|it| terms.has_node(it))
+                .cloned()
+                .collect(),
+            terms: Arc::new(terms),
+            partition,
+        }
+    };
+    let mut groups: Vec<Group> = names.into_iter().map(group).collect();
+    groups.sort_by_key(|it| !it.is_default);
+    if !all && !policy.is_empty() {
+        let caller = Caller::find(client).await?;
+        groups
+            .retain(|it| caller.is_operator() || it.terms.is_open_to(&caller.user, &caller.groups));
+    }
+    Ok(groups)
 }
 
 /// Prints a report once, or repeatedly with `--iterate`.

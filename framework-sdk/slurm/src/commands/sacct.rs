@@ -77,6 +77,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if table.shows("r") {
         query::explain(&client, &mut jobs).await?;
     }
+    if table.shows("Q") {
+        query::rank(&client, &mut jobs).await?;
+    }
     if options.has("array") {
         jobs = jobs.into_iter().flat_map(Row::unfold).collect();
     }

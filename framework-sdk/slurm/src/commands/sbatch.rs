@@ -12,9 +12,10 @@ use mete_model::Code;
 use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse};
 use mete_proto::explain::v1::{ClaimPreview, Outlook};
 
-use super::{usage, version};
+use super::{refusal, usage, version};
 use crate::options::{self, Options};
 use crate::script::Script;
+use crate::status::format::escape;
 use crate::table::Command;
 use crate::time;
 
@@ -52,12 +53,16 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if options.has("test-only") {
         return Box::pin(forecast(&client, spec)).await.map(|()| 0);
     }
-    let answer = Box::pin(submit(&client, spec))
-        .await
-        .map_err(|error| CliError {
-            message: format!("Batch job submission failed: {}", error.message),
-            ..error
-        })?;
+    let answer = match Box::pin(submit(&client, spec)).await {
+        Ok(answer) => answer,
+        Err(error) => {
+            let prefix = "Batch job submission failed";
+            return Err(refusal::failed(&client, "sbatch", prefix, error).await);
+        }
+    };
+    if !is_quiet {
+        print_notes("sbatch", &answer);
+    }
     let id = answer.job.rsplit('-').next().unwrap_or_default();
     if !is_quiet {
         let words = if options.has("parsable") {
@@ -79,6 +84,13 @@ fn bad_options(errors: &str) -> u8 {
         note(&format!("sbatch: error: {line}"));
     }
     BAD_OPTION
+}
+
+/// Prints what the site policy and the submit hook say about an accepted job.
+pub(super) fn print_notes(caller: &str, answer: &SubmitResponse) {
+    for line in answer.notes.iter().flat_map(|it| it.lines()) {
+        note(&format!("{caller}: {}", escape(line)));
+    }
 }
 
 /// Submits a job that has a Slurm request.
@@ -127,7 +139,13 @@ async fn forecast(client: &Client, mut spec: JobSpec) -> Outcome {
         spec.array = indices.to_owned();
     }
     spec.throttle = u32::from(!spec.array.is_empty());
-    let (answer, preview) = Box::pin(trial(client, spec)).await?;
+    let (answer, preview) = match Box::pin(trial(client, spec)).await {
+        Err(error) if error.is(Code::Policy) => {
+            return Err(refusal::failed(client, "sbatch", "allocation failure", error).await);
+        }
+        other => other?,
+    };
+    print_notes("sbatch", &answer);
     let claim = answer.claim.unwrap_or_default();
     let shape = claim.shape.clone().unwrap_or_default();
     let cpus = (u64::from(shape.cores) + shape.cpu_milli / 1000) * u64::from(claim.count);
@@ -147,11 +165,10 @@ async fn forecast(client: &Client, mut spec: JobSpec) -> Outcome {
         .into_iter()
         .next()
         .unwrap_or_default();
-    let partition = requested
-        .partition
-        .split_terminator(',')
-        .next()
-        .unwrap_or(&default.name);
+    let admitted = claim.terms.and_then(|it| it.job).unwrap_or_default();
+    let names = [&admitted.partition, &requested.partition].into_iter();
+    let mut names = names.flat_map(|it| it.split_terminator(','));
+    let partition = names.next().unwrap_or(&default.name);
     let prediction = if !answer.waits.is_empty() {
         format!("would wait ({})", answer.waits_detail)
     } else if let Some(reason) = preview.reason.filter(|_| preview.starting == 0) {

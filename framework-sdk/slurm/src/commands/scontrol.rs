@@ -18,9 +18,9 @@ const SYNTAX: Syntax = Syntax {
   show job|step|node|partition [ID]
   show config
   show hostnames|hostlist|hostlistsorted [LIST]
-  hold|release|requeue JOB_ID,...
+  hold|uhold|release|requeue JOB_ID,...
   update JobId=ID KEY=VALUE...   TimeLimit, JobName, Comment, Dependency, StartTime, Deadline,
-                                 Nice, ArrayTaskThrottle
+                                 Nice, ArrayTaskThrottle, Partition, QOS
   update NodeName=LIST State=DRAIN|RESUME [Reason=TEXT]
   ping",
     options: &[
@@ -54,7 +54,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         ("show", _) => Box::pin(show::show(globals, rest, options.has("oneliner"))).await,
         ("update", _) => Box::pin(update::update(&client()?, rest)).await,
         ("requeue", _) => update::requeue(&client()?, rest).await,
-        (command, _) => update::hold(&client()?, rest, command != "release").await,
+        (command, _) => update::hold(&client()?, rest, command).await,
     }
 }
 

@@ -35,8 +35,8 @@ const SYNTAX: Syntax = Syntax {
         (flag("noheader", 'h'), "Leave out the header"),
         (flag("noconvert", ' '), "No effect: sizes are in MiB"),
         (value("iterate", 'i'), "Repeat at this interval in seconds"),
-        (flag("all", 'a'), "No effect: no partition is hidden"),
-        (flag("hide", ' '), "--all"),
+        (flag("all", 'a'), "Also list the partitions that are closed to you"),
+        (flag("hide", ' '), "Leave those out, which is the default"),
     ],
     variables: &[("SINFO_FORMAT", "format"), ("SINFO_SORT", "sort"), ("SINFO_PARTITION", "partitions")],
 };
@@ -87,7 +87,8 @@ async fn report(client: &Client, options: &Parsed) -> Outcome<String> {
             "dead"
         })
     });
-    let mut partitions = query::partition_groups(client, &nodes).await?;
+    let all = options.has("all") || options.has("partitions");
+    let mut partitions = query::partition_groups(client, &nodes, all).await?;
     if let Some(wanted) = options.get("partitions") {
         partitions.retain(|it| wanted.split(',').any(|name| name == it.partition));
     }

@@ -40,7 +40,7 @@ const SYNTAX: Syntax = Syntax {
         (flag("noheader", 'h'), "Leave out the header"),
         (flag("noconvert", ' '), "Print sizes in MiB"),
         (value("iterate", 'i'), "Repeat at this interval in seconds"),
-        (flag("all", 'a'), "No effect: no partition is hidden"),
+        (flag("all", 'a'), "No effect: no job is hidden"),
         (flag("hide", ' '), "--all"),
     ],
     variables: &[
@@ -116,6 +116,9 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
         rows = query::steps(filter, rows).await;
     } else if table.shows("rR") || order.contains(['r', 'R']) {
         query::explain(client, &mut rows).await?;
+    }
+    if table.shows("Q") || order.contains(['p', 'Q']) {
+        query::rank(client, &mut rows).await?;
     }
     for row in &mut rows {
         row.unit = options.has("noconvert").then_some('M');

@@ -38,7 +38,8 @@ pub fn text(value: impl Into<String>) -> Value {
     Value::Text(value.into())
 }
 
-pub(super) fn number(value: impl Into<i128>) -> Value {
+/// A number, which sorts as one.
+pub fn number(value: impl Into<i128>) -> Value {
     let value = value.into();
     Value::Ranked(value, 0, value.to_string())
 }
@@ -104,6 +105,7 @@ pub(super) fn size(bytes: u64, unit: Option<char>) -> String {
 pub struct Field<T> {
     /// The letter for `--format` and the names for `--Format`: `%P Partition`.
     pub(super) names: &'static str,
+    /// Without `names`, it replaces the accounting names in a header.
     header: &'static str,
     /// The names and default widths in `sacct`: `NCPUS%10 AllocCPUS%10`.
     accounting: &'static str,
@@ -332,7 +334,9 @@ impl<'a, T> Table<'a, T> {
                 Some(first) => std::slice::from_ref(first),
                 None => return Err(invalid()),
             };
-            for &(header, default, field) in chosen {
+            for &(name, default, field) in chosen {
+                let is_renamed = field.names.is_empty() && !field.header.is_empty();
+                let header = if is_renamed { field.header } else { name };
                 let width = if given.is_empty() { default } else { given };
                 let right_aligned = !width.starts_with('-');
                 let (_, width, "") = read_width(width.trim_start_matches('-'))? else {

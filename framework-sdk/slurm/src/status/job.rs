@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::legacy;
+use mete_model::policy::Policy;
 use mete_proto::batch::v1::{self as wire, JobState};
 use mete_proto::exec::STEP_HELPER;
 use mete_proto::types::v1::exit::How;
@@ -31,6 +32,14 @@ pub(super) const STATES: [(JobState, State); 10] = [
     (JobState::Deadline, ("DEADLINE", "DL")),
 ];
 
+/// Under a site policy, the priority of a job that has started. Waiting jobs count down from it.
+pub const TOP_PRIORITY: u32 = 1_000_000;
+
+/// The priority of the job at a position in its account's queue. 0 means held.
+pub fn priority_at(position: u32) -> u32 {
+    TOP_PRIORITY.saturating_sub(position).max(1)
+}
+
 /// What the rows of one job share.
 #[derive(Debug)]
 pub struct Job {
@@ -41,8 +50,11 @@ pub struct Job {
     /// What was submitted, without the script and the environment.
     pub spec: wire::JobSpec,
     pub(super) request: wire::SlurmRequest,
-    pub(super) partition: String,
-    pub(super) account: String,
+    partition: String,
+    /// The name of its role in Slurm's commands.
+    pub account: String,
+    /// The site policy when the job was read.
+    pub policy: Arc<Policy>,
     /// When it was read, by the framework's clock.
     pub(super) now_ms: u64,
 }
@@ -54,6 +66,10 @@ impl Job {
             "" => &self.spec.name,
             full => full,
         }
+    }
+
+    pub(super) fn qos(&self) -> &str {
+        or_else(&self.spec.qos, &self.request.qos)
     }
 
     /// Whether `srun` or `salloc` created the job.
@@ -85,25 +101,35 @@ pub struct Row {
     pub element: Arc<wire::Element>,
     /// The step's id and name.
     pub(super) step: Option<(String, String)>,
-    /// The masters' reason code for the job's waiting claim, if it was fetched.
+    /// The masters' reason code for the job's waiting claim, or Slurm's name for the cap that it
+    /// waits for, if that was fetched.
     pub claim_reason: String,
+    /// Its place among the waiting jobs of its role, if that was fetched.
+    pub position: Option<u32>,
     /// The unit for sizes, if the user chose one.
     pub unit: Option<char>,
 }
 
 /// Converts the pages of a query.
-pub fn rows(pages: Vec<wire::QueryResponse>, names: &wire::PartitionsResponse) -> Vec<Row> {
+pub fn rows(
+    pages: Vec<wire::QueryResponse>,
+    names: &wire::PartitionsResponse,
+    policy: &Arc<Policy>,
+) -> Vec<Row> {
     let mut rows: Vec<Row> = Vec::new();
     let mut unstarted = BTreeMap::new();
     for page in pages {
         for found in page.jobs {
             let spec = found.spec.unwrap_or_default();
             let request = spec.slurm.clone().unwrap_or_default();
+            let partition = or_else(&spec.partition, &request.partition);
+            let account = name_for(&request.account, &spec.role, &names.accounts);
             let job = Arc::new(Job {
                 number: found.number,
                 summary: found.row.unwrap_or_default(),
-                partition: name_for(&request.partition, &spec.role, &names.partitions),
-                account: name_for(&request.account, &spec.role, &names.accounts),
+                partition: name_for(partition, &spec.role, &names.partitions),
+                account: policy.account_of_role(&account).to_owned(),
+                policy: Arc::clone(policy),
                 now_ms: page.now_ms,
                 spec,
                 request,
@@ -126,13 +152,17 @@ pub fn rows(pages: Vec<wire::QueryResponse>, names: &wire::PartitionsResponse) -
     rows
 }
 
+fn or_else<'a>(text: &'a str, default: &'a str) -> &'a str {
+    if text.is_empty() { default } else { text }
+}
+
 /// The partition or account that was given, or else the one that stands for the role.
 fn name_for(given: &str, role: &str, known: &[wire::Partition]) -> String {
     let of_role = known
         .iter()
         .find(|it| it.role == role)
         .map_or(role, |it| &it.name);
-    if given.is_empty() { of_role } else { given }.to_owned()
+    or_else(given, of_role).to_owned()
 }
 
 /// `0-3,7` for ascending indices.
@@ -165,6 +195,7 @@ impl Row {
             element: Arc::new(element),
             step: None,
             claim_reason: String::new(),
+            position: None,
             unit: None,
         }
     }
@@ -250,6 +281,26 @@ impl Row {
             })
     }
 
+    /// The partition that it started in, or else all that it may use.
+    pub fn partition(&self) -> &str {
+        let started_in = if self.is_pending() {
+            ""
+        } else {
+            &self.element.partition
+        };
+        or_else(started_in, &self.job.partition)
+    }
+
+    /// Under a site policy it follows the order of the queue; otherwise it is the job's own.
+    pub(super) fn priority(&self) -> i64 {
+        match self.position {
+            _ if self.job.policy.is_empty() => self.job.spec.priority.into(),
+            _ if !self.is_pending() => TOP_PRIORITY.into(),
+            _ if self.job.summary.waits == "HELD" => 0,
+            position => priority_at(position.unwrap_or(TOP_PRIORITY)).into(),
+        }
+    }
+
     /// Whether it waits to start.
     pub fn is_pending(&self) -> bool {
         self.element.state() == JobState::Pending
@@ -329,7 +380,7 @@ impl Row {
             code => code,
         };
         match code {
-            "HELD" if job.owner_blocked => "JobHeldAdmin",
+            "HELD" if job.owner_blocked || job.held_by_operator => "JobHeldAdmin",
             "HELD" if conditions.is_some_and(|it| !it.hold_cause.is_empty()) => {
                 "launch_failed_requeued_held"
             }

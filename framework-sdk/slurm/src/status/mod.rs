@@ -4,7 +4,10 @@
 pub mod format;
 pub mod job;
 pub mod job_fields;
+pub mod limits;
 pub mod node;
+pub mod partition;
+pub mod rules;
 pub mod select;
 
 /// The only cluster name.

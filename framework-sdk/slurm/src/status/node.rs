@@ -1,16 +1,17 @@
-//! The node and partition fields of `sinfo` and `scontrol`. Every partition has all nodes, because
-//! it stands for a role.
+//! The node and partition fields of `sinfo` and `scontrol`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_batch::hostlist;
+use mete_model::policy::Key;
 use mete_proto::admin::v1::Node;
 use mete_proto::types::v1::Resources;
 use mete_sdk::model::CpuSet;
 
-use super::format::Value::{self, Missing, Ranked};
-use super::format::{Field, Table, field, optional, size, text};
+use super::format::Value::{self, Missing, Ranked, Unlimited};
+use super::format::{Field, Table, field, number, optional, size, text};
+use super::partition::Terms;
 use crate::time;
 
 /// The letters of the fields that need [`Node::topology`].
@@ -75,6 +76,8 @@ pub struct Group {
     pub partition: String,
     /// Whether jobs get this partition by default.
     pub is_default: bool,
+    /// The partition's rules.
+    pub terms: Arc<Terms>,
     /// In the order of their names.
     pub nodes: Vec<Arc<Node>>,
 }
@@ -99,6 +102,7 @@ pub fn lines(
             let line = Group {
                 partition: partition.partition.clone(),
                 is_default: partition.is_default,
+                terms: Arc::clone(&partition.terms),
                 nodes: vec![Arc::clone(node)],
             };
             let at = *positions
@@ -134,14 +138,16 @@ pub fn lines(
 pub const NODE: &[Field<Group>] = &[
     field("%P Partition", "PARTITION", "", |it| text(it.partition.clone() + if it.is_default { "*" } else { "" })),
     field("%R PartitionName", "PARTITION", "", |it| text(&it.partition)),
-    field("%a Available", "AVAIL", "", |_| text("up")),
-    field("%l Time", "TIMELIMIT", "", |_| text("infinite")),
-    field("%L DefaultTime", "DEFAULTTIME", "", |_| text("n/a")),
-    field("%s Size", "JOB_SIZE", "", |_| text("1-infinite")),
+    field("%a Available", "AVAIL", "", |it| it.terms.availability()),
+    field("%l Time", "TIMELIMIT", "", |it| it.terms.time(Key::MaxTime, "infinite")),
+    field("%L DefaultTime", "DEFAULTTIME", "", |it| it.terms.time(Key::DefaultTime, "n/a")),
+    field("%s Size", "JOB_SIZE", "", |it| it.terms.job_size()),
     field("%r Root", "ROOT", "", |_| text("no")),
-    field("%h OverSubscribe", "OVERSUBSCRIBE", "", |_| text("NO")),
-    field("%g Groups", "GROUPS", "", |_| text("all")),
-    field("%B MaxCPUsPerNode", "MAX_CPUS_PER_NODE", "", |_| Value::Unlimited),
+    field("%h OverSubscribe", "OVERSUBSCRIBE", "", |it| it.terms.oversubscribe()),
+    field("%g Groups", "GROUPS", "", |it| it.terms.names(Key::AllowGroups).unwrap_or(text("all"))),
+    field("%B MaxCPUsPerNode", "MAX_CPUS_PER_NODE", "", |it| it.terms.max_cpus_per_node()),
+    field("%p PriorityTier", "PRIO_TIER", "", |it| it.terms.priority_tier()),
+    field("%M PreemptMode", "PREEMPT_MODE", "", |it| it.terms.preempt_mode()),
 
     field("%N NodeList", "NODELIST", "", names),
     field("%n NodeHost", "HOSTNAMES", "", names),
@@ -182,6 +188,25 @@ pub const NODE: &[Field<Group>] = &[
     field("Total", "", "", |it| tres(it, |node| &node.total, 0)),
     field("Granted", "", "", |it| tres(it, |node| &node.granted, 0)),
     field("TotalWithNodes", "", "", |it| tres(it, |node| &node.total, it.nodes.len())),
+    field("AllowGroups", "", "", |it| it.terms.allowed(Key::AllowGroups, Key::AllowUsers)),
+    field("AllowUsers", "", "", |it| it.terms.names(Key::AllowUsers).unwrap_or(Missing)),
+    field("AllowAccounts", "", "", |it| it.terms.allowed(Key::AllowRoles, Key::DenyRoles)),
+    field("DenyAccounts", "", "", |it| it.terms.names(Key::DenyRoles).unwrap_or(Missing)),
+    field("AllowQos", "", "", |it| it.terms.allowed(Key::AllowQos, Key::DenyQos)),
+    field("DenyQos", "", "", |it| it.terms.names(Key::DenyQos).unwrap_or(Missing)),
+    field("UsualTime", "", "", |it| it.terms.time(Key::DefaultTime, "NONE")),
+    field("MaxTime", "", "", |it| it.terms.time(Key::MaxTime, "UNLIMITED")),
+    field("MinNodes", "", "", |it| number(it.terms.nodes(Key::MinJob).unwrap_or(0))),
+    field("MaxNodes", "", "", |it| it.terms.nodes(Key::MaxJob).map_or(Unlimited, number)),
+    field("Tier", "", "", |it| it.terms.with_policy(it.terms.priority_tier())),
+    field("Sharing", "", "", |it| it.terms.with_policy(it.terms.oversubscribe())),
+    field("Preemption", "", "", |it| it.terms.with_policy(it.terms.preempt_mode())),
+    field("PartitionState", "", "", |it| text(it.terms.state())),
+    field("JobDefaults", "", "", |it| it.terms.job_defaults()),
+    field("DefMemPerCPU", "", "", |it| it.terms.mebibytes(Key::DefaultMemoryPerCpu).unwrap_or(Missing)),
+    field("DefMemPerNode", "", "", |it| it.terms.default_memory()),
+    field("MaxMemPerCPU", "", "", |it| it.terms.mebibytes(Key::MaxMemoryPerCpu).unwrap_or(Missing)),
+    field("MaxMemPerNode", "", "", |it| it.terms.max_memory()),
 ];
 
 /// The template of `scontrol show node`.
@@ -202,12 +227,18 @@ pub const NODE_RECORD: &str = "
 /// The template of `scontrol show partition`.
 pub const PARTITION_RECORD: &str = "
     PartitionName=$PartitionName
+    AllowGroups=?AllowGroups AllowUsers=?AllowUsers AllowAccounts=?AllowAccounts \
+        DenyAccounts=?DenyAccounts AllowQos=?AllowQos DenyQos=?DenyQos
     AllocNodes=ALL Default=$Default QoS=N/A
-    DefaultTime=NONE
-    MaxNodes=UNLIMITED MaxTime=UNLIMITED MinNodes=0 MaxCPUsPerNode=UNLIMITED
+    DefaultTime=$UsualTime
+    MaxNodes=$MaxNodes MaxTime=$MaxTime MinNodes=$MinNodes MaxCPUsPerNode=$MaxCPUsPerNode
     Nodes=$NodeList
-    State=UP TotalCPUs=$AllCPUs TotalNodes=$Nodes
-    DefMemPerNode=UNLIMITED MaxMemPerNode=UNLIMITED
+    PriorityTier=?Tier OverSubscribe=?Sharing
+    PreemptMode=?Preemption
+    State=$PartitionState TotalCPUs=$AllCPUs TotalNodes=$Nodes
+    JobDefaults=?JobDefaults
+    DefMemPerCPU=?DefMemPerCPU DefMemPerNode=?DefMemPerNode \
+        MaxMemPerCPU=?MaxMemPerCPU MaxMemPerNode=?MaxMemPerNode
     TRES=$TotalWithNodes";
 
 fn first(group: &Group, value: fn(&Node) -> Value) -> Value {

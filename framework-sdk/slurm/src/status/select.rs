@@ -115,7 +115,8 @@ fn read_states(names: &str) -> Result<Vec<State>, String> {
     Ok(states)
 }
 
-fn user_name(given: String) -> String {
+/// The name of a user who is given by name or by uid.
+pub fn user_name(given: String) -> String {
     let user = given.parse().ok().and_then(uzers::get_user_by_uid);
     user.map_or(given, |it| it.name().to_string_lossy().into_owned())
 }
@@ -196,9 +197,12 @@ impl Filter {
         let matches = !row.members.is_empty()
             && allows(&self.users, &job.spec.user)
             && allows(&self.names, job.name())
-            && allows(&self.partitions, &job.partition)
+            && row
+                .partition()
+                .split(',')
+                .any(|it| allows(&self.partitions, it))
             && allows(&self.accounts, &job.account)
-            && allows(&self.qos, &job.request.qos)
+            && allows(&self.qos, job.qos())
             && allows(
                 &self.wckeys,
                 job.request.recorded.get("wckey").map_or("", String::as_str),

@@ -1,12 +1,15 @@
 //! `scontrol show` and `scontrol ping`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use mete_batch::hostlist;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::output::{display, note, out};
+use mete_proto::admin::v1::Node;
 
 use super::keyword;
 use crate::commands::{query, usage};
@@ -51,6 +54,7 @@ async fn jobs(client: &Client, id: Option<&str>, steps: bool, one_line: bool) ->
         (STEP, STEP_RECORD, "job steps")
     } else {
         query::explain(client, &mut rows).await?;
+        query::rank(client, &mut rows).await?;
         (JOB, JOB_RECORD, "jobs")
     };
     match (rows.is_empty(), id) {
@@ -69,11 +73,19 @@ async fn nodes(client: &Client, list: Option<&str>, one_line: bool) -> Outcome<S
         Some(list) => query::named_nodes(client, list, true).await?,
         None => query::nodes(client, None, true).await?,
     };
-    let partitions = query::partitions(client).await?.partitions.into_iter();
-    let partitions: Vec<String> = partitions.map(|it| it.name).collect();
-    let group = |node| Group {
-        partition: partitions.join(","),
+    let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for group in query::partition_groups(client, &nodes, true).await? {
+        for node in group.nodes {
+            names
+                .entry(node.name.clone())
+                .or_default()
+                .push(group.partition.clone());
+        }
+    }
+    let group = |node: Arc<Node>| Group {
+        partition: names.remove(&node.name).unwrap_or_default().join(","),
         is_default: false,
+        terms: Arc::default(),
         nodes: vec![node],
     };
     let groups: Vec<Group> = nodes.into_iter().map(group).collect();
@@ -82,7 +94,7 @@ async fn nodes(client: &Client, list: Option<&str>, one_line: bool) -> Outcome<S
 
 async fn partitions(client: &Client, name: Option<&str>, one_line: bool) -> Outcome<String> {
     let nodes = query::nodes(client, None, false).await?;
-    let mut groups = query::partition_groups(client, &nodes).await?;
+    let mut groups = query::partition_groups(client, &nodes, true).await?;
     groups.retain(|it| name.is_none_or(|name| name == it.partition));
     match name {
         Some(name) if groups.is_empty() => Err(usage(format!("Partition {name} not found"))),

@@ -1,20 +1,22 @@
-//! `scontrol hold`, `release`, `requeue` and `update`.
+//! `scontrol hold`, `uhold`, `release`, `requeue` and `update`.
 
 use mete_cli::client::admin;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::output::note;
+use mete_model::Code;
 use mete_proto::admin::v1::{DeactivateNodeRequest, DrainNodeRequest, ReactivateNodeRequest};
 use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest};
 
 use super::keyword;
+use crate::commands::refusal::{DENIED, Wording};
 use crate::commands::{query, usage};
 use crate::status::format::escape;
 use crate::status::select::{Filter, JobId, Target};
 use crate::values;
 
 const JOB_KEYS: &str = "JobId TimeLimit JobName Name Comment Dependency StartTime EligibleTime \
-    Deadline Nice ArrayTaskThrottle";
+    Deadline Nice ArrayTaskThrottle Partition QOS";
 
 /// The jobs that a command names.
 struct Selection {
@@ -53,6 +55,40 @@ impl Selection {
         })
     }
 
+    /// Drops the jobs that have started, and checks that the framework can move the others.
+    async fn retain_movable(&mut self, client: &Client, changes: &Changes) -> Outcome {
+        self.targets.retain(|Target { id, job, .. }| {
+            let has_started = job.summary.pending == 0 && job.summary.running > 0;
+            if has_started {
+                report("Job is no longer pending execution", id);
+                self.has_failed = true;
+            }
+            !has_started
+        });
+        let Some(first) = self.targets.first() else {
+            return Ok(());
+        };
+        // An older framework would ignore these two beside other changes, but refuses them alone.
+        let probe = ChangeRequest {
+            jobs: vec![first.selector.clone()],
+            changes: Some(Changes {
+                partition: changes.partition.clone(),
+                qos: changes.qos.clone(),
+                ..Changes::default()
+            }),
+            dry_run: true,
+        };
+        let call = client
+            .cluster
+            .ask_batch(|mut batch| async move { batch.change(probe).await });
+        Box::pin(call).await.map(drop).map_err(|error| {
+            if error.is(Code::Invalid) {
+                return error.detail("older batch frameworks cannot change Partition or QOS");
+            }
+            error
+        })
+    }
+
     /// Applies `changes`, or without any requeues the jobs. Returns the exit code.
     async fn apply(mut self, client: &Client, changes: Option<Changes>) -> Outcome<u8> {
         if self.targets.is_empty() {
@@ -81,7 +117,16 @@ impl Selection {
             let why = match verdict.code.as_str() {
                 "OK" => continue,
                 "ALREADY_TERMINAL" => "Job has already finished",
-                "DENIED" => "Access/permission denied",
+                "DENIED" => DENIED,
+                "POLICY" => match Wording::of(client, &verdict.facts).await {
+                    Some(wording) => {
+                        report(wording.error, &target.id);
+                        note(&format!("scontrol: {}", escape(&verdict.detail)));
+                        self.has_failed = true;
+                        continue;
+                    }
+                    None => &verdict.detail,
+                },
                 "NOT_READY" if is_requeue && target.job.summary.running == 0 => {
                     "Job is pending execution"
                 }
@@ -106,9 +151,10 @@ fn report(why: &str, id: &JobId) {
     note(&format!("{} for job {}", escape(why), id.text));
 }
 
-pub(super) async fn hold(client: &Client, words: &[String], held: bool) -> Outcome<u8> {
+pub(super) async fn hold(client: &Client, words: &[String], command: &str) -> Outcome<u8> {
     let changes = Changes {
-        held: Some(held),
+        held: Some(command != "release"),
+        owner_may_release: command == "uhold",
         ..Changes::default()
     };
     Selection::find(client, &words.join(","))
@@ -158,7 +204,7 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
             .map(|()| 0);
     }
     let ids = get("JobId").ok_or_else(|| usage("update needs JobId or NodeName"))?;
-    let jobs = Selection::find(client, ids).await?;
+    let mut jobs = Selection::find(client, ids).await?;
     let mut changes = Changes::default();
     for (key, value) in &settings {
         set(&mut changes, key, value, &jobs.targets)
@@ -166,6 +212,9 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
     }
     if changes == Changes::default() {
         return Err(usage("No changes specified"));
+    }
+    if changes.partition.is_some() || changes.qos.is_some() {
+        jobs.retain_movable(client, &changes).await?;
     }
     jobs.apply(client, Some(changes)).await
 }
@@ -189,6 +238,8 @@ fn set(changes: &mut Changes, key: &str, value: &str, targets: &[Target]) -> Res
     match key {
         "TimeLimit" => changes.time_limit_ms = Some(time_limit(value, targets)?),
         "JobName" | "Name" => changes.full_name = Some(value.to_owned()),
+        "Partition" => changes.partition = Some(value.to_owned()),
+        "QOS" => changes.qos = Some(value.to_owned()),
         "Comment" => changes.comment = Some(value.to_owned()),
         "Dependency" => changes.dependency = Some(values::dependency(value)),
         "StartTime" | "EligibleTime" => changes.begin_ms = Some(values::moment(value)?),

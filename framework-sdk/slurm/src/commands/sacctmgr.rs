@@ -1,0 +1,314 @@
+//! `sacctmgr`: lists accounts, users, associations and QOS with the limits of the site policy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::globals::Globals;
+use mete_cli::output::out;
+use mete_model::RolePath;
+use mete_model::policy::Measure::{Jobs, Nodes, Queued};
+use mete_model::policy::{Key, Measure, Policy, Rules, Scope, ScopeKind, Value as Rule};
+use mete_model::quota::Kind;
+use mete_proto::batch::v1::Partition;
+
+use super::accounts::Accounts;
+use super::syntax::{Syntax, accounting_table};
+use super::{query, usage};
+use crate::getopt::flag;
+use crate::status::CLUSTER;
+use crate::status::format::Value::{self, Missing};
+use crate::status::format::{Field, field, number, text};
+use crate::status::rules::{combined, count, limit, list, thousandths, time, tres};
+
+const SYNTAX: Syntax = Syntax {
+    name: "sacctmgr",
+    operands: "list account|association|qos|user [NAME] [user=LIST] [account=LIST] [format=LIST]",
+    options: &[
+        (flag("noheader", 'n'), "Leave out the header"),
+        (flag("parsable", 'p'), "End each value with |"),
+        (flag("parsable2", 'P'), "Separate values by |"),
+        (flag("associations", 's'), "One line per account and user"),
+    ],
+    variables: &[],
+};
+
+/// Slurm's default columns. Those for limits that mete lacks stay empty.
+const QOS_COLUMNS: &str = "Name,Priority,GraceTime,Preempt,PreemptExemptTime,PreemptMode,Flags,\
+    UsageThres,UsageFactor,GrpTRES,GrpTRESMins,GrpTRESRunMins,GrpJobs,GrpSubmit,GrpWall,MaxTRES,\
+    MaxTRESPerNode,MaxTRESMins,MaxWall,MaxTRESPU,MaxJobsPU,MaxSubmitPU,MaxTRESPA,MaxJobsPA,\
+    MaxSubmitPA,MinTRES";
+const ASSOCIATION_COLUMNS: &str = "Cluster,Account,User,Partition,Share,Priority,GrpJobs,GrpTRES,\
+    GrpSubmit,GrpWall,GrpTRESMins,MaxJobs,MaxTRES,MaxTRESPerNode,MaxSubmit,MaxWall,MaxTRESMins,\
+    QOS,DefaultQOS,GrpTRESRunMins";
+const USER_COLUMNS: &str = "User,DefaultAccount,AdminLevel,Cluster,Account,Partition,Share,\
+    Priority,MaxJobs,MaxNodes,MaxCPUs,MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
+
+/// A QOS, an account, or a user in an account.
+#[derive(Default)]
+struct Line {
+    /// Of the QOS or the account.
+    name: String,
+    user: String,
+    default_account: String,
+    parent: String,
+    rules: Rules,
+}
+
+#[rustfmt::skip]
+const FIELDS: &[Field<Line>] = &[
+    field("", "", "Cluster%10", |_| text(CLUSTER)),
+    field("", "", "Account%10 Name%10", |it| text(&it.name)),
+    field("", "", "User%10", |it| text(&it.user)),
+    field("", "Def Acct", "DefaultAccount%10", |it| text(&it.default_account)),
+    field("", "", "ParentName%10", |it| text(&it.parent)),
+    field("", "Share", "Share%9 Shares%9 Fairshare%9", |it| it.rules.weight(Key::Weight).map_or(Missing, |it| text(thousandths(it.into())))),
+    field("", "", "Priority%10", |it| it.rules.number(Key::Priority).map_or(Missing, number)),
+    field("", "", "QOS%20", |it| list(&it.rules, Key::AllowQos).map_or(Missing, text)),
+    field("", "Def QOS", "DefaultQOS%9", |it| it.rules.name(Key::DefaultQos).map_or(Missing, text)),
+    field("", "", "PreemptMode%11", preempt_mode),
+    field("", "", "Flags%40", flags),
+
+    field("", "", "GrpTRES%13", |it| tres(&it.rules, Key::Cap)),
+    field("", "", "GrpJobs%7", |it| count(&it.rules, Key::Cap, &Jobs)),
+    field("", "GrpSubmit", "GrpSubmitJobs%9", |it| count(&it.rules, Key::Cap, &Queued)),
+    field("", "MaxWall", "MaxWallDurationPerJob%11", |it| time(&it.rules, Key::MaxTime)),
+    field("", "MaxTRES", "MaxTRES%13 MaxTRESPerJob%13", |it| tres(&it.rules, Key::MaxJob)),
+    field("", "MaxNodes", "MaxNodesPerJob%8", |it| count(&it.rules, Key::MaxJob, &Nodes)),
+    field("", "MaxCPUs", "MaxCPUs%8 MaxCPUsPerJob%8", max_cpus),
+    field("", "", "MaxTRESPerNode%14", |it| tres(&it.rules, Key::MaxPerNode)),
+    field("", "MinTRES", "MinTRESPerJob%13", |it| tres(&it.rules, Key::MinJob)),
+    field("", "", "MaxJobs%7", |it| count(&it.rules, Key::CapPerUser, &Jobs)),
+    field("", "MaxSubmit", "MaxSubmitJobs%9", |it| count(&it.rules, Key::CapPerUser, &Queued)),
+    field("", "MaxTRESPU", "MaxTRESPU%13 MaxTRESPerUser%13", |it| tres(&it.rules, Key::CapPerUser)),
+    field("", "MaxJobsPU", "MaxJobsPU%9 MaxJobsPerUser%9", |it| count(&it.rules, Key::CapPerUser, &Jobs)),
+    field("", "MaxSubmitPU", "MaxSubmitPU%11 MaxSubmitJobsPU%11 MaxSubmitJobsPerUser%11", |it| count(&it.rules, Key::CapPerUser, &Queued)),
+    field("", "MaxTRESPA", "MaxTRESPA%13 MaxTRESPerAccount%13", |it| tres(&it.rules, Key::CapPerRole)),
+    field("", "MaxJobsPA", "MaxJobsPA%9 MaxJobsPerAccount%9", |it| count(&it.rules, Key::CapPerRole, &Jobs)),
+    field("", "MaxSubmitPA", "MaxSubmitPA%11 MaxSubmitJobsPA%11 MaxSubmitJobsPerAccount%11", |it| count(&it.rules, Key::CapPerRole, &Queued)),
+
+    field("", "Admin", "AdminLevel%9", |_| Missing),
+    field("", "", "Partition%10 GraceTime%10 Preempt%10 PreemptExemptTime%19 GrpWall%11", |_| Missing),
+    field("", "", "UsageThres%10 UsageFactor%11", |_| Missing),
+    field("", "", "GrpTRESMins%13 GrpTRESRunMins%13 MaxTRESMins%13 MaxCPUMins%11", |_| Missing),
+];
+
+fn preempt_mode(line: &Line) -> Value {
+    text(match line.rules.flag(Key::Preemptible) {
+        Some(true) => "requeue",
+        Some(false) => "off",
+        None => "cluster",
+    })
+}
+
+/// A job that breaks a limit by itself is always refused.
+fn flags(line: &Line) -> Value {
+    let overrides = line.rules.flag(Key::OverridesPartition) == Some(true);
+    text(if overrides {
+        "DenyOnLimit,OverPartQOS"
+    } else {
+        "DenyOnLimit"
+    })
+}
+
+fn max_cpus(line: &Line) -> Value {
+    let milli = limit(&line.rules, Key::MaxJob, &Measure::Resource(Kind::Cpu));
+    milli.map_or(Missing, |it| text(thousandths(it)))
+}
+
+/// What the operands ask for.
+#[derive(Default)]
+struct Listing<'a> {
+    entity: &'static str,
+    format: Option<&'a str>,
+    /// Of accounts or QOS.
+    names: Option<BTreeSet<String>>,
+    users: Option<BTreeSet<String>>,
+    with_associations: bool,
+}
+
+fn unsupported(what: &str) -> CliError {
+    usage(format!(
+        "'{what}' is not supported; use {}",
+        SYNTAX.operands
+    ))
+    .detail("`mete quota` manages accounts, which are roles, and `mete policy` their limits")
+}
+
+impl<'a> Listing<'a> {
+    fn read(operands: &'a [String]) -> Outcome<Self> {
+        let command = operands.get(..2).unwrap_or(operands).join(" ");
+        let entity = match command.to_lowercase().trim_end_matches('s').split_once(' ') {
+            Some(("list" | "show", "account")) => "account",
+            Some(("list" | "show", "user")) => "user",
+            Some(("list" | "show", "qo")) => "qos",
+            Some(("list" | "show", "assoc" | "association")) => "association",
+            _ => return Err(unsupported(&command)),
+        };
+        let mut listing = Self {
+            entity,
+            ..Self::default()
+        };
+        for word in operands.iter().skip(2) {
+            let (key, value) = word.split_once('=').unwrap_or(("name", word));
+            let names = value.split(',').map(str::to_owned);
+            match (key.to_lowercase().trim_end_matches('s'), entity) {
+                _ if word.eq_ignore_ascii_case("where") => {}
+                _ if word.eq_ignore_ascii_case("withassoc") => listing.with_associations = true,
+                ("format", _) => listing.format = Some(value),
+                ("name", "user") | ("user", "user" | "account" | "association") => {
+                    listing.users.get_or_insert_default().extend(names);
+                }
+                ("name", _) | ("account", "user" | "account" | "association") => {
+                    listing.names.get_or_insert_default().extend(names);
+                }
+                _ => return Err(unsupported(word)),
+            }
+        }
+        Ok(listing)
+    }
+
+    fn wants(&self, name: &str) -> bool {
+        self.names.as_ref().is_none_or(|it| it.contains(name))
+    }
+
+    /// Without a policy there are no limits to show.
+    fn columns(&self, has_policy: bool) -> &str {
+        self.format.unwrap_or(match (self.entity, has_policy) {
+            ("qos", _) => QOS_COLUMNS,
+            ("account", true) if self.with_associations => ASSOCIATION_COLUMNS,
+            ("account", _) => "Account",
+            ("user", false) => "User,Account",
+            ("user", true) if self.with_associations => USER_COLUMNS,
+            ("user", true) => "User,DefaultAccount,AdminLevel",
+            (_, false) => "Cluster,Account,User",
+            (_, true) => ASSOCIATION_COLUMNS,
+        })
+    }
+
+    fn qos_lines(&self, policy: &Policy) -> Vec<Line> {
+        let all = policy
+            .of_kind(ScopeKind::Qos)
+            .filter(|it| self.wants(&it.0.name));
+        all.map(|(scope, rules)| {
+            let mut rules = rules.clone();
+            rules.0.entry(Key::Priority).or_insert(Rule::Number(0));
+            Line {
+                name: scope.name.clone(),
+                rules,
+                ..Line::default()
+            }
+        })
+        .collect()
+    }
+
+    /// Each account, followed by its users. `weights` are those of the roles.
+    fn association_lines(&self, accounts: &Accounts, weights: &BTreeMap<String, u32>) -> Vec<Line> {
+        let has_policy = !accounts.policy.is_empty();
+        let users = self.users.clone().unwrap_or_else(|| accounts.known_users());
+        let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        if has_policy && self.users.is_none() && self.entity != "user" {
+            members.extend(accounts.all.iter().map(|it| (it.name.as_str(), vec![""])));
+        }
+        for user in &users {
+            for account in accounts.of_user(user) {
+                members.entry(&account.name).or_default().push(user);
+            }
+        }
+        let mut lines = Vec::new();
+        for account in accounts.all.iter().filter(|it| self.wants(&it.name)) {
+            for user in members.get(account.name.as_str()).into_iter().flatten() {
+                let weight = weights.get(&account.role).copied();
+                lines.push(association(&accounts.policy, account, user, weight));
+            }
+        }
+        if self.entity == "user" {
+            lines.sort_by(|a, b| a.user.cmp(&b.user));
+        }
+        lines
+    }
+}
+
+/// The line of a user in an account or, if `user` is empty, of the account with its weight.
+fn association(policy: &Policy, account: &Partition, user: &str, weight: Option<u32>) -> Line {
+    let role = RolePath::new(&account.role).ok();
+    let roles = role.iter().flat_map(RolePath::with_ancestors);
+    let roles = roles.map(|it| Scope::new(ScopeKind::Role, it));
+    let own = match user {
+        "" => vec![Scope::new(ScopeKind::Role, &account.role)],
+        user => vec![
+            Scope::new(ScopeKind::User, user),
+            Scope::role_user(&account.role, user),
+        ],
+    };
+    let mut rules = combined(
+        policy,
+        [Scope::CLUSTER].into_iter().chain(roles).chain(own.clone()),
+    );
+    // A total belongs to one table, and is not inherited.
+    let mut cap = combined(policy, own)
+        .limits(Key::Cap)
+        .cloned()
+        .unwrap_or_default();
+    if !user.is_empty() {
+        let mut per_user = rules.limits(Key::CapPerUser).cloned().unwrap_or_default();
+        for (measure, own) in [Jobs, Queued].iter().filter_map(|it| cap.remove_entry(it)) {
+            let bound = per_user.entry(measure).or_insert(own);
+            *bound = own.min(*bound);
+        }
+        rules.set(Key::CapPerUser, Rule::Limits(per_user));
+    }
+    rules.set(Key::Cap, Rule::Limits(cap));
+    if let Some(weight) = if user.is_empty() { weight } else { Some(1_000) } {
+        rules.0.entry(Key::Weight).or_insert(Rule::Weight(weight));
+    }
+    let name_of = |role: &str| policy.account_of_role(role).to_owned();
+    let default_role = policy.default_role(user, "").filter(|_| !user.is_empty());
+    let parent = account.role.rsplit_once('/').map_or("root", |it| it.0);
+    Line {
+        name: account.name.clone(),
+        user: user.to_owned(),
+        default_account: default_role
+            .map(|it| name_of(it.as_str()))
+            .unwrap_or_default(),
+        parent: if user.is_empty() {
+            name_of(parent)
+        } else {
+            String::new()
+        },
+        rules,
+    }
+}
+
+pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
+    let Some(options) = SYNTAX.parse(words)? else {
+        return Ok(0);
+    };
+    let mut listing = Listing::read(&options.operands)?;
+    listing.with_associations |= options.has("associations");
+    accounting_table(&options, FIELDS, listing.columns(true))?;
+    let client = Client::new(globals)?;
+    let accounts = Box::pin(Accounts::fetch(&client)).await?;
+    let has_policy = !accounts.policy.is_empty();
+    let mut lines = if listing.entity == "qos" {
+        listing.qos_lines(&accounts.policy)
+    } else {
+        let shares = query::shares(&client).await?.shares.into_iter();
+        let weights = shares.filter(|it| it.user.is_empty());
+        let weights = weights.map(|it| (it.role, it.weight_milli)).collect();
+        listing.association_lines(&accounts, &weights)
+    };
+    let columns = listing.columns(has_policy);
+    // A format that names accounts needs a line for each.
+    let names_accounts = columns
+        .split(',')
+        .any(|it| it.to_lowercase().starts_with("acc"));
+    match listing.entity {
+        _ if listing.with_associations || !has_policy => {}
+        "account" => lines.dedup_by(|a, b| a.name == b.name),
+        "user" if !names_accounts => lines.dedup_by(|a, b| a.user == b.user),
+        _ => {}
+    }
+    let table = accounting_table(&options, FIELDS, columns)?;
+    out(&table.render(&lines, !options.has("noheader"))).map(|()| 0)
+}

@@ -1,0 +1,173 @@
+//! What `sinfo` and `scontrol` show of a partition's rules.
+
+use std::collections::BTreeMap;
+
+use mete_model::constraints::{NODE, Predicate};
+use mete_model::policy::{Key, Measure, Policy, Rules, Scope, ScopeKind, Value as Rule};
+use mete_model::quota::Kind;
+use mete_proto::admin::v1::Node;
+
+use super::format::Value::{self, Missing, Span, Unlimited};
+use super::format::{number, optional, text};
+use super::rules::{combined, limit, list};
+
+/// The rules of a partition and of the cluster. Lists of roles hold their account names.
+#[derive(Debug, Default)]
+pub struct Terms {
+    rules: Rules,
+    labels: Vec<Predicate>,
+    has_policy: bool,
+}
+
+impl Terms {
+    /// The terms of the partition `name`, which need not have a table.
+    pub fn of(policy: &Policy, name: &str) -> Self {
+        let scopes = [Scope::CLUSTER, Scope::new(ScopeKind::Partition, name)];
+        let mut rules = combined(policy, scopes);
+        for key in [Key::AllowRoles, Key::DenyRoles] {
+            if let Some(Rule::Names(roles)) = rules.0.get_mut(&key) {
+                let accounts = roles.iter().map(|it| policy.account_of_role(it).to_owned());
+                *roles = accounts.collect();
+            }
+        }
+        let labels = rules.names(Key::NodeLabels).into_iter().flatten();
+        Self {
+            labels: labels.filter_map(|it| it.parse().ok()).collect(),
+            rules,
+            has_policy: !policy.is_empty(),
+        }
+    }
+
+    /// Whether the node belongs to the partition.
+    pub fn has_node(&self, node: &Node) -> bool {
+        let name = BTreeMap::from([(NODE.to_owned(), node.name.clone())]);
+        let holds = |it: &Predicate| {
+            it.holds(if it.label == NODE {
+                &name
+            } else {
+                &node.labels
+            })
+        };
+        let names = self.rules.names(Key::Nodes);
+        names.is_none_or(|it| it.contains(&node.name)) && self.labels.iter().all(holds)
+    }
+
+    /// Whether the lists of users and groups let this user in. Slurm hides other partitions.
+    pub fn is_open_to(&self, user: &str, groups: &[String]) -> bool {
+        let [users, allowed] = [Key::AllowUsers, Key::AllowGroups].map(|it| self.rules.names(it));
+        (users.is_none() && allowed.is_none())
+            || users.is_some_and(|it| it.contains(user))
+            || allowed.is_some_and(|it| groups.iter().any(|group| it.contains(group)))
+    }
+
+    /// Leaves a field out of a record if the cluster has no policy.
+    pub(super) fn with_policy(&self, value: Value) -> Value {
+        if self.has_policy { value } else { Missing }
+    }
+
+    /// A cap of no running jobs pauses a partition, and one of no queued jobs closes it.
+    pub fn state(&self) -> &'static str {
+        let is_zero = |measure| limit(&self.rules, Key::Cap, measure) == Some(0);
+        match (is_zero(&Measure::Jobs), is_zero(&Measure::Queued)) {
+            (false, false) => "UP",
+            (true, false) => "DOWN",
+            (false, true) => "DRAIN",
+            (true, true) => "INACTIVE",
+        }
+    }
+
+    pub(super) fn availability(&self) -> Value {
+        text(self.state().replace("INACTIVE", "INACT").to_lowercase())
+    }
+
+    pub(super) fn time(&self, key: Key, unset: &str) -> Value {
+        let max = self.rules.time(Key::MaxTime);
+        let time = self
+            .rules
+            .time(key)
+            .map(|it| max.map_or(it, |max| max.min(it)));
+        time.map_or_else(|| text(unset), |it| Span(it.0))
+    }
+
+    pub(super) fn nodes(&self, key: Key) -> Option<u64> {
+        limit(&self.rules, key, &Measure::Nodes)
+    }
+
+    pub(super) fn job_size(&self) -> Value {
+        text(
+            match (
+                self.nodes(Key::MinJob).unwrap_or(1),
+                self.nodes(Key::MaxJob),
+            ) {
+                (min, None) => format!("{min}-infinite"),
+                (min, Some(max)) if min == max => min.to_string(),
+                (min, Some(max)) => format!("{min}-{max}"),
+            },
+        )
+    }
+
+    pub(super) fn oversubscribe(&self) -> Value {
+        let is_whole = self.rules.flag(Key::WholeNodes) == Some(true);
+        text(if is_whole { "EXCLUSIVE" } else { "NO" })
+    }
+
+    pub(super) fn preempt_mode(&self) -> Value {
+        let is_protected = self.rules.flag(Key::Preemptible) == Some(false);
+        text(if is_protected { "OFF" } else { "REQUEUE" })
+    }
+
+    pub(super) fn priority_tier(&self) -> Value {
+        number(self.rules.number(Key::Priority).unwrap_or(1))
+    }
+
+    pub(super) fn max_cpus_per_node(&self) -> Value {
+        let milli = limit(&self.rules, Key::MaxPerNode, &Measure::Resource(Kind::Cpu));
+        milli.map_or(Unlimited, |it| number(it / 1_000))
+    }
+
+    pub(super) fn names(&self, key: Key) -> Option<Value> {
+        list(&self.rules, key).map(text)
+    }
+
+    /// An `allow` list in a record, where a `deny` list replaces `ALL`.
+    pub(super) fn allowed(&self, allow: Key, deny: Key) -> Value {
+        let all = (!self.rules.has(deny)).then(|| self.with_policy(text("ALL")));
+        self.names(allow).or(all).unwrap_or(Missing)
+    }
+
+    pub(super) fn mebibytes(&self, key: Key) -> Option<Value> {
+        self.rules.bytes(key).map(|it| number(it.0 >> 20))
+    }
+
+    /// An amount per node. A record leaves it out if there is only one per CPU.
+    fn per_node(&self, bytes: Option<u64>, per_cpu: Key) -> Value {
+        let unset = if self.rules.has(per_cpu) {
+            Missing
+        } else {
+            Unlimited
+        };
+        bytes.map_or(unset, |it| number(it >> 20))
+    }
+
+    pub(super) fn default_memory(&self) -> Value {
+        let bytes = self.rules.bytes(Key::DefaultMemory).map(|it| it.0);
+        self.per_node(bytes, Key::DefaultMemoryPerCpu)
+    }
+
+    pub(super) fn max_memory(&self) -> Value {
+        let bytes = limit(
+            &self.rules,
+            Key::MaxPerNode,
+            &Measure::Resource(Kind::Memory),
+        );
+        self.per_node(bytes, Key::MaxMemoryPerCpu)
+    }
+
+    pub(super) fn job_defaults(&self) -> Value {
+        let cpus = self.rules.number(Key::DefaultCpusPerGpu);
+        let memory = self.rules.bytes(Key::DefaultMemoryPerGpu);
+        let cpus = cpus.map(|it| format!("DefCpuPerGPU={it}"));
+        let memory = memory.map(|it| format!("DefMemPerGPU={}", it.0 >> 20));
+        optional(cpus.into_iter().chain(memory).collect::<Vec<_>>().join(","))
+    }
+}

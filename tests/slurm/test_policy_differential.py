@@ -1,0 +1,118 @@
+"""Gives Slurm and mete the same configurations and submissions, and compares what they decide.
+
+Each directory in `policies` has the rules of a slurm.conf, the commands of sacctmgr that create its
+accounts, and submissions: a user and sbatch's options per line. Jobs stay until the next empty line.
+mete imports the files that the running Slurm reads and writes.
+"""
+
+import itertools
+import re
+
+import pytest
+import sites
+from mete.testing import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not sites.can_start_slurm(), reason="needs root and Slurm")]
+
+POLICIES = sites.HERE / "policies"
+JOB = ("--parsable", "-D/", "-o/dev/null", "--wrap=sleep 600")
+# No submission has to wait for a free node, so these reasons pass.
+TRANSIENT = {"None", "Resources", "Priority"}
+FILES = ("slurm.conf", "accounts", "submissions")
+VIEWS = [
+    "sinfo",
+    "sinfo -a -o '%P %a %l %L %s %g %h %B %N'",
+    "sinfo -aN",
+    r"scontrol -ao show partition | grep -oP '\b(PartitionName|Deny\w+|AllowQos|M..(Time|Nodes)|State|JobDefaults=D)\S*'",
+]
+ACCOUNT_VIEWS = [
+    "sacctmgr -P show qos normal,long,debug,large format=Name,GrpTRES,MaxTRES,MaxTRESPerNode,MaxWall,MinTRES",
+    "sacctmgr show qos normal,long,debug,large format=Name,MaxTRESPU,MaxJobsPU,MaxSubmitPU,MaxTRESPA",
+    "sacctmgr -P show assoc user=u1,u2,u3,u4 format=Account,User,MaxJobs,MaxWall,QOS,DefaultQOS",
+    "sacctmgr -P show assoc account=life,genomics,imaging,course format=Account,User,Share,GrpTRES,GrpSubmit",
+    "sacctmgr show user u1,u2,u3 format=User,DefaultAccount",
+    "sshare -UP -o Account,User,RawShares,NormShares",
+]
+# The manual lists these.
+DIFFERENCES = {
+    "u3 --qos=normal -t 4:01:00": "Slurm lets a limit of the QOS replace that of the account; in mete both apply",
+    "u1 -p night": "Slurm takes the QOS's maximum as the default time, and then refuses it; mete takes the lowest",
+}
+
+
+def describe(site, job):
+    """The job's settings once it runs or has a lasting reason to wait."""
+    record = site.out("scontrol", "-o", "show", "job", job).splitlines()[0]
+    record = dict(it.split("=", 1) for it in record.split() if "=" in it)
+    keys = ["JobState", "Reason", "Partition", "TimeLimit"]
+    if record["JobState"] == "RUNNING":
+        record["TRES"] = re.sub(r",billing=\d+", "", record["TRES"])
+        keys += ["NumNodes", "NumCPUs", "TRES"]
+    elif record["Reason"] in TRANSIENT:
+        return None
+    if site.has_accounts:
+        keys += ["Account", "QOS"]
+    return {key: record[key] for key in keys}
+
+
+def eligible_nodes(user, options):
+    """The sets of nodes that the job could be asked to run on."""
+    count = next((int(it[2:]) for it in options if it.startswith("-N")), 1)
+    sets = map(",".join, itertools.combinations(sites.NODES, count))
+    return [
+        it for it in sets if not user.run("sbatch", "--test-only", *options, "-w", it, *JOB, check=False).returncode
+    ]
+
+
+def decide(site, line):
+    name, *options = line.split()
+    user = site.as_user(name)
+    nodes = [] if "-w" in options else eligible_nodes(user, options)
+    result = user.run("sbatch", *options, *JOB, check=False)
+    if result.returncode:
+        # mete's own sentence has no such prefix, and it omits a remark of Slurm's about the size of nodes.
+        errors = [it for it in result.stderr.splitlines() if it.startswith("sbatch: error: ")]
+        errors = [it for it in errors if "Memory specification can not be satisfied" not in it]
+        return {"exit": result.returncode, "errors": errors}
+    job = wait_until(lambda: describe(site, result.stdout.strip()), f"a decision on `{line}` under {site.name}")
+    return job | ({"eligible": nodes} if job["JobState"] == "RUNNING" else {})
+
+
+def decide_all(site, submissions):
+    decisions = {}
+    for number, line in enumerate(submissions.splitlines(), 1):
+        if line:
+            decisions[f"{number}: {line}"] = decide(site, line)
+        else:
+            site.cancel_all()
+    site.cancel_all()
+    return decisions
+
+
+def show_all(site, views):
+    """The lines that each user sees. mete sorts partitions and accounts by name."""
+    return {f"{user}: {it}": sorted(site.as_user(user).out(it).splitlines()) for it in views for user in ("u1", "u4")}
+
+
+def import_policy(slurm, mete):
+    """Imports and applies the configuration of the running Slurm."""
+    options = ["--slurm-conf", slurm.env["SLURM_CONF"]]
+    if slurm.has_accounts:
+        slurm.run("sacctmgr dump mete file=accounts.dump && sacctmgr -P show qos >qos.txt")
+        options += ["--accounts", slurm.directory / "accounts.dump", "--qos", slurm.directory / "qos.txt"]
+    mete.write("policy.toml", mete.out("mete", "policy", "import", *options))
+    mete.run("mete policy apply -f policy.toml --yes")
+
+
+@pytest.mark.parametrize("name", sorted(it.name for it in POLICIES.iterdir()))
+def test_policies_decide_as_under_slurm(name):
+    rules, accounts, submissions = ((POLICIES / name / it).read_text() for it in FILES)
+    with sites.start_slurm(rules, accounts, users=True) as slurm, sites.start_mete(users=True, roles=[]) as mete:
+        slurm.has_accounts = mete.has_accounts = bool(accounts)
+        import_policy(slurm, mete)
+        views = VIEWS + (ACCOUNT_VIEWS if accounts else [])
+        expected, found = (show_all(it, views) | decide_all(it, submissions) for it in (slurm, mete))
+    different = {key: (it, found[key]) for key, it in expected.items() if it != found[key]}
+    for key, (under_slurm, under_mete) in different.items():
+        print(f"{key}\n  Slurm: {under_slurm}\n  mete:  {under_mete}")
+    assert {key.partition(": ")[2] for key in different} == DIFFERENCES.keys() & submissions.splitlines()
