@@ -118,6 +118,13 @@ def test_same_job(cluster, batch, tmp_path, words, toml, options):
         assert spec(batch, cluster.run("submit", "--hold", *arguments, "--", "true").stdout) == expected
 
 
+@pytest.mark.parametrize("name", ["partition", "qos"])
+def test_names_need_policy(cluster, batch, name):
+    with pytest.raises(mete.PolicyError):
+        batch.submit(["true"], **{name: "a"})
+    assert "error[POLICY]" in cluster.run("submit", f"--{name}=a", "--", "true", check=False).stderr
+
+
 def test_script(cluster, batch, tmp_path):
     path = tmp_path / "a+b.sh"
     path.write_text("#!/bin/sh\necho $1\n")

@@ -21,7 +21,7 @@ from mete._units import (
     strings,
     whole,
 )
-from mete.types.v1 import types_pb2
+from mete.types.v1 import policy_pb2, types_pb2
 
 MAX_COUNT = 100_000
 
@@ -47,6 +47,7 @@ class Claim:
         align: Keeps the resources in one "core", "cache", "numa" or "socket"; "numa?" prefers it.
         spread_cores: Spreads `cores` evenly over the domains of such a level.
         role: The role to charge; needed only if the framework has several.
+        partition, qos: A partition and a QOS of the site policy; only in a secure cluster.
         priority: The order within the role; higher goes first.
         band: The cluster-wide priority class.
         gang: This many tasks start together or not at all.
@@ -82,6 +83,8 @@ class Claim:
     align: str | None = None
     spread_cores: str | None = None
     role: str | None = None
+    partition: str | None = None
+    qos: str | None = None
     priority: int = 0
     band: Literal["spill", "batch", "production", "system"] | None = None
     labels: Mapping[str, str] | None = None
@@ -144,6 +147,7 @@ class Claim:
 
     def _terms(self) -> types_pb2.ClaimTerms:
         constraints = self._constraints()
+        job = policy_pb2.JobTerms(partition=self.partition, qos=self.qos)
         return types_pb2.ClaimTerms(
             min=whole(self.gang, "gang"),
             barrier=self.barrier,
@@ -156,6 +160,7 @@ class Claim:
             reserve_in_role=self.reserve_in_role,
             stop_time_ms=optional_ms(self.stop_time, "stop_time"),
             no_reclaim=self.no_reclaim,
+            job=job if job.ByteSize() else None,
         )
 
     def _constraints(self) -> types_pb2.Constraints:

@@ -10,6 +10,7 @@ from mete._calls import Calls
 from mete._claim import MAX_COUNT, Claim
 from mete._errors import MeteError, error, invalid
 from mete._link import Link
+from mete._policy import require_in_policy
 from mete._units import MAX_ID_BYTES
 from mete._view import View
 from mete.framework.v1 import framework_pb2 as pb
@@ -22,6 +23,7 @@ class Demand:
         self._view = view
         self._calls = calls
         self._changing = threading.RLock()
+        self._checked = {("", "")}
 
     def build(self, id: str, claim: Claim) -> types_pb2.Claim:
         if not isinstance(id, str) or not isinstance(claim, Claim):
@@ -33,8 +35,19 @@ class Demand:
         if not claim.role and len(roles) > 1:
             raise invalid("role", f"claim {id} needs one, because the framework has {len(roles)} roles")
         message = copy.copy(claim._message)
+        self._check_names(message.terms.job.partition, message.terms.job.qos)
         message.id, message.role = id, claim.role or roles[0]
         return message
+
+    def _check_names(self, partition: str, qos: str) -> None:
+        if (partition, qos) in self._checked:
+            return
+        # The masters apply the policy to a framework only if they know whose it is.
+        if not self._link.connection.secure:
+            detail = "a claim can name a partition or a QOS only in a secure cluster; select nodes with `where`"
+            raise error("UNSUPPORTED", detail)
+        require_in_policy(self._link.connection, [partition], qos)
+        self._checked.add((partition, qos))
 
     def add(self, id: str, more: int) -> None:
         with self._changing:

@@ -50,6 +50,14 @@ class DeniedError(MeteError):
     """The caller lacks credentials or permission."""
 
 
+class PolicyError(DeniedError):
+    """The site's policy or its submit hook refuses a request. `facts["rule"]` names the rule."""
+
+
+class HookFailedError(MeteError):
+    """The site's submit hook failed, so nothing was submitted or changed."""
+
+
 class NotFoundError(MeteError):
     """The named object does not exist."""
 
@@ -81,6 +89,8 @@ class TornDownError(ClosedError):
 CLASSES: dict[str, type[MeteError]] = {
     "INVALID": InvalidError,
     "DENIED": DeniedError,
+    "POLICY": PolicyError,
+    "HOOK_FAILED": HookFailedError,
     "NOT_FOUND": NotFoundError,
     "CONFLICT": ConflictError,
     "CLOSED": ClosedError,

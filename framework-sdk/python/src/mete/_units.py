@@ -99,3 +99,12 @@ def task_id(value: str, field: str) -> str:
     if not is_word or len(value.encode()) > MAX_ID_BYTES:
         raise invalid(field, f"expected 1 to {MAX_ID_BYTES} printable bytes without spaces or '#', not {value!r}")
     return value
+
+
+def policy_names(value: str | Iterable[str], field: str) -> str:
+    """Joins the names of partitions or of a QOS with commas."""
+    given = strings(value) if isinstance(value, Iterable) else [value]
+    names = [name.strip() for text in given for name in (text.split(",") if isinstance(text, str) else [""])]
+    if not names or not all(names):
+        raise invalid(field, f"expected a name from the site policy, not {value!r}")
+    return ",".join(names)

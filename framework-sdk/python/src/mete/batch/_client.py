@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 
 from mete._connection import Connection
 from mete._errors import MeteError, error, invalid
+from mete._policy import require_in_policy
 from mete._units import Duration, enum_value, milliseconds, strings
 from mete.admin._client import not_named
 from mete.admin._warnings import warn
@@ -64,10 +65,11 @@ class Batch:
         """Submits a job once, with the defaults of `mete submit`.
 
         A `key` that was used before returns the earlier job, or raises `ConflictError` if that has
-        another command. The other arguments are not compared.
+        another command. The other arguments are not compared. Notes from the site's policy and its
+        submit hook become warnings, and their refusals raise `PolicyError`.
         """
         spec = job_spec(command, options, secure=self._connection.secure)
-        if spec.gang or spec.band:
+        if spec.gang or spec.band or spec.partition or spec.qos:
             warn(self._check_quota(spec))
         job = self._submit(spec, key)
         if key and (earlier := list(job._get().spec.command)) != list(spec.command):
@@ -76,13 +78,20 @@ class Batch:
 
     def _submit(self, spec: pb.JobSpec, key: str | None = None) -> Job:
         request = pb.SubmitRequest(spec=spec, key=key or str(uuid.uuid4()))
-        return Job(self.call(request, pb.SubmitResponse).job, self._service)
+        response = self.call(request, pb.SubmitResponse)
+        warn(response.notes)
+        return Job(response.job, self._service)
 
     def _check_quota(self, spec: pb.JobSpec) -> Sequence[str]:
         """Validates a job and returns the leader's warnings about its role's quota."""
+        if spec.partition or spec.qos:
+            require_in_policy(self._connection, spec.partition.split(","), spec.qos)
         claim = self.call(pb.SubmitRequest(spec=spec, dry_run=True), pb.SubmitResponse).claim
-        if spec.band and claim.terms.band != spec.band:
-            raise error("UNSUPPORTED", "the batch framework is too old for band; upgrade it")
+        if not claim.terms.HasField("job"):
+            if spec.partition or spec.qos:
+                raise error("UNSUPPORTED", "the batch framework is too old for partition and qos; upgrade it")
+            if spec.band and not claim.terms.band:
+                raise error("UNSUPPORTED", "the batch framework is too old for band; upgrade it")
         try:
             return self._connection.call(
                 explain_pb2.CheckClaimRequest(claim=claim), explain_pb2.CheckClaimResponse

@@ -7,9 +7,9 @@ from collections.abc import Generator, Iterable, Iterator
 from typing import Literal
 
 from mete._connection import Backoff, Stream
-from mete._errors import MeteError, NotFoundError, UnavailableError, error, from_verdict
+from mete._errors import InvalidError, MeteError, NotFoundError, UnavailableError, error, from_verdict, invalid
 from mete._logs import read_logs
-from mete._units import Duration, enum_value
+from mete._units import Duration, enum_value, policy_names
 from mete.admin._resume import Subscription, deadline_after
 from mete.admin._warnings import warn
 from mete.batch._service import Service
@@ -220,12 +220,27 @@ class Job:
         request = pb.CancelRequest(jobs=[self._name(index)])
         check(self._service.call(request, pb.CancelResponse).jobs, ignore="ALREADY_TERMINAL")
 
-    def hold(self) -> None:
-        """Starts no more elements until `release`."""
-        self._change(pb.Changes(held=True))
+    def hold(self, *, owner_may_release: bool = False) -> None:
+        """Starts no more elements until `release`. By default, an operator's hold binds the job's owner."""
+        self._change(pb.Changes(held=True, owner_may_release=owner_may_release))
 
     def release(self) -> None:
         self._change(pb.Changes(held=False))
+
+    def move(self, *, partition: str | Iterable[str] | None = None, qos: str | None = None) -> None:
+        """Changes the partitions or the QOS of the elements that have not started."""
+        if partition is None and qos is None:
+            raise invalid("partition", "give a partition, a qos or both")
+        changes = pb.Changes(
+            partition=None if partition is None else policy_names(partition, "partition"),
+            qos=None if qos is None else policy_names(qos, "qos"),
+        )
+        try:
+            self._change(changes)
+        except InvalidError as refusal:
+            if "changes" not in refusal.fields:
+                raise
+            raise error("UNSUPPORTED", "the batch framework is too old for partition and qos; upgrade it") from None
 
     def _change(self, changes: pb.Changes) -> None:
         check(self._service.call(pb.ChangeRequest(jobs=[self.id], changes=changes), pb.ChangeResponse).jobs)

@@ -15,7 +15,7 @@ from typing import Any, Literal, TypedDict
 from mete._claim import Claim
 from mete._errors import invalid
 from mete._task import Task, inherited_variables
-from mete._units import Duration, Size, enum_value, memory_bytes, milliseconds, string_map, strings, whole
+from mete._units import Duration, Size, enum_value, memory_bytes, milliseconds, policy_names, string_map, strings, whole
 from mete.batch._job import Job
 from mete.batch.v1 import batch_pb2
 from mete.types.v1 import types_pb2
@@ -75,6 +75,8 @@ class ContainerOptions(TypedDict, total=False):
 
 class WorkerOptions(ClaimOptions, TaskOptions, total=False):
     name: str
+    partition: str | Sequence[str]
+    qos: str
 
 
 class JobOptions(WorkerOptions, ContainerOptions, total=False):
@@ -229,6 +231,7 @@ def add_containers(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
 
 def add_resources(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
     own = {name: options[name] for name in (*ClaimOptions.__annotations__, "together", "spread") if name in options}
+    spec.default_cpus = not own.get("cores") and "cpus" not in own
     if not own.get("cores") and not own.setdefault("cpus", DEFAULT_CPUS):
         raise invalid("cpus", "must be above 0")
     if "gpu_model" in own or "gpu_memory" in own:
@@ -236,6 +239,10 @@ def add_resources(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
     claim = Claim(**own)._message
     spec.shape.CopyFrom(claim.shape)
     spec.role, spec.priority, spec.band = claim.role, claim.priority, claim.terms.band
+    if "partition" in options:
+        spec.partition = policy_names(options["partition"], "partition")
+    if "qos" in options:
+        spec.qos = policy_names(options["qos"], "qos")
     if claim.terms.HasField("constraints"):
         spec.constraints.CopyFrom(claim.terms.constraints)
 

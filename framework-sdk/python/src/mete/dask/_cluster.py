@@ -37,7 +37,7 @@ import mete
 from mete._task import inherited_variables
 from mete.dask._address import reachable_host
 from mete.dask._supervisor import Supervisor, WorkerError, logger
-from mete.dask._tasks import WorkerTasks
+from mete.dask._tasks import CLAIM, WorkerTasks
 
 POLL_INTERVAL = 0.2
 CONNECT_TIMEOUT = 60.0
@@ -56,6 +56,7 @@ class MeteCluster(SpecCluster):
         memory: The memory of each worker.
         gpus: The GPUs of each worker, also offered as the Dask resource `GPU`.
         role: The role that is charged.
+        partition, qos: A partition and a QOS of the site policy; only in a secure cluster.
         env: Environment variables for the workers, besides those that jobs inherit.
         python: The workers' interpreter, which needs the same Dask version. By default this one.
         worker_options: Arguments of `distributed.Nanny`.
@@ -82,6 +83,8 @@ class MeteCluster(SpecCluster):
         memory: int | str = "2GiB",
         gpus: int = 0,
         role: str = "dev",
+        partition: str | None = None,
+        qos: str | None = None,
         env: Mapping[str, str] | None = None,
         python: str | os.PathLike[str] = sys.executable,
         worker_options: Mapping[str, Any] | None = None,
@@ -121,9 +124,10 @@ class MeteCluster(SpecCluster):
         if gpus:
             worker["resources"] = {"GPU": gpus, **worker.get("resources", {})}
         scheduler = {"protocol": protocol, "security": security, "port": 0, **LOCAL_HTTP, **(scheduler_options or {})}
-        shape: dict[str, Any] = {"cpus": cores, "memory": memory, "gpus": gpus, **(claim_options or {})}
+        shape: dict[str, Any] = {"cpus": cores, "memory": memory, "gpus": gpus, "partition": partition, "qos": qos}
+        self._claim = mete.Claim(ports=2, **{**shape, **(claim_options or {})})
         task = _task(python, {**worker, "security": security}, env or {}, task_options or {})
-        self._tasks = WorkerTasks(mete.Claim(ports=2, **shape), task)
+        self._tasks = WorkerTasks(self._claim, task)
 
         # A second framework with the same name would take over this one's tasks.
         name = f"{name}-{secrets.token_hex(4)}"
@@ -194,6 +198,8 @@ class MeteCluster(SpecCluster):
         atexit.unregister(self._session.close)
         if self.status != Status.created:  # The caller was interrupted.
             _tear_down(self._session)
+        # Report an unknown partition now, not when the first worker is wanted.
+        self._session._demand.build(CLAIM, self._claim)
         return self._session
 
     async def _start(self) -> None:

@@ -200,6 +200,8 @@ class Supervisor:
             self._give_up_at, self._problem = math.inf, None
         if not missing or any(worker.run for worker in missing):
             return None
+        if self._tasks.policy_refusal:
+            return f"the site policy refuses the workers: {self._tasks.policy_refusal}"
         if self._wait_reason and self._wait_reason.infeasible:
             return f"workers can never run ({self._wait_reason.code}): {self._wait_reason.detail}"
         if len(self._failed_starts) == MAX_FAILED_STARTS:

@@ -57,6 +57,7 @@ class WorkerTasks(mete.Framework):
         self.workers: dict[str, Worker] = {}
         self.task = task
         self.wait_reason: mete.Waiting | None = None
+        self.policy_refusal: str | None = None
         self._claim = claim
         self._time_limit = optional_seconds(task.time_limit, "time_limit")
         self._backoffs: dict[str, Backoff] = {}
@@ -76,7 +77,11 @@ class WorkerTasks(mete.Framework):
 
     def tick(self, session: mete.Session) -> None:
         if (missing := len(self._unlaunched())) != session.wanted:
-            session.want_remaining(CLAIM, self._claim, missing)
+            try:
+                session.want_remaining(CLAIM, self._claim, missing)
+                self.policy_refusal = None
+            except mete.PolicyError as error:
+                self.policy_refusal = error.detail
         released = {run for run in session.runs if run.task not in self.workers}
         if new := released - self._killed:
             session.kill(*new, reason="the Dask cluster released this worker")
@@ -97,10 +102,17 @@ class WorkerTasks(mete.Framework):
     def refused(self, session: mete.Session, run: mete.Run, error: mete.MeteError) -> None:
         if worker := self.workers.get(run.task):
             worker.run = None
-        super().refused(session, run, error)
+        # A new policy must not end the session, and with it the running workers.
+        if isinstance(error, mete.PolicyError):
+            self.policy_refusal = error.detail
+            self.back_off(run.node)
+        else:
+            super().refused(session, run, error)
 
     def update(self, session: mete.Session, update: mete.Update) -> None:
         worker = self.workers.get(update.run.task)
+        if update.phase == mete.Phase.RUNNING:
+            self.policy_refusal = None
         if worker and update.phase == mete.Phase.RUNNING and self._time_limit:
             # The update may be late, and the node's clock may be wrong.
             started_at = max(worker.launched_at, time.monotonic() - max(time.time() - update.time, 0))

@@ -1,0 +1,182 @@
+"""Partitions, QOS and the submit hook, through `mete submit`, Python and Dask."""
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import grpc
+import pytest
+
+import mete
+from mete.admin import ServerWarning
+from mete.batch import Batch, Executor
+from mete.batch.v1 import batch_pb2, batch_pb2_grpc
+from mete.dask import MeteCluster, WorkerError
+from mete.testing import Cluster, wait_until
+
+MANUAL = Path(__file__).parents[3] / "docs/operate/submit-hook.md"
+POLICY = """
+[cluster]
+default_partition = "first"
+[partitions.first]
+nodes = ["n1"]
+[partitions.second]
+nodes = ["n2"]
+max_time = "1h"
+max_job = { cpu = 1 }
+[qos.low]
+[roles.science]
+account = "physics"
+"""
+
+
+@pytest.fixture(scope="module")
+def hook(tmp_path_factory):
+    path = tmp_path_factory.mktemp("site") / "hook"
+    path.touch(0o755)
+    return path
+
+
+@pytest.fixture(scope="module")
+def cluster(hook):
+    with Cluster(agents=2, roles=["science"]) as cluster:
+        apply_policy(cluster)
+        cluster.spawn(cluster.binary, "batch", "start", "--all-roles", "--listen=127.0.0.1:0", "--submit-hook", hook)
+        wait_until(lambda: not cluster.run("ps", check=False).returncode, "the batch framework")
+        yield cluster
+
+
+@pytest.fixture
+def batch(cluster, hook):
+    hook.write_text("#!/bin/sh\n")
+    with Batch() as batch:
+        yield batch
+
+
+def apply_policy(cluster):
+    path = cluster.directory / "policy.toml"
+    path.write_text(POLICY)
+    cluster.run("policy", "apply", "-f", path, "--yes")
+
+
+def placement(job):
+    row = job.status()
+    return row.partition, row.qos, row.role
+
+
+def test_job_runs_in_partition(cluster, batch):
+    job = batch.submit(["true"], partition=["second"], qos="low", hold=True)
+    listed = next(it for it in cluster.json("ps") if it["job"] == job.id)
+    assert (listed["partition"], listed["qos"], listed["held_by_operator"]) == ("second", "low", False)
+    job.release()
+    job.wait("1m")
+    assert job.elements()[0].node == "n2"
+
+
+def test_job_file(cluster, batch, tmp_path):
+    path = tmp_path / "job.toml"
+    path.write_text("partition = 'first,second'\nqos = 'low'\n")
+    job = batch.job(cluster.run("submit", "--hold", "--time=1m", path, "--", "true").stdout.strip())
+    assert placement(job) == ("first,second", "low", "batch")
+
+
+def test_move(cluster, batch):
+    job = batch.submit(["true"], hold=True, time_limit="10m")
+    job.move(partition="second")
+    cluster.run("batch", "set", job.id, "--qos", "low")
+    assert placement(job) == ("second", "low", "batch")
+    refused = cluster.run("batch", "set", job.id, "--time", "2h", check=False)
+    assert (refused.returncode, "mete policy show" in refused.stderr) == (1, True)
+
+
+def test_refusal_names_rule(batch):
+    with pytest.raises(mete.PolicyError) as refusal:
+        batch.submit(["true"], partition="second", time_limit="2h")
+    assert refusal.value.facts["rule"] == "max_time"
+    with pytest.raises(mete.PolicyError):
+        Executor(partition="third", batch=batch)
+
+
+@pytest.mark.parametrize("body", ["true", "srun true"])
+def test_sbatch_names_apply(cluster, batch, tmp_path, body):
+    path = tmp_path / "job.sh"
+    path.write_text(f"#!/bin/sh\n#SBATCH -p second --qos low -A physics\n{body}\n")
+
+    def submit(*flags):
+        return placement(batch.job(cluster.run("submit", "--hold", *flags, path).stdout.strip()))
+
+    assert submit() == ("second", "low", "science")
+    assert submit("--partition=first", "--role=batch") == ("first", "low", "batch")
+
+
+@pytest.mark.filterwarnings("ignore:the gang")
+def test_hook_of_manual(cluster, batch, hook):
+    hook.write_text(re.search(r"(?s)```python\n(.*?)```", MANUAL.read_text())[1])
+    with pytest.warns(ServerWarning, match="get one hour"):
+        assert batch.submit(["true"], gpus=1, hold=True).status().time_limit_ms == 3_600_000
+    assert cluster.run("submit", "--gpus=1", "--hold", "--", "true").stderr.count("get one hour") == 1
+    with pytest.raises(mete.PolicyError, match="large-jobs") as refusal:
+        batch.submit(["true"], gang=3, gpus=4)
+    assert refusal.value.facts["rule"] == "hook"
+
+
+def test_broken_hook_blocks_only_submissions(batch, hook):
+    job = batch.submit(["true"], hold=True)
+    hook.write_text("#!/bin/sh\nexit 3\n")
+    with pytest.raises(mete.HookFailedError, match="code 3"):
+        batch.submit(["true"])
+    job.cancel()
+    assert job.state() == "cancelled"
+
+
+def test_claim_needs_secure_cluster(cluster):
+    with (
+        pytest.raises(mete.MeteError, match="secure cluster"),
+        mete.start(mete.Framework(), name="f", role="dev") as it,
+    ):
+        it.want("c", mete.Claim(cpus=1, partition="second"))
+
+
+class OlderFramework(batch_pb2_grpc.BatchServiceServicer):
+    """Accepts any job, and returns a claim without the terms of a policy."""
+
+    jobs = 0
+
+    def Submit(self, request, context):
+        self.jobs += not request.dry_run
+        return batch_pb2.SubmitResponse(claim={"id": "c", "role": "batch", "count": 1, "shape": request.spec.shape})
+
+
+def test_older_framework_gets_no_job():
+    older, server = OlderFramework(), grpc.server(ThreadPoolExecutor(1))
+    batch_pb2_grpc.add_BatchServiceServicer_to_server(older, server)
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    server.start()
+    with (
+        Cluster(agents=0, roles=["science"]) as cluster,
+        mete.start(mete.Framework(), name="batch", role="batch", masters=cluster.address, service_address=address),
+        Batch(cluster.address) as batch,
+    ):
+        apply_policy(cluster)
+        with pytest.raises(mete.MeteError, match="too old"):
+            batch.submit(["true"], partition="first")
+        assert "too old" in cluster.run("submit", "--qos=low", "--", "true", check=False).stderr
+    server.stop(0)
+    assert older.jobs == 0
+
+
+def test_dask_runs_in_partition():
+    with Cluster(agents=2, roles=["science"], secure=True) as cluster:
+        apply_policy(cluster)
+        target = {"masters": cluster.address, "credentials": cluster.credentials, "memory": "256MiB"}
+        with pytest.raises(mete.PolicyError, match="no partition 'third'"):
+            MeteCluster(partition="third", **target)
+        for rule, options in {"max_job": {"cores": 2}, "max_time": {"task_options": {"time_limit": "2h"}}}.items():
+            with (
+                MeteCluster(1, partition="second", **options, **target) as dask,
+                pytest.raises(WorkerError, match=rule),
+            ):
+                dask.wait_for_workers(1, timeout=30)
+        with MeteCluster(1, partition="second", task_options={"time_limit": "10m"}, **target):
+            tasks = wait_until(lambda: cluster.json("task", "list"), "a worker's task")
+            assert {it["node"] for it in tasks} == {"n2"}
