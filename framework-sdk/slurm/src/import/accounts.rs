@@ -79,8 +79,9 @@ pub(super) fn translate<'a>(site: &mut Site<'a>) -> Vec<Account<'a>> {
     site.policy.table(Scope::new(ScopeKind::Qos, default));
     site.cluster()
         .set(Key::DefaultQos, Value::Name(default.to_owned()));
+    let partitions: Vec<&str> = site.of(Section::Partition).map(Record::name).collect();
     for account in accounts.iter().filter(|it| it.has_role()) {
-        write_role(site, account, &accounts);
+        write_role(site, account, &accounts, &partitions);
     }
     if site.enforce.associations {
         let roles = site.roles.values().filter(|it| !it.contains('/'));
@@ -89,9 +90,6 @@ pub(super) fn translate<'a>(site: &mut Site<'a>) -> Vec<Account<'a>> {
     }
     write_default_roles(site, &accounts);
     write_weights(site, &accounts);
-    let remark =
-        "Set framework.all_roles = true in batch.toml, so that jobs can use the new roles.";
-    site.remarks.push(remark.to_owned());
     accounts
 }
 
@@ -205,7 +203,7 @@ pub(super) fn roles_named(site: &mut Site<'_>, setting: &Setting) -> BTreeSet<St
         }
         match site.roles.get(&account) {
             Some(role) => drop(roles.insert(role.clone())),
-            None if site.has_accounts => setting.approximated(format!("the dump lacks {account}")),
+            None if site.has_accounts => setting.approximated_for("the dump lacks", &account),
             None => drop(roles.insert(add_role(site, &account, None))),
         }
     }
@@ -296,7 +294,12 @@ fn read_qos(site: &mut Site<'_>, record: &Record, inherited: &QosAccess) -> QosA
     access
 }
 
-fn write_role(site: &mut Site<'_>, account: &Account<'_>, accounts: &[Account<'_>]) {
+fn write_role(
+    site: &mut Site<'_>,
+    account: &Account<'_>,
+    accounts: &[Account<'_>],
+    partitions: &[&str],
+) {
     if account.parent.is_none() {
         name_role(site, &account.name, &account.role);
     }
@@ -316,7 +319,7 @@ fn write_role(site: &mut Site<'_>, account: &Account<'_>, accounts: &[Account<'_
             .as_ref()
             .filter(|_| site.enforce.associations)
         {
-            let defined = site.of(Section::Partition).map(|it| it.name().to_owned());
+            let defined = partitions.iter().map(|it| (*it).to_owned());
             let allowed =
                 defined.filter(|it| names.iter().any(|name| name.eq_ignore_ascii_case(it)));
             rules.set(Key::AllowPartitions, Value::Names(allowed.collect()));

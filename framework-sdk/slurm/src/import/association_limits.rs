@@ -13,14 +13,38 @@ use super::accounts::{Account, Member};
 use super::limits::{self, Bound, Bounds, Rule, amount, strictest};
 use super::partitions::Partition;
 use super::qos::Qos;
-use super::setting::Setting;
+use super::setting::{Record, Setting};
 use super::site::Site;
 
-/// The `Max` limits in force for an account and for each of its users.
+/// The limits in force for an account and for each of its users.
 #[derive(Debug, Default)]
-struct Maxima<'a> {
-    account: Bounds,
+struct Level<'a> {
+    account: InForce,
     users: Vec<(&'a str, Bounds)>,
+}
+
+/// An association's limits, with those of its ancestors.
+#[derive(Clone, Debug, Default)]
+struct InForce {
+    maxima: Bounds,
+    caps: Vec<(Rule, Bound)>,
+}
+
+impl InForce {
+    /// Adds a child's limits, and writes its `Grp` limits into its table.
+    fn below(&self, site: &mut Site<'_>, scope: &Scope, record: Option<&Record>) -> Self {
+        let mut child = self.clone();
+        let own = record.map(|it| limits::read(it, site.enforce.limits));
+        for (rule, bound) in own.into_iter().flatten() {
+            if rule.0 == Key::Cap {
+                limits::write(site.policy.table(scope.clone()), &rule, bound.amount);
+                child.caps.push((rule, bound));
+            } else {
+                child.maxima.insert(rule, bound);
+            }
+        }
+        child
+    }
 }
 
 pub(super) fn translate(
@@ -29,105 +53,34 @@ pub(super) fn translate(
     qos: &[Qos<'_>],
     partitions: &[Partition<'_>],
 ) {
-    let mut overrides = Overrides {
-        qos,
-        partitions,
-        all_qos: site
-            .policy
-            .of_kind(ScopeKind::Qos)
-            .map(|it| it.0.name.clone())
-            .collect(),
-        is_enforced: site.enforce.qos,
-        replaced: Vec::new(),
-        in_force: BTreeSet::new(),
-    };
-    let (mut maxima, mut caps): (Vec<Maxima<'_>>, Vec<Vec<(Rule, Bound)>>) = Default::default();
+    let mut overrides = Overrides::new(site, qos, partitions);
+    let (mut levels, none) = (Vec::<Level<'_>>::new(), InForce::default());
     for account in accounts {
-        let own = account
-            .record
-            .map(|it| limits::read(it, site.enforce.limits));
-        let mut inherited = account
-            .parent
-            .map(|it| maxima[it].account.clone())
-            .unwrap_or_default();
-        let mut above = account
-            .parent
-            .map(|it| caps[it].clone())
-            .unwrap_or_default();
-        above.extend(split(
-            site,
-            &account.scope(),
-            own.unwrap_or_default(),
-            &mut inherited,
-        ));
-        let mut users = Vec::new();
-        for (user, member) in &account.members {
-            let (own, mut bounds) = (
-                limits::read(member.record, site.enforce.limits),
-                inherited.clone(),
-            );
-            let own = split(
-                site,
-                &Scope::role_user(&account.role, user),
-                own,
-                &mut bounds,
-            );
-            for (rule, bound) in above.iter().chain(&own) {
-                overrides.note_looser(member, rule, bound);
-            }
-            bounds.retain(|rule, bound| overrides.leave_in_force(member, rule, bound));
-            users.push((*user, bounds));
-        }
-        maxima.push(Maxima {
-            account: inherited,
-            users,
+        let above = account.parent.map_or(&none, |it| &levels[it].account);
+        let in_force = above.below(site, &account.scope(), account.record);
+        let users = account.members.iter().map(|(user, member)| {
+            let scope = Scope::role_user(&account.role, user);
+            let own = in_force.below(site, &scope, Some(member.record));
+            (*user, overrides.remaining(member, own))
         });
-        caps.push(above);
+        let (users, account) = (users.collect(), in_force);
+        levels.push(Level { account, users });
     }
-    for source in &overrides.replaced {
-        if !overrides.in_force.contains(&Rc::as_ptr(source)) {
-            source.no_effect("every QOS of its users sets this limit too, and has precedence");
-        }
-    }
-    let users = maxima.iter().flat_map(|it| &it.users).map(|it| &it.1);
-    let bounds = maxima.iter().map(|it| &it.account).chain(users);
+    overrides.note_replaced();
+    let users = levels.iter().flat_map(|it| &it.users).map(|it| &it.1);
+    let bounds = levels.iter().map(|it| &it.account.maxima).chain(users);
     for rule in bounds.flat_map(Bounds::keys).collect::<BTreeSet<_>>() {
-        place(site, rule, accounts, &maxima);
+        place(site, rule, accounts, &levels);
     }
-}
-
-/// Writes and returns an association's `Grp` limits, and adds the others to `maxima`.
-fn split(
-    site: &mut Site<'_>,
-    scope: &Scope,
-    own: Bounds,
-    maxima: &mut Bounds,
-) -> Vec<(Rule, Bound)> {
-    let (caps, others): (Vec<_>, Vec<_>) = own.into_iter().partition(|it| it.0.0 == Key::Cap);
-    maxima.extend(others);
-    for (rule, bound) in &caps {
-        let rules = site.policy.table(scope.clone());
-        // The cluster may have a cap from `MaxJobCount`.
-        let known = rules
-            .limits(Key::Cap)
-            .zip(rule.1.as_ref())
-            .and_then(|(all, it)| all.get(it).copied());
-        limits::write(
-            rules,
-            rule,
-            known.map_or(bound.amount, |it| it.min(bound.amount)),
-        );
-    }
-    caps
 }
 
 /// Writes one rule into as few tables as possible.
-fn place(site: &mut Site<'_>, rule: &Rule, accounts: &[Account<'_>], maxima: &[Maxima<'_>]) {
+fn place(site: &mut Site<'_>, rule: &Rule, accounts: &[Account<'_>], levels: &[Level<'_>]) {
     const NONE: u64 = u64::MAX;
     let of = |bounds: &Bounds| amount(bounds, rule).unwrap_or(NONE);
     let mut loosest = vec![0; accounts.len()];
     for (index, account) in accounts.iter().enumerate().rev() {
-        let users = maxima[index].users.iter().map(|it| of(&it.1));
+        let users = levels[index].users.iter().map(|it| of(&it.1));
         let children = account.children.iter().map(|it| loosest[*it]);
         loosest[index] = users.chain(children).max().unwrap_or(0);
     }
@@ -136,20 +89,16 @@ fn place(site: &mut Site<'_>, rule: &Rule, accounts: &[Account<'_>], maxima: &[M
     let mut written: Vec<u64> = Vec::new();
     for (index, account) in accounts.iter().enumerate() {
         let mut bound = account.parent.map_or(NONE, |it| written[it]);
-        let own = of(&maxima[index].account);
+        let own = of(&levels[index].account.maxima);
         // Slurm counts a user's jobs in each account separately, and a role those of its subtree.
         let may_hold = !is_count || (account.children.is_empty() && account.parent.is_some());
         if may_hold && loosest[index] <= own && own < bound {
             limits::write(site.policy.table(account.scope()), rule, own);
             bound = own;
         }
-        for (user, bounds) in maxima[index].users.iter().filter(|it| of(&it.1) < bound) {
+        for (user, bounds) in levels[index].users.iter().filter(|it| of(&it.1) < bound) {
             let rules = site.policy.table(Scope::role_user(&account.role, user));
-            let cap = rules
-                .limits(user_rule.0)
-                .zip(rule.1.as_ref())
-                .and_then(|(all, it)| all.get(it).copied());
-            limits::write(rules, &user_rule, of(bounds).min(cap.unwrap_or(NONE)));
+            limits::write(rules, &user_rule, of(bounds));
         }
         written.push(bound);
     }
@@ -166,8 +115,38 @@ struct Overrides<'a> {
     in_force: BTreeSet<*const Setting>,
 }
 
-impl Overrides<'_> {
-    fn usable<'a>(&'a self, member: &'a Member<'_>) -> &'a BTreeSet<String> {
+impl<'a> Overrides<'a> {
+    fn new(site: &Site<'_>, qos: &'a [Qos<'a>], partitions: &'a [Partition<'a>]) -> Self {
+        let tables = site.policy.of_kind(ScopeKind::Qos);
+        Self {
+            qos,
+            partitions,
+            all_qos: tables.map(|it| it.0.name.clone()).collect(),
+            is_enforced: site.enforce.qos,
+            replaced: Vec::new(),
+            in_force: BTreeSet::new(),
+        }
+    }
+
+    /// The `Max` limits that bind any job of a user.
+    fn remaining(&mut self, member: &Member<'_>, mut own: InForce) -> Bounds {
+        for (rule, bound) in &own.caps {
+            self.note_looser(member, rule, bound);
+        }
+        own.maxima
+            .retain(|rule, bound| self.binds(member, rule, bound));
+        own.maxima
+    }
+
+    fn note_replaced(&self) {
+        for source in &self.replaced {
+            if !self.in_force.contains(&Rc::as_ptr(source)) {
+                source.no_effect("every QOS of its users sets this limit too, and has precedence");
+            }
+        }
+    }
+
+    fn usable<'b>(&'b self, member: &'b Member<'_>) -> &'b BTreeSet<String> {
         if self.is_enforced {
             &member.qos.allowed
         } else {
@@ -182,8 +161,7 @@ impl Overrides<'_> {
         strictest(rule.0, [amount(bounds, rule), per_role])
     }
 
-    /// Whether a `Max` limit binds any job of a user.
-    fn leave_in_force(&mut self, member: &Member<'_>, rule: &Rule, bound: &Bound) -> bool {
+    fn binds(&mut self, member: &Member<'_>, rule: &Rule, bound: &Bound) -> bool {
         let replaces = |name: &String| {
             let qos = self.qos.iter().find(|it| it.name == *name);
             qos.is_some_and(|it| Self::replacement(&it.bounds, rule).is_some())
@@ -211,8 +189,8 @@ impl Overrides<'_> {
             // Even a lower cap lets the sum with other jobs exceed this one.
             let is_looser = |it| it > bound.amount || limits::is_cap(rule.0);
             if Self::replacement(bounds, rule).is_some_and(is_looser) {
-                let reason = format!("it also binds jobs {kind} {name}, which Slurm exempts");
-                bound.source.approximated(reason);
+                let reason = format!("unlike in Slurm, it also binds jobs {kind}");
+                bound.source.approximated_for(&reason, name);
             }
         }
     }

@@ -131,6 +131,11 @@ impl Reader<'_> {
                 (Some(record), None) => {
                     record.push(self.ledger.add(at, record.section, key, value))
                 }
+                (None, Some(_)) if value.is_empty() || value.contains('=') => {
+                    return self
+                        .ledger
+                        .fault(at, &format!("expected a name after {key}="));
+                }
                 (None, Some((_, section))) => {
                     let head = self.ledger.add(at, *section, key, value);
                     record = Some(Record::new(*section, Some(head)));

@@ -14,15 +14,15 @@ const GLOBAL: &str = "
     ExtSensors* FastSchedule FirstJobId GetEnvTimeout GpuFreqDef GresTypes GroupUpdate* HashPlugin
     HttpParserType InactiveLimit InteractiveStepOptions JobAcctGather* JobCheckpointDir JobComp*
     JobContainerType JobCredential* JobFileAppend KeepAliveTime KillOnBadExit KillWait Launch*
-    LogTimeFormat Mail* MaxBatchRequeue MaxDBDMsgs MaxJobId MaxNodeCount MaxStepCount MemLimitEnforce
-    MessageTimeout MetricsType MinJobAge Mpi* MsgAggregationParams NamespaceType PluginDir PrEp*
-    PriorityCalcPeriod ProctrackType PrologEpilogTimeout PrologFlags PrologTimeout Propagate*
-    RebootProgram ReconfigFlags ResumeFailProgram ResumeRate ResumeTimeout ReturnToService
-    RoutePlugin SallocDefaultCommand SbcastParameters SchedulerAuth SchedulerPort
+    LogTimeFormat Mail* MaxBatchRequeue MaxDBDMsgs MaxJobId MaxNodeCount MaxStepCount
+    MemLimitEnforce MessageTimeout MetricsType MinJobAge Mpi* MsgAggregationParams NamespaceType
+    PluginDir PrEp* PriorityCalcPeriod ProctrackType PrologEpilogTimeout PrologFlags PrologTimeout
+    Propagate* RebootProgram ReconfigFlags ResumeFailProgram ResumeRate ResumeTimeout
+    ReturnToService RoutePlugin SallocDefaultCommand SbcastParameters SchedulerAuth SchedulerPort
     SchedulerRootFilter SchedulerTimeSlice SlurmSched* SlurmUser Slurmctld* Slurmd* SrunPortRange
-    StateSaveLocation SuspendExc* SuspendRate SuspendTimeout SwitchParameters SwitchType TCPTimeout
-    TLS* TaskPlugin* TmpFS TrackWCKey TreeWidth Unkillable* UrlParserType UsePAM VSizeFactor
-    WaitTime X11Parameters";
+    StateSaveLocation SuspendExc* SuspendRate SuspendTimeout SwitchParameters SwitchType
+    TCPTimeout TLS* TaskPlugin* TmpFS TrackWCKey TreeWidth Unkillable* UrlParserType UsePAM
+    VSizeFactor WaitTime X11Parameters";
 
 /// Agents detect the hardware and report their addresses.
 const NODE: &str = "

@@ -49,13 +49,14 @@ pub(super) fn is_cap(key: Key) -> bool {
     matches!(key, Key::Cap | Key::CapPerUser | Key::CapPerRole)
 }
 
-/// Puts a limit into a table.
+/// Puts a limit into a table, unless that has a stricter amount.
 pub(super) fn write(rules: &mut Rules, (key, measure): &Rule, amount: u64) {
     let value = match measure {
         None => Value::Time(Span(amount)),
         Some(measure) => {
             let mut limits = rules.limits(*key).cloned().unwrap_or_default();
-            limits.insert(measure.clone(), amount);
+            let amount = strictest(*key, [limits.get(measure).copied(), Some(amount)]);
+            limits.extend(amount.map(|it| (measure.clone(), it)));
             Value::Limits(limits)
         }
     };

@@ -126,5 +126,10 @@ fn translate(site: &mut Site<'_>) -> Vec<NodeLabels> {
     preemption::translate(site, &partitions, &qos);
     priority::translate(site, &partitions, &qos);
     usage::translate(site, &partitions, &nodes);
+    if !site.roles.is_empty() {
+        let remark =
+            "Set framework.all_roles = true in batch.toml, so that jobs can use the roles.";
+        site.remarks.push(remark.to_owned());
+    }
     nodes.labels()
 }

@@ -46,6 +46,7 @@ impl Nodes {
             record.on_head(|it| it.not_carried(reason));
         }
         nodes.read_switches(site);
+        Self::note_plugin(site);
         nodes
     }
 
@@ -146,6 +147,9 @@ impl Nodes {
                 }
             }
         }
+    }
+
+    fn note_plugin(site: &Site<'_>) {
         if let Some(plugin) = site.conf.peek("TopologyPlugin")
             && (plugin.is("topology/tree") || plugin.is("topology/block"))
         {
@@ -154,7 +158,7 @@ impl Nodes {
                     "switches and blocks become node labels, but placement does not yet \
                             prefer a single one"
                 }
-                None => "no topology.conf is beside slurm.conf; give it with --topology",
+                None => "no switches were found; give topology.conf with --topology",
             });
         }
     }
@@ -180,8 +184,11 @@ impl Nodes {
 
 fn hosts(setting: &Setting) -> Vec<String> {
     let form = "expected a host list such as n[01-16],login1, with at most 65536 names";
-    let expand = |text: &str| hostlist::expand(text).map_err(|_| form.to_owned());
-    setting.parse(expand).unwrap_or_default()
+    let names = hostlist::expand(&setting.value).ok();
+    let names = names.filter(|_| !setting.value.contains('='));
+    setting
+        .parse(|_| names.ok_or(form.to_owned()))
+        .unwrap_or_default()
 }
 
 /// `sbatch -C` tests for a label with the feature's name, or for `NAME=VALUE`.

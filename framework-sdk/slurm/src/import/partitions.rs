@@ -59,20 +59,13 @@ pub(super) fn translate<'a>(
             .iter()
             .any(|it| it.record.name() == record.name())
         {
-            let line = record.head.as_ref().map(|it| (&it.file, it.line));
-            for setting in record.head.iter().chain(&record.settings) {
-                // The settings of DEFAULT lines may serve other partitions.
-                if line.is_some_and(|it| *it.0 == setting.file && it.1 <= setting.line) {
-                    setting.no_effect("an earlier line defines this partition");
-                }
-            }
+            note_duplicate(record);
         } else {
             partitions.push(read(site, record, nodes, qos));
         }
     }
     if partitions.is_empty() {
-        site.remarks
-            .push("The files define no partition.".to_owned());
+        note_no_partition(site);
     }
     for partition in &partitions {
         site.policy
@@ -89,8 +82,28 @@ pub(super) fn translate<'a>(
         site.cluster()
             .set(Key::DefaultQos, Value::Name(NORMAL.to_owned()));
     }
-    read_selection(site, &partitions);
+    read_selection(site);
+    read_selection_parameters(site, &partitions);
     partitions
+}
+
+fn note_duplicate(record: &Record) {
+    let line = record.head.as_ref().map(|it| (&it.file, it.line));
+    for setting in record.head.iter().chain(&record.settings) {
+        // The settings of DEFAULT lines may serve other partitions.
+        if line.is_some_and(|it| *it.0 == setting.file && it.1 <= setting.line) {
+            setting.no_effect("an earlier line defines this partition");
+        }
+    }
+}
+
+fn note_no_partition(site: &mut Site<'_>) {
+    let keys = ["MaxMemPerCPU", "MaxMemPerNode", "DisableRootJobs"];
+    for setting in keys.iter().filter_map(|it| site.conf.take(it)) {
+        setting.not_carried("there is no partition that would inherit it");
+    }
+    site.remarks
+        .push("The files define no partition.".to_owned());
 }
 
 fn read<'a>(
@@ -228,7 +241,12 @@ fn read_bounds(record: &Record) -> Bounds {
             tighten(&mut bounds, (key, Some(measure)), amount, setting);
         }
     }
-    let mut stop = |measure, setting| tighten(&mut bounds, (Key::Cap, Some(measure)), 0, setting);
+    read_state(record, &mut bounds);
+    bounds
+}
+
+fn read_state(record: &Record, bounds: &mut Bounds) {
+    let mut stop = |measure, setting| tighten(bounds, (Key::Cap, Some(measure)), 0, setting);
     if let Some(setting) = record.take("State") {
         match setting.value.to_uppercase().as_str() {
             "UP" => {}
@@ -247,7 +265,6 @@ fn read_bounds(record: &Record) -> Bounds {
         setting.approximated("mete has no reservations, so the partition takes no jobs");
         stop(Measure::Queued, setting);
     }
-    bounds
 }
 
 /// The limits of the partition's QOS.
@@ -333,7 +350,7 @@ fn read_sharing(record: &Record, rules: &mut Rules) {
 }
 
 /// What Slurm allocates: whole nodes, or CPUs and memory.
-fn read_selection(site: &mut Site<'_>, partitions: &[Partition<'_>]) {
+fn read_selection(site: &mut Site<'_>) {
     match site.conf.take("SelectType") {
         Some(it) if it.is("select/linear") => {
             site.cluster().set(Key::WholeNodes, Value::Flag(true));
@@ -346,6 +363,9 @@ fn read_selection(site: &mut Site<'_>, partitions: &[Partition<'_>]) {
                 .to_owned(),
         ),
     }
+}
+
+fn read_selection_parameters(site: &mut Site<'_>, partitions: &[Partition<'_>]) {
     let Some(setting) = site.conf.take("SelectTypeParameters") else {
         return;
     };
@@ -366,7 +386,7 @@ fn read_selection(site: &mut Site<'_>, partitions: &[Partition<'_>]) {
             "cr" | "cr_cpu" | "cr_core" => {}
             "cr_socket" => setting.approximated("mete allocates CPUs, not whole sockets"),
             _ => {
-                setting.approximated(format!("mete has nothing like {word}"));
+                setting.approximated_for("mete has nothing like", word);
                 continue;
             }
         }

@@ -15,8 +15,9 @@ use super::{priority, values};
 struct Class<'a> {
     scope: Scope,
     record: &'a Record,
-    /// The indices of the classes whose jobs it can share nodes with, and of those that it preempts.
+    /// The indices of the classes that it shares nodes with.
     neighbours: Vec<usize>,
+    /// Those of them that it preempts.
     victims: Vec<usize>,
 }
 
@@ -26,12 +27,14 @@ pub(super) fn translate(site: &mut Site<'_>, partitions: &[Partition<'_>], qos: 
     let classes = match conf.take("PreemptType") {
         Some(it) if it.is("preempt/partition_prio") => by_partition(conf, partitions),
         Some(it) if it.is("preempt/qos") && site.has_qos => by_qos(conf, qos),
-        Some(it) if it.is("preempt/qos") => {
-            it.not_carried("without --qos, nothing is preempted");
-            Vec::new()
-        }
         Some(it) if !it.is("preempt/none") => {
-            it.not_carried("nothing is preempted; give partitions or QOS a band");
+            let reason = if it.is("preempt/qos") {
+                "without --qos, nothing is preempted"
+            } else {
+                "nothing is preempted; give partitions or QOS a band"
+            };
+            let settings = [Some(it), conf.take("PreemptMode")].into_iter().flatten();
+            settings.for_each(|it| it.not_carried(reason));
             Vec::new()
         }
         Some(_) | None => Vec::new(),
@@ -40,23 +43,29 @@ pub(super) fn translate(site: &mut Site<'_>, partitions: &[Partition<'_>], qos: 
     write_grace(site, &classes);
     let records = partitions.iter().map(|it| it.record);
     for record in records.chain(qos.iter().map(|it| it.record)).chain([conf]) {
-        if let Some(mode) = record
-            .peek("PreemptMode")
-            .filter(|it| it.words().contains("gang"))
-        {
-            mode.approximated("mete does not time-slice jobs");
+        note_unused(record);
+    }
+}
+
+/// What `by_partition` and `by_qos` have not taken belongs to another `PreemptType`.
+fn note_unused(record: &Record) {
+    let mode = record.peek("PreemptMode");
+    for (word, reason) in [
+        ("gang", "mete does not time-slice jobs"),
+        ("within", "jobs of one QOS do not preempt each other"),
+    ] {
+        if let Some(mode) = mode.filter(|it| it.words().contains(word)) {
+            mode.approximated(reason);
         }
-        // Whatever `by_partition` and `by_qos` have not taken belongs to another `PreemptType`.
-        for key in ["PreemptMode", "Preempt", "GraceTime"] {
-            let is_used = record.peek(key).is_some_and(|it| it.is_used.get());
-            let is_off = |it: &Setting| {
-                ["off", "cluster", "0", "00:00:00"]
-                    .iter()
-                    .any(|off| it.is(off))
-            };
-            if let Some(setting) = record.take(key).filter(|it| !is_used && !is_off(it)) {
-                setting.no_effect("it causes no preemption under this PreemptType");
-            }
+    }
+    let off = ["", "off", "cluster", "0", "00:00:00"];
+    for key in ["PreemptMode", "Preempt", "GraceTime"] {
+        let is_used = record.peek(key).is_some_and(|it| it.is_used.get());
+        if let Some(setting) = record.take(key)
+            && !is_used
+            && !off.iter().any(|it| setting.is(it))
+        {
+            setting.no_effect("it causes no preemption under this PreemptType");
         }
     }
 }
@@ -76,9 +85,7 @@ fn mode<'a>(conf: &'a Record, record: &'a Record, inherits: &[&str]) -> Option<&
     {
         mode.reject("expected OFF, REQUEUE, CANCEL, SUSPEND or GANG");
     }
-    if words.contains("within") {
-        mode.approximated("jobs of one QOS do not preempt each other");
-    }
+
     acting.iter().any(|it| words.contains(*it)).then_some(mode)
 }
 
@@ -112,19 +119,18 @@ fn by_partition<'a>(conf: &Record, all: &[Partition<'a>]) -> Vec<Class<'a>> {
 }
 
 fn by_qos<'a>(conf: &Record, all: &[Qos<'a>]) -> Vec<Class<'a>> {
+    let inherits = ["cluster", "off", "within"];
+    let modes: Vec<_> = all
+        .iter()
+        .map(|it| mode(conf, it.record, &inherits))
+        .collect();
     let classes = all.iter().map(|qos| {
-        let setting = qos.record.take("Preempt");
         let mut victims = Vec::new();
-        mode(conf, qos.record, &["cluster", "off", "within"]);
-        for (setting, name) in setting
-            .iter()
-            .flat_map(|it| it.words().into_iter().map(move |name| (it, name)))
-        {
-            match all.iter().position(|it| it.name == name) {
-                None => setting.approximated(format!("the QOS list lacks {name}")),
-                Some(index) => {
-                    let mode = mode(conf, all[index].record, &["cluster", "off", "within"]);
-                    victims.extend(mode.map(note_mode).map(|()| index));
+        if let Some(setting) = qos.record.take("Preempt") {
+            for name in setting.words() {
+                match all.iter().position(|it| it.name == name) {
+                    Some(index) => victims.extend(modes[index].map(note_mode).map(|()| index)),
+                    None => setting.approximated_for("the QOS list lacks", &name),
                 }
             }
         }
@@ -172,8 +178,10 @@ fn write_bands(site: &mut Site<'_>, classes: &[Class<'_>]) {
             if preempts != class.victims.contains(&other) {
                 let verb = if preempts { "also" } else { "do not" };
                 let other = classes[other].scope.describe();
-                let reason = format!("its jobs {verb} preempt those of {other}");
-                class.record.on_head(|it| it.approximated(reason));
+                let reason = format!("its jobs {verb} preempt those of");
+                class
+                    .record
+                    .on_head(|it| it.approximated_for(&reason, &other));
             }
         }
     }

@@ -87,65 +87,61 @@ fn factors<'a>(
     factors.filter(|it| it.points > 0.0).collect()
 }
 
+impl Factor<'_> {
+    fn write_weight(&self, site: &mut Site<'_>, fair_share: u32) {
+        let doublings = DOUBLINGS_PER_FAIR_SHARE * self.points / f64::from(fair_share);
+        let weight = values::round(doublings.min(MAX_DOUBLINGS).exp2() * 1000.0);
+        let weight = Value::Weight(u32::try_from(weight).unwrap_or(u32::MAX));
+        site.policy
+            .table(self.scope.clone())
+            .set(Key::Weight, weight);
+        self.note("it becomes a weight, which divides the user's usage within the role");
+    }
+
+    fn add_priority(&self, site: &mut Site<'_>, highest: f64) {
+        let points = (self.points / highest * f64::from(TIER_STEP / 2 - 1)).ceil();
+        let points = i32::try_from(values::round(points)).unwrap_or(0);
+        let rules = site.policy.table(self.scope.clone());
+        let tier = rules.number(Key::Priority).unwrap_or(0);
+        rules.set(Key::Priority, Value::Number(tier + points));
+        self.note("it becomes a priority within the role, which no waiting time outweighs");
+    }
+
+    fn note(&self, reason: &str) {
+        if let Some(setting) = self.setting {
+            setting.approximated(reason);
+        }
+    }
+}
+
 pub(super) fn translate(site: &mut Site<'_>, partitions: &[Partition<'_>], qos: &[Qos<'_>]) {
     let conf = site.conf;
-    let records = partitions
-        .iter()
-        .map(|it| (it.scope(), it.record))
-        .collect();
-    let mut all = factors(
-        conf,
-        "PriorityWeightPartition",
-        ("Priority|PriorityJobFactor", 1),
-        records,
-    );
-    let records = qos
-        .iter()
-        .map(|it| (Scope::new(ScopeKind::Qos, &it.name), it.record));
-    all.extend(factors(
-        conf,
-        "PriorityWeightQOS",
-        ("Priority", 0),
-        records.collect(),
-    ));
-    let fair_share = f64::from(factor_weight(conf, "PriorityWeightFairshare"));
-    let step = if fair_share == 0.0 && !all.is_empty() {
-        TIER_STEP
-    } else {
-        1
-    };
-    write_tiers(site, partitions, step);
+    let records = partitions.iter().map(|it| (it.scope(), it.record));
+    let key = ("Priority|PriorityJobFactor", 1);
+    let mut all = factors(conf, "PriorityWeightPartition", key, records.collect());
+    let scope = |it: &Qos<'_>| Scope::new(ScopeKind::Qos, &it.name);
+    let records = qos.iter().map(|it| (scope(it), it.record)).collect();
+    all.extend(factors(conf, "PriorityWeightQOS", ("Priority", 0), records));
+
+    // Without fair share, a weight would have no effect.
+    let fair_share = factor_weight(conf, "PriorityWeightFairshare");
+    let has_points = fair_share == 0 && !all.is_empty();
+    write_tiers(site, partitions, if has_points { TIER_STEP } else { 1 });
     let highest = all.iter().map(|it| it.points).fold(0.0, f64::max);
     for factor in all {
-        let rules = site.policy.table(factor.scope);
-        let reason = if fair_share > 0.0 {
-            let doublings = DOUBLINGS_PER_FAIR_SHARE * factor.points / fair_share;
-            let weight = values::round(doublings.min(MAX_DOUBLINGS).exp2() * 1000.0);
-            rules.set(
-                Key::Weight,
-                Value::Weight(u32::try_from(weight).unwrap_or(u32::MAX)),
-            );
-            "it becomes a weight, which divides the user's usage within the role"
+        if has_points {
+            factor.add_priority(site, highest);
         } else {
-            // Without usage, a weight would have no effect.
-            let points =
-                values::round((factor.points / highest * f64::from(TIER_STEP / 2 - 1)).ceil());
-            let tier = rules.number(Key::Priority).unwrap_or(0);
-            rules.set(
-                Key::Priority,
-                Value::Number(tier + i32::try_from(points).unwrap_or(0)),
-            );
-            "it becomes a priority within the role, which no waiting time outweighs"
-        };
-        factor
-            .setting
-            .into_iter()
-            .for_each(|it| it.approximated(reason));
+            factor.write_weight(site, fair_share);
+        }
     }
-    if factor_weight(conf, "PriorityWeightAge") > 0
-        && let Some(setting) = conf.peek("PriorityWeightAge").filter(|_| fair_share > 0.0)
-    {
+
+    let in_force = |key| conf.peek(key).filter(|_| factor_weight(conf, key) > 0);
+    if let Some(setting) = in_force("PriorityWeightAge").filter(|_| fair_share > 0) {
         setting.approximated("age decides only after priority and usage");
+    }
+    if let Some(setting) = in_force("PriorityWeightQOS").filter(|_| !site.has_qos) {
+        setting.not_carried("without --qos, the QOS have no priorities");
     }
 }
 

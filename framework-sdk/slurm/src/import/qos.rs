@@ -41,16 +41,30 @@ pub(super) fn translate<'a>(site: &mut Site<'a>) -> Vec<Qos<'a>> {
             record.on_head(|it| it.reject("a line above defines this QOS"));
             continue;
         }
-        let bounds = limits::read(record, site.enforce.limits);
+        let (mut bounds, flags) = (
+            limits::read(record, site.enforce.limits),
+            read_flags(record),
+        );
+        if flags.contains("relative") {
+            bounds.retain(|rule, bound| {
+                let is_absolute = matches!(rule.1, None | Some(Measure::Jobs | Measure::Queued));
+                if !is_absolute {
+                    bound
+                        .source
+                        .not_carried("these are percentages; write them as amounts");
+                }
+                is_absolute
+            });
+        }
         let rules = site.policy.table(Scope::new(ScopeKind::Qos, &name));
         for (rule, bound) in &bounds {
             limits::write(rules, rule, bound.amount);
         }
         all.push(Qos {
-            flags: read_flags(record),
             name,
             record,
             bounds,
+            flags,
         });
     }
     all
@@ -63,10 +77,8 @@ fn read_flags(record: &Record) -> BTreeSet<String> {
     let known = LIFTING_FLAGS.map(|it| it.0);
     let known = [&known[..], &[OVER_PARTITION_QOS, "denyonlimit"]].concat();
     for flag in setting.items() {
-        if flag.eq_ignore_ascii_case("Relative") {
-            setting.not_carried("its limits are percentages; rewrite them as amounts");
-        } else if !known.contains(&flag.to_lowercase().as_str()) {
-            setting.approximated(format!("mete has nothing like {flag}"));
+        if !known.contains(&flag.to_lowercase().as_str()) {
+            setting.approximated_for("mete has nothing like", flag);
         }
     }
     setting.words()
@@ -86,11 +98,10 @@ pub(super) fn reconcile(site: &mut Site<'_>, all: &[Qos<'_>], partitions: &[Part
         for (rule, partition, is_stricter) in if overrides { overriding } else { plain } {
             let source = qos.bounds.get(rule).map(|it| &it.source);
             let effect = if is_stricter { "stricter" } else { "looser" };
+            let key = rule.0.name();
+            let reason = format!("{key} is {effect} than in Slurm in partition");
             if let Some(source) = source.or_else(|| qos.record.take("Flags")) {
-                let (key, name) = (rule.0.name(), &qos.name);
-                source.approximated(format!(
-                    "for QOS {name} in partition {partition}, {key} is {effect} than in Slurm"
-                ));
+                source.approximated_for(&reason, partition);
             }
         }
     }

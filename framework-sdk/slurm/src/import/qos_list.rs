@@ -1,8 +1,9 @@
 //! Reads the output of `sacctmgr -P show qos` or `-p`, with any columns.
 
 use std::path::Path;
+use std::rc::Rc;
 
-use super::setting::{Ledger, Record, Section};
+use super::setting::{Ledger, Record, Section, Setting};
 use super::{Error, files};
 
 const ADVICE: &str = "write the list with `sacctmgr -P show qos`";
@@ -30,33 +31,40 @@ pub(super) fn read(
         ledger.fault((&file, first), &format!("{fault}; {ADVICE}"));
         return Ok(());
     };
-    for (line, number) in lines {
-        let (at, cells) = ((&file, number), cells(line, delimiter));
-        let (found, wanted) = (cells.len(), columns.len());
-        if cells.iter().all(|it| it.is_empty()) || cells == columns {
-            continue;
-        } else if found != wanted {
+    let rows = lines.map(|(line, number)| (cells(line, delimiter), number));
+    let rows = rows.filter(|it| it.0 != columns && it.0.iter().any(|cell| !cell.is_empty()));
+    let rows: Vec<_> = rows.collect();
+    if rows.is_empty() {
+        ledger.fault((&file, first), &format!("the list has no QOS; {ADVICE}"));
+    }
+    for (cells, number) in rows {
+        let (at, found, wanted) = ((&file, number), cells.len(), columns.len());
+        if found != wanted {
             let fault = format!("the line has {found} fields, but the header {wanted}; {ADVICE}");
             ledger.fault(at, &fault);
         } else if cells[name].is_empty() {
             ledger.fault(at, "the QOS has no name");
         } else {
             let head = ledger.add(at, Section::Qos, columns[name], cells[name]);
-            let mut record = Record::new(Section::Qos, Some(head));
-            let is_same = |it: &Record| {
-                it.section == Section::Qos && it.name().eq_ignore_ascii_case(cells[name])
-            };
-            if let Some(index) = records.iter().position(is_same) {
-                record = records.remove(index);
-            }
+            let record = record_of(head, records);
             let pairs = columns.iter().zip(cells);
             for (column, cell) in pairs.filter(|it| !is_name(it.0) && !it.1.is_empty()) {
                 record.push(ledger.add(at, Section::Qos, column, cell));
             }
-            records.push(record);
         }
     }
     Ok(())
+}
+
+/// The record of the QOS that `head` names, created on first use.
+fn record_of(head: Rc<Setting>, records: &mut Vec<Record>) -> &mut Record {
+    let is_same = |it: &Record| it.section == Section::Qos && head.is(it.name());
+    let index = records.iter().position(is_same).unwrap_or(records.len());
+    let record = Record::new(Section::Qos, Some(head));
+    if index == records.len() {
+        records.push(record);
+    }
+    &mut records[index]
 }
 
 /// Splits a line at the delimiters outside double quotes, which a spreadsheet may have added.

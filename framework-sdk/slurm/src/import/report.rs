@@ -44,16 +44,8 @@ pub(super) fn findings(ledger: &Ledger) -> Vec<Finding> {
 }
 
 fn finding(setting: &Setting) -> Finding {
-    let notes = setting.notes.borrow();
-    let known = if setting.is_used.get() {
-        let reasons: Vec<&str> = notes.iter().rev().map(|it| it.1.as_str()).collect();
-        Some((
-            notes.last().map_or(Outcome::Carried, |it| it.0),
-            reasons.join("; "),
-        ))
-    } else {
-        known::classify(setting).map(|(outcome, reason)| (outcome, reason.to_owned()))
-    };
+    let classified = || known::classify(setting).map(|it| (it.0, it.1.to_owned()));
+    let known = setting.outcome().or_else(classified);
     let is_secret = setting.key.to_lowercase().ends_with("pass");
     let value = known.as_ref().filter(|it| !it.1.is_empty() && !is_secret);
     let value = value.map(|_| setting.value.clone());

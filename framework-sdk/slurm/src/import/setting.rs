@@ -1,7 +1,7 @@
 //! The keys of Slurm's files, each with its position and what became of it.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -51,7 +51,8 @@ pub(super) struct Setting {
     pub(super) value: String,
     /// Whether a translator has dealt with it.
     pub(super) is_used: Cell<bool>,
-    pub(super) notes: RefCell<BTreeSet<(Outcome, String)>>,
+    /// Reasons, each with the names that end its sentence.
+    notes: RefCell<BTreeMap<(Outcome, String), BTreeSet<String>>>,
     fault: RefCell<Option<String>>,
 }
 
@@ -96,9 +97,34 @@ impl Setting {
         self.note(Outcome::NotCarried, reason.into());
     }
 
+    /// Like [`Self::approximated`]. The names of all calls with one reason are listed after it.
+    pub(super) fn approximated_for(&self, reason: &str, name: &str) {
+        self.is_used.set(true);
+        let mut notes = self.notes.borrow_mut();
+        let names = notes.entry((Outcome::Approximated, reason.to_owned()));
+        names.or_default().insert(name.to_owned());
+    }
+
     fn note(&self, outcome: Outcome, reason: String) {
         self.is_used.set(true);
-        self.notes.borrow_mut().insert((outcome, reason));
+        self.notes
+            .borrow_mut()
+            .entry((outcome, reason))
+            .or_default();
+    }
+
+    /// The worst outcome in its notes and all their reasons, if a translator has dealt with it.
+    pub(super) fn outcome(&self) -> Option<(Outcome, String)> {
+        let notes = self.notes.borrow();
+        let reasons = notes.iter().rev().map(|((_, reason), names)| {
+            let names: Vec<&str> = names.iter().map(String::as_str).collect();
+            format!("{reason} {}", names.join(", "))
+                .trim_end()
+                .to_owned()
+        });
+        let reasons = reasons.collect::<Vec<_>>().join("; ");
+        let worst = notes.keys().next_back().map_or(Outcome::Carried, |it| it.0);
+        self.is_used.get().then_some((worst, reasons))
     }
 }
 

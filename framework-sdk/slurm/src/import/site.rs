@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_batch::queue::MAX_JOBS;
 use mete_model::policy::{Key, Measure, Policy, Rules, Scope, ScopeKind, Value};
 use mete_model::quota::CountedName;
 
@@ -79,11 +80,7 @@ impl<'a> Site<'a> {
             self.undefined_qos.insert(name.to_owned());
         }
         if self.undefined_qos.contains(name) {
-            setting.approximated(if self.has_qos {
-                format!("the QOS list lacks {name}, so it has no limits")
-            } else {
-                "without --qos, the QOS have no limits".to_owned()
-            });
+            setting.approximated_for("--qos does not give the limits of", name);
         }
     }
 
@@ -133,7 +130,12 @@ impl<'a> Site<'a> {
             let index = i32::try_from(size.saturating_sub(1)).unwrap_or(i32::MAX);
             self.cluster().set(Key::MaxArrayIndex, Value::Number(index));
         }
-        if let Some(Some(jobs)) = self.conf.parse("MaxJobCount", values::count) {
+        if let Some(setting) = self.conf.take("MaxJobCount")
+            && let Some(Some(jobs)) = setting.parse(values::count)
+        {
+            if jobs > MAX_JOBS as u64 {
+                setting.approximated(format!("the queue holds at most {MAX_JOBS} jobs or arrays"));
+            }
             limits::write(self.cluster(), &(Key::Cap, Some(Measure::Queued)), jobs);
         }
     }

@@ -105,7 +105,8 @@ mod syntax {
         let tidy = "DefMemPerCPU=2048\nPartitionName=a Nodes=n[1-2] MaxTime=60 AllowGroups=x#y";
         let tidy = site(&tidy.replace('#', "\\#"), "", "");
         let untidy = b"\xef\xbb\xbf# caf\xe9\r\n defmempercpu = 2G # c\r\n\
-            PARTITIONNAME=\"a\" \\ # why\r\n\tnodes=n1,\\\r\nn2 maxtime=1:00:00 allowgroups=\"x\\#y\"";
+            PARTITIONNAME=\"a\" \\ # why\r\n\tnodes=n1,\\\r\n\
+            n2 maxtime=1:00:00 allowgroups=\"x\\#y\"";
         let untidy = try_files(&[("slurm.conf", untidy)]).expect("an import");
         assert_eq!(untidy.policy(), tidy.policy());
         tidy.assert_has("partitions.a", "allow_groups = ['x#y']; max_time = '1h'");
@@ -140,7 +141,8 @@ mod syntax {
 
     #[test]
     fn follows_includes() {
-        let conf = b"ClusterName=Tux\ninclude %c.conf\nInclude parts/[a-b]*.conf\nINCLUDE /gone/etc/d.conf";
+        let conf = b"ClusterName=Tux\ninclude %c.conf\nInclude parts/[a-b]*.conf\n\
+            INCLUDE /gone/etc/d.conf";
         let it = try_files(&[
             ("slurm.conf", conf),
             ("tux.conf", b"PartitionName=DEFAULT MaxTime=5"),
@@ -174,6 +176,12 @@ mod syntax {
             ("NodeName=n Reason=no power", "not 'power'"),
             ("NodeName=n Reason=\"no", "not closed"),
             ("# nothing", "no settings"),
+            ("NodeName= CPUs=2", "expected a name"),
+            (
+                "PartitionName=a Nodes=\"n MaxTime=5\"",
+                "expected a host list",
+            ),
+            ("MaxArraySize=2.000", "expected a whole number"),
         ] {
             let found = faults(try_site(conf, "", ""));
             assert!(found.contains(fault), "{found}");
@@ -210,6 +218,16 @@ mod syntax {
     }
 
     #[test]
+    fn list_completes_dump() {
+        let dump = "QOS - 'normal':MaxJobsPU=3:Priority=1\nCluster - 'c'";
+        let it = site(ENFORCED, dump, "Name|MaxJobsPU|GrpJobs\nnormal|4|9");
+        assert_eq!(
+            it.table("qos.normal"),
+            "cap = { jobs = 9 }; cap_per_user = { jobs = 4 }"
+        );
+    }
+
+    #[test]
     fn qos_lists() {
         let plain = site(ENFORCED, "", "Name|MaxWall|MaxSubmitPU\nq|01:00:00|5\n");
         let trailing = "MaxSubmitJobsPerUser|name|MaxWall|\r\n5|q|60|\r\n\r\n";
@@ -224,6 +242,7 @@ mod syntax {
                 "fixed-width",
             ),
             ("normal|0", "expected a header"),
+            ("Name|Priority", "has no QOS"),
             ("Name|Priority\nnormal", "qos:2: the line has 1 fields"),
         ] {
             assert!(
@@ -316,7 +335,8 @@ mod partitions {
     #[test]
     fn global_settings() {
         let conf = "SelectType=select/linear EnforcePartLimits=ALL MaxMemPerCPU=1024\n\
-            Licenses=cad:3,sim.x\nPartitionName=a Nodes=ALL\nPartitionName=b Nodes=ALL MaxMemPerCPU=4096";
+            Licenses=cad:3,sim.x\nPartitionName=a Nodes=ALL\n\
+            PartitionName=b Nodes=ALL MaxMemPerCPU=4096";
         let it = site(conf, "", "");
         let cluster = "users_extend_time = false; whole_nodes = true; preemptible = false; \
             require_all_partitions = true";
@@ -338,7 +358,8 @@ mod partitions {
 
     #[test]
     fn qos_is_inlined() {
-        let conf = "AccountingStorageEnforce=limits\nPartitionName=p Nodes=ALL Default=YES MaxTime=600 QOS=pq";
+        let conf = "AccountingStorageEnforce=limits\n\
+            PartitionName=p Nodes=ALL Default=YES MaxTime=600 QOS=pq";
         let list = "Name|MaxWall|GrpJobs|Flags\npq|60|4|\nshort|30||\nover|120||OverPartQOS";
         let it = site(conf, "", list);
         assert_eq!(
@@ -349,8 +370,19 @@ mod partitions {
         it.assert_outcome(
             "MaxWall",
             Outcome::Approximated,
-            "short in partition p, max_time is stricter",
+            "max_time is stricter than in Slurm in partition p",
         );
+    }
+
+    #[test]
+    fn percentages_are_not_amounts() {
+        let it = site(
+            ENFORCED,
+            "",
+            "Name|Flags|GrpTRES|GrpJobs\nq|Relative|cpu=50|3",
+        );
+        assert_eq!(it.table("qos.q"), "cap = { jobs = 3 }");
+        it.assert_outcome("GrpTRES", Outcome::NotCarried, "percentages");
     }
 
     #[test]
@@ -374,7 +406,8 @@ mod accounts {
     const TREE: &str = "Cluster - 'c':QOS='normal,low'\nParent - 'root'\n\
         Account - 'top':Fairshare=8:MaxWallDurationPerJob=60:MaxJobs=2:GrpJobs=9:QOS='+long'\n\
         Parent - 'top'\nAccount - 'a':QOS='-low'\nAccount - 'b':MaxWallDurationPerJob=120\n\
-        Parent - 'a'\nUser - 'u1':DefaultAccount='b':Fairshare=3\nUser - 'u2':MaxJobs=5:QOS='long'\n\
+        Parent - 'a'\nUser - 'u1':DefaultAccount='b':Fairshare=3\n\
+        User - 'u2':MaxJobs=5:QOS='long'\n\
         Parent - 'b'\nUser - 'u1':DefaultAccount='b':DefaultQOS='low'";
     const QOS: &str = "Name\nnormal\nlow\nlong";
 
@@ -444,7 +477,8 @@ mod accounts {
     #[test]
     fn associations_by_partition() {
         let conf = format!("{ENFORCED}PartitionName=q\nPartitionName=r");
-        let dump = "Account - a\nParent - a\nUser - u1:Partition=q:MaxJobs=1\nUser - u1:Partition=r:MaxJobs=2";
+        let dump = "Account - a\nParent - a\nUser - u1:Partition=q:MaxJobs=1\n\
+            User - u1:Partition=r:MaxJobs=2";
         let it = site(&conf, dump, QOS);
         it.assert_has(
             "roles.a.users.u1",
@@ -455,7 +489,8 @@ mod accounts {
 
     #[test]
     fn shares_become_weights() {
-        let dump = "User - root\nAccount - 'r&d':Fairshare=2147483647\nAccount - big:Fairshare=4000000\n\
+        let dump = "User - root\nAccount - 'r&d':Fairshare=2147483647\n\
+            Account - big:Fairshare=4000000\n\
             Parent - 'r&d'\nAccount - x:Fairshare=30\nAccount - y:Fairshare=10";
         let it = site(ENFORCED, dump, QOS);
         let weights = ["big", "r_d", "\"r_d/x\"", "slurm-root"];

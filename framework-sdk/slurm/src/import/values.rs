@@ -46,7 +46,9 @@ pub(super) fn count(text: &str) -> Result<Option<u64>, String> {
         return Ok(None);
     }
     let number = with_unit(text).map(|(it, unit)| it * 1024_f64.powi(unit.unwrap_or(0)));
-    let number = number.filter(|it| (0.0..1e15).contains(it) && it.fract() == 0.0);
+    // `2.000` could mean two or two thousand.
+    let is_whole = !text.contains('.') || text.ends_with(char::is_alphabetic);
+    let number = number.filter(|it| (0.0..1e15).contains(it) && is_whole);
     let number = number.ok_or("expected a whole number or UNLIMITED")?;
     Ok(Some(round(number)))
 }
