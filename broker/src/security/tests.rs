@@ -285,3 +285,61 @@ fn subtree_operator_only_divides_quota() {
     );
     assert!(!may("ml/a", Some(Band::default())));
 }
+
+#[test]
+fn own_framework_needs_access_to_partition() {
+    use mete_model::policy::{Key, Policy, Scope, ScopeKind, Value};
+
+    let mut world = World::new();
+    world.apply(Command::RaiseLevel {
+        level: mete_state::POLICY_LEVEL,
+    });
+    let mut policy = Policy::default();
+    let (groups, name) = (
+        Value::Names(["g".to_owned()].into()),
+        Value::Name("p".to_owned()),
+    );
+    policy
+        .table(Scope::new(ScopeKind::Partition, "p"))
+        .set(Key::AllowGroups, groups);
+    policy
+        .table(Scope::CLUSTER)
+        .set(Key::DefaultPartition, name);
+    world.apply(Command::SetPolicy {
+        policy: Arc::new(policy),
+        expected_revision: None,
+        actor: String::new(),
+    });
+    let refusal = |group: &str, partition: &str| {
+        let rights = mete_client::security::wire::Rights {
+            user: "u1".to_owned(),
+            groups: vec![group.to_owned()],
+            ..Default::default()
+        };
+        let mut job = mete_model::JobTerms::default();
+        partition.clone_into(&mut job.partition);
+        let claim = mete_model::Claim {
+            id: mete_model::ClaimId::new("c").expect("an id"),
+            role: RolePath::new("a").expect("a role"),
+            shape: mete_model::Shape::default(),
+            count: 1,
+            priority: 0,
+            labels: BTreeMap::new(),
+            expected_runtime: None,
+            terms: mete_model::Terms::default().with_job(Some(job)),
+        };
+        let action = FrameworkAction::UpdateDemand {
+            version: 1,
+            upsert: vec![claim],
+            remove: Vec::new(),
+        };
+        let framework = mete_model::FrameworkId(uuid::Uuid::nil());
+        let checked = super::policy::check_action(&world.0, &rights, framework, &action);
+        checked.err().map(|it| it.code())
+    };
+    assert_eq!([refusal("g", ""), refusal("g", "p")], [None, None]);
+    assert_eq!(
+        [refusal("h", ""), refusal("g", "other")],
+        [Some(mete_model::Code::Policy); 2]
+    );
+}

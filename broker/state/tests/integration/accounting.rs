@@ -232,3 +232,30 @@ fn size_limit_merges_before_deleting() {
         );
     }
 }
+
+#[test]
+fn user_usage_starts_from_reports() {
+    let cluster = &mut cluster(mete_state::POLICY_LEVEL - 1);
+    at(cluster, 0, launch("u1#1", cpu(2000)));
+    at(cluster, 0, launch("u2#1", cpu(500)));
+    at(cluster, 600, end("u1#1"));
+    assert_eq!(cluster.state.user_usage(time(600)).count(), 0);
+    let level = mete_state::POLICY_LEVEL;
+    at(cluster, 600, Command::RaiseLevel { level });
+    let means = |state: &State, minute| -> Vec<u64> {
+        let users = state.user_usage(time(minute));
+        users
+            .map(|it| it.1.rounded().get(&mete_model::quota::Kind::Cpu))
+            .collect()
+    };
+    let [u1, u2] = means(&cluster.state, 600)[..] else {
+        panic!("two users");
+    };
+    // The reports have no decay, so recent use counts a little less.
+    assert!(
+        (1400..=2000).contains(&u1) && u1.abs_diff(4 * u2) < 5,
+        "{u1} {u2}"
+    );
+    let later = means(&cluster.state, 30 * DAY);
+    assert!(later[0] < 10 && later[1] > 490, "{later:?}");
+}

@@ -9,6 +9,7 @@ mod costs;
 mod details;
 mod golden;
 mod limits;
+mod policy;
 mod properties;
 mod restore;
 mod sharing;
