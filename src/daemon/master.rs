@@ -380,7 +380,7 @@ pub fn from_run(error: &RunError) -> CliError {
     let mut shown = CliError::new(error.code, error.detail.clone());
     let mut cause = std::error::Error::source(error);
     while let Some(below) = cause {
-        shown.trace = below.to_string();
+        shown.trace = below.to_string().into();
         cause = below.source();
     }
     shown.detail(error.next.clone())

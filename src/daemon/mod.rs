@@ -82,7 +82,10 @@ fn check_enrolled(credentials: &Credentials, kind: MemberKind) -> Outcome {
         credentials.path().unwrap_or(Path::new("")).display(),
     );
     let mut error = CliError::new(Code::Denied, format!("{path} holds no {word} credentials"));
-    error.trace = subject.err().map(|it| it.to_string()).unwrap_or_default();
+    error.trace = subject
+        .err()
+        .map(|it| it.to_string().into())
+        .unwrap_or_default();
     Err(error
         .next(
             format!("mete token create {word}"),

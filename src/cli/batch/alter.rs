@@ -112,9 +112,8 @@ async fn check_support(client: &Client, jobs: &[String], changes: &Changes) -> O
         changes: Some(probe),
         dry_run: true,
     };
-    let answer = client
-        .cluster
-        .ask_batch(|mut batch| async move { batch.change(request).await });
+    let answer =
+        (*client.cluster).ask_batch(|mut batch| async move { batch.change(request).await });
     // To an older framework, the probe changes nothing.
     let is_empty = |status: &tonic::Status| {
         let faults = status.get_details_bad_request().into_iter();

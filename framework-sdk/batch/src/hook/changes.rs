@@ -206,6 +206,8 @@ fn set_shape(spec: &mut JobSpec, key: &str, value: Value) -> Result<(), String> 
         "memory_per_cpu_bytes" => {
             let cpus = (u64::from(shape.cores) * 1000).saturating_add(shape.cpu_milli);
             shape.memory_bytes = per_unit(read(value)?, cpus);
+            // Another number of CPUs would need other memory.
+            spec.default_cpus = false;
         }
         "memory_per_gpu_bytes" if gpu_milli(shape) == 0 => {}
         "memory_per_gpu_bytes" => shape.memory_bytes = per_unit(read(value)?, gpu_milli(shape)),

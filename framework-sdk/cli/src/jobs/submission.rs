@@ -4,6 +4,7 @@ use mete_client::security::Credentials;
 use mete_model::Code;
 use mete_model::legacy::errors::MISSING_SHAPE;
 use mete_model::legacy::task::UMASK;
+use mete_model::policy::{Scope, ScopeKind};
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use mete_proto::explain::v1::{PreviewRequest, PreviewResponse};
 use mete_proto::types::v1::Claim;
@@ -63,6 +64,25 @@ fn names_policy(spec: &JobSpec) -> bool {
     !spec.partition.is_empty() || !spec.qos.is_empty()
 }
 
+/// Fails if the policy has no partitions or no QOS, where the framework would only record the name.
+async fn check_policy(client: &Client, spec: &JobSpec) -> Outcome {
+    let (_, policy) = mete_client::policy::fetch(&client.cluster).await?;
+    for (kind, name) in [
+        (ScopeKind::Partition, &spec.partition),
+        (ScopeKind::Qos, &spec.qos),
+    ] {
+        if !name.is_empty() && !policy.has(kind) {
+            let message = format!(
+                "{} does not exist; this site has none",
+                Scope::new(kind, name).describe()
+            );
+            return Err(CliError::new(Code::Policy, message)
+                .next("mete policy show", "see the site's rules"));
+        }
+    }
+    Ok(())
+}
+
 /// Fails if a dry run's claim shows that the framework ignores an option. One that knows the site
 /// policy may change the band.
 fn check_support(spec: &JobSpec, claim: &Claim) -> Outcome {
@@ -83,6 +103,9 @@ pub async fn send_with(
     input: Vec<u8>,
     dry_run: bool,
 ) -> Outcome<SubmitResponse> {
+    if names_policy(&spec) {
+        Box::pin(check_policy(client, &spec)).await?;
+    }
     if dry_run || needs_trial(&spec) {
         let trial = Box::pin(call(client, spec.clone(), input.clone(), true)).await?;
         if let Some(claim) = &trial.claim {
