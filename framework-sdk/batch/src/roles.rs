@@ -248,11 +248,14 @@ impl Roles {
 
     /// The role of an account that the policy does not name.
     async fn role_of_account(&self, policy: &Policy, account: &str) -> Result<String, Refused> {
+        let table = &self.settings.accounts;
         let what = "account or account/partition combination";
-        match self.look_up(&self.settings.accounts, account, what).await {
+        match self.look_up(table, account, what).await {
             Err(refused) if refused.code == Code::Invalid && !policy.is_empty() => {
+                let why = self.not_served(table.get(account).map_or(account, String::as_str));
+                let detail = format!("no role has the account '{account}', and {why}");
                 let scope = Scope::new(ScopeKind::Role, account);
-                Err(Refused::policy(&scope, "account", refused.detail))
+                Err(Refused::policy(&scope, "account", detail))
             }
             found => found,
         }

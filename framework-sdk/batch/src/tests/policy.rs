@@ -16,6 +16,7 @@ mod changes;
 mod claims;
 mod layouts;
 mod queued;
+mod roles;
 
 const HOUR: u64 = 3_600_000;
 const GIB: u64 = 1 << 30;
