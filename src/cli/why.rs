@@ -199,6 +199,7 @@ mod tests {
         ExplainResponse {
             title: "train-41  PENDING 14m   role ml".to_owned(),
             reasons: vec![Reason {
+                cap: None,
                 code: "NO_CAPACITY".to_owned(),
                 layer: "placement".to_owned(),
                 detail: "wants 8 cpu, 2 are free".to_owned(),
