@@ -33,6 +33,7 @@ mod old_kernels;
 mod operations;
 mod other_users;
 mod partitions;
+mod policy;
 mod quota_scenarios;
 mod quota_settings;
 mod reference;

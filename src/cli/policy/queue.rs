@@ -105,7 +105,7 @@ fn why(entry: &QueueEntry, head: Option<&QueueEntry>) -> String {
     } else if head.policy_priority != entry.policy_priority {
         "has a higher priority in the policy"
     } else if head.usage_rank < entry.usage_rank {
-        "is of a user with less recent usage"
+        "belongs to a user with less recent usage"
     } else if head.priority > entry.priority {
         "has a higher job priority"
     } else {

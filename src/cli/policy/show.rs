@@ -5,7 +5,7 @@ use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs::own_user;
-use mete_cli::output::view::{Ordered, non_empty};
+use mete_cli::output::view::{Counts, Ordered, non_empty};
 use mete_cli::output::{Table, View, display, view};
 use mete_client::policy::{fetch, render, render_value};
 use mete_client::security::local;
@@ -15,7 +15,9 @@ use mete_model::policy::{
     DefaultMemory, JobRules, Key, Limits, Policy, Rules, Scope, ScopeKind, Submission, Value,
 };
 use mete_model::{Code, RolePath, Span};
-use serde_json::json;
+use mete_proto::batch::v1::Partition;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use super::batch_roles;
 
@@ -66,23 +68,38 @@ view! {
     }
     struct PolicyTableView(scope: &Scope, rules: &Rules, refusal: Option<String>) {
         name: String = scope.to_string(),
-        rules: Ordered<serde_json::Value> = rules.0.iter().map(|it| rule_json(*it.0, it.1)).collect(),
+        rules: Ordered<PolicyRuleView> = rules.0.iter().map(|it| rule_view(*it.0, it.1)).collect(),
         refusal: Option<String> = refusal,
     }
 }
 
-/// A rule in the units of the API, which its name states.
-fn rule_json(key: Key, value: &Value) -> (String, serde_json::Value) {
+/// A rule's value in the units of the API.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub(crate) enum PolicyRuleView {
+    Flag(bool),
+    Number(i128),
+    Name(String),
+    Names(Vec<String>),
+    Limits(Counts),
+}
+
+/// A rule under a name that states its unit.
+fn rule_view(key: Key, value: &Value) -> (String, PolicyRuleView) {
+    use PolicyRuleView::{Flag, Limits, Name, Names, Number};
     let (unit, value) = match value {
-        Value::Flag(it) => ("", json!(it)),
-        Value::Number(it) => ("", json!(it)),
-        Value::Weight(it) => ("_milli", json!(it)),
-        Value::Time(it) => ("_ms", json!(it.0)),
-        Value::Bytes(it) => ("_bytes", json!(it.0)),
-        Value::Band(it) => ("", json!(it.as_str())),
-        Value::Name(it) => ("", json!(it)),
-        Value::Names(it) => ("", json!(it)),
-        Value::Limits(it) => ("", it.iter().map(|it| (it.0.to_string(), *it.1)).collect()),
+        Value::Flag(it) => ("", Flag(*it)),
+        Value::Number(it) => ("", Number((*it).into())),
+        Value::Weight(it) => ("_milli", Number((*it).into())),
+        Value::Time(it) => ("_ms", Number(it.0.into())),
+        Value::Bytes(it) => ("_bytes", Number(it.0.into())),
+        Value::Band(it) => ("", Name(it.as_str().to_owned())),
+        Value::Name(it) => ("", Name(it.clone())),
+        Value::Names(it) => ("", Names(it.iter().cloned().collect())),
+        Value::Limits(it) => (
+            "",
+            Limits(it.iter().map(|it| (it.0.to_string(), *it.1)).collect()),
+        ),
     };
     (format!("{}{unit}", key.name()), value)
 }
@@ -93,7 +110,9 @@ struct Viewer {
     groups: Vec<String>,
     /// The role that was asked for.
     role: Option<RolePath>,
-    /// The role of jobs for which the policy names none.
+    /// The batch framework's role for each partition, where the policy names none.
+    partitions: Vec<Partition>,
+    /// Its role for other jobs.
     fallback: RolePath,
 }
 
@@ -124,6 +143,7 @@ impl Viewer {
             groups: account.unwrap_or_default().groups,
             role: role.as_deref().map(path).transpose()?,
             fallback: first.map_or_else(|| path("batch"), Ok)?,
+            partitions: served.partitions,
         })
     }
 
@@ -136,9 +156,11 @@ impl Viewer {
                 ""
             }
         };
-        let role = |partition| {
+        let role = |partition: &str| {
             let role = self.role.clone();
             let role = role.or_else(|| policy.default_role(&self.user, partition));
+            let listed = self.partitions.iter().find(|it| it.name == partition);
+            let role = role.or_else(|| RolePath::new(&listed?.role).ok());
             role.unwrap_or_else(|| self.fallback.clone())
         };
         let mut job = Job {

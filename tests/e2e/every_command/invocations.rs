@@ -53,6 +53,16 @@ p-1,6000,12288,1,1000,,LS,Running,0,12000,0
 p-2,1000,1024,0,0,,BE,Running,10,12000,12
 ";
 
+/// It restricts none of the jobs here.
+const POLICY: &str = "\
+[cluster]
+cap_per_user = { jobs = 1000 }
+[qos.short]
+max_time = '1h'
+[quota.roles.render]
+weight = 3
+";
+
 /// Lowers a role's limit below its usage, which opens a ticket with an hour of grace.
 fn open_ticket(site: &Site) -> String {
     let limit = [
@@ -123,6 +133,9 @@ pub(crate) fn fixture() -> Fixture {
     std::fs::write(&trace, jobs).expect("a file");
     let script = site.arg("work/job.sh");
     std::fs::write(&script, "#!/bin/sh\n#SBATCH -t 10\ntrue\n").expect("a file");
+    std::fs::write(site.path("work/policy.toml"), POLICY).expect("a file");
+    let conf = "NodeName=n1\nPartitionName=all Nodes=n1 MaxTime=60\n";
+    std::fs::write(site.path("work/slurm.conf"), conf).expect("a file");
     let initialized = site.arg("founded");
     let (backup, restored) = (site.arg("backup"), site.arg("restored"));
     let (bundle, captured) = (site.arg("bundle"), site.arg("machine.tar"));
@@ -262,6 +275,24 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
             Kind("QuotaPlan"),
         ),
         ("quota rm", vec!["ml"], 0, Kind("RoleRemoved")),
+        ("policy plan", vec!["-f=policy.toml"], 0, Kind("PolicyPlan")),
+        (
+            "policy apply",
+            vec!["-f=policy.toml"],
+            0,
+            Kind("PolicyApplied"),
+        ),
+        (
+            "policy import",
+            vec!["--slurm-conf=slurm.conf"],
+            0,
+            Kind("PolicyImport"),
+        ),
+        ("policy show", vec![], 0, Kind("Policy")),
+        ("policy shares", vec!["--all"], 0, Kind("PolicyShares")),
+        ("policy queue", vec!["--all"], 0, Kind("PolicyQueue")),
+        ("policy export", vec![], 0, Kind("PolicyExport")),
+        ("policy history", vec![], 0, Kind("PolicyHistory")),
         ("admin raft status", vec![], 0, Kind("MasterList")),
         (
             "admin raft transfer",
@@ -466,6 +497,12 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
             vec!["--tasks", "4"],
             0,
             Kind("BenchSessions"),
+        ),
+        (
+            "bench policy",
+            vec!["--users", "5", "--pairs", "1"],
+            0,
+            Kind("BenchPolicy"),
         ),
         (
             "bench allocator",

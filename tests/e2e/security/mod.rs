@@ -7,6 +7,7 @@ mod gpus;
 mod hosts;
 mod lifecycle;
 mod permissions;
+mod policy;
 mod rotation;
 mod setuid;
 mod standby;

@@ -1,0 +1,186 @@
+//! The site policy on real daemons: its file and history, and its effect on jobs. The tests with
+//! several users are in `security::policy`.
+
+use mete_model::policy::{Key, ScopeKind};
+use serde_json::json;
+
+use crate::support::command::Answer;
+use crate::support::{Site, holds, until};
+
+const MANUAL: &str = include_str!("../../docs/policy.md");
+
+const FILE: &str = r#"[cluster]
+default_partition = "short"
+
+[partitions.long]
+nodes = "f[00002-00003]"
+default_time = "1d"
+default_cpus = 2
+default_memory_per_cpu = "1GiB"
+cap_per_user = { jobs = 2 }
+
+[partitions.short]
+nodes = "f00001"
+max_time = "1h"
+"#;
+
+/// Runs `policy COMMAND -f FILE` on a file with this text.
+fn with_file(site: &Site, command: &str, text: &str) -> Answer {
+    std::fs::write(site.path("work/policy.toml"), text).expect("a file");
+    site.cli(&format!("policy {command} -f policy.toml"))
+}
+
+fn exported(site: &Site) -> String {
+    site.until_done(&["policy", "export"]).stdout
+}
+
+/// Three simulated nodes under [`FILE`].
+fn cluster() -> Site {
+    let site = Site::dev(&["--nodes", "0", "--fake", "3"]);
+    with_file(&site, "apply", FILE).done();
+    until("the batch framework to follow", || {
+        let answer = site.cli("submit --dry-run --time 2h -- true");
+        holds(answer.stderr.contains("max_time"), || answer.to_string())
+    });
+    site
+}
+
+#[test]
+fn plan_apply_and_history() {
+    let site = Site::with_master();
+    let file = format!("{FILE}[quota.roles.ml]\nweight = 3\n");
+    let planned = with_file(&site, "plan --check", &file);
+    planned.refused(10, "CHECK_FAILED");
+    planned.stderr_has("not registered: f[00002-00003]");
+    assert!(
+        planned.stdout.contains("+   max_time = \"1h\""),
+        "{planned}"
+    );
+    with_file(&site, "apply --dry-run", &file).done();
+
+    // A fault in either part leaves both as they are.
+    let impossible = format!("{file}guarantee = {{ cpu = 2 }}\nlimit = {{ cpu = 1 }}\n");
+    with_file(&site, "apply", &impossible).refused(2, "INVALID");
+    let typo = with_file(&site, "apply", &file.replace("max_time", "max_tme"));
+    typo.refused(2, "USAGE").stderr_has("line 13");
+    site.cli("quota show ml").refused(3, "NOT_FOUND");
+    assert!(site.json(&["policy", "history"]).items().is_empty());
+
+    with_file(&site, "apply", &file).done();
+    assert_eq!(exported(&site), FILE);
+    let role = site.json(&["quota", "show", "ml"]);
+    assert_eq!(role.one()["weight_milli"], 3000);
+    assert_eq!(with_file(&site, "plan --check", &file).done(), "no changes");
+
+    with_file(&site, "apply", &FILE.replace("\"1h\"", "\"02:00:00\"")).done();
+    let history = site.json(&["policy", "history", "--limit", "1"]);
+    assert_eq!(history.one()["table"], "partitions.short");
+    let change = &history.one()["changes"][0];
+    assert_eq!([&change["old"], &change["new"]], ["\"1h\"", "\"2h\""]);
+
+    with_file(&site, "apply", "").stderr_has("needs confirmation");
+    assert!(exported(&site).contains("[cluster]"));
+    with_file(&site, "apply --yes", "").done();
+    assert!(!exported(&site).contains('['));
+}
+
+#[test]
+fn survives_restart_and_restore() {
+    let mut site = Site::with_master();
+    with_file(&site, "apply", FILE).done();
+    let history = site.json(&["policy", "history"]);
+    let check = |site: &Site| {
+        assert_eq!(exported(site), FILE);
+        assert_eq!(site.json(&["policy", "history"]).items(), history.items());
+    };
+    site.restart("master");
+    site.wait_for_master();
+    check(&site);
+
+    site.cli("admin snapshot save backup").done();
+    site.kill("master");
+    std::fs::remove_dir_all(site.path("master")).expect("its directory");
+    let restore = format!(
+        "admin snapshot restore backup --state-dir {}",
+        site.arg("master")
+    );
+    site.cli(&restore).done();
+    site.start_initialized_master();
+    check(&site);
+}
+
+#[test]
+fn partition_gives_nodes_and_defaults() {
+    let site = cluster();
+    let short = site.cli("submit -- sleep 1000").done();
+    let long = site.cli("submit --partition long -- sleep 1000").done();
+    site.wait_for_job(&short, "nodes", json!(["f00001"]));
+    assert_eq!(site.job(&short)["time_limit_ms"], 3_600_000);
+    site.wait_for_job(&long, "state", "RUNNING");
+    assert_eq!(site.job(&long)["time_limit_ms"], 86_400_000);
+    let task = site.json(&["task", "show", &long]);
+    let task = task.one();
+    assert_ne!(task["node"].as_str().expect("a node"), "f00001");
+    assert_eq!(task["resources"]["cpu_milli"], 2000);
+    assert_eq!(task["resources"]["memory_bytes"], 2_u64 << 30);
+
+    let refused = site.cli("submit --time 2h -- true");
+    refused.stderr_has("error[POLICY]").stderr_has("at most 1h");
+    let shown = site.json(&["policy", "show", "partition", "long"]);
+    assert_eq!(shown.one()["default_time_ms"], 86_400_000);
+    let planned = with_file(&site, "plan", &FILE.replace(".long", ".other"));
+    planned.stderr_has(&format!("jobs still name it: {long}"));
+}
+
+#[test]
+fn cap_makes_job_wait() {
+    const CAP: &str = "partitions.long.cap_per_user";
+    let site = cluster();
+    let submit = || site.cli("submit --partition long -- sleep 1000").done();
+    let running = [submit(), submit()];
+    for job in &running {
+        site.wait_for_job(job, "state", "RUNNING");
+    }
+    let preview = site.cli("submit --dry-run --partition long -- sleep 1000");
+    assert!(preview.stdout.contains(CAP), "{preview}");
+    let capped = submit();
+    site.wait_for_reason(&capped, CAP);
+    let queue = site.json(&["policy", "queue"]);
+    assert_eq!(queue.one()["name"], *capped);
+    assert_eq!(queue.one()["cap"]["used"], 2);
+    let shares = site.json(&["policy", "shares"]);
+    assert_eq!(shares.one()["caps"][0], queue.one()["cap"]);
+
+    site.cli(&format!("batch cancel {}", running[0])).done();
+    site.wait_for_job(&capped, "state", "RUNNING");
+}
+
+#[test]
+fn manual_example_is_valid() {
+    let (_, example) = MANUAL.split_once("```toml\n").expect("an example");
+    let (example, _) = example.split_once("```").expect("its end");
+    mete_client::policy::parse(example).expect("a valid file");
+}
+
+#[test]
+fn manual_lists_every_key() {
+    let letter = |kind: &ScopeKind| match kind {
+        ScopeKind::Cluster => "C",
+        ScopeKind::Partition => "P",
+        ScopeKind::Qos => "Q",
+        ScopeKind::Role => "R",
+        ScopeKind::User => "U",
+        ScopeKind::RoleUser => "M",
+    };
+    let rows = Key::ALL.iter().map(|key| {
+        let tables: Vec<&str> = key.tables().iter().map(letter).collect();
+        let tables = if tables.is_empty() {
+            "all".to_owned()
+        } else {
+            tables.join(" ")
+        };
+        format!("| `{}` | {tables} |", key.name())
+    });
+    let missing: Vec<String> = rows.filter(|row| !MANUAL.contains(row)).collect();
+    assert!(missing.is_empty(), "docs/policy.md lacks {missing:#?}");
+}

@@ -1,0 +1,54 @@
+//! The site policy between two Unix users and an operator.
+
+use super::fixture::{Cluster, U1, U2};
+
+#[test]
+fn operator_decisions_stand() {
+    let Some(cluster) = Cluster::with(&["login", "batch"]) else {
+        return;
+    };
+    let apply = "echo 'cluster.max_time = \"1h\"' > p.toml; mete policy apply -f p.toml";
+    cluster.fails(U1, apply, "DENIED");
+    cluster.admin(apply);
+    cluster.until(
+        U1,
+        "mete submit --dry-run --time 2h -- true 2>&1 | grep max_time",
+    );
+    let job = cluster.submit(U1, "-- true");
+
+    cluster.admin(&format!("mete batch hold {job}"));
+    cluster.fails(U1, &format!("mete batch release {job}"), "POLICY");
+    cluster.admin(&format!("mete batch release {job}"));
+    let own = format!("mete batch hold {job}; mete batch release {job}");
+    cluster.sh(U1, &own).done();
+
+    let set = |time: &str| format!("mete batch set {job} --time {time}");
+    cluster.fails(U1, &set("2h"), "cluster.max_time");
+    cluster.admin(&set("10m"));
+    cluster.fails(U1, &set("30m"), "POLICY");
+    cluster.admin(&set("2h"));
+    let jobs = cluster.json("mete batch list -A");
+    assert_eq!(jobs.one()["time_limit_ms"], 7_200_000);
+}
+
+#[test]
+fn newcomer_starts_next() {
+    let Some(cluster) = Cluster::small() else {
+        return;
+    };
+    // The node has room for one task.
+    let submit = |account, flags: &str, name: &str| {
+        let shape = "--cpus 600m --memory 256MiB";
+        let line = format!("mete submit {shape} {flags} -- /run/bin/element {name}");
+        cluster.sh(account, &line).done()
+    };
+    let first = submit(U1, "", "first");
+    cluster.wait_for_elements(&["first 0 u1"]);
+    submit(U1, "--array 0-9999", "array");
+    submit(U2, "", "single");
+    cluster.until(U2, "mete policy queue | grep -F 1/2");
+    cluster.until(U1, "mete policy queue | grep 'less recent usage'");
+
+    cluster.finish("first", &first);
+    cluster.wait_for_elements(&["first 0 u1", "single 0 u2"]);
+}
