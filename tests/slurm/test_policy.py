@@ -101,6 +101,11 @@ def test_waiting_jobs_name_their_cap(u1):
     assert "Access/permission denied" in refusal(u1, f"scontrol update job={running} timelimit=6")
 
 
+def test_notes_come_from_the_policy(u1):
+    notes = u1.run("sbatch -H -p short,owned -q normal -t 61 --wrap true").stderr.splitlines()
+    assert [it.split(": ")[1] for it in notes] == ["partition 'short' is left out"]
+
+
 def test_update_moves_a_job(u1):
     job = u1.submit("true", "-H", "-t30")
     u1.run(f"scontrol update job={job} partition=short,owned")
@@ -129,6 +134,7 @@ def test_users_see_only_their_accounts(u1):
         for command in (f"sacctmgr -n -s list user {user} format=account%256", "sshare -U --format Account%256 -n"):
             assert ("bio" in u1.as_user(user).out(command).split()) == has_account
     expect(u1, "sacctmgr -nP show user u1", "u1|bio|")
+    expect(u1, "sacctmgr -nP show assoc user=u1 account=bio format=u,a", "u1|bio")
     expect(u1, "sacctmgr -nP show assoc account=bio format=User,Share,GrpTRES", "|3|cpu=2", "u1|1|", "u2|1|")
     expect(
         u1, "sacctmgr -nP show qos format=Name,Priority,MaxWall,MaxTRESPU", "normal|0||gres/gpu=1", "urgent|5|00:20:00|"
@@ -136,7 +142,7 @@ def test_users_see_only_their_accounts(u1):
 
 
 @pytest.mark.long
-def test_only_uhold_lets_the_owner_release():
+def test_holds_and_grants_bind_users():
     with sites.start_mete(secure=True) as site:
         site.cluster.run("access", "grant", "user", "--user", "u1", "--role", "batch")
         token = site.cluster.run("token", "create", "-q", "user", "--name", "u1").stdout.strip()
@@ -150,3 +156,7 @@ def test_only_uhold_lets_the_owner_release():
         expect(site, "squeue -ho %r", "JobHeldUser")
         site.run(f"scontrol release {job}", env=u1)
         expect(site, "squeue -ho %r", "BeginTime")
+        site.write("policy.toml", "[qos.normal]")
+        site.run("mete policy apply -f policy.toml --yes")
+        assert site.out("sshare -UnP -o Account,User", env=u1) == "batch|u1"
+        assert site.out("squeue -ho %Q && sprio -h && sinfo -ho %a", env=u1).split() == ["1", "up"]

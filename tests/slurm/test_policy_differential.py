@@ -28,14 +28,14 @@ VIEWS = [
 ACCOUNT_VIEWS = [
     "sacctmgr -P show qos normal,long,debug,large format=Name,GrpTRES,MaxTRES,MaxTRESPerNode,MaxWall,MinTRES",
     "sacctmgr show qos normal,long,debug,large format=Name,MaxTRESPU,MaxJobsPU,MaxSubmitPU,MaxTRESPA",
-    "sacctmgr -P show assoc user=u1,u2,u3,u4 format=Account,User,MaxJobs,MaxWall,QOS,DefaultQOS",
+    "sacctmgr -P show assoc user=u1,u2,u3,u4 format=Account,User,MaxJobs,QOS,DefaultQOS",
     "sacctmgr -P show assoc account=life,genomics,imaging,course format=Account,User,Share,GrpTRES,GrpSubmit",
     "sacctmgr show user u1,u2,u3 format=User,DefaultAccount",
+    "sacctmgr -P show assoc account=imaging format=Account,User,MaxWall,ParentName",
     "sshare -UP -o Account,User,RawShares,NormShares",
 ]
 # The manual lists these.
 DIFFERENCES = {
-    "u3 --qos=normal -t 4:01:00": "Slurm lets a limit of the QOS replace that of the account; in mete both apply",
     "u1 -p night": "Slurm takes the QOS's maximum as the default time, and then refuses it; mete takes the lowest",
 }
 

@@ -90,12 +90,6 @@ impl Script {
                 "Warning: can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}"
             ));
         }
-        if !layout.qos.is_empty() {
-            notes.push("--qos is only recorded: limits come from the job's role".to_owned());
-        }
-        if let Some((first, _)) = layout.partition.split_once(',') {
-            notes.push(format!("--partition: only the first one, {first}, is used"));
-        }
         if let Some(path) = self.command.first().filter(|_| spec.name.is_empty()) {
             name_after(&mut spec, path);
         }

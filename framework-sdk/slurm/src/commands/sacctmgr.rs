@@ -59,7 +59,8 @@ struct Line {
 const FIELDS: &[Field<Line>] = &[
     field("", "", "Cluster%10", |_| text(CLUSTER)),
     field("", "", "Account%10 Name%10", |it| text(&it.name)),
-    field("", "", "User%10", |it| text(&it.user)),
+    // The short forms would otherwise select UsageFactor.
+    field("", "User", "User%10 Us%10 U%10", |it| text(&it.user)),
     field("", "Def Acct", "DefaultAccount%10", |it| text(&it.default_account)),
     field("", "", "ParentName%10", |it| text(&it.parent)),
     field("", "Share", "Share%9 Shares%9 Fairshare%9", |it| it.rules.weight(Key::Weight).map_or(Missing, |it| text(thousandths(it.into())))),

@@ -9,10 +9,11 @@ use mete_cli::jobs::submission::{self, add_umask, send};
 use mete_cli::jobs::watch::JobWatch;
 use mete_cli::output::{note, out};
 use mete_model::Code;
+use mete_model::policy::ScopeKind;
 use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse};
 use mete_proto::explain::v1::{ClaimPreview, Outlook};
 
-use super::{refusal, usage, version};
+use super::{query, refusal, usage, version};
 use crate::options::{self, Options};
 use crate::script::Script;
 use crate::status::format::escape;
@@ -50,6 +51,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         note(&format!("sbatch: {line}"));
     }
     let client = Client::new(globals)?;
+    if !is_quiet {
+        note_unused_names(&client, &options).await;
+    }
     if options.has("test-only") {
         return Box::pin(forecast(&client, spec)).await.map(|()| 0);
     }
@@ -84,6 +88,27 @@ fn bad_options(errors: &str) -> u8 {
         note(&format!("sbatch: error: {line}"));
     }
     BAD_OPTION
+}
+
+/// Without a QOS or partitions in the site policy, these options do less than under Slurm.
+async fn note_unused_names(client: &Client, options: &Options) {
+    let has_qos = options.get("qos").is_some_and(|it| !it.is_empty());
+    let list = options.get("partition").and_then(|it| it.split_once(','));
+    if !has_qos && list.is_none() {
+        return;
+    }
+    // The submission reports a cluster that cannot be reached.
+    let Ok(policy) = query::policy(client).await else {
+        return;
+    };
+    if has_qos && !policy.has(ScopeKind::Qos) {
+        note("sbatch: --qos is only recorded: limits come from the job's role");
+    }
+    if let Some((first, _)) = list.filter(|_| !policy.has(ScopeKind::Partition)) {
+        note(&format!(
+            "sbatch: --partition: only the first one, {first}, is used"
+        ));
+    }
 }
 
 /// Prints what the site policy and the submit hook say about an accepted job.

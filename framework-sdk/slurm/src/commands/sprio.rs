@@ -19,7 +19,6 @@ use crate::getopt::{Parsed, flag, value};
 use crate::status::format::Value::{self, Ranked};
 use crate::status::format::{self, Field, field, number, text};
 use crate::status::job::{PENDING, Row, TOP_PRIORITY, priority_at};
-use crate::status::select::joined;
 
 #[rustfmt::skip]
 const SYNTAX: Syntax = Syntax {
@@ -44,7 +43,7 @@ const TOP_FAIR_SHARE: u32 = 10_000;
 /// The age at which the normalized factor reaches 1, as by default in Slurm.
 const MAX_AGE_MS: f64 = 7.0 * 86_400_000.0;
 
-/// A waiting job in one of its partitions.
+/// A waiting job in the partition that it prefers.
 struct Line {
     id: u64,
     account: String,
@@ -155,9 +154,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let lines =
         entries.filter_map(|it| jobs.get(&it.job).map(|row| line(&row.job.policy, row, it)));
     let mut lines: Vec<Line> = lines.collect();
-    if let Some(wanted) = joined(&options, "partitions") {
-        lines.retain(|it| wanted.split(',').any(|name| name == it.partition));
-    }
     if lines.is_empty() && options.has("jobs") {
         return out("Unable to find jobs matching user/id(s) specified\n").map(|()| 0);
     }

@@ -1,7 +1,6 @@
 //! `sshare`: the weights and the recent usage of accounts and their users.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::f64::consts::LN_2;
 
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
@@ -9,7 +8,7 @@ use mete_cli::globals::Globals;
 use mete_cli::output::out;
 use mete_model::policy::{Key, Scope, ScopeKind};
 use mete_model::quota::Kind;
-use mete_proto::admin::v1::{GetSharesResponse, Share};
+use mete_proto::admin::v1::Share;
 
 use super::accounts::Accounts;
 use super::query;
@@ -54,8 +53,6 @@ struct Line {
     share: Option<Share>,
     /// The number of users who have a rank in the account.
     ranked: u32,
-    /// Turns a decayed mean into a decayed sum.
-    seconds: f64,
 }
 
 #[rustfmt::skip]
@@ -98,14 +95,14 @@ fn fair_share(line: &Line) -> Value {
     })
 }
 
-/// The decayed usage of each resource, in Slurm's units times seconds.
+/// The recent usage of each resource per day, in Slurm's units times seconds.
 fn usage(line: &Line) -> impl Iterator<Item = (String, f64)> {
     line.share
         .iter()
         .flat_map(|it| &it.recent)
         .filter_map(|it| {
             let (name, unit) = tres_unit(&it.kind.parse::<Kind>().ok()?);
-            Some((name, it.amount? as f64 / unit as f64 * line.seconds))
+            Some((name, it.amount? as f64 / unit as f64 * 86_400.0))
         })
 }
 
@@ -205,16 +202,13 @@ impl Branch {
     }
 }
 
-fn lines(options: &Parsed, accounts: &Accounts, report: GetSharesResponse) -> Vec<Line> {
+fn lines(options: &Parsed, accounts: &Accounts, shares: Vec<Share>) -> Vec<Line> {
     let users = listed(options, "users").map(|it| it.into_iter().map(user_name).collect());
     let own = || (!options.has("all")).then(|| BTreeSet::from([accounts.caller.user.clone()]));
     let (users, wanted) = (users.or_else(own), listed(options, "accounts"));
     let mut known = accounts.known_users();
     known.extend(users.iter().flatten().cloned());
-    let (is_tree, seconds) = (
-        !options.has("Users"),
-        report.half_life_ms as f64 / 1e3 / LN_2,
-    );
+    let is_tree = !options.has("Users");
     let mut lines = Vec::new();
     if is_tree && wanted.is_none() {
         lines.push(Line {
@@ -222,7 +216,7 @@ fn lines(options: &Parsed, accounts: &Accounts, report: GetSharesResponse) -> Ve
             ..Line::default()
         });
     }
-    for (path, mut branch) in tree(accounts, report.shares, &known) {
+    for (path, mut branch) in tree(accounts, shares, &known) {
         branch.complete(accounts);
         let depth = if wanted.is_none() { path.len() } else { 0 };
         let ranked = branch.users.len().try_into().unwrap_or(u32::MAX);
@@ -235,7 +229,6 @@ fn lines(options: &Parsed, accounts: &Accounts, report: GetSharesResponse) -> Ve
                 user: user.to_owned(),
                 share: share.clone(),
                 ranked,
-                seconds,
             };
             lines.extend(is_tree.then(|| line(depth, "", &branch.share)));
             let shown = branch.users.iter().filter(|it| is_shown(it.0, &users));
@@ -256,6 +249,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let table = accounting_table(&options, FIELDS, options.get("format").unwrap_or(default))?;
     let client = Client::new(globals)?;
     let accounts = Box::pin(Accounts::fetch(&client)).await?;
-    let lines = lines(&options, &accounts, query::shares(&client).await?);
+    let lines = lines(&options, &accounts, query::shares(&client).await?.shares);
     out(&table.render(&lines, !options.has("noheader"))).map(|()| 0)
 }
