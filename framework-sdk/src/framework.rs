@@ -167,7 +167,8 @@ pub trait Framework: Send + 'static {
 
 /// Warns of a refusal that a new offer is unlikely to fix.
 pub(crate) fn warn_of_refusal(session: &Session, verdict: &LaunchVerdict) {
-    const MISTAKES: [Code; 6] = [
+    const MISTAKES: [Code; 7] = [
+        Code::Policy,
         Code::Invalid,
         Code::Denied,
         Code::Unsupported,

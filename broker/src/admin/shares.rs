@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::policy::{Cap, CapExcess, Key, Measure, ScopeKind, Submission};
-use mete_model::quota::Charge;
+use mete_model::quota::{Charge, Kind};
 use mete_model::{Claim, ClaimId, FrameworkId, RolePath, Terms, Timestamp};
 use mete_proto::admin::v1 as wire;
 use mete_proto::convert::policy::write_cap_usage;
@@ -29,10 +29,18 @@ fn amounts(charge: &Charge) -> Vec<types::Amount> {
 }
 
 fn share(state: &State, role: &str, (recent, held): (&MeanUsage, &Charge)) -> wire::Share {
+    let usage = state.measure_usage(recent) as f64;
+    let relative_to = |unit: Charge| match state.measure_usage(&MeanUsage::of(&unit)) {
+        0 => usage / ONE,
+        unit => usage / unit as f64,
+    };
+    let weighted = state.usage_weights().keys();
+    let cluster = weighted.map(|kind| (kind.clone(), state.capacity_of(kind)));
     wire::Share {
         role: role.to_owned(),
         recent: amounts(&recent.rounded()),
-        usage: state.measure_usage(recent) as f64 / ONE,
+        usage: relative_to(cluster.collect()),
+        cpu_equivalents: relative_to([(Kind::Cpu, 1000)].into_iter().collect()),
         held: amounts(held),
         ..wire::Share::default()
     }

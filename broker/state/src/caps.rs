@@ -218,8 +218,7 @@ impl State {
             let nodes = &mut open.entry(owner.as_str()).or_default().nodes;
             *nodes = nodes.saturating_add(total.unwrap_or(0));
         }
-        let counted = self.meta.root.counted.get(kind).copied();
-        let mut unowned = counted.unwrap_or_else(|| self.ledger.capacity(kind));
+        let mut unowned = self.capacity_of(kind);
         let mut unused: u64 = 0;
         // Children sort after their parents.
         while let Some((path, it)) = open.pop_last() {

@@ -183,12 +183,19 @@ impl State {
             }
         }
         // A task without memory has no limit, and no cap would count it.
-        let keys = [Key::DefaultMemory, Key::DefaultMemoryPerCpu];
+        let keys = [
+            Key::DefaultMemory,
+            Key::DefaultMemoryPerCpu,
+            Key::MaxMemoryPerCpu,
+        ];
         for key in keys.into_iter().filter(|_| task.get(&Kind::Memory) == 0) {
             if let Some((_, scope)) = rules.lowest(mete_model::policy::Rules::bytes, key) {
                 let fault = "limits every job's memory; state the task's memory";
                 return Err(Violation::new(scope, key, fault));
             }
+        }
+        if task.get(&Kind::Memory) == 0 {
+            rules.check_unlimited_memory()?;
         }
         rules.check_tolerations(&terms.constraints.tolerates)?;
         let tasks = if terms.is_gang() {

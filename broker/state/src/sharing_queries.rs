@@ -49,10 +49,14 @@ impl State {
     /// [`MeanUsage::of`] to measure a guarantee on the same scale.
     #[must_use]
     pub fn measure_usage(&self, usage: &MeanUsage) -> u128 {
-        usage.measure(self.usage_weights(), |kind: &Kind| {
-            let counted = self.meta.root.counted.get(kind).copied();
-            counted.unwrap_or_else(|| self.ledger.capacity(kind))
-        })
+        usage.measure(self.usage_weights(), |kind: &Kind| self.capacity_of(kind))
+    }
+
+    /// The cluster's total of a kind, including unreachable nodes.
+    #[must_use]
+    pub fn capacity_of(&self, kind: &Kind) -> u64 {
+        let counted = self.meta.root.counted.get(kind).copied();
+        counted.unwrap_or_else(|| self.ledger.capacity(kind))
     }
 
     /// The role that owns the node.

@@ -18,7 +18,7 @@ use mete_sdk::model::quota::Charge;
 use mete_sdk::model::{RolePath, Span};
 
 use crate::allocation::inventory::Node;
-use crate::allocation::layout::{Layout, MAX_NAME_BYTES};
+use crate::allocation::layout::Layout;
 use crate::array::Array;
 use crate::refused::Refused;
 use crate::{allocation, demand};
@@ -268,7 +268,6 @@ impl<'a> Admission<'a> {
             rules.check_access(self.groups)?;
         }
         check_tolerations(&rules, &draft.spec)?;
-        check_node_list(&rules)?;
         self.limit_time(draft, &rules)?;
         let before = (draft.spec.shape.clone(), draft.spec.slurm.clone());
         resources::adapt(draft, &rules, self.nodes, is_first)?;
@@ -400,21 +399,6 @@ fn check_tolerations(rules: &JobRules<'_>, spec: &JobSpec) -> Result<(), Violati
     let wanted = spec.constraints.iter().flat_map(|it| &it.tolerates);
     let wanted: Vec<_> = wanted.filter_map(|it| it.parse().ok()).collect();
     rules.check_tolerations(&wanted)
-}
-
-/// A claim must be able to name the nodes of the partition.
-fn check_node_list(rules: &JobRules<'_>) -> Result<(), Violation> {
-    let names = rules.first(Rules::names, Key::Nodes).into_iter().flatten();
-    let bytes: usize = names.map(|it| it.len() + 1).sum();
-    if bytes <= MAX_NAME_BYTES {
-        return Ok(());
-    }
-    let fault = format!(
-        "lists {bytes} bytes of node names, but a claim holds {MAX_NAME_BYTES}; an operator can \
-         select them with node_labels instead"
-    );
-    let scope = Scope::new(ScopeKind::Partition, rules.partition);
-    Err(Violation::new(&scope, Key::Nodes, &fault))
 }
 
 /// Checks the size of a job without a Slurm request. An elastic gang may stay below a cap, but its

@@ -73,7 +73,9 @@ pub(crate) fn plan(
     if let Some(rules) = &rules {
         request.restrict(rules);
     }
-    bases.iter().fold(Err(None), |found, basis| {
-        found.or_else(|_| request.plan(rules.as_ref(), nodes, *basis))
-    })
+    let mut found = Err(None);
+    for basis in bases {
+        found = found.or_else(|_| request.plan(rules.as_ref(), nodes, *basis));
+    }
+    found
 }

@@ -81,9 +81,9 @@ impl Translated {
         let unknown: Vec<String> = named.map(|(kind, name)| format!("{kind} {name}")).collect();
         if role.is_none() && !unknown.is_empty() {
             self.notes.push(format!(
-                "no role is configured for {}; the job is charged to the default role unless you \
-                 pass --role, use mete slurm sbatch, or map the name under [slurm_roles] in \
-                 ~/.config/mete/config.toml",
+                "no role is configured for {}; unless the site policy knows the name, the job is \
+                 charged to the default role. To choose one, pass --role, use mete slurm sbatch, \
+                 or map the name under [slurm_roles] in ~/.config/mete/config.toml",
                 unknown.join(", ")
             ));
         }

@@ -179,6 +179,7 @@ fn enrolment() -> Vec<Sample> {
 fn gangs() -> Vec<Sample> {
     let rng = &mut Generator::new(6);
     let terms = types::v1::ClaimTerms {
+        job: None,
         min: 4,
         band: types::v1::Band::Production.into(),
         reserve_after_ms: Some(60_000),
@@ -530,6 +531,7 @@ fn ended_elements() -> Vec<Sample> {
             node_address: "10.0.0.7:7444".to_owned(),
         }],
         elements: vec![batch::v1::EndedElement {
+            partition: String::new(),
             details: None,
             position: 3,
             attempt: 2,
@@ -644,6 +646,7 @@ fn events_and_explanations() -> Vec<Sample> {
         title: "train-41  4 of 4 waiting  14m  role ml/vision".to_owned(),
         state: "waiting".to_owned(),
         reasons: vec![explain::v1::Reason {
+            cap: None,
             code: "NO_CAPACITY".to_owned(),
             layer: "placement".to_owned(),
             detail: "one task wants 8 cpu; 2 are free in all".to_owned(),

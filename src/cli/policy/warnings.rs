@@ -24,9 +24,6 @@ use crate::cli::quota::warnings::kinds;
 /// The most names in one warning.
 const MAX_NAMES: usize = 10;
 
-/// The batch framework's limit on a partition's node names, with one separator each.
-const MAX_NODE_LIST_BYTES: usize = 12 << 10;
-
 type Labels = BTreeMap<String, String>;
 
 /// What the cluster will have after the file's change of roles.
@@ -201,13 +198,6 @@ impl Site {
                     .then(|| format!("{partition} has no nodes"))
             };
             warnings.extend(about_nodes(&text, unknown).or_else(empty));
-            let bytes: usize = names.into_iter().flatten().map(|it| it.len() + 1).sum();
-            if bytes > MAX_NODE_LIST_BYTES {
-                warnings.push(format!(
-                    "{partition} will refuse jobs: its node names take {bytes} bytes, and a claim \
-                     holds {MAX_NODE_LIST_BYTES}; select them with node_labels"
-                ));
-            }
         }
         warnings.extend(about_nodes("nodes in no partition", unused.into_iter()));
         let cluster = policy.tables.get(&Scope::CLUSTER);
@@ -332,12 +322,6 @@ mod tests {
     fn fitting_policy_has_none() {
         let text = "default_role = 'bio'\ncap = { gpu = 1 }\ndeny_users = 'root'\n[roles.ml]";
         assert_eq!(warnings(text), [""; 0]);
-    }
-
-    #[test]
-    fn long_node_list_needs_labels() {
-        let warnings = warnings("nodes = 'n[1-3000]'");
-        assert!(warnings[1].ends_with("node_labels"), "{warnings:?}");
     }
 
     #[test]

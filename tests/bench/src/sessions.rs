@@ -79,7 +79,7 @@ pub async fn run(flags: &Sessions) -> Outcome<Figures> {
         tasks: flags.tasks,
     };
     let persistent = testbed.session().await?;
-    let one_shot = testbed.array().await?;
+    let one_shot = Box::pin(testbed.array()).await?;
     remove_agent(agent, &testbed.cluster, &home.0).await?;
     let mut figures = Figures::default();
     figures.put("tasks", flags.tasks);

@@ -25,7 +25,13 @@ const UNUSED: i64 = 1;
 const USED: i64 = 1 << 20;
 /// Running work counts as if it went on for this long, so that it counts from its start.
 const LOOKAHEAD: Span = Span::minutes(1);
+/// Between users of about equal usage it counts for longer. Otherwise one of them would take all
+/// the nodes that become free together.
+const FAR_LOOKAHEAD: Span = Span::minutes(60);
+const MAX_FAR_DOUBLINGS: f64 = 0.125;
+/// The time between readings, unless so few claims wait that sorting them again is cheap.
 const MIN_INTERVAL: Span = Span::seconds(1);
+const FEW_CLAIMS: usize = 32;
 
 #[expect(clippy::cast_possible_truncation, reason = "the conversion saturates")]
 fn level_of(state: &State, role: &RolePath, (user, weight): &GroupKey, now: Timestamp) -> i64 {
@@ -33,13 +39,17 @@ fn level_of(state: &State, role: &RolePath, (user, weight): &GroupKey, now: Time
         user: Arc::clone(user),
         role: role.clone(),
     };
-    let at = now.after(LOOKAHEAD);
-    match (state.decayed_usage(&account, at), state.usage_half_life()) {
+    let read = |ahead: Span| {
+        let (at, half_life) = (now.after(ahead), state.usage_half_life()?);
+        let usage = Some(state.decayed_usage(&account, at)).filter(|it| *it > 0)?;
+        Some((usage as f64 / *weight as f64).log2() + at.0 as f64 / half_life.0 as f64)
+    };
+    match read(LOOKAHEAD) {
         _ if *weight == 0 => i64::MAX,
-        (0, _) | (_, None) => UNUSED,
-        (usage, Some(half_life)) => {
-            let half_lives = at.0 as f64 / half_life.0 as f64;
-            let doublings = (usage as f64 / *weight as f64).log2() + half_lives;
+        None => UNUSED,
+        Some(soon) => {
+            let later = read(FAR_LOOKAHEAD).unwrap_or(soon);
+            let doublings = later.min(soon + MAX_FAR_DOUBLINGS).max(soon);
             USED.saturating_add((doublings * LEVELS_PER_DOUBLING).floor() as i64)
         }
     }
@@ -146,6 +156,7 @@ impl UserRanks {
         state: &State,
         now: Timestamp,
     ) {
+        self.note_first_use(key, state, now);
         let new = claim.and_then(|(claim, terms)| Waiting::of(state, claim, terms));
         if self.claims.get(key) == new.as_ref() {
             return;
@@ -175,6 +186,18 @@ impl UserRanks {
         self.claims.insert(key.clone(), new);
     }
 
+    /// A launch changes its claim. A user's first one counts at once, or a newcomer would be their equal.
+    fn note_first_use(&mut self, key: &ClaimKey, state: &State, now: Timestamp) -> Option<()> {
+        let Waiting { role, group, .. } = self.claims.get(key)?;
+        let (queue, key) = self.roles.get_mut(role).zip(group.as_ref())?;
+        let group = queue.groups.get_mut(key).filter(|it| it.level == UNUSED)?;
+        group.level = level_of(state, role, key, now);
+        if group.level != UNUSED {
+            self.changed.extend(group.claims.iter().cloned());
+        }
+        Some(())
+    }
+
     fn remove(&mut self, key: &ClaimKey) -> Option<()> {
         let waiting = self.claims.remove(key)?;
         let (role, group) = (self.roles.get_mut(&waiting.role)?, waiting.group?);
@@ -190,7 +213,8 @@ impl UserRanks {
 
     /// Reads the users' usage, at a limited rate.
     pub(crate) fn refresh(&mut self, state: &State, now: Timestamp) {
-        if (self.read_at..self.read_at.after(MIN_INTERVAL)).contains(&now) {
+        let is_recent = (self.read_at..self.read_at.after(MIN_INTERVAL)).contains(&now);
+        if is_recent && self.claims.len() > FEW_CLAIMS {
             return;
         }
         self.read_at = now;

@@ -269,6 +269,15 @@ fn newcomer_is_next() {
 }
 
 #[test]
+fn first_start_counts_at_once() {
+    let mut site = Site::new(1, Vec::new());
+    let claims = (10..99).map(|it| job(&format!("j{it}"), "u1", 1));
+    assert_eq!(site.submit(claims.collect()), "j10");
+    site.submit(vec![job("n", "u2", 1)]);
+    assert_eq!(site.finish(), "n");
+}
+
+#[test]
 fn work_without_user_waits_its_turn() {
     let mut site = Site::new(1, Vec::new());
     assert_eq!(site.submit(vec![job("a", "u1", 2)]), "a");
@@ -410,5 +419,6 @@ fn caps_and_usage_survive_restart() {
             crate::admin::shares::shares(&restored, &request, state.clock().after(Span(1)));
         let user = shares.shares.iter().find(|it| it.user == "u1").unwrap();
         assert!((user.usage - 0.25).abs() < 0.01, "{user:?}");
+        assert!((user.cpu_equivalents - 2.0).abs() < 0.1, "{user:?}");
     });
 }

@@ -33,7 +33,9 @@ pub(super) fn adapt(
         if is_first {
             default_slurm_cpus(given, rules, has_gpus);
         }
-        default_slurm_memory(given, memory(has_gpus));
+        if !default_slurm_memory(given, memory(has_gpus)) {
+            rules.check_unlimited_memory()?;
+        }
         if let Some(Bytes(max)) = max_bytes {
             let before = Request::of(spec)?.map(|it| it.min_size().total);
             raised = spec.slurm.as_mut().and_then(|it| raise_slurm_cpus(it, max));
@@ -47,6 +49,9 @@ pub(super) fn adapt(
         }
         let default = memory(gpus > 0).filter(|_| shape.memory_bytes == 0);
         shape.memory_bytes = default.map_or(shape.memory_bytes, |it| amount(it, shape));
+        if shape.memory_bytes == 0 {
+            rules.check_unlimited_memory()?;
+        }
         raised = max_bytes.and_then(|it| raise_cpus(shape, it.0));
         if takes_whole_nodes(rules) {
             let default = default.filter(|_| is_first);
@@ -79,15 +84,17 @@ fn default_slurm_cpus(given: &mut SlurmRequest, rules: &JobRules<'_>, has_gpus: 
     }
 }
 
-fn default_slurm_memory(given: &mut SlurmRequest, default: Option<DefaultMemory>) {
+/// Returns whether the job has a memory limit now.
+fn default_slurm_memory(given: &mut SlurmRequest, default: Option<DefaultMemory>) -> bool {
     let is_stated = given.memory_per_node_bytes.is_some()
         || (given.memory_per_cpu_bytes | given.memory_per_gpu_bytes) > 0;
     match default.filter(|_| !is_stated) {
         Some(DefaultMemory::PerNode(Bytes(it))) => given.memory_per_node_bytes = Some(it),
         Some(DefaultMemory::PerCpu(Bytes(it))) => given.memory_per_cpu_bytes = it,
         Some(DefaultMemory::PerGpu(Bytes(it))) => given.memory_per_gpu_bytes = it,
-        None => {}
+        None => return is_stated,
     }
+    true
 }
 
 /// Adds CPUs until none has more than `max` bytes, as Slurm does. Returns the new count in words.

@@ -16,7 +16,7 @@ use super::request::{self, Request, Size};
 const MAX_GROUPS: usize = 8;
 
 /// A claim's constraints have at most 16 KiB.
-pub(crate) const MAX_NAME_BYTES: usize = 12 << 10;
+const MAX_NAME_BYTES: usize = 12 << 10;
 
 /// The resources that a layout is planned on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -22,6 +22,7 @@ const MAX_ATTEMPTS: u8 = 250;
 
 /// A change to a job.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "there is one for each request")]
 pub(crate) enum Alteration {
     Cancel,
     /// Run it again from the beginning.

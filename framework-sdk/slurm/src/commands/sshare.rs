@@ -107,10 +107,8 @@ fn usage(line: &Line) -> impl Iterator<Item = (String, f64)> {
 }
 
 fn cpu_seconds(line: &Line) -> Value {
-    let seconds = usage(line).find(|it| it.0 == "cpu").map_or(0.0, |it| it.1);
-    line.share
-        .as_ref()
-        .map_or(Missing, |_| text(format!("{seconds:.0}")))
+    let seconds = line.share.as_ref().map(|it| it.cpu_equivalents * 86_400.0);
+    seconds.map_or(Missing, |it| text(format!("{it:.0}")))
 }
 
 fn resource_minutes(line: &Line) -> Value {

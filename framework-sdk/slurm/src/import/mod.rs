@@ -117,7 +117,7 @@ fn read(inputs: Inputs<'_>, ledger: &mut Ledger) -> Result<Vec<Record>, Error> {
 }
 
 fn translate(site: &mut Site<'_>) -> Vec<NodeLabels> {
-    let nodes = nodes::Nodes::read(site);
+    let mut nodes = nodes::Nodes::read(site);
     let qos = qos::translate(site);
     let accounts = accounts::translate(site);
     let partitions = partitions::translate(site, &nodes, &qos);
@@ -131,5 +131,6 @@ fn translate(site: &mut Site<'_>) -> Vec<NodeLabels> {
             "Set framework.all_roles = true in batch.toml, so that jobs can use the roles.";
         site.remarks.push(remark.to_owned());
     }
+    nodes.label_large_partitions(site);
     nodes.labels()
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_common::hostlist;
 use mete_model::constraints::Predicate;
+use mete_model::policy::{Key, Value, fits_in_claim};
 
 use super::setting::{Record, Section, Setting};
 use super::site::Site;
@@ -160,6 +161,27 @@ impl Nodes {
                 }
                 None => "no switches were found; give topology.conf with --topology",
             });
+        }
+    }
+
+    /// Selects the nodes of a partition by a label if they are too many to list.
+    pub(super) fn label_large_partitions(&mut self, site: &mut Site<'_>) {
+        for (scope, rules) in &mut site.policy.tables {
+            let Some(names) = rules.names(Key::Nodes).filter(|it| !fits_in_claim(it)) else {
+                continue;
+            };
+            let label = format!("partition-{}", scope.name);
+            for name in names {
+                let labels = &mut self.nodes.entry(name.clone()).or_default().labels;
+                labels.insert(label.clone(), "true".to_owned());
+            }
+            let remark = format!(
+                "The nodes of {} are too many to list, so they need the label {label}.",
+                scope.describe()
+            );
+            site.remarks.push(remark);
+            rules.0.remove(&Key::Nodes);
+            rules.set(Key::NodeLabels, Value::Names([label].into()));
         }
     }
 

@@ -607,3 +607,20 @@ mod order {
         );
     }
 }
+
+#[test]
+fn large_partition_gets_label() {
+    use mete_model::policy::{Key, ScopeKind};
+
+    let conf = "NodeName=node[0001-3000]\nPartitionName=big Nodes=node[0001-2000]\n";
+    let imported = site(conf, "", "");
+    let policy = imported.policy();
+    let rules = policy
+        .get(ScopeKind::Partition, "big")
+        .expect("a partition");
+    assert_eq!(
+        rules.names(Key::NodeLabels),
+        Some(&["partition-big".to_owned()].into())
+    );
+    assert_eq!(imported.labels[0].nodes, "node[0001-2000]");
+}

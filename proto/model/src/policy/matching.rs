@@ -1,11 +1,10 @@
-//! The rules that match one job: its defaults, and the checks of its access, time and size.
+//! The rules that match one job: its defaults, its maxima and its place in the queue.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use super::{Key, Limits, Measure, Policy, Rules, Scope, ScopeKind};
 use crate::constraints::{NODE, Predicate, Test, Toleration};
-use crate::quota::{Band, Charge};
+use crate::quota::Band;
 use crate::{Bytes, RolePath, Span};
 
 /// Whose a job is, and where it is to run. Empty names match no table.
@@ -19,39 +18,6 @@ pub struct Submission<'a> {
     pub partition: &'a str,
     /// The QOS.
     pub qos: &'a str,
-}
-
-/// The size of one job: an element of an array, or a whole gang.
-#[derive(Clone, Debug, Default)]
-pub struct JobSize {
-    /// The sum over its nodes.
-    pub total: Charge,
-    /// The most on one node.
-    pub per_node: Charge,
-    /// Its nodes, or the members of a gang.
-    pub nodes: u64,
-}
-
-impl JobSize {
-    /// The size of a job with so many equal tasks.
-    #[must_use]
-    pub fn of_tasks(task: &Charge, tasks: u64) -> Self {
-        let total = task.iter();
-        let total = total.map(|(kind, it)| (kind.clone(), it.saturating_mul(tasks)));
-        Self {
-            total: total.collect(),
-            per_node: task.clone(),
-            nodes: tasks,
-        }
-    }
-
-    fn get(&self, measure: &Measure) -> u64 {
-        match measure {
-            Measure::Resource(kind) => self.total.get(kind),
-            Measure::Nodes => self.nodes,
-            Measure::Jobs | Measure::Queued | Measure::Pods => 0,
-        }
-    }
 }
 
 /// The memory of a job that states none.
@@ -97,7 +63,7 @@ impl fmt::Display for Violation {
     }
 }
 
-type Table<'a> = (&'a Scope, &'a Rules);
+pub(super) type Table<'a> = (&'a Scope, &'a Rules);
 
 /// The tables that match a job, most specific first.
 #[derive(Clone, Debug)]
@@ -177,16 +143,6 @@ impl Policy {
 fn role_scopes(role: &RolePath) -> Vec<Scope> {
     let scopes = role.with_ancestors();
     scopes.map(|it| Scope::new(ScopeKind::Role, it)).collect()
-}
-
-/// At most ten names, for a message.
-fn listed(names: &BTreeSet<String>) -> String {
-    let shown: Vec<&str> = names.iter().take(10).map(String::as_str).collect();
-    match names.len().saturating_sub(shown.len()) {
-        0 if shown.is_empty() => "none".to_owned(),
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
 }
 
 impl<'a> JobRules<'a> {
@@ -326,153 +282,5 @@ impl<'a> JobRules<'a> {
             .iter()
             .filter_map(|it| it.1.names(Key::Tolerate));
         lists.flatten().filter_map(|it| it.parse().ok()).collect()
-    }
-
-    /// The tables whose `allow` lists bind the job. Of the tables of its roles and its user, only
-    /// the most specific one with such a list counts, so that a child can widen its parent's.
-    fn allowing(&self, keys: &[Key]) -> Vec<Table<'a>> {
-        let is_named = |it: &Table<'_>| it.0.kind < ScopeKind::Role;
-        let tables = self.tables.iter().copied();
-        let tables = tables.filter(|(_, rules)| keys.iter().any(|key| rules.has(*key)));
-        let (named, inherited): (Vec<_>, Vec<_>) = tables.partition(is_named);
-        inherited.into_iter().take(1).chain(named).collect()
-    }
-
-    /// Checks that the user, a member of `groups`, may use the role, the partition and the QOS.
-    ///
-    /// # Errors
-    /// The first rule that forbids it.
-    pub fn check_access(&self, groups: &[String]) -> Result<(), Violation> {
-        let user = self.user;
-        let is_user = |name: &str| name == user;
-        let is_group = |name: &str| groups.iter().any(|it| it == name);
-        let is_role = |name: &str| self.role.with_ancestors().any(|it| it == name);
-        let has = |rules: &Rules, key, test: &dyn Fn(&str) -> bool| {
-            rules.names(key).into_iter().flatten().any(|it| test(it))
-        };
-        for (scope, rules) in self.allowing(&[Key::AllowUsers, Key::AllowGroups]) {
-            if !has(rules, Key::AllowUsers, &is_user) && !has(rules, Key::AllowGroups, &is_group) {
-                let (key, fault) = match rules.names(Key::AllowGroups) {
-                    Some(names) => (Key::AllowGroups, format!("; its groups: {}", listed(names))),
-                    None => (Key::AllowUsers, String::new()),
-                };
-                let fault = format!("is not open to user {user}{fault}");
-                return Err(Violation::new(scope, key, &fault));
-            }
-        }
-        let (role, partition, qos) = (self.role.as_str(), self.partition, self.qos);
-        let (is_partition, is_qos) = (|it: &str| it == partition, |it: &str| it == qos);
-        let allowed: [(Key, &str, &str, &dyn Fn(&str) -> bool); 3] = [
-            (Key::AllowRoles, "role", role, &is_role),
-            (Key::AllowPartitions, "partition", partition, &is_partition),
-            (Key::AllowQos, "QOS", qos, &is_qos),
-        ];
-        for (key, what, name, test) in allowed {
-            let tables = self.allowing(&[key]);
-            if let Some((scope, rules)) = tables.iter().find(|it| !has(it.1, key, test)) {
-                let names = rules.names(key).map(listed).unwrap_or_default();
-                let fault = match name {
-                    "" => format!("needs a {what}; allowed: {names}"),
-                    name => format!("does not allow {what} '{name}'; allowed: {names}"),
-                };
-                return Err(Violation::new(scope, key, &fault));
-            }
-        }
-        let denied: [(Key, &str, &dyn Fn(&str) -> bool); 4] = [
-            (Key::DenyUsers, "user", &is_user),
-            (Key::DenyGroups, "group", &is_group),
-            (Key::DenyRoles, "role", &is_role),
-            (Key::DenyQos, "QOS", &is_qos),
-        ];
-        for (scope, rules) in &self.tables {
-            for (key, what, test) in denied {
-                if let Some(name) = rules.names(key).into_iter().flatten().find(|it| test(it)) {
-                    let fault = format!("is closed to {what} '{name}'");
-                    return Err(Violation::new(scope, key, &fault));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks the tolerations that the job asks for.
-    ///
-    /// # Errors
-    /// The first one that is not allowed.
-    pub fn check_tolerations(&self, wanted: &[Toleration]) -> Result<(), Violation> {
-        let key = Key::AllowTolerations;
-        for (scope, rules) in self.allowing(&[key]) {
-            let names = rules.names(key).into_iter().flatten();
-            let mut allowed = self.tolerations();
-            allowed.extend(names.filter_map(|it| it.parse().ok()));
-            let covers = |all: &Toleration, one: &Toleration| {
-                (all.taint == "*" || all.taint == one.taint)
-                    && (all.value.is_none() || all.value == one.value)
-            };
-            if let Some(one) = wanted
-                .iter()
-                .find(|one| !allowed.iter().any(|it| covers(it, one)))
-            {
-                let fault = format!("does not allow jobs to tolerate '{one}'");
-                return Err(Violation::new(scope, key, &fault));
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks a time limit; `None` is no limit.
-    ///
-    /// # Errors
-    /// The lowest maximum, if the limit is above it.
-    pub fn check_time(&self, limit: Option<Span>) -> Result<(), Violation> {
-        match self.lowest(Rules::time, Key::MaxTime) {
-            Some((max, scope)) if limit.is_none_or(|it| it > max) => {
-                let wanted = limit.map_or("no limit".to_owned(), |it| it.to_string());
-                let fault = format!("allows at most {max}, but the job asks for {wanted}");
-                Err(Violation::new(scope, Key::MaxTime, &fault))
-            }
-            Some(_) | None => Ok(()),
-        }
-    }
-
-    /// Checks the job's size, and that it would fit under every cap if nothing else ran. A cap of
-    /// zero running jobs only pauses them.
-    ///
-    /// # Errors
-    /// The first bound that it breaks.
-    pub fn check_size(&self, size: &JobSize) -> Result<(), Violation> {
-        let on_node = JobSize::of_tasks(&size.per_node, 1);
-        let bounds = [
-            (Key::MinJob, size, "needs at least", "per job"),
-            (Key::MaxJob, size, "allows at most", "per job"),
-            (Key::MaxPerNode, &on_node, "allows at most", "per node"),
-        ];
-        for table in &self.tables {
-            for (key, size, verb, each) in bounds {
-                for (measure, bound) in self.limits(*table, key) {
-                    let wanted = size.get(measure);
-                    if wanted != bound && (wanted < bound) == (key == Key::MinJob) {
-                        let [bound, wanted] = [bound, wanted].map(|it| measure.amount(it));
-                        let fault = format!("{verb} {bound} {each}, but the job asks for {wanted}");
-                        return Err(Violation {
-                            measure: Some(measure.clone()),
-                            ..Violation::new(table.0, key, &fault)
-                        });
-                    }
-                }
-            }
-        }
-        for (cap, limits) in self.caps() {
-            if let Some((measure, limit)) = limits.into_iter().find(|it| size.get(&it.0) > it.1) {
-                return Err(Violation::from(super::CapExcess {
-                    wanted: size.get(&measure),
-                    cap,
-                    measure,
-                    limit,
-                    used: 0,
-                }));
-            }
-        }
-        Ok(())
     }
 }

@@ -4,6 +4,8 @@
 //! [`Rules`]. All rules that match a job apply, and the most specific default wins. The masters and
 //! the batch framework both decide through [`Policy::rules_for`], so they agree.
 
+mod access;
+mod bounds;
 mod caps;
 mod changes;
 mod keys;
@@ -16,12 +18,14 @@ mod validate;
 
 use std::collections::BTreeMap;
 
+pub use bounds::JobSize;
 pub use caps::{Cap, CapExcess};
 pub use changes::PolicyChange;
 pub use keys::{Key, Rules, Value, ValueType};
 pub use limits::{Limits, Measure};
-pub use matching::{DefaultMemory, JobRules, JobSize, Submission, Violation};
+pub use matching::{DefaultMemory, JobRules, Submission, Violation};
 pub use scope::{Scope, ScopeKind};
+pub use validate::fits_in_claim;
 
 use crate::RolePath;
 

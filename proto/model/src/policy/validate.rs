@@ -1,6 +1,6 @@
 //! Checks that a policy is well formed and consistent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Key, Measure, Policy, Rules, Scope, ScopeKind, Value};
 use crate::constraints::{Predicate, Toleration};
@@ -12,6 +12,16 @@ const MAX_NAME_BYTES: usize = 128;
 const MAX_CONDITIONS: usize = 8;
 const MAX_TIME: Span = Span::days(36_500);
 const MAX_WEIGHT_MILLI: u32 = 1_000_000_000;
+
+/// Whether a claim's constraints, which have at most 16 KiB, can list these nodes.
+#[must_use]
+pub fn fits_in_claim(nodes: &BTreeSet<String>) -> bool {
+    nodes
+        .iter()
+        .map(|it| it.len().saturating_add(1))
+        .sum::<usize>()
+        <= 12 << 10
+}
 
 fn check_name(name: &str) -> Result<(), String> {
     if !is_printable(name, MAX_NAME_BYTES) || name.contains([',', '|']) {
@@ -131,6 +141,8 @@ impl Policy {
                 let is_short = !matches!(key, Key::NodeLabels | Key::Tolerate)
                     || names.len() <= MAX_CONDITIONS;
                 require(is_short, &format!("has more than {MAX_CONDITIONS} entries"))?;
+                let fault = "the names exceed 12 KiB; select so many nodes with node_labels";
+                require(key != Key::Nodes || fits_in_claim(names), fault)?;
                 names.iter().try_for_each(|it| self.check_entry(key, it))
             }
             Value::Limits(limits) => limits

@@ -53,10 +53,10 @@ impl<'a> Budget<'a> {
         offered.unwrap_or(0).saturating_add(added.unwrap_or(0))
     }
 
-    fn non_preemptible_limits(&self, role: &String) -> Limits {
+    fn non_preemptible_limits(&self, role: &str) -> Limits {
         let pending = |cap: &Cap, measure: &Measure| self.pending(cap, measure);
         let mut computed = self.computed.borrow_mut();
-        let limits = computed.entry(role.clone());
+        let limits = computed.entry(role.to_owned());
         limits
             .or_insert_with(|| self.state.non_preemptible_limits(role, &pending))
             .clone()
