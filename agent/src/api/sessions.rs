@@ -195,7 +195,11 @@ impl SessionRelay {
         let key = api.running(caller, request.run).await?.key;
         access::require_framework(caller, key.framework, "change a run's time limit")?;
         if caller.rights().is_some_and(|it| it.fixed_time_limits) {
-            caller.require(mete_client::security::wire::Rank::Operator, "", "change a run's time limit under the site policy")?;
+            caller.require(
+                mete_client::security::wire::Rank::Operator,
+                "",
+                "change a run's time limit under the site policy",
+            )?;
         }
         let run = run_name(&key);
         let limit_ms = request.time_limit_ms;

@@ -935,6 +935,7 @@ fn with_current_names(line: &str) -> String {
         ("spec: TaskSpec {", "base: TaskSpec {"),
         ("Status {", "base: Status {"),
         ("ClaimTerms {", "base: ClaimTerms {"),
+        ("details: ClaimDetails,", "details: ClaimDetails {"),
     ];
     let line = line.trim();
     let rename = |(old, new): &(&str, &str)| Some(format!("{new}{}", line.strip_prefix(old)?));
