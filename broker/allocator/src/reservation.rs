@@ -10,6 +10,7 @@
 
 mod counted;
 mod depth;
+mod fair_share;
 pub mod idle;
 mod quota;
 mod sets;
@@ -226,6 +227,8 @@ struct Head<'a> {
     skips_permanent: bool,
     /// Whether it can bind only its own role, so that other roles' reservations are not in its way.
     is_role_only: bool,
+    /// Its reservation so far, unless a task has started since that was made.
+    before: Option<&'a Reservation>,
     /// Earlier results of [`Reserver::tasks_that_fit`].
     fits: &'a RefCell<Fits>,
 }
@@ -341,6 +344,9 @@ impl<'a> Reserver<'a> {
             quota,
             skips_permanent: status.is_wide,
             is_role_only: status.is_wide && status.stage == Stage::Overdue,
+            before: view
+                .reservation(key.0, &key.1)
+                .filter(|_| !status.was_served),
             fits: &RefCell::default(),
         };
         if !self.may_hold(view, &head, status) {
@@ -370,6 +376,9 @@ impl<'a> Reserver<'a> {
         } else {
             Vec::new()
         };
+        let yields = (hold.binds == Binds::Borrowers)
+            .then(|| self.yields(view, &head, status.stage))
+            .flatten();
         let reserved = |(agent, tasks): (AgentId, u32)| {
             let freed = self.freed_by(agent, until);
             (agent, ReservedSlots { tasks, freed })
@@ -383,6 +392,7 @@ impl<'a> Reserver<'a> {
             in_role,
             counted,
             binds: hold.binds,
+            yields,
             bound: hold.bound,
             owner_grace: self
                 .input

@@ -29,7 +29,7 @@ pub(crate) use patch::classes_of;
 pub use queues::QueueRank;
 pub(crate) use queues::{Queue, QueueKey, ShapeEntry, Urgency, urgency};
 pub(crate) use reservations::{
-    Binds, QuotaBound, QuotaReservation, Requester, ReservedQuota, rank_in_role,
+    Binds, QuotaBound, QuotaReservation, Requester, ReservedQuota, Yields, rank_in_role,
 };
 pub use reservations::{Reservation, ReservedSlots};
 pub(crate) use roles::{RoleEntry, tier};

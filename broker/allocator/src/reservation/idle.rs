@@ -4,12 +4,12 @@ use mete_model::{AgentId, Span, Timestamp};
 
 use super::{Key, starvation};
 use crate::quota::Targets;
-use crate::view::{Binds, Change, View};
+use crate::view::{Binds, Change, View, Yields};
 
 /// What one computation of the reservations passes on to the next, apart from times.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Fingerprint {
-    reservations: Vec<(Key, Binds)>,
+    reservations: Vec<(Key, Binds, Option<Yields>)>,
     places: Vec<(AgentId, u32)>,
     waits: Vec<(Key, [bool; 3])>,
     cooldowns: usize,
@@ -29,7 +29,7 @@ impl Fingerprint {
         Self {
             reservations: view
                 .reservations()
-                .map(|(framework, id, it)| ((framework, id.clone()), it.binds))
+                .map(|(framework, id, it)| ((framework, id.clone()), it.binds, it.yields))
                 .collect(),
             places: places.map(|(agent, slots)| (*agent, slots.tasks)).collect(),
             waits: waits.collect(),
@@ -51,8 +51,14 @@ pub fn thresholds(view: &View, unlimited: &[Timestamp], add: &mut dyn FnMut(Time
         };
         let starve_after = role.quota.starve_after;
         add(wait.first_seen.after(starve_after));
-        // From this age on, a wide claim takes a run for permanent.
-        for started in unlimited.iter().take_while(|_| wait.width.is_some()) {
+        let yields = view
+            .reservation(*framework, id)
+            .is_some_and(|it| it.yields.is_some());
+        // From this age on, the claim takes a run for permanent.
+        for started in unlimited
+            .iter()
+            .take_while(|_| wait.width.is_some() || yields)
+        {
             let max_age = starve_after.max(started.since(Timestamp(claim.submitted)));
             add(started.after(max_age).after(Span(1)));
         }

@@ -47,7 +47,7 @@ impl<'a> Reserver<'a> {
             return None;
         }
         let is_requested = head.claim.terms.reserve_after.is_some();
-        let known = view.reservation(head.key.0, &head.key.1).map(|it| it.due);
+        let known = head.before.map(|it| it.due);
         // An early end moves the start forward, so backfilled tasks must not rely on the old time.
         let due = known.filter(|due| *due > view.now && !self.recompute && !is_requested);
         let due = due
@@ -167,8 +167,8 @@ impl<'a> Reserver<'a> {
     /// usage exceed a target on the role's path. Runs that end within the grace or before the start
     /// do not count.
     ///
-    /// Targets are checked only once, so an ordinary reservation survives if the role borrows
-    /// meanwhile.
+    /// Targets are checked only once for each start, so an ordinary reservation survives if the
+    /// role borrows meanwhile.
     fn is_permitted(
         &mut self,
         view: &View,
@@ -178,9 +178,8 @@ impl<'a> Reserver<'a> {
     ) -> bool {
         let soon = view.now.after(head.quota.grace);
         let then = if at < NEVER { at.max(soon) } else { soon };
-        let before = view.reservation(head.key.0, &head.key.1);
-        let checks_targets =
-            bound == QuotaBound::Target && before.is_none_or(|it| it.binds != Binds::Borrowers);
+        let checks_targets = bound == QuotaBound::Target
+            && head.before.is_none_or(|it| it.binds != Binds::Borrowers);
         role_path(view, &head.claim.role).all(|(path, number, entry)| {
             let target = self.input.targets.roles.get(path).map(|role| &role.target);
             let mut ended: Option<Charge> = None;

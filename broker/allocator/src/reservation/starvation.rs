@@ -36,6 +36,8 @@ pub(super) struct Status {
     pub(super) stage: Stage,
     /// It is past [`Stage::Waiting`], and needs more than its role's target.
     pub(super) is_wide: bool,
+    /// A task has been offered since its reservation was computed.
+    pub(super) was_served: bool,
 }
 
 /// Ends the waits of claims that were served or withdrawn, and advances the cooldowns.
@@ -129,6 +131,7 @@ impl Reserver<'_> {
             .max_by_key(|(kind, need)| Share::new(*need, target.get(kind).max(1), 1000));
 
         let before = view.waits.claims.get(first);
+        let was_served = before.is_none() && view.reservation(first.0, &first.1).is_some();
         let first_seen = before.map_or(now, |it| it.first_seen);
         let starving_since = before.and_then(|it| it.starving_since);
         let waits_since = width.map_or(first_seen, |_| Timestamp(claim.submitted));
@@ -159,6 +162,7 @@ impl Reserver<'_> {
             role: claim.role.clone(),
             first_seen,
             remaining: claim.remaining,
+            has_started: before.map_or(was_served, |it| it.has_started),
             is_owned: self.input.targets.owns(&claim.role, &need),
             starving_since: (stage == Stage::Starving).then_some(starving_since.unwrap_or(now)),
             width: width.map(|(kind, need)| (kind.clone(), need)),
@@ -176,6 +180,7 @@ impl Reserver<'_> {
         Some(Status {
             stage,
             is_wide: stage != Stage::Waiting && wait.width.is_some(),
+            was_served,
         })
     }
 

@@ -37,8 +37,18 @@ pub struct Reservation {
     /// backfill.
     pub owner_grace: Option<Span>,
     pub(crate) binds: Binds,
+    /// The exceptions to `binds`, for the sake of fair share.
+    pub(crate) yields: Option<Yields>,
     /// What `in_role` is reserved under.
     pub(crate) bound: QuotaBound,
+}
+
+/// Which other roles may ignore a reservation whose tasks would exceed its role's target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Yields {
+    /// All but those that recent usage ranks behind its role.
+    ByRank,
+    Always,
 }
 
 /// Whom a reservation holds back, besides the later claims of its role. It never holds back other
@@ -164,7 +174,7 @@ pub(crate) fn rank_in_role<'a>(
     framework: FrameworkId,
     id: &'a ClaimId,
     claim: &ClaimView,
-) -> ((Reverse<Band>, i64), u64, &'a ClaimId, FrameworkId) {
+) -> (super::Urgency, u64, &'a ClaimId, FrameworkId) {
     (urgency(claim), claim.submitted, id, framework)
 }
 
@@ -193,9 +203,10 @@ impl View {
     ) -> Option<&Reservation> {
         let reservation = self.reservation(framework, id)?;
         let mut queues = self.queues.values().flatten();
-        let is_contested = reservation.binds != Binds::Role
-            && self.binds_others_since(self.claim(framework, id)?) <= self.now
-            && queues.any(|it| it.served && it.path != reservation.role);
+        let is_bound =
+            |role: &RolePath| *role != reservation.role && self.applies_to(reservation, role);
+        let is_contested = self.binds_others_since(self.claim(framework, id)?) <= self.now
+            && queues.any(|it| it.served && is_bound(&it.path));
         is_contested.then_some(reservation)
     }
 
@@ -248,14 +259,17 @@ impl View {
         role.map_or_else(default_starve_after, |role| role.quota.starve_after)
     }
 
-    /// A claim's sort key among reservations: by band, then most overdue first.
+    /// A claim's sort key among reservations: by band, then most overdue first. Time counts only
+    /// at the front of its role and since its last start, or an old queue would always go first.
     pub(crate) fn reservation_rank<'a>(
         &self,
-        (framework, id): &'a Key,
-    ) -> Option<(Reverse<Band>, Timestamp, FrameworkId, &'a ClaimId)> {
+        key @ (framework, id): &'a Key,
+    ) -> Option<(Reverse<Band>, [Timestamp; 2], FrameworkId, &'a ClaimId)> {
         let claim = self.claim(*framework, id)?;
         let since = self.binds_others_since(claim);
-        Some((Reverse(claim.terms.band), since, *framework, id))
+        let wait = self.waits.claims.get(key);
+        let at_front = wait.map_or(self.now, |it| it.first_seen).max(since);
+        Some((Reverse(claim.terms.band), [at_front, since], *framework, id))
     }
 
     /// Whether one claim is planned before another: in a role by that role's order. Between roles,
@@ -298,7 +312,18 @@ impl View {
     /// Whether a claim's reservation concerns a role at all.
     pub(crate) fn concerns(&self, key: &Key, role: &RolePath) -> bool {
         let reservation = self.reservations.by_claim.get(key);
-        reservation.is_some_and(|it| it.binds != Binds::Role || it.role == *role)
+        reservation.is_some_and(|it| self.applies_to(it, role))
+    }
+
+    fn applies_to(&self, reservation: &Reservation, role: &RolePath) -> bool {
+        let binds_other = || match reservation.yields {
+            None => reservation.binds != Binds::Role,
+            Some(Yields::ByRank) => self
+                .usage_rank(&reservation.role)
+                .is_some_and(|own| Some(own) < self.usage_rank(role)),
+            Some(Yields::Always) => false,
+        };
+        reservation.role == *role || binds_other()
     }
 
     /// When a reservation's tasks will end, if they belong to `role`. That role's later claims are
@@ -656,7 +681,7 @@ impl View {
         let Some(head) = self.claim(key.0, &key.1).filter(waits) else {
             return true;
         };
-        let is_role_only = reservation.binds == Binds::Role
+        let is_role_only = !self.applies_to(reservation, requester.role)
             || head.terms.reserve_in_role && self.now < self.binds_others_since(head);
         if is_role_only && *requester.role != head.role {
             return true;

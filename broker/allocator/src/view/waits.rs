@@ -21,6 +21,8 @@ pub(crate) struct Wait {
     pub(crate) role: RolePath,
     pub(crate) first_seen: Timestamp,
     pub(crate) remaining: u32,
+    /// An earlier task of the claim was offered while it had a reservation.
+    pub(crate) has_started: bool,
     /// Its next tasks are within a guarantee.
     pub(crate) is_owned: bool,
     /// Since when it goes before the fair share of other roles.

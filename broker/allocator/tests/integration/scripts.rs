@@ -246,6 +246,7 @@ impl Script {
             },
             remaining: number(&mut args, "count", 1)?,
             priority: number(&mut args, "priority", 0)?,
+            rank: mete_allocator::QueueRank::default(),
             submitted: number(&mut args, "submitted", 0)?,
             lasts: None,
             terms: terms(&mut args)?,

@@ -208,6 +208,69 @@ fn wide_queues_keep_to_their_share() {
     assert!(used.iter().all(|used| *used > 16 * 600 / 4), "{used:?}");
 }
 
+/// Roles `a`, `b` and `c` arrive one after another with endless arrays of tasks of these sizes.
+/// Returns each one's mean CPUs in tenths, once all arrays are old enough for a reservation.
+fn shares_of_arrays(mut world: World, sizes: [u64; 3], runtime: u64) -> [u64; 3] {
+    let roles = ["a", "b", "c"];
+    for ((framework, role), size) in (0..).zip(roles).zip(sizes) {
+        // Tasks that start one by one also end so.
+        for tasks in [1; 16].into_iter().chain([100_000]) {
+            let mut array = with_runtime(claim(role, size, tasks), runtime);
+            array.submitted = world.now;
+            world.declare(framework, role, array);
+            world.settle();
+            world.pass(runtime / 16);
+        }
+    }
+    let mut used = [0; 3];
+    for step in 0..200 {
+        world.settle();
+        for (used, role) in used.iter_mut().zip(roles).filter(|_| step >= 100) {
+            *used += world.used(role);
+        }
+        world.pass(runtime / 16);
+    }
+    used.map(|it| it / 10)
+}
+
+#[test]
+fn old_arrays_share_equally() {
+    let mut unfair = Vec::new();
+    for (agents, has_limit, hides_ends) in [
+        (&[16][..], false, false),
+        (&[16], true, false),
+        (&[16], false, true),
+        (&[8, 8], false, false),
+        (&[4; 4], true, true),
+    ] {
+        let mut quota = if has_limit { limited(99) } else { plain() };
+        quota.starve_after = Span::seconds(STARVE_AFTER);
+        for (sizes, runtime) in [([1; 3], 16), ([1; 3], 3200), ([2, 1, 1], 16)] {
+            let mut world = World::new(agents, &["a", "b", "c"].map(|it| (it, quota.clone())));
+            world.hides_ends = hides_ends;
+            let used = shares_of_arrays(world, sizes, runtime);
+            if !used.iter().all(|it| (40..=60).contains(it)) {
+                unfair.push((agents, has_limit, hides_ends, sizes, runtime, used));
+            }
+        }
+    }
+    assert!(unfair.is_empty(), "{unfair:?}");
+}
+
+#[test]
+fn large_task_starts_in_role_at_target() {
+    for runtime in [Some(7), None] {
+        let mut world = cluster(4, &[("a", plain()), ("b", plain())]);
+        match runtime {
+            Some(runtime) => stream(&mut world, (0, "a"), 1, runtime),
+            None => (0..2).for_each(|agent| world.runs(agent, (0, "a"), 3, None)),
+        }
+        stream(&mut world, (1, "b"), 1, 7);
+        world.declare(0, "large", gang(&world, "a", 1));
+        assert!(wait_of(&mut world, "large").is_some(), "{runtime:?}");
+    }
+}
+
 #[test]
 fn limit_is_drained_without_idling_agents() {
     for (framework, role) in [(0, "p/a"), (1, "p/b")] {
