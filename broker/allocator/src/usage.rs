@@ -4,18 +4,24 @@
 //! about equal usage alternate, so divisible capacity follows the corrected weights instead.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quota::Charge;
 use mete_model::{ClaimId, FrameworkId, RolePath, Span};
 
 use crate::unavailable::tasks_when_empty;
 use crate::view::View;
-use crate::view::priorities::UsagePriority;
+use crate::view::priorities::{UsagePriority, corrected};
 
 /// A weight changes by one step for each such part of the median usage by which a role differs.
 const STEPS_PER_MEDIAN: i128 = 8;
+/// In the spill pass, the first steps come sooner. They decide the tasks that targets cannot divide.
+/// A doubled weight is enough to get a second task.
+const FINE_STEPS_PER_MEDIAN: i128 = 40;
+const MAX_FINE_STEPS: i8 = 2;
 const MAX_STEPS: i128 = 12;
+/// The most steps between a role's own weight and its weight in the tree.
+const MAX_NESTING_STEPS: i8 = 40;
 /// The median counts as at least this part of the cluster, so that traces of use change no weight.
 const MIN_MEDIAN_DIVISOR: u128 = 1000;
 /// Shapes that [`role_ahead`] compares on every agent.
@@ -66,22 +72,27 @@ impl Usage {
     /// Stores the ranks and corrections in the view. Returns whether a weight has changed.
     pub fn apply(&self, view: &mut View) -> bool {
         let mut roles: BTreeMap<&str, (&RolePath, Vec<Score>, UsagePriority)> = BTreeMap::new();
+        let all = self.siblings(view);
+        let nesting = nesting_steps(view, &all);
         // Parents come before their children.
-        for (parent, mut siblings) in self.siblings(view) {
+        for (parent, mut siblings) in all {
             let above = roles.get(parent).map(|it| (it.1.clone(), it.2));
             let (scores, above) = above.unwrap_or_default();
             siblings.sort_by_key(|it| it.score);
             for tier in siblings.chunk_by(|one, other| one.score.0 == other.score.0) {
                 let median = median(tier);
                 for it in tier {
-                    let steps = median
-                        .and_then(|median| self.steps(it, median))
-                        .unwrap_or(0);
+                    let [steps, fine] = [STEPS_PER_MEDIAN, FINE_STEPS_PER_MEDIAN].map(|rate| {
+                        let steps = median.and_then(|median| self.steps(it, median, rate));
+                        steps.unwrap_or(0)
+                    });
+                    let fine = fine.clamp(-MAX_FINE_STEPS, MAX_FINE_STEPS);
+                    let in_spill = std::cmp::max_by_key(steps, fine, |it| it.unsigned_abs());
                     let priority = UsagePriority {
                         rank: 0,
                         steps: if it.is_own_work { above.steps } else { steps },
                         own_steps: steps,
-                        total_steps: above.total_steps.saturating_add(steps),
+                        total_steps: above.total_steps.saturating_add(in_spill),
                     };
                     let scores = [scores.as_slice(), &[it.score]].concat();
                     roles.insert(it.path.as_str(), (it.path, scores, priority));
@@ -90,7 +101,9 @@ impl Usage {
         }
         let mut order: Vec<_> = roles.into_values().collect();
         let depth = order.iter().map(|it| it.1.len()).max().unwrap_or(0);
-        for (_, scores, _) in &mut order {
+        for (path, scores, priority) in &mut order {
+            let steps = nesting.get(path.as_str()).copied().unwrap_or(0);
+            priority.total_steps = priority.total_steps.saturating_add(steps);
             scores.resize(depth, (Reverse(Some(0)), 0));
         }
         order.sort_by(|one, other| one.1.cmp(&other.1));
@@ -134,17 +147,59 @@ impl Usage {
         all
     }
 
-    fn steps(&self, role: &Sibling<'_>, median: &Sibling<'_>) -> Option<i8> {
+    fn steps(&self, role: &Sibling<'_>, median: &Sibling<'_>, per_median: i128) -> Option<i8> {
         let scale = median.used.max(self.capacity / MIN_MEDIAN_DIVISOR);
         let lead = median.score.1.saturating_sub(role.score.1);
         let steps = lead
-            .saturating_mul(STEPS_PER_MEDIAN)
+            .saturating_mul(per_median)
             .checked_div(per_weight(scale, median.weight_milli))?
             .clamp(-MAX_STEPS, MAX_STEPS)
             .saturating_mul(self.recorded.min(self.warm_up).0.into())
             .checked_div(self.warm_up.0.into())?;
         i8::try_from(steps).ok()
     }
+}
+
+/// The spill pass compares roles across the tree by their own weights. These steps turn such a
+/// weight into the role's part of its parent's, among the siblings that have work.
+fn nesting_steps<'a>(
+    view: &View,
+    families: &BTreeMap<&'a str, Vec<Sibling<'a>>>,
+) -> BTreeMap<&'a str, i8> {
+    let entries = view.role_entries.iter().filter(|_| families.len() > 1);
+    let holders = entries.filter(|(.., it)| it.held.iter().any(|held| *held > 0));
+    let queues = view.queues.values().flatten();
+    let waiting = queues.filter(|it| it.served && !it.sources.is_empty());
+    let busy: BTreeSet<&RolePath> = holders
+        .map(|(path, ..)| path)
+        .chain(waiting.map(|it| &it.path))
+        .collect();
+    let subtrees: BTreeSet<&str> = busy.iter().flat_map(|it| it.with_ancestors()).collect();
+    let has_work = |it: &Sibling<'_>| {
+        busy.contains(it.path) || !it.is_own_work && subtrees.contains(it.path.as_str())
+    };
+    let (mut parts, mut steps) = (BTreeMap::<&str, u64>::new(), BTreeMap::new());
+    for (parent, siblings) in families {
+        let whole = parts.get(parent).copied();
+        let rivals = siblings.iter().filter(|it| has_work(it));
+        let total: u64 = rivals.map(|it| u64::from(it.weight_milli)).sum();
+        for it in siblings {
+            let own = u64::from(it.weight_milli);
+            let total = total.saturating_add(if has_work(it) { 0 } else { own });
+            let part = whole.map_or(Some(own), |it| it.saturating_mul(own).checked_div(total));
+            parts.insert(it.path.as_str(), part.unwrap_or(0));
+            if let Some(part) = whole.and(part) {
+                let weight = view.weight_milli(it.path);
+                let error = |steps: &i8| {
+                    let error = u64::from(corrected(weight, *steps)).abs_diff(part);
+                    (error, steps.unsigned_abs())
+                };
+                let nearest = (-MAX_NESTING_STEPS..=MAX_NESTING_STEPS).min_by_key(error);
+                steps.insert(it.path.as_str(), nearest.unwrap_or(0));
+            }
+        }
+    }
+    steps
 }
 
 /// The sibling at which half of their usage is reached, so that idle roles do not shift it.
