@@ -1,11 +1,13 @@
 //! `mete replay`: runs a job trace on a simulated cluster and prints the report.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Args;
 use clap::ValueHint::FilePath;
 use mete_cli::error::Outcome;
 use mete_cli::output::{Style, View, note};
+use mete_model::Span;
 use mete_replay::cluster::Cluster;
 use mete_replay::report::ReplayView;
 use mete_replay::trace::{Options, Trace};
@@ -20,8 +22,8 @@ use crate::values;
 #[derive(Clone, Debug, Args)]
 pub struct Replay {
     /// Jobs in the Standard Workload Format, or CSV with the columns submit, runtime and optionally
-    /// user, group, role, cpus, memory, gpus, gpu_model, tasks, one_rack, time_limit, priority and
-    /// no_requeue
+    /// user, group, role, cpus, memory, gpus, gpu_model, tasks, one_rack, time_limit, priority,
+    /// no_requeue, array, partition and qos
     #[arg(value_name = "TRACE", value_hint = FilePath)]
     pub trace: PathBuf,
     /// Number of equal nodes
@@ -49,6 +51,12 @@ pub struct Replay {
     /// Roles file, as `mete quota export` writes it
     #[arg(long, value_name = "FILE", value_hint = FilePath)]
     pub roles: Option<PathBuf>,
+    /// Policy file, as `mete policy export` writes it
+    #[arg(long, value_name = "FILE", value_hint = FilePath)]
+    pub policy: Option<PathBuf>,
+    /// Stop this long after the first submission [default: when all jobs have ended]
+    #[arg(long, value_name = "DURATION", value_parser = values::some_time)]
+    pub until: Option<Span>,
     /// How to interpret the trace.
     #[command(flatten)]
     pub options: Options,
@@ -63,8 +71,18 @@ pub fn run(flags: &Replay, style: &Style) -> Outcome {
     if let Some(path) = &flags.roles {
         cluster.change_roles(roles(path)?);
     }
-    let trace = Trace::read(&flags.trace, &flags.options)?;
-    let schedule = engine::replay(&trace.jobs, &cluster, Pace::Skip)?;
+    if let Some(path) = &flags.policy {
+        cluster.read_policy(path)?;
+    }
+    let options = Options {
+        policy: Arc::clone(cluster.policy()),
+        ..flags.options.clone()
+    };
+    let mut trace = Trace::read(&flags.trace, &options)?;
+    if let Some(end) = flags.until {
+        trace.truncate(end);
+    }
+    let schedule = engine::replay_until(&trace.jobs, &cluster, Pace::Skip, flags.until)?;
     let report = ReplayView::new(&flags.trace.to_string_lossy(), &trace, &schedule);
     for warning in &report.warnings {
         note(&format!("warning: {warning}"));

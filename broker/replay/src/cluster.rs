@@ -1,12 +1,15 @@
-//! The nodes and roles of a replay, and the division of jobs into tasks that fit those nodes.
+//! The nodes, roles and policy of a replay, and the division of jobs into tasks that fit those nodes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use mete_cli::error::Outcome;
 use mete_cli::text_file::{self, refusal};
+use mete_client::policy::PolicyFile;
 use mete_client::quota::Change;
 use mete_model::fit::carve_on;
+use mete_model::policy::Policy;
 use mete_model::{Bytes, DeviceWant, Inventory, MilliCpu, Shape};
 use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, file};
 
@@ -21,6 +24,7 @@ pub const RACK: &str = "rack";
 pub struct Cluster {
     /// Nodes first, then changes of roles.
     pub(crate) setup: Vec<ScenarioAction>,
+    policy: Arc<Policy>,
 }
 
 impl Cluster {
@@ -32,6 +36,7 @@ impl Cluster {
         };
         Self {
             setup: (1_u32..).zip(nodes).map(join).collect(),
+            ..Self::default()
         }
     }
 
@@ -49,6 +54,7 @@ impl Cluster {
         let first = file.scenario.moments.into_iter().next().unwrap_or_default();
         let mut cluster = Self {
             setup: first.actions,
+            ..Self::default()
         };
         cluster.setup.retain(|it| {
             matches!(
@@ -76,6 +82,27 @@ impl Cluster {
         });
     }
 
+    /// Applies a policy file, with the roles that it has.
+    ///
+    /// # Errors
+    /// The file is invalid.
+    pub fn read_policy(&mut self, path: &Path) -> Outcome {
+        let (text, name) = (text_file::read(path, "policy file")?, path.display());
+        let PolicyFile { policy, quota } = mete_client::policy::parse(&text)
+            .map_err(|errors| refusal(&name.to_string(), &format!("{name}, "), errors))?;
+        if quota != Change::default() {
+            self.change_roles(quota);
+        }
+        self.policy = Arc::new(policy);
+        Ok(())
+    }
+
+    /// The site policy, which may be empty.
+    #[must_use]
+    pub fn policy(&self) -> &Arc<Policy> {
+        &self.policy
+    }
+
     /// Likely mistakes in the roles' amounts.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let moment = Moment {
@@ -89,11 +116,15 @@ impl Cluster {
     }
 
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &Inventory> {
+        self.named_nodes().map(|(_, inventory)| inventory)
+    }
+
+    pub(crate) fn named_nodes(&self) -> impl Iterator<Item = (&str, &Inventory)> {
         self.setup.iter().filter_map(|action| {
-            let ScenarioAction::Join { inventory, .. } = action else {
+            let ScenarioAction::Join { node, inventory } = action else {
                 return None;
             };
-            Some(&**inventory)
+            Some((node.as_str(), &**inventory))
         })
     }
 

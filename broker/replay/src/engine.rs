@@ -1,8 +1,10 @@
 //! Sets up the simulated cluster, submits each job at its time and advances the clock.
 
 mod framework;
+mod recorder;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use mete_cli::error::{CliError, Outcome};
 use mete_model::quota::{Charge, RootPatch};
@@ -10,7 +12,7 @@ use mete_model::{Code, RolePath, Shape, Span};
 use mete_proto::batch::v1::{Ends, JobSpec};
 use mete_proto::convert::write_shape;
 use mete_proto::types::v1::{Constraints, FakeTask};
-use mete_simulator::scenario::{Pace, ScenarioAction, Testbed};
+use mete_simulator::scenario::{Pace, Refused, ScenarioAction, Testbed};
 use mete_state::limits::ROLES_OF_A_FRAMEWORK;
 
 use self::framework::Framework;
@@ -25,12 +27,29 @@ const STALL_TIMEOUT: Span = Span::days(7);
 /// Replays jobs, which are in the order of their submission.
 ///
 /// # Errors
-/// The master refuses the nodes or the roles.
+/// The master refuses the nodes, the roles or the policy.
 pub fn replay(jobs: &[Job], cluster: &Cluster, pace: Pace) -> Outcome<Schedule> {
+    replay_until(jobs, cluster, pace, None)
+}
+
+/// Like [`replay`], and stops at `end`. No job may be submitted later.
+///
+/// # Errors
+/// As [`replay`].
+pub fn replay_until(
+    jobs: &[Job],
+    cluster: &Cluster,
+    pace: Pace,
+    end: Option<Span>,
+) -> Outcome<Schedule> {
     let (session, schedule) = set_up(jobs, cluster, pace)?;
-    let mut framework = Framework::new(session);
+    let mut framework = Framework::new(session, cluster);
     let longest = jobs.iter().map(|job| job.runtime.0).max().unwrap_or(0);
-    let mut arrivals = jobs.iter().peekable();
+    // The first element of an array submits all.
+    let firsts = jobs
+        .iter()
+        .filter(|job| job.element.is_none_or(|it| it.index == 0));
+    let mut arrivals = firsts.peekable();
     let mut divided = BTreeMap::new();
     loop {
         let now = framework.elapsed();
@@ -38,16 +57,17 @@ pub fn replay(jobs: &[Job], cluster: &Cluster, pace: Pace) -> Outcome<Schedule> 
             let tasks = divided
                 .entry(&job.size)
                 .or_insert_with(|| cluster.divide(&job.size));
-            framework.submit(spec(job, tasks));
+            framework.submit(spec(job, tasks), job);
         }
         framework.settle()?;
         let timeout = Span(framework.last_progress().0 + longest + STALL_TIMEOUT.0);
+        let timeout = end.map_or(timeout, |end| end.min(timeout));
         match arrivals.peek() {
             Some(next) => framework.advance(next.submitted)?,
             None if framework.has_jobs() && now < timeout => framework.advance(timeout)?,
             None => {
                 return Ok(Schedule {
-                    jobs: framework.finish(),
+                    jobs: framework.finish(end.is_some_and(|end| end <= now)),
                     ..schedule
                 });
             }
@@ -77,6 +97,10 @@ fn set_up(jobs: &[Job], cluster: &Cluster, pace: Pace) -> Outcome<(Session, Sche
     schedule
         .warnings
         .extend(add_missing_roles(&mut testbed, &roles)?);
+    if !cluster.policy().is_empty() {
+        let refused = testbed.set_policy(Arc::clone(cluster.policy()));
+        check("policy", &refused.map_err(internal)?)?;
+    }
     if jobs.iter().any(|job| job.one_rack)
         && !cluster.nodes().any(|node| node.labels.contains_key(RACK))
     {
@@ -145,11 +169,14 @@ fn add_missing_roles(
 }
 
 fn perform(testbed: &mut Testbed, actions: &[ScenarioAction]) -> Outcome {
-    let refused = testbed.perform(actions).map_err(internal)?;
+    check("roles", &testbed.perform(actions).map_err(internal)?)
+}
+
+fn check(what: &str, refused: &[Refused]) -> Outcome {
     refused.first().map_or(Ok(()), |it| {
         Err(CliError::new(
             Code::Usage,
-            format!("the simulated master refuses the roles: {}", it.detail),
+            format!("the simulated master refuses the {what}: {}", it.detail),
         ))
     })
 }
@@ -163,11 +190,14 @@ fn spec(job: &Job, (tasks, shape): &(u32, Shape)) -> JobSpec {
         command: vec!["simulated".to_owned()],
         shape: Some(write_shape(shape)),
         gang,
-        array: if gang {
-            format!("1-{tasks}")
-        } else {
-            String::new()
+        array: match job.element {
+            Some(element) => format!("0-{}", element.count - 1),
+            None if gang => format!("1-{tasks}"),
+            None => String::new(),
         },
+        partition: job.request.partition.clone(),
+        qos: job.request.qos.clone(),
+        default_cpus: job.request.default_cpus,
         priority: job.priority,
         time_limit_ms: job.time_limit.unwrap_or_default().0,
         fake: Some(FakeTask {

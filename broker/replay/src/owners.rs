@@ -33,7 +33,7 @@ enum Event {
 }
 
 /// How much of a kind a job asks for.
-pub(crate) fn amount(size: &Size, kind: &Kind) -> u64 {
+fn amount(size: &Size, kind: &Kind) -> u64 {
     match (kind, &size.gpus) {
         (Kind::Cpu, _) => size.cpu.0,
         (Kind::Memory, _) => size.memory.0,

@@ -21,7 +21,6 @@ impl ReplayView {
         for it in &self.not_completed {
             summary += &format!("{} {}: {}\n", it.jobs, it.outcome, it.reason);
         }
-        let percent = |part: f64| format!("{:.1}%", part * 100.0);
         let resources = Table::plain(&self.resources)
             .column("RESOURCE", |it| &it.name)
             .column("CAPACITY", |it| it.capacity)
@@ -40,11 +39,17 @@ impl ReplayView {
     }
 }
 
+fn percent(part: f64) -> String {
+    format!("{:.1}%", part * 100.0)
+}
+
 fn groups(header: &'static str, groups: &[ReplayGroupView]) -> Outcome<String> {
     let time = |ms: Option<u64>| ms.map(span).unwrap_or_default();
     let table = Table::plain(groups)
         .column(header, |it| &it.name)
         .column("JOBS", |it| it.jobs)
+        .column("REFUSED", |it| it.refused)
+        .column("USAGE", |it| percent(it.usage))
         .column("MEAN WAIT", |it| time(it.wait.mean_ms))
         .column("P50", |it| time(it.wait.p50_ms))
         .column("P99", |it| time(it.wait.p99_ms))

@@ -8,7 +8,7 @@ use mete_model::ClassPath;
 use mete_model::quota::{Cause, Kind};
 
 use crate::owners::{self, Ownership};
-use crate::schedule::{End, History, Schedule};
+use crate::schedule::{Attempt, End, History, Schedule};
 use crate::trace::{Job, Trace};
 
 const HOUR_MS: f64 = 3_600_000.0;
@@ -28,6 +28,9 @@ pub struct Resource {
     kind: Kind,
     /// The amount that counts as one.
     unit: f64,
+    capacity: f64,
+    /// The resource-hours that the cluster had during the replay.
+    available: f64,
 }
 
 view! {
@@ -35,16 +38,15 @@ view! {
     where
         jobs = join(trace, schedule);
         resources = resources(schedule);
-        duration = duration(schedule);
     {
         name: String = name.to_owned(),
         jobs: usize = jobs.len() + trace.skipped.values().sum::<usize>(),
         completed: usize = schedule.jobs.iter().filter(|it| it.end == End::Completed).count(),
         not_completed: Vec<ReplayOutcomeView> = not_completed(trace, schedule),
-        duration_ms: u64 = duration,
+        duration_ms: u64 = duration(schedule),
         resources: Vec<ReplayResourceView> = resources
             .iter()
-            .map(|it| ReplayResourceView::new(it, &jobs, schedule, duration))
+            .map(|it| ReplayResourceView::new(it, &jobs))
             .collect(),
         total: ReplayGroupView = ReplayGroupView::new("total", &jobs, &resources),
         roles: Vec<ReplayGroupView> = groups(&jobs, &resources, |job| job.role.as_str()),
@@ -55,17 +57,14 @@ view! {
 
     struct ReplayOutcomeView { outcome: String, reason: String, jobs: usize }
 
-    struct ReplayResourceView(
-        resource: &Resource, jobs: &[Replayed<'_>], schedule: &Schedule, duration: u64
-    )
+    struct ReplayResourceView(resource: &Resource, jobs: &[Replayed<'_>])
     where
-        capacity = schedule.capacity.get(&resource.kind) as f64 / resource.unit;
-        available = capacity * duration.max(1) as f64 / HOUR_MS;
+        available = resource.available;
         useful = resource.hours(jobs, |it| it.is_none());
         lost = resource.hours(jobs, |it| it.is_some());
     {
         name: String = resource.name.to_owned(),
-        capacity: f64 = rounded(capacity),
+        capacity: f64 = rounded(resource.capacity),
         used_hours: f64 = rounded(useful + lost),
         lost_hours: f64 = rounded(lost),
         utilization: f64 = rounded((useful + lost) / available),
@@ -75,6 +74,12 @@ view! {
     struct ReplayGroupView(name: &str, jobs: &[Replayed<'_>], resources: &[Resource]) {
         name: String = name.to_owned(),
         jobs: usize = jobs.len(),
+        refused: usize = jobs.iter().filter(|it| matches!(it.history.end, End::Refused(_))).count(),
+        usage: f64 = rounded(usage(jobs, resources)),
+        used_hours: BTreeMap<String, f64> = resources
+            .iter()
+            .map(|it| (it.name.to_owned(), rounded(it.hours(jobs, |_| true))))
+            .collect(),
         wait: ReplayWaitView = ReplayWaitView::new(&waits(jobs, Ownership::Borrower)),
         owner_wait: ReplayWaitView = ReplayWaitView::new(&waits(jobs, Ownership::Owner)),
         late_returns: usize = jobs.iter().filter(|it| it.ownership == Ownership::LateOwner).count(),
@@ -105,17 +110,21 @@ view! {
 impl Resource {
     /// The resource-hours of the attempts that are selected by the rule that preempted them.
     fn hours(&self, jobs: &[Replayed<'_>], selects: impl Fn(Option<Cause>) -> bool) -> f64 {
-        let work = jobs.iter().map(|it| {
-            let attempts = it
-                .history
-                .attempts
-                .iter()
-                .filter(|it| selects(it.preempted_by));
-            let time: u64 = attempts.map(|it| it.ended.0 - it.started.0).sum();
-            u128::from(time) * u128::from(owners::amount(&it.job.size, &self.kind))
-        });
-        work.sum::<u128>() as f64 / self.unit / HOUR_MS
+        let work = |it: &Attempt| {
+            u128::from(it.ended.0 - it.started.0) * u128::from(it.held.get(&self.kind))
+        };
+        let attempts = jobs.iter().flat_map(|it| &it.history.attempts);
+        let selected = attempts.filter(|it| selects(it.preempted_by));
+        selected.map(work).sum::<u128>() as f64 / self.unit / HOUR_MS
     }
+}
+
+/// The largest part of any resource that the jobs used during the replay.
+fn usage(jobs: &[Replayed<'_>], resources: &[Resource]) -> f64 {
+    let parts = resources
+        .iter()
+        .map(|it| it.hours(jobs, |_| true) / it.available);
+    parts.fold(0.0, f64::max)
 }
 
 fn join<'a>(trace: &'a Trace, schedule: &'a Schedule) -> Vec<Replayed<'a>> {
@@ -139,12 +148,18 @@ fn resources(schedule: &Schedule) -> Vec<Resource> {
         ("cpu", Kind::Cpu, 1000.0),
         ("memory_gib", Kind::Memory, f64::from(1 << 30)),
     ];
-    let all = gpu
-        .into_iter()
-        .chain(others)
-        .map(|(name, kind, unit)| Resource { name, kind, unit });
-    all.filter(|it| schedule.capacity.get(&it.kind) > 0)
-        .collect()
+    let hours = duration(schedule).max(1) as f64 / HOUR_MS;
+    let all = gpu.into_iter().chain(others).map(|(name, kind, unit)| {
+        let capacity = schedule.capacity.get(&kind) as f64 / unit;
+        Resource {
+            name,
+            kind,
+            unit,
+            capacity,
+            available: capacity * hours,
+        }
+    });
+    all.filter(|it| it.capacity > 0.0).collect()
 }
 
 /// From the first submission to the last end.
@@ -160,13 +175,14 @@ fn not_completed(trace: &Trace, schedule: &Schedule) -> Vec<ReplayOutcomeView> {
         .map(|(reason, jobs)| (("skipped", *reason), *jobs));
     let mut counts: BTreeMap<(&str, &str), usize> = skipped.collect();
     for history in &schedule.jobs {
-        let (outcome, code) = match history.end {
+        let key = match history.end {
             End::Completed => continue,
-            End::Stopped(code) => ("stopped", code),
-            End::Refused(code) => ("refused", code),
-            End::Unfinished(code) => ("unfinished", code),
+            End::Stopped(code) => ("stopped", code.as_str()),
+            End::Refused(code) => ("refused", code.as_str()),
+            End::Unfinished(code) => ("unfinished", code.as_str()),
+            End::Running => ("unfinished", "still running"),
         };
-        *counts.entry((outcome, code.as_str())).or_default() += 1;
+        *counts.entry(key).or_default() += 1;
     }
     counts
         .into_iter()

@@ -37,6 +37,8 @@ pub struct Attempt {
     pub ended: Span,
     /// The rule of the preemption that ended it, if any. Its work is then lost.
     pub preempted_by: Option<Cause>,
+    /// What its tasks were granted. The policy may change what the job asked for.
+    pub held: Charge,
 }
 
 /// How a job ended.
@@ -50,6 +52,8 @@ pub enum End {
     Refused(Code),
     /// It was still in the queue when the replay ended, with this waiting reason.
     Unfinished(Code),
+    /// It was running when the replay reached its time limit.
+    Running,
 }
 
 impl History {

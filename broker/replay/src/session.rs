@@ -9,7 +9,7 @@ use mete_broker::session::OUTBOX_BYTES;
 use mete_broker::session::framework::{FrameworkOutbox, FrameworkQueue};
 use mete_broker::session::outbox::{Outbox, Popped, Queue};
 use mete_cli::error::{CliError, Outcome};
-use mete_model::quota::Cause;
+use mete_model::quota::{Cause, Charge};
 use mete_model::{Claim, ClaimId, Code, RolePath, RunId, Span};
 use mete_proto::framework::v1::event;
 use mete_simulator::scenario::Testbed;
@@ -130,6 +130,18 @@ impl Session {
                     .reclaimed?
                     .cause,
             )
+        })
+    }
+
+    /// What these runs hold together.
+    pub(crate) fn held(&self, runs: &[RunId]) -> Charge {
+        self.testbed.master().read_state(|state| {
+            let mut held = Charge::default();
+            let runs = runs.iter();
+            for run in runs.filter_map(|id| state.run(self.caller.framework, id)) {
+                held.add(&Charge::of(&run.resources));
+            }
+            held
         })
     }
 

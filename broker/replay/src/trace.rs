@@ -5,16 +5,21 @@ mod swf;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
 use mete_cli::error::{CliError, Outcome};
 use mete_common::values;
+use mete_model::policy::Policy;
 use mete_model::{Bytes, ClassPath, MilliCpu, RolePath, Span};
 
 use crate::input;
 
 /// The most tasks of a gang.
 pub(crate) const MAX_TASKS: u32 = 10_000;
+
+/// The most jobs of a trace, counting each element of an array.
+const MAX_JOBS: u64 = 2_000_000;
 
 /// What the processors of an SWF trace are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -34,7 +39,7 @@ pub enum RoleBy {
     User,
     /// Each group is a role
     Group,
-    /// All jobs are in the role batch
+    /// Jobs are in the policy's default role, or else in the role batch
     None,
 }
 
@@ -50,6 +55,9 @@ pub struct Options {
     /// Put the jobs of this user, group or role of the trace in another role; repeatable
     #[arg(long, value_name = "NAME=ROLE", value_delimiter = ',', value_parser = values::key_value)]
     pub map: Vec<(String, String)>,
+    /// The site policy, which has the default roles, partitions and QOS.
+    #[arg(skip)]
+    pub policy: Arc<Policy>,
 }
 
 /// What all tasks of a job need together.
@@ -65,7 +73,29 @@ pub struct Size {
     pub tasks: Option<u32>,
 }
 
-/// One job. Its times are whole seconds.
+/// A job's place in an array, whose elements follow each other in the trace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Element {
+    /// From 0.
+    pub index: u32,
+    /// The size of the array.
+    pub count: u32,
+}
+
+/// What only the site policy reads. Names may be empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Request {
+    /// The user's group.
+    pub group: String,
+    /// Partitions, separated by commas.
+    pub partition: String,
+    /// The QOS.
+    pub qos: String,
+    /// The trace states no CPUs.
+    pub default_cpus: bool,
+}
+
+/// One job, or one element of an array. Its times are whole seconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
     /// Empty if the trace names none.
@@ -86,6 +116,10 @@ pub struct Job {
     pub one_rack: bool,
     /// A preemption ends it for good.
     pub no_requeue: bool,
+    /// `None` unless it is an element of an array.
+    pub element: Option<Element>,
+    /// Its partition and the like.
+    pub request: Request,
 }
 
 /// The contents of a trace file.
@@ -154,12 +188,29 @@ impl Trace {
         Self::default().with(path, records)
     }
 
+    /// Skips the jobs that are submitted after `end`.
+    pub fn truncate(&mut self, end: Span) {
+        let later = self.jobs.extract_if(.., |job| job.submitted > end).count();
+        self.skipped
+            .extend((later > 0).then_some(("submitted after the end", later)));
+    }
+
     fn with(mut self, path: &Path, records: Vec<Record>) -> Outcome<Self> {
-        let mut skip = |reason| *self.skipped.entry(reason).or_default() += 1;
-        self.jobs = records
-            .into_iter()
-            .filter_map(|it| it.map_err(&mut skip).ok())
-            .collect();
+        let count = |job: &Job| job.element.map_or(1, |it| it.count);
+        let counts = records.iter().flatten().map(|job| u64::from(count(job)));
+        if counts.sum::<u64>() > MAX_JOBS {
+            let fault = format!(" has more than {MAX_JOBS} jobs and array elements");
+            return Err(input::invalid(path, fault).detail("replay a part of it"));
+        }
+        for record in records {
+            match record {
+                Ok(job) => self.jobs.extend((0..count(&job)).map(|index| Job {
+                    element: job.element.map(|it| Element { index, ..it }),
+                    ..job.clone()
+                })),
+                Err(reason) => *self.skipped.entry(reason).or_default() += 1,
+            }
+        }
         self.jobs.sort_by_key(|job| job.submitted);
         let first = self
             .jobs
@@ -182,12 +233,14 @@ struct Roles {
     by: RoleBy,
     map: BTreeMap<String, RolePath>,
     unused: BTreeSet<String>,
+    policy: Arc<Policy>,
 }
 
 impl Roles {
     fn new(options: &Options) -> Outcome<Self> {
         let mut roles = Self {
             by: options.role_by,
+            policy: Arc::clone(&options.policy),
             ..Self::default()
         };
         let map =
@@ -201,18 +254,22 @@ impl Roles {
     }
 
     /// The role of a job with these fields, each of which may be empty.
-    fn of(&mut self, role: &str, user: &str, group: &str) -> Result<RolePath, String> {
+    fn of(&mut self, role: &str, user: &str, request: &Request) -> Result<RolePath, String> {
         let (prefix, name) = match self.by {
             RoleBy::User if role.is_empty() => ("user-", user),
-            RoleBy::Group if role.is_empty() => ("group-", group),
+            RoleBy::Group if role.is_empty() => ("group-", request.group.as_str()),
             RoleBy::User | RoleBy::Group | RoleBy::None => ("", role),
         };
         if let Some(role) = self.map.get(name) {
             self.unused.remove(name);
             return Ok(role.clone());
         }
+        let partition = request.partition.split(',').next().unwrap_or_default();
         let role = match name {
-            "" => RolePath::new("batch"),
+            "" => self
+                .policy
+                .default_role(user, partition)
+                .map_or_else(|| RolePath::new("batch"), Ok),
             id if id.parse::<u64>().is_ok() => RolePath::new(&format!("{prefix}{id}")),
             name => RolePath::new(name),
         };

@@ -1,27 +1,39 @@
-//! Drives the queue without I/O, for simulations of single jobs and gangs.
+//! Drives the queue without I/O, for simulations of single jobs, arrays and gangs.
 //!
 //! It takes the place of the event loop. The caller supplies the time and carries each call to the
 //! master before it makes the next, so nothing is in flight. Nothing is stored.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use mete_proto::batch::v1::{JobSpec, JobState};
 use mete_proto::framework::v1::Offer;
-use mete_sdk::model::{Claim, ClaimId, Status, Timestamp};
+use mete_sdk::model::constraints::NODE;
+use mete_sdk::model::policy::Policy;
+use mete_sdk::model::{Claim, ClaimId, Inventory, Status, Timestamp};
 use mete_sdk::{Code, ExtendedLaunch, ExtendedUpdate, RunId, TaskUpdate};
 
+use crate::admission::Admission;
+use crate::allocation::inventory::Node;
 use crate::demand;
 use crate::element::Attempt;
+use crate::hostlist::sort_key;
+use crate::job::Job;
 use crate::launch::LaunchTemplate;
 use crate::queue::Queue;
 use crate::service::check_launch;
+
+/// A job's claims by id, as the master has them, and the launches that count against each.
+type Claims = BTreeMap<String, (Claim, u32)>;
 
 /// The batch framework's queue.
 #[derive(Debug, Default)]
 pub struct SimulatedQueue {
     queue: Queue,
-    /// Each job's claim as the master has it, and the launches that count against it.
-    claims: BTreeMap<String, (Claim, u32)>,
+    /// Sorted by name.
+    nodes: Vec<Node>,
+    /// By job.
+    claims: BTreeMap<String, Claims>,
 }
 
 /// What the queue needs from the master, and which jobs have ended.
@@ -40,23 +52,72 @@ pub struct Changes {
     pub next: Option<Timestamp>,
 }
 
+/// The job of a claim. A job has one claim for each of its partitions.
+#[must_use]
+pub fn job_of(claim: &str) -> &str {
+    claim.split_once('+').map_or(claim, |(job, _)| job)
+}
+
 impl SimulatedQueue {
-    /// Adds a job and returns its id, which is also that of its claim.
+    /// An empty queue for a cluster with this policy and these named nodes.
+    pub fn new<'a>(
+        policy: Arc<Policy>,
+        nodes: impl Iterator<Item = (&'a str, &'a Inventory)>,
+    ) -> Self {
+        let node = |(name, inventory): (&str, &Inventory)| {
+            let mut labels = inventory.labels.clone();
+            labels.insert(NODE.to_owned(), name.to_owned());
+            Node {
+                name: name.to_owned(),
+                labels,
+                devices: inventory.devices.clone(),
+                total: inventory.total.clone(),
+                free: inventory.total.clone(),
+                is_ready: true,
+                ..Node::default()
+            }
+        };
+        let mut queue = Self {
+            nodes: nodes.map(node).collect(),
+            ..Self::default()
+        };
+        queue
+            .nodes
+            .sort_by(|a, b| sort_key(&a.name).cmp(&sort_key(&b.name)));
+        queue.queue.set_policy(policy);
+        queue
+    }
+
+    /// Adds the job of a user who is in these groups, and returns its id.
     ///
     /// # Errors
     /// The code with which the framework refuses it.
-    pub fn submit(&mut self, spec: JobSpec, now: Timestamp) -> Result<String, Code> {
-        let submitted =
-            check_launch(&spec).and_then(|()| self.queue.submit(spec, String::new(), now));
+    pub fn submit(
+        &mut self,
+        mut spec: JobSpec,
+        groups: &[String],
+        now: Timestamp,
+    ) -> Result<String, Code> {
+        let admission = Admission {
+            policy: self.queue.policy(),
+            groups,
+            nodes: &self.nodes,
+            by_operator: false,
+            check_queued: &|rules, spec, elements| self.queue.check_queued(rules, spec, elements),
+        };
+        let admitted = admission.admit(&mut spec);
+        let checked = admitted.and_then(|_| check_launch(&spec));
+        let submitted = checked.and_then(|()| self.queue.submit(spec, String::new(), now));
         submitted.map(|it| it.name).map_err(|refused| refused.code)
     }
 
-    /// Drops a job that has ended, or whose claim the master refuses.
-    pub fn remove(&mut self, job: &str) {
-        self.claims.remove(job);
+    /// Drops a job that has ended or that the master refuses. Returns its claims.
+    pub fn remove(&mut self, job: &str) -> Vec<ClaimId> {
         if let Ok(number) = self.queue.find(job).map(|job| job.number) {
             self.queue.withdraw(number);
         }
+        let claims = self.claims.remove(job).unwrap_or_default();
+        claims.into_values().map(|(claim, _)| claim.id).collect()
     }
 
     /// Runs the timers, and takes the changes since the last call.
@@ -68,40 +129,46 @@ impl SimulatedQueue {
         };
         self.queue.take_changed_specs();
         for (name, wanted) in self.queue.take_demand() {
-            let Ok(job) = self.queue.find(&name) else {
-                continue;
-            };
-            let (declared, launched) = self.claims.remove(&name).unzip();
-            let launched = launched.unwrap_or(0);
-            let count = launched.saturating_add(wanted);
-            if job.is_over() || count == 0 {
-                changes.remove.extend(declared.map(|claim| claim.id));
-                changes
-                    .ended
-                    .extend(job.is_over().then(|| (name, job.state())));
-            } else if let Ok(claim) = demand::claim(job, count, self.queue.priority(job), false) {
-                if declared.as_ref() != Some(&claim) {
-                    changes.upsert.push(claim.clone());
+            match self.queue.find(&name) {
+                Ok(job) if job.is_over() => {
+                    changes.ended.push((name.clone(), job.state()));
+                    changes.remove.extend(self.remove(&name));
                 }
-                self.claims.insert(name, (claim, launched));
+                Ok(job) => {
+                    let claims = self.claims.entry(name).or_default();
+                    update_claims(claims, job, wanted, &mut changes);
+                }
+                Err(_) => {}
             }
         }
-        changes.ended.iter().for_each(|(job, _)| self.remove(job));
         changes
     }
 
-    /// The launches for the slots of one job, each of which is given as its offer.
-    pub fn launch(&mut self, job: &str, slots: &[&Offer], now: Timestamp) -> Vec<ExtendedLaunch> {
-        let Ok(template) = self.queue.find(job).map(LaunchTemplate::of) else {
+    /// Whether a job waits in several partitions, so that it may get more offers than it needs.
+    #[must_use]
+    pub fn has_choice(&self, job: &str) -> bool {
+        self.claims.get(job).is_some_and(|claims| claims.len() > 1)
+    }
+
+    /// The launches for the slots of one claim, each of which is given as its offer.
+    pub fn launch(&mut self, claim: &str, slots: &[&Offer], now: Timestamp) -> Vec<ExtendedLaunch> {
+        let name = job_of(claim);
+        let Ok(job) = self.queue.find(name) else {
             return Vec::new();
         };
+        let mut targets = job.open_targets().into_iter();
+        let Some(target) = targets.find(|it| it.claim_id(name) == claim) else {
+            return Vec::new();
+        };
+        let template = LaunchTemplate::of(job);
         let attempts = slots.iter().map(|offer| Attempt {
+            partition: target.partition.clone(),
             node: offer.node.clone(),
             agent: offer.agent_id.clone(),
             ..Attempt::default()
         });
-        // A single job starts like a gang of one.
-        let starts = self.queue.start_gang(job, attempts.collect());
+        // Other jobs start like a gang with a minimum of one.
+        let starts = self.queue.start_gang(name, attempts.collect());
         let launches = starts.iter().zip(slots);
         launches
             .map(|(start, offer)| template.launch(start, &offer.node, now))
@@ -109,10 +176,11 @@ impl SimulatedQueue {
     }
 
     /// Records the master's verdict on a launch.
-    pub fn settle(&mut self, job: &str, run: &RunId, is_launched: bool, now: Timestamp) {
+    pub fn settle(&mut self, claim: &str, run: &RunId, is_launched: bool, now: Timestamp) {
+        let job = job_of(claim);
         if is_launched {
             self.queue.launched(run, now);
-            if let Some((_, launched)) = self.claims.get_mut(job) {
+            if let Some((_, launched)) = self.claims.get_mut(job).and_then(|it| it.get_mut(claim)) {
                 *launched = launched.saturating_add(1);
             }
         } else {
@@ -139,5 +207,24 @@ impl SimulatedQueue {
             claim: None,
         };
         self.queue.update(&ExtendedUpdate::from(base), now);
+    }
+}
+
+/// Makes the claim for each of a job's open partitions ask for `wanted` more launches.
+fn update_claims(claims: &mut Claims, job: &Job, wanted: u32, changes: &mut Changes) {
+    for target in job.targets() {
+        let id = target.claim_id(&job.name);
+        let (declared, launched) = claims.remove(&id).unzip();
+        let launched = launched.unwrap_or(0);
+        let count = launched.saturating_add(if target.is_open { wanted } else { 0 });
+        if count == 0 {
+            changes.remove.extend(declared.map(|claim| claim.id));
+        } else if let Ok(claim) = demand::checked(job, demand::claim_in(job, &target, count), false)
+        {
+            if declared.as_ref() != Some(&claim) {
+                changes.upsert.push(claim.clone());
+            }
+            claims.insert(id, (claim, launched));
+        }
     }
 }

@@ -1,14 +1,12 @@
-//! Carries messages between the batch queue and the master, and records each job's history.
+//! Carries messages between the batch queue and the master.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_batch::simulated::SimulatedQueue;
+use mete_batch::simulated::{SimulatedQueue, job_of};
 use mete_broker::request::{Accept, AcceptLaunch, FrameworkAction, Refuse, Reply};
 use mete_cli::error::Outcome;
 use mete_model::{
-    Claim, ClaimId, Code, ExtendedSpec, OfferId, Resources, RunId, Span, Status, TaskPhase,
-    Timestamp,
+    Claim, ClaimId, Code, ExtendedSpec, OfferId, Resources, RunId, Span, TaskPhase, Timestamp,
 };
 use mete_proto::batch::v1::{JobSpec, JobState};
 use mete_proto::convert::{At, read_status, whole};
@@ -17,11 +15,17 @@ use mete_proto::framework::v1::event::Event;
 use mete_state::Verdict;
 use mete_state::limits::ITEMS_OF_A_CALL;
 
-use crate::schedule::{Attempt, End, History};
+use super::recorder::Recorder;
+use crate::cluster::Cluster;
+use crate::schedule::{End, History};
 use crate::session::{Session, internal};
+use crate::trace::Job;
 
 /// Bounds the exchanges at one instant.
 const MAX_EXCHANGES: usize = 100_000;
+
+/// How long an offer stays declined if its job has started in another partition.
+const SURPLUS_REFUSAL: Span = Span(100);
 
 pub(super) struct Framework {
     session: Session,
@@ -29,30 +33,18 @@ pub(super) struct Framework {
     start: Timestamp,
     /// The queue's next timer.
     timer: Option<Timestamp>,
-    histories: Vec<History>,
-    /// The jobs in the queue, by id.
-    open: BTreeMap<String, OpenJob>,
+    recorder: Recorder,
     last_progress: Span,
 }
 
-#[derive(Default)]
-struct OpenJob {
-    /// The index of its history.
-    index: usize,
-    live_tasks: usize,
-    /// Why the first task of its last attempt ended.
-    reason: Option<Code>,
-}
-
 impl Framework {
-    pub(super) fn new(session: Session) -> Self {
+    pub(super) fn new(session: Session, cluster: &Cluster) -> Self {
         Self {
             start: session.testbed.now(),
             session,
-            queue: SimulatedQueue::default(),
+            queue: SimulatedQueue::new(Arc::clone(cluster.policy()), cluster.named_nodes()),
             timer: None,
-            histories: Vec::new(),
-            open: BTreeMap::new(),
+            recorder: Recorder::default(),
             last_progress: Span::ZERO,
         }
     }
@@ -71,7 +63,7 @@ impl Framework {
     }
 
     pub(super) fn has_jobs(&self) -> bool {
-        !self.open.is_empty()
+        self.recorder.has_jobs()
     }
 
     /// Advances to the next time at which something may happen, at most to `until`.
@@ -81,40 +73,18 @@ impl Framework {
         self.session.testbed.advance(until).map_err(internal)
     }
 
-    pub(super) fn submit(&mut self, spec: JobSpec) {
-        let end = match self.queue.submit(spec, self.now()) {
-            Ok(id) => {
-                self.open.insert(
-                    id,
-                    OpenJob {
-                        index: self.histories.len(),
-                        ..OpenJob::default()
-                    },
-                );
-                // Unless it ends or waits, it is being preempted again and again.
-                End::Unfinished(Code::Evicted)
-            }
-            Err(code) => End::Refused(code),
-        };
-        self.histories.push(History {
-            attempts: Vec::new(),
-            end,
-        });
+    pub(super) fn submit(&mut self, spec: JobSpec, job: &Job) {
+        let group = Some(job.request.group.clone()).filter(|it| !it.is_empty());
+        let id = self.queue.submit(spec, group.as_slice(), self.now());
+        self.recorder.add(id, job.element.map_or(1, |it| it.count));
         self.last_progress = self.elapsed();
     }
 
-    /// The histories of all jobs, in the order of their submission.
-    pub(super) fn finish(mut self) -> Vec<History> {
+    /// The histories of all jobs, in the order of their submission. `is_cut` says that the replay
+    /// has reached its time limit, and has not stalled.
+    pub(super) fn finish(self, is_cut: bool) -> Vec<History> {
         let now = self.elapsed();
-        for (id, job) in &self.open {
-            let history = &mut self.histories[job.index];
-            if let Some(attempt) = history.attempts.last_mut().filter(|_| job.live_tasks > 0) {
-                attempt.ended = now;
-            } else if let Some(reason) = self.session.reason(id) {
-                history.end = End::Unfinished(reason);
-            }
-        }
-        self.histories
+        self.recorder.finish(now, is_cut, &self.session)
     }
 
     /// Exchanges messages until neither side has any.
@@ -143,7 +113,11 @@ impl Framework {
                 let (_, status) = whole(|faults| read_status(status, At::root("status"), faults))
                     .map_err(internal)?;
                 if status.phase.is_terminal() {
-                    self.record_end(&status);
+                    let at = status.at.since(self.start);
+                    self.recorder.end_task(&status, at, &self.session);
+                    if status.phase == TaskPhase::Finished {
+                        self.last_progress = at;
+                    }
                     ended.push((status.run.clone(), status.sequence));
                 }
                 self.queue.update(status, self.now());
@@ -165,16 +139,12 @@ impl Framework {
         let changes = self.queue.poll(self.now());
         self.timer = changes.next;
         for (id, state) in &changes.ended {
-            let reason = self.open.get(id).and_then(|job| job.reason);
-            let stopped = End::Stopped(reason.unwrap_or(Code::Unknown));
-            self.close(
-                id,
-                if *state == JobState::Completed {
-                    End::Completed
-                } else {
-                    stopped
-                },
-            );
+            let end = if *state == JobState::Completed {
+                End::Completed
+            } else {
+                End::Stopped(Code::Unknown)
+            };
+            self.close(id, end);
         }
         for runs in changes.kills.chunks(ITEMS_OF_A_CALL).map(<[_]>::to_vec) {
             let reason = "cancelled".to_owned();
@@ -203,10 +173,17 @@ impl Framework {
             let [claim] = claims else {
                 return claims.chunks(1).try_for_each(|one| self.declare(one));
             };
-            self.queue.remove(claim.id.as_str());
-            self.close(claim.id.as_str(), End::Refused(refusal.code()));
+            self.refuse(job_of(claim.id.as_str()), refusal.code())?;
         }
         Ok(())
+    }
+
+    /// Drops a job that the master refuses.
+    fn refuse(&mut self, job: &str, code: Code) -> Outcome {
+        let claims = self.queue.remove(job);
+        self.close(job, End::Refused(code));
+        let reply = self.session.change_demand(Vec::new(), claims)?;
+        reply.map(drop).map_err(internal)
     }
 
     /// Launches a job on an offer or a bundle.
@@ -225,10 +202,12 @@ impl Framework {
             })
             .collect();
         let Some(first) = launches.first() else {
-            let (reason, refuse) = (
-                "the job has no pending element".to_owned(),
-                Refuse::UntilDemandChanges,
-            );
+            let reason = "the job has no pending element".to_owned();
+            let refuse = if self.queue.has_choice(job_of(id)) {
+                Refuse::For(SURPLUS_REFUSAL)
+            } else {
+                Refuse::UntilDemandChanges
+            };
             return self
                 .session
                 .call(FrameworkAction::Decline {
@@ -276,54 +255,16 @@ impl Framework {
         runs.iter()
             .for_each(|run| self.queue.settle(id, run, code == Code::Ok, now));
         if code == Code::Ok {
-            self.record_start(id, runs.len());
+            self.recorder.start(&runs, self.elapsed(), &self.session);
         } else if matches!(code, Code::Invalid | Code::Denied | Code::AlreadyExists) {
             // No retry would succeed.
-            self.queue.remove(id);
-            self.close(id, End::Refused(code));
-            self.session
-                .change_demand(Vec::new(), ClaimId::new(id).into_iter().collect())?
-                .map_err(internal)?;
+            self.refuse(job_of(id), code)?;
         }
         Ok(())
     }
 
-    fn record_start(&mut self, id: &str, tasks: usize) {
-        let now = self.elapsed();
-        if let Some(job) = self.open.get_mut(id) {
-            (job.live_tasks, job.reason) = (tasks, None);
-            self.histories[job.index].attempts.push(Attempt {
-                started: now,
-                ended: now,
-                preempted_by: None,
-            });
-        }
-    }
-
-    fn record_end(&mut self, status: &Status) {
-        let id = status
-            .run
-            .task
-            .as_str()
-            .split('/')
-            .next()
-            .unwrap_or_default();
-        if let Some(job) = self.open.get_mut(id)
-            && let Some(attempt) = self.histories[job.index].attempts.last_mut()
-        {
-            job.live_tasks = job.live_tasks.saturating_sub(1);
-            job.reason = job.reason.or(status.reason);
-            attempt.ended = status.at.since(self.start);
-            if status.phase == TaskPhase::Killed && status.reason == Some(Code::Evicted) {
-                attempt.preempted_by = attempt.preempted_by.or(self.session.cause(&status.run));
-            }
-        }
-    }
-
     fn close(&mut self, id: &str, end: End) {
         self.last_progress = self.elapsed();
-        if let Some(job) = self.open.remove(id) {
-            self.histories[job.index].end = end;
-        }
+        self.recorder.close(id, end);
     }
 }

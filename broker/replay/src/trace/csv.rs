@@ -6,13 +6,14 @@ use std::time::Duration;
 use mete_cli::error::Outcome;
 use mete_common::suggest::did_you_mean;
 use mete_common::values;
+use mete_model::policy::{Policy, ScopeKind};
 use mete_model::{ClassPath, MilliCpu, Span};
 
-use super::{Job, MAX_TASKS, NO_RESOURCES, NO_RUNTIME, Record, Roles, Size};
+use super::{Element, Job, MAX_TASKS, NO_RESOURCES, NO_RUNTIME, Record, Request, Roles, Size};
 use crate::table::{self, Row};
 
 /// The first two are required.
-const COLUMNS: [&str; 14] = [
+const COLUMNS: [&str; 17] = [
     "submit",
     "runtime",
     "user",
@@ -27,7 +28,14 @@ const COLUMNS: [&str; 14] = [
     "time_limit",
     "priority",
     "no_requeue",
+    "array",
+    "partition",
+    "qos",
 ];
+
+/// The columns that name a table of the policy. They are ignored if it has none of that kind.
+const PARTITION: (&str, ScopeKind) = ("partition", ScopeKind::Partition);
+const QOS: (&str, ScopeKind) = ("qos", ScopeKind::Qos);
 
 pub(super) fn parse(
     path: &Path,
@@ -48,6 +56,13 @@ pub(super) fn parse(
                     did_you_mean(name, &COLUMNS)
                 )
             }));
+            for (name, kind) in [PARTITION, QOS] {
+                if row.header.iter().any(|it| it == name) && !roles.policy.has(kind) {
+                    warnings.push(format!(
+                        "the column '{name}' is ignored, since no --policy defines any"
+                    ));
+                }
+            }
         }
         record(row, roles)
     })
@@ -55,7 +70,9 @@ pub(super) fn parse(
 
 fn record(row: &Row<'_>, roles: &mut Roles) -> Result<Record, String> {
     let submitted = cell(row, "submit", time)?.ok_or("submit is empty")?;
-    let size = size(row)?;
+    let element = element(row)?;
+    let size = size(row, element.is_some())?;
+    let request = request(row, &roles.policy);
     let Some(runtime) = cell(row, "runtime", time)? else {
         return Ok(Err(NO_RUNTIME));
     };
@@ -64,7 +81,7 @@ fn record(row: &Row<'_>, roles: &mut Roles) -> Result<Record, String> {
     }
     Ok(Ok(Job {
         user: row.text("user").to_owned(),
-        role: roles.of(row.text("role"), row.text("user"), row.text("group"))?,
+        role: roles.of(row.text("role"), row.text("user"), &request)?,
         submitted,
         runtime,
         time_limit: cell(row, "time_limit", time)?,
@@ -72,11 +89,38 @@ fn record(row: &Row<'_>, roles: &mut Roles) -> Result<Record, String> {
         priority: row.optional("priority")?.unwrap_or(0),
         one_rack: cell(row, "one_rack", switch)?.unwrap_or(false),
         no_requeue: cell(row, "no_requeue", switch)?.unwrap_or(false),
+        element,
+        request,
     }))
 }
 
-fn size(row: &Row<'_>) -> Result<Size, String> {
-    let tasks = row.optional::<u32>("tasks")?;
+/// The first element, if the row is an array.
+fn element(row: &Row<'_>) -> Result<Option<Element>, String> {
+    match row.optional::<u32>("array")? {
+        Some(0) => Err("array must be at least 1".to_owned()),
+        None | Some(1) => Ok(None),
+        Some(count) => Ok(Some(Element { index: 0, count })),
+    }
+}
+
+fn request(row: &Row<'_>, policy: &Policy) -> Request {
+    let [partition, qos] = [PARTITION, QOS].map(|(column, kind)| {
+        let name = policy.has(kind).then(|| row.text(column));
+        name.unwrap_or_default().to_owned()
+    });
+    Request {
+        group: row.text("group").to_owned(),
+        partition,
+        qos,
+        default_cpus: row.text("cpus").is_empty(),
+    }
+}
+
+fn size(row: &Row<'_>, is_array: bool) -> Result<Size, String> {
+    let tasks = row.optional::<u32>("tasks")?.or(is_array.then_some(1));
+    if is_array && tasks != Some(1) {
+        return Err("tasks must be 1 in an array".to_owned());
+    }
     if tasks.is_some_and(|it| !(1..=MAX_TASKS).contains(&it)) {
         return Err(format!("tasks must be from 1 to {MAX_TASKS}"));
     }

@@ -4,9 +4,10 @@
 use std::path::Path;
 
 use mete_cli::error::Outcome;
+use mete_model::policy::ScopeKind;
 use mete_model::{ClassPath, MilliCpu, Span};
 
-use super::{Job, NO_RESOURCES, NO_RUNTIME, Processor, Record, RoleBy, Roles, Size};
+use super::{Job, NO_RESOURCES, NO_RUNTIME, Processor, Record, Request, RoleBy, Roles, Size};
 use crate::input;
 
 const COLUMNS: usize = 18;
@@ -19,6 +20,8 @@ const REQUESTED_PROCESSORS: usize = 8;
 const REQUESTED_TIME: usize = 9;
 const USER: usize = 12;
 const GROUP: usize = 13;
+const QUEUE: usize = 15;
+const PARTITION: usize = 16;
 
 pub(super) fn parse(
     path: &Path,
@@ -60,7 +63,19 @@ fn record(line: &str, gpu: Option<ClassPath>, roles: &mut Roles) -> Result<Recor
     let group = if roles.by == RoleBy::Group {
         id(GROUP)?
     } else {
-        String::new()
+        id(GROUP).unwrap_or_default()
+    };
+    // Most traces number their partitions and queues, so only those of the policy count.
+    let table = |kind, column| {
+        let name = id(column).ok();
+        let name = name.filter(|name| roles.policy.get(kind, name).is_some());
+        name.unwrap_or_default()
+    };
+    let request = Request {
+        group,
+        partition: table(ScopeKind::Partition, PARTITION),
+        qos: table(ScopeKind::Qos, QUEUE),
+        default_cpus: false,
     };
     let Some(runtime) = number(RUN_TIME)?.map(Span::seconds) else {
         return Ok(Err(NO_RUNTIME));
@@ -69,7 +84,7 @@ fn record(line: &str, gpu: Option<ClassPath>, roles: &mut Roles) -> Result<Recor
         return Ok(Err(NO_RESOURCES));
     };
     Ok(Ok(Job {
-        role: roles.of("", &user, &group)?,
+        role: roles.of("", &user, &request)?,
         user,
         submitted,
         runtime,
@@ -82,5 +97,7 @@ fn record(line: &str, gpu: Option<ClassPath>, roles: &mut Roles) -> Result<Recor
         priority: 0,
         one_rack: false,
         no_requeue: false,
+        element: None,
+        request,
     }))
 }

@@ -41,6 +41,7 @@ fn swf_options() {
         processor: Processor::Gpu,
         role_by: RoleBy::Group,
         map: map.into(),
+        ..Options::default()
     };
     let trace = read(SWF, &options).expect("a trace");
     assert_eq!(roles(&trace), ["group-1", "lab/physics"]);
@@ -89,6 +90,9 @@ fn bad_input() {
         ("submit,runtime,gpus\n0,5,1.5", "whole number of GPUs"),
         ("submit,runtime,gpus,tasks\n0,5,8,3", "whole number of GPUs"),
         ("submit,runtime,tasks\n0,5,0", "tasks must be"),
+        ("submit,runtime,array\n0,5,0", "array must be"),
+        ("submit,runtime,array,tasks\n0,5,2,2", "tasks must be 1"),
+        ("submit,runtime,array\n0,5,2000001", "more than 2000000"),
         ("submit,runtime,memory\n0,5,64", "the unit is missing"),
         ("submit,runtime,user\n0,5,Ann Lee", "--map"),
         ("s\0u\0", "UTF-16"),

@@ -1,6 +1,7 @@
 //! Reports whose figures follow from the comments.
 
 use mete_cli::output::view::to_json;
+use mete_model::Span;
 use mete_replay::report::ReplayView;
 use mete_replay::{Pace, engine};
 use serde_json::json;
@@ -16,7 +17,7 @@ fn replay(tables: &[&str], jobs: &str) -> ReplayView {
     ReplayView::new("jobs", &trace, &schedule.expect("a schedule"))
 }
 
-fn outcomes(report: &ReplayView) -> Vec<String> {
+pub(crate) fn outcomes(report: &ReplayView) -> Vec<String> {
     let outcomes = report.not_completed.iter();
     outcomes
         .map(|it| format!("{} {} {}", it.jobs, it.outcome, it.reason))
@@ -138,6 +139,25 @@ fn queue_favours_light_users() {
     let jobs = "submit,runtime,user,role,gpus\n0,1,u2,lab,8\n1,3599,u1,lab,8\n1h,2h,u1,lab,8\n\
         2h,1h,u1,lab,8\n150m,1h,u2,lab,8";
     assert_eq!(replay(&[NODE], jobs).users[1].wait.p99_ms, Some(1_800_000));
+}
+
+#[test]
+fn replay_stops_at_end() {
+    let mut trace = trace("submit,runtime,gpus,array\n0,1h,4,5\n2h,1h,1,");
+    let end = Span::minutes(90);
+    trace.truncate(end);
+    let schedule = engine::replay_until(&trace.jobs, &cluster(NODE), Pace::Skip, Some(end));
+    let report = ReplayView::new("jobs", &trace, &schedule.expect("a schedule"));
+    assert_eq!((report.completed, report.duration_ms), (2, end.0));
+    assert_eq!(report.total.used_hours["gpu"], 12.0);
+    assert_eq!(
+        outcomes(&report),
+        [
+            "1 skipped submitted after the end",
+            "1 unfinished NO_CAPACITY",
+            "2 unfinished still running"
+        ]
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use mete_replay::schedule::History;
 use mete_replay::{Pace, engine};
 
-use crate::{cluster, trace};
+use crate::{Random, site};
 
 const CLUSTER: &str = "\
 nodes.a = { count = 2, cpus = 8, gpus = 4, labels = { rack = 'r1' } }
@@ -17,8 +17,8 @@ roles.d = { starve_after = '1m' }";
 const HEADER: &str = "submit,runtime,user,role,gpus,time_limit,one_rack\n";
 
 /// Returns the number of preemptions.
-fn compare(jobs: &str) -> usize {
-    let (trace, cluster) = (trace(&format!("{HEADER}{jobs}")), cluster(CLUSTER));
+fn compare(policy: &str, jobs: &str) -> usize {
+    let (trace, cluster) = site(CLUSTER, policy, &format!("{HEADER}{jobs}"));
     let [skipped, ticked] = [Pace::Skip, Pace::Tick].map(|pace| {
         engine::replay(&trace.jobs, &cluster, pace)
             .expect("a schedule")
@@ -30,36 +30,44 @@ fn compare(jobs: &str) -> usize {
     ticked.iter().map(History::preemptions).sum()
 }
 
-fn random_jobs(mut state: u64) -> String {
-    let mut below = |max: usize| {
-        state = state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
-        usize::try_from(state >> 40).expect("24 bits") % max
-    };
+fn random_jobs(seed: u64, users: u64, roles: &[&str]) -> String {
+    let mut random = Random(seed);
     let (mut jobs, mut submit) = (String::new(), 0);
     for _ in 0..24 {
-        submit += below(50);
-        let (runtime, user, one_rack) = (10 + below(400), below(2), below(2));
-        let role = ["a", "lab/b", "lab/c", "d"][below(4)];
-        let gpus = [1, 1, 1, 2, 4, 8][below(6)];
-        let limit = runtime * below(3);
+        submit += random.below(50);
+        let (runtime, user, one_rack) =
+            (10 + random.below(400), random.below(users), random.below(2));
+        let role = random.pick(roles);
+        let gpus = random.pick(&[1, 1, 1, 2, 4, 8]);
+        let limit = runtime * random.below(3);
         jobs += &format!("{submit},{runtime},{user},{role},{gpus},{limit},{one_rack}\n");
     }
     jobs
 }
 
 /// `METE_REPLAY_SEEDS` sets the number of traces.
+fn seeds() -> impl Iterator<Item = u64> {
+    1..=std::env::var("METE_REPLAY_SEEDS").map_or(3, |it| it.parse().expect("a number"))
+}
+
 #[test]
 fn random_traces() {
-    let seeds = std::env::var("METE_REPLAY_SEEDS").map_or(3, |it| it.parse().expect("a number"));
-    let preemptions: usize = (1..=seeds).map(|seed| compare(&random_jobs(seed))).sum();
-    assert!(preemptions > 0);
+    let traces = seeds().map(|seed| random_jobs(seed, 2, &["a", "lab/b", "lab/c", "d"]));
+    assert!(traces.map(|jobs| compare("", &jobs)).sum::<usize>() > 0);
+}
+
+#[test]
+fn users_under_caps() {
+    let policy = "cluster.cap_per_user = { jobs = 2, gpu = 8 }\nroles.d.cap.gpu = 12\n\
+        users.1.weight = 3";
+    for seed in seeds() {
+        compare(policy, &random_jobs(seed, 4, &["a", "d", "d"]));
+    }
 }
 
 /// More claims wait than one round plans.
 #[test]
 fn long_queue() {
     let jobs = "0,200,0,d,1,,\n".repeat(16) + &"7,4,0,lab/b,1,,\n".repeat(140) + "31,20,0,a,4,,";
-    assert!(compare(&jobs) > 0);
+    assert!(compare("", &jobs) > 0);
 }

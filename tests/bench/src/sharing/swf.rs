@@ -77,6 +77,8 @@ impl Trace {
             priority: job.priority,
             one_rack: false,
             no_requeue: false,
+            element: None,
+            request: trace::Request::default(),
         });
         let histories = engine::replay(
             &jobs.collect::<Vec<_>>(),

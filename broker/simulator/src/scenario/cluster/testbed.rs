@@ -1,12 +1,16 @@
 //! A scenario cluster for long runs with the caller's own frameworks. Nothing in it fails, so it
 //! needs no heartbeats, and its clock can jump over idle time.
 
+use std::sync::Arc;
+
 use mete_broker::config::Timing;
 use mete_broker::event::{Event, Monotonic, StreamId};
 use mete_broker::master::Master;
+use mete_model::policy::Policy;
 use mete_model::{Span, Timestamp};
+use mete_state::Command;
 
-use super::{Cluster, WARM_UP};
+use super::{Cluster, WARM_UP, actor};
 use crate::event_queue::MILLISECOND;
 use crate::scenario::{Refused, ScenarioAction, Stuck};
 
@@ -62,6 +66,17 @@ impl Testbed {
     /// Adds nodes or changes roles, and returns what the master refused.
     pub fn perform(&mut self, actions: &[ScenarioAction]) -> Result<Vec<Refused>, Stuck> {
         self.cluster.perform(actions)?;
+        Ok(self.cluster.take_refused())
+    }
+
+    /// Sets the site policy, and returns what the master refused.
+    pub fn set_policy(&mut self, policy: Arc<Policy>) -> Result<Vec<Refused>, Stuck> {
+        self.cluster.operate(Command::SetPolicy {
+            policy,
+            expected_revision: None,
+            actor: actor(),
+        });
+        self.cluster.settle()?;
         Ok(self.cluster.take_refused())
     }
 
