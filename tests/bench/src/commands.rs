@@ -9,8 +9,8 @@ use mete_client::security::Credentials;
 
 use super::node::{self, neighbour};
 use super::{
-    Stop, allocator, batch, churn, commit, failover, kubernetes, launches, reclaim, recover,
-    replay, sessions, sharing, snapshot,
+    Stop, allocator, batch, churn, commit, failover, kubernetes, launches, policy, reclaim,
+    recover, replay, sessions, sharing, snapshot,
 };
 
 /// `bench …`.
@@ -24,6 +24,8 @@ pub enum Bench {
     Batch(batch::Batch),
     /// Compare persistent executors with one process per task, for a slow-starting program
     Sessions(sessions::Sessions),
+    /// Measure submission and allocation for many users under caps, compared with no policy
+    Policy(policy::Policy),
     /// Time preemption planning for a gang in a full cluster
     Reclaim(reclaim::Reclaim),
     /// Measure small durable writes through three masters, compared with etcd
@@ -97,6 +99,7 @@ async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
         Bench::Sessions(flags) => {
             Report::Figures("BenchSessions", Box::pin(sessions::run(&flags)).await?)
         }
+        Bench::Policy(flags) => Report::Figures("BenchPolicy", Box::pin(policy::run(flags)).await?),
         Bench::Allocator(flags) => Report::Figures("BenchAllocator", allocator::run(flags)?),
         Bench::Reclaim(flags) => Report::Figures("BenchReclaim", reclaim::run(&flags)?),
         Bench::Commit(flags) => Report::Figures("BenchCommit", commit::run(flags).await?),

@@ -25,6 +25,7 @@ pub mod kubernetes;
 pub mod launches;
 mod masters;
 pub mod node;
+pub mod policy;
 mod raw_call;
 pub mod readers;
 pub mod reclaim;
