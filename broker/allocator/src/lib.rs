@@ -91,6 +91,6 @@ pub use preview::{Preview, preview};
 pub use quota::{RoleTargets, Targets, targets};
 pub use round::{Bound, Dirty, Limits, Pass, Placement, Round, Short, Waiting};
 pub use view::{
-    AgentView, Change, ClaimView, CountedView, FrameworkView, Promised, QueueRank, RefusalView, Reservation,
-    ReservedSlots, RoleView, Site, Tenancy, View,
+    AgentView, Change, ClaimView, CountedView, FrameworkView, Promised, QueueRank, RefusalView,
+    Reservation, ReservedSlots, RoleView, Site, Tenancy, View,
 };

@@ -57,7 +57,8 @@ impl<'a> Fill<'a> {
         });
         let examined = self.examined.get(head);
         let tasks = by_counted.min(examined.map_or(0, |it| self.caps.room(it.framework, it.id)));
-        self.quota_tasks(index, head).map_or(tasks, |(all, _)| all.min(tasks))
+        self.quota_tasks(index, head)
+            .map_or(tasks, |(all, _)| all.min(tasks))
     }
 
     /// The tasks that the quota permits in all, and on unowned nodes.

@@ -51,7 +51,9 @@ impl<'a> Contender<'a> {
         let mut window = vec![next];
         window.extend(std::iter::from_fn(|| self.take(open)).take(WINDOW));
         let claim = |next: &Next<'_>| view.claim(self.framework, &next.key.claim);
-        let rank = |next: &Next<'_>| claim(next).map(|it| (it.terms.band, it.rank.priority, it.rank.usage, it.priority));
+        let rank = |next: &Next<'_>| {
+            claim(next).map(|it| (it.terms.band, it.rank.priority, it.rank.usage, it.priority))
+        };
         for equals in window.chunk_by_mut(|one, other| rank(one) == rank(other)) {
             equals.sort_by_cached_key(|next| {
                 let runtime = claim(next).and_then(ClaimView::min_runtime);

@@ -215,7 +215,8 @@ impl Fill<'_> {
             .scratch
             .book(found, shape, (head, max_tasks), (classes, budget));
         examined.placed = examined.placed.saturating_add(count);
-        self.caps.set_placed(examined.framework, examined.id, examined.placed);
+        self.caps
+            .set_placed(examined.framework, examined.id, examined.placed);
         if self
             .view
             .reservation(examined.framework, examined.id)

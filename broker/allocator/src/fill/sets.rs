@@ -62,7 +62,8 @@ impl Fill<'_> {
             self.outstanding.get_mut(outstanding)?.amounts,
         ) = counted;
         for (set, saved) in sets.into_iter().zip(saved_claims) {
-            self.caps.set_placed(saved.framework, saved.id, saved.placed);
+            self.caps
+                .set_placed(saved.framework, saved.id, saved.placed);
             *self.examined.get_mut(set)? = saved;
         }
         // In an earlier pass the cause may be the quota, which the next pass relaxes.

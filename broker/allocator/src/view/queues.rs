@@ -41,7 +41,11 @@ impl QueueRank {
     pub fn urgency(self, submitted: u64, priority: i32) -> (Reverse<i32>, i64, i64) {
         let bonus = i64::from(priority).saturating_mul(PRIORITY_POINT_MS);
         let since = i64::try_from(submitted.saturating_sub(self.waited.0)).unwrap_or(i64::MAX);
-        (Reverse(self.priority), self.usage, since.saturating_sub(bonus))
+        (
+            Reverse(self.priority),
+            self.usage,
+            since.saturating_sub(bonus),
+        )
     }
 }
 
