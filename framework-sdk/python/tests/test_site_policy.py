@@ -1,11 +1,16 @@
 """Partitions, QOS and the submit hook, through `mete submit`, Python and Dask."""
 
+import os
 import re
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
 import pytest
+from dask import config
+from distributed import Client
 
 import mete
 from mete.admin import ServerWarning
@@ -53,9 +58,9 @@ def batch(cluster, hook):
         yield batch
 
 
-def apply_policy(cluster):
+def apply_policy(cluster, text=POLICY):
     path = cluster.directory / "policy.toml"
-    path.write_text(POLICY)
+    path.write_text(text)
     cluster.run("policy", "apply", "-f", path, "--yes")
 
 
@@ -180,3 +185,42 @@ def test_dask_runs_in_partition():
         with MeteCluster(1, partition="second", task_options={"time_limit": "10m"}, **target):
             tasks = wait_until(lambda: cluster.json("task", "list"), "a worker's task")
             assert {it["node"] for it in tasks} == {"n2"}
+
+
+@pytest.mark.parametrize("secure", [False, True], ids=["open", "secure"])
+def test_dask_takes_default_role(secure, monkeypatch):
+    monkeypatch.setenv("USER", "other" if secure else "tester")
+    with Cluster(agents=0, roles=["all", "part", "own"], secure=secure) as cluster:
+
+        def role(**options):
+            with MeteCluster(masters=cluster.address, credentials=cluster.credentials, **options) as dask:
+                return dask._session._demand.build("c", dask._claim).role
+
+        assert role() == "dev"
+        policy = "cluster.default_partition = 'p'\n"
+        for table, expected in [("partitions.p", "part"), ("cluster", "part"), ("users.tester", "own")]:
+            policy += f"{table}.default_role = '{'all' if table == 'cluster' else expected}'\n"
+            apply_policy(cluster, policy + "[partitions.q]")
+            assert role() == expected
+            if secure and table == "cluster":
+                assert role(partition="q") == "all"
+        assert role(role="dev") == "dev"
+
+
+@pytest.mark.long
+def test_dask_outlives_policy_limit():
+    if os.geteuid() == 0:
+        try:
+            subprocess.run([sys.executable, "-c", "import distributed"], user="nobody", extra_groups=[], check=True)
+        except (OSError, subprocess.CalledProcessError):
+            pytest.skip("tasks run as nobody, who cannot use this interpreter")
+    # The workers may run as another user, who cannot write to the tests' directory.
+    with Cluster(secure=True) as cluster, config.set(temporary_directory=None):
+        apply_policy(cluster, "qos.short.max_time = '60s'")
+        target = {"masters": cluster.address, "credentials": cluster.credentials, "memory": "400MiB"}
+        with MeteCluster(1, qos="short", claim_options={"cpus": 0.5}, **target) as dask, Client(dask) as client:
+            client.wait_for_workers(1, 60)
+            data = client.scatter(42)
+            wait_until(lambda: dask.observed and "worker-0" not in dask.observed, "the handover", timeout=120)
+            assert data.result(60) == 42
+            assert "TIME_LIMIT" not in dask.get_logs(workers=False)["Cluster"]

@@ -19,6 +19,7 @@ import sysconfig
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from datetime import timedelta
 from importlib.resources import files
@@ -34,7 +35,10 @@ from distributed.utils import Log, format_dashboard_link
 from tornado.ioloop import IOLoop, PeriodicCallback
 
 import mete
+from mete._connection import Connection
+from mete._policy import default_role
 from mete._task import inherited_variables
+from mete.batch._spec import user_name
 from mete.dask._address import reachable_host
 from mete.dask._supervisor import Supervisor, WorkerError, logger
 from mete.dask._tasks import CLAIM, WorkerTasks
@@ -55,7 +59,7 @@ class MeteCluster(SpecCluster):
         cores: The CPUs and threads of each worker.
         memory: The memory of each worker.
         gpus: The GPUs of each worker, also offered as the Dask resource `GPU`.
-        role: The role that is charged.
+        role: The role that is charged; by default the site policy's `default_role`, or else "dev".
         partition, qos: A partition and a QOS of the site policy; only in a secure cluster.
         env: Environment variables for the workers, besides those that jobs inherit.
         python: The workers' interpreter, which needs the same Dask version. By default this one.
@@ -82,7 +86,7 @@ class MeteCluster(SpecCluster):
         cores: int = 1,
         memory: int | str = "2GiB",
         gpus: int = 0,
-        role: str = "dev",
+        role: str | None = None,
         partition: str | None = None,
         qos: str | None = None,
         env: Mapping[str, str] | None = None,
@@ -191,6 +195,10 @@ class MeteCluster(SpecCluster):
         options = self.scheduler_spec["options"]
         if not (options.get("host") or options.get("interface")):
             options["host"] = reachable_host(**self._target)
+        if self._framework["role"] is None:
+            with closing(Connection(**self._target)) as connection:
+                role = default_role(connection, user_name(), self._claim._message.terms.job.partition)
+            self._framework["role"] = role or "dev"
         self._session = mete.start(
             self._tasks, tick=1, connect_timeout=CONNECT_TIMEOUT, **self._framework, **self._target
         )

@@ -89,11 +89,11 @@ class Supervisor:
             retirement.cancel()
 
     def _check_connection(self, name: str, worker: Worker) -> str | None:
-        if name in self._scheduler.aliases:
+        if state := self._state_of(name):
             if not worker.joined:
                 self._failed_starts.clear()
                 self._give_up_at = math.inf
-                self._tasks.allow_for_startup(worker)
+                self._tasks.joined(worker, float(state.extra.get("mete_deadline", math.inf)))
             worker.joined, worker.absent_since = True, None
         elif worker.absent_since is None:
             worker.absent_since = time.monotonic()

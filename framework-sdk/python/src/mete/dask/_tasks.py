@@ -31,14 +31,31 @@ class Worker(ProcessInterface):
         # Written by the framework.
         self.run: mete.Run | None = None
         self.launched_at = 0.0
-        self.expires_at = math.inf
+        self.started_at = math.inf
+        self.started_on_node = 0.0
         self.reclaimed: str | None = None
         self.ended: str | None = None
         # Written by the supervisor.
         self.joined = False
         self.absent_since: float | None = None
         self.retiring = False
-        self.lead_time = 0.0
+        self.startup_time = 0.0
+        self.deadline_on_node = math.inf
+        self.stated_limit: float | None = None
+
+    @property
+    def time_limit(self) -> float:
+        """The stated limit, or else the one that the masters have filled in, if any."""
+        return self.stated_limit or self.deadline_on_node - self.started_on_node
+
+    @property
+    def expires_at(self) -> float:
+        return self.started_at + self.time_limit - min(self.time_limit / 3, MAX_HANDOVER)
+
+    @property
+    def lead_time(self) -> float:
+        """Its replacement will take as long to start, so it is requested that much earlier."""
+        return min(self.startup_time, self.time_limit / 6)
 
     @property
     def is_expiring(self) -> bool:
@@ -71,9 +88,10 @@ class WorkerTasks(mete.Framework):
             delay = min(2 * last.delay, MAX_BACKOFF) if is_recent else 1.0
             self._backoffs[node] = Backoff(delay, now + delay)
 
-    def allow_for_startup(self, worker: Worker) -> None:
-        """A worker has joined. Its replacement will take as long, so request that earlier."""
-        worker.lead_time = min(time.monotonic() - worker.launched_at, (self._time_limit or 0) / 6)
+    def joined(self, worker: Worker, deadline: float) -> None:
+        """A worker has connected, and has reported the end of its time limit on its node's clock."""
+        worker.startup_time = time.monotonic() - worker.launched_at
+        worker.stated_limit, worker.deadline_on_node = self._time_limit, deadline
 
     def tick(self, session: mete.Session) -> None:
         if (missing := len(self._unlaunched())) != session.wanted:
@@ -113,11 +131,10 @@ class WorkerTasks(mete.Framework):
         worker = self.workers.get(update.run.task)
         if update.phase == mete.Phase.RUNNING:
             self.policy_refusal = None
-        if worker and update.phase == mete.Phase.RUNNING and self._time_limit:
+        if worker and update.phase == mete.Phase.RUNNING and worker.started_at == math.inf:
             # The update may be late, and the node's clock may be wrong.
-            started_at = max(worker.launched_at, time.monotonic() - max(time.time() - update.time, 0))
-            handover = min(self._time_limit / 3, MAX_HANDOVER)
-            worker.expires_at = min(worker.expires_at, started_at + self._time_limit - handover)
+            worker.started_on_node = update.time
+            worker.started_at = max(worker.launched_at, time.monotonic() - max(time.time() - update.time, 0))
         if worker and update.terminal:
             reason = f" with {update.reason}" if update.reason else ""
             lines = [f"ended{reason}: {update.message or f'exit code {update.exit_code}'}"]

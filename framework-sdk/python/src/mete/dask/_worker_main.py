@@ -6,6 +6,7 @@ import os
 import pickle
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import dask
 from distributed import Nanny
@@ -23,6 +24,11 @@ async def main() -> None:
         "local_directory": scratch,
         **pickle.loads(base64.b64decode(os.environ.pop("METE_DASK_OPTIONS"))),
     }
+    # The masters may have given the task a time limit, which the client learns only from this file.
+    with suppress(KeyError, OSError):
+        # Dask needs a function of the worker that plain pickle can pass to a new process.
+        deadline = Path(os.environ["METE_DEADLINE_FILE"]).read_text().format
+        options["startup_information"] = {**options.get("startup_information", {}), "mete_deadline": deadline}
     async with Nanny(sys.argv[1], **options) as nanny:
         await nanny.finished()
 
