@@ -44,6 +44,8 @@ pub(crate) struct ExaminedClaim<'a> {
     pub(crate) placed: u32,
     /// The framework's offer cap stopped it.
     pub(crate) capped: bool,
+    /// The shared [`Caps`] bounded its last turn.
+    pub(crate) meets_cap: bool,
     /// Set if too few of the tasks that must start together fit.
     pub(crate) shortfall: Option<GangShortfall>,
     /// It would fit, but the capacity is reserved for other claims.
@@ -374,6 +376,7 @@ impl<'a> Fill<'a> {
             domain,
             placed: 0,
             capped: false,
+            meets_cap: false,
             shortfall: None,
             blocked_by_reservation: false,
             over_budget: false,
@@ -607,11 +610,11 @@ impl<'a> Fill<'a> {
     }
 
     /// How many tasks a turn may give to a claim.
-    fn max_tasks_in_turn(&mut self, index: usize, examined: usize) -> u32 {
-        let permitted = self.permitted_tasks(index, examined);
-        let permitted = self.after_reservations(index, examined, permitted);
+    fn max_tasks_in_turn(&mut self, index: usize, head: usize) -> u32 {
+        let permitted = self.permitted_tasks(index, head);
+        let permitted = self.after_reservations(index, head, permitted);
         let (Some(contender), Some(examined)) =
-            (self.contenders.get(index), self.examined.get_mut(examined))
+            (self.contenders.get(index), self.examined.get_mut(head))
         else {
             return 0;
         };
@@ -637,11 +640,8 @@ impl<'a> Fill<'a> {
                 .tasks_in_step(role.share, &role.held, task, role.weight.milli),
         };
         let of_own = self.tasks_in_own_step(contender, role.is_shared, task);
-        remaining
-            .min(under_cap)
-            .min(permitted)
-            .min(of_role)
-            .min(of_own)
+        let tasks = remaining.min(under_cap).min(permitted);
+        self.within_caps(head, tasks.min(of_role).min(of_own))
     }
 
     /// Tasks up to the framework's own next step. If it is alone in its role, only the kinds that

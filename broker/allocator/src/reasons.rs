@@ -39,7 +39,7 @@ impl<'a> Fill<'a> {
             };
             if !examined.done
                 || examined.placed >= examined.claim.remaining
-                || self.caps.room(examined.framework, examined.id) == 0
+                || examined.meets_cap && self.caps.room(examined.framework, examined.id) == 0
             {
                 continue;
             }

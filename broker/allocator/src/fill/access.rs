@@ -45,7 +45,7 @@ impl<'a> Fill<'a> {
         }
     }
 
-    /// How many tasks of a claim the quota, the caps and the free counted resources permit in this stage.
+    /// How many tasks of a claim the quota and the free counted resources permit in this stage.
     pub(super) fn permitted_tasks(&self, index: usize, head: usize) -> u32 {
         let shape = self
             .examined
@@ -55,10 +55,18 @@ impl<'a> Fill<'a> {
             self.view
                 .tasks_within_counted(it.entry, &self.scratch.taken)
         });
-        let examined = self.examined.get(head);
-        let tasks = by_counted.min(examined.map_or(0, |it| self.caps.room(it.framework, it.id)));
         self.quota_tasks(index, head)
-            .map_or(tasks, |(all, _)| all.min(tasks))
+            .map_or(by_counted, |(all, _)| all.min(by_counted))
+    }
+
+    /// Lowers `tasks` to what the caps permit. That is costly, so it is the last bound to check.
+    pub(super) fn within_caps(&mut self, head: usize, tasks: u32) -> u32 {
+        let Some(examined) = self.examined.get_mut(head).filter(|_| tasks > 0) else {
+            return 0;
+        };
+        let room = self.caps.room(examined.framework, examined.id);
+        examined.meets_cap = room <= tasks;
+        room.min(tasks)
     }
 
     /// The tasks that the quota permits in all, and on unowned nodes.

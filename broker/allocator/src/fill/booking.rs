@@ -329,6 +329,7 @@ impl Fill<'_> {
         let permitted_tasks = self.permitted_tasks(index, head);
         let permitted_tasks = self.after_reservations(index, head, permitted_tasks);
         let size = self.turn_size(index, head, part);
+        let permitted_tasks = self.within_caps(head, size.map_or(0, |_| permitted_tasks));
         let Some((min_tasks, max_tasks)) = size.filter(|(min, _)| *min <= permitted_tasks) else {
             return;
         };

@@ -6,6 +6,7 @@
 //! next full round. The state checks each launch again.
 
 mod budget;
+mod starvation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use super::book::OfferBook;
 type ClaimKey = (FrameworkId, ClaimId);
 
 /// Approximates the order of the queue.
-type Position = (i64, i64, Timestamp, ClaimKey);
+pub(crate) type Position = (i64, i64, Timestamp, ClaimKey);
 
 /// Held claims that are checked when a task under their cap ends.
 const CHECKED_PER_RELEASE: usize = 8;
@@ -125,6 +126,7 @@ struct Counter {
     pending: Limits,
     held: BTreeSet<Position>,
     open: BTreeSet<ClaimKey>,
+    kept: Option<starvation::Kept>,
 }
 
 /// The waiting claims that any cap counts.
@@ -136,6 +138,8 @@ pub(crate) struct CappedClaims {
     changed: BTreeSet<Arc<Cap>>,
     /// The claims to check.
     unchecked: BTreeSet<ClaimKey>,
+    /// Claims that could not start in the room that a cap kept for them.
+    futile: BTreeSet<ClaimKey>,
 }
 
 impl CappedClaims {
@@ -198,6 +202,20 @@ impl CappedClaims {
         if let Some(old) = old {
             self.unlist(&old);
             self.count(&old, u64::saturating_sub);
+            for (cap, _) in old
+                .request
+                .caps
+                .iter()
+                .filter(|_| new.is_none() || after > 0)
+            {
+                let counter = self.counters.get_mut(cap);
+                if counter
+                    .and_then(|it| it.kept.take_if(|it| it.position.3 == *key))
+                    .is_some()
+                {
+                    self.mark_changed(cap);
+                }
+            }
             for (cap, _) in old.request.caps.iter().filter(|_| after < before) {
                 self.released(cap, (before - after) as usize);
             }
@@ -218,7 +236,11 @@ impl CappedClaims {
             let counter = self.counters.entry(Arc::clone(cap)).or_default();
             change(&mut counter.pending, &amounts, combine);
             counter.pending.retain(|_, it| *it > 0);
-            if counter.pending.is_empty() && counter.held.is_empty() && counter.open.is_empty() {
+            if counter.pending.is_empty()
+                && counter.held.is_empty()
+                && counter.open.is_empty()
+                && counter.kept.is_none()
+            {
                 self.counters.remove(cap);
             }
         }
@@ -308,7 +330,11 @@ impl CappedClaims {
         let budget = Budget::new(self, state);
         let allowances = keys.into_iter().filter_map(|key| {
             let entry = self.claims.get(&key)?;
-            let allowance = budget.allowance(&entry.request, entry.pending, entry.remaining);
+            let allowance = budget.allowance(
+                &entry.request,
+                Some(&entry.position),
+                (entry.pending, entry.remaining),
+            );
             (allowance != entry.allowance).then_some((key, allowance))
         });
         let mut changed = Vec::new();

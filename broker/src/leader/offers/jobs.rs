@@ -9,6 +9,7 @@ use mete_state::State;
 
 use super::book::OfferBook;
 use super::caps::{Budget, CappedClaims, Request};
+use super::reasons::Reasons;
 use super::users::UserRanks;
 use super::view::Stale;
 
@@ -37,7 +38,8 @@ impl JobOrder {
     }
 
     /// Before a full round: has all claims checked whose caps have changed.
-    pub(super) fn sweep(&mut self, state: &State) {
+    pub(super) fn sweep(&mut self, state: &State, reasons: &Reasons, now: Timestamp) {
+        self.caps.keep_room(state, reasons, now);
         self.caps.sweep();
         let owners = || {
             state
@@ -138,7 +140,7 @@ impl JobOrder {
         let terms = state.terms_of(framework, claim);
         let request = Request::of(state, framework, (claim, &terms));
         let allowance =
-            request.map(|it| Budget::new(&self.caps, state).allowance(&it, 0, claim.count));
+            request.map(|it| Budget::new(&self.caps, state).allowance(&it, None, (0, claim.count)));
         let view = ClaimView {
             role: claim.role.clone(),
             shape: claim.shape.clone(),

@@ -76,7 +76,7 @@ impl Offers {
             .last_full_round
             .is_none_or(|last| cx.now.monotonic.since(last) >= self.timing.full_round.0);
         if full_is_due {
-            self.jobs.sweep(cx.state);
+            self.jobs.sweep(cx.state, &self.reasons, cx.now.at);
         }
         self.patch(cx, PatchMode::MarkDirty);
         if self.stopped {

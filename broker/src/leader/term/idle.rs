@@ -136,7 +136,8 @@ fn next_threshold(view: &View, state: &State, now: Timestamp) -> Timestamp {
         .filter_map(|(.., it)| it.start)
         .collect();
 
-    for (.., claim) in view.claims().filter(|(.., claim)| claim.remaining > 0) {
+    // A claim that a cap holds back has no tasks in the view, but can become overdue.
+    for (.., claim) in view.claims() {
         for wait in waits.iter().chain(&claim.terms.reserve_after) {
             add(Timestamp(claim.submitted).after(*wait));
         }

@@ -193,6 +193,38 @@ fn total_cap_holds_for_many_claims() {
 }
 
 #[test]
+fn shared_cap_keeps_room_for_overdue_job() {
+    let rules = vec![
+        (Scope::CLUSTER, Key::Cap, limits(&[("cpu", 3000)])),
+        (partition("fast"), Key::Priority, Value::Number(1)),
+    ];
+    let mut site = Site::new(16, rules);
+    assert_eq!(site.submit(vec![job("a", "u1", 100)]), "aaa");
+    site.submit(vec![of("u2", "fast", gang_claim("g", "a", 3))]);
+    assert_eq!(site.finish(), "a");
+    site.pass(601);
+    assert_eq!([(); 3].map(|()| site.finish()), ["", "", "ggg"]);
+    site.pass(2);
+    assert_eq!(site.finish(), "a");
+}
+
+#[test]
+fn cap_keeps_no_room_for_infeasible_job() {
+    let mut site = Site::new(
+        2,
+        vec![(Scope::CLUSTER, Key::Cap, limits(&[("cpu", 3000)]))],
+    );
+    assert_eq!(site.submit(vec![job("a", "u1", 100)]), "aa");
+    site.submit(vec![of("u2", "", claim("w", "a", 3000, 1))]);
+    site.pass(601);
+    assert_eq!([site.finish(), site.finish()], ["", ""]);
+    site.pass(3);
+    assert_eq!(site.start(), "aa");
+    site.pass(3);
+    assert_eq!(site.finish(), "a");
+}
+
+#[test]
 fn gang_is_one_job() {
     let cap = limits(&[("jobs", 1), ("cpu", 4000)]);
     let mut site = Site::new(16, vec![(Scope::CLUSTER, Key::Cap, cap)]);

@@ -10,7 +10,7 @@ use mete_model::quota::Kind;
 use mete_model::{ClaimId, FrameworkId};
 use mete_state::State;
 
-use super::{Allowance, CappedClaims, ClaimKey, Request, change};
+use super::{Allowance, CappedClaims, ClaimKey, Position, Request, change};
 
 pub(crate) struct Budget<'a> {
     claims: &'a CappedClaims,
@@ -53,6 +53,18 @@ impl<'a> Budget<'a> {
         offered.unwrap_or(0).saturating_add(added.unwrap_or(0))
     }
 
+    /// The room that a cap keeps for an earlier claim, unless that has been placed.
+    fn kept_before(&self, cap: &Cap, position: Option<&Position>) -> Option<&'a Limits> {
+        let kept = self.claims.counters.get(cap)?.kept.as_ref()?;
+        let is_later = position.is_none_or(|it| it.3 != kept.position.3 && *it > kept.position);
+        let is_placed = self
+            .placed
+            .borrow()
+            .get(&kept.position.3)
+            .is_some_and(|it| *it > 0);
+        (is_later && !is_placed).then_some(&kept.amounts)
+    }
+
     fn non_preemptible_limits(&self, role: &str) -> Limits {
         let pending = |cap: &Cap, measure: &Measure| self.pending(cap, measure);
         let mut computed = self.computed.borrow_mut();
@@ -63,7 +75,13 @@ impl<'a> Budget<'a> {
     }
 
     /// How many of a request's `remaining` tasks fit, including `pending` ones that already count.
-    pub(crate) fn allowance(&self, request: &Request, pending: u32, remaining: u32) -> Allowance {
+    /// Without a position, it comes last.
+    pub(crate) fn allowance(
+        &self,
+        request: &Request,
+        position: Option<&Position>,
+        (pending, remaining): (u32, u32),
+    ) -> Allowance {
         let own = request.amounts(pending);
         let mut allowance = Allowance {
             tasks: remaining,
@@ -74,13 +92,25 @@ impl<'a> Budget<'a> {
         for (cap, limits) in &request.caps {
             let computed =
                 (cap.key == Key::Preemptible).then(|| self.non_preemptible_limits(&cap.scope.name));
+            let kept = self.kept_before(cap, position);
             for (measure, &limit) in computed.as_ref().unwrap_or(limits) {
                 let get = |amounts: &Limits| amounts.get(measure).copied().unwrap_or(0);
+                let is_device = matches!(measure, Measure::Resource(Kind::Device(_)));
+                if !is_device
+                    && *measure != Measure::Jobs
+                    && !request.charge.task.contains_key(measure)
+                    && !has_sets
+                {
+                    continue;
+                }
                 let used = self
                     .state
                     .cap_usage(cap, measure)
                     .saturating_add(self.pending(cap, measure));
-                let room = limit.saturating_sub(used.saturating_sub(get(&own)));
+                let others = used
+                    .saturating_sub(get(&own))
+                    .saturating_add(kept.map_or(0, get));
+                let room = limit.saturating_sub(others);
                 let once = u64::from(request.starts_job && *measure == Measure::Jobs)
                     .saturating_add(if has_sets {
                         get(&request.other_sets)
@@ -124,7 +154,11 @@ impl<'a> Budget<'a> {
         let placed = self.placed.borrow().get(key).copied().unwrap_or(0);
         let pending = entry.pending.saturating_add(placed);
         let tasks = self
-            .allowance(&entry.request, pending, entry.remaining)
+            .allowance(
+                &entry.request,
+                Some(&entry.position),
+                (pending, entry.remaining),
+            )
             .tasks;
         if tasks < entry.allowance.tasks {
             self.refused.borrow_mut().push(key.clone());
