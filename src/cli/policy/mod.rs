@@ -8,6 +8,7 @@ pub(crate) mod plan;
 pub(crate) mod queue;
 pub(crate) mod shares;
 pub(crate) mod show;
+mod waiting;
 mod warnings;
 
 use std::path::PathBuf;

@@ -8,7 +8,6 @@ use mete_cli::jobs::own_user;
 use mete_cli::output::view::{Counts, Ordered, non_empty};
 use mete_cli::output::{Table, View, display, view};
 use mete_client::policy::{fetch, render, render_value};
-use mete_client::security::local;
 use mete_client::security::rights::is_within;
 use mete_common::suggest::did_you_mean;
 use mete_model::policy::{
@@ -20,6 +19,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::batch_roles;
+use super::waiting::groups_of;
 
 /// A longer list of nodes is cut in the table of partitions.
 const MAX_NODES_WIDTH: usize = 40;
@@ -135,12 +135,11 @@ impl Viewer {
             Some(user) => user,
             None => own_user(client).await?,
         };
-        let account = uzers::get_user_by_name(&user).and_then(|it| local::account(it.uid()).ok());
         let served = batch_roles(&client.cluster).await.unwrap_or_default();
         let first = served.partitions.first().and_then(|it| path(&it.role).ok());
         Ok(Self {
+            groups: groups_of(&user),
             user,
-            groups: account.unwrap_or_default().groups,
             role: role.as_deref().map(path).transpose()?,
             fallback: first.map_or_else(|| path("batch"), Ok)?,
             partitions: served.partitions,

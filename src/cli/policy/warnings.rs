@@ -18,7 +18,7 @@ use mete_proto::batch::v1::{JobRow, JobState};
 use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1::RoleQuota;
 
-use super::batch_roles;
+use super::{batch_roles, waiting};
 use crate::cli::quota::warnings::kinds;
 
 /// The most names in one warning.
@@ -67,7 +67,21 @@ pub(super) async fn collect(
     }
     warnings.extend(site.check(policy, &removed));
     warnings.extend(unknown_people(policy));
+    if site.served.is_some() && !policy.is_empty() && policy.tables != current.tables {
+        warnings.extend(refused_jobs(client, current, policy).await);
+    }
     Ok(warnings)
+}
+
+async fn refused_jobs(client: &Client, current: &Policy, policy: &Policy) -> Vec<String> {
+    let jobs = match waiting::fetch(client).await {
+        Ok(jobs) => jobs,
+        Err(error) => return vec![format!("cannot check the waiting jobs: {}", error.message)],
+    };
+    let found = waiting::by_broken_rule(&jobs, current, policy).into_iter();
+    let text = |rule: &str| format!("{rule} would refuse these waiting jobs, which stay queued");
+    let warnings = found.filter_map(|(rule, jobs)| about(&text(&rule), jobs));
+    warnings.collect()
 }
 
 /// `text: a, b`, unless there are no names.
