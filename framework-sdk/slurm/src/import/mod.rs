@@ -87,7 +87,7 @@ pub fn import(inputs: Inputs<'_>) -> Result<Imported, Error> {
         return Err(Error::Invalid(faults));
     }
     let findings = report::findings(&ledger);
-    let report = report::text(&findings, &site.remarks, &labels);
+    let report = report::text(&findings, &site.remarks, &labels) + &report::grants(&site);
     let policy = mete_client::policy::render(&site.policy);
     let (comments, quota) = (report::comments(&report), site.quota.render());
     let toml = format!("{comments}\n{policy}\n{quota}");

@@ -165,6 +165,10 @@ fn write_bands(site: &mut Site<'_>, classes: &[Class<'_>]) {
         .map(|it| is_victim(classes, it))
         .collect();
     site.quota.allows_production = bands.contains(&Band::Production);
+    if site.quota.allows_production {
+        // All roles may now use it, so a job whose tables have no band could ask for it.
+        site.cluster().set(Key::Band, Value::Band(Band::Batch));
+    }
     for (index, class) in classes.iter().enumerate() {
         let rules = site.policy.table(class.scope.clone());
         if bands[index] != Band::Batch {

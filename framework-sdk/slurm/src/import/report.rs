@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::known;
 use super::nodes::NodeLabels;
 use super::setting::{Ledger, Outcome, Setting};
+use super::site::Site;
 
 const WIDTH: usize = 98;
 
@@ -89,6 +90,23 @@ pub(super) fn text(findings: &[Finding], remarks: &[String], labels: &[NodeLabel
     }
     text.extend(remarks.iter().map(|it| format!("\n{}", wrap(it, "", ""))));
     text
+}
+
+/// The commands that open the roles, since a new secure cluster grants only `batch`.
+pub(super) fn grants(site: &Site<'_>) -> String {
+    let roles = site.quota.weights.keys().filter(|it| !it.contains('/'));
+    let commands = roles.map(|it| format!("  mete access grant user --everyone --role {it}\n"));
+    let commands: String = commands.collect();
+    if commands.is_empty() {
+        return commands;
+    }
+    let effect = if site.enforce.associations && site.has_accounts {
+        "The policy's allow_users then decides who may submit to each:"
+    } else {
+        "Anyone may then submit to them, because the policy has no allow_users for roles:"
+    };
+    let text = format!("In a secure cluster, open the roles after applying the policy. {effect}");
+    format!("\n{}{commands}", wrap(&text, "", ""))
 }
 
 /// The report as comments in TOML.

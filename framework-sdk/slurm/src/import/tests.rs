@@ -549,6 +549,30 @@ mod order {
     }
 
     #[test]
+    fn jobs_cannot_raise_band() {
+        use mete_model::quota::Band::{Batch, Production, Spill};
+
+        let tiers = "PreemptType=preempt/partition_prio PreemptMode=REQUEUE\n\
+            PartitionName=top Nodes=a PriorityTier=9\nPartitionName=mid Nodes=a PriorityTier=5\n\
+            PartitionName=low Nodes=a\nPartitionName=apart Nodes=b";
+        let list = "Name|Preempt\ntop|mid,low\nmid|low\nlow|\napart|";
+        let by_qos = site("PreemptType=preempt/qos PreemptMode=REQUEUE", "", list);
+        let role = RolePath::new("r").expect("a role");
+        for policy in [site(tiers, "", "").policy(), by_qos.policy()] {
+            let bands = ["top", "mid", "low", "apart", ""].map(|name| {
+                let job = Submission {
+                    user: "u1",
+                    role: &role,
+                    partition: name,
+                    qos: name,
+                };
+                policy.rules_for(job).band(Some(Production))
+            });
+            assert_eq!(bands, [Production, Batch, Spill, Batch, Batch].map(Some));
+        }
+    }
+
+    #[test]
     fn preemption_by_qos() {
         let list = "Name|Preempt|PreemptMode\nnormal|idle|cluster\nidle||cancel";
         let it = site("PreemptType=preempt/qos PreemptMode=REQUEUE", "", list);
@@ -606,6 +630,21 @@ mod order {
             ]
         );
     }
+}
+
+#[test]
+fn report_opens_top_roles() {
+    let dump = "Parent - 'root'\nAccount - 'ml'\nUser - 'root'\nParent - 'ml'\nAccount - 'vision'";
+    let grant = "  mete access grant user --everyone --role";
+    let commands = format!(":\n{grant} ml\n{grant} slurm-root\n");
+    for (conf, effect) in [(ENFORCED, "decides"), ("ClusterName=c", "Anyone may")] {
+        let report = site(conf, dump, "").report;
+        assert!(
+            report.ends_with(&commands) && report.contains(effect),
+            "{report}"
+        );
+    }
+    assert!(!site(ENFORCED, "", "").report.contains(grant));
 }
 
 #[test]
