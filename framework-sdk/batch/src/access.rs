@@ -29,8 +29,9 @@ fn denied(status: Status) -> Refused {
 }
 
 impl Access<'_> {
-    /// Checks a spec whose user, role and session have been filled in.
-    pub(crate) fn submit(&self, spec: &JobSpec) -> Result<(), Status> {
+    /// Checks a spec whose user, role and session have been filled in. `asked` is the priority that
+    /// the user gave it, which the submit hook may have raised.
+    pub(crate) fn submit(&self, spec: &JobSpec, asked: i32) -> Result<(), Status> {
         const ACTION: &str = "submit a job";
         if self.caller.rights().is_none() {
             return Ok(());
@@ -48,7 +49,7 @@ impl Access<'_> {
                 return Err(self.caller.deny(ACTION, &why));
             }
         }
-        self.priority(spec, spec.priority)
+        self.priority(spec, asked.min(spec.priority))
     }
 
     /// Checks a change to the job that [`Queue::alter`] resolves `selector` to.

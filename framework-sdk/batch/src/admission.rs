@@ -26,6 +26,13 @@ use crate::{allocation, demand};
 /// Each partition in a job's list has claims of its own, or takes a request to the masters.
 const MAX_PARTITIONS: usize = 64;
 
+/// The rules that an operator has set aside for a job.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Waived {
+    pub access: bool,
+    pub max_time: bool,
+}
+
 /// What a job is admitted against.
 #[derive(Clone, Copy)]
 pub(crate) struct Admission<'a> {
@@ -34,8 +41,7 @@ pub(crate) struct Admission<'a> {
     pub groups: &'a [String],
     /// Sorted by name; empty if the cluster has none yet.
     pub nodes: &'a [Node],
-    /// An operator moves the job, so neither the rules of access nor the maximum time bind.
-    pub by_operator: bool,
+    pub waived: Waived,
     /// Checks the `queued` caps for a job with so many elements.
     pub check_queued: &'a dyn Fn(&JobRules<'_>, &JobSpec, u64) -> Result<(), Violation>,
 }
@@ -49,6 +55,8 @@ struct Draft {
     layouts: Vec<Option<Layout>>,
     /// How many of them give whole nodes.
     whole: usize,
+    /// A job without a Slurm request has grown to a whole node.
+    is_widened: bool,
     has_default_time: bool,
     notes: Vec<String>,
 }
@@ -264,7 +272,7 @@ impl<'a> Admission<'a> {
             partition,
             qos: &qos,
         });
-        if !self.by_operator {
+        if !self.waived.access {
             rules.check_access(self.groups)?;
         }
         check_tolerations(&rules, &draft.spec)?;
@@ -314,7 +322,7 @@ impl<'a> Admission<'a> {
         {
             spec.time_limit_ms = max.max(min);
         }
-        if self.by_operator {
+        if self.waived.max_time {
             return Ok(());
         }
         rules.check_time((spec.time_limit_ms > 0).then_some(Span(spec.time_limit_ms)))
@@ -382,6 +390,7 @@ impl Draft {
             partitions: Vec::new(),
             layouts: Vec::new(),
             whole: 0,
+            is_widened: false,
             notes: Vec::new(),
         }
     }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_proto::batch::v1::JobSpec;
+use mete_proto::batch::v1::{JobSpec, OperatorDecisions};
 use mete_sdk::Code;
 use rustix::fs::Access;
 use serde::Deserialize;
@@ -82,6 +82,10 @@ struct Answer {
 }
 
 impl Answer {
+    fn holds(&self) -> bool {
+        self.job.get("held") == Some(&Value::Bool(true))
+    }
+
     fn parse(output: &[u8]) -> Result<Self, String> {
         let parsed = match output.trim_ascii_start().first() {
             None => Ok(Self::default()),
@@ -113,13 +117,16 @@ impl Hook {
 
     /// Runs the hook for a job of a member of `groups`, and returns its notes for the user. `spec`
     /// changes only if a submission is accepted. Call it before any defaults are filled in, and
-    /// never from the event loop.
+    /// never from the event loop. A submission keeps no operators' decisions but the hook's own.
     pub(crate) async fn review(
         &self,
         event: Event,
         groups: &[String],
         spec: &mut JobSpec,
     ) -> Result<Vec<String>, Refused> {
+        if event != Event::Change {
+            spec.decisions = None;
+        }
         if !self.is_set() {
             return Ok(Vec::new());
         }
@@ -134,9 +141,16 @@ impl Hook {
         if answer.job.is_empty() || !spec.in_session.is_empty() {
             return Ok(notes);
         }
-        let changed = changes::apply(spec, &input["job"], answer.job)
+        let holds = answer.holds();
+        let mut changed = changes::apply(spec, &input["job"], answer.job)
             .map_err(|fault| failure(&spec.user, &fault, ""))?;
         if event != Event::Change {
+            let decisions = OperatorDecisions {
+                held: holds && Box::pin(self.is_own_hold(groups, spec)).await?,
+                priority: changed.priority < spec.priority,
+                ..OperatorDecisions::default()
+            };
+            changed.decisions = Some(decisions).filter(|it| it.held || it.priority);
             *spec = changed;
         } else if let Some(key) = changes::overridden(spec, &changed) {
             let value = &input::job(&changed)[key];
@@ -144,6 +158,20 @@ impl Hook {
             return Err(refusal(event, reason.trim_end_matches([' ', '.'])));
         }
         Ok(notes)
+    }
+
+    /// Whether a hook that answers `held` does more than repeat the user's hold. Otherwise a user
+    /// could submit with `--hold`, and then release a job that the hook would have held.
+    async fn is_own_hold(&self, groups: &[String], spec: &JobSpec) -> Result<bool, Refused> {
+        let mut input = input::describe(Event::Submit { dry_run: true }, groups, spec);
+        let held = input
+            .pointer_mut("/job/held")
+            .map(|it| std::mem::replace(it, false.into()));
+        if held != Some(true.into()) {
+            return Ok(true);
+        }
+        let answer = self.ask(&input, &spec.user).await?;
+        Ok(answer.holds() || answer.refuse.is_some())
     }
 
     async fn ask(&self, input: &Value, user: &str) -> Result<Answer, Refused> {

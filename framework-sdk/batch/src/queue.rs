@@ -44,9 +44,8 @@ mod warnings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(crate) use alter::{Alteration, changed};
+pub(crate) use alter::Alteration;
 pub(crate) use conditions::{resolve, would_block};
-pub(crate) use decisions::Authority;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::model::policy::Policy;
@@ -261,7 +260,6 @@ impl Queue {
         number: u64,
         now: Timestamp,
     ) -> Result<Job, Refused> {
-        spec.decisions = None;
         spec.script_is_file = !spec.script.is_empty();
         spec.element_ids = spec.slurm.is_some() && !spec.array.is_empty();
         let name = &spec.name;

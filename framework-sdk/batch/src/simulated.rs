@@ -13,7 +13,7 @@ use mete_sdk::model::policy::Policy;
 use mete_sdk::model::{Claim, ClaimId, Inventory, Status, Timestamp};
 use mete_sdk::{Code, ExtendedLaunch, ExtendedUpdate, RunId, TaskUpdate};
 
-use crate::admission::Admission;
+use crate::admission::{Admission, Waived};
 use crate::allocation::inventory::Node;
 use crate::demand;
 use crate::element::Attempt;
@@ -102,7 +102,7 @@ impl SimulatedQueue {
             policy: self.queue.policy(),
             groups,
             nodes: &self.nodes,
-            by_operator: false,
+            waived: Waived::default(),
             check_queued: &|rules, spec, elements| self.queue.check_queued(rules, spec, elements),
         };
         let admitted = admission.admit(&mut spec);

@@ -3,7 +3,7 @@
 use mete_proto::batch::v1::SlurmRequest;
 use mete_proto::types::v1::Shape;
 use mete_sdk::model::Bytes;
-use mete_sdk::model::policy::{DefaultMemory, JobRules, Key, Rules};
+use mete_sdk::model::policy::{DefaultMemory, JobRules, Key, Rules, Scope, ScopeKind};
 
 use super::{Draft, takes_whole_nodes, whole_nodes};
 use crate::allocation::inventory::Node;
@@ -53,12 +53,15 @@ pub(super) fn adapt(
             rules.check_unlimited_memory()?;
         }
         raised = max_bytes.and_then(|it| raise_cpus(shape, it.0));
+        let mut widened = None;
         if takes_whole_nodes(rules) {
-            let default = default.filter(|_| is_first);
-            draft
-                .notes
-                .extend(whole_nodes::widen(spec, rules, nodes, default)?);
+            widened = whole_nodes::widen(spec, rules, nodes, default.filter(|_| is_first))?;
         }
+        if !is_first {
+            check_same_size(draft, rules, raised.is_some(), widened.is_some())?;
+        }
+        draft.is_widened |= widened.is_some();
+        draft.notes.extend(widened);
     }
     if let Some((raised, (max, scope))) = raised.zip(max) {
         let table = scope.describe();
@@ -68,6 +71,31 @@ pub(super) fn adapt(
         draft.notes.push(note);
     }
     Ok(())
+}
+
+/// A job without a Slurm request has one shape, so no partition may enlarge it for another.
+fn check_same_size(
+    draft: &Draft,
+    rules: &JobRules<'_>,
+    is_raised: bool,
+    is_widened: bool,
+) -> Result<(), Refused> {
+    let (key, fault) = if is_widened {
+        (Key::WholeNodes, "gives whole nodes")
+    } else if is_raised {
+        (Key::MaxMemoryPerCpu, "needs more CPUs for the job's memory")
+    } else if draft.is_widened && !takes_whole_nodes(rules) {
+        (Key::WholeNodes, "does not give whole nodes")
+    } else {
+        return Ok(());
+    };
+    let scope = Scope::new(ScopeKind::Partition, rules.partition);
+    let detail = format!(
+        "{} {fault}, but the job must have the same size there as in '{}'",
+        scope.describe(),
+        draft.partitions.join(",")
+    );
+    Err(Refused::policy(&scope, key.name(), detail))
 }
 
 fn number(rules: &JobRules<'_>, key: Key) -> Option<u32> {

@@ -9,7 +9,7 @@ use mete_proto::types::v1::Shape;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::input::{gpu_milli, is_gpu, partition_and_qos};
+use super::input::{gpu_milli, interactive_command, is_gpu, partition_and_qos};
 use crate::service::check_launch;
 use crate::submit::job::{keep_name_whole, want};
 
@@ -92,6 +92,9 @@ fn set(spec: &mut JobSpec, key: &str, value: Value) -> Result<(), String> {
         }
         "role" => spec.role = read(value)?,
         "partition" | "qos" => set_placement(spec, key, read(value)?),
+        "command" | "script" if interactive_command(spec).is_some() => {
+            return Err("srun and salloc start their command themselves".to_owned());
+        }
         "command" => spec.command = read(value)?,
         "script" => spec.script = read(value)?,
         "environment" => {

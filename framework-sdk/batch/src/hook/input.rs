@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 use mete_proto::convert::write_band;
+use mete_proto::exec::STEP_HELPER;
 use mete_proto::types::v1::{DeviceWant, Shape};
 use mete_sdk::model::quota::Band;
 use serde_json::{Value, json};
 
 use super::Event;
 use crate::array::Array;
+use crate::step_helper::ARGUMENT;
 
 /// Keys may be added within a version, but not changed or removed.
 const VERSION: u32 = 1;
@@ -45,6 +47,13 @@ fn device_milli(want: &DeviceWant) -> u64 {
 pub(super) fn gpu_milli(shape: &Shape) -> u64 {
     let gpus = shape.devices.iter().filter(|it| is_gpu(it));
     gpus.map(device_milli).fold(0, u64::saturating_add)
+}
+
+/// The user's command in a job of `srun` or `salloc`, whose own command only holds the resources.
+pub(super) fn interactive_command(spec: &JobSpec) -> Option<&[String]> {
+    let (holder, command) = spec.command.split_at_checked(3)?;
+    let is_plain = spec.slurm.is_some() && spec.script.is_empty();
+    (is_plain && holder == [STEP_HELPER, ARGUMENT, "hold"]).then_some(command)
 }
 
 /// The job's partitions and its QOS.
@@ -167,7 +176,7 @@ pub(super) fn job(spec: &JobSpec) -> Value {
         "role": stated(&*spec.role),
         "partition": stated(partition),
         "qos": stated(qos),
-        "command": spec.command,
+        "command": interactive_command(spec).unwrap_or(&spec.command),
         "script": stated(&*spec.script),
         "environment": spec.environment,
         "working_directory": stated(&*spec.working_directory),
@@ -208,6 +217,7 @@ pub(super) fn describe(event: Event, groups: &[String], spec: &JobSpec) -> Value
         "user": spec.user,
         "groups": groups,
         "slurm": spec.slurm.is_some(),
+        "interactive": interactive_command(spec).is_some(),
         "slurm_options": resources.request.recorded,
         "in_session": stated(&*spec.in_session),
         "elements": (spec.session).map_or_else(|| elements(spec), |it| it.max),

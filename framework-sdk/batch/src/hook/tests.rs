@@ -228,6 +228,57 @@ async fn change_cannot_undo_hook() {
 }
 
 #[tokio::test]
+async fn only_hook_makes_decisions() {
+    let decided = |held, priority| {
+        Some(OperatorDecisions {
+            held,
+            priority,
+            ..OperatorDecisions::default()
+        })
+    };
+    let answer = |job: Value| format!("echo '{}'", json!({"job": job}));
+    let hold = answer(json!({"held": true}));
+    let repeat = format!(r#"if grep -q '"held":true'; then {hold}; fi"#);
+    for (script, held, expected) in [
+        (&"true".to_owned(), true, None),
+        (&hold, false, decided(true, false)),
+        (&hold, true, decided(true, false)),
+        (&repeat, true, None),
+        (&answer(json!({"priority": -5})), true, decided(false, true)),
+        (&answer(json!({"priority": 5})), false, None),
+    ] {
+        let mut spec = own_job();
+        spec.conditions.get_or_insert_default().held = held;
+        spec.decisions = decided(true, true);
+        let spec = Site::new(script).review(SUBMIT, spec).await;
+        assert_eq!(spec.expect("accepted").decisions, expected, "{script}");
+    }
+    let mut forged = own_job();
+    forged.decisions = decided(true, true);
+    let none = Hook::new(HookSettings::default());
+    assert_eq!(none.review(SUBMIT, &[], &mut forged).await, Ok(Vec::new()));
+    assert_eq!(forged.decisions, None);
+}
+
+#[tokio::test]
+async fn srun_shows_users_command() {
+    let srun = JobSpec {
+        command: ["mete-step", "__step", "hold", "hostname"]
+            .map(str::to_owned)
+            .into(),
+        ..slurm_job()
+    };
+    let input = input_of(srun.clone()).await;
+    assert_eq!(input["job"]["command"], json!(["hostname"]));
+    assert_eq!(input["interactive"], true);
+    let site = Site::answering(&json!({"job": input["job"]}));
+    assert_eq!(site.review(SUBMIT, srun.clone()).await, Ok(srun.clone()));
+    let site = Site::answering(&json!({"job": {"command": ["date"]}}));
+    let refused = site.review(SUBMIT, srun).await.expect_err("no effect");
+    assert!(refused.detail.contains("job.command"), "{refused:?}");
+}
+
+#[tokio::test]
 async fn failures_are_named() {
     for (script, fault) in [
         ("exit 3", "exited with code 3"),

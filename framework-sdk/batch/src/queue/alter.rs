@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use mete_client::Caller;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Reason, RunId};
 
 use super::decisions::{self, Authority};
-use super::{
-    MAX_RETRIES, Queue, Requester, conditions, end_rules, gang, policy, queued, unreachable,
-};
+use super::{MAX_RETRIES, Queue, Requester, conditions, end_rules, gang, unreachable};
 use crate::admission::set_names;
 use crate::element::State;
 use crate::job::Job;
@@ -30,12 +29,12 @@ pub(crate) enum Alteration {
     Change(wire::Changes),
 }
 
-fn is_move(changes: &wire::Changes) -> bool {
+pub(super) fn is_move(changes: &wire::Changes) -> bool {
     changes.partition.is_some() || changes.qos.is_some()
 }
 
 /// A copy of the spec with the changes applied.
-pub(crate) fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
+fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     let mut spec = spec.clone();
     spec.priority = changes.priority.unwrap_or(spec.priority);
     spec.retries = changes.retries.unwrap_or(spec.retries);
@@ -91,7 +90,17 @@ impl Queue {
         now: Timestamp,
     ) -> Result<Vec<RunId>, Refused> {
         match what {
-            Alteration::Cancel => self.cancel(selector, dry_run, now),
+            Alteration::Cancel => {
+                let (number, _) = self.jobs.select(selector)?;
+                let kills = self.cancel(selector, dry_run, now)?;
+                if let Some(job) = self.jobs.get_mut(&number).filter(|_| !dry_run)
+                    && Authority::of(&requester.caller, job) == Authority::Operator
+                {
+                    decisions::mark_cancelled(job);
+                    self.dirty.mark_job(number);
+                }
+                Ok(kills)
+            }
             Alteration::Requeue => self.run_again(requester, selector, dry_run, now),
             Alteration::Change(changes) => {
                 let confirmed = self.jobs_to_confirm(selector, changes)?;
@@ -114,6 +123,19 @@ impl Queue {
                 Ok(Vec::new())
             }
         }
+    }
+
+    /// The job as the submit hook sees it after a change, unless the caller is an operator. The
+    /// change itself reports a job that is unknown or has ended.
+    pub(crate) fn spec_for_hook(
+        &self,
+        caller: &Caller,
+        job: &str,
+        changes: &wire::Changes,
+    ) -> Option<wire::JobSpec> {
+        let job = self.jobs.named(job).ok()?;
+        let is_shown = !job.is_over() && !Authority::of(caller, job).is_operator();
+        is_shown.then(|| changed(&job.spec, changes))
     }
 
     /// Like [`Self::alter_as`], in an open cluster.
@@ -177,6 +199,11 @@ impl Queue {
             let detail =
                 format!("nothing was requeued: an executor of '{selector}' is not connected");
             return Err(Refused::new(Code::NotReady, detail));
+        }
+        // A cancelled element that exits with code 0 has completed.
+        let may_be_cancelled = |state| matches!(state, State::Cancelled | State::Completed);
+        if states.iter().any(|it| may_be_cancelled(it.1)) {
+            decisions::check_revival(Authority::of(&requester.caller, job), job)?;
         }
         let ended = states.iter().filter(|it| it.1.is_final()).count() as u64;
         let readmitted = self.admit_requeued(job, ended, requester)?;
@@ -249,10 +276,7 @@ impl Queue {
             ));
         }
         let mut spec = changed(&job.spec, changes);
-        if is_move(changes) {
-            policy::check_movable(job, changes)?;
-            self.readmit(job, &mut spec, queued::live(job), requester)?;
-        }
+        let is_readmitted = self.admit_changed(job, &mut spec, changes, requester)?;
         super::check_full_name(&spec.full_name)?;
         if spec.retries > MAX_RETRIES {
             let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
@@ -264,7 +288,8 @@ impl Queue {
             conditions::resolve(&self.jobs, &mut fresh)?;
         }
         fresh.admit_under(&self.policy);
-        if !is_move(changes) {
+        // A session's tasks keep the tables of their session.
+        if !is_readmitted || (job.is_in_session() && job.spec.reuse == 0) {
             fresh.admitted = job.admitted;
         }
         decisions::review(
@@ -301,7 +326,7 @@ impl Queue {
         if changes.time_limit_ms.is_some() {
             self.sessions.send_timeouts(&self.jobs, number);
         }
-        if is_move(changes) {
+        if is_readmitted {
             self.move_executors(number);
         }
         self.conditions.replay_parents(&self.jobs, number);

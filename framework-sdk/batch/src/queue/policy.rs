@@ -1,5 +1,5 @@
 //! The queue's part in the site policy: follows its changes, and admits a job again when it moves
-//! to another partition or QOS, or is requeued after its end.
+//! to another partition or QOS, is released, or is requeued after its end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,9 +9,10 @@ use mete_proto::batch::v1::{Changes, JobSpec};
 use mete_sdk::Code;
 use mete_sdk::model::policy::{JobRules, Policy, Scope, ScopeKind, Violation};
 
+use super::alter::is_move;
 use super::decisions::Authority;
 use super::{Queue, queued, reuse};
-use crate::admission::{Admission, set_names};
+use crate::admission::{Admission, Waived, set_names};
 use crate::allocation::inventory::Nodes;
 use crate::job::{Blocked, Job};
 use crate::refused::Refused;
@@ -46,7 +47,7 @@ pub(super) fn blocked(job: &Job) -> Option<Blocked> {
 }
 
 /// Checks that a change of partition or QOS would have an effect.
-pub(super) fn check_movable(job: &Job, changes: &Changes) -> Result<(), Refused> {
+fn check_movable(job: &Job, changes: &Changes) -> Result<(), Refused> {
     let name = &job.name;
     if job.spawns() || (job.is_in_session() && job.spec.reuse == 0) {
         let detail = format!("{name} has the partition and QOS of the job that it belongs to");
@@ -65,7 +66,52 @@ pub(super) fn check_movable(job: &Job, changes: &Changes) -> Result<(), Refused>
     Ok(())
 }
 
+/// Running elements count under their QOS and are bound by it, and a job has only one. A job
+/// without a QOS may also get a default.
+fn check_qos_kept(job: &Job, spec: &JobSpec) -> Result<(), Refused> {
+    if spec.qos == job.spec.qos || job.counts().running == 0 {
+        return Ok(());
+    }
+    let detail = format!(
+        "the QOS of {} cannot change to '{}' while any of its elements runs",
+        job.name, spec.qos
+    );
+    Err(Refused::new(Code::NotReady, detail))
+}
+
 impl Queue {
+    /// Admits the changed `spec` of a job that moves, or that is released by anybody but an
+    /// operator. Returns whether it did.
+    pub(super) fn admit_changed(
+        &self,
+        job: &Job,
+        spec: &mut JobSpec,
+        changes: &Changes,
+        requester: &Requester,
+    ) -> Result<bool, Refused> {
+        let is_operator = Authority::of(&requester.caller, job).is_operator();
+        let is_held = job.spec.conditions.as_ref().is_some_and(|it| it.held);
+        let is_release = is_held && changes.held == Some(false) && !job.spawns();
+        let waived = if is_move(changes) {
+            check_movable(job, changes)?;
+            Waived {
+                access: is_operator,
+                max_time: is_operator,
+            }
+        } else if is_release && !is_operator && !self.policy.is_empty() {
+            let decided = job.spec.decisions.unwrap_or_default();
+            Waived {
+                access: decided.partition || decided.qos,
+                max_time: decided.time_limit,
+            }
+        } else {
+            return Ok(false);
+        };
+        self.readmit(job, spec, queued::live(job), requester, waived)?;
+        check_qos_kept(job, spec)?;
+        Ok(true)
+    }
+
     pub(crate) fn policy(&self) -> &Arc<Policy> {
         &self.policy
     }
@@ -95,12 +141,13 @@ impl Queue {
 
     /// Admits `spec` in place of the job's, with so many elements that have not ended. A job that
     /// uses `--reuse` comes back with the shape of its elements.
-    pub(super) fn readmit(
+    fn readmit(
         &self,
         job: &Job,
         spec: &mut JobSpec,
         elements: u64,
         requester: &Requester,
+        waived: Waived,
     ) -> Result<(), Refused> {
         // A name that was only recorded gives way to the default.
         let is_obsolete = |kind, new: &str, old: &str, is_admitted: bool| {
@@ -124,7 +171,7 @@ impl Queue {
             policy: &self.policy,
             groups: requester.groups.get(&spec.user).map_or(&[], Vec::as_slice),
             nodes: &requester.nodes,
-            by_operator: Authority::of(&requester.caller, job).is_operator(),
+            waived,
             check_queued: &|rules, spec, _| {
                 self.queued.check(rules, spec, elements, Some(job.number))
             },
@@ -152,7 +199,7 @@ impl Queue {
             return Ok(None);
         }
         let mut spec = job.spec.clone();
-        self.readmit(job, &mut spec, elements, requester)?;
+        self.readmit(job, &mut spec, elements, requester, Waived::default())?;
         Ok(Some(spec))
     }
 

@@ -81,7 +81,10 @@ pub(super) fn session_spec(job: &Job) -> wire::JobSpec {
         conditions: None,
         slurm_names: false,
         reuse: 0,
-        decisions: None,
+        decisions: (job.spec.decisions.filter(|it| it.priority)).map(|_| wire::OperatorDecisions {
+            priority: true,
+            ..wire::OperatorDecisions::default()
+        }),
         ends: job.spec.ends.as_ref().map(|ends| wire::Ends {
             end_with_device: ends.end_with_device,
             ..wire::Ends::default()

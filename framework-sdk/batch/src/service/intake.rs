@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 
 use mete_client::Caller;
 use mete_client::security::local;
-use mete_proto::batch::v1::{Changes, JobSpec, SubmitRequest};
+use mete_proto::batch::v1::{JobSpec, SubmitRequest};
 use mete_sdk::Code;
 use mete_sdk::model::policy::Scope;
 use tonic::Status;
 
 use super::{Api, check_launch};
 use crate::access::refuse_system_account;
-use crate::admission::Admission;
+use crate::admission::{Admission, Waived};
 use crate::hook::Event;
 use crate::input::Input;
-use crate::queue::{Alteration, Authority, Requester, changed};
+use crate::queue::{Alteration, Requester};
 use crate::refused::Refused;
 use crate::site::Site;
 
@@ -52,13 +52,14 @@ impl Api {
         if site.needs_groups || shared.hook.is_set() {
             groups = groups_of(caller, &spec.user).await;
         }
-        spec.decisions = None;
-        let dry_run = request.dry_run;
+        let (dry_run, priority) = (request.dry_run, spec.priority);
         let reviewed = shared.hook.review(Event::Submit { dry_run }, &groups, spec);
         let mut notes = Box::pin(reviewed).await.map_err(by_hook)?;
+        // An open cluster has no operators.
+        spec.decisions = spec.decisions.filter(|_| caller.rights().is_some());
         Box::pin(shared.roles.assign(&site.policy, spec)).await?;
         shared.read(|queue| queue.join_session(spec, input))?;
-        shared.read(|queue| shared.access(caller, queue).submit(spec))?;
+        shared.read(|queue| shared.access(caller, queue).submit(spec, priority))?;
         notes.extend(Box::pin(self.apply_policy(&site, &groups, &request.key, spec)).await?);
         // A session's tasks make no claim.
         if spec.in_session.is_empty() {
@@ -82,7 +83,7 @@ impl Api {
                 policy: &site.policy,
                 groups,
                 nodes,
-                by_operator: false,
+                waived: Waived::default(),
                 check_queued: &|rules, spec, elements| {
                     self.shared
                         .read(|queue| match queue.by_key(&spec.user, key) {
@@ -127,7 +128,8 @@ impl Api {
         }
         let site = self.shared.current_site().await;
         let may_admit = match what {
-            Alteration::Change(changes) => changes.partition.is_some() || changes.qos.is_some(),
+            Alteration::Change(it) if it.partition.is_some() || it.qos.is_some() => true,
+            Alteration::Change(it) => it.held == Some(false) && !site.policy.is_empty(),
             Alteration::Cancel | Alteration::Requeue => !site.policy.is_empty(),
         };
         if !may_admit {
@@ -164,15 +166,12 @@ impl Api {
         let Alteration::Change(changes) = what else {
             return Ok(());
         };
-        if !self.shared.hook.is_set() || !concerns_hook(changes) {
+        if !self.shared.hook.is_set() {
             return Ok(());
         }
         let spec = self.shared.read(|queue| {
             self.shared.access(caller, queue).alter(job, what)?;
-            // The change itself reports a job that is unknown or has ended.
-            let job = queue.table().named(job).ok();
-            let job = job.filter(|it| !it.is_over() && !Authority::of(caller, it).is_operator());
-            Ok::<_, Refused>(job.map(|it| changed(&it.spec, changes)))
+            Ok::<_, Refused>(queue.spec_for_hook(caller, job, changes))
         });
         let Some(mut spec) = spec? else {
             return Ok(());
@@ -181,15 +180,4 @@ impl Api {
         let reviewed = Box::pin(self.shared.hook.review(Event::Change, &groups, &mut spec));
         reviewed.await.map(drop).map_err(by_hook)
     }
-}
-
-/// Whether the changes could undo what the hook has set, or has refused.
-fn concerns_hook(changes: &Changes) -> bool {
-    changes.time_limit_ms.is_some()
-        || changes.partition.is_some()
-        || changes.qos.is_some()
-        || changes.priority.is_some()
-        || changes.full_name.is_some()
-        || changes.throttle.is_some()
-        || changes.retries.is_some()
 }

@@ -83,8 +83,23 @@ fn submit_checks_permissions() {
     for (user, rank, change, expected) in cases {
         let mut spec = owned(user);
         change(&mut spec);
-        let answer = check(&queue, &person(user, rank), |it| it.submit(&spec));
+        let answer = check(&queue, &person(user, rank), |it| {
+            it.submit(&spec, spec.priority)
+        });
         assert_eq!(answer.is_ok(), expected, "{spec:?}");
+    }
+}
+
+#[test]
+fn only_hook_raises_priority() {
+    let (queue, user) = (secured(&Queue::new()), person("ada", Rank::User));
+    for (asked, priority, expected) in [(0, 5, true), (5, 0, true), (3, 5, false)] {
+        let spec = wire::JobSpec {
+            priority,
+            ..owned("ada")
+        };
+        let answer = check(&queue, &user, |it| it.submit(&spec, asked));
+        assert_eq!(answer.is_ok(), expected, "{asked} to {priority}");
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mete_sdk::model::{Bytes, ClassPath, DeviceId, DeviceShare, MilliCpu};
 
 use super::*;
-use crate::admission::Admission;
+use crate::admission::{Admission, Waived};
 use crate::allocation::inventory::Node;
 use crate::input::Input;
 use crate::queue::{Alteration, Requester};
@@ -127,7 +127,7 @@ impl Site {
             policy: self.queue.policy(),
             groups: &self.groups,
             nodes: &self.nodes,
-            by_operator: false,
+            waived: Waived::default(),
             check_queued: &|rules, spec, elements| self.queue.check_queued(rules, spec, elements),
         };
         self.notes = admission.admit(&mut spec)?;

@@ -239,6 +239,37 @@ fn own_job_takes_whole_node() {
 }
 
 #[test]
+fn own_job_has_one_size() {
+    let mut site = Site::new(
+        "partitions.shared = {}
+        partitions.whole = { nodes = 'g1', whole_nodes = true }
+        partitions.lean = { max_memory_per_cpu = '1GiB' }",
+    );
+    for (list, asked, partition, given) in [
+        ("shared,whole", shape(1, 2, 0), "shared", shape(1, 2, 0)),
+        ("shared,lean", shape(1, 2, 0), "shared", shape(1, 2, 0)),
+        ("whole,shared", shape(1, 2, 0), "whole", shape(8, 2, 2)),
+        (
+            "whole,shared",
+            shape(8, 2, 2),
+            "whole,shared",
+            shape(8, 2, 2),
+        ),
+        (
+            "shared,whole",
+            shape(8, 2, 2),
+            "shared,whole",
+            shape(8, 2, 2),
+        ),
+    ] {
+        let spec = site.admitted(job!("", partition: list.into(), shape: asked));
+        assert_eq!((&*spec.partition, spec.shape), (partition, given));
+        let has_note = site.notes.iter().any(|it| it.contains("is left out"));
+        assert_eq!(has_note, partition != list, "{list}");
+    }
+}
+
+#[test]
 fn session_tasks_follow_session() {
     let mut site = Site::new(TWO);
     let session = wire::Session {
@@ -276,7 +307,7 @@ fn old_executor_is_replaced() {
 }
 
 #[test]
-fn long_node_list_is_refused() {
-    let mut site = Site::new("partitions.a = { nodes = 'compute-node[1-1000]' }");
-    assert_eq!(site.outcome(job!("a")), "partition a nodes");
+fn memory_cap_needs_stated_memory() {
+    let mut site = Site::new("cluster.cap_per_user = { mem = '8GiB' }");
+    assert_eq!(site.outcome(sbatch!("")), "cluster cap_per_user mem");
 }

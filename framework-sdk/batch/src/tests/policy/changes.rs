@@ -87,13 +87,17 @@ fn executors_keep_lowered_priority() {
 }
 
 #[test]
-fn submitted_decisions_are_ignored() {
-    let decisions = wire::OperatorDecisions {
-        time_limit: true,
+fn hooks_decisions_bind_owner() {
+    let (mut site, (owner, _)) = (Site::new(""), people());
+    let decisions = Some(wire::OperatorDecisions {
+        priority: true,
         ..Default::default()
-    };
-    let (queue, name) = queue_for(job!("", decisions: Some(decisions)));
-    assert_eq!(queue.find(&name).expect("the job").spec.decisions, None);
+    });
+    let name =
+        site.submit(job!("", array: "0-3".into(), reuse: 1, priority: -5, decisions: decisions));
+    for job in [site.job(&name).spec.in_session.clone(), name] {
+        assert_eq!(site.alter(&owner, &job, &set!(priority: 0)), LOCKED);
+    }
 }
 
 #[test]
@@ -204,4 +208,105 @@ fn ended_job_is_admitted_again() {
     assert_eq!(site.alter(&owner, &name, &Alteration::Requeue), "ok");
     let row = site.job(&name).row();
     assert_eq!((&*row.partition, row.time_limit_ms), ("a", 4 * HOUR));
+}
+
+#[test]
+fn running_elements_keep_qos() {
+    let (mut site, (owner, operator)) = (Site::new(POLICY), people());
+    let name = site.submit(job!("", array: "0-2".into(), qos: "q".into()));
+    assert_eq!(site.alter(&owner, &name, &set!(qos: text("fixed"))), "ok");
+    site.start_in(&name, "a");
+    for caller in [&owner, &operator] {
+        let refusal = site.alter(caller, &name, &set!(qos: text("q")));
+        assert!(refusal.ends_with("elements runs"), "{refusal}");
+    }
+    assert_eq!(site.job(&name).spec.qos, "fixed");
+}
+
+#[test]
+fn move_frees_no_running_element() {
+    let policy = format!("partitions.c = {{ default_qos = 'q' }}{POLICY}");
+    let (mut site, (owner, _)) = (Site::new(&policy), people());
+    let name = site.submit(job!("a", array: "0-1".into()));
+    site.start_in(&name, "a");
+    let refusal = site.alter(&owner, &name, &set!(partition: text("c")));
+    assert!(refusal.contains("cannot change to 'q'"), "{refusal}");
+    assert_eq!(site.alter(&owner, &name, &set!(partition: text("b"))), "ok");
+    let longer = set!(time_limit_ms: 8 * HOUR);
+    assert_eq!(site.alter(&owner, &name, &longer), "partition a max_time");
+}
+
+#[test]
+fn release_is_admitted_again() {
+    let (owner, operator) = people();
+    for (rule, expected) in [
+        ("deny_users = ['u1']", "cluster deny_users"),
+        ("max_time = '1h'", "cluster max_time"),
+        ("max_job = { cpu = 1 }", "cluster max_job cpu"),
+        ("max_job = { cpu = 2 }", "ok"),
+    ] {
+        for spec in [
+            job!("", shape: shape(2, 1, 0)),
+            job!("", shape: shape(2, 1, 0), array: "0-3".into(), reuse: 1),
+            sbatch!("", cpus_per_task: 2),
+        ] {
+            let mut site = Site::new("cluster.default_time = '2h'");
+            let name = site.submit(spec);
+            let shape = site.job(&name).spec.shape.clone();
+            site.alter(&owner, &name, &set!(held: true));
+            site.apply(&format!("cluster.{rule}"));
+            assert_eq!(site.alter(&owner, &name, &set!(held: false)), expected);
+            assert_eq!(site.job(&name).blocked.is_none(), expected == "ok");
+            assert_eq!(site.alter(&operator, &name, &set!(held: false)), "ok");
+            assert_eq!(site.job(&name).spec.shape, shape);
+        }
+    }
+}
+
+#[test]
+fn release_keeps_operators_exceptions() {
+    let (mut site, (owner, operator)) = (Site::new(POLICY), people());
+    for exception in [
+        set!(time_limit_ms: 9 * HOUR),
+        set!(partition: text("closed")),
+    ] {
+        let name = site.submit(job!(""));
+        assert_eq!(site.alter(&operator, &name, &exception), "ok");
+        site.alter(&owner, &name, &set!(held: true));
+        assert_eq!(site.alter(&owner, &name, &set!(held: false)), "ok");
+    }
+}
+
+#[test]
+fn operators_cancellation_stands() {
+    let (mut site, (owner, operator)) = (Site::new(""), people());
+    let mut store = BTreeMap::new();
+    let name = site.submit(job!("", array: "0-1".into()));
+    site.queue = reloaded(&mut store, &mut site.queue);
+    let element = format!("{name}/0");
+    assert_eq!(site.alter(&operator, &element, &Alteration::Cancel), "ok");
+    site.queue = reloaded(&mut store, &mut site.queue);
+    for (caller, job, what, expected) in [
+        (&owner, &element, Alteration::Requeue, LOCKED),
+        (&owner, &name, set!(held: true), "ok"),
+        (&owner, &name, set!(held: false), "ok"),
+        (&owner, &name, Alteration::Cancel, "ok"),
+        (&owner, &name, Alteration::Requeue, LOCKED),
+        (&operator, &name, Alteration::Requeue, "ok"),
+    ] {
+        assert_eq!(site.alter(caller, job, &what), expected, "{what:?}");
+    }
+}
+
+#[test]
+fn hook_sees_users_changes() {
+    let (mut site, (owner, operator)) = (Site::new(""), people());
+    let name = site.submit(sbatch!("", comment: text("project 1")));
+    let changes = wire::Changes {
+        comment: Some(String::new()),
+        ..Default::default()
+    };
+    let seen = |caller| site.queue.spec_for_hook(caller, &name, &changes)?.slurm;
+    assert_eq!(seen(&owner).expect("a request").comment, "");
+    assert_eq!(seen(&operator), None);
 }

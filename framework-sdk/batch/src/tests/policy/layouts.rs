@@ -96,7 +96,9 @@ fn layouts_stay_within_bounds() {
 
 #[test]
 fn oversized_requests_are_refused() {
-    let mut site = Site::new("cluster = { max_job = { cpu = 3, mem = '8GiB', nodes = 2 } }");
+    let mut site = Site::new(
+        "[cluster]\ndefault_memory = '1GiB'\nmax_job = { cpu = 3, mem = '8GiB', nodes = 2 }",
+    );
     for (spec, measure) in [
         (sbatch!("", exclusive: true), "cpu"),
         (sbatch!("", memory_per_node_bytes: Some(0)), "mem"),
