@@ -9,66 +9,17 @@ mod corrections;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
-use mete_model::{Code, ExtendedStatus, Resources, RolePath, Span, TaskPhase, Timestamp, legacy};
+use mete_model::{Code, ExtendedStatus, Span, TaskPhase, Timestamp};
 
+pub use crate::account::{Account, Amounts};
 use crate::cow_map::CowMap;
-use crate::limits::{MAX_NAME_LEN, USAGE_BUCKETS};
+use crate::limits::USAGE_BUCKETS;
 use crate::recent_usage::RecentUsage;
 use crate::record::{Restored, Run};
 
 const HOUR: Span = Span::minutes(60);
 const DAY: Span = Span::days(1);
-
-/// The user and role that are charged.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Account {
-    /// Empty for tasks without a user.
-    pub user: Arc<str>,
-    /// The role, which may have been removed since.
-    pub role: RolePath,
-}
-
-impl Account {
-    /// Reads only fields that never change, so a run's launch and end meet in one account.
-    pub(crate) fn of(run: &Run) -> Self {
-        let user = match legacy::task::accounting_user(&run.spec) {
-            Some(user) if run.spec.user.is_empty() => user,
-            Some(_) | None => &run.spec.user,
-        };
-        let ends = 0..=user.len().min(MAX_NAME_LEN);
-        let user = ends.rev().find_map(|end| user.get(..end));
-        Self {
-            user: user.unwrap_or_default().into(),
-            role: run.role.clone(),
-        }
-    }
-}
-
-/// Milli-CPU, bytes of memory and milli-GPU, or their products with milliseconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Amounts(pub [i128; 3]);
-
-impl Amounts {
-    fn of(resources: &Resources) -> Self {
-        let gpus = (resources.devices.iter())
-            .filter(|share| share.class.as_str().split('/').next() == Some("gpu"))
-            .map(|share| i128::from(share.milli));
-        Self([
-            resources.cpu.0.into(),
-            resources.memory.0.into(),
-            gpus.sum(),
-        ])
-    }
-
-    /// Adds `other * factor`. Wrapping keeps a sum exact even if its terms overflow.
-    pub fn add_scaled(&mut self, other: Self, factor: i128) {
-        for (sum, amount) in self.0.iter_mut().zip(other.0) {
-            *sum = sum.wrapping_add(amount.wrapping_mul(factor));
-        }
-    }
-}
 
 /// The changes of one account's grants within one bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

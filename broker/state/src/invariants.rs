@@ -332,7 +332,7 @@ fn rebuilt_ledger(state: &State) -> Ledger {
     for run in state.all_runs().filter(|run| !run.phase.is_terminal()) {
         rebuilt.book(run);
     }
-    rebuilt.caps = crate::caps::CapLedger::of(state);
+    rebuilt.caps = crate::cap_ledger::CapLedger::of(state.policy(), state.all_runs());
     rebuilt
 }
 

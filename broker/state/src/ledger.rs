@@ -11,7 +11,7 @@ use mete_model::{
     AgentId, ClaimId, Counters, DeviceShare, FrameworkId, Resources, RolePath, RunId, TaskPhase,
 };
 
-use crate::caps::CapLedger;
+use crate::cap_ledger::CapLedger;
 use crate::cow_map::CowMap;
 use crate::record::Run;
 

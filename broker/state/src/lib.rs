@@ -20,10 +20,12 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+mod account;
 pub mod accounting;
 mod apply;
 #[cfg(debug_assertions)]
 pub mod broken;
+mod cap_ledger;
 pub mod caps;
 pub mod command;
 mod counted;
@@ -42,6 +44,7 @@ mod ledger;
 pub mod limits;
 pub mod owed;
 pub mod policy;
+mod policy_history;
 pub mod recent_usage;
 pub mod record;
 pub mod rejection;
@@ -57,6 +60,7 @@ mod ticket_queries;
 mod tickets;
 pub mod timeline;
 mod timers;
+mod user_usage;
 
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.

@@ -3,58 +3,18 @@
 //! The batch framework applies the policy to its jobs before it declares claims. A person's own
 //! framework cannot be trusted with that, so the state does it for those.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use mete_model::constraints::{NODE, Predicate, TAINT, Test, Toleration};
-use mete_model::policy::{
-    JobRules, JobSize, Key, Policy, PolicyChange, Scope, ScopeKind, Submission, Violation,
-};
+use mete_model::policy::{JobRules, JobSize, Key, Policy, Scope, ScopeKind, Submission, Violation};
 use mete_model::quota::{Band, Charge, Kind};
-use mete_model::{Claim, FrameworkId, RolePath, Span, Terms, Timestamp};
+use mete_model::{Claim, FrameworkId, RolePath, Span, Terms};
 
 use crate::POLICY_LEVEL;
+use crate::cap_ledger::rules_of;
+pub use crate::policy_history::PolicyEdit;
 use crate::record::Agent;
 use crate::state::State;
-
-/// One change of the policy.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct PolicyEdit {
-    /// The log index.
-    pub revision: u64,
-    /// When it was made.
-    pub at: Timestamp,
-    /// Who made it.
-    pub actor: String,
-    /// The first [`POLICY_CHANGES`](crate::limits::POLICY_CHANGES) changes.
-    pub changes: Vec<PolicyChange>,
-    /// The number of further changes.
-    pub omitted: u32,
-}
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct SitePolicy {
-    pub(crate) current: Arc<Policy>,
-    /// Oldest first.
-    pub(crate) edits: VecDeque<Arc<PolicyEdit>>,
-}
-
-/// The rules for work with these terms.
-pub(crate) fn rules_of<'a>(
-    policy: &'a Policy,
-    role: &'a RolePath,
-    terms: &'a Terms,
-) -> JobRules<'a> {
-    match terms.job() {
-        Some(job) => policy.rules_for(Submission {
-            user: &job.user,
-            role,
-            partition: &job.partition,
-            qos: &job.qos,
-        }),
-        None => policy.rules_for_role(role),
-    }
-}
 
 impl State {
     /// The site policy.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use mete_model::quota::{Amounts, Charge, Kind};
 use mete_model::{Span, Timestamp};
 
-use crate::accounting::Account;
+use crate::account::Account;
 use crate::cow_map::CowMap;
 use crate::record::Run;
 
@@ -85,7 +85,7 @@ impl MeanUsage {
     }
 }
 
-fn fixed(amount: u64) -> u128 {
+pub(crate) fn fixed(amount: u64) -> u128 {
     u128::from(amount).wrapping_shl(FRACTION_BITS)
 }
 
@@ -147,7 +147,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    fn advance(&mut self, now: Timestamp, half_life: Span) {
+    pub(crate) fn advance(&mut self, now: Timestamp, half_life: Span) {
         if now <= self.at {
             return;
         }
@@ -161,7 +161,7 @@ impl Meter {
     }
 
     /// Adds or subtracts a charge from `at` on.
-    fn change(
+    pub(crate) fn change(
         &mut self,
         charge: &Charge,
         (at, decay): (Timestamp, UsageDecay),
@@ -176,7 +176,7 @@ impl Meter {
     }
 
     /// The mean over the recorded time.
-    fn read(&self, now: Timestamp, decay: UsageDecay) -> MeanUsage {
+    pub(crate) fn read(&self, now: Timestamp, decay: UsageDecay) -> MeanUsage {
         let mut meter = self.clone();
         meter.advance(now, decay.half_life);
         let weight = scale(fixed(1), decay.weight(now));

@@ -190,7 +190,7 @@ impl State {
             state.restore(part)?;
         }
         state.timers = state.rebuilt_timers();
-        state.ledger.caps = crate::caps::CapLedger::of(&state);
+        state.ledger.caps = crate::cap_ledger::CapLedger::of(state.policy(), state.all_runs());
         state.accounting.recent.has_users = state.level() >= crate::POLICY_LEVEL;
         Ok(state)
     }

@@ -81,7 +81,7 @@ pub struct State {
     pub(crate) timeline: Timeline,
     /// The retained values of torn-down frameworks, by name.
     pub(crate) retained: CowMap<String, Vec<u8>>,
-    pub(crate) policy: crate::policy::SitePolicy,
+    pub(crate) policy: crate::policy_history::SitePolicy,
 
     // Derived from the above.
     pub(crate) ledger: Ledger,

@@ -19,6 +19,7 @@ use mete_sdk::model::{RolePath, Span};
 
 use crate::allocation::inventory::Node;
 use crate::allocation::layout::Layout;
+use crate::allocation::takes_whole_nodes;
 use crate::array::Array;
 use crate::refused::Refused;
 use crate::{allocation, demand};
@@ -144,11 +145,6 @@ pub(crate) fn preferred_partition<'a>(policy: &'a Policy, spec: &'a JobSpec) -> 
 /// The policy's role for a job that names neither a role nor an account.
 pub(crate) fn default_role(policy: &Policy, spec: &JobSpec) -> Option<RolePath> {
     policy.default_role(&spec.user, preferred_partition(policy, spec))
-}
-
-/// Whether the rules give a job whole nodes.
-pub(crate) fn takes_whole_nodes(rules: &JobRules<'_>) -> bool {
-    rules.first(Rules::flag, Key::WholeNodes) == Some(true)
 }
 
 /// Refuses a partition or QOS that is unknown, or missing if `name` is empty.

@@ -19,6 +19,7 @@ use mete_proto::types::v1::Shape;
 use mete_sdk::RunId;
 use mete_sdk::model::policy::JobRules;
 
+pub(crate) use self::bounds::takes_whole_nodes;
 use self::inventory::Node;
 use self::layout::{Basis, Layout};
 use self::request::Request;

@@ -23,7 +23,7 @@ use crate::queue::{Alteration, LostNodes, Queue};
 use crate::records::{self, Writes};
 use crate::shared::{Command, Shared};
 use crate::signals;
-use crate::{site, task_records};
+use crate::{site_poll, task_records};
 
 mod allocations;
 mod blocked_owners;
@@ -187,7 +187,7 @@ impl EventLoop {
     ) -> Result<()> {
         // Dropping the set stops the task.
         let mut background = JoinSet::new();
-        background.spawn(site::follow(Arc::clone(&self.shared)));
+        background.spawn(site_poll::follow(Arc::clone(&self.shared)));
         background.spawn(blocked_owners::follow(Arc::clone(&self.shared)));
         background.spawn(reclaim::report_costs(
             self.session.clone(),

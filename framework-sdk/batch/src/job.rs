@@ -16,7 +16,6 @@ use crate::dependency::Dependency;
 use crate::details::Details;
 use crate::element::{Element, Elements, State};
 use crate::input::Input;
-use crate::partitions::Admitted;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
@@ -64,6 +63,15 @@ pub(crate) struct Job {
     /// The total size of its answers, including those not stored yet.
     pub answered: usize,
     counts: Counts,
+}
+
+/// Which parts of a policy existed when a job was admitted. Without partitions or QOS, the job's
+/// names for them were only recorded, and a later policy gives them no meaning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Admitted {
+    pub policy: bool,
+    pub partitions: bool,
+    pub qos: bool,
 }
 
 /// How far a job's `spec.user` is trusted.

@@ -40,6 +40,7 @@ mod shared;
 mod signals;
 pub mod simulated;
 mod site;
+mod site_poll;
 pub mod standby;
 pub mod step_helper;
 pub mod submit;

@@ -8,19 +8,10 @@ use mete_sdk::model::constraints::{NODE, Predicate};
 use mete_sdk::model::policy::{JobRules, Policy, Scope, ScopeKind, Submission};
 
 use crate::element::State;
-use crate::job::Job;
+use crate::job::{Admitted, Job};
 
 /// Separates a claim's id from the position of its partition in the job's list.
 const SEPARATOR: &str = "+@";
-
-/// Which parts of a policy existed when a job was admitted. Without partitions or QOS, the job's
-/// names for them were only recorded, and a later policy gives them no meaning.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Admitted {
-    pub policy: bool,
-    pub partitions: bool,
-    pub qos: bool,
-}
 
 /// One of a job's partitions. Each has claims of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

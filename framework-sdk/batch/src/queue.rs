@@ -26,6 +26,7 @@ mod end_rules;
 mod failures;
 mod gang;
 mod gang_ends;
+mod launch_check;
 mod outbox;
 mod overdue;
 mod pending;
@@ -46,6 +47,7 @@ use std::sync::Arc;
 
 pub(crate) use alter::Alteration;
 pub(crate) use conditions::{resolve, would_block};
+pub(crate) use launch_check::check_launch;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::model::policy::Policy;

@@ -13,8 +13,8 @@ use prost::Message;
 
 use crate::details::{self, Kind, PageId};
 use crate::element::{Attempt, Element, STORED_BYTES};
+use crate::job::Admitted;
 use crate::job::{Job, Ownership, wire_usage};
-use crate::partitions::Admitted;
 use crate::task_records;
 
 /// Elements in one record.

@@ -233,15 +233,6 @@ impl Api {
     }
 }
 
-/// Rejects at submission what the broker would reject at launch.
-pub(crate) fn check_launch(spec: &wire::JobSpec) -> Result<(), Refused> {
-    demand::shape(spec)?;
-    let job = Queue::check(spec.clone(), String::new(), 1, Timestamp(0))?;
-    crate::task_spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
-    demand::claim(&job, 1, false).map_err(|faults| Refused::field("spec", faults.to_string()))?;
-    Ok(())
-}
-
 /// The claim from which clients forecast a job's start. An allocation of several nodes counts as a
 /// gang of its smallest possible nodes, so that a job that fits is never reported as infeasible.
 /// Licences belong to the first node, which then stands for the job.

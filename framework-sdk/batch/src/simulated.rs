@@ -21,7 +21,7 @@ use crate::hostlist::sort_key;
 use crate::job::Job;
 use crate::launch::LaunchTemplate;
 use crate::queue::Queue;
-use crate::service::check_launch;
+use crate::queue::check_launch;
 
 /// A job's claims by id, as the master has them, and the launches that count against each.
 type Claims = BTreeMap<String, (Claim, u32)>;

@@ -10,7 +10,8 @@ use super::launch::refused;
 use super::validate::Faults;
 use super::{ApplyContext, Plan, masters, preview_of};
 use crate::POLICY_LEVEL;
-use crate::caps::{CapCharge, CapLedger, LaunchCaps};
+use crate::cap_ledger::CapLedger;
+use crate::caps::{CapCharge, LaunchCaps};
 use crate::command::{Launch, LaunchTask};
 use crate::effect::{LaunchVerdict, Verdict};
 use crate::limits::{POLICY_CHANGES, POLICY_EDITS};
@@ -75,7 +76,7 @@ impl Plan for SetPolicy<'_> {
             omitted: u32::try_from(omitted).unwrap_or(u32::MAX),
         }));
         state.policy.current = Arc::clone(self.policy);
-        state.ledger.caps = CapLedger::of(state);
+        state.ledger.caps = CapLedger::of(state.policy(), state.all_runs());
         Verdict::Done
     }
 }

@@ -11,10 +11,14 @@ use mete_sdk::model::quota::{Charge, Kind};
 use super::inventory::Node;
 use super::layout::{Basis, Layout};
 use super::request::{self, Request, Size};
-use crate::admission::takes_whole_nodes;
 
 /// Why there is no layout: the rule that rules it out, or else the nodes cannot hold the request.
 pub(crate) type NoLayout = Option<Violation>;
+
+/// Whether the rules give a job whole nodes.
+pub(crate) fn takes_whole_nodes(rules: &JobRules<'_>) -> bool {
+    rules.first(Rules::flag, Key::WholeNodes) == Some(true)
+}
 
 fn min_job(rules: &JobRules<'_>, measure: &Measure) -> u64 {
     let get = |rules: &Rules, key| rules.limits(key)?.get(measure).copied().map(Reverse);

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::input::{gpu_milli, interactive_command, is_gpu, partition_and_qos};
-use crate::service::check_launch;
+use crate::queue::check_launch;
 use crate::submit::job::{keep_name_whole, want};
 
 const MEMORY_KEYS: [&str; 3] = [

@@ -10,13 +10,13 @@ use mete_sdk::Code;
 use mete_sdk::model::policy::{JobRules, Policy, Scope, ScopeKind, Violation};
 
 use super::alter::is_move;
+use super::check_launch;
 use super::decisions::Authority;
 use super::{Queue, queued, reuse};
 use crate::admission::{Admission, Waived, set_names};
 use crate::allocation::inventory::Nodes;
 use crate::job::{Blocked, Job};
 use crate::refused::Refused;
-use crate::service::check_launch;
 
 /// Who asks for a change, and what is needed to admit the jobs again.
 #[derive(Clone, Debug, Default)]

@@ -10,11 +10,12 @@ use mete_sdk::Code;
 use mete_sdk::model::policy::Scope;
 use tonic::Status;
 
-use super::{Api, check_launch};
+use super::Api;
 use crate::access::refuse_system_account;
 use crate::admission::{Admission, Waived};
 use crate::hook::Event;
 use crate::input::Input;
+use crate::queue::check_launch;
 use crate::queue::{Alteration, Requester};
 use crate::refused::Refused;
 use crate::site::Site;
