@@ -70,6 +70,8 @@ impl fmt::Display for CapExcess {
         )?;
         if self.wanted > self.limit {
             write!(f, "the job alone needs {wanted}")
+        } else if self.used.saturating_add(self.wanted) <= self.limit {
+            write!(f, "{who}, and the rest is kept for an earlier job")
         } else {
             write!(f, "{who}, and the job needs {wanted}")
         }
