@@ -196,15 +196,15 @@ def test_dask_takes_default_role(secure, monkeypatch):
             with MeteCluster(masters=cluster.address, credentials=cluster.credentials, **options) as dask:
                 return dask._session._demand.build("c", dask._claim).role
 
-        assert role() == "dev"
+        assert role(role=None) == "dev"
         policy = "cluster.default_partition = 'p'\n"
         for table, expected in [("partitions.p", "part"), ("cluster", "part"), ("users.tester", "own")]:
             policy += f"{table}.default_role = '{'all' if table == 'cluster' else expected}'\n"
             apply_policy(cluster, policy + "[partitions.q]")
-            assert role() == expected
+            assert role(role=None) == expected
             if secure and table == "cluster":
-                assert role(partition="q") == "all"
-        assert role(role="dev") == "dev"
+                assert role(role=None, partition="q") == "all"
+        assert role() == "dev"
 
 
 @pytest.mark.long

@@ -59,7 +59,7 @@ class MeteCluster(SpecCluster):
         cores: The CPUs and threads of each worker.
         memory: The memory of each worker.
         gpus: The GPUs of each worker, also offered as the Dask resource `GPU`.
-        role: The role that is charged; by default the site policy's `default_role`, or else "dev".
+        role: The role that is charged. `None` takes the site policy's `default_role`, or else "dev".
         partition, qos: A partition and a QOS of the site policy; only in a secure cluster.
         env: Environment variables for the workers, besides those that jobs inherit.
         python: The workers' interpreter, which needs the same Dask version. By default this one.
@@ -86,7 +86,7 @@ class MeteCluster(SpecCluster):
         cores: int = 1,
         memory: int | str = "2GiB",
         gpus: int = 0,
-        role: str | None = None,
+        role: str | None = "dev",
         partition: str | None = None,
         qos: str | None = None,
         env: Mapping[str, str] | None = None,
