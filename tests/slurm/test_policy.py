@@ -156,6 +156,10 @@ def test_holds_and_grants_bind_users():
         expect(site, "squeue -ho %r", "JobHeldUser")
         site.run(f"scontrol release {job}", env=u1)
         expect(site, "squeue -ho %r", "BeginTime")
+        # Without a policy, scripts get the list that earlier releases printed.
+        assert site.out("sshare -P", env=u1).split() == ["Account|User", "batch|u1", "gpu|u1"]
+        assert site.out("sshare -nP -o Account", env=u1).split() == ["batch", "gpu"]
+        assert site.out("sshare -lnP -o Account", env=u1).split()[:3] == ["root", "batch", "batch"]
         site.write("policy.toml", "[qos.normal]")
         site.run("mete policy apply -f policy.toml --yes")
         assert site.out("sshare -UnP -o Account,User", env=u1) == "batch|u1"

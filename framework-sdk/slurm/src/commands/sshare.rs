@@ -39,6 +39,7 @@ const SYNTAX: Syntax = Syntax {
     variables: &[],
 };
 
+const BRIEF: &str = "Account,User";
 const DEFAULT: &str = "Account,User,RawShares,NormShares,RawUsage,EffectvUsage,FairShare";
 const LONG: &str = "Account,User,RawShares,NormShares,RawUsage,NormUsage,EffectvUsage,FairShare,\
     LevelFS,GrpTRESMins,TRESRunMins";
@@ -200,13 +201,20 @@ impl Branch {
     }
 }
 
+/// Earlier releases printed only the accounts' names. Scripts still get that list, unless the site
+/// has a policy or they use an option that those releases lacked.
+fn is_brief(options: &Parsed, accounts: &Accounts) -> bool {
+    let newer = ["all", "users", "accounts", "long"];
+    accounts.policy.is_empty() && !newer.iter().any(|it| options.has(it))
+}
+
 fn lines(options: &Parsed, accounts: &Accounts, shares: Vec<Share>) -> Vec<Line> {
     let users = listed(options, "users").map(|it| it.into_iter().map(user_name).collect());
     let own = || (!options.has("all")).then(|| BTreeSet::from([accounts.caller.user.clone()]));
     let (users, wanted) = (users.or_else(own), listed(options, "accounts"));
     let mut known = accounts.known_users();
     known.extend(users.iter().flatten().cloned());
-    let is_tree = !options.has("Users");
+    let is_tree = !options.has("Users") && !is_brief(options, accounts);
     let mut lines = Vec::new();
     if is_tree && wanted.is_none() {
         lines.push(Line {
@@ -244,9 +252,12 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return out(&format::accounting_help(FIELDS)).map(|()| 0);
     }
     let default = if options.has("long") { LONG } else { DEFAULT };
-    let table = accounting_table(&options, FIELDS, options.get("format").unwrap_or(default))?;
+    let mut table = accounting_table(&options, FIELDS, options.get("format").unwrap_or(default))?;
     let client = Client::new(globals)?;
     let accounts = Box::pin(Accounts::fetch(&client)).await?;
+    if is_brief(&options, &accounts) && !options.has("format") {
+        table = accounting_table(&options, FIELDS, BRIEF)?;
+    }
     let lines = lines(&options, &accounts, query::shares(&client).await?.shares);
     out(&table.render(&lines, !options.has("noheader"))).map(|()| 0)
 }
