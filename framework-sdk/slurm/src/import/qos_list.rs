@@ -33,7 +33,10 @@ pub(super) fn read(
     };
     let rows = lines.map(|(line, number)| (cells(line, delimiter), number));
     let rows = rows.filter(|it| it.0 != columns && it.0.iter().any(|cell| !cell.is_empty()));
-    let rows: Vec<_> = rows.collect();
+    let mut rows: Vec<_> = rows.collect();
+    // A spreadsheet may end with a row of sums. Slurm writes the names of QOS in lower case.
+    let is_sum = |name: &&str| ["Total", "TOTAL", "Sum", "Grand Total"].contains(name);
+    rows.pop_if(|it| it.0.iter().any(is_sum));
     if rows.is_empty() {
         ledger.fault((&file, first), &format!("the list has no QOS; {ADVICE}"));
     }

@@ -231,7 +231,10 @@ mod syntax {
     fn qos_lists() {
         let plain = site(ENFORCED, "", "Name|MaxWall|MaxSubmitPU\nq|01:00:00|5\n");
         let trailing = "MaxSubmitJobsPerUser|name|MaxWall|\r\n5|q|60|\r\n\r\n";
-        assert_eq!(plain.policy(), site(ENFORCED, "", trailing).policy());
+        let summed = "Name,MaxWall,MaxSubmitPU\nq,01:00:00,5\nTotal,,5\n";
+        for list in [trailing, summed] {
+            assert_eq!(plain.policy(), site(ENFORCED, "", list).policy());
+        }
         assert_eq!(
             plain.table("qos.q"),
             "max_time = '1h'; cap_per_user = { queued = 5 }"
