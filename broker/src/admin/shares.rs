@@ -272,6 +272,7 @@ pub(crate) fn queue_order(
                 priority: record.claim.priority,
                 waited_ms: now.since(record.submitted).0.saturating_add(rank.waited.0),
                 cap: None,
+                disconnected: false,
             };
             entries.push((key.clone(), entry));
         }

@@ -151,27 +151,24 @@ impl PolicyService for Policies {
         order
             .retain(|(_, it)| selects(&request.users, &it.user) && selects(&request.jobs, &it.job));
         let (keys, entries): (Vec<_>, Vec<_>) = order.into_iter().unzip();
-        let caps = self.handle.read(move |master| {
-            let cap = |(framework, claim)| {
-                master
-                    .leader()?
-                    .reasons()
-                    .get(framework, &claim)?
-                    .cap
-                    .clone()
+        let obstacles = self.handle.read(move |master| {
+            let obstacle = |(framework, claim)| {
+                let leader = master.leader()?;
+                let reason = leader.reasons().get(framework, &claim);
+                let cap = reason.and_then(|it| it.cap.clone());
+                Some((cap, !leader.framework_is_connected(framework)))
             };
-            keys.into_iter().map(cap).collect::<Vec<_>>()
+            let obstacles = keys.into_iter().map(obstacle);
+            obstacles.map(Option::unwrap_or_default).collect::<Vec<_>>()
         });
-        let (all, caps) = (entries.len(), caps.await.map_err(ReadError::from)?);
-        let entries = limited(
-            entries
-                .into_iter()
-                .zip(caps)
-                .map(|(entry, cap)| wire::QueueEntry {
-                    cap: cap.map(|it| write_cap_usage(&it)),
-                    ..entry
-                }),
-        );
+        let (all, obstacles) = (entries.len(), obstacles.await.map_err(ReadError::from)?);
+        let entries = entries.into_iter().zip(obstacles);
+        let entries = entries.map(|(entry, (cap, disconnected))| wire::QueueEntry {
+            cap: cap.map(|it| write_cap_usage(&it)),
+            disconnected,
+            ..entry
+        });
+        let entries = limited(entries);
         let omitted = u32::try_from(all - entries.len()).unwrap_or(u32::MAX);
         Ok(Response::new(wire::GetQueueOrderResponse {
             entries,

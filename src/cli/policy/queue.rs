@@ -46,7 +46,8 @@ pub(super) async fn queue(client: &Client, users: Users) -> Outcome {
     };
     (selected.entries).retain(|it| user.as_ref().is_none_or(|user| it.user == *user));
     let mut heads = BTreeMap::new();
-    for entry in all.entries.iter().filter(|it| it.cap.is_none()) {
+    let may_start = |it: &&QueueEntry| it.cap.is_none() && !it.disconnected;
+    for entry in all.entries.iter().filter(may_start) {
         heads.entry(&entry.role).or_insert(entry);
     }
     let rows = selected.entries.iter();
@@ -94,6 +95,9 @@ async fn fetch(client: &Client, user: Option<&String>) -> Outcome<GetQueueOrderR
 fn why(entry: &QueueEntry, head: Option<&QueueEntry>) -> String {
     if let Some(excess) = entry.cap.clone().and_then(read_cap_usage) {
         return excess.to_string();
+    }
+    if entry.disconnected {
+        return "its framework is disconnected".to_owned();
     }
     let Some(head) = head else {
         return String::new();
