@@ -36,6 +36,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".mete.admin.v1.ClaimRow.cap")
         .boxed(".mete.admin.v1.Task.details")
         .boxed(".mete.admin.v1.Task.preemption_cost")
+        .boxed(".mete.batch.v1.JobSpec.requested_size")
         .boxed(".mete.batch.v1.Element.details")
         .boxed(".mete.batch.v1.EndedElement.details")
         .include_file("mete.rs")

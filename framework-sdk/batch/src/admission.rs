@@ -9,7 +9,7 @@ mod whole_nodes;
 
 use std::cmp::Reverse;
 
-use mete_proto::batch::v1::JobSpec;
+use mete_proto::batch::v1::{JobSpec, RequestedSize};
 use mete_proto::convert::{At, read_band, whole};
 use mete_sdk::model::policy::{
     JobRules, JobSize, Key, Policy, Rules, Scope, ScopeKind, Submission, Violation,
@@ -58,6 +58,8 @@ struct Draft {
     whole: usize,
     /// A job without a Slurm request has grown to a whole node.
     is_widened: bool,
+    /// Such a job has got more CPUs for its memory.
+    is_raised: bool,
     has_default_time: bool,
     notes: Vec<String>,
 }
@@ -200,6 +202,13 @@ impl<'a> Admission<'a> {
             left_out.map(|(name, why)| format!("partition '{name}' is left out: {}", why.detail));
         draft.notes.extend(left_out);
         self.finish(&mut draft)?;
+        draft.spec.requested_size = (draft.is_widened || draft.is_raised).then(|| {
+            Box::new(RequestedSize {
+                shape: spec.shape.take(),
+                constraints: spec.constraints.take(),
+                default_cpus: spec.default_cpus,
+            })
+        });
         *spec = draft.spec;
         Ok(draft.notes)
     }
@@ -387,6 +396,7 @@ impl Draft {
             layouts: Vec::new(),
             whole: 0,
             is_widened: false,
+            is_raised: false,
             notes: Vec::new(),
         }
     }

@@ -52,3 +52,33 @@ fn newcomer_starts_next() {
     cluster.finish("first", &first);
     cluster.wait_for_elements(&["first 0 u1", "single 0 u2"]);
 }
+
+#[test]
+fn hook_holds_and_release_is_admitted() {
+    let Some(mut cluster) = Cluster::with(&["login"]) else {
+        return;
+    };
+    let hook = r#"#!/bin/sh
+grep -q suspect && echo '{"job": {"held": true}}' || true"#;
+    std::fs::write(cluster.site.path("hook"), hook).expect("a file");
+    let hook = cluster.site.arg("hook");
+    cluster.admin(&format!("chmod 755 {hook}"));
+    let start = format!("batch start --submit-hook {hook}");
+    cluster.spawn("batch", "root@m1", &start);
+    cluster.wait_for("batch");
+
+    let suspect = cluster.submit(U1, "--name suspect -- true");
+    cluster.fails(U1, &format!("mete batch release {suspect}"), "POLICY");
+    cluster.admin(&format!("mete batch release {suspect}"));
+
+    let job = cluster.submit(U1, "--hold --time 2h -- true");
+    cluster.admin("echo 'cluster.max_time = \"1h\"' > p.toml; mete policy apply -f p.toml");
+    let release = format!("mete batch release {job}");
+    cluster.fails(U1, &release, "cluster.max_time");
+    let shortened = format!("mete batch set {job} --time 1h; {release}");
+    cluster.sh(U1, &shortened).done();
+
+    cluster.until(U1, "mete policy queue | grep 'next in its role'");
+    cluster.site.kill("batch");
+    cluster.until(U1, "mete policy queue | grep 'framework is disconnected'");
+}

@@ -60,6 +60,7 @@ pub(super) fn adapt(
         if !is_first {
             check_same_size(draft, rules, raised.is_some(), widened.is_some())?;
         }
+        draft.is_raised |= raised.is_some();
         draft.is_widened |= widened.is_some();
         draft.notes.extend(widened);
     }

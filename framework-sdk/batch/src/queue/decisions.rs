@@ -99,19 +99,18 @@ fn decided(old: &Job, changes: &Changes, is_binding: bool) -> OperatorDecisions 
     decisions
 }
 
-/// Records that an operator has cancelled a job or some of its elements, as a decision on its
-/// retries. A mark on the hold would lock the owner's own holds of the other elements.
+/// Records that an operator has cancelled a job or some of its elements.
 pub(super) fn mark_cancelled(job: &mut Job) {
-    job.spec.decisions.get_or_insert_default().retries = true;
+    job.spec.decisions.get_or_insert_default().cancelled = true;
 }
 
 /// Checks that cancelled elements may be requeued.
 pub(super) fn check_revival(authority: Authority, job: &Job) -> Result<(), Refused> {
-    if authority != Authority::Owner || !job.spec.decisions.is_some_and(|it| it.retries) {
+    if authority != Authority::Owner || !job.spec.decisions.is_some_and(|it| it.cancelled) {
         return Ok(());
     }
     let detail = format!(
-        "an operator has cancelled {} or set its retries, so only an operator can requeue it",
+        "an operator has cancelled {}, so only an operator can requeue it",
         job.name
     );
     Err(Refused::policy(&Scope::CLUSTER, "operator", detail))
@@ -163,8 +162,8 @@ fn check_undone(old: &Job, new: &Job, changes: &Changes) -> Result<(), Refused> 
         ),
         (
             set.retries && is.retries > was.retries,
-            "cancelled or set the retries of",
-            "raise its retries",
+            "set the retries of",
+            "raise them",
         ),
     ];
     let Some((_, done, undo)) = undone.iter().find(|it| it.0) else {

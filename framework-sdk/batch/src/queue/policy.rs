@@ -167,6 +167,10 @@ impl Queue {
             spec.shape = reuse::element_shape(&self.jobs.named(&spec.in_session)?.spec);
             spec.in_session.clear();
         }
+        if let Some(size) = spec.requested_size.take() {
+            (spec.shape, spec.constraints) = (size.shape, size.constraints);
+            spec.default_cpus = size.default_cpus;
+        }
         let admission = Admission {
             policy: &self.policy,
             groups: requester.groups.get(&spec.user).map_or(&[], Vec::as_slice),

@@ -53,6 +53,7 @@ impl Api {
         if site.needs_groups || shared.hook.is_set() {
             groups = groups_of(caller, &spec.user).await;
         }
+        spec.requested_size = None;
         let (dry_run, priority) = (request.dry_run, spec.priority);
         let reviewed = shared.hook.review(Event::Submit { dry_run }, &groups, spec);
         let mut notes = Box::pin(reviewed).await.map_err(by_hook)?;

@@ -299,6 +299,28 @@ fn operators_cancellation_stands() {
 }
 
 #[test]
+fn set_retries_allow_requeue() {
+    let (mut site, (owner, operator)) = (Site::new(""), people());
+    let name = site.submit(job!(""));
+    site.alter(&operator, &name, &set!(retries: 1_u32));
+    site.alter(&owner, &name, &Alteration::Cancel);
+    assert_eq!(site.alter(&owner, &name, &Alteration::Requeue), "ok");
+}
+
+#[test]
+fn moved_job_shrinks_again() {
+    for rule in ["whole_nodes = true", "max_memory_per_cpu = '1GiB'"] {
+        let policy = format!("partitions.large = {{ {rule} }}{POLICY}");
+        let (mut site, (owner, _)) = (Site::new(&policy), people());
+        let name = site.submit(job!("large", shape: shape(1, 4, 0)));
+        assert_eq!(site.job(&name).spec.shape, shape(4, 4, 0));
+        assert_eq!(site.alter(&owner, &name, &set!(partition: text("b"))), "ok");
+        let spec = &site.job(&name).spec;
+        assert_eq!((&spec.shape, &spec.constraints), (&shape(1, 4, 0), &None));
+    }
+}
+
+#[test]
 fn hook_sees_users_changes() {
     let (mut site, (owner, operator)) = (Site::new(""), people());
     let name = site.submit(sbatch!("", comment: text("project 1")));
