@@ -55,7 +55,7 @@ fn newcomer_starts_next() {
 
 #[test]
 fn hook_holds_and_release_is_admitted() {
-    let Some(mut cluster) = Cluster::with(&["login"]) else {
+    let Some(mut cluster) = Cluster::with(&["login", "batch"]) else {
         return;
     };
     let hook = r#"#!/bin/sh
@@ -63,8 +63,10 @@ grep -q suspect && echo '{"job": {"held": true}}' || true"#;
     std::fs::write(cluster.site.path("hook"), hook).expect("a file");
     let hook = cluster.site.arg("hook");
     cluster.admin(&format!("chmod 755 {hook}"));
-    let start = format!("batch start --submit-hook {hook}");
-    cluster.spawn("batch", "root@m1", &start);
+    cluster.site.kill("batch");
+    let flags = ["--submit-hook".to_owned(), hook];
+    cluster.site.daemon("batch").args.extend(flags);
+    cluster.restart("batch");
     cluster.wait_for("batch");
 
     let suspect = cluster.submit(U1, "--name suspect -- true");
