@@ -21,7 +21,7 @@ from mete._units import (
     strings,
     whole,
 )
-from mete.types.v1 import policy_pb2, types_pb2
+from mete.types.v1 import types_pb2
 
 MAX_COUNT = 100_000
 
@@ -147,7 +147,7 @@ class Claim:
 
     def _terms(self) -> types_pb2.ClaimTerms:
         constraints = self._constraints()
-        job = policy_pb2.JobTerms(partition=self.partition, qos=self.qos)
+        job = types_pb2.JobTerms(partition=self.partition, qos=self.qos)
         return types_pb2.ClaimTerms(
             min=whole(self.gang, "gang"),
             barrier=self.barrier,

@@ -4,7 +4,7 @@ from mete._connection import Connection
 from mete._errors import MeteError, error
 from mete.access.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
 from mete.admin.v1.policy_pb2 import GetPolicyRequest, GetPolicyResponse
-from mete.types.v1 import policy_pb2
+from mete.types.v1 import types_pb2
 
 
 def default_role(connection: Connection, local_user: str, partition: str) -> str | None:
@@ -20,12 +20,12 @@ def default_role(connection: Connection, local_user: str, partition: str) -> str
         return None
     rules = {(it.scope.kind, it.scope.name): it.rules for it in tables}
 
-    def first(key: str, *scopes: tuple[policy_pb2.PolicyScopeKind, str]) -> str | None:
+    def first(key: str, *scopes: tuple[types_pb2.PolicyScopeKind, str]) -> str | None:
         return next((rules[it][key].name for it in scopes if key in rules.get(it, ())), None)
 
-    own, cluster = (policy_pb2.POLICY_SCOPE_KIND_USER, user), (policy_pb2.POLICY_SCOPE_KIND_CLUSTER, "")
+    own, cluster = (types_pb2.POLICY_SCOPE_KIND_USER, user), (types_pb2.POLICY_SCOPE_KIND_CLUSTER, "")
     partition = partition or first("default_partition", own, cluster) or ""
-    return first("default_role", own, (policy_pb2.POLICY_SCOPE_KIND_PARTITION, partition), cluster)
+    return first("default_role", own, (types_pb2.POLICY_SCOPE_KIND_PARTITION, partition), cluster)
 
 
 def require_in_policy(connection: Connection, partitions: list[str], qos: str) -> None:
@@ -37,8 +37,8 @@ def require_in_policy(connection: Connection, partitions: list[str], qos: str) -
             raise
         raise error("UNSUPPORTED", "the masters are too old for partition and qos; upgrade them") from None
     for rule, kind, names in (
-        ("partition", policy_pb2.POLICY_SCOPE_KIND_PARTITION, partitions),
-        ("qos", policy_pb2.POLICY_SCOPE_KIND_QOS, [qos]),
+        ("partition", types_pb2.POLICY_SCOPE_KIND_PARTITION, partitions),
+        ("qos", types_pb2.POLICY_SCOPE_KIND_QOS, [qos]),
     ):
         known = sorted(it.scope.name for it in tables if it.scope.kind == kind)
         for name in sorted({*names} - {"", *known}):
