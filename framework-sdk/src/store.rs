@@ -28,6 +28,16 @@ pub struct Record {
     pub revision: u64,
 }
 
+/// How full a store is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// The size of all keys and values.
+    pub used_bytes: u64,
+    /// The size above which writes fail with `STORE_FULL`.
+    pub limit_bytes: u64,
+}
+
 /// An atomic batch of puts and deletes.
 #[derive(Clone, Debug, Default)]
 pub struct Write {
@@ -172,6 +182,23 @@ impl Store {
     /// As [`Store::get`].
     pub async fn list_keys(&self, prefix: impl Into<Vec<u8>>) -> Result<Vec<Record>> {
         self.list_pages(prefix.into(), true).await
+    }
+
+    /// How full the store is. `None` until all masters are upgraded; their limit is 64 MiB.
+    ///
+    /// # Errors
+    /// As [`Store::get`].
+    pub async fn usage(&self) -> Result<Option<Usage>> {
+        let request = fw::StoreListRequest {
+            page_size: 1,
+            keys_only: true,
+            ..fw::StoreListRequest::default()
+        };
+        let answer = invoke(&self.core, request).await?;
+        Ok((answer.limit_bytes > 0).then_some(Usage {
+            used_bytes: answer.used_bytes,
+            limit_bytes: answer.limit_bytes,
+        }))
     }
 
     async fn list_pages(&self, prefix: Vec<u8>, keys_only: bool) -> Result<Vec<Record>> {

@@ -36,8 +36,8 @@ use mete_model::{
 use crate::command::AgentCondition;
 use crate::ledger::{Holdings, Ledger};
 use crate::limits::{
-    CLAIMS_OF_A_FRAMEWORK, ENDED_IN_ALL, HISTORY_IN_ALL, HISTORY_OF_A_FRAMEWORK, ROLE_EDITS,
-    STATUSES_OF_A_RUN, STORE_BYTES, STORE_BYTES_IN_ALL,
+    ENDED_IN_ALL, HISTORY_IN_ALL, HISTORY_OF_A_FRAMEWORK, LARGE_CLAIMS_OF_A_FRAMEWORK,
+    LARGE_STORE_BYTES, LARGE_STORE_BYTES_IN_ALL, ROLE_EDITS, STATUSES_OF_A_RUN,
 };
 use crate::record::{Agent, Run};
 use crate::state::State;
@@ -551,7 +551,7 @@ fn bounds(state: &State, violations: &mut Violations) {
         bound(
             "claims of one framework",
             claims.len(),
-            CLAIMS_OF_A_FRAMEWORK,
+            LARGE_CLAIMS_OF_A_FRAMEWORK,
         );
     }
     for run in state.all_runs() {
@@ -561,13 +561,13 @@ fn bounds(state: &State, violations: &mut Violations) {
     bound(
         "bytes of all stores",
         store(state.store_bytes),
-        store(STORE_BYTES_IN_ALL),
+        store(LARGE_STORE_BYTES_IN_ALL),
     );
     for framework in state.stores.values() {
         bound(
             "bytes of one store",
             store(framework.bytes),
-            store(STORE_BYTES),
+            store(LARGE_STORE_BYTES),
         );
     }
     let mut ids: BTreeSet<(FrameworkId, &RunId)> = BTreeSet::new();

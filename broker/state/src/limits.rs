@@ -49,6 +49,8 @@ pub const MAX_QUOTA_SPAN: Span = Span::minutes(30 * 24 * 60);
 
 /// Claims of one framework.
 pub const CLAIMS_OF_A_FRAMEWORK: usize = 10_000;
+/// The same from [`crate::LARGE_QUEUE_LEVEL`] on. Each running job keeps its claim.
+pub const LARGE_CLAIMS_OF_A_FRAMEWORK: usize = 100_000;
 /// Tasks of one claim.
 pub const TASKS_OF_A_CLAIM: u32 = 100_000;
 /// Classes of devices in one shape.
@@ -75,6 +77,10 @@ pub const STORE_WRITE_BYTES: usize = 512 * 1024;
 pub const STORE_BYTES: u64 = 64 << 20;
 /// Bytes of all stores.
 pub const STORE_BYTES_IN_ALL: u64 = 512 << 20;
+/// Bytes of one framework's store from [`crate::LARGE_QUEUE_LEVEL`] on.
+pub const LARGE_STORE_BYTES: u64 = 512 << 20;
+/// Bytes of all stores from that level on.
+pub const LARGE_STORE_BYTES_IN_ALL: u64 = 1 << 30;
 
 /// Full records of ended runs, per framework.
 pub const HISTORY_OF_A_FRAMEWORK: usize = 1_000;

@@ -554,7 +554,7 @@ async fn store_reports_conflicts_and_paginates() {
                 ..fw::StoreItem::default()
             }],
             next_page_token: next_token.to_owned(),
-            revision: 8,
+            ..fw::StoreListResponse::default()
         }));
     }
     assert_eq!(joined("the list", listing).await.expect("listed").len(), 2);

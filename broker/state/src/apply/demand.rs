@@ -10,7 +10,7 @@ use super::roles::QUOTA_LEVEL;
 use super::validate::Faults;
 use super::{ApplyContext, Plan, calls, preview_of};
 use crate::effect::{Change, Verdict};
-use crate::limits::{CLAIMS_OF_A_FRAMEWORK, ITEMS_OF_A_CALL};
+use crate::limits::{CLAIMS_OF_A_FRAMEWORK, ITEMS_OF_A_CALL, LARGE_CLAIMS_OF_A_FRAMEWORK};
 use crate::record::ClaimRecord;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
@@ -141,11 +141,16 @@ fn limit(
         .map_or(0, crate::cow_map::CowMap::len)
         .saturating_add(new)
         .saturating_sub(removed.len());
-    if after > CLAIMS_OF_A_FRAMEWORK {
+    let max = if state.level() >= crate::LARGE_QUEUE_LEVEL {
+        LARGE_CLAIMS_OF_A_FRAMEWORK
+    } else {
+        CLAIMS_OF_A_FRAMEWORK
+    };
+    if after > max {
         return Err(Rejection::field(
             "upsert",
             format!(
-                "there would be {after} claims, above the limit of {CLAIMS_OF_A_FRAMEWORK}; \
+                "there would be {after} claims, above the limit of {max}; \
                  remove some, or put tasks of one shape into one claim"
             ),
         ));

@@ -10,7 +10,8 @@ use super::{ApplyContext, Plan, calls, preview_of};
 use crate::command::{StoreDelete, StorePut};
 use crate::effect::{Change, StoreVerdict, Verdict};
 use crate::limits::{
-    STORE_BYTES, STORE_BYTES_IN_ALL, STORE_KEY_BYTES, STORE_VALUE_BYTES, STORE_WRITE_BYTES,
+    LARGE_STORE_BYTES, LARGE_STORE_BYTES_IN_ALL, STORE_BYTES, STORE_BYTES_IN_ALL, STORE_KEY_BYTES,
+    STORE_VALUE_BYTES, STORE_WRITE_BYTES,
 };
 use crate::record::StoreRecord;
 use crate::rejection::Rejection;
@@ -49,8 +50,7 @@ pub(crate) fn write<'a>(
     }
     let used = write.bytes;
     let wanted = bytes_after(state, framework, puts, deletes, used);
-    let others = state.store_bytes.saturating_sub(used);
-    let limit = STORE_BYTES.min(STORE_BYTES_IN_ALL.saturating_sub(others));
+    let limit = state.store_limit(framework);
     // A write that shrinks the store passes even above the limit.
     if wanted > limit && wanted > used {
         write.verdict = StoreVerdict::Full {
@@ -196,6 +196,20 @@ impl Plan for Write<'_> {
             .saturating_add(self.bytes);
         ctx.changed(Change::Framework(self.framework));
         verdict
+    }
+}
+
+impl State {
+    /// The size to which a framework's store may grow, given the other stores.
+    #[must_use]
+    pub fn store_limit(&self, framework: FrameworkId) -> u64 {
+        let (each, all) = if self.level() >= crate::LARGE_QUEUE_LEVEL {
+            (LARGE_STORE_BYTES, LARGE_STORE_BYTES_IN_ALL)
+        } else {
+            (STORE_BYTES, STORE_BYTES_IN_ALL)
+        };
+        let others = self.store_bytes.saturating_sub(self.store_bytes(framework));
+        each.min(all.saturating_sub(others))
     }
 }
 

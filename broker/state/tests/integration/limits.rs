@@ -393,3 +393,14 @@ fn agent_churn_does_not_grow_state() {
     let again = State::from_parts(fixture.state.to_parts()).expect("its own parts");
     assert_eq!(again.digest(), fixture.state.digest());
 }
+
+#[test]
+fn store_grows_with_level() {
+    let limit = |level| {
+        let mut fixture = Fixture::new();
+        fixture.pass(Command::RaiseLevel { level });
+        fixture.state.store_limit(framework_id(1))
+    };
+    let level = mete_state::LARGE_QUEUE_LEVEL;
+    assert_eq!((limit(level - 1), limit(level)), (64 << 20, 512 << 20));
+}
