@@ -1,14 +1,16 @@
 //! The batch framework's settings.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use mete_batch::queue::LostNodes;
-use mete_batch::{HookSettings, RoleSettings};
-use mete_client::security::Credentials;
+use mete_batch::queue::{Limits, LostNodes};
+use mete_batch::{Database, HookSettings, RoleSettings};
+use mete_client::security::wire::MemberKind;
+use mete_client::security::{Credentials, default_home};
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
-use super::kinds::{DURATION, Kind, LISTENER, PROGRAM, ROLE, TEXT, TIME};
+use super::kinds::{COUNT_USIZE, DURATION, Kind, LISTENER, PROGRAM, ROLE, TEXT, TIME};
 use super::{Daemon, common};
 
 /// Whether jobs on a lost node fail.
@@ -20,6 +22,16 @@ const LOST_NODE_ACTION: Kind<bool> = Kind {
     },
     show: |fail| if *fail { "fail" } else { "requeue" }.to_owned(),
 };
+
+const DATABASE: Kind<Database> = Kind {
+    read: str::parse,
+    show: ToString::to_string,
+};
+
+/// The name of the default history database in the framework's state directory.
+pub const HISTORY_FILE: &str = "history.db";
+
+const MAX_JOBS: usize = 1_000_000;
 
 type Setting = super::Setting<Batch>;
 
@@ -52,6 +64,10 @@ pub struct Batch {
     pub lost_nodes: LostNodes,
     /// The submit hook.
     pub hook: HookSettings,
+    /// The size of the queue.
+    pub limits: Limits,
+    /// The history database, unless it is the default file.
+    pub history: Option<Database>,
 }
 
 impl Default for Batch {
@@ -70,6 +86,8 @@ impl Default for Batch {
             failover_timeout: None,
             lost_nodes: LostNodes::default(),
             hook: HookSettings::default(),
+            limits: Limits::default(),
+            history: None,
         }
     }
 }
@@ -79,6 +97,19 @@ impl Batch {
     #[must_use]
     pub fn address(&self) -> &str {
         self.listen.as_ref().unwrap_or(&self.default_listen)
+    }
+
+    /// The configured history database, or the file in the framework's state directory.
+    #[must_use]
+    pub fn database(&self) -> Database {
+        self.history.clone().unwrap_or_else(|| {
+            let base = std::env::var_os("XDG_STATE_HOME").filter(|it| !it.is_empty());
+            let home = base.map_or_else(
+                || default_home(MemberKind::Framework, &self.name),
+                |it| PathBuf::from(it).join("mete/framework").join(&self.name),
+            );
+            Database::Sqlite(home.join(HISTORY_FILE))
+        })
     }
 
     /// Builds the framework's configuration.
@@ -91,6 +122,8 @@ impl Batch {
         config.roles = self.role_settings.clone();
         config.lost_nodes = self.lost_nodes;
         config.hook = self.hook.clone();
+        config.limits = self.limits;
+        config.history = Some(self.database());
         config.steps_down = self.standby;
         config
     }
@@ -142,6 +175,45 @@ impl Daemon for Batch {
                 DURATION,
                 "30d",
                 |batch| &mut batch.failover_timeout,
+            ),
+            Setting::within(
+                "queue.max_jobs",
+                "Jobs that may wait or run; an array is one",
+                COUNT_USIZE,
+                1..=MAX_JOBS,
+                |batch| &mut batch.limits.max_jobs,
+            )
+            .flag("max-jobs", "N"),
+            Setting::maybe(
+                "queue.max_jobs_per_user",
+                "The same for one user; by default half of queue.max_jobs",
+                COUNT_USIZE,
+                "10000",
+                |batch| &mut batch.limits.max_jobs_per_user,
+            ),
+            Setting::within(
+                "queue.depth",
+                "Waiting jobs that the masters consider at a time; each user's first jobs are \
+                 always among them",
+                COUNT_USIZE,
+                1..=20_000,
+                |batch| &mut batch.limits.depth,
+            ),
+            Setting::maybe(
+                "history.database",
+                "Where ended jobs are kept: the path of an SQLite file, or a postgresql:// URL. By \
+                 default history.db in the framework's state directory",
+                DATABASE,
+                "postgresql://mete@db.example/mete",
+                |batch| &mut batch.history,
+            )
+            .flag("history-database", "DATABASE"),
+            Setting::within(
+                "history.recent_jobs",
+                "Ended jobs that also stay in the masters' store, for up to seven days",
+                COUNT_USIZE,
+                0..=100_000,
+                |batch| &mut batch.limits.recent_jobs,
             ),
             Setting::maybe(
                 "lost_nodes.timeout",
@@ -229,6 +301,9 @@ impl Daemon for Batch {
         if (self.lost_nodes.timeout).is_some_and(|timeout| !permitted.contains(&timeout)) {
             let fault = format!("must be between {LEAST_SILENCE} and {MOST_PATIENCE}");
             faults.push(("lost_nodes.timeout", fault));
+        }
+        if self.limits.max_jobs_per_user == Some(0) {
+            faults.push(("queue.max_jobs_per_user", "must be at least 1".to_owned()));
         }
         let names = &self.role_settings;
         let default = names.default_partition.iter();

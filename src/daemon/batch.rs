@@ -30,6 +30,12 @@ pub async fn start(settings: &Batch) -> Outcome {
             "warning: {fault}; every submission fails until it can"
         ));
     }
+    if settings.standby && settings.history.is_none() {
+        note(
+            "warning: each host has its own history database, so a takeover on another host leaves \
+             gaps in the history; set history.database to a PostgreSQL URL",
+        );
+    }
     let mut config = settings.config();
     config.credentials = Credentials::of_process();
     let mut stop = pin!(stop_signal());

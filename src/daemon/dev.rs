@@ -39,7 +39,7 @@ use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
 use super::{address_of, bind, machine, make_directory, publish};
 use crate::config::agent::Agent;
-use crate::config::batch::Batch;
+use crate::config::batch::{Batch, HISTORY_FILE};
 use crate::config::sources::load_variables;
 use crate::values;
 
@@ -427,6 +427,7 @@ impl DevCluster {
         let mut config = mete_batch::Config::new(vec![self.address.clone()], roles);
         config.roles.all = true;
         config.hook = settings.hook.clone();
+        config.history = Some(mete_batch::Database::Sqlite(home.join(HISTORY_FILE)));
         config.session.service_address = published;
         let profile = Profile {
             kind: MemberKind::Framework.into(),

@@ -8,9 +8,8 @@ use mete_sdk::model::legacy;
 use crate::job::Job;
 use crate::launcher;
 
-/// What the node prepares for each element, and the command.
-pub(crate) fn command(job: &Job) -> (Exec, Vec<String>) {
-    let spec = &job.spec;
+/// What the node prepares for each element, and the command. `spec` is the job's full one.
+pub(crate) fn command(job: &Job, spec: &JobSpec) -> (Exec, Vec<String>) {
     let files = spec.files.clone().unwrap_or_default();
     let (stdout, stderr) = (!files.output.is_empty(), !files.error.is_empty());
     let mut exec = Exec::default();
@@ -139,7 +138,7 @@ mod tests {
             };
             change(&mut spec);
             let job = Job::new(1, spec, String::new(), Timestamp(0)).expect("a job");
-            let (exec, command) = command(&job);
+            let (exec, command) = command(&job, &job.spec);
             assert_eq!(legacy::argv::write(&exec, &command).join(" "), expected);
             assert_eq!(needs_exec(&job.spec), !exec.is_empty());
         }

@@ -55,6 +55,13 @@ pub(crate) struct PageId {
     pub number: u32,
 }
 
+impl PageId {
+    pub(crate) const FIRST: Self = Self {
+        kind: Kind::Other,
+        number: 0,
+    };
+}
+
 #[derive(Clone, Debug, Default)]
 struct Page {
     number: u32,

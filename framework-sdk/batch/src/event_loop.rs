@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use mete_sdk::model::Timestamp;
 use mete_sdk::{
-    Code, Connected, Error, Event, Events, ExtendedUpdate, LaunchVerdict, Offer, Offers, Reason,
-    Refuse, Result, RunId, Session, Slot, TaskPhase,
+    Code, Error, Event, Events, ExtendedUpdate, LaunchVerdict, Offer, Offers, Reason, Refuse,
+    Result, RunId, Session, Slot, TaskPhase,
 };
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
@@ -19,23 +19,24 @@ use tokio::time::timeout_at;
 use crate::element::Attempt;
 use crate::launch::{LaunchTemplate, limit_of};
 use crate::partitions::{NodeFilter, Target};
-use crate::queue::{Alteration, LostNodes, Queue};
-use crate::records::{self, Writes};
+use crate::queue::{Alteration, Limits, LostNodes, Queue};
+use crate::records::Writes;
 use crate::shared::{Command, Shared};
-use crate::signals;
-use crate::{site_poll, task_records};
+use crate::{signals, site_poll};
 
 mod allocations;
 mod blocked_owners;
 mod claims;
 mod clock;
 mod gang;
-mod last_number;
+mod history;
+mod load;
 mod node_list;
 mod old_agents;
 mod reclaim;
 mod rejections;
 mod restore;
+mod retained;
 mod sessions;
 mod unreachable;
 
@@ -94,8 +95,11 @@ pub(crate) struct EventLoop {
     /// An offer has come from an agent that cannot run every job.
     has_old_agents: bool,
     suspects: rejections::Suspects,
-    /// The highest job number that was handed to the store.
-    last_number: u64,
+    /// As it was last handed to the store.
+    retained: retained::Retained,
+    queue_id: u64,
+    archiver: history::Archiver,
+    limits: Limits,
     steps: clock::Steps,
     lost_nodes: LostNodes,
 }
@@ -135,7 +139,12 @@ struct Iteration {
 }
 
 impl EventLoop {
-    pub(crate) fn new(session: Session, shared: Arc<Shared>, lost_nodes: LostNodes) -> Self {
+    pub(crate) fn new(
+        session: Session,
+        shared: Arc<Shared>,
+        lost_nodes: LostNodes,
+        limits: Limits,
+    ) -> Self {
         Self {
             session,
             shared,
@@ -156,7 +165,10 @@ impl EventLoop {
             streams: sessions::ExecutorStreams::default(),
             has_old_agents: false,
             suspects: rejections::Suspects::default(),
-            last_number: 0,
+            retained: retained::Retained::default(),
+            queue_id: 0,
+            archiver: history::Archiver::default(),
+            limits,
             steps: clock::Steps::new(),
             lost_nodes,
         }
@@ -174,6 +186,7 @@ impl EventLoop {
             // Bounds how long run times are shown wrongly after a step of the clock.
             Duration::from_secs(5)
         };
+        let longest = self.archive_delay().map_or(longest, |it| it.min(longest));
         let due = due.into_iter().chain(self.demand_retry_at).min();
         due.map_or(longest, |at| {
             Duration::from_millis(at.since(self.shared.now()).0.max(1)).min(longest)
@@ -189,6 +202,7 @@ impl EventLoop {
         let mut background = JoinSet::new();
         background.spawn(site_poll::follow(Arc::clone(&self.shared)));
         background.spawn(blocked_owners::follow(Arc::clone(&self.shared)));
+        background.spawn(load::follow_usage(Arc::clone(&self.shared)));
         background.spawn(reclaim::report_costs(
             self.session.clone(),
             Arc::clone(&self.shared),
@@ -206,6 +220,7 @@ impl EventLoop {
                     self.event(event, &mut events, &mut iteration).await?;
                 }
                 Some(verdicts) = self.verdicts.1.recv() => self.settle(&verdicts),
+                Some(Ok(written)) = self.archiver.writing.join_next() => self.archived(written),
                 Some(listed) = self.allocations.listing.join_next() => {
                     if let Ok(Some(nodes)) = listed {
                         self.plan_layouts(&nodes);
@@ -270,88 +285,12 @@ impl EventLoop {
             Event::Disconnected(why) => tracing::info!(why, "lost the connection to the master"),
             Event::Reclaim(notice) => self.on_reclaim(&notice),
             Event::AgentChanged(change) => self.mark_unreachable(Some(change.agent)),
-            Event::Waiting(waiting) if waiting.infeasible => {
-                let job = allocations::job_of(waiting.claim.as_str());
-                self.shared.change(|queue| queue.claim_is_infeasible(job));
-            }
-            Event::Rescinded(_) | Event::Waiting(_) => {}
+            Event::Waiting(waiting) => self.on_waiting(&waiting),
+            Event::Rescinded(_) => {}
             // The enum may grow: an event of a newer SDK means nothing to this queue.
             _ => {}
         }
         Ok(())
-    }
-
-    /// On the first connection, loads the queue from the store and reconciles it with the runs.
-    async fn connected(&mut self, connected: Connected, iteration: &mut Iteration) -> Result<()> {
-        if self.loaded {
-            let now = self.read_clock();
-            self.shared.change(|queue| queue.reconnected(now));
-            return Ok(());
-        }
-        tokio::select! {
-            () = self.shared.site.loaded() => {}
-            () = self.shared.closed() => return Err(self.session.closed().unwrap_or(Error::Closed)),
-        }
-        let stored = self.stored("job/").await?;
-        let mut jobs = records::read(&stored).map_err(Error::handler)?;
-        for (key, why) in records::read_ended(&mut jobs, &self.stored("ended/").await?) {
-            let name = String::from_utf8_lossy(&key);
-            tracing::warn!(%name, why, "deleting an unusable stored record of ended elements");
-            self.unwritten.deletes.push(key);
-        }
-        let input = self.stored(task_records::INPUT).await?;
-        let answers = self
-            .session
-            .store()
-            .list_keys(task_records::ANSWERS)
-            .await?;
-        let answers = answers.into_iter().map(|record| record.key).collect();
-        let unusable = task_records::read(&mut jobs, input, answers).map_err(Error::handler)?;
-        self.unwritten.deletes.extend(unusable);
-        self.load_last_number().await?;
-        if jobs
-            .iter()
-            .any(|job| job.spec.slurm.is_some() && !job.is_over())
-        {
-            // Launches look up GPU numbers in it, but can do without.
-            drop(tokio::time::timeout(ANSWER_TIMEOUT, self.shared.inventory.refresh()).await);
-        }
-        let owners = blocked_owners::owners(jobs.iter());
-        let blocked = blocked_owners::at_load(&self.shared, owners).await;
-        self.adopt_claims();
-        let count = jobs.len();
-        let runs = connected.snapshot.runs;
-        let framework = self.session.framework_id().unwrap_or_default();
-        let now = self.read_clock();
-        iteration.kills = self.shared.change(|queue| {
-            let mut fresh = Queue::new();
-            fresh.set_secure(self.shared.credentials.is_some());
-            fresh.set_blocked_owners(blocked);
-            fresh.set_lost_nodes(self.lost_nodes);
-            fresh.set_policy(Arc::clone(queue.policy()));
-            fresh.number_after(self.last_number);
-            for job in jobs {
-                fresh.insert(job);
-            }
-            *queue = fresh;
-            queue.recover(&runs, |run| self.session.started(run), now)
-        });
-        self.load_restore().await?;
-        // The policy may have changed, and nothing would end an earlier process's exclusions.
-        self.shared.change(Queue::resend_all_claims);
-        self.shared.ready(framework);
-        self.loaded = true;
-        tracing::info!(
-            jobs = count,
-            runs = runs.len(),
-            "loaded the job queue from the store"
-        );
-        Ok(())
-    }
-
-    async fn stored(&self, prefix: &str) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let records = self.session.store().list(prefix).await?.into_iter();
-        Ok(records.map(|record| (record.key, record.value)).collect())
     }
 
     fn updates(&mut self, updates: &mut [ExtendedUpdate], iteration: &mut Iteration) {
@@ -523,6 +462,11 @@ impl EventLoop {
         match command {
             Command::Executor(run, stream, event) => self.on_executor_event(run, stream, event),
             Command::Ping(reply) => drop(reply),
+            Command::Recall(jobs, reply) => {
+                self.shared
+                    .change(|queue| jobs.into_iter().for_each(|job| queue.recall_job(job, now)));
+                let _caller_gone = reply.send(());
+            }
             Command::TimeLimit(runs, limit_ms) => {
                 self.shared
                     .change(|queue| queue.time_limit_changed(&runs, limit_ms));
@@ -612,8 +556,9 @@ impl EventLoop {
         self.kills.extend(broker_kills);
         // A status is acknowledged once its changes are stored, in this iteration or a later one.
         self.unacknowledged.extend(iteration.updates);
+        self.archive();
         let mut newer = self.shared.change(Queue::take_writes);
-        self.store_last_number(&mut newer);
+        self.store_retained(&mut newer);
         self.unwritten.merge(newer);
         let failed = match self.store().await {
             Ok(()) => None,
@@ -651,12 +596,7 @@ impl EventLoop {
         if self.shared.read(Queue::needs_nodes) {
             self.list_nodes(node_list::POLL_INTERVAL).await;
         }
-        let updated = tokio::time::timeout(ANSWER_TIMEOUT, self.update_claims()).await;
-        updated.unwrap_or_else(|_late| {
-            self.shared.change(Queue::touch_all_demand);
-            self.retry_demand_in(RETRY_INTERVAL);
-            Ok(())
-        })
+        self.update_claims().await
     }
 
     /// Answers users. A job that was definitely not stored is withdrawn. If the outcome is unknown,

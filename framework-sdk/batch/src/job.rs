@@ -1,6 +1,8 @@
 //! A job: its spec, its elements, and the state and counts derived from them.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use mete_client::security::{CREDENTIALS_VARIABLE, RUN_VARIABLE};
@@ -8,7 +10,7 @@ use mete_proto::batch::v1 as wire;
 use mete_proto::convert::write_status_details;
 use mete_proto::types::v1 as types;
 use mete_sdk::model::policy::Policy;
-use mete_sdk::model::{RolePath, Timestamp, Usage};
+use mete_sdk::model::{RolePath, Span, Timestamp, Usage};
 use mete_sdk::{Code, Exit, PreemptionCost, RunId, TaskId};
 
 use crate::array::Array;
@@ -16,6 +18,7 @@ use crate::dependency::Dependency;
 use crate::details::Details;
 use crate::element::{Element, Elements, State};
 use crate::input::Input;
+use crate::payload::SharedParts;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
@@ -23,7 +26,9 @@ pub(crate) struct Job {
     pub number: u64,
     /// `name-number`.
     pub name: String,
+    /// Without what is in `shared`; see [`Job::full_spec`].
     pub spec: wire::JobSpec,
+    pub shared: SharedParts,
     /// `spec.role`, if it is valid.
     pub role: Option<RolePath>,
     pub ownership: Ownership,
@@ -62,7 +67,25 @@ pub(crate) struct Job {
     pub answers: Vec<u32>,
     /// The total size of its answers, including those not stored yet.
     pub answered: usize,
+    /// It has come from the history database, so it lacks its environment and script.
+    pub is_recalled: bool,
+    /// The size of its record and input when it was added.
+    pub stored_bytes: u64,
+    /// It counts against the limits on unfinished jobs.
+    pub is_charged: bool,
+    pub wait: Wait,
     counts: Counts,
+}
+
+/// How a job waits for a claim. It is not stored.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Wait {
+    /// Since when it could start.
+    pub since: Option<Timestamp>,
+    /// It has no claim, because too many jobs are ahead of it.
+    pub is_backlog: bool,
+    /// How long it had waited when it got its claim.
+    pub credit: Span,
 }
 
 /// Which parts of a policy existed when a job was admitted. Without partitions or QOS, the job's
@@ -193,6 +216,7 @@ impl Job {
             name: format!("{}-{number}", spec.name),
             role: RolePath::new(&spec.role).ok(),
             spec,
+            shared: SharedParts::default(),
             ownership: Ownership::Open,
             policy: Arc::default(),
             admitted: Admitted::default(),
@@ -213,6 +237,10 @@ impl Job {
             input: Input::default(),
             answers: Vec::new(),
             answered: 0,
+            is_recalled: false,
+            stored_bytes: 0,
+            is_charged: false,
+            wait: Wait::default(),
             counts: Counts::default(),
         };
         job.recount();
@@ -222,8 +250,38 @@ impl Job {
     /// Marks the owner as verified. Each task gets its own credentials from its agent.
     pub(crate) fn verify(&mut self) {
         self.ownership = Ownership::Verified;
-        self.spec.environment.remove(CREDENTIALS_VARIABLE);
-        self.spec.environment.remove(RUN_VARIABLE);
+        self.unset(CREDENTIALS_VARIABLE);
+        self.unset(RUN_VARIABLE);
+    }
+
+    /// Removes a variable from its environment.
+    pub(crate) fn unset(&mut self, name: &str) {
+        self.spec.environment.remove(name);
+        if !self.shared.payloads.is_empty() {
+            self.shared.unset.push(name.to_owned());
+        }
+    }
+
+    /// The spec with its whole environment and script.
+    pub(crate) fn full_spec(&self) -> Cow<'_, wire::JobSpec> {
+        self.shared.complete(&self.spec)
+    }
+
+    /// Its number, and the ids of its elements.
+    pub(crate) fn ids(&self) -> RangeInclusive<u64> {
+        self.number..=self.id(self.elements.len().saturating_sub(1))
+    }
+
+    /// The reason code and text of why it has no claim.
+    fn waits(&self) -> (&str, &str) {
+        match &self.blocked {
+            Some(blocked) => (blocked.code.as_str(), &blocked.detail),
+            None if self.wait.is_backlog && !self.is_over() => (
+                Code::Order.as_str(),
+                "more jobs wait than queue.depth, and this one is behind others of the same user",
+            ),
+            None => ("", ""),
+        }
     }
 
     /// Whether these changes would confirm the job's owner.
@@ -456,12 +514,8 @@ impl Job {
             throttle: self.throttle,
             is_session: self.spec.session.is_some(),
             in_session: self.spec.in_session.clone(),
-            waits: self
-                .blocked
-                .as_ref()
-                .map_or("", |it| it.code.as_str())
-                .to_owned(),
-            waits_detail: self.blocked.as_ref().map_or("", |it| &it.detail).to_owned(),
+            waits: self.waits().0.to_owned(),
+            waits_detail: self.waits().1.to_owned(),
             dependency_never_met: Some(self.blocked.as_ref().is_some_and(|it| it.never_met)),
             unmet_dependency: Some(
                 self.blocked

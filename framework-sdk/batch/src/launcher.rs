@@ -43,7 +43,8 @@ exec "${METE_PROGRAM:-mete}" batch remote "$@"
 
 /// Adds the host files and the remote shell.
 pub(crate) fn add_files(exec: &mut Exec, job: &Job) {
-    let slots = job.spec.environment.get("METE_SLOTS");
+    let spec = job.full_spec();
+    let slots = spec.environment.get("METE_SLOTS");
     let slots = slots
         .filter(|it| !it.is_empty())
         .map_or("1", String::as_str);

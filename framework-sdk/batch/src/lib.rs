@@ -2,14 +2,15 @@
 //! public SDK.
 //!
 //! [`queue`] is a pure state machine that holds all the rules, and an event loop does its I/O. The
-//! queue is persisted in the broker's framework store, so the process needs no disk and may be
-//! killed at any moment. On restart it reads the store and reconciles it with the broker's snapshot
-//! of its runs. It answers offers immediately and never holds them.
+//! queue is persisted in the broker's framework store, so the process may be killed at any moment.
+//! On restart it reads the store and reconciles it with the broker's snapshot of its runs. It
+//! answers offers immediately and never holds them. Ended jobs move on to a [`Database`].
 
 mod access;
 mod admission;
 mod allocation;
 mod alternatives;
+mod archived;
 mod argv;
 pub mod array;
 mod demand;
@@ -19,14 +20,18 @@ mod element;
 mod event_loop;
 pub mod executor;
 mod executor_service;
+mod history;
 mod hook;
 mod input;
 mod job;
 mod launch;
 mod launcher;
+mod list;
+mod lookup;
 mod metrics;
 mod partitions;
 pub mod pattern;
+mod payload;
 mod query;
 pub mod queue;
 mod records;
@@ -68,6 +73,7 @@ use tonic::transport::server::Connected;
 
 use crate::event_loop::EventLoop;
 use crate::executor_service::Executors;
+pub use crate::history::Database;
 pub use crate::hook::HookSettings;
 pub use crate::roles::RoleSettings;
 use crate::service::Api;
@@ -97,6 +103,10 @@ pub struct Config {
     pub roles: RoleSettings,
     /// The site's program that reviews each job.
     pub hook: HookSettings,
+    /// The size of the queue.
+    pub limits: queue::Limits,
+    /// Where ended jobs are kept for good. Without one, they are gone once they leave the queue.
+    pub history: Option<Database>,
     /// The roles that the previous process was subscribed to.
     previous_roles: Vec<String>,
 }
@@ -119,6 +129,8 @@ impl Config {
             steps_down: false,
             roles: RoleSettings::default(),
             hook: HookSettings::default(),
+            limits: queue::Limits::default(),
+            history: None,
             previous_roles: Vec::new(),
         }
     }
@@ -205,12 +217,15 @@ where
     }
     let site = site::SiteCache::new(config.session.dial.clone());
     let hook = hook::Hook::new(config.hook);
-    let (session, events) = Session::open(config.session)?;
+    let name = config.session.name.clone();
+    let history = config.history.map(|it| history::History::new(it, name));
+    let (session, events) = Session::open_with_waiting(config.session)?;
     let (shared, commands) = Shared::new(
         session.clone(),
         roles,
         site,
         hook,
+        history,
         config.clock,
         credentials.clone(),
     );
@@ -242,7 +257,12 @@ where
     if config.steps_down {
         watchdog.spawn(standby::watchdog(shared.clone()));
     }
-    let event_loop = EventLoop::new(session.clone(), shared.clone(), config.lost_nodes);
+    let event_loop = EventLoop::new(
+        session.clone(),
+        shared.clone(),
+        config.lost_nodes,
+        config.limits,
+    );
     let opened = session.clone();
     let running = async move {
         let _registrations = registrations;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_common::metrics::{self, Registration, Samples};
-use mete_proto::batch::v1::JobState;
+use mete_proto::batch::v1::{GetQueueStatusResponse, JobState};
 
 use crate::element::State;
 use crate::job::wire_state;
@@ -42,13 +42,18 @@ fn collect(shared: &Shared, samples: &mut Samples) {
     if !is_active {
         return;
     }
+    collect_status(&shared.status(), samples);
     let mut jobs: BTreeMap<(String, JobState), f64> = BTreeMap::new();
     let mut ended = shared.read(|queue| {
+        let mut counts: BTreeMap<(&str, JobState), f64> = BTreeMap::new();
         for job in queue.jobs() {
-            *jobs
-                .entry((job.spec.role.clone(), job.state()))
-                .or_default() += 1.0;
+            *counts.entry((&job.spec.role, job.state())).or_default() += 1.0;
         }
+        jobs.extend(
+            counts
+                .into_iter()
+                .map(|((role, state), count)| ((role.to_owned(), state), count)),
+        );
         queue.ended.clone()
     });
     // Every series starts at zero, or `rate` would miss its first increment.
@@ -79,6 +84,34 @@ fn collect(shared: &Shared, samples: &mut Samples) {
             count as f64,
         );
     }
+}
+
+#[allow(clippy::cast_precision_loss, reason = "Prometheus samples are floats")]
+fn collect_status(status: &GetQueueStatusResponse, samples: &mut Samples) {
+    let help = "The fraction in use of the queue's tightest limit; at 1, new jobs are refused";
+    let ratios = [
+        (status.jobs, status.max_jobs),
+        (status.job_bytes, status.max_job_bytes),
+        (status.store_bytes, status.max_store_bytes),
+    ];
+    let ratios = ratios.map(|(used, max)| used as f64 / max.max(1) as f64);
+    samples.gauge(
+        "batch_queue_usage_ratio",
+        help,
+        &[],
+        ratios.into_iter().fold(0.0, f64::max),
+    );
+    let help = "Jobs that could start, but are beyond the queue's depth";
+    samples.gauge("batch_backlog_jobs", help, &[], status.backlog as f64);
+    let help = "Ended jobs that are not in the history database yet";
+    samples.gauge("batch_unarchived_jobs", help, &[], status.unarchived as f64);
+    let help = "1 if the last write to the history database failed";
+    samples.gauge(
+        "batch_history_failing",
+        help,
+        &[],
+        f64::from(!status.history_error.is_empty()),
+    );
 }
 
 fn label(state: JobState) -> String {

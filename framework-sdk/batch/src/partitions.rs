@@ -112,7 +112,7 @@ impl Job {
             },
             qos: name(ScopeKind::Qos, &self.spec.qos, self.admitted.qos),
             alternative: target.is_alternative,
-            waited_ms: 0,
+            waited_ms: self.wait.credit.0,
         }
     }
 

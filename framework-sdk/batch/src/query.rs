@@ -1,6 +1,8 @@
 //! Answers `Query`: many jobs with their elements in one call, for `squeue` and `sacct`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::str::FromStr;
 
 use mete_client::Caller;
 use mete_proto::batch::v1 as wire;
@@ -9,6 +11,7 @@ use prost::Message as _;
 
 use crate::allocation::Totals;
 use crate::element::{Element, State};
+use crate::history::Found;
 use crate::job::Job;
 use crate::queue::Queue;
 use crate::redact;
@@ -20,110 +23,206 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The maximum encoded size of an array index.
 const INDEX_BYTES: usize = 4;
 
-/// One page of the allocations that match `request`, as `caller` may see them.
-pub(crate) fn page(
-    queue: &Queue,
-    caller: &Caller,
-    request: &wire::QueryRequest,
-    framework: &str,
-    now: Timestamp,
-) -> Result<wire::QueryResponse, Refused> {
-    let from = read_token(&request.page_token);
-    let from = from.ok_or_else(|| Refused::field("page_token", "invalid token"))?;
-    let ids: BTreeSet<u64> = request.ids.iter().copied().collect();
-    let users: BTreeSet<&str> = request.users.iter().map(String::as_str).collect();
-    let names: BTreeSet<&str> = request.names.iter().map(String::as_str).collect();
-    let mut page = wire::QueryResponse {
-        now_ms: now.0,
-        ..wire::QueryResponse::default()
-    };
-    let mut bytes = 0;
-    for job in queue.jobs().skip_while(|job| job.number < from.0) {
-        let is_own = caller.acts_for(&job.spec.user);
-        // The filter must not reveal a name that the response hides.
-        let name = if is_own {
-            job.full_name()
-        } else {
-            &job.spec.name
-        };
-        let last_id = job.id(job.elements.len().saturating_sub(1)).max(job.number);
-        let matches = (users.is_empty() || users.contains(job.spec.user.as_str()))
-            && (names.is_empty() || names.contains(name))
-            && (ids.is_empty() || ids.range(job.number..=last_id).next().is_some())
-            && job.ended.is_none_or(|it| it.0 >= request.ended_after_ms);
-        if !matches {
-            continue;
-        }
-        let is_whole = ids.is_empty() || ids.contains(&job.number);
-        // One unused executor stands for a session in which none runs.
-        let is_unused = |it: &Element| it.state == State::Pending && !has_started(it);
-        let unused = job
-            .spec
-            .session
-            .filter(|_| job.counts().running == 0)
-            .and_then(|_| job.elements.iter().position(is_unused));
-        let first = if job.number == from.0 { from.1 } else { 0 };
-        let elements = job.elements.iter().enumerate().skip(first);
-        let elements = elements.filter(|(at, element)| {
-            (is_whole || ids.contains(&job.id(*at)))
-                && (job.is_listed(*at) || unused == Some(*at))
-                && latest_end(job, element, now) >= request.ended_after_ms
-        });
-        let mut allocations: Vec<wire::JobAllocation> = Vec::new();
-        let mut foldable = None;
-        let requested = job.requested();
-        for (at, element) in elements {
-            if bytes > PAGE_BYTES {
-                page.next_page_token = format!("{}/{at}", job.number);
-                break;
-            }
-            let is_unstarted = !has_started(element);
-            let reason = queue
-                .aftercorr_reason(job, at)
-                .filter(|_| is_unused(element));
-            if let Some(last) = allocations.last_mut()
-                && is_unstarted
-                && foldable == Some((at, element.state, reason))
-            {
-                last.more_indices.extend(job.indices.get(at));
-                bytes += INDEX_BYTES;
-            } else {
-                let mut next = allocation(job, at, element, requested, framework);
-                if let (Some(element), Some(reason)) = (&mut next.first, reason) {
-                    reason.clone_into(&mut element.reason);
-                }
-                if !is_own {
-                    next.first = next.first.map(redact::element);
-                }
-                bytes += next.encoded_len();
-                allocations.push(next);
-            }
-            foldable = is_unstarted.then_some((at + 1, element.state, reason));
-        }
-        if !allocations.is_empty() {
-            let (row, spec) = (redact::row(caller, job.row()), summary(&job.spec));
-            bytes += row.encoded_len() + spec.encoded_len();
-            page.jobs.push(wire::QueriedJob {
-                number: job.number,
-                row: Some(row),
-                spec: Some(if is_own { spec } else { redact::spec(spec) }),
-                allocations,
-            });
-        }
-        if !page.next_page_token.is_empty() {
-            break;
-        }
-    }
-    Ok(page)
+/// Where a page starts.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Position {
+    pub number: u64,
+    /// The position of an element in that job.
+    pub at: usize,
+    /// The last job that can match, if that is known.
+    pub last: Option<u64>,
 }
 
-/// The job number and element position at which a page starts.
-fn read_token(token: &str) -> Option<(u64, usize)> {
-    if token.is_empty() {
-        return Some((0, 0));
+impl FromStr for Position {
+    type Err = Refused;
+
+    fn from_str(token: &str) -> Result<Self, Refused> {
+        let read = || {
+            let mut parts = token.splitn(3, '/');
+            Some(Self {
+                number: parts.next()?.parse().ok()?,
+                at: parts.next()?.parse().ok()?,
+                last: parts.next().map(str::parse).transpose().ok()?,
+            })
+        };
+        let position = token.is_empty().then(Self::default).or_else(read);
+        position.ok_or_else(|| Refused::field("page_token", "invalid token"))
     }
-    let (number, at) = token.split_once('/')?;
-    Some((number.parse().ok()?, at.parse().ok()?))
+}
+
+impl Position {
+    fn token(self, number: u64, at: usize) -> String {
+        let last = self.last.map(|it| format!("/{it}")).unwrap_or_default();
+        format!("{number}/{at}{last}")
+    }
+}
+
+/// A request, and who makes it.
+pub(crate) struct Query<'a> {
+    caller: &'a Caller,
+    request: &'a wire::QueryRequest,
+    ids: BTreeSet<u64>,
+    users: BTreeSet<&'a str>,
+    names: BTreeSet<&'a str>,
+    framework: &'a str,
+    now: Timestamp,
+}
+
+impl<'a> Query<'a> {
+    pub(crate) fn new(
+        caller: &'a Caller,
+        request: &'a wire::QueryRequest,
+        framework: &'a str,
+        now: Timestamp,
+    ) -> Self {
+        Self {
+            caller,
+            request,
+            ids: request.ids.iter().copied().collect(),
+            users: request.users.iter().map(String::as_str).collect(),
+            names: request.names.iter().map(String::as_str).collect(),
+            framework,
+            now,
+        }
+    }
+
+    pub(crate) fn ids(&self) -> &BTreeSet<u64> {
+        &self.ids
+    }
+
+    /// The jobs that may match, in the order of their numbers.
+    fn candidates<'b>(
+        &self,
+        queue: &'b Queue,
+        numbers: Range<u64>,
+        archived: &'b Found,
+    ) -> Box<dyn Iterator<Item = &'b Job> + 'b> {
+        let table = queue.table();
+        if self.ids.is_empty() {
+            return Box::new(table.merged(numbers, &archived.jobs));
+        }
+        let holders = self.ids.iter().filter_map(|it| table.holder_of(*it));
+        let all = archived.jobs.values().map(Box::as_ref).chain(holders);
+        let all = all.filter(|it| numbers.contains(&it.number));
+        let all: BTreeMap<u64, &Job> = all.map(|it| (it.number, it)).collect();
+        Box::new(all.into_values())
+    }
+
+    fn matches(&self, job: &Job) -> bool {
+        // The filter must not reveal a name that the response hides.
+        let name = || match self.caller.acts_for(&job.spec.user) {
+            true => job.full_name(),
+            false => &job.spec.name,
+        };
+        (self.users.is_empty() || self.users.contains(job.spec.user.as_str()))
+            && (self.names.is_empty() || self.names.contains(name()))
+            && job
+                .ended
+                .is_none_or(|it| it.0 >= self.request.ended_after_ms)
+            && !(1..job.submitted.0).contains(&self.request.submitted_before_ms)
+    }
+
+    /// One page of the matching allocations, as the caller may see them. The jobs in `completed`
+    /// stand in for those with their numbers.
+    pub(crate) fn page(
+        &self,
+        queue: &Queue,
+        from: Position,
+        archived: &Found,
+        completed: &BTreeMap<u64, Box<Job>>,
+    ) -> wire::QueryResponse {
+        let Self {
+            caller,
+            request,
+            ref ids,
+            framework,
+            now,
+            ..
+        } = *self;
+        let mut page = wire::QueryResponse {
+            now_ms: now.0,
+            ..wire::QueryResponse::default()
+        };
+        let mut bytes = 0;
+        let end = archived
+            .stopped_at
+            .or(from.last)
+            .map_or(u64::MAX, |it| it.saturating_add(1));
+        for job in self
+            .candidates(queue, from.number..end, archived)
+            .filter(|it| self.matches(it))
+        {
+            let job = completed.get(&job.number).map_or(job, Box::as_ref);
+            let is_own = caller.acts_for(&job.spec.user);
+            let is_whole = ids.is_empty() || ids.contains(&job.number);
+            // One unused executor stands for a session in which none runs.
+            let is_unused = |it: &Element| it.state == State::Pending && !has_started(it);
+            let unused = job
+                .spec
+                .session
+                .filter(|_| job.counts().running == 0)
+                .and_then(|_| job.elements.iter().position(is_unused));
+            let first = if job.number == from.number {
+                from.at
+            } else {
+                0
+            };
+            let elements = job.elements.iter().enumerate().skip(first);
+            let elements = elements.filter(|(at, element)| {
+                (is_whole || ids.contains(&job.id(*at)))
+                    && (job.is_listed(*at) || unused == Some(*at))
+                    && latest_end(job, element, now) >= request.ended_after_ms
+            });
+            let mut allocations: Vec<wire::JobAllocation> = Vec::new();
+            let mut foldable = None;
+            let requested = job.requested();
+            for (at, element) in elements {
+                if bytes > PAGE_BYTES {
+                    page.next_page_token = from.token(job.number, at);
+                    break;
+                }
+                let is_unstarted = !has_started(element);
+                let reason = queue
+                    .aftercorr_reason(job, at)
+                    .filter(|_| is_unused(element));
+                if let Some(last) = allocations.last_mut()
+                    && is_unstarted
+                    && foldable == Some((at, element.state, reason))
+                {
+                    last.more_indices.extend(job.indices.get(at));
+                    bytes += INDEX_BYTES;
+                } else {
+                    let mut next = allocation(job, at, element, requested, framework);
+                    if let (Some(element), Some(reason)) = (&mut next.first, reason) {
+                        reason.clone_into(&mut element.reason);
+                    }
+                    if !is_own {
+                        next.first = next.first.map(redact::element);
+                    }
+                    bytes += next.encoded_len();
+                    allocations.push(next);
+                }
+                foldable = is_unstarted.then_some((at + 1, element.state, reason));
+            }
+            if !allocations.is_empty() {
+                let (row, spec) = (redact::row(caller, job.row()), summary(&job.spec));
+                bytes += row.encoded_len() + spec.encoded_len();
+                page.jobs.push(wire::QueriedJob {
+                    number: job.number,
+                    row: Some(row),
+                    spec: Some(if is_own { spec } else { redact::spec(spec) }),
+                    allocations,
+                });
+            }
+            if !page.next_page_token.is_empty() {
+                return page;
+            }
+        }
+        if archived.stopped_at.is_some() {
+            page.next_page_token = from.token(end, 0);
+        }
+        page
+    }
 }
 
 fn has_started(element: &Element) -> bool {

@@ -7,33 +7,38 @@
 //!
 //! `Queue` is composed of parts that own their state and never call back into it. The transitions
 //! that span several parts are its methods: submission here, and the others in `attempts`,
-//! `avoidance`, `gang_ends`, `companions`, `blocking`, `tasks`, `alter`, `confirm`, `policy` and
-//! `recover`.
+//! `avoidance`, `gang_ends`, `companions`, `blocking`, `tasks`, `alter`, `confirm`, `policy`,
+//! `demand`, `retention` and `recover`.
 
 mod alter;
 mod attempts;
 mod avoidance;
 mod blocking;
+mod capacity;
 mod clock;
 mod companions;
 mod conditions;
 mod confirm;
 mod costs;
 mod decisions;
+mod demand;
 mod detail_budget;
 mod dirty;
 mod end_rules;
+mod ended;
 mod failures;
 mod gang;
 mod gang_ends;
 mod launch_check;
 mod outbox;
 mod overdue;
+mod payloads;
 mod pending;
 mod policy;
 mod queued;
 mod recover;
 mod restore;
+mod retention;
 mod reuse;
 mod sessions;
 mod stuck;
@@ -41,23 +46,26 @@ mod table;
 mod tasks;
 mod unreachable;
 mod warnings;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(crate) use alter::Alteration;
+pub use capacity::{Limits, MAX_JOBS};
 pub(crate) use conditions::{resolve, would_block};
 pub(crate) use launch_check::check_launch;
 use mete_proto::batch::v1 as wire;
+use mete_sdk::RunId;
 use mete_sdk::model::Timestamp;
 use mete_sdk::model::policy::Policy;
 use mete_sdk::model::quota::TicketId;
-use mete_sdk::{Code, RunId};
 pub(crate) use policy::Requester;
 pub(crate) use restore::NUMBERS_KEY;
 pub(crate) use sessions::Order;
 pub use unreachable::LostNodes;
 pub(crate) use warnings::{Signal, user_signals};
+pub(crate) use window::Outlook;
 
 use crate::allocation::split_run;
 use crate::input::Input;
@@ -66,18 +74,13 @@ pub(crate) use crate::launch::Start;
 use crate::records;
 use crate::refused::Refused;
 
-/// Maximum number of jobs, including ended ones.
-pub const MAX_JOBS: usize = 10_000;
-
-/// How long an ended job is kept, in milliseconds.
-const KEEP_ENDED: u64 = 7 * 24 * 3_600_000;
 const MAX_NAME_BYTES: usize = 64;
 const MAX_FULL_NAME_BYTES: usize = 1024;
 /// Retries and requeues together must fit in an element's one-byte attempt count.
 const MAX_RETRIES: u32 = 100;
 
-/// Running elements of a job whose layout is planned. Each has claims, and the broker limits those.
-const MAX_ALLOCATIONS: u32 = 1_000;
+/// The part of the store's limit that evicted details may take while they wait for the database.
+const EVICTED_PERCENT: u64 = 12;
 
 fn check_full_name(name: &str) -> Result<(), Refused> {
     if name.len() > MAX_FULL_NAME_BYTES || name.contains(char::is_control) {
@@ -112,6 +115,14 @@ impl Submitted {
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     jobs: table::JobTable,
+    payloads: payloads::Payloads,
+    capacity: capacity::Capacity,
+    ended_jobs: ended::EndedJobs,
+    window: window::Window,
+    /// Includes every job with running elements, unless they run in a session.
+    started: BTreeSet<u64>,
+    /// The time of the last tick.
+    now: Timestamp,
     pending: pending::Pending,
     avoidance: avoidance::Avoidance,
     conditions: conditions::Conditions,
@@ -142,6 +153,13 @@ pub(crate) struct Queue {
 impl Queue {
     pub(crate) fn new() -> Self {
         Self::default()
+    }
+
+    /// A queue for looking up jobs of the history database.
+    pub(crate) fn of_archived(jobs: records::Jobs) -> Self {
+        let mut queue = Self::new();
+        jobs.into_iter().for_each(|job| queue.jobs.insert(job));
+        queue
     }
 
     /// Increases with each change that watchers can see.
@@ -189,7 +207,8 @@ impl Queue {
     /// Adds a job. Repeating an idempotency key returns the same job.
     ///
     /// # Errors
-    /// `INVALID` with the field, `BUSY` when the queue is full, or `POLICY` for a `queued` cap.
+    /// `INVALID` with the field, `BUSY` or `STORE_FULL` when the queue is full, or `POLICY` for a
+    /// limit on a user's jobs.
     pub(crate) fn submit(
         &mut self,
         spec: wire::JobSpec,
@@ -213,13 +232,6 @@ impl Queue {
         if let Some(job) = self.by_key(&spec.user, &key) {
             return Ok(Submitted::of(job, false));
         }
-        self.prune(now);
-        if self.jobs.values().len() >= MAX_JOBS {
-            return Err(Refused::new(
-                Code::Busy,
-                format!("the queue is full ({MAX_JOBS} jobs); wait until some have ended"),
-            ));
-        }
         self.join_session(&mut spec, &input)?;
         let mut job = Self::check(spec, key, self.jobs.next_number(), now)?;
         job.input = input;
@@ -236,8 +248,13 @@ impl Queue {
             job.admitted = session.admitted;
         }
         self.queued.check_job(&job, queued::live(&job))?;
-        if job.spec.reuse > 0 {
-            let executors = reuse::session_spec(&job);
+        let executors = (job.spec.reuse > 0).then(|| reuse::session_spec(&job));
+        if self.capacity.is_upgraded() {
+            self.payloads.share(&mut job);
+        }
+        job.stored_bytes = records::stored_bytes(&job);
+        self.capacity.check(&job, self.payloads.bytes())?;
+        if let Some(executors) = executors {
             let session = self.submit(executors, String::new(), now)?;
             // Number the job after its session, so that the session is stored and read first.
             job.number = self.jobs.next_number();
@@ -247,8 +264,11 @@ impl Queue {
             job.spec.shape = None;
         }
         self.dirty.add_job(job.number);
+        for payload in self.payloads.unknown(&job) {
+            self.dirty.mark_payload(payload, true);
+        }
         let submitted = Submitted::of(&job, true);
-        self.insert(job);
+        self.insert(Box::new(job));
         Ok(submitted)
     }
 
@@ -302,7 +322,7 @@ impl Queue {
     }
 
     /// Adds a job that is new or was read from the store.
-    pub(crate) fn insert(&mut self, mut job: Job) {
+    pub(crate) fn insert(&mut self, mut job: Box<Job>) {
         if !self.is_secure {
             job.ownership = Ownership::Open;
         } else if job.ownership == Ownership::Open {
@@ -314,120 +334,84 @@ impl Queue {
         self.pending.add_job(&job);
         self.details.add_job(&job);
         self.conditions.add(&job);
+        self.payloads.add_job(&job);
+        self.capacity.add_job(&job);
         self.jobs.insert(job);
+        self.track(number);
         self.sessions.register(&self.jobs, &mut self.outbox, number);
         self.conditions.replay_parents(&self.jobs, number);
         self.outbox.touch(number);
         self.outbox.bump_revision();
     }
 
-    /// Forgets jobs that ended long ago, and the oldest ended ones when there are too many.
-    fn prune(&mut self, now: Timestamp) {
-        let full = self.jobs.values().len() >= MAX_JOBS;
-        let old: Vec<u64> = self
-            .jobs
-            .values()
-            .filter_map(|job| Some((job.ended?, job.number)))
-            .filter(|(ended, _)| full || now.since(self.steady_since.max(*ended)).0 > KEEP_ENDED)
-            .filter(|(_, number)| !self.conditions.is_awaited(*number))
-            .map(|(_, number)| number)
-            .take(MAX_JOBS / 10)
-            .collect();
-        self.forget(old);
-    }
-
-    /// Forgets the oldest quarter of the ended jobs, to make space in a full store.
-    pub(crate) fn forget_oldest(&mut self) {
-        let mut ended: Vec<(Timestamp, u64)> = self
-            .jobs
-            .values()
-            .filter_map(|job| Some((job.ended?, job.number)))
-            .filter(|(_, number)| !self.conditions.is_awaited(*number))
-            .collect();
-        ended.sort_unstable();
-        let count = ended.len().div_ceil(4);
-        let old = ended.into_iter().take(count).map(|(_, number)| number);
-        self.forget(old.collect());
-    }
-
-    fn forget(&mut self, numbers: Vec<u64>) {
-        for job in numbers.into_iter().filter_map(|it| self.jobs.remove(it)) {
-            self.pending.forget_job(job.number);
-            self.gangs.forget(job.number);
-            self.details.remove_job(&job);
-            self.dirty.delete_job(&job);
+    /// Updates what depends on whether a job has ended.
+    fn track(&mut self, number: u64) {
+        self.jobs.index_name(number);
+        if let Some(job) = self.jobs.get_mut(&number) {
+            self.capacity.update(job);
+            self.ended_jobs
+                .update(job, job.ended.filter(|_| job.is_over()));
         }
     }
 
-    /// How many elements of a job can be launched, given backoff and throttle.
-    fn wanted(&self, job: &Job) -> u32 {
-        let ready = self.pending.ready_count(job.number);
-        if job.blocked.is_some() || job.is_in_session() || job.ownership == Ownership::Claimed {
-            return 0;
+    /// Removes a job from all parts. Its own records are left to the caller.
+    fn remove(&mut self, number: u64) -> Option<Box<Job>> {
+        let mut job = self.jobs.remove(number)?;
+        self.pending.forget_job(number);
+        self.gangs.forget(number);
+        self.queued.remove(number);
+        self.conditions.remove(number, &job.depends);
+        self.details.remove_job(&job);
+        self.capacity.remove_job(&mut job);
+        self.ended_jobs.remove(number);
+        self.window.remove(number);
+        self.started.remove(&number);
+        self.payloads.remove_job(&job);
+        for payload in self.payloads.unknown(&job) {
+            self.dirty.mark_payload(payload, false);
         }
-        if job.spec.session.is_some() {
-            if self.avoidance.is_backing_off(job.number) {
-                return 0;
-            }
-            let ready = u32::try_from(ready).unwrap_or(u32::MAX);
-            return self.sessions.executors_wanted(&self.jobs, job).min(ready);
-        }
-        if job.spec.gang && !self.gangs.may_start(job, ready) {
-            return 0;
-        }
-        job.wanted().min(u32::try_from(ready).unwrap_or(u32::MAX))
+        Some(job)
     }
 
-    /// The run that a job with a planned layout launches next, if it may launch one now.
-    pub(crate) fn next_run(&self, name: &str) -> Option<RunId> {
-        let job = self.jobs.get(&self.jobs.number_of(name)?)?;
-        let may_start =
-            job.is_planned() && self.wanted(job) > 0 && job.counts().running < MAX_ALLOCATIONS;
-        job.run(self.pending.first_ready(job.number).filter(|_| may_start)?)
+    /// The users with unfinished jobs.
+    pub(crate) fn owners(&self) -> BTreeSet<String> {
+        self.capacity.users().cloned().collect()
     }
 
-    /// The jobs whose demand may have changed, each with the number of launches that it wants.
-    pub(crate) fn take_demand(&mut self) -> Vec<(String, u32)> {
-        let dirty = self.outbox.take_demand();
-        dirty
-            .iter()
-            .filter_map(|number| self.jobs.get(number))
-            .map(|job| (job.name.clone(), self.wanted(job)))
-            .collect()
+    /// The roles with unfinished jobs.
+    pub(crate) fn roles(&self) -> BTreeSet<String> {
+        self.capacity.roles().cloned().collect()
     }
 
-    /// Marks a job's demand for recomputation.
-    pub(crate) fn touch_demand(&mut self, name: &str) {
-        if let Some(number) = self.jobs.number_of(name) {
-            self.outbox.touch(number);
+    /// How full the queue is.
+    pub(crate) fn status(&self) -> wire::GetQueueStatusResponse {
+        wire::GetQueueStatusResponse {
+            backlog: self.window.backlog() as u64,
+            unarchived: self.ended_jobs.unarchived() as u64,
+            ..self.capacity.status(self.payloads.bytes())
         }
     }
 
-    /// Marks every job's demand for recomputation.
-    pub(crate) fn touch_all_demand(&mut self) {
-        self.jobs
-            .values()
-            .for_each(|job| self.outbox.touch(job.number));
+    pub(crate) fn set_limits(&mut self, limits: Limits) {
+        self.capacity.limits = limits;
     }
 
-    /// Marks the demand of a job and of its session for recomputation.
-    fn demand_changed(&mut self, number: u64) {
-        self.outbox.touch(number);
-        if let Some(session) = self.jobs.session_of(number) {
-            self.outbox.touch(session);
-        }
+    /// Takes the masters' figures, which they give once all of them are upgraded.
+    pub(crate) fn set_store_usage(&mut self, usage: Option<mete_sdk::store::Usage>) {
+        let usage = usage.map(|it| (it.used_bytes, it.limit_bytes));
+        self.set_store_bytes(usage);
     }
 
-    /// Has the claim of every unfinished job sent again.
-    pub(crate) fn resend_all_claims(&mut self) {
-        let open = self.jobs.values().filter(|job| !job.is_over());
-        open.for_each(|job| self.outbox.spec_changed(job));
-        self.touch_all_demand();
+    pub(crate) fn set_store_bytes(&mut self, usage: Option<(u64, u64)>) {
+        self.capacity.measure(usage, self.payloads.bytes());
+        let max = self.capacity.share(EVICTED_PERCENT);
+        self.ended_jobs.max_evicted_bytes = usize::try_from(max).unwrap_or(usize::MAX);
     }
 
     /// Runs everything that is due: conditions, gang timeouts, backoff, warning signals and
     /// sessions. Returns the time of the next timer.
     pub(crate) fn tick(&mut self, now: Timestamp) -> Option<Timestamp> {
+        self.now = now;
         let timers = [
             self.end_overdue_tasks(now),
             self.evaluate_conditions(now),
@@ -443,11 +427,8 @@ impl Queue {
 
     /// Removes a job that could not be stored and was therefore never acknowledged.
     pub(crate) fn withdraw(&mut self, number: u64) {
-        if let Some(job) = self.jobs.remove(number) {
+        if let Some(job) = self.remove(number) {
             self.pending.withdraw_job(number);
-            self.queued.remove(number);
-            self.conditions.remove(number, &job.depends);
-            self.details.remove_job(&job);
             self.dirty.withdraw_job(&job);
         }
     }

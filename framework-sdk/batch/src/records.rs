@@ -4,6 +4,7 @@
 //! and `ended/NUMBER/KIND/PAGE` a page of details. Numbers are hexadecimal.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use mete_proto::batch::v1 as wire;
 use mete_proto::convert::{read_status_details, write_status_details};
@@ -15,7 +16,11 @@ use crate::details::{self, Kind, PageId};
 use crate::element::{Attempt, Element, STORED_BYTES};
 use crate::job::Admitted;
 use crate::job::{Job, Ownership, wire_usage};
+use crate::payload::{self, Payload};
 use crate::task_records;
+
+/// Jobs by ascending number. They are large, and keep their boxes in the queue.
+pub(crate) type Jobs = Vec<Box<Job>>;
 
 /// Elements in one record.
 const PIECE: usize = 4096;
@@ -50,7 +55,8 @@ pub(crate) struct Writes {
 }
 
 impl Writes {
-    /// Merges in newer changes and sorts by key. The last change to a key wins.
+    /// Merges in newer changes, and sorts them so that the store can be loaded after any write: a
+    /// job's record comes after what it needs, and goes before that. The last change to a key wins.
     pub(crate) fn merge(&mut self, newer: Self) {
         let mut puts: BTreeMap<Vec<u8>, Vec<u8>> =
             std::mem::take(&mut self.puts).into_iter().collect();
@@ -66,6 +72,7 @@ impl Writes {
         }
         self.puts = puts.into_iter().collect();
         self.deletes = deletes.into_iter().collect();
+        self.deletes.sort_by_key(|key| !is_job_key(key));
     }
 
     /// Drops the pending puts of a job that was never stored.
@@ -85,19 +92,23 @@ impl Writes {
     /// The next write: as many changes as fit in `max_bytes` bytes, but at least one.
     pub(crate) fn part(&self, max_bytes: usize) -> (Part, Write) {
         let mut part = Part::default();
-        let mut write = Write::new();
+        let (mut write, mut bytes) = (Write::new(), 0);
         for key in &self.deletes {
-            if !write.is_empty() && write.bytes().saturating_add(key.len()) > max_bytes {
+            // A job's pieces go with its record.
+            let is_piece = is_job_key(key) && key.len() > JOB_KEY_BYTES;
+            if !write.is_empty() && !is_piece && bytes + key.len() > max_bytes {
                 return (part, write);
             }
+            bytes += key.len();
             part.deletes = part.deletes.saturating_add(1);
             write = write.delete(key.clone());
         }
         for (key, value) in &self.puts {
             let more = key.len().saturating_add(value.len());
-            if !write.is_empty() && write.bytes().saturating_add(more) > max_bytes {
+            if !write.is_empty() && bytes + more > max_bytes {
                 return (part, write);
             }
+            bytes += more;
             part.puts = part.puts.saturating_add(1);
             write = write.put(key.clone(), value.clone());
         }
@@ -123,6 +134,13 @@ pub(crate) fn pieces(elements: usize) -> usize {
 /// The record that an element is in.
 pub(crate) fn piece_of(at: usize) -> usize {
     at / PIECE
+}
+
+const JOB_KEY_BYTES: usize = "job/".len() + 16;
+
+/// Whether a key is that of a job's record or of one of its pieces.
+fn is_job_key(key: &[u8]) -> bool {
+    key.starts_with(b"job/") && !key.starts_with(payload::PREFIX.as_bytes())
 }
 
 fn job_key(number: u64) -> Vec<u8> {
@@ -156,7 +174,7 @@ pub(crate) fn keys(number: u64, pieces: usize) -> Vec<Vec<u8>> {
     std::iter::once(job_key(number)).chain(pieces).collect()
 }
 
-fn record(job: &Job) -> wire::JobRecord {
+pub(crate) fn record(job: &Job) -> wire::JobRecord {
     let mut spec = job.spec.clone();
     wire::JobRecord {
         number: job.number,
@@ -170,6 +188,14 @@ fn record(job: &Job) -> wire::JobRecord {
         under_policy: job.admitted.policy,
         has_partitions: job.admitted.partitions,
         has_qos: job.admitted.qos,
+        shared: job
+            .shared
+            .payloads
+            .iter()
+            .map(|it| it.hash.to_vec().into())
+            .collect(),
+        unset_variables: job.shared.unset.clone(),
+        recalled: job.is_recalled,
         past: job.past.clone(),
         warned: job.warned.clone(),
         requeued: (job.requeued.iter().take(MAX_REQUEUED))
@@ -180,6 +206,12 @@ fn record(job: &Job) -> wire::JobRecord {
 
 pub(crate) fn job_bytes(job: &Job) -> usize {
     record(job).encoded_len()
+}
+
+/// What a new job takes in the store, without its payloads.
+pub(crate) fn stored_bytes(job: &Job) -> u64 {
+    let input = (0..job.input.pieces()).map(|it| job.input.piece(it).len());
+    (JOB_KEY_BYTES + job_bytes(job) + input.sum::<usize>()) as u64
 }
 
 pub(crate) fn job(job: &Job) -> (Vec<u8>, Vec<u8>) {
@@ -195,6 +227,11 @@ pub(crate) fn job(job: &Job) -> (Vec<u8>, Vec<u8>) {
 
 /// A record of a job's elements.
 pub(crate) fn piece(job: &Job, piece: usize) -> (Vec<u8>, Vec<u8>) {
+    let record = piece_record(job, piece);
+    (piece_key(job.number, piece), record.encode_to_vec())
+}
+
+pub(crate) fn piece_record(job: &Job, piece: usize) -> wire::PieceRecord {
     let from = piece.saturating_mul(PIECE);
     let elements: Vec<u8> = job
         .elements
@@ -203,10 +240,9 @@ pub(crate) fn piece(job: &Job, piece: usize) -> (Vec<u8>, Vec<u8>) {
         .take(PIECE)
         .flat_map(Element::to_bytes)
         .collect();
-    let record = wire::PieceRecord {
+    wire::PieceRecord {
         elements: elements.into(),
-    };
-    (piece_key(job.number, piece), record.encode_to_vec())
+    }
 }
 
 /// Rebuilds the jobs from all records under `job/`, in key order.
@@ -214,16 +250,29 @@ pub(crate) fn piece(job: &Job, piece: usize) -> (Vec<u8>, Vec<u8>) {
 /// # Errors
 /// A record is corrupt. The framework must not start with an incomplete queue, because it could run
 /// elements twice.
-pub(crate) fn read(records: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<Job>, String> {
-    let mut jobs: Vec<Job> = Vec::new();
+pub(crate) fn read(records: &[(Vec<u8>, Vec<u8>)]) -> Result<Jobs, String> {
+    let (mut jobs, mut payloads) = (Jobs::new(), BTreeMap::new());
     for (key, value) in records {
         let name = String::from_utf8_lossy(key);
         let bad = |why: &str| format!("cannot read the stored record '{name}': {why}");
         match name.split('/').collect::<Vec<_>>().as_slice() {
+            ["job", "-", "shared", _] => {
+                let payload = Payload::new(value);
+                if payload.key() != *key {
+                    return Err(bad("its hash is wrong"));
+                }
+                payloads.insert(payload.hash.to_vec(), Arc::new(payload));
+            }
             ["job", _] => {
-                let record = wire::JobRecord::decode(value.as_slice())
+                let mut record = wire::JobRecord::decode(value.as_slice())
                     .map_err(|error| bad(&error.to_string()))?;
-                jobs.push(read_job(record).map_err(|why| bad(&why))?);
+                let hashes = std::mem::take(&mut record.shared);
+                let shared = hashes.iter().map(|it| payloads.get(&**it).cloned());
+                let mut job = read_job(record).map_err(|why| bad(&why))?;
+                job.shared.payloads = (shared.collect::<Option<_>>())
+                    .ok_or_else(|| bad("its environment or script is missing"))?;
+                job.stored_bytes = (key.len() + value.len()) as u64;
+                jobs.push(job);
             }
             ["job", number, piece] => {
                 let numbers = (
@@ -248,7 +297,17 @@ pub(crate) fn read(records: &[(Vec<u8>, Vec<u8>)]) -> Result<Vec<Job>, String> {
     Ok(jobs)
 }
 
-fn read_job(record: wire::JobRecord) -> Result<Job, String> {
+/// The keys of the payloads among `records` that no job has.
+pub(crate) fn unused_payloads(jobs: &[Box<Job>], records: &[(Vec<u8>, Vec<u8>)]) -> Vec<Vec<u8>> {
+    let used = jobs.iter().flat_map(|it| &it.shared.payloads);
+    let used: BTreeMap<_, _> = used.map(|it| (&it.hash, it)).collect();
+    let used: BTreeSet<Vec<u8>> = used.values().map(|it| it.key()).collect();
+    let keys = records.iter().map(|it| &it.0);
+    let unused = keys.filter(|key| !is_job_key(key) && !used.contains(*key));
+    unused.cloned().collect()
+}
+
+pub(crate) fn read_job(record: wire::JobRecord) -> Result<Box<Job>, String> {
     let mut spec = record.spec.ok_or("it has no spec")?;
     spec.shape = spec.shape.or(record.slurm_shape);
     let submitted = Timestamp(record.submitted_ms);
@@ -265,14 +324,16 @@ fn read_job(record: wire::JobRecord) -> Result<Job, String> {
         partitions: record.has_partitions,
         qos: record.has_qos,
     };
+    job.shared.unset = record.unset_variables;
+    job.is_recalled = record.recalled;
     job.past = record.past;
     job.warned = record.warned;
     let requeued = record.requeued.into_iter();
     job.requeued = requeued.filter_map(|at| at.try_into().ok()).collect();
-    Ok(job)
+    Ok(Box::new(job))
 }
 
-fn read_piece(job: &mut Job, piece: usize, bytes: &[u8]) -> Result<(), &'static str> {
+pub(crate) fn read_piece(job: &mut Job, piece: usize, bytes: &[u8]) -> Result<(), &'static str> {
     let from = piece.saturating_mul(PIECE);
     for (offset, bytes) in bytes.chunks(STORED_BYTES).enumerate() {
         let bytes: [u8; STORED_BYTES] = bytes.try_into().map_err(|_| "its length is invalid")?;
@@ -287,11 +348,18 @@ fn read_piece(job: &mut Job, piece: usize, bytes: &[u8]) -> Result<(), &'static 
 
 /// Encodes a page of details; `None` if the page has been evicted.
 pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
+    let record = ended_record(job, job.details.positions(page)?);
+    Some((ended_key(job.number, page), record.encode_to_vec()))
+}
+
+/// The details of the elements at these positions.
+pub(crate) fn ended_record(job: &Job, positions: &[u32]) -> wire::EndedRecord {
     let mut record = wire::EndedRecord::default();
     let mut node_bytes = 0;
-    for position in job.details.positions(page)? {
+    for position in positions {
         let at = usize::try_from(*position).unwrap_or(usize::MAX);
-        let current = job.elements.get(at).and_then(|it| it.current.as_deref());
+        let element = job.elements.get(at).filter(|it| it.state.is_final());
+        let current = element.and_then(|it| it.current.as_deref());
         let Some(current) = current else { continue };
         let location = wire::EndedPlace {
             node: current.node.clone(),
@@ -326,14 +394,14 @@ pub(crate) fn ended(job: &Job, page: PageId) -> Option<(Vec<u8>, Vec<u8>)> {
             nodes: nodes.collect(),
         });
     }
-    Some((ended_key(job.number, page), record.encode_to_vec()))
+    record
 }
 
 /// Restores details from the records under `ended/`, in any order. Returns the keys of unusable
 /// records with a reason, for the caller to delete. They are not fatal, because details affect no
 /// scheduling decision.
 pub(crate) fn read_ended(
-    jobs: &mut [Job],
+    jobs: &mut [Box<Job>],
     records: &[(Vec<u8>, Vec<u8>)],
 ) -> Vec<(Vec<u8>, &'static str)> {
     let mut unusable = Vec::new();
@@ -387,7 +455,7 @@ fn read_ended_key(key: &[u8]) -> Option<(u64, PageId)> {
 }
 
 /// Restores the details that match their elements' states. Returns whether any did.
-fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -> bool {
+pub(crate) fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -> bool {
     let mut positions = Vec::new();
     let mut bytes: usize = 0;
     for ended in record.elements.iter().rev() {

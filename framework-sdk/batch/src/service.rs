@@ -2,6 +2,7 @@
 //! the event loop and answered once they are stored.
 
 mod intake;
+mod reports;
 
 use std::pin::Pin;
 use std::str::FromStr;
@@ -42,9 +43,6 @@ const ANSWERS: u32 = 2 << 20;
 /// Records of answers in one page.
 const MAX_RECORDS: usize = 1_024;
 
-/// Size limit of a page of jobs or elements, which always has at least one.
-const PAGE_BYTES: usize = 3 << 20;
-
 /// The default and maximum page size.
 const PAGE: (u32, u32) = (1_000, 10_000);
 
@@ -70,8 +68,8 @@ pub(crate) fn not_stored(error: &Error) -> Refused {
         format!("request rejected because the queue cannot be stored: {why}, then submit again")
     } else if code == Code::StoreFull {
         format!(
-            "request rejected because the queue's store is full: {why}; ended jobs are removed \
-             automatically, otherwise wait for jobs to end or cancel some"
+            "request rejected because the queue's store is full: {why}; ended jobs leave it once they \
+             are in the history database, otherwise wait for jobs to end or cancel some"
         )
     } else {
         format!("request rejected because the queue could not be stored: {why}")
@@ -102,7 +100,7 @@ pub(crate) struct Api {
 
 impl From<Refused> for Status {
     fn from(refused: Refused) -> Self {
-        const GRPC: [(Code, tonic::Code); 11] = [
+        const GRPC: [(Code, tonic::Code); 12] = [
             (Code::NotFound, tonic::Code::NotFound),
             (Code::Invalid, tonic::Code::InvalidArgument),
             (Code::Ambiguous, tonic::Code::InvalidArgument),
@@ -114,6 +112,7 @@ impl From<Refused> for Status {
             (Code::AlreadyTerminal, tonic::Code::FailedPrecondition),
             (Code::Policy, tonic::Code::FailedPrecondition),
             (Code::HookFailed, tonic::Code::FailedPrecondition),
+            (Code::HistoryUnavailable, tonic::Code::FailedPrecondition),
         ];
         let known = GRPC.iter().find(|(code, _)| *code == refused.code);
         let grpc = known.map_or(tonic::Code::Internal, |(_, grpc)| *grpc);
@@ -188,6 +187,20 @@ impl Api {
         with_timeout(answer).await?.map_err(|_closed| stopping())
     }
 
+    /// Brings the jobs that a dependency names back from the history database.
+    async fn recall_parents(&self, dependency: &str) -> Result<(), Status> {
+        if dependency.is_empty() {
+            return Ok(());
+        }
+        let parents = self.shared.archived_parents(dependency).await?;
+        if parents.is_empty() {
+            return Ok(());
+        }
+        let (reply, answer) = oneshot::channel();
+        self.send_command(Command::Recall(parents, reply), answer)
+            .await
+    }
+
     /// Sends a change to the event loop and returns one verdict per job.
     async fn alter(
         &self,
@@ -213,6 +226,9 @@ impl Api {
             let review = self.review_change(&caller, &job, &what).await;
             reviewed.extend(review.is_ok().then_some(job));
             reviews.push(review);
+        }
+        if let Alteration::Change(changes) = &what {
+            Box::pin(self.recall_parents(changes.dependency())).await?;
         }
         let (reply, answer) = oneshot::channel();
         let command = Command::Alter {
@@ -291,6 +307,8 @@ impl BatchService for Api {
             spec.name.clear();
         } else {
             notes = Box::pin(self.admit(&caller, &request, &mut spec, &input)).await?;
+            let dependency = spec.conditions.as_ref().map_or("", |it| &it.dependency);
+            Box::pin(self.recall_parents(dependency)).await?;
         }
         if request.dry_run {
             let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;
@@ -359,33 +377,8 @@ impl BatchService for Api {
         {
             return Err(Refused::field("states", "names no job state").into());
         }
-        let wanted = |job: &&Job| {
-            (request.user.is_empty() || job.spec.user == request.user)
-                && (request.states.is_empty() || request.states.contains(&job.state().into()))
-        };
-        let response = self.shared.read(|queue| {
-            let (mut page, mut bytes, mut last) = (wire::ListResponse::default(), 0, None);
-            let jobs = queue.jobs().rev().filter(|job| job.number < below);
-            for job in jobs.filter(wanted) {
-                let row = redact::row(
-                    &caller,
-                    wire::JobRow {
-                        nodes: job.nodes(),
-                        ..job.row()
-                    },
-                );
-                bytes += row.encoded_len();
-                if let Some(last) = last.replace(job.number)
-                    && (page.jobs.len() >= limit || bytes > PAGE_BYTES)
-                {
-                    page.next_page_token = last.to_string();
-                    break;
-                }
-                page.jobs.push(row);
-            }
-            page
-        });
-        Ok(Response::new(response))
+        let page = self.list_jobs(&caller, &request, (limit, below));
+        Ok(Response::new(Box::pin(page).await?))
     }
 
     async fn get(
@@ -397,48 +390,8 @@ impl BatchService for Api {
         let request = request.into_inner();
         let from = read_token(&request.page_token, 0_usize)?;
         let limit = page(request.page_size);
-        let response = self.shared.read(|queue| {
-            let selector = queue.table().spell_out(&request.job);
-            let (name, index) = queue.table().split(&selector);
-            let job = queue.find(name)?;
-            let mut listed = (from..job.elements.len()).filter(|at| job.is_listed(*at));
-            let positions: Vec<usize> = match index {
-                Some(index) => {
-                    let index = index.parse().ok().and_then(|index| job.position(index));
-                    let Some(index) = index else {
-                        let detail = format!("job '{}' has no element '{}'", job.name, request.job);
-                        return Err(Refused::new(Code::NotFound, detail));
-                    };
-                    vec![index]
-                }
-                None => listed.by_ref().take(limit).collect(),
-            };
-            let mut page = wire::GetResponse {
-                row: Some(job.row()),
-                spec: Some(job.spec.clone()),
-                past: past(job, from, index.and(positions.first())),
-                ..wire::GetResponse::default()
-            };
-            let (mut bytes, mut next) = (
-                page.encoded_len(),
-                listed.next().filter(|_| index.is_none()),
-            );
-            for at in positions {
-                if bytes > PAGE_BYTES && !page.elements.is_empty() {
-                    next = Some(at);
-                    break;
-                }
-                let element = job.element(at, self.shared.framework());
-                bytes += element.as_ref().map_or(0, |it| it.encoded_len());
-                page.elements.extend(element);
-            }
-            if let [element] = &page.elements[..] {
-                page.files = crate::launch::output_paths(job, element);
-            }
-            page.next_page_token = next.map(|at| at.to_string()).unwrap_or_default();
-            Ok(page)
-        });
-        Ok(Response::new(redact::get(&caller, response?)))
+        let page = self.get_job(&request.job, from, limit);
+        Ok(Response::new(redact::get(&caller, Box::pin(page).await?)))
     }
 
     async fn query(
@@ -447,9 +400,17 @@ impl BatchService for Api {
     ) -> Result<Response<wire::QueryResponse>, Status> {
         self.loaded().await?;
         let (caller, request) = (Caller::of(&request), request.get_ref());
-        let (framework, now) = (self.shared.framework(), self.shared.now());
-        let page = |queue: &Queue| crate::query::page(queue, &caller, request, framework, now);
-        Ok(Response::new(self.shared.read(page)?))
+        Ok(Response::new(
+            Box::pin(self.query_jobs(&caller, request)).await?,
+        ))
+    }
+
+    async fn get_queue_status(
+        &self,
+        _request: Request<wire::GetQueueStatusRequest>,
+    ) -> Result<Response<wire::GetQueueStatusResponse>, Status> {
+        self.loaded().await?;
+        Ok(Response::new(self.shared.status()))
     }
 
     async fn partitions(
@@ -471,9 +432,8 @@ impl BatchService for Api {
         self.loaded().await?;
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        let name = self
-            .shared
-            .read(|queue| queue.find(&request.job).map(|job| job.name.clone()))?;
+        let name = |queue: &Queue| Ok(queue.find(&request.job)?.name.clone());
+        let name = Box::pin(self.shared.look_up(&request.job, name)).await?;
         let (sender, receiver) = mpsc::channel(8);
         tokio::spawn(watch_job(
             Arc::clone(&self.shared),
@@ -645,14 +605,6 @@ fn verdict(answer: Result<(), Refused>) -> Verdict {
         facts: refused.facts().collect(),
         detail: refused.detail,
     }
-}
-
-/// Earlier attempts: of all elements on the first page, or of the one requested element.
-fn past(job: &Job, from: usize, only: Option<&usize>) -> Vec<wire::PastAttempt> {
-    let only = only.and_then(|at| job.indices.get(*at));
-    let past = job.past.iter().filter(|_| from == 0);
-    let past = past.filter(|past| only.is_none_or(|index| past.index == *index));
-    past.cloned().collect()
 }
 
 fn page(requested: u32) -> usize {

@@ -1,7 +1,6 @@
 //! The state that the event loop shares with the gRPC services: the locked queue and the channel
 //! that carries commands to the loop.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
@@ -16,9 +15,11 @@ use tokio::time::sleep;
 
 use crate::access::Access;
 use crate::allocation::inventory::Inventory;
+use crate::history::History;
 use crate::hook::Hook;
 use crate::input::Input;
 use crate::queue::{Alteration, Queue, Requester};
+use crate::records::Jobs;
 use crate::refused::Refused;
 use crate::roles::{IDLE_TIMEOUT, RECONCILE_INTERVAL, Roles};
 use crate::site::SiteCache;
@@ -42,6 +43,8 @@ pub(crate) enum Command {
         dry_run: bool,
         reply: oneshot::Sender<Vec<Result<(), Refused>>>,
     },
+    /// Jobs from the history database that the next command depends on.
+    Recall(Jobs, oneshot::Sender<()>),
     /// An event on the numbered stream of an executor.
     Executor(RunId, u64, ExecutorEvent),
     /// The agents of these runs enforce this time limit now, in milliseconds.
@@ -78,6 +81,7 @@ pub(crate) struct Shared {
     pub(crate) roles: Roles,
     pub(crate) site: SiteCache,
     pub(crate) hook: Hook,
+    pub(crate) history: Option<Arc<History>>,
     pub(crate) inventory: Inventory,
     pub(crate) session: Session,
     clock: fn() -> Timestamp,
@@ -93,6 +97,7 @@ impl Shared {
         roles: Roles,
         site: SiteCache,
         hook: Hook,
+        history: Option<History>,
         clock: fn() -> Timestamp,
         credentials: Option<Credentials>,
     ) -> (Arc<Self>, mpsc::Receiver<Command>) {
@@ -106,6 +111,7 @@ impl Shared {
             roles,
             site,
             hook,
+            history: history.map(Arc::new),
             inventory: Inventory::new(session.clone(), credentials.clone()),
             session,
             clock,
@@ -206,16 +212,26 @@ impl Shared {
     }
 
     async fn reconcile_roles(&self) -> Result<(), Refused> {
-        let used: BTreeSet<String> = self.read(|queue| {
-            let live = queue.jobs().filter(|job| !job.is_over());
-            live.map(|job| job.spec.role.clone()).collect()
-        });
+        let used = self.read(Queue::roles);
         for role in &used {
             if self.roles.serves(role).await? {
                 self.subscribe(role).await?;
             }
         }
         self.roles.release_idle(&self.session, &used).await
+    }
+
+    pub(crate) fn status(&self) -> wire::GetQueueStatusResponse {
+        let mut status = self.read(Queue::status);
+        if let Some(history) = &self.history {
+            history
+                .database
+                .kind()
+                .clone_into(&mut status.history_database);
+            let (since, error) = history.failure.lock().clone().unwrap_or_default();
+            (status.history_error_since_ms, status.history_error) = (since.0, error);
+        }
+        status
     }
 
     /// A sender of commands to the event loop.

@@ -96,13 +96,13 @@ pub(crate) fn keys(job: &Job) -> Vec<Vec<u8>> {
 /// # Errors
 /// A job's input is incomplete.
 pub(crate) fn read(
-    jobs: &mut [Job],
+    jobs: &mut [Box<Job>],
     input: Vec<Record>,
     answers: Vec<Vec<u8>>,
 ) -> Result<Vec<Vec<u8>>, String> {
     let mut unusable = Vec::new();
     let mut texts: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
-    let at_of = |jobs: &[Job], number: u64| {
+    let at_of = |jobs: &[Box<Job>], number: u64| {
         let at = jobs.binary_search_by_key(&number, |job| job.number);
         at.ok().filter(|at| jobs.get(*at).is_some())
     };
@@ -115,13 +115,14 @@ pub(crate) fn read(
     }
     for job in jobs
         .iter_mut()
-        .filter(|job| job.is_in_session() && job.spec.reuse == 0)
+        .filter(|job| job.is_in_session() && job.spec.reuse == 0 && !job.is_recalled)
     {
         let text = texts.remove(&job.number).unwrap_or_default();
         let whole = Input::read(&text).ok();
         let whole = whole.filter(|input| input.len() == job.elements.len());
         let missing = || format!("the stored input of job '{}' is incomplete", job.name);
         job.input = whole.ok_or_else(missing)?;
+        job.stored_bytes += text.len() as u64;
     }
     for key in answers {
         let size = split_key(&key, ANSWERS).and_then(|(number, rest)| {

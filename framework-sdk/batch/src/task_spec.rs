@@ -62,12 +62,13 @@ fn containers(job: &Job) -> Option<ContainerGroup> {
 }
 
 pub(crate) fn task_spec(job: &Job) -> ExtendedSpec {
-    let (exec, command) = argv::command(job);
+    let full = job.full_spec();
+    let (exec, command) = argv::command(job, &full);
     let mut spec = TaskSpec::command(&job.spec.name, command)
         .working_directory(&job.spec.working_directory)
         .cpu_limit_milli(job.spec.cpu_limit_milli)
         .pids_limit(job.spec.pids_limit);
-    for (name, value) in &job.spec.environment {
+    for (name, value) in &full.environment {
         spec = spec.env(name, value);
     }
     spec = spec.env("METE_JOB", &job.name);

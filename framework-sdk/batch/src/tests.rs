@@ -16,17 +16,21 @@ use crate::queue::Queue;
 use crate::records;
 
 mod access;
+mod capacity;
 mod clock;
 mod conditions;
 mod costs;
 mod details;
 mod failed_starts;
 mod gangs;
+mod history;
 mod names;
+mod payloads;
 mod policy;
 mod restore;
 mod sessions;
 mod unreachable;
+mod window;
 
 const NOW: Timestamp = Timestamp(1_000);
 
@@ -65,7 +69,7 @@ pub(crate) fn queue_with(array: &str, retries: u32) -> (Queue, String) {
 }
 
 /// A new process's queue, with jobs that were read from the store.
-fn restored(jobs: Vec<Job>) -> Queue {
+fn restored(jobs: records::Jobs) -> Queue {
     let mut queue = Queue::new();
     jobs.into_iter().for_each(|job| queue.insert(job));
     queue

@@ -9,6 +9,7 @@ use tonic::Status;
 
 use crate::element::Element;
 use crate::job::Job;
+use crate::queue::Queue;
 use crate::shared::Shared;
 
 /// Elements per message; well below the message size limit.
@@ -98,12 +99,14 @@ pub(crate) async fn watch_job(
     let mut changes = shared.changed.subscribe();
     let mut last_row = None;
     let mut watcher = Watcher::default();
+    // The job, once it has left the queue.
+    let mut archived: Option<Box<Queue>> = None;
     loop {
         changes.mark_unchanged();
         // A round that begins when the job is over has seen the end of every element.
         let mut over = None;
         loop {
-            let scan = shared.read(|queue| {
+            let mut scan_in = |queue: &Queue| {
                 let job = queue.find(&name).ok()?;
                 if with_elements {
                     return Some(watcher.scan(job, shared.framework()));
@@ -114,8 +117,20 @@ pub(crate) async fn watch_job(
                     has_more: false,
                     over: job.is_over(),
                 })
-            });
-            let Some(scan) = scan else { return };
+            };
+            let scan = match &archived {
+                Some(queue) => scan_in(queue),
+                None => shared.read(scan_in),
+            };
+            let Some(scan) = scan else {
+                if archived.is_none()
+                    && let Ok(Some(queue)) = Box::pin(shared.archived_queue(&name)).await
+                {
+                    archived = Some(Box::new(queue));
+                    continue;
+                }
+                return;
+            };
             over.get_or_insert(scan.over);
             if last_row.as_ref() != Some(&scan.row) || !scan.changed.is_empty() {
                 let response = wire::WatchResponse {

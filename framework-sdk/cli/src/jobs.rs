@@ -48,7 +48,7 @@ pub async fn fetch(client: &Client, user: &str, states: &[i32]) -> Outcome<Vec<J
             user: user.to_owned(),
             states: states.to_vec(),
             page_token,
-            page_size: 0,
+            ..ListRequest::default()
         };
         let page = client
             .cluster

@@ -340,6 +340,8 @@ codes! {
         Policy "POLICY";
         /// The site's submit hook failed or did not answer in time.
         HookFailed "HOOK_FAILED";
+        /// The job has left the queue, and the history database cannot be read.
+        HistoryUnavailable "HISTORY_UNAVAILABLE";
     }
 }
 

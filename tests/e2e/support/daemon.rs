@@ -180,7 +180,8 @@ pub(crate) fn program(site: &Site, program: &str) -> Command {
         .env("METE_LIVENESS__FLAP_LOSSES", "0")
         .env("HOME", site.root())
         .env("METE_SOCKET_DIR", site.path("sockets"))
-        .env_remove("XDG_STATE_HOME")
+        // The default for users, which root would not follow.
+        .env("XDG_STATE_HOME", site.path(".local/state"))
         .env("TMPDIR", site.path("tmp"))
         .env("USER", "tester")
         .env("NO_COLOR", "1")

@@ -107,8 +107,9 @@ impl Waiting {
             };
             let terms = claim.terms.get_or_insert_default();
             // New claims have not waited, but the rest of an array has.
-            let waited = job.started.map_or(0, |started| self.since.since(started).0);
-            terms.job.get_or_insert_default().waited_ms = waited;
+            if let Some(started) = job.started {
+                terms.job.get_or_insert_default().waited_ms = self.since.since(started).0;
+            }
             let constraints = terms.constraints.get_or_insert_default();
             let Some(group) = groups.get(at) else {
                 let is_policy = matches!(layout, Err(Some(_)));
@@ -158,7 +159,12 @@ impl EventLoop {
     /// Takes over the claims of an earlier process.
     pub(super) fn adopt_claims(&mut self) {
         for known in self.session.claims() {
-            self.allocations.declare(known.claim.id.as_str());
+            let id = known.claim.id.as_str();
+            self.allocations.declare(id);
+            if let Some(job) = known.claim.terms.job() {
+                self.shared
+                    .change(|queue| queue.adopt_credit(job_of(id), job.waited));
+            }
         }
     }
 

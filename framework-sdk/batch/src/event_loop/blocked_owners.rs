@@ -10,6 +10,7 @@ use mete_client::security::wire::{ListBlockedRequest, ListBlockedResponse};
 use tokio::time::{sleep, timeout};
 
 use crate::job::Job;
+use crate::queue::Queue;
 use crate::shared::Shared;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +43,7 @@ pub(super) async fn follow(shared: Arc<Shared>) {
             continue;
         };
         let candidates = if blocked.everyone || !blocked.groups.is_empty() {
-            shared.read(|queue| owners(queue.jobs()))
+            shared.read(Queue::owners)
         } else {
             BTreeSet::new()
         };

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use mete_sdk::model::quota::Band;
 use mete_sdk::model::{Claim, Timestamp};
-use mete_sdk::{Error, Result};
+use mete_sdk::{Code, Error, Reason, Result, Waiting};
 
 use super::allocations::job_of;
-use super::{EventLoop, RETRY_INTERVAL};
+use super::{ANSWER_TIMEOUT, EventLoop, RETRY_INTERVAL};
 use crate::demand;
 use crate::job::Job;
 use crate::partitions::Target;
-use crate::queue::Queue;
+use crate::queue::{Outlook, Queue};
 
 /// Retry delay after the broker rejects a claim. It is long because only an outside change helps.
 const REJECTED_CLAIM_RETRY: Duration = Duration::from_secs(30);
@@ -91,7 +91,32 @@ impl EventLoop {
                 self.job_claims(&name, job, (wanted, is_changed), &mut changes);
             });
         }
-        self.change_demand(changes).await
+        let Ok(changed) = tokio::time::timeout(ANSWER_TIMEOUT, self.change_demand(&changes)).await
+        else {
+            let upserted = changes.upsert.iter().map(|it| it.id.to_string());
+            let ids: Vec<String> = upserted.chain(changes.remove).collect();
+            self.retry_claims(&ids, RETRY_INTERVAL);
+            return Ok(());
+        };
+        changed
+    }
+
+    /// Passes on what the masters say about a claim.
+    pub(super) fn on_waiting(&self, waiting: &Waiting) {
+        let job = job_of(waiting.claim.as_str());
+        let outlook = match waiting.reason.as_ref().map(Reason::known_code) {
+            // The claim was served or withdrawn.
+            None => return,
+            Some(_) if waiting.infeasible => Outlook::Infeasible,
+            Some(Some(Code::Reclaiming | Code::Earmarked | Code::Ending)) => Outlook::Reclaiming,
+            Some(_) => Outlook::Waiting,
+        };
+        self.shared.change(|queue| {
+            if waiting.infeasible {
+                queue.claim_is_infeasible(job);
+            }
+            queue.set_outlook(job, outlook);
+        });
     }
 
     /// Updates the claims of a job whose layout is not planned, one for each of its partitions.
@@ -169,7 +194,7 @@ impl EventLoop {
         true
     }
 
-    async fn change_demand(&mut self, Changes { upsert, remove }: Changes) -> Result<()> {
+    async fn change_demand(&mut self, Changes { upsert, remove }: &Changes) -> Result<()> {
         if !remove.is_empty() {
             remove.iter().for_each(|id| drop(self.outdated.take(id)));
             let withdrawn = self
@@ -177,12 +202,12 @@ impl EventLoop {
                 .withdraw(remove.iter().map(String::as_str))
                 .await;
             if self.was_accepted(withdrawn)? {
-                self.forget_claims(&remove);
+                self.forget_claims(remove);
             } else {
-                self.schedule_retry(&remove);
+                self.retry_claims(remove, REJECTED_CLAIM_RETRY);
             }
         }
-        for claims in calls(&upsert).collect::<Vec<_>>() {
+        for claims in calls(upsert).collect::<Vec<_>>() {
             for claim in claims {
                 self.allocations.declare(claim.id.as_str());
             }
@@ -195,7 +220,7 @@ impl EventLoop {
                 if is_accepted || self.declare_alone(claim).await? {
                     self.outdated.remove(claim.id.as_str());
                 } else {
-                    self.schedule_retry(&[claim.id.to_string()]);
+                    self.retry_claims(&[claim.id.to_string()], REJECTED_CLAIM_RETRY);
                 }
             }
         }
@@ -215,13 +240,13 @@ impl EventLoop {
     }
 
     /// Schedules a retry of these jobs' claims.
-    fn schedule_retry(&mut self, names: &[String]) {
+    fn retry_claims(&mut self, names: &[String], delay: Duration) {
         self.shared.change(|queue| {
             for name in names {
-                queue.touch_demand(job_of(name));
+                queue.resend_demand(job_of(name));
             }
         });
-        self.retry_demand_in(REJECTED_CLAIM_RETRY);
+        self.retry_demand_in(delay);
     }
 
     /// Whether the broker accepted a change of demand. Only the end of the session is an error.

@@ -135,7 +135,7 @@ impl Queue {
     ) -> Option<wire::JobSpec> {
         let job = self.jobs.named(job).ok()?;
         let is_shown = !job.is_over() && !Authority::of(caller, job).is_operator();
-        is_shown.then(|| changed(&job.spec, changes))
+        is_shown.then(|| changed(&job.full_spec(), changes))
     }
 
     /// Like [`Self::alter_as`], in an open cluster.
@@ -162,6 +162,10 @@ impl Queue {
         let Some(job) = self.jobs.get(&number) else {
             return Ok(Vec::new());
         };
+        if job.is_recalled {
+            let detail = format!("'{selector}' has moved to the history; submit it again");
+            return Err(Refused::new(Code::AlreadyTerminal, detail));
+        }
         let session = self.jobs.named(&job.spec.in_session);
         let is_closed = |it: &Job| it.is_over() || (job.is_over() && job.spec.reuse > 0);
         if job.is_in_session() && session.ok().is_none_or(is_closed) {
@@ -329,6 +333,7 @@ impl Queue {
         if is_readmitted {
             self.move_executors(number);
         }
+        self.jobs.index_name(number);
         self.conditions.replay_parents(&self.jobs, number);
         self.dirty.mark_job(number);
         self.demand_changed(number);

@@ -53,6 +53,7 @@ impl Queue {
         self.pending.remove_ready(number, at);
         let job = self.jobs.get_mut(&number)?;
         job.set(at, State::Running);
+        self.started.insert(number);
         let element = job.elements.get_mut(at)?;
         let attempt = element.attempt();
         element.current = Some(Box::new(Attempt {
@@ -147,6 +148,7 @@ impl Queue {
                 self.pending.remove(number, at);
                 if let Some(job) = self.jobs.get_mut(&number) {
                     job.set(at, State::Running);
+                    self.started.insert(number);
                 }
             }
             self.outbox.bump_revision();
@@ -273,8 +275,11 @@ impl Queue {
         }
         self.conditions.element_ended(number, at);
         self.changed(number, at);
-        self.details
-            .keep(&mut self.jobs, &mut self.dirty, (number, at));
+        self.details.keep(
+            &mut self.jobs,
+            (&mut self.dirty, &mut self.ended_jobs),
+            (number, at),
+        );
     }
 
     fn requeue(&mut self, (number, at): (u64, usize), end: End, free: bool, now: Timestamp) {
@@ -314,6 +319,12 @@ impl Queue {
         self.dirty.mark_element(number, at);
         if let Some(job) = self.jobs.get(&number) {
             self.queued.update(job);
+            if job.counts().running == 0 {
+                self.started.remove(&number);
+            }
+            if job.is_over() || !job.is_charged {
+                self.track(number);
+            }
         }
         self.conditions.changed(number);
         self.demand_changed(number);

@@ -34,6 +34,8 @@ impl Queue {
             };
             job.submitted = shift(job.submitted);
             job.started = job.started.map(shift);
+            job.wait.since = job.wait.since.map(shift);
+            self.outbox.touch(number);
             for warned in &mut job.warned {
                 warned.from_ms = step.apply(Timestamp(warned.from_ms)).0;
                 warned.until_ms = step.apply(Timestamp(warned.until_ms)).0;

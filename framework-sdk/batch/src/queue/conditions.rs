@@ -118,9 +118,7 @@ impl Conditions {
         let Some(job) = jobs.get(&number) else {
             return;
         };
-        let mut others = jobs.values();
-        let next = others.find(|other| !other.is_over() && has_same_name_and_user(other, job));
-        self.stale.extend(next.map(|next| next.number));
+        self.stale.extend(jobs.first_namesake(job));
     }
 
     /// Replays the ended elements of a job's `aftercorr` parents.
@@ -262,7 +260,9 @@ pub(crate) fn resolve(jobs: &JobTable, job: &mut Job) -> Result<(), Refused> {
             }
             *elements = Some((index, index));
         }
-        if parent.number == job.number || leads_to(jobs, parent, job.number) {
+        // Nothing depends on a new job.
+        let is_known = jobs.get(&job.number).is_some();
+        if parent.number == job.number || (is_known && leads_to(jobs, parent, job.number)) {
             let detail = format!(
                 "dependency cycle: {} would wait for itself, through {name}",
                 job.name
@@ -455,9 +455,7 @@ fn status(
 ) -> (Status, Option<Timestamp>) {
     match condition {
         Condition::Singleton => {
-            let mut earlier = jobs.values().take_while(|it| it.number < job.number);
-            let is_left =
-                earlier.any(|earlier| !earlier.is_over() && has_same_name_and_user(earlier, job));
+            let is_left = jobs.first_namesake(job).is_some_and(|it| it < job.number);
             (if is_left { Status::Open } else { Status::Met }, None)
         }
         Condition::Job {
@@ -471,9 +469,4 @@ fn status(
             None => (Status::Never, None),
         },
     }
-}
-
-/// Whether two jobs have the same name and user.
-fn has_same_name_and_user(one: &Job, other: &Job) -> bool {
-    one.full_name() == other.full_name() && one.spec.user == other.spec.user
 }

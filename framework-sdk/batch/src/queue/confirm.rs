@@ -62,12 +62,13 @@ impl Queue {
         let Some(mut job) = self.jobs.remove(number) else {
             return;
         };
+        self.capacity.release(&mut job);
         if let Some(owner) = owner.filter(|owner| *owner != job.spec.user) {
             owner.clone_into(&mut job.spec.user);
             job.key.clear();
             self.conditions.owner_changed();
             for name in ACCOUNT_VARIABLES {
-                job.spec.environment.remove(name);
+                job.unset(name);
             }
         }
         job.verify();
@@ -76,5 +77,6 @@ impl Queue {
         self.outbox.spec_changed(&job);
         self.dirty.mark_job(number);
         self.jobs.insert(job);
+        self.track(number);
     }
 }

@@ -17,8 +17,7 @@ impl Queue {
         let before = std::mem::take(known);
         let mut costs = Vec::new();
         // Tasks of a session hold nothing: their executors do.
-        for job in self
-            .jobs()
+        for job in (self.started.iter().filter_map(|it| self.jobs.get(it)))
             .filter(|job| job.counts().running > 0 && !job.is_in_session())
         {
             let cost = job.preemption_cost();

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::dirty::DirtyRecords;
+use super::ended::EndedJobs;
 use super::table::JobTable;
 use crate::details::{self, Details, Dropped, Kind};
 use crate::job::Job;
@@ -32,7 +33,7 @@ impl DetailBudget {
     pub(super) fn keep(
         &mut self,
         jobs: &mut JobTable,
-        dirty: &mut DirtyRecords,
+        (dirty, ended): (&mut DirtyRecords, &mut EndedJobs),
         (number, at): (u64, usize),
     ) {
         let Some(job) = jobs.get_mut(&number) else {
@@ -51,13 +52,13 @@ impl DetailBudget {
         dirty.mark_page(number, page);
         self.bytes = self.bytes.saturating_add(cost);
         self.jobs.insert(number);
-        self.evict(jobs, dirty, number, |details| details.trim(kind));
+        self.evict(jobs, (dirty, ended), number, |details| details.trim(kind));
         while self.bytes > details::MAX_BYTES {
             // Evict from the oldest job first.
             let Some(oldest) = self.jobs.first().copied() else {
                 return;
             };
-            self.evict(jobs, dirty, oldest, Details::drop_oldest);
+            self.evict(jobs, (dirty, ended), oldest, Details::drop_oldest);
         }
     }
 
@@ -65,7 +66,7 @@ impl DetailBudget {
     fn evict(
         &mut self,
         jobs: &mut JobTable,
-        dirty: &mut DirtyRecords,
+        (dirty, ended): (&mut DirtyRecords, &mut EndedJobs),
         number: u64,
         which: impl FnOnce(&mut Details) -> Option<Dropped>,
     ) {
@@ -75,13 +76,15 @@ impl DetailBudget {
         };
         let before = job.details.bytes();
         if let Some(dropped) = which(&mut job.details) {
+            if !ended.keep_page(job, dropped.page, &dropped.positions) {
+                dirty.delete_page(number, dropped.page);
+            }
             for position in dropped.positions {
                 let at = usize::try_from(position).unwrap_or(usize::MAX);
                 if let Some(element) = job.elements.get_mut(at) {
                     element.current = None;
                 }
             }
-            dirty.delete_page(number, dropped.page);
             let freed = before.saturating_sub(job.details.bytes());
             self.bytes = self.bytes.saturating_sub(freed);
         }

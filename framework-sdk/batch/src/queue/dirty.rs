@@ -1,11 +1,13 @@
 //! Tracks which store records are out of date, and encodes them on demand.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
+use std::sync::Arc;
 
 use super::table::JobTable;
 use crate::details::PageId;
 use crate::job::Job;
+use crate::payload::{Hash, Payload};
 use crate::records::{self, Writes};
 use crate::task_records::{self, Record};
 
@@ -16,6 +18,8 @@ pub(super) struct DirtyRecords {
     fresh: BTreeSet<u64>,
     pieces: BTreeSet<(u64, usize)>,
     pages: BTreeSet<(u64, PageId)>,
+    /// Each payload that has come or gone, and whether a job has it now.
+    payloads: BTreeMap<Hash, (Arc<Payload>, bool)>,
     deleted: Vec<Vec<u8>>,
 }
 
@@ -24,6 +28,20 @@ impl DirtyRecords {
     pub(super) fn add_job(&mut self, number: u64) {
         self.jobs.insert(number);
         self.fresh.insert(number);
+    }
+
+    /// Marks all records of a job that comes back, and cancels their deletion.
+    pub(super) fn add_ended_job(&mut self, job: &Job) {
+        let pieces = records::pieces(job.elements.len());
+        let keys = records::keys(job.number, pieces);
+        self.deleted.retain(|it| !keys.contains(it));
+        self.jobs.insert(job.number);
+        self.pieces.extend((0..pieces).map(|it| (job.number, it)));
+    }
+
+    pub(super) fn mark_payload(&mut self, payload: &Arc<Payload>, is_used: bool) {
+        self.payloads
+            .insert(payload.hash, (Arc::clone(payload), is_used));
     }
 
     pub(super) fn mark_job(&mut self, number: u64) {
@@ -78,7 +96,14 @@ impl DirtyRecords {
         for (number, piece) in take(&mut self.pieces) {
             puts.extend(jobs.get(&number).map(|job| records::piece(job, piece)));
         }
-        let deletes = take(&mut self.deleted);
+        let mut deletes = take(&mut self.deleted);
+        for (payload, is_used) in take(&mut self.payloads).into_values() {
+            if is_used {
+                puts.push((payload.key(), payload.bytes.to_vec()));
+            } else {
+                deletes.push(payload.key());
+            }
+        }
         Writes { puts, deletes }
     }
 }

@@ -73,8 +73,9 @@ fn history_of(job: &Job, at: usize) -> usize {
 fn may_be_typo(job: &Job) -> bool {
     let spec = &job.spec;
     // A script names its interpreter by an absolute path.
-    let is_absolute =
-        !spec.script.is_empty() || spec.command.first().is_some_and(|it| it.starts_with('/'));
+    let is_absolute = spec.script_is_file
+        || !spec.script.is_empty()
+        || spec.command.first().is_some_and(|it| it.starts_with('/'));
     job.elements.len() == 1 && (!is_absolute || spec.containers.is_some())
 }
 

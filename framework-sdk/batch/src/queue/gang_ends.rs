@@ -104,6 +104,7 @@ impl Queue {
             if *state == State::Cancelling {
                 // Its terminal status, which is on the way, requeues it.
                 job.set(at, State::Running);
+                self.started.insert(job.number);
             } else if let Some(element) = job.elements.get_mut(at) {
                 element.requeues = element.requeues.saturating_add(1).min(element.attempts);
                 end_rules::note_past(job, at, lost);
@@ -127,8 +128,11 @@ impl Queue {
         for at in failed {
             self.changed(number, at);
             // Details are stored in separate lists for failures and other ends.
-            self.details
-                .keep(&mut self.jobs, &mut self.dirty, (number, at));
+            self.details.keep(
+                &mut self.jobs,
+                (&mut self.dirty, &mut self.ended_jobs),
+                (number, at),
+            );
         }
     }
 }

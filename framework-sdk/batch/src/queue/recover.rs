@@ -20,6 +20,7 @@ impl Queue {
     ) -> Vec<RunId> {
         self.steady_since = now;
         self.loaded_at = Some(now);
+        self.restore_waits(now);
         let mut kills = Vec::new();
         let mut alive: BTreeSet<(u64, usize)> = BTreeSet::new();
         for info in runs.iter().filter(|it| split_run(&it.run).1 == 0) {
@@ -65,6 +66,7 @@ impl Queue {
                 self.warnings.recall(job, at, info.run.attempt);
                 job.started = job.started.or(start);
                 job.set(at, State::Running);
+                self.started.insert(number);
                 self.pending.remove(number, at);
             }
         }
@@ -85,7 +87,7 @@ impl Queue {
     fn settle_absent(&mut self, alive: &BTreeSet<(u64, usize)>, now: Timestamp) {
         let mut absent = Vec::new();
         for job in self.jobs.values() {
-            for (at, element) in job.elements.iter().enumerate() {
+            for (at, element) in job.elements.touched().iter().enumerate() {
                 let open = matches!(element.state, State::Running | State::Cancelling);
                 if open && !alive.contains(&(job.number, at)) {
                     absent.push((job.number, at, element.state));

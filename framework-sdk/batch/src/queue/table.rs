@@ -4,7 +4,9 @@
 //! an element (`41_7`), the name, and last a prefix. The id or number of a forgotten job is never
 //! tried as a prefix.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ops::Range;
 
 use mete_sdk::{Code, RunId};
 
@@ -12,35 +14,88 @@ use crate::array::read_indices;
 use crate::job::{Job, Ownership};
 use crate::refused::Refused;
 
-/// Maximum number of jobs with one name that a lookup examines.
-const MAX_SAME_NAME: usize = 10_000;
-
 /// All jobs by number, ended ones included.
 #[derive(Debug, Default)]
 pub(crate) struct JobTable {
-    jobs: BTreeMap<u64, Job>,
+    jobs: BTreeMap<u64, Box<Job>>,
     by_name: BTreeMap<String, u64>,
     by_key: BTreeMap<(String, String), u64>,
+    /// The unfinished jobs by a hash of their user and full name, and the reverse.
+    namesakes: BTreeSet<(u64, u64)>,
+    name_hashes: BTreeMap<u64, u64>,
     /// The highest number given out so far.
     last_number: u64,
 }
 
 impl JobTable {
     pub(super) fn get(&self, number: &u64) -> Option<&Job> {
-        self.jobs.get(number)
+        self.jobs.get(number).map(Box::as_ref)
     }
 
     pub(super) fn get_mut(&mut self, number: &u64) -> Option<&mut Job> {
-        self.jobs.get_mut(number)
+        self.jobs.get_mut(number).map(Box::as_mut)
     }
 
     /// All jobs, oldest first.
-    pub(super) fn values(&self) -> std::collections::btree_map::Values<'_, u64, Job> {
-        self.jobs.values()
+    pub(super) fn values(&self) -> impl DoubleEndedIterator<Item = &Job> {
+        self.jobs.values().map(Box::as_ref)
+    }
+
+    /// The jobs in a range of numbers, with those of `others` that the table lacks.
+    pub(crate) fn merged<'a>(
+        &'a self,
+        numbers: Range<u64>,
+        others: &'a BTreeMap<u64, Box<Job>>,
+    ) -> impl DoubleEndedIterator<Item = &'a Job> {
+        let numbers = numbers.start..numbers.end.max(numbers.start);
+        let others = others.range(numbers.clone());
+        let others = others.filter(|it| !self.jobs.contains_key(it.0));
+        // Each of the others starts a section, which the table's jobs continue.
+        let mut sections = vec![(None, numbers)];
+        for (number, job) in others {
+            if let Some((_, last)) = sections.last_mut() {
+                let end = std::mem::replace(&mut last.end, *number);
+                sections.push((Some(job), *number..end));
+            }
+        }
+        let section = |(first, rest): (Option<&'a Box<Job>>, Range<u64>)| {
+            first
+                .into_iter()
+                .chain(self.jobs.range(rest).map(|it| it.1))
+        };
+        sections.into_iter().flat_map(section).map(Box::as_ref)
+    }
+
+    /// The job that has this number, or an element with this id.
+    pub(crate) fn holder_of(&self, id: u64) -> Option<&Job> {
+        let (_, job) = self.jobs.range(..=id).next_back()?;
+        job.ids().contains(&id).then_some(job)
+    }
+
+    /// Updates a job's entry among the namesakes, after it has ended or its name has changed.
+    pub(super) fn index_name(&mut self, number: u64) {
+        if let Some(hash) = self.name_hashes.remove(&number) {
+            self.namesakes.remove(&(hash, number));
+        }
+        if let Some(hash) = self.get(&number).filter(|it| !it.is_over()).map(name_hash) {
+            self.name_hashes.insert(number, hash);
+            self.namesakes.insert((hash, number));
+        }
+    }
+
+    /// The oldest unfinished job with the same name and user.
+    pub(super) fn first_namesake(&self, job: &Job) -> Option<u64> {
+        let hash = name_hash(job);
+        let numbers = self.namesakes.range((hash, 0)..=(hash, u64::MAX));
+        let mut jobs = numbers.filter_map(|(_, number)| self.get(number));
+        let first = jobs.find(|it| {
+            !it.is_over() && it.full_name() == job.full_name() && it.spec.user == job.spec.user
+        });
+        first.map(|it| it.number)
     }
 
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Job> {
-        self.jobs.values_mut()
+        self.jobs.values_mut().map(Box::as_mut)
     }
 
     pub(crate) fn last_number(&self) -> u64 {
@@ -71,10 +126,8 @@ impl JobTable {
         self.get(self.by_key.get(&(owner.to_owned(), key.to_owned()))?)
     }
 
-    pub(super) fn insert(&mut self, job: Job) {
-        self.last_number = self
-            .last_number
-            .max(job.id(job.elements.len().saturating_sub(1)));
+    pub(super) fn insert(&mut self, job: Box<Job>) {
+        self.last_number = self.last_number.max(*job.ids().end());
         self.by_name.insert(job.name.clone(), job.number);
         if !job.key.is_empty() {
             self.by_key.insert(scoped_key(&job), job.number);
@@ -82,8 +135,9 @@ impl JobTable {
         self.jobs.insert(job.number, job);
     }
 
-    pub(super) fn remove(&mut self, number: u64) -> Option<Job> {
+    pub(super) fn remove(&mut self, number: u64) -> Option<Box<Job>> {
         let job = self.jobs.remove(&number)?;
+        self.index_name(number);
         self.by_name.remove(&job.name);
         self.by_key.remove(&scoped_key(&job));
         Some(job)
@@ -115,7 +169,7 @@ impl JobTable {
             },
         };
         let lost = || Refused::new(Code::Internal, "the job index is inconsistent");
-        self.jobs.get(&number).ok_or_else(lost)
+        self.get(&number).ok_or_else(lost)
     }
 
     /// The only job with exactly this name, or among several, the only unfinished one.
@@ -125,18 +179,9 @@ impl JobTable {
         let jobs = self.by_name.range(ids.clone()..);
         let jobs = jobs.take_while(|(id, _)| id.starts_with(&ids));
         let jobs = jobs.filter(|(id, _)| id.strip_prefix(&ids).is_some_and(is_number));
-        let jobs: Vec<u64> = jobs
-            .map(|(_, number)| *number)
-            .take(MAX_SAME_NAME)
-            .collect();
-        let is_open = |number: &&u64| self.jobs.get(number).is_some_and(|job| !job.is_over());
-        match jobs.as_slice() {
-            [only] => Some(*only),
-            several => {
-                let mut open = several.iter().filter(is_open);
-                open.next().copied().filter(|_| open.next().is_none())
-            }
-        }
+        let jobs = jobs.map(|(_, number)| *number);
+        let is_open = |number: &u64| self.get(number).is_some_and(|job| !job.is_over());
+        only(jobs.clone()).or_else(|| only(jobs.filter(is_open)))
     }
 
     /// A job by its number alone, as Slurm names jobs, or by the id of one of its elements.
@@ -191,8 +236,8 @@ impl JobTable {
     /// Like [`Self::find`], but rejects prefixes, so that a typo cannot change another job.
     pub(crate) fn named(&self, name: &str) -> Result<&Job, Refused> {
         let job = self.find(name)?;
-        let whole = [self.called(name), self.numbered(name)];
-        if job.name == name || whole.contains(&Some(job.number)) {
+        let number = Some(job.number);
+        if job.name == name || self.numbered(name) == number || self.called(name) == number {
             return Ok(job);
         }
         let detail = format!(
@@ -269,6 +314,16 @@ impl JobTable {
         }
         Ok((job.number, positions))
     }
+}
+
+fn only(mut numbers: impl Iterator<Item = u64>) -> Option<u64> {
+    numbers.next().filter(|_| numbers.next().is_none())
+}
+
+fn name_hash(job: &Job) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (&job.spec.user, job.full_name()).hash(&mut hasher);
+    hasher.finish()
 }
 
 /// A job's owner and idempotency key. In an open cluster, all users share the empty owner.

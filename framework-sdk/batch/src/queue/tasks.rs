@@ -287,8 +287,8 @@ impl Queue {
         own.insert("METE_JOB".to_owned(), job.name.clone());
         let limit = Some(job.spec.time_limit_ms).filter(|it| *it > 0);
         own.extend(limit.map(|it| (TIME_LIMIT.to_owned(), (it / 1000).to_string())));
-        let task_only = job
-            .spec
+        let spec = job.full_spec();
+        let task_only = spec
             .environment
             .iter()
             .filter(|(name, _)| configures_executor(name));

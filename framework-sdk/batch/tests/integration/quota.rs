@@ -48,6 +48,7 @@ impl Site {
         let mut config = Config::new(masters(), vec!["science".to_owned()]);
         config.session.dial = broker.dial();
         config.clock = virtual_clock;
+        config.limits.depth = 4;
         let (session, running) = mete_batch::open(config, broker.listen(BATCH)).expect("good");
         let pool = TaskPool::new();
         let services = pool.handle();
@@ -230,4 +231,19 @@ async fn failover_preserves_grace_period() {
     assert!(took > GRACE - Duration::from_secs(9), "{took:?}");
     site.broker.advance(Duration::from_secs(60)).await;
     assert_eq!((site.used().await, site.killed()), ((12, 8), 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_reclaims_in_one_grace_period() {
+    let site = Site::new(32, 32, 0).await;
+    site.want(32);
+    site.until_used(0, 32).await;
+    for job in 0..40 {
+        site.submit(&format!("job{job}"), 1, Duration::from_secs(3_600), false)
+            .await;
+    }
+    let waited = site.until_used(32, 0).await;
+    assert!(waited < GRACE + Duration::from_secs(10), "{waited:?}");
+    assert_eq!(site.job("job31-").await.running, 1);
+    assert_eq!(site.job("job39-").await.waits, "ORDER");
 }

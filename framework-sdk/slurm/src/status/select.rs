@@ -174,7 +174,7 @@ impl Filter {
             users: self.users.clone().unwrap_or_default(),
             names: self.names.clone().unwrap_or_default(),
             ended_after_ms,
-            page_token: String::new(),
+            ..QueryRequest::default()
         }
     }
 

@@ -87,7 +87,9 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         | ("mete.events.v1.EventService", "Watch")
         | ("mete.explain.v1.ExplainService", "Explain" | "Preview" | "CheckClaim")
         | (NODE, "Ledger" | "Load") => (PersonOrFramework(Viewer), Refusals),
-        (BATCH, "List" | "Query" | "Partitions" | "Get" | "Watch") => (Person(Viewer), Refusals),
+        (BATCH, "List" | "Query" | "Partitions" | "Get" | "Watch" | "GetQueueStatus") => {
+            (Person(Viewer), Refusals)
+        }
 
         (BATCH, "Answers") => (Person(User), Refusals),
         (BATCH, "Submit" | "Cancel" | "Requeue" | "Change" | "Signal")

@@ -1,0 +1,116 @@
+//! Loads the queue from the store, and follows how full the store is.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mete_sdk::{Connected, Error, Result};
+
+use super::{ANSWER_TIMEOUT, EventLoop, Iteration, blocked_owners};
+use crate::queue::Queue;
+use crate::records::{self, Jobs};
+use crate::shared::Shared;
+use crate::task_records;
+
+const USAGE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Keeps the queue's knowledge of the store's size and limit current.
+pub(super) async fn follow_usage(shared: Arc<Shared>) {
+    loop {
+        tokio::time::sleep(USAGE_INTERVAL).await;
+        if let Ok(usage) = shared.session.store().usage().await {
+            shared.change(|queue| queue.set_store_usage(usage));
+        }
+    }
+}
+
+impl EventLoop {
+    /// On the first connection, loads the queue from the store and reconciles it with the runs.
+    pub(super) async fn connected(
+        &mut self,
+        connected: Connected,
+        iteration: &mut Iteration,
+    ) -> Result<()> {
+        if self.loaded {
+            let now = self.read_clock();
+            self.shared.change(|queue| queue.reconnected(now));
+            return Ok(());
+        }
+        tokio::select! {
+            () = self.shared.site.loaded() => {}
+            () = self.shared.closed() => return Err(self.session.closed().unwrap_or(Error::Closed)),
+        }
+        let jobs = Box::pin(self.load_jobs()).await?;
+        let retained = Box::pin(self.load_retained(&jobs)).await?;
+        let usage = Box::pin(self.session.store().usage()).await?;
+        if jobs
+            .iter()
+            .any(|job| job.spec.slurm.is_some() && !job.is_over())
+        {
+            // Launches look up GPU numbers in it, but can do without.
+            drop(tokio::time::timeout(ANSWER_TIMEOUT, self.shared.inventory.refresh()).await);
+        }
+        let owners = blocked_owners::owners(jobs.iter().map(Box::as_ref));
+        let blocked = blocked_owners::at_load(&self.shared, owners).await;
+        let count = jobs.len();
+        let runs = connected.snapshot.runs;
+        let framework = self.session.framework_id().unwrap_or_default();
+        let now = self.read_clock();
+        iteration.kills = self.shared.change(|queue| {
+            let mut fresh = Queue::new();
+            fresh.set_secure(self.shared.credentials.is_some());
+            fresh.set_blocked_owners(blocked);
+            fresh.set_lost_nodes(self.lost_nodes);
+            fresh.set_limits(self.limits);
+            fresh.set_history(self.shared.history.is_some(), retained.removed_until);
+            fresh.set_policy(Arc::clone(queue.policy()));
+            fresh.number_after(retained.last_number);
+            for job in jobs {
+                fresh.insert(job);
+            }
+            fresh.set_store_usage(usage);
+            *queue = fresh;
+            queue.recover(&runs, |run| self.session.started(run), now)
+        });
+        self.adopt_claims();
+        self.load_restore().await?;
+        // The policy may have changed, and nothing would end an earlier process's exclusions.
+        self.shared.change(Queue::resend_all_claims);
+        self.shared.ready(framework);
+        self.loaded = true;
+        tracing::info!(
+            jobs = count,
+            runs = runs.len(),
+            "loaded the job queue from the store"
+        );
+        Ok(())
+    }
+
+    /// Reads the jobs, and has the records that belong to none deleted.
+    async fn load_jobs(&mut self) -> Result<Jobs> {
+        let stored = self.stored("job/").await?;
+        let mut jobs = records::read(&stored).map_err(Error::handler)?;
+        let unused = records::unused_payloads(&jobs, &stored);
+        self.unwritten.deletes.extend(unused);
+        drop(stored);
+        for (key, why) in records::read_ended(&mut jobs, &self.stored("ended/").await?) {
+            let name = String::from_utf8_lossy(&key);
+            tracing::warn!(%name, why, "deleting an unusable stored record of ended elements");
+            self.unwritten.deletes.push(key);
+        }
+        let input = self.stored(task_records::INPUT).await?;
+        let answers = self
+            .session
+            .store()
+            .list_keys(task_records::ANSWERS)
+            .await?;
+        let answers = answers.into_iter().map(|record| record.key).collect();
+        let unusable = task_records::read(&mut jobs, input, answers).map_err(Error::handler)?;
+        self.unwritten.deletes.extend(unusable);
+        Ok(jobs)
+    }
+
+    pub(super) async fn stored(&self, prefix: &str) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        let records = self.session.store().list(prefix).await?.into_iter();
+        Ok(records.map(|record| (record.key, record.value)).collect())
+    }
+}

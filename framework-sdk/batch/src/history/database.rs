@@ -1,0 +1,167 @@
+//! Where the history database is, and how to connect to it.
+
+use std::fmt;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use sqlx::any::AnyConnectOptions;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{AnyConnection, ConnectOptions as _};
+
+use super::{Error, within};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The location of a history database. It is displayed without its password.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Database {
+    /// A file, which is created if it is missing.
+    Sqlite(PathBuf),
+    /// A `postgresql://` URL.
+    Postgres(String),
+}
+
+impl FromStr for Database {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        const EXPECTED: &str =
+            "expected the path of an SQLite file, or postgresql://USER@HOST/NAME";
+        let text = text.trim();
+        let scheme = text.split_once(':').map(|it| it.0.to_ascii_lowercase());
+        match scheme.as_deref() {
+            Some("postgres" | "postgresql") if text.contains("://") => {
+                // Not the parser's message, which may quote the password.
+                PgConnectOptions::from_str(text).map_err(|_| {
+                    "invalid PostgreSQL URL; percent-encode special characters in a password, \
+                     and name only one host"
+                })?;
+                Ok(Self::Postgres(text.to_owned()))
+            }
+            Some(scheme) if !scheme.contains('/') => Err(EXPECTED.to_owned()),
+            // A connection string of `KEY=VALUE` pairs is no file name.
+            _ if text.is_empty() || (text.contains('=') && !text.starts_with('/')) => {
+                Err(EXPECTED.to_owned())
+            }
+            _ if text.ends_with('/') || text.starts_with('~') => Err(EXPECTED.to_owned()),
+            _ => std::path::absolute(text)
+                .map(Self::Sqlite)
+                .map_err(|error| error.to_string()),
+        }
+    }
+}
+
+impl fmt::Display for Database {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let url = match self {
+            Self::Sqlite(path) => return path.display().fmt(f),
+            Self::Postgres(url) => AnyConnectOptions::from_str(url),
+        };
+        let mut url = url.map_err(|_| fmt::Error)?.database_url;
+        if url.password().is_some() {
+            let _has_host = url.set_password(Some("***"));
+        }
+        let pairs = url.query().into_iter().flat_map(|it| it.split('&'));
+        let masked = |pair| {
+            if str::starts_with(pair, "password=") {
+                "password=***"
+            } else {
+                pair
+            }
+        };
+        let query = pairs.map(masked).collect::<Vec<_>>().join("&");
+        url.set_query(Some(query.as_str()).filter(|it| !it.is_empty()));
+        f.write_str(url.as_str())
+    }
+}
+
+impl fmt::Debug for Database {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// Only the framework's user may read the file, because it has all users' commands.
+fn create_private(path: &Path) -> std::io::Result<()> {
+    // Closing any descriptor of the file would drop the locks of this process's connections.
+    if path.exists() {
+        return Ok(());
+    }
+    if let Some(directory) = path.parent() {
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(directory)?;
+    }
+    let mut options = std::fs::File::options();
+    options.append(true).create(true).mode(0o600);
+    options.open(path).map(drop)
+}
+
+impl Database {
+    pub(crate) fn kind(&self) -> &'static str {
+        match self {
+            Self::Sqlite(_) => "sqlite",
+            Self::Postgres(_) => "postgresql",
+        }
+    }
+
+    pub(super) async fn connect(&self) -> Result<AnyConnection, Error> {
+        sqlx::any::install_default_drivers();
+        let connecting = async {
+            let url = match self {
+                Self::Sqlite(path) => {
+                    let file = path.clone();
+                    let created = tokio::task::spawn_blocking(move || create_private(&file));
+                    created.await.map_err(std::io::Error::other)??;
+                    let path = path.as_os_str().as_encoded_bytes();
+                    format!("sqlite:{}", percent_encode(path, NON_ALPHANUMERIC))
+                }
+                Self::Postgres(url) => url.clone(),
+            };
+            let options = AnyConnectOptions::from_str(&url)?.disable_statement_logging();
+            Ok(options.connect().await?)
+        };
+        within(CONNECT_TIMEOUT, connecting).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn password_is_hidden() {
+        for url in [
+            "postgresql://mete:secret@db/mete",
+            "POSTGRES://db/mete?sslmode=require&password=secret",
+        ] {
+            let database: Database = url.parse().expect("a URL");
+            let shown = format!("{database} {database:?}");
+            assert!(
+                shown.contains("***") && !shown.contains("secret"),
+                "{shown}"
+            );
+        }
+    }
+
+    #[test]
+    fn other_locations_are_refused() {
+        for text in [
+            "",
+            "mysql://db/mete",
+            "postgres:/db",
+            "postgresql://mete:secret@db:port/mete",
+            "host=db dbname=mete",
+            "~/history.db",
+            "/var/lib/",
+        ] {
+            let fault = text.parse::<Database>().expect_err(text);
+            assert!(!fault.contains("secret"), "{fault}");
+        }
+    }
+}

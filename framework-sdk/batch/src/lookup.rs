@@ -1,0 +1,106 @@
+//! Finds single jobs wherever they are: in the queue or in the history database.
+
+use std::collections::BTreeSet;
+
+use mete_sdk::Code;
+
+use crate::dependency::{Condition, Dependency};
+use crate::history::{self, History};
+use crate::job::Job;
+use crate::queue::Queue;
+use crate::records::Jobs;
+use crate::refused::Refused;
+use crate::shared::Shared;
+
+/// The numbers that `train-41`, `41`, `train-41/7` or `41_7` may name.
+fn numbers_in(selector: &str) -> impl Iterator<Item = u64> {
+    let job = selector.split('/').next().unwrap_or_default();
+    let array = job.rsplit_once('_').map(|it| it.0);
+    let names = [job].into_iter().chain(array);
+    names.filter_map(|it| it.rsplit('-').next()?.parse().ok())
+}
+
+async fn load(history: &History, ids: &BTreeSet<u64>) -> Result<Jobs, history::Error> {
+    history::reading(async {
+        let (mut reader, mut jobs) = (history.reader().await?, Vec::new());
+        let mut ids: Vec<u64> = ids.iter().copied().collect();
+        while !ids.is_empty() {
+            let found = reader.by_ids(&ids).await?;
+            ids.retain(|id| found.stopped_at.is_some_and(|last| *id > last));
+            jobs.extend(found.jobs.into_values());
+        }
+        reader.close().await;
+        Ok(jobs)
+    })
+    .await
+}
+
+impl Shared {
+    /// The jobs with these ids that only the database has.
+    async fn archived_jobs(&self, mut ids: BTreeSet<u64>) -> Result<Jobs, Refused> {
+        let has_removed = self.read(|queue| {
+            let table = queue.table();
+            ids.retain(|id| *id <= table.last_number() && table.holder_of(*id).is_none());
+            queue.removed_until().0 > 0
+        });
+        let Some(history) = self.history.as_ref().filter(|_| !ids.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        match load(history, &ids).await {
+            Ok(jobs) => Ok(jobs),
+            Err(error) if has_removed => {
+                let detail = format!("the job has left the queue, and {}", error.unavailable());
+                Err(Refused::new(Code::HistoryUnavailable, detail))
+            }
+            Err(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// A queue with only the job that `selector` names, if that has left the real one.
+    pub(crate) async fn archived_queue(&self, selector: &str) -> Result<Option<Queue>, Refused> {
+        let jobs = self.archived_jobs(numbers_in(selector).collect()).await?;
+        Ok((!jobs.is_empty()).then(|| Queue::of_archived(jobs)))
+    }
+
+    /// Calls `read` on the queue, or if that lacks the job, on the job from the database.
+    pub(crate) async fn look_up<T>(
+        &self,
+        selector: &str,
+        read: impl Fn(&Queue) -> Result<T, Refused>,
+    ) -> Result<T, Refused> {
+        let refused = match self.read(&read) {
+            Err(refused) if matches!(refused.code, Code::NotFound | Code::Ambiguous) => refused,
+            found => return found,
+        };
+        let archived = self.archived_queue(selector).await?;
+        archived.map_or(Err(refused), |queue| read(&queue))
+    }
+
+    /// The job with all the details that the database has; `None` if it cannot be read.
+    pub(crate) async fn completed(&self, mut job: Box<Job>) -> Option<Box<Job>> {
+        let history = self.history.as_ref()?;
+        let completing = history::reading(async {
+            let mut reader = history.reader().await?;
+            reader.complete(&mut job).await?;
+            reader.close().await;
+            Ok(())
+        });
+        completing.await.ok().map(|()| job)
+    }
+
+    /// The jobs that a dependency names and only the database has. The queue reports any fault.
+    pub(crate) async fn archived_parents(&self, dependency: &str) -> Result<Jobs, Refused> {
+        let dependency: Dependency = dependency.parse().unwrap_or_default();
+        let mut ids = BTreeSet::new();
+        self.read(|queue| {
+            for condition in &dependency.conditions {
+                if let Condition::Job { job, .. } = condition
+                    && queue.table().named(job).is_err()
+                {
+                    ids.extend(numbers_in(job).take(1));
+                }
+            }
+        });
+        self.archived_jobs(ids).await
+    }
+}

@@ -1,0 +1,114 @@
+//! Hands ended jobs to the history database, removes them from the store once it has them, and takes
+//! back those that a new job depends on.
+
+use std::collections::BTreeSet;
+
+use mete_sdk::model::{Span, Timestamp};
+
+use super::Queue;
+use crate::archived::Batch;
+use crate::job::Job;
+
+/// How long an ended job stays in the store.
+const KEEP_ENDED: Span = Span::days(7);
+
+/// Bounds the time for which one call locks the queue.
+const MAX_REMOVALS: usize = 4_000;
+
+impl Queue {
+    /// Must be called before any job is added. `removed_until` is as an earlier process stored it.
+    pub(crate) fn set_history(&mut self, has_database: bool, removed_until: Timestamp) {
+        (self.ended_jobs.has_database, self.ended_jobs.removed_until) =
+            (has_database, removed_until);
+    }
+
+    /// The latest end of a job that has left the store.
+    pub(crate) fn removed_until(&self) -> Timestamp {
+        self.ended_jobs.removed_until
+    }
+
+    /// A mark to take before reading the database.
+    pub(crate) fn history_mark(&self) -> u64 {
+        self.ended_jobs.batches
+    }
+
+    /// Whether a read that began at `mark` may have missed a job that the queue lacks now.
+    pub(crate) fn has_moved_since(&self, mark: u64) -> bool {
+        self.ended_jobs.last_removed_batch > mark
+    }
+
+    /// Whether there is something to archive, or the store holds too much.
+    pub(crate) fn has_history_work(&self) -> bool {
+        self.ended_jobs.has_work() || self.has_excess()
+    }
+
+    fn has_excess(&self) -> bool {
+        self.ended_jobs.len() > self.capacity.limits.recent_jobs
+            || (self.ended_jobs.len() > 0 && self.capacity.is_crowded(self.payloads.bytes()))
+    }
+
+    /// The next rows for the database. An `unstored` job may still be withdrawn.
+    pub(crate) fn history_batch(&mut self, unstored: &BTreeSet<u64>) -> Batch {
+        self.ended_jobs.batch(&self.jobs, unstored)
+    }
+
+    /// Records that the database has committed a batch.
+    pub(crate) fn archived(&mut self, batch: &Batch) {
+        self.ended_jobs.committed(batch);
+        for (page, row) in &batch.details {
+            self.dirty.delete_page(row.number, *page);
+        }
+    }
+
+    /// Has all ended jobs archived again, because the database has lost writes.
+    pub(crate) fn archive_again(&mut self) {
+        self.ended_jobs.reset(&self.jobs);
+    }
+
+    /// Removes the archived jobs that are too old or too many. Returns whether more may be due.
+    pub(crate) fn prune(&mut self, now: Timestamp) -> bool {
+        let is_due = |queue: &Self, since: Timestamp| {
+            queue.has_excess() || now.since(queue.steady_since.max(since)) > KEEP_ENDED
+        };
+        self.forget_while(MAX_REMOVALS, is_due) == MAX_REMOVALS
+    }
+
+    /// Removes the oldest quarter of the archived jobs, to make space in a full store.
+    pub(crate) fn forget_oldest(&mut self) {
+        self.forget_while(self.ended_jobs.len().div_ceil(4), |_, _| true);
+    }
+
+    fn forget_while(&mut self, max: usize, is_due: impl Fn(&Self, Timestamp) -> bool) -> usize {
+        let (mut last, mut count) = (None, 0);
+        while count < max
+            && let Some((since, number)) = self.ended_jobs.next(last)
+            && is_due(self, since)
+        {
+            last = Some((since, number));
+            if self.ended_jobs.is_archived(number)
+                && !self.conditions.is_awaited(number)
+                && let Some(job) = self.jobs.get(&number)
+            {
+                self.ended_jobs.note_removal(job);
+                self.dirty.delete_job(job);
+                self.remove(number);
+                count += 1;
+            }
+        }
+        count
+    }
+
+    /// Takes back a job from the database. It counts as recent, so it stays until its dependent has
+    /// been added.
+    pub(crate) fn recall_job(&mut self, job: Box<Job>, now: Timestamp) {
+        let number = job.number;
+        if self.jobs.get(&number).is_some() {
+            return;
+        }
+        self.dirty.add_ended_job(&job);
+        self.insert(job);
+        if let Some(job) = self.jobs.get(&number) {
+            self.ended_jobs.update(job, Some(now));
+        }
+    }
+}
