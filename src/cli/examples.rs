@@ -153,6 +153,8 @@ mete bench allocator --agents 50000 --roles 1000 --frameworks 1000
 mete bench batch --tasks 100000 --agents 100
 mete bench sessions --tasks 60
 mete bench policy --users 1000 --pairs 3
+mete bench queue --jobs 25000 --pairs 3
+mete bench history --records 1000000 --pairs 3
 mete bench reclaim --agents 1000 --gang 64
 mete bench commit --clients 64
 mete bench failover --rounds 5

@@ -135,6 +135,12 @@ const FIGURES: &[[&str; 4]] = &[
         "p50_ms p99_ms max_ms",
     ],
     [
+        "BenchHistory",
+        "name",
+        "records baseline_records rows pairs",
+        "middle_week_ratio last_week_ratio",
+    ],
+    [
         "BenchLaunches",
         "name",
         "agents tasks rss_mib flushes",
@@ -157,6 +163,12 @@ const FIGURES: &[[&str; 4]] = &[
         "name",
         "users jobs pairs",
         "submit_wall_ratio submit_cpu_ratio allocate_wall_ratio allocate_cpu_ratio",
+    ],
+    [
+        "BenchQueue",
+        "name",
+        "jobs nodes pairs",
+        "sbatch_ms sbatch_ratio resident_mib",
     ],
     [
         "BenchReclaim",

@@ -5,9 +5,9 @@
 //! With simulated agents there is no baseline, and the array may have a million elements.
 
 mod hyperqueue;
-mod slurm;
+pub(super) mod slurm;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -220,8 +220,17 @@ pub(super) fn daemon(name: &str, masters: &Masters) -> Outcome<Command> {
     let mut command = Command::new(program);
     command.envs(masters.environment());
     command.args([name, "start", "--listen", "127.0.0.1:0"]);
+    if name == "batch" {
+        // The default is the machine's own history.
+        command.arg("--history-database").arg(history_file(masters));
+    }
     command.args(masters.addresses.iter().flat_map(|at| ["--master", at]));
     Ok(command)
+}
+
+/// The history database of the batch framework that [`daemon`] starts.
+pub(super) fn history_file(masters: &Masters) -> PathBuf {
+    masters.home.join("history.db")
 }
 
 /// Spawns a command. The process is killed when the child is dropped.

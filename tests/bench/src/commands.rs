@@ -9,8 +9,8 @@ use mete_client::security::Credentials;
 
 use super::node::{self, neighbour};
 use super::{
-    Stop, allocator, batch, churn, commit, failover, kubernetes, launches, policy, reclaim,
-    recover, replay, sessions, sharing, snapshot,
+    Stop, allocator, batch, churn, commit, failover, history, kubernetes, launches, policy, queue,
+    reclaim, recover, replay, sessions, sharing, snapshot,
 };
 
 /// `bench …`.
@@ -26,6 +26,10 @@ pub enum Bench {
     Sessions(sessions::Sessions),
     /// Measure submission and allocation for many users under caps, compared with no policy
     Policy(policy::Policy),
+    /// Measure the cost of a long queue, compared with a short one or with Slurm
+    Queue(queue::Queue),
+    /// Time sacct for one user's week in a long history, compared with a short one
+    History(history::History),
     /// Time preemption planning for a gang in a full cluster
     Reclaim(reclaim::Reclaim),
     /// Measure small durable writes through three masters, compared with etcd
@@ -100,6 +104,10 @@ async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
             Report::Figures("BenchSessions", Box::pin(sessions::run(&flags)).await?)
         }
         Bench::Policy(flags) => Report::Figures("BenchPolicy", Box::pin(policy::run(flags)).await?),
+        Bench::Queue(flags) => Report::Figures("BenchQueue", Box::pin(queue::run(flags)).await?),
+        Bench::History(flags) => {
+            Report::Figures("BenchHistory", Box::pin(history::run(flags)).await?)
+        }
         Bench::Allocator(flags) => Report::Figures("BenchAllocator", allocator::run(flags)?),
         Bench::Reclaim(flags) => Report::Figures("BenchReclaim", reclaim::run(&flags)?),
         Bench::Commit(flags) => Report::Figures("BenchCommit", commit::run(flags).await?),

@@ -4,14 +4,18 @@
 //! passes or fails on its numbers. Masters and other daemons run as child processes of the current
 //! executable, so benchmarks work only inside the `mete` binary.
 
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::io::Write;
 use std::path::PathBuf;
 use std::pin::Pin;
+use std::time::Instant;
 
 use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::net::TcpListener;
+use tokio::process::Child;
 use uuid::Uuid;
 
 pub mod allocator;
@@ -21,11 +25,14 @@ mod commands;
 pub mod commit;
 pub mod failover;
 mod framework;
+pub mod history;
 pub mod kubernetes;
 pub mod launches;
 mod masters;
 pub mod node;
+mod pairs;
 pub mod policy;
+pub mod queue;
 mod raw_call;
 pub mod readers;
 pub mod reclaim;
@@ -35,6 +42,7 @@ mod scraper;
 mod security;
 pub mod sessions;
 pub mod sharing;
+mod site;
 pub mod snapshot;
 mod tabs;
 
@@ -152,6 +160,26 @@ async fn bind_loopback() -> Outcome<TcpListener> {
     let address = "127.0.0.1:0";
     let bound = TcpListener::bind(address).await;
     bound.map_err(|error| CliError::new(Code::File, format!("cannot listen on {address}: {error}")))
+}
+
+/// Sends SIGTERM to a daemon, and waits for its exit.
+async fn terminate(child: &mut Child) -> Outcome {
+    if let Some(pid) = child.id().and_then(|it| Pid::from_raw(it.cast_signed())) {
+        let _has_exited = kill_process(pid, Signal::TERM);
+    }
+    let exited = child.wait().await.map(drop);
+    exited.map_err(|error| CliError::io("cannot stop a daemon", &error))
+}
+
+fn milliseconds_since(begun: Instant) -> f64 {
+    begun.elapsed().as_secs_f64() * 1_000.0
+}
+
+/// A pseudo-random number that is the same in every run.
+fn scatter(key: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// Prints a progress line on stderr.

@@ -148,6 +148,14 @@ impl Masters {
         Ok(())
     }
 
+    /// Stops a master with SIGTERM.
+    pub(super) async fn stop(&mut self, index: usize) -> Outcome {
+        match self.children.get_mut(index).and_then(Option::take) {
+            Some(mut child) => super::terminate(&mut child).await,
+            None => Ok(()),
+        }
+    }
+
     /// The process ids of the running masters, in order.
     pub(super) fn pids(&self) -> impl Iterator<Item = u32> {
         self.children.iter().flatten().filter_map(Child::id)

@@ -4,11 +4,12 @@
 //! Each run has a new master and batch framework. All jobs are submitted first; simulated agents
 //! then join and run them. The caps hold jobs back but never idle a node, so the work is equal.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
 use mete_cli::error::{CliError, Outcome};
-use mete_cli::output::figures::{Figures, decimal};
+use mete_cli::output::figures::Figures;
 use mete_client::admin::Cluster;
 use mete_model::Code;
 use mete_model::task::FakeTask;
@@ -20,7 +21,8 @@ use tokio::task::JoinSet;
 
 use super::batch::{daemon, spawn_daemon};
 use super::masters::{Fakes, Masters};
-use super::{ScratchDir, cpu_seconds_of, percentile, rate, usage};
+use super::pairs::compare;
+use super::{ScratchDir, cpu_seconds_of, usage};
 
 /// The queue keeps this many jobs, also after they have ended.
 const MAX_JOBS: u32 = 9_000;
@@ -59,31 +61,12 @@ pub async fn run(size: Policy) -> Outcome<Figures> {
             "--users times --jobs must be at most {MAX_JOBS}"
         )));
     }
-    let mut pairs: Vec<[Costs; 2]> = Vec::new();
-    for pair in 0..size.pairs {
-        let is_capped_first = pair % 2 == 1;
-        let first = measure(size, is_capped_first).await?;
-        let mut runs = [first, measure(size, !is_capped_first).await?];
-        runs.rotate_left(is_capped_first.into());
-        pairs.push(runs);
-    }
     let mut figures = Figures::default();
     figures.put("users", size.users);
     figures.put("jobs", size.users * size.jobs);
     figures.put("pairs", size.pairs);
-    for (index, name) in COSTS.into_iter().enumerate() {
-        let costs = pairs.iter().map(|runs| runs.map(|costs| costs[index]));
-        let (mut plain, mut capped): (Vec<f64>, Vec<f64>) = costs.clone().map(Into::into).unzip();
-        // CPU time has a resolution of 10 ms.
-        let mut ratios: Vec<f64> = costs.map(|it| it[1] / it[0].max(0.01)).collect();
-        figures.put(&format!("{name}_s"), decimal(percentile(&mut capped, 50)));
-        let baseline = decimal(percentile(&mut plain, 50));
-        figures.put(&format!("{name}_baseline_s"), baseline);
-        for (suffix, percent) in [("", 50), ("_min", 0), ("_max", 100)] {
-            let ratio = rate(percentile(&mut ratios, percent), 1.0);
-            figures.put(&format!("{name}_ratio{suffix}"), ratio);
-        }
-    }
+    let run = async |is_baseline: bool| measure(size, !is_baseline).await;
+    compare(&mut figures, size.pairs, (COSTS, "s"), run).await?;
     Ok(figures)
 }
 
@@ -105,7 +88,7 @@ async fn measure(size: Policy, is_capped: bool) -> Outcome<Costs> {
 
     let begun = clocks();
     let user = |number: u32| if is_capped { number / size.jobs } else { 0 };
-    submit_all(&client, (0..total).map(|it| job(user(it), 1)).collect()).await?;
+    submit_all(&client, (0..total).map(|it| job(user(it), 1))).await?;
     let all_wait = async || Ok(client.status().await?.claims_waiting >= total.into());
     until("the jobs did not reach the master", all_wait).await?;
     let submitted = clocks();
@@ -181,23 +164,29 @@ fn job(user: u32, run_ms: u64) -> SubmitRequest {
     }
 }
 
-async fn submit_all(client: &Cluster, jobs: Vec<SubmitRequest>) -> Outcome {
+/// Returns the ids of the jobs, in the same order.
+pub(super) async fn submit_all(
+    client: &Cluster,
+    jobs: impl IntoIterator<Item = SubmitRequest>,
+) -> Outcome<Vec<String>> {
     let (batch, mut calls) = (client.batch().await?, JoinSet::new());
-    let mut jobs = jobs.into_iter();
+    let (mut jobs, mut ids) = (jobs.into_iter().enumerate(), BTreeMap::new());
     loop {
-        for job in jobs.by_ref().take(CLIENTS - calls.len()) {
+        for (index, job) in jobs.by_ref().take(CLIENTS - calls.len()) {
             let mut batch = batch.clone();
-            calls.spawn(async move { batch.submit(job).await });
+            calls.spawn(async move { (index, batch.submit(job).await) });
         }
         let Some(reply) = calls.join_next().await else {
-            return Ok(());
+            return Ok(ids.into_values().collect());
         };
-        reply.map_err(|error| CliError::new(Code::Internal, error.to_string()))??;
+        let (index, reply) =
+            reply.map_err(|error| CliError::new(Code::Internal, error.to_string()))?;
+        ids.insert(index, reply?.into_inner().job);
     }
 }
 
 /// The number of jobs in these states, or in any.
-async fn count(client: &Cluster, states: &[JobState]) -> Outcome<usize> {
+pub(super) async fn count(client: &Cluster, states: &[JobState]) -> Outcome<usize> {
     let (mut batch, mut jobs) = (client.batch().await?, 0);
     let mut request = ListRequest {
         states: states.iter().map(|it| (*it).into()).collect(),
@@ -217,7 +206,7 @@ async fn check_queued_cap(client: &Cluster) -> Outcome {
     match submit_all(client, vec![job(0, 1)]).await {
         Err(error) if *error.code == *Code::Policy.as_str() => Ok(()),
         Err(error) => Err(error),
-        Ok(()) => Err(CliError::new(
+        Ok(_) => Err(CliError::new(
             Code::Internal,
             "the cap on queued jobs is not in force",
         )),
@@ -238,7 +227,7 @@ async fn check_running_cap(client: &Cluster) -> Outcome {
     until("the cap on running jobs is not in force", is_capped).await
 }
 
-async fn until(failure: &str, condition: impl AsyncFn() -> Outcome<bool>) -> Outcome {
+pub(super) async fn until(failure: &str, condition: impl AsyncFn() -> Outcome<bool>) -> Outcome {
     let begun = Instant::now();
     while !condition().await? {
         if begun.elapsed() > TIMEOUT {

@@ -505,6 +505,31 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
             Kind("BenchPolicy"),
         ),
         (
+            "bench queue",
+            vec![
+                "--jobs=20",
+                "--baseline-jobs=10",
+                "--nodes=1",
+                "--environments=2",
+                "--pairs=1",
+                "--calls=2",
+                "--rest-seconds=1",
+            ],
+            0,
+            Kind("BenchQueue"),
+        ),
+        (
+            "bench history",
+            vec![
+                "--records=600",
+                "--baseline-records=300",
+                "--per-week=100",
+                "--pairs=1",
+            ],
+            0,
+            Kind("BenchHistory"),
+        ),
+        (
             "bench allocator",
             vec!["--agents", "20", "--rounds", "1"],
             0,

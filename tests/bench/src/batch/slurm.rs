@@ -130,19 +130,34 @@ impl Slurm {
 }
 
 fn settings(folder: &Path, host: &str, (control, node): (u16, u16)) -> String {
+    let common = common_settings(folder, host, control);
+    let folder = folder.display();
+    format!(
+        "{common}\
+         SlurmdPort={node}\n\
+         AuthType=auth/none\n\
+         CredType=cred/none\n\
+         SlurmdSpoolDir={folder}/spool\n\
+         SlurmdPidFile={folder}/slurmd.pid\n\
+         SelectTypeParameters=CR_Core\n\
+         SchedulerParameters=batch_sched_delay=0,sched_interval=1,sched_min_interval=1,\
+         bf_interval=1,default_queue_depth=10000,partition_job_depth=10000\n\
+         MaxArraySize=1000001\n\
+         MaxJobCount=1000000\n\
+         NodeName={host} NodeAddr=127.0.0.1 CPUs=16 State=UNKNOWN\n"
+    )
+}
+
+/// The lines of `slurm.conf` that all benchmarks share.
+pub(crate) fn common_settings(folder: &Path, host: &str, port: u16) -> String {
     let folder = folder.display();
     format!(
         "ClusterName=bench\n\
          SlurmctldHost={host}(127.0.0.1)\n\
-         SlurmctldPort={control}\n\
-         SlurmdPort={node}\n\
-         AuthType=auth/none\n\
-         CredType=cred/none\n\
+         SlurmctldPort={port}\n\
          SlurmUser=root\n\
          StateSaveLocation={folder}/state\n\
-         SlurmdSpoolDir={folder}/spool\n\
          SlurmctldPidFile={folder}/slurmctld.pid\n\
-         SlurmdPidFile={folder}/slurmd.pid\n\
          SlurmctldLogFile={folder}/slurmctld.log\n\
          SlurmdLogFile={folder}/slurmd.log\n\
          ProctrackType=proctrack/linuxproc\n\
@@ -150,15 +165,9 @@ fn settings(folder: &Path, host: &str, (control, node): (u16, u16)) -> String {
          JobAcctGatherType=jobacct_gather/none\n\
          AccountingStorageType=accounting_storage/none\n\
          SelectType=select/cons_tres\n\
-         SelectTypeParameters=CR_Core\n\
          SchedulerType=sched/backfill\n\
-         SchedulerParameters=batch_sched_delay=0,sched_interval=1,sched_min_interval=1,\
-         bf_interval=1,default_queue_depth=10000,partition_job_depth=10000\n\
-         MaxArraySize=1000001\n\
-         MaxJobCount=1000000\n\
          MpiDefault=none\n\
          SlurmdParameters=config_overrides\n\
-         NodeName={host} NodeAddr=127.0.0.1 CPUs=16 State=UNKNOWN\n\
          PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP\n"
     )
 }
