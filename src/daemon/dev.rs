@@ -14,7 +14,8 @@ use mete_agent::cri::Socket;
 use mete_agent::discover::separate::runtime_directory_of;
 use mete_agent::driver::AgentState;
 use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
-use mete_batch::HookSettings;
+use mete_batch::queue::Limits;
+use mete_batch::{Database, HookSettings};
 use mete_broker::config::{Config as MasterConfig, Storage};
 use mete_broker::server::Listeners;
 use mete_cli::client::context::{ClientConfig, Context, config_path};
@@ -144,6 +145,10 @@ pub struct Settings {
     pub batch: bool,
     /// Its submit hook.
     pub hook: HookSettings,
+    /// The size of its queue.
+    pub limits: Limits,
+    /// Its history database, unless that is the file in the state directory.
+    pub history: Option<Database>,
     /// The container runtime's socket.
     pub containers: Socket,
 }
@@ -163,6 +168,8 @@ impl Default for Settings {
             roles: Vec::new(),
             batch: true,
             hook: HookSettings::default(),
+            limits: Limits::default(),
+            history: None,
             containers: Socket::Usual,
         }
     }
@@ -427,7 +434,9 @@ impl DevCluster {
         let mut config = mete_batch::Config::new(vec![self.address.clone()], roles);
         config.roles.all = true;
         config.hook = settings.hook.clone();
-        config.history = Some(mete_batch::Database::Sqlite(home.join(HISTORY_FILE)));
+        config.limits = settings.limits;
+        let file = Database::Sqlite(home.join(HISTORY_FILE));
+        config.history = settings.history.clone().or(Some(file));
         config.session.service_address = published;
         let profile = Profile {
             kind: MemberKind::Framework.into(),
@@ -588,8 +597,13 @@ pub async fn run(flags: Dev, start_page: StartPage) -> Outcome {
     if let Some(fault) = hook.fault() {
         return Err(CliError::new(Code::Usage, fault));
     }
+    let history = load_variables::<Batch>("METE_HISTORY__")?;
+    let mut limits = load_variables::<Batch>("METE_QUEUE__")?.limits;
+    limits.recent_jobs = history.limits.recent_jobs;
     let settings = Settings {
         hook,
+        limits,
+        history: history.history,
         nodes: flags.nodes,
         fake: flags.fake,
         fake_size: flags.fake_size,

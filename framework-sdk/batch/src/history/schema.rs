@@ -22,6 +22,11 @@ pub(super) async fn prepare(
     connection: &mut AnyConnection,
     database: &Database,
 ) -> Result<(), Error> {
+    if let Database::Sqlite(_) = database {
+        // Readers and backups then do not block the writer. A restored file may have another mode.
+        let mode = sqlx::query("PRAGMA journal_mode = WAL");
+        mode.execute(&mut *connection).await?;
+    }
     let missing = match check(connection).await {
         Err(Error::Sql(error @ sqlx::Error::Database(_))) => error,
         checked => return checked,
@@ -39,12 +44,7 @@ pub(super) async fn prepare(
 
 async fn create(connection: &mut AnyConnection, database: &Database) -> sqlx::Result<()> {
     let tables = match database {
-        Database::Sqlite(_) => {
-            // Readers and backups then do not block the writer. The file keeps this mode.
-            let mode = sqlx::query("PRAGMA journal_mode = WAL");
-            mode.execute(&mut *connection).await?;
-            TABLES.replace("BYTEA", "BLOB")
-        }
+        Database::Sqlite(_) => TABLES.replace("BYTEA", "BLOB"),
         Database::Postgres(_) => TABLES.to_owned(),
     };
     let mut transaction = connection.begin().await?;

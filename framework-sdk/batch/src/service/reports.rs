@@ -147,7 +147,15 @@ impl Api {
         let selection = Selection::Newest(limit + 1, below);
         let build = |queue: &Queue, archived: &Archived| build(queue, &archived.found);
         let (mut page, archived) = self.with_history((&filter, &selection), build).await?;
+        // A period is reported once the list has reached it.
+        let oldest = page
+            .jobs
+            .last()
+            .filter(|_| !page.next_page_token.is_empty());
+        let reached = oldest.map_or(0, |it| it.submitted_ms);
         page.missing = archived.missing;
+        page.missing
+            .retain(|it| it.is_temporary || it.until_ms >= reached);
         Ok(page)
     }
 

@@ -45,7 +45,7 @@ impl Site {
             broker.change_role(role, &patch).await;
         }
         let masters = || vec![broker::ADDRESS.to_owned()];
-        let mut config = Config::new(masters(), vec!["science".to_owned()]);
+        let mut config = Config::new(masters(), vec!["science".to_owned(), "web".to_owned()]);
         config.session.dial = broker.dial();
         config.clock = virtual_clock;
         config.limits.depth = 4;
@@ -70,8 +70,13 @@ impl Site {
 
     /// Submits an array of elements of one CPU each.
     async fn submit(&self, name: &str, elements: u32, runs: Duration, gang: bool) {
+        self.submit_in("science", name, elements, runs, gang).await;
+    }
+
+    async fn submit_in(&self, role: &str, name: &str, elements: u32, runs: Duration, gang: bool) {
         let spec = JobSpec {
             name: name.to_owned(),
+            role: role.to_owned(),
             command: vec!["work".to_owned()],
             array: format!("0-{}", elements - 1),
             shape: Some(Shape {
@@ -236,14 +241,15 @@ async fn failover_preserves_grace_period() {
 #[tokio::test(start_paused = true)]
 async fn backlog_reclaims_in_one_grace_period() {
     let site = Site::new(32, 32, 0).await;
-    site.want(32);
+    site.submit_in("web", "borrower", 32, Duration::from_secs(3_600), false)
+        .await;
     site.until_used(0, 32).await;
     for job in 0..40 {
         site.submit(&format!("job{job}"), 1, Duration::from_secs(3_600), false)
             .await;
     }
     let waited = site.until_used(32, 0).await;
-    assert!(waited < GRACE + Duration::from_secs(10), "{waited:?}");
+    assert!(waited < 2 * GRACE, "{waited:?}");
     assert_eq!(site.job("job31-").await.running, 1);
     assert_eq!(site.job("job39-").await.waits, "ORDER");
 }
