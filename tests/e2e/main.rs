@@ -23,6 +23,7 @@ mod first_steps;
 mod gpu_access;
 mod gpu_discovery;
 mod gpu_requests;
+mod history;
 mod interface;
 mod jobs;
 mod kubelet;

@@ -4,6 +4,7 @@ mod clusters;
 mod containers;
 mod fixture;
 mod gpus;
+mod history;
 mod hosts;
 mod lifecycle;
 mod permissions;

@@ -12,6 +12,7 @@ pub(crate) mod daemon;
 pub(crate) mod framework;
 pub(crate) mod gpus;
 pub(crate) mod kube;
+pub(crate) mod postgres;
 pub(crate) mod reap;
 pub(crate) mod relay;
 pub(crate) mod schema;
