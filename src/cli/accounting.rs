@@ -7,6 +7,7 @@ use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::confirm::confirm;
 use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::display::local_time;
 use mete_cli::output::view::Time;
 use mete_cli::output::{Table, View, display, view};
 use mete_model::{Code, Span};
@@ -229,9 +230,18 @@ async fn set_retention(client: &Client, retention: Span, dry_run: bool) -> Outco
     Ok(client.cluster.call(call).await?.revision)
 }
 
-/// Parses a date or time, local unless it has an offset, or an age, which is rounded down to a
-/// whole hour. Returns milliseconds since the Unix epoch.
+/// Like [`parse_exact_time`], but an age is rounded down to a whole hour.
 fn parse_time(text: &str) -> Result<u64, String> {
+    parse_rounded(text, HOUR_MS)
+}
+
+/// Parses an age, or a date or time, which is local unless it has an offset. Returns milliseconds
+/// since the Unix epoch.
+pub(super) fn parse_exact_time(text: &str) -> Result<u64, String> {
+    parse_rounded(text, 1)
+}
+
+fn parse_rounded(text: &str, step_ms: u64) -> Result<u64, String> {
     let today = jiff::Timestamp::now()
         .to_zoned_datetime(TimeZone::system())
         .date();
@@ -251,18 +261,11 @@ fn parse_time(text: &str) -> Result<u64, String> {
     // `08:00:00` looks like a time of day, so it is not read as an age.
     let age = text.parse().ok().filter(|age| *age != Span::ZERO);
     let age: Span = age.ok_or(expected)?;
-    Ok(display::now().0.saturating_sub(age.0) / HOUR_MS * HOUR_MS)
+    Ok(display::now().0.saturating_sub(age.0) / step_ms * step_ms)
 }
 
 fn period(since_ms: u64, until_ms: u64) -> String {
     format!("from {} to {}", local_time(since_ms), local_time(until_ms))
-}
-
-fn local_time(ms: u64) -> String {
-    let at = jiff::Timestamp::from_millisecond(ms.cast_signed()).unwrap_or(jiff::Timestamp::MAX);
-    at.to_zoned_datetime(TimeZone::system())
-        .strftime("%F %R %Z")
-        .to_string()
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 60] = [
+const REACHED: [(&str, &str); 61] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     (
         "AccountingService.SetUsageRetention",
@@ -87,6 +87,7 @@ const REACHED: [(&str, &str); 60] = [
     ("EventService.Watch", "mete events -f --since 5m"),
     ("BatchService.Submit", "mete submit --array 0-9 -- true"),
     ("BatchService.Partitions", "mete slurm sinfo"),
+    ("BatchService.GetQueueStatus", "mete status"),
     ("BatchService.List", "mete ps"),
     ("BatchService.Query", "mete slurm squeue"),
     ("BatchService.Get", "mete batch show train-41"),

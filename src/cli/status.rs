@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
+use mete_cli::health::queues::{self, Queue};
 use mete_cli::health::{MAX_NAMED_NODES, with_problems};
 use mete_cli::output::shared::ResourcesView;
 use mete_cli::output::view::Time;
@@ -12,15 +13,31 @@ use mete_client::security::Credentials;
 use mete_common::shell::quote;
 use mete_model::{Bytes, MilliCpu};
 use mete_proto::admin::v1::GetStatusResponse;
+use mete_proto::batch::v1::GetQueueStatusResponse;
 
 /// Runs the command.
 ///
 /// # Errors
 /// A call fails or is refused.
 pub async fn run(client: &Client) -> Outcome {
-    let (status, unavailable) = with_problems(client).await?;
-    let (text, problem) = (text(&status, &unavailable), problem(&status));
-    StatusView::new(&status).print_checked(&client.style, status.revision, &text, &problem)
+    let (mut status, unavailable) = with_problems(client).await?;
+    // Only the leader's answer has this time.
+    let queues = match status.leader_since_ms {
+        0 => Vec::new(),
+        _ => queues::fetch(client).await,
+    };
+    let now = display::now().0;
+    status
+        .warnings
+        .extend(queues.iter().flat_map(|it| it.problems(now)));
+    let text = text(&status, &unavailable, &queue_lines(&queues, now));
+    let views = queues.iter();
+    let views = views.map(|it| BatchQueueView::new(&it.status, &it.framework));
+    let view = StatusView {
+        queues: Some(views.collect()),
+        ..StatusView::new(&status)
+    };
+    view.print_checked(&client.style, status.revision, &text, &problem(&status))
 }
 
 view! {
@@ -44,7 +61,42 @@ view! {
         counters: BTreeMap<String, u64>,
         warnings: Vec<String>,
         secure: bool = Credentials::of_process().is_some(),
+        /// The batch frameworks that answered; null outside of `mete status`.
+        queues: Option<Vec<BatchQueueView>> = None,
     }
+    struct BatchQueueView(status: &GetQueueStatusResponse, framework: &str) {
+        framework: String = framework.to_owned(),
+        jobs: u64,
+        max_jobs: u64,
+        max_jobs_per_user: u64,
+        job_bytes: u64,
+        max_job_bytes: u64,
+        store_bytes: u64,
+        max_store_bytes: u64,
+        backlog: u64,
+        unarchived: u64,
+        history_database: Option<String>,
+        history_error: Option<String>,
+        history_error_since: Time = Time(status.history_error_since_ms),
+    }
+}
+
+/// A line for each queue that has unfinished jobs, and for a history database that has just failed.
+fn queue_lines(queues: &[Queue], now_ms: u64) -> Vec<(&'static str, String)> {
+    let mut lines = Vec::new();
+    for queue in queues {
+        let (name, status) = (&queue.framework, &queue.status);
+        if status.jobs > 0 {
+            let mut line = format!("{name}   {}/{} jobs", status.jobs, status.max_jobs);
+            if status.backlog > 0 {
+                line += &format!("   {} beyond queue.depth", status.backlog);
+            }
+            lines.push(("queue", line));
+        }
+        let failure = queue.recent_failure(now_ms);
+        lines.extend(failure.map(|it| ("history", format!("{name}   {it}"))));
+    }
+    lines
 }
 
 /// Why the cluster fails `--check`: a warning, or a node that is neither ready nor removed.
@@ -65,7 +117,11 @@ fn problem(status: &GetStatusResponse) -> String {
 }
 
 /// `unavailable` holds the name, state and time of the last state change of each unavailable node.
-fn text(status: &GetStatusResponse, unavailable: &[(String, String, u64)]) -> String {
+fn text(
+    status: &GetStatusResponse,
+    unavailable: &[(String, String, u64)],
+    queues: &[(&str, String)],
+) -> String {
     let cluster = format!(
         "{}   mete {}   revision {}",
         status.cluster_id, status.version, status.revision
@@ -93,7 +149,9 @@ fn text(status: &GetStatusResponse, unavailable: &[(String, String, u64)]) -> St
         status.frameworks_connected, status.frameworks, status.offers_open
     );
     lines.push(("tasks", counts(&status.tasks)));
-    lines.extend([("waiting", waiting), ("frameworks", frameworks)]);
+    lines.push(("waiting", waiting));
+    lines.extend_from_slice(queues);
+    lines.push(("frameworks", frameworks));
     for (index, (name, state, since)) in unavailable.iter().take(MAX_NAMED_NODES).enumerate() {
         let ago = display::ago(*since);
         let text = format!(
@@ -199,7 +257,11 @@ mod tests {
             }),
             ..GetStatusResponse::default()
         };
-        let text = text(&status, &[("n31".to_owned(), "unreachable".to_owned(), 0)]);
+        let text = text(
+            &status,
+            &[("n31".to_owned(), "unreachable".to_owned(), 0)],
+            &[],
+        );
         assert!(
             text.contains("nodes       2 ready   1 unreachable\n"),
             "{text}"
@@ -211,5 +273,26 @@ mod tests {
         assert!(text.contains("mete why node n31"), "{text}");
         let json = view::to_json(&StatusView::new(&status));
         assert_eq!(json["leader_since"], Value::Null);
+    }
+
+    #[test]
+    fn shows_used_queues() {
+        let mut queues = [Queue::default()];
+        assert!(queue_lines(&queues, 0).is_empty());
+        queues[0] = Queue {
+            framework: "batch".to_owned(),
+            status: GetQueueStatusResponse {
+                jobs: 1_200,
+                max_jobs: 250_000,
+                backlog: 200,
+                history_error: "refused".to_owned(),
+                ..GetQueueStatusResponse::default()
+            },
+        };
+        assert_eq!(
+            display::sheet(&queue_lines(&queues, 5_000)),
+            "queue    batch   1200/250000 jobs   200 beyond queue.depth\n\
+             history  batch   writes to the history database have failed for 5s: refused\n"
+        );
     }
 }

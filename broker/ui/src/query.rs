@@ -23,6 +23,8 @@ impl Query {
     /// A link to the first page of this view, with one value replaced.
     pub(super) fn with(&self, key: &str, value: &str) -> String {
         let others = self.0.iter().filter(|it| it.0 != key && it.0 != "page");
+        // Pages are numbered within the part of a list that `below` selects.
+        let others = others.filter(|it| it.0 != "below" || key == "page");
         link("", others.map(|it| (&*it.0, &*it.1)).chain([(key, value)]))
     }
 
@@ -41,4 +43,17 @@ pub(super) fn link<'a>(view: &str, pairs: impl IntoIterator<Item = (&'a str, &'a
     let mut query = form_urlencoded::Serializer::new(String::new());
     query.extend_pairs(pairs.into_iter().filter(|it| !it.1.is_empty()));
     format!("{view}?{}", query.finish())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filter_resets_position() {
+        let query = Query::parse(b"state=failed&below=90&page=2");
+        assert_eq!(query.with("page", "3"), "?state=failed&below=90&page=3");
+        assert_eq!(query.with("below", "40"), "?state=failed&below=40");
+        assert_eq!(query.with("state", "running"), "?state=running");
+    }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
+use mete_cli::health::queues::{self, Queue};
 use mete_cli::jobs::{self, JobDetails, own_user};
 use mete_cli::output::display;
 use mete_cli::{explain, health, masters, nodes, objects};
@@ -151,6 +152,13 @@ impl<'a> Reader<'a> {
             Ok((status, tasks.unwrap_or(usize::MAX).max(nodes as usize)))
         };
         self.read("", fetch).await
+    }
+
+    /// Empty while they load, because no page depends on them.
+    pub(super) async fn queues(&self) -> Arc<Vec<Queue>> {
+        let fetch = |client| async move { Ok((queues::fetch(&client).await, 0)) };
+        let reader = Self::new(self.client, self.cache);
+        reader.read("", fetch).await.unwrap_or_default()
     }
 
     pub(super) async fn raft(&self) -> Loaded<Arc<GetRaftResponse>> {

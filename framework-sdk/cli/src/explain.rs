@@ -13,7 +13,7 @@ use mete_proto::explain::v1::{Amount, ExplainRequest, ExplainResponse, Help, Rea
 use crate::client::explain;
 use crate::command::Client;
 use crate::error::Outcome;
-use crate::jobs::reasons::{claimant, held_back, unclaimed};
+use crate::jobs::reasons::{claimant, held_back, reason, unclaimed};
 use crate::jobs::{self, unreachable};
 use crate::output::display;
 
@@ -65,7 +65,8 @@ async fn job(client: &Client, name: &str, nodes: bool) -> Outcome<ExplainRespons
         // The master knows whole names only; the batch framework knows what a prefix means.
         Err(error) if error.is(Code::NotFound) => {
             let row = jobs::summary(client, name).await?;
-            (by_row(client, &row, nodes).await.ok_or(error)?, Some(row))
+            let answer = by_row(client, &row, nodes).await.or_else(|| ended(&row));
+            (answer.ok_or(error)?, Some(row))
         }
         answer => (answer?, None),
     };
@@ -84,6 +85,26 @@ async fn job(client: &Client, name: &str, nodes: bool) -> Outcome<ExplainRespons
         answer.title = title(&row);
     }
     Ok(answer)
+}
+
+/// Explains an ended job of which the master has no task: it never ran, or ran long ago.
+fn ended(row: &JobRow) -> Option<ExplainResponse> {
+    let state = jobs::state_name(row.state());
+    let detail = format!(
+        "the job ended {} ago as {state}",
+        display::ago(row.ended_ms)
+    );
+    (row.ended_ms != 0).then(|| ExplainResponse {
+        title: format!("{}  ended", row.job),
+        state: "ended".to_owned(),
+        reasons: vec![reason(Code::NothingWaits.as_str(), "framework", detail)],
+        helps: vec![Help {
+            who: "change".to_owned(),
+            text: "see how it ended".to_owned(),
+            command: format!("mete batch show {}", row.job),
+        }],
+        ..ExplainResponse::default()
+    })
 }
 
 fn is_nothing(reason: &Reason) -> bool {
@@ -180,6 +201,11 @@ fn unblock(row: &JobRow) -> Option<Help> {
         ("let it begin now", "set --begin now")
     } else if code == Code::Throttled {
         ("remove its throttle", "set --throttle 0")
+    } else if code == Code::Order {
+        (
+            "move it ahead of its owner's other jobs",
+            "set --priority N",
+        )
     } else {
         ("drop its dependency", "set --dependency ''")
     };
@@ -300,6 +326,30 @@ mod tests {
             ..JobRow::default()
         };
         assert_eq!(unblock(&row).expect("advice").who, "admin");
+    }
+
+    #[test]
+    fn backlog_suggests_priority() {
+        let row = JobRow {
+            job: "a-1".to_owned(),
+            pending: 1,
+            waits: Code::Order.to_string(),
+            ..JobRow::default()
+        };
+        let command = unblock(&row).expect("advice").command;
+        assert_eq!(command, "mete batch set --priority N a-1");
+    }
+
+    #[test]
+    fn explains_forgotten_job() {
+        assert!(ended(&JobRow::default()).is_none());
+        let row = JobRow {
+            state: JobState::Completed.into(),
+            ended_ms: 1,
+            ..JobRow::default()
+        };
+        let answer = ended(&row).expect("an answer");
+        assert!(answer.reasons[0].detail.ends_with("ago as COMPLETED"));
     }
 
     #[test]

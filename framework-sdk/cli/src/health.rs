@@ -1,6 +1,7 @@
 //! Fetches the cluster's status and its problems.
 
 mod problems;
+pub mod queues;
 
 use std::time::Duration;
 

@@ -1,5 +1,7 @@
 //! Fetches, describes and cancels batch jobs.
 
+pub mod list;
+pub mod missing;
 pub mod reasons;
 pub mod sizing;
 pub mod submission;
@@ -16,8 +18,7 @@ use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object};
 use mete_proto::batch::v1::{
-    CancelRequest, Element, GetRequest, JobRow, JobSpec, JobState, ListRequest, OutputFiles,
-    PastAttempt,
+    CancelRequest, Element, GetRequest, JobRow, JobSpec, JobState, OutputFiles, PastAttempt,
 };
 use mete_proto::explain::v1::Reason;
 use mete_proto::types::v1::{CapUsage, Verdict};
@@ -39,27 +40,14 @@ pub async fn cancel(client: &Client, jobs: Vec<String>, dry_run: bool) -> Outcom
     Ok(answer.await?.jobs)
 }
 
-/// Fetches all pages. An empty user or list of states matches every job.
-pub async fn fetch(client: &Client, user: &str, states: &[i32]) -> Outcome<Vec<JobRow>> {
-    let mut jobs = Vec::new();
-    let mut page_token = String::new();
-    loop {
-        let request = ListRequest {
-            user: user.to_owned(),
-            states: states.to_vec(),
-            page_token,
-            ..ListRequest::default()
-        };
-        let page = client
-            .cluster
-            .ask_batch(|mut batch| async move { batch.list(request).await });
-        let page = page.await?;
-        jobs.extend(page.jobs);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(jobs);
-        }
-    }
+/// The jobs that have not ended: those of a user, or if that is empty, of all.
+pub async fn active(client: &Client, user: &str) -> Outcome<Vec<JobRow>> {
+    let selection = list::Selection {
+        user: user.to_owned(),
+        states: list::ACTIVE_STATES.into(),
+        ..list::Selection::default()
+    };
+    Ok(list::list(client, &selection).await?.jobs)
 }
 
 /// The user whom the caller's jobs belong to.
@@ -105,7 +93,7 @@ impl From<Reason> for Wait {
 /// Why jobs wait, by name.
 pub type Waits = BTreeMap<String, Wait>;
 
-/// Fetches the leader's waiting reason for every pending job in one request.
+/// Fetches the leader's waiting reason for every pending job that the framework does not hold back.
 pub async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
     waits_of(client, jobs, |job| job.state() == JobState::Pending).await
 }
@@ -116,7 +104,8 @@ pub async fn waits_of(
     jobs: &[JobRow],
     which: fn(&JobRow) -> bool,
 ) -> Outcome<Waits> {
-    let mut waiting = jobs.iter().filter(|job| which(job));
+    let has_claim = |job: &&JobRow| which(job) && !reasons::has_no_claim(job);
+    let mut waiting = jobs.iter().filter(has_claim);
     let mut filter = Filter {
         states: vec!["waiting".to_owned()],
         ..Filter::default()
@@ -131,7 +120,7 @@ pub async fn waits_of(
     }
     let (_, claims) = client.cluster.list(Kind::Claim, filter).await?;
     let mut waits: Waits = claims.into_iter().filter_map(claim_reason).collect();
-    for job in jobs.iter().filter(|job| which(job)) {
+    for job in jobs.iter().filter(has_claim) {
         // A job that was just submitted or requeued may have no claim or decision yet.
         let reason = waits
             .get(reasons::claimant(job))

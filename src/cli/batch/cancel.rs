@@ -7,10 +7,12 @@ use mete_cli::confirm::confirm_protected;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs::{self};
 use mete_cli::output::note;
-use mete_proto::batch::v1::JobState;
 
 use crate::cli::support::verdicts;
 use crate::values;
+
+/// The framework does nothing else during a call.
+const JOBS_PER_CALL: usize = 1_000;
 
 /// `cancel`.
 #[derive(Clone, Debug, Args)]
@@ -31,8 +33,7 @@ pub struct Cancel {
 /// was not confirmed.
 pub async fn cancel(client: &Client, mut names: Vec<String>, user: Option<String>) -> Outcome {
     if let Some(user) = &user {
-        let states = [JobState::Pending, JobState::Running].map(i32::from);
-        let jobs = jobs::fetch(client, user, &states).await?;
+        let jobs = jobs::active(client, user).await?;
         names.extend(jobs.into_iter().map(|row| row.job));
         if names.is_empty() {
             note(&format!("{user} has no pending or running jobs"));
@@ -43,7 +44,10 @@ pub async fn cancel(client: &Client, mut names: Vec<String>, user: Option<String
         .iter()
         .map(|job| format!("job {job} will be cancelled"));
     confirm_protected(client, &ending.collect::<Vec<_>>())?;
-    let results = jobs::cancel(client, names.clone(), client.globals.dry_run).await?;
+    let mut results = Vec::new();
+    for names in names.chunks(JOBS_PER_CALL) {
+        results.extend(jobs::cancel(client, names.to_vec(), client.globals.dry_run).await?);
+    }
     // A job that ended after it was listed is not an error.
     let (names, results): (Vec<_>, Vec<_>) = std::iter::zip(names, results)
         .filter(|(_, verdict)| user.is_none() || verdict.code != "ALREADY_TERMINAL")

@@ -4,27 +4,14 @@ use clap::Args;
 use mete_batch::hostlist;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
-use mete_cli::jobs::{Waits, command, exit, fetch, has_exit, own_user, reasons, state_name, waits};
+use mete_cli::jobs::list::{ACTIVE_STATES, ENDED_STATES, Selection};
+use mete_cli::jobs::{self, Waits, command, exit, has_exit, own_user, reasons, state_name, waits};
 use mete_cli::output::view::{Time, non_zero};
 use mete_cli::output::{Format, Listing, Table, display, nearest, view};
 use mete_model::Code;
 use mete_proto::batch::v1::{JobRow, JobState};
 
 const MAX_NODES_WIDTH: usize = 32;
-
-/// The states that `--state` accepts.
-const STATES: [JobState; 10] = [
-    JobState::Pending,
-    JobState::Running,
-    JobState::Completed,
-    JobState::Failed,
-    JobState::Timeout,
-    JobState::Cancelled,
-    JobState::NodeFail,
-    JobState::OutOfMemory,
-    JobState::Evicted,
-    JobState::Deadline,
-];
 
 /// `list`.
 #[derive(Clone, Debug, Default, Args)]
@@ -39,6 +26,26 @@ pub struct List {
     /// List only jobs in these states, such as pending,running
     #[arg(long = "state", value_name = "STATE", value_delimiter = ',')]
     pub states: Vec<String>,
+    /// List only the newest N jobs
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub limit: Option<u32>,
+}
+
+impl List {
+    /// The jobs in the queue that the flags select.
+    pub(super) async fn selection(self, client: &Client) -> Outcome<Selection> {
+        let states = self.states.iter().map(|word| state(word));
+        Ok(Selection {
+            states: states.collect::<Outcome<_>>()?,
+            user: match self.user {
+                _ if self.all => String::new(),
+                Some(user) => user,
+                None => own_user(client).await?,
+            },
+            limit: self.limit.map(|it| it as usize),
+            ..Selection::default()
+        })
+    }
 }
 
 view! {
@@ -83,17 +90,15 @@ view! {
 /// # Errors
 /// `USAGE` for an unknown state, or the request failed.
 pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> Outcome {
-    let states: Outcome<Vec<i32>> = flags.states.iter().map(|word| state(word)).collect();
-    let states = states?;
-    let user = match flags.user {
-        _ if flags.all => String::new(),
-        Some(user) => user,
-        None => own_user(client).await?,
-    };
-    let mut jobs = fetch(client, &user, &states).await?;
-    jobs.retain(which);
-    let mut warnings = Vec::new();
-    let mut waits = waits(client, &jobs).await.unwrap_or_else(|error| {
+    let mut selection = flags.selection(client).await?;
+    selection.only = Some(which);
+    let listed = jobs::list::list(client, &selection).await?;
+    print(client, &listed.jobs, Vec::new()).await
+}
+
+/// Prints jobs with the reasons why they wait.
+pub(super) async fn print(client: &Client, jobs: &[JobRow], mut warnings: Vec<String>) -> Outcome {
+    let mut waits = waits(client, jobs).await.unwrap_or_else(|error| {
         let cause = error.message;
         warnings.push(format!(
             "cannot get waiting reasons from the masters: {cause}"
@@ -104,16 +109,21 @@ pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
         let held = reasons::held_back(job)?;
         Some((job.job.clone(), held.into()))
     }));
-    let mut listing = listing(&jobs, &waits, client.style.format == Format::Wide);
+    let mut listing = listing(jobs, &waits, client.style.format == Format::Wide);
     listing.warnings = warnings;
     listing.print(&client.style)
 }
 
-fn state(word: &str) -> Outcome<i32> {
-    let names = STATES.map(|state| state_name(state).to_lowercase());
+fn state(word: &str) -> Outcome<JobState> {
+    let states = || ACTIVE_STATES.into_iter().chain(ENDED_STATES);
+    let names: Vec<String> = states().map(|it| state_name(it).to_lowercase()).collect();
     let wanted = word.to_lowercase().replace('-', "_");
-    if let Some((_, state)) = names.iter().zip(STATES).find(|(name, _)| **name == wanted) {
-        return Ok(state.into());
+    if let Some((_, state)) = names
+        .iter()
+        .zip(states())
+        .find(|(name, _)| **name == wanted)
+    {
+        return Ok(state);
     }
     let known: Vec<&str> = names.iter().map(String::as_str).collect();
     let near = nearest(&wanted, &known)
@@ -277,10 +287,7 @@ mod tests {
 
     #[test]
     fn parses_states() {
-        assert_eq!(
-            state("out-of-memory").ok(),
-            Some(JobState::OutOfMemory.into())
-        );
+        assert_eq!(state("out-of-memory").ok(), Some(JobState::OutOfMemory));
         let error = state("runing").expect_err("unknown");
         assert!(error.message.contains("did you mean 'running'"), "{error}");
     }

@@ -10,6 +10,7 @@ pub mod dry_run;
 pub mod exec;
 mod executor;
 pub mod exit_code;
+pub mod history;
 mod interactive;
 pub mod job_spec;
 pub mod list;
@@ -33,6 +34,7 @@ use mete_cli::globals::Globals;
 use self::alter::{Hold, Jobs, Release, Set, Signal};
 use self::cancel::Cancel;
 use self::exec::BatchExec;
+use self::history::History;
 use self::job_spec::Convert;
 use self::list::List;
 use self::logs::Logs;
@@ -56,9 +58,9 @@ pub enum Batch {
     Run(Run),
     /// List jobs and their states
     List(List),
-    /// List jobs that have ended
-    #[command(after_help = "Example:\n  mete batch history --state failed")]
-    History(List),
+    /// List jobs that have ended, including those in the history database
+    #[command(after_help = "Example:\n  mete batch history --state failed --since 7d")]
+    History(History),
     /// Show a job and its elements
     #[command(after_help = "Example:\n  mete batch show train-41")]
     Show(Show),
@@ -120,9 +122,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Exec(flags) => exec::exec(&runner()?, flags).await,
         Batch::Remote(flags) => remote::remote(&runner()?, &flags.words).await,
         Batch::List(flags) => list::list(&client()?, flags, |_| true).await.map(done),
-        Batch::History(flags) => list::list(&client()?, flags, |job| job.ended_ms > 0)
-            .await
-            .map(done),
+        Batch::History(flags) => history::history(&client()?, flags).await.map(done),
         Batch::Show(flags) => show::show(&client()?, &flags.job).await.map(done),
         Batch::Logs(flags) => Box::pin(logs::logs(&client()?, flags)).await,
         Batch::Wait(flags) => wait::wait(&client()?.with_default_timeout(), flags).await,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
+use mete_cli::health::queues;
 use mete_cli::output::{Table, display, view};
 use mete_client::policy::service;
 use mete_proto::admin::v1::{GetQueueOrderRequest, GetQueueOrderResponse, QueueEntry};
@@ -78,6 +79,12 @@ pub(super) async fn queue(client: &Client, users: Users) -> Outcome {
         listing
             .warnings
             .push(format!("{omitted} did not fit in the answer"));
+    }
+    if let backlog @ 1.. = queues::backlog(&queues::fetch(client).await) {
+        listing.warnings.push(format!(
+            "queue.depth leaves {} of all users without a place yet; mete ps lists them as ORDER",
+            display::count(backlog, "further job")
+        ));
     }
     listing.print(&client.style)
 }

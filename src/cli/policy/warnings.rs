@@ -14,7 +14,7 @@ use mete_model::constraints::{NODE, Predicate};
 use mete_model::policy::{Key, Measure, Policy, Rules, Scope, ScopeKind, Value};
 use mete_model::quota::{Band, Kind as Resource};
 use mete_proto::admin::v1::{Filter, Kind, RoleEdit};
-use mete_proto::batch::v1::{JobRow, JobState};
+use mete_proto::batch::v1::JobRow;
 use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1::RoleQuota;
 
@@ -59,8 +59,7 @@ pub(super) async fn collect(
         .filter(|it| !policy.tables.contains_key(it))
         .collect();
     if !removed.is_empty() && site.served.is_some() {
-        let states = [JobState::Pending.into(), JobState::Running.into()];
-        match jobs::fetch(client, "", &states).await {
+        match jobs::active(client, "").await {
             Ok(jobs) => site.jobs = jobs,
             Err(error) => warnings.push(format!("cannot check the jobs: {}", error.message)),
         }

@@ -100,6 +100,27 @@ groups:
         annotations:
           summary: "Role {{ $labels.role }} waits for resources that it is guaranteed"
           description: "See mete why role {{ $labels.role }}."
+      - alert: MeteQueueNearlyFull
+        expr: mete_batch_queue_usage_ratio >= 0.9
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The batch queue at {{ $labels.instance }} is nearly full, and will refuse jobs"
+          description: "mete status names the limit."
+      - alert: MeteHistoryFailing
+        expr: mete_batch_history_failing == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The batch framework at {{ $labels.instance }} cannot write its history database"
+          description: "Ended jobs stay in the queue until it can. mete status gives the reason."
+      - alert: MeteHistoryBehind
+        expr: mete_batch_unarchived_jobs > 10000 unless mete_batch_history_failing == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Ended jobs that wait for the history database: {{ $value }}"
+          description: "Check the database's disk and the network to it."
       - alert: MeteCertificateExpiring
         expr: mete_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         for: 1h

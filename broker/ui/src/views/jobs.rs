@@ -1,7 +1,12 @@
 //! The list of jobs: the user's first, then the newest. A change of state moves no row.
+//!
+//! It reads a limited part of the queue and the history at a time, and links to the next one.
+
+use std::sync::Arc;
 
 use maud::{Markup, html};
 use mete_cli::error::CliError;
+use mete_cli::jobs::list::{self, ACTIVE_STATES, ENDED_STATES, Listed, Selection};
 use mete_cli::jobs::{self, Wait, Waits, reasons};
 use mete_cli::output::display;
 use mete_proto::batch::v1::{JobRow, JobState};
@@ -11,22 +16,118 @@ use crate::reader::{Loaded, Reader};
 use crate::widgets::{badge, bar, empty, link_to, paged, search, table, tabs, text};
 
 const PAGE_SIZE: usize = 100;
+/// The jobs that are read, counted and searched at a time.
+const PART_SIZE: usize = 2_000;
 const MAX_COMMAND_CHARS: usize = 200;
 
-/// A value of `state` in the URL, its name, and the jobs that it selects.
-type Group = (&'static str, &'static str, fn(&JobRow) -> bool);
+/// A value of `state` in the URL, its name, the jobs that it selects, and the states they can have.
+type Group = (
+    &'static str,
+    &'static str,
+    fn(&JobRow) -> bool,
+    &'static [JobState],
+);
 
 const GROUPS: [Group; 5] = [
-    ("", "All", |_| true),
-    ("waiting", "Waiting", is_waiting),
-    ("running", "Running", |it| it.state() == JobState::Running),
-    ("finished", "Finished", |it| it.ended_ms != 0),
-    ("failed", "Failed", |it| it.failed > 0),
+    ("", "All", |_| true, &[]),
+    ("waiting", "Waiting", is_waiting, &ACTIVE_STATES),
+    (
+        "running",
+        "Running",
+        |it| it.state() == JobState::Running,
+        &[JobState::Running],
+    ),
+    ("finished", "Finished", |it| it.ended_ms != 0, &ENDED_STATES),
+    (
+        "failed",
+        "Failed",
+        |it| it.failed > 0,
+        &STATES_WITH_FAILURES,
+    ),
 ];
+
+/// An array that has failed elements may still run, or have been cancelled.
+const STATES_WITH_FAILURES: [JobState; 8] = [
+    JobState::Running,
+    JobState::Failed,
+    JobState::Timeout,
+    JobState::Cancelled,
+    JobState::NodeFail,
+    JobState::OutOfMemory,
+    JobState::Evicted,
+    JobState::Deadline,
+];
+
+/// Jobs, and why they wait.
+type Part = Arc<(Listed, Waits)>;
 
 /// An array may wait and run at once.
 pub(super) fn is_waiting(job: &JobRow) -> bool {
     (job.pending > 0 || job.state() == JobState::Pending) && job.ended_ms == 0
+}
+
+async fn read(
+    reader: &Reader<'_>,
+    user: &str,
+    states: &[JobState],
+    below: Option<u64>,
+) -> Loaded<Part> {
+    let selection = Selection {
+        user: user.to_owned(),
+        states: states.to_vec(),
+        history: true,
+        below,
+        limit: Some(PART_SIZE),
+        ..Selection::default()
+    };
+    let key = format!("{selection:?}");
+    let fetch = |client| async move {
+        let listed = list::list(&client, &selection).await?;
+        let waits = jobs::waits_of(&client, &listed.jobs, is_waiting).await?;
+        let rows = listed.jobs.len();
+        Ok(((listed, waits), rows))
+    };
+    reader.read(&key, fetch).await
+}
+
+/// The job that a search names by its id or number, wherever it is. Only the framework can resolve
+/// Slurm's ids of array elements, such as `41_7`.
+async fn named_job(reader: &Reader<'_>, search: &str) -> Option<JobRow> {
+    let is_number = |text: &str| text.starts_with(|it: char| it.is_ascii_digit());
+    if !is_number(search) && !search.rsplit('-').next().is_some_and(is_number) {
+        return None;
+    }
+    Some(reader.job(search).await.ok()?.row.clone())
+}
+
+/// The jobs that match the search.
+fn matching<'a>(query: &Query, part: &'a Part, named: Option<&'a JobRow>) -> Vec<&'a JobRow> {
+    let (listed, waits) = &**part;
+    let is_named = |job: &JobRow| named.is_some_and(|it| it.job == job.job);
+    let fields = |job: &JobRow| {
+        let (reason, state) = (reason(job, waits).0, jobs::state_name(job.state()));
+        let command = job.command.join(" ");
+        [&*job.job, &job.user, &job.role, &state, &reason, &command].join(" ")
+    };
+    let jobs = listed.jobs.iter();
+    let jobs = jobs.filter(|it| is_named(it) || query.matches(|| fields(it)));
+    let elsewhere = named.filter(|_| !listed.jobs.iter().any(is_named));
+    elsewhere.into_iter().chain(jobs).collect()
+}
+
+/// Links to the other parts of a long list.
+fn other_parts(query: &Query, older: Option<u64>, is_newest: bool) -> Markup {
+    html! {
+        @if older.is_some() || !is_newest {
+            nav #parts.pages aria-label="Older and newer jobs" {
+                span.muted { "Lists, counts and searches cover " (PART_SIZE) " jobs at a time." }
+                @if !is_newest { a href=(query.with("below", "")) { "Newest jobs" } }
+                @if let Some(below) = older {
+                    a href=(query.with("below", &below.to_string())) { "Older jobs" }
+                }
+            }
+        }
+    }
 }
 
 pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup> {
@@ -38,51 +139,35 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
             "No batch framework has registered. Start one with: mete batch start",
         ));
     }
-    let fetch = |client| async move {
-        let jobs = jobs::fetch(&client, "", &[]).await?;
-        let (waits, rows) = (
-            jobs::waits_of(&client, &jobs, is_waiting).await?,
-            jobs.len(),
-        );
-        Ok(((jobs, waits), rows))
-    };
-    let (loaded, user) = tokio::join!(reader.read("", fetch), reader.user());
-    let ((all, waits), user) = (&*loaded?, user?);
+    let user = reader.user().await?;
     let only_mine = !["", "0", "false"].contains(&query.get("mine"));
-    let mut jobs: Vec<&JobRow> = all
-        .iter()
-        .filter(|it| !only_mine || it.user == *user)
-        .collect();
-    // Only the framework can resolve Slurm's ids of array elements, such as `41_7`.
-    let (id, mut by_id) = (query.get("search"), None);
-    if id.starts_with(|it: char| it.is_ascii_digit()) {
-        by_id = reader.job(id).await.ok().map(|it| it.row.job.clone());
-    }
-    jobs.retain(|it| {
-        by_id.as_ref() == Some(&it.job)
-            || query.matches(|| {
-                let (reason, state) = (reason(it, waits).0, jobs::state_name(it.state()));
-                [
-                    &*it.job,
-                    &it.user,
-                    &it.role,
-                    &state,
-                    &reason,
-                    &it.command.join(" "),
-                ]
-                .join(" ")
-            })
-    });
-    let counts = GROUPS.map(|(value, name, has)| {
-        (
-            value.to_owned(),
-            format!("{name} {}", jobs.iter().filter(|it| has(it)).count()),
-        )
+    let (owner, below) = (
+        if only_mine { user.as_str() } else { "" },
+        query.get("below").parse().ok(),
+    );
+    let newest = read(reader, owner, &[], None).await;
+    let is_whole = newest.as_ref().is_ok_and(|it| it.0.older.is_none());
+    let part = match &newest {
+        Ok(newest) if is_whole && below.is_none() => Arc::clone(newest),
+        Ok(_) | Err(_) => read(reader, owner, group.3, below).await?,
+    };
+    let named = named_job(reader, query.get("search")).await;
+    let named = named.as_ref().filter(|it| !only_mine || it.user == *user);
+    let ((listed, waits), mut jobs) = (&*part, matching(query, &part, named));
+    let counted = newest.as_ref().ok().map(|it| matching(query, it, named));
+    let counts = GROUPS.map(|(value, name, has, _)| {
+        let all = counted.iter().flatten();
+        let label = match all.filter(|it| has(it)).count() {
+            count if is_whole => format!("{name} {count}"),
+            0 => name.to_owned(),
+            count => format!("{name} {count}+"),
+        };
+        (value.to_owned(), label)
     });
     jobs.retain(|it| group.2(it));
     jobs.sort_by_key(|it| it.user != *user);
     let (shown, pages) = paged(query, &jobs, PAGE_SIZE);
-    let if_empty = if all.is_empty() {
+    let if_empty = if is_whole && below.is_none() && !only_mine && listed.jobs.is_empty() {
         "There are no jobs yet. Submit one with: mete submit -- sleep 60"
     } else {
         "No job matches these filters."
@@ -98,6 +183,9 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
             (tabs(query, "state", state, counts))
             (search(query, "name, user, role, reason", "state", mine))
         }
+        div #missing {
+            @for warning in listed.missing.warnings() { p.banner.warn { b { "Warning: " } (warning) } }
+        }
         form #jobs.card method="post" action="action" {
             @if shown.iter().any(|it| it.ended_ms == 0) {
                 div #buttons.buttons {
@@ -109,6 +197,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
             }
             (table(headings, shown.iter().map(|it| row(it, waits)), if_empty))
             (pages)
+            (other_parts(query, listed.older, below.is_none()))
         }
     })
 }
@@ -179,5 +268,37 @@ pub(super) fn progress(job: &JobRow) -> Markup {
             (bar(&parts, job.elements.into()))
             small { (words.collect::<Vec<_>>().join(", ")) }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn search_adds_named_job() {
+        let row = |job: &str| JobRow {
+            job: job.to_owned(),
+            ..JobRow::default()
+        };
+        let listed = Listed {
+            jobs: vec![row("a-70"), row("a-8")],
+            ..Listed::default()
+        };
+        let (part, query) = (Arc::new((listed, Waits::new())), Query::parse(b"search=7"));
+        for (named, expected) in [("a-7", "a-7 a-70"), ("a-8", "a-70 a-8")] {
+            let named = row(named);
+            let found = matching(&query, &part, Some(&named));
+            let names: Vec<&str> = found.iter().map(|it| it.job.as_str()).collect();
+            assert_eq!(names.join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn links_to_older_jobs() {
+        let query = Query::parse(b"state=finished");
+        assert_eq!(other_parts(&query, None, true).into_string(), "");
+        let links = other_parts(&query, Some(41), true).into_string();
+        assert!(links.contains("?state=finished&amp;below=41"), "{links}");
     }
 }

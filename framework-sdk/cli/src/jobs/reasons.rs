@@ -15,11 +15,22 @@ pub fn reason(code: &str, layer: &str, detail: String) -> Reason {
     }
 }
 
-/// Why a job has pending elements without a claim: a hold, a dependency, a begin time or its
-/// throttle.
+/// Whether a job could start, but is beyond the queue's depth. That is not a hold.
+#[must_use]
+pub fn is_backlog(row: &JobRow) -> bool {
+    row.waits == Code::Order.as_str()
+}
+
+/// Whether none of a job's pending elements has a claim.
+pub(crate) fn has_no_claim(row: &JobRow) -> bool {
+    !row.waits.is_empty() && row.pending > 0
+}
+
+/// Why a job has pending elements without a claim: a hold, a dependency, a begin time, the queue's
+/// depth or its throttle.
 #[must_use]
 pub fn held_back(row: &JobRow) -> Option<Reason> {
-    if !row.waits.is_empty() && row.pending > 0 {
+    if has_no_claim(row) {
         return Some(reason(&row.waits, "framework", row.waits_detail.clone()));
     }
     let (waiting, max) = (row.pending, row.throttle);

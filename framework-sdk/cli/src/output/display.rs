@@ -41,6 +41,17 @@ pub fn ago(at_ms: u64) -> String {
     }
 }
 
+/// `2026-03-01 08:00 CET`, in this machine's time zone.
+#[must_use]
+pub fn local_time(ms: u64) -> String {
+    let at = i64::try_from(ms).ok();
+    let at = at.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    at.unwrap_or(jiff::Timestamp::MAX)
+        .to_zoned_datetime(jiff::tz::TimeZone::system())
+        .strftime("%F %R %Z")
+        .to_string()
+}
+
 /// The time from `from_ms` to `to_ms`, or to now if that is zero; empty if `from_ms` is zero.
 #[must_use]
 pub fn elapsed(from_ms: u64, to_ms: u64) -> String {

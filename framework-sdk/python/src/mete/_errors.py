@@ -58,6 +58,10 @@ class HookFailedError(MeteError):
     """The site's submit hook failed, so nothing was submitted or changed."""
 
 
+class HistoryUnavailableError(MeteError):
+    """The answer needs jobs that have left the queue, and the history database cannot be read. Try later."""
+
+
 class NotFoundError(MeteError):
     """The named object does not exist."""
 
@@ -91,6 +95,7 @@ CLASSES: dict[str, type[MeteError]] = {
     "DENIED": DeniedError,
     "POLICY": PolicyError,
     "HOOK_FAILED": HookFailedError,
+    "HISTORY_UNAVAILABLE": HistoryUnavailableError,
     "NOT_FOUND": NotFoundError,
     "CONFLICT": ConflictError,
     "CLOSED": ClosedError,

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mete_batch::hostlist;
+use mete_cli::client::batch::BatchConnection;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
+use mete_cli::jobs::missing::MissingPeriods;
 use mete_cli::jobs::{own_user, waits};
 use mete_cli::nodes;
 use mete_cli::output::{display, note, out, reader_is_gone};
@@ -15,7 +17,9 @@ use mete_client::policy::service;
 use mete_model::Code;
 use mete_model::policy::{Key, Policy, ScopeKind};
 use mete_proto::admin::v1::{self as admin, Kind, Node};
-use mete_proto::batch::v1::{JobRow, JobState, PartitionsRequest, PartitionsResponse};
+use mete_proto::batch::v1::{
+    JobRow, JobState, PartitionsRequest, PartitionsResponse, QueryRequest,
+};
 use mete_proto::convert::policy::read_cap_usage;
 use mete_sdk::node::NodeClient;
 use mete_sdk::{RunId, TaskId};
@@ -105,7 +109,7 @@ pub(super) async fn queue_order(
 ) -> Outcome<admin::GetQueueOrderResponse> {
     let waiting = rows
         .iter()
-        .filter(|it| it.is_pending())
+        .filter(|it| it.may_have_claim())
         .map(|it| &it.job.summary);
     let (users, jobs): (BTreeSet<_>, BTreeSet<_>) =
         waiting.map(|it| (it.user.clone(), it.job.clone())).unzip();
@@ -144,39 +148,58 @@ pub(super) async fn rank(client: &Client, rows: &mut [Row]) -> Outcome {
     Ok(())
 }
 
-/// The matching jobs in the order of their ids, without those that ended before `ended_after_ms`.
+/// The matching jobs of the queue in the order of their ids, without those that ended before `ended_after_ms`.
 pub(super) async fn jobs(
     client: &Client,
     filter: &Filter,
     ended_after_ms: u64,
 ) -> Outcome<Vec<Row>> {
-    let (mut request, policy) = (
-        filter.request(ended_after_ms),
-        Arc::new(policy(client).await?),
-    );
-    let call = client.cluster.ask_batch(|mut batch| async move {
-        let mut pages = Vec::new();
-        while pages.is_empty() || !request.page_token.is_empty() {
-            let page = batch
-                .query(request.clone())
-                .await
-                .map_err(explain_old_release)?
-                .into_inner();
-            request.page_token.clone_from(&page.next_page_token);
-            pages.push(page);
-        }
-        let names = batch.partitions(PartitionsRequest {}).await?;
-        Ok(names.map(|names| job::rows(pages, &names, &policy)))
+    let request = filter.request(ended_after_ms);
+    let select = |row| filter.narrow(row);
+    Ok(Box::pin(search(client, request, select)).await?.0)
+}
+
+/// The rows of a query that `select` returns, and the periods that they may lack.
+pub(super) async fn search(
+    client: &Client,
+    mut request: QueryRequest,
+    select: impl Fn(Row) -> Option<Row>,
+) -> Outcome<(Vec<Row>, MissingPeriods)> {
+    let policy = Arc::new(policy(client).await?);
+    let batch = BatchConnection::open(&client.cluster).await?;
+    let names = batch.ask(|mut batch| async move {
+        let names = batch.partitions(PartitionsRequest {}).await;
+        names.map_err(explain_old_release)
     });
-    let rows = Box::pin(call).await?.into_iter();
-    Ok(rows.filter_map(|row| filter.narrow(row)).collect())
+    let names = names.await?;
+    let (mut rows, mut missing) = (Vec::new(), MissingPeriods::default());
+    let mut convert = |pages| {
+        let converted = job::rows(pages, &names, &policy).into_iter();
+        rows.extend(converted.filter_map(&select));
+    };
+    let (mut pages, mut last_job) = (Vec::new(), None);
+    while pages.is_empty() || !request.page_token.is_empty() {
+        let sent = request.clone();
+        let page = batch
+            .ask(|mut batch| async move { batch.query(sent).await.map_err(explain_old_release) });
+        let mut page = page.await?;
+        request.page_token = std::mem::take(&mut page.next_page_token);
+        missing.add(std::mem::take(&mut page.missing));
+        request.history &= !missing.is_temporary();
+        // The pages of one array are converted together, so that its waiting elements share a row.
+        if page.jobs.first().map(|it| it.number) != last_job {
+            convert(std::mem::take(&mut pages));
+        }
+        last_job = page.jobs.last().map(|it| it.number);
+        pages.push(page);
+    }
+    convert(pages);
+    Ok((rows, missing))
 }
 
 /// Adds the masters' reasons to the rows that wait for resources.
 pub(super) async fn explain(client: &Client, rows: &mut [Row]) -> Outcome {
-    let waiting = rows
-        .iter()
-        .filter(|it| it.is_pending() && it.job.summary.waits.is_empty());
+    let waiting = rows.iter().filter(|it| it.may_have_claim());
     let jobs: BTreeMap<_, _> = waiting.map(|it| (it.job.number, &it.job.summary)).collect();
     // An array waits even while some of its elements run.
     let as_pending = |job: &JobRow| JobRow {

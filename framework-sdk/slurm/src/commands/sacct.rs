@@ -1,10 +1,11 @@
-//! `sacct`: lists jobs, including the ended ones that the queue still holds.
+//! `sacct`: lists jobs, from the queue and the history database.
 
 use jiff::ZonedDateTime;
 use mete_cli::command::Client;
-use mete_cli::error::Outcome;
+use mete_cli::error::{Outcome, exit};
 use mete_cli::globals::Globals;
-use mete_cli::output::{display, out};
+use mete_cli::output::{display, note, out};
+use mete_proto::batch::v1::QueryRequest;
 
 use super::syntax::{Syntax, accounting_table};
 use super::{query, usage};
@@ -12,7 +13,7 @@ use crate::getopt::{Parsed, flag, value};
 use crate::status::format;
 use crate::status::job::Row;
 use crate::status::job_fields::JOB;
-use crate::status::select::{joined, was_in_state};
+use crate::status::select::{Filter, joined, was_in_state};
 use crate::time::past_moment;
 
 #[rustfmt::skip]
@@ -72,8 +73,12 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         query::default_to_own_jobs(&client, &mut filter).await?;
     }
     let states = filter.states.take();
-    let mut jobs = query::jobs(&client, &filter, from).await?;
-    jobs.retain(|it| was_in_state(it, states.as_deref(), from, to));
+    let select = |row| {
+        let row = filter.narrow(row);
+        row.filter(|it| was_in_state(it, states.as_deref(), from, to))
+    };
+    let search = query::search(&client, request(&filter, from, to), select);
+    let (mut jobs, missing) = Box::pin(search).await?;
     if table.shows("r") {
         query::explain(&client, &mut jobs).await?;
     }
@@ -96,7 +101,25 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
                 .filter(|it| filter.allows_step(it)),
         );
     }
-    out(&table.render(&rows, !options.has("noheader"))).map(|()| 0)
+    out(&table.render(&rows, !options.has("noheader")))?;
+    for warning in missing.warnings() {
+        note(&format!("sacct: warning: {}", format::escape(&warning)));
+    }
+    // A script must not take a partial answer for the whole. A lasting gap would fail it forever.
+    Ok(if missing.is_temporary() {
+        exit::FAILED
+    } else {
+        0
+    })
+}
+
+/// Leaves it to the history database to select the users and the period.
+fn request(filter: &Filter, from: u64, to: u64) -> QueryRequest {
+    QueryRequest {
+        history: from != query::ACTIVE,
+        submitted_before_ms: if to == query::ACTIVE { 0 } else { to },
+        ..filter.request(from)
+    }
 }
 
 /// `--format`, `--brief` and `--long` add up.
@@ -150,4 +173,32 @@ fn period(options: &Parsed) -> Outcome<(u64, u64)> {
         return Err(usage("the start time is after the end time"));
     }
     Ok((from, to))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request_of(line: &str) -> QueryRequest {
+        let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        let options = SYNTAX.parse(&words).expect("options").expect("no help");
+        let (from, to) = period(&options).expect("a period");
+        request(&Filter::read(&options).expect("a filter"), from, to)
+    }
+
+    #[test]
+    fn framework_applies_filters() {
+        let open = request_of("-u u1 -S 2020-01-01");
+        assert!(open.history && open.ended_after_ms > 0 && open.users == ["u1"]);
+        assert_eq!(open.submitted_before_ms, 0);
+        let day = request_of("-S 2020-01-01 -E 2020-01-02");
+        assert_eq!(day.submitted_before_ms - day.ended_after_ms, 86_400_999);
+        assert_eq!(request_of("-E now").submitted_before_ms, 0);
+    }
+
+    #[test]
+    fn present_needs_no_history() {
+        assert!(!request_of("-s running").history);
+        assert!(request_of("-j 41").history);
+    }
 }

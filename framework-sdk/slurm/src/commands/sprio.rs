@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
-use mete_cli::output::{note, out};
+use mete_cli::output::{display, note, out};
 use mete_model::policy::{Key, Policy, ScopeKind};
 use mete_proto::admin::v1::QueueEntry;
 use mete_proto::types::v1::Band;
@@ -154,7 +154,8 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let lines =
         entries.filter_map(|it| jobs.get(&it.job).map(|row| line(&row.job.policy, row, it)));
     let mut lines: Vec<Line> = lines.collect();
-    if lines.is_empty() && options.has("jobs") {
+    let backlog = jobs.values().filter(|it| it.job.is_backlog()).count();
+    if lines.is_empty() && backlog == 0 && options.has("jobs") {
         return out("Unable to find jobs matching user/id(s) specified\n").map(|()| 0);
     }
     let highest = [0, 1, 2].map(|at| lines.iter().map(|it| it.priorities[at]).max().unwrap_or(0));
@@ -166,6 +167,12 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         note(&format!(
             "sprio: {} more jobs wait; select some with -u or -j",
             order.omitted
+        ));
+    }
+    if backlog > 0 {
+        note(&format!(
+            "sprio: queue.depth leaves {} without a priority yet; squeue lists them",
+            display::count(backlog, "further job")
         ));
     }
     out(&table.render(&lines, !options.has("noheader"))).map(|()| 0)

@@ -117,7 +117,9 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
     } else if table.shows("rR") || order.contains(['r', 'R']) {
         query::explain(client, &mut rows).await?;
     }
-    if table.shows("Q") || order.contains(['p', 'Q']) {
+    let has_several_jobs =
+        rows.first().map(|it| it.job.number) != rows.last().map(|it| it.job.number);
+    if table.shows("Q") || (has_several_jobs && order.contains(['p', 'Q'])) {
         query::rank(client, &mut rows).await?;
     }
     for row in &mut rows {

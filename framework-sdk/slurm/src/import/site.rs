@@ -134,7 +134,9 @@ impl<'a> Site<'a> {
             && let Some(Some(jobs)) = setting.parse(values::count)
         {
             if jobs > MAX_JOBS as u64 {
-                setting.approximated(format!("the queue holds at most {MAX_JOBS} jobs or arrays"));
+                setting.approximated(format!(
+                    "also raise the batch framework's queue.max_jobs, which is {MAX_JOBS} by default"
+                ));
             }
             limits::write(self.cluster(), &(Key::Cap, Some(Measure::Queued)), jobs);
         }

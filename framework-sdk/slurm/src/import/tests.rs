@@ -666,3 +666,9 @@ fn large_partition_gets_label() {
     );
     assert_eq!(imported.labels[0].nodes, "node[0001-2000]");
 }
+
+#[test]
+fn large_queue_names_setting() {
+    let it = site("MaxJobCount=500000", "", "");
+    it.assert_outcome("MaxJobCount", Outcome::Approximated, "queue.max_jobs");
+}

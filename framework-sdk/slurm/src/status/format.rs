@@ -57,6 +57,7 @@ impl Value {
         match (self, style) {
             (Self::Missing, Style::Sacct) => String::new(),
             (Self::Missing, _) => "(null)".to_owned(),
+            (Self::Text(text) | Self::Ranked(_, _, text), _) if is_plain(&text) => text,
             (Self::Text(text) | Self::Ranked(_, _, text), _) => escape(&text),
             (Self::Time(0), Style::Squeue) => "N/A".to_owned(),
             (Self::Time(0), _) => "Unknown".to_owned(),
@@ -66,6 +67,11 @@ impl Value {
             (Self::Unlimited, _) => "UNLIMITED".to_owned(),
         }
     }
+}
+
+/// Whether text is printable ASCII, which is most of a long report.
+fn is_plain(text: &str) -> bool {
+    text.bytes().all(|it| (b' '..=b'~').contains(&it))
 }
 
 /// Escapes control characters, Unicode line separators and changes of writing direction.
@@ -403,13 +409,21 @@ impl<'a, T> Table<'a, T> {
         *output += &self.prefix;
         for column in &self.columns {
             let (cell, width) = (cell(column), column.width);
-            *output += &if width > 0 && cell.chars().count() > width {
-                format!("{cell:.0$}{cut_mark}", width - cut_mark.len())
-            } else if column.right_aligned {
-                format!("{cell:>width$}")
-            } else {
-                format!("{cell:width$}")
-            };
+            let padding = |length| std::iter::repeat_n(' ', width.saturating_sub(length));
+            match cell.chars().count() {
+                length if width > 0 && length > width => {
+                    output.extend(cell.chars().take(width - cut_mark.len()));
+                    *output += cut_mark;
+                }
+                length if column.right_aligned => {
+                    output.extend(padding(length));
+                    *output += &cell;
+                }
+                length => {
+                    *output += &cell;
+                    output.extend(padding(length));
+                }
+            }
             *output += &column.suffix;
         }
         output.push('\n');

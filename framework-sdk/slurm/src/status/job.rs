@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mete_cli::jobs::reasons;
 use mete_model::legacy;
 use mete_model::policy::Policy;
 use mete_proto::batch::v1::{self as wire, JobState};
@@ -80,6 +81,20 @@ impl Job {
             .is_some_and(|it| it == STEP_HELPER)
     }
 
+    /// Whether it could start, but is beyond the queue's depth and so has no position yet.
+    pub fn is_backlog(&self) -> bool {
+        reasons::is_backlog(&self.summary)
+    }
+
+    /// The reason code of a hold, dependency or begin time that keeps it from being eligible.
+    pub(super) fn blocked_by(&self) -> &str {
+        if self.is_backlog() {
+            ""
+        } else {
+            &self.summary.waits
+        }
+    }
+
     /// Whether it waits for a dependency that can never be met.
     pub(super) fn dependency_never_met(&self) -> bool {
         legacy::errors::read_never_met(
@@ -118,16 +133,17 @@ pub fn rows(
 ) -> Vec<Row> {
     let mut rows: Vec<Row> = Vec::new();
     let mut unstarted = BTreeMap::new();
+    let (accounts, partitions) = (by_role(&names.accounts), by_role(&names.partitions));
     for page in pages {
         for found in page.jobs {
             let spec = found.spec.unwrap_or_default();
             let request = spec.slurm.clone().unwrap_or_default();
             let partition = or_else(&spec.partition, &request.partition);
-            let account = name_for(&request.account, &spec.role, &names.accounts);
+            let account = name_for(&request.account, &spec.role, &accounts);
             let job = Arc::new(Job {
                 number: found.number,
                 summary: found.row.unwrap_or_default(),
-                partition: name_for(partition, &spec.role, &names.partitions),
+                partition: name_for(partition, &spec.role, &partitions),
                 account: policy.account_of_role(&account).to_owned(),
                 policy: Arc::clone(policy),
                 now_ms: page.now_ms,
@@ -137,7 +153,7 @@ pub fn rows(
             for allocation in found.allocations {
                 let row = Row::new(Arc::clone(&job), allocation);
                 let at = match row.element.attempt {
-                    0 => *unstarted
+                    0 if job.summary.elements > 1 || job.summary.is_session => *unstarted
                         .entry((job.number, row.element.state, row.reason().to_owned()))
                         .or_insert(rows.len()),
                     _ => rows.len(),
@@ -156,13 +172,18 @@ fn or_else<'a>(text: &'a str, default: &'a str) -> &'a str {
     if text.is_empty() { default } else { text }
 }
 
-/// The partition or account that was given, or else the one that stands for the role.
-fn name_for(given: &str, role: &str, known: &[wire::Partition]) -> String {
-    let of_role = known
+/// The first name of each role.
+fn by_role(known: &[wire::Partition]) -> BTreeMap<&str, &str> {
+    known
         .iter()
-        .find(|it| it.role == role)
-        .map_or(role, |it| &it.name);
-    or_else(given, of_role).to_owned()
+        .rev()
+        .map(|it| (&*it.role, &*it.name))
+        .collect()
+}
+
+/// The partition or account that was given, or else the one that stands for the role.
+fn name_for(given: &str, role: &str, by_role: &BTreeMap<&str, &str>) -> String {
+    or_else(given, by_role.get(role).copied().unwrap_or(role)).to_owned()
 }
 
 /// `0-3,7` for ascending indices.
@@ -306,6 +327,11 @@ impl Row {
         self.element.state() == JobState::Pending
     }
 
+    /// Whether it waits, and the masters may know why and in which position.
+    pub fn may_have_claim(&self) -> bool {
+        self.is_pending() && self.job.summary.waits.is_empty()
+    }
+
     /// Whether it has not ended.
     pub(super) fn is_active(&self) -> bool {
         self.is_pending() || self.element.state() == JobState::Running
@@ -373,9 +399,10 @@ impl Row {
     fn waiting_reason(&self) -> &str {
         let job = &self.job.summary;
         let conditions = self.job.spec.conditions.as_ref();
-        let code = match job.waits.as_str() {
+        let code = match self.job.blocked_by() {
             "" if !self.element.reason.is_empty() => self.element.reason.as_str(),
             "" if (1..=job.running).contains(&job.throttle) => "THROTTLED",
+            "" if self.job.is_backlog() => "ORDER",
             "" => &self.claim_reason,
             code => code,
         };

@@ -256,7 +256,7 @@ fn excluded_nodes(row: &Row) -> String {
 /// The conditions of a blocked job. An older framework reports the status of only one.
 fn dependency(row: &Row) -> Value {
     let summary = &row.job.summary;
-    let is_blocked = !summary.waits.is_empty() || !row.element.reason.is_empty();
+    let is_blocked = !row.job.blocked_by().is_empty() || !row.element.reason.is_empty();
     let given = row
         .job
         .spec
@@ -535,4 +535,50 @@ fn output_file(row: &Row, is_error: bool) -> Value {
                 .to_string_lossy(),
         ),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use mete_proto::batch::v1 as wire;
+
+    use super::super::format::Table;
+    use super::super::job::rows;
+    use super::*;
+
+    fn waiting(waits: &str) -> String {
+        let mut spec = wire::JobSpec::default();
+        spec.conditions.get_or_insert_default().dependency = "afterok:a-1".to_owned();
+        let job = wire::QueriedJob {
+            number: 2,
+            row: Some(wire::JobRow {
+                waits: waits.to_owned(),
+                unmet_dependency: Some(String::new()),
+                ..wire::JobRow::default()
+            }),
+            spec: Some(spec),
+            allocations: vec![wire::JobAllocation {
+                first: Some(wire::Element {
+                    state: JobState::Pending.into(),
+                    ..wire::Element::default()
+                }),
+                ..wire::JobAllocation::default()
+            }],
+        };
+        let page = wire::QueryResponse {
+            jobs: vec![job],
+            ..wire::QueryResponse::default()
+        };
+        let names = wire::PartitionsResponse::default();
+        let rows = rows(vec![page], &names, &Arc::default());
+        let table = Table::from_letters(JOB, "%r %E").expect("a format");
+        table.render(&rows, false)
+    }
+
+    #[test]
+    fn backlog_is_eligible() {
+        assert_eq!(waiting("ORDER"), "Priority (null)\n");
+        assert_eq!(waiting("HELD"), "JobHeldUser afterok:1\n");
+    }
 }

@@ -18,6 +18,3 @@ pub const MIN_JOB_AGE_SECONDS: u64 = 300;
 
 /// One more than the highest index of an array that starts at 0.
 pub const MAX_ARRAY_SIZE: usize = mete_batch::array::MAX_ELEMENTS;
-
-/// How many jobs the queue holds.
-pub const MAX_JOB_COUNT: usize = mete_batch::queue::MAX_JOBS;

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 import uuid
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
@@ -24,6 +25,16 @@ from mete.explain.v1 import explain_pb2
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
+
+PAGE_SIZE = 1000
+
+
+def describe_missing(period: pb.MissingPeriod) -> str:
+    # The end is rounded up, because times are printed in whole minutes.
+    bounds = (period.from_ms, period.until_ms + 60_000)
+    start, end = (time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(ms / 1000)) for ms in bounds)
+    when = f"between {start} and {end}" if period.from_ms else f"before {end}"
+    return f"jobs that ended {when} may be missing: {period.cause}"
 
 
 class Batch:
@@ -110,13 +121,32 @@ class Batch:
             raise not_named("job", str(name), row.job)
         return Job(row.job, self._service)
 
-    def jobs(self, *, user: str = "", state: str | Iterable[str] = ()) -> list[pb.JobRow]:
-        """Lists jobs, newest first: by default those of all users, including ended ones."""
-        request = pb.ListRequest(user=user, states=[enum_value(pb.JobState, it, "state") for it in strings(state)])
+    def jobs(
+        self, *, user: str = "", state: str | Iterable[str] = (), history: bool = False, limit: int | None = None
+    ) -> list[pb.JobRow]:
+        """Lists jobs, newest first: by default all in the queue, including recently ended ones.
+
+        `history` adds the jobs that are only in the history database, which may be millions; `limit`
+        returns only the newest. A period that the database lacks becomes a warning, and its outage
+        raises `HistoryUnavailableError`.
+        """
+        if limit is not None and limit < 1:
+            raise invalid("limit", "must be at least 1")
+        states = [enum_value(pb.JobState, it, "state") for it in strings(state)]
+        request = pb.ListRequest(user=user, states=states, history=history)
         rows: list[pb.JobRow] = []
+        missing: dict[int, pb.MissingPeriod] = {}
         while True:
+            request.page_size = min(limit - len(rows), PAGE_SIZE) if limit else PAGE_SIZE
             page = self.call(request, pb.ListResponse)
             rows += page.jobs
-            if not page.next_page_token:
-                return rows
+            for period in page.missing:
+                if period.is_temporary:
+                    raise error("HISTORY_UNAVAILABLE", describe_missing(period))
+                missing[period.from_ms] = period
+            if not page.next_page_token or len(rows) == limit:
+                break
             request.page_token = page.next_page_token
+        since_ms = rows[-1].submitted_ms if len(rows) == limit else 0
+        warn([describe_missing(it) for it in missing.values() if it.until_ms >= since_ms])
+        return rows

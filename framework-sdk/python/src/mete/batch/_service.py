@@ -15,7 +15,13 @@ from mete.batch.v1 import batch_pb2
 Response = TypeVar("Response", bound=Message)
 
 CLUSTER_PRINCIPAL = "local"
-READS = (batch_pb2.GetRequest, batch_pb2.ListRequest, batch_pb2.AnswersRequest)
+READS = (
+    batch_pb2.GetRequest,
+    batch_pb2.ListRequest,
+    batch_pb2.QueryRequest,
+    batch_pb2.AnswersRequest,
+    batch_pb2.GetQueueStatusRequest,
+)
 
 
 def is_idempotent(request: Message) -> bool:

@@ -3,13 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mete_batch::hostlist;
+use mete_batch::queue::MAX_JOBS;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::output::{display, note, out};
+use mete_model::Code;
 use mete_proto::admin::v1::Node;
+use mete_proto::batch::v1::GetQueueStatusRequest;
 
 use super::keyword;
 use crate::commands::{query, usage};
@@ -17,11 +21,17 @@ use crate::status::format::records;
 use crate::status::job_fields::{JOB, JOB_RECORD, STEP, STEP_RECORD};
 use crate::status::node::{Group, NODE, NODE_RECORD, PARTITION_RECORD};
 use crate::status::select::{Filter, JobId};
-use crate::status::{CLUSTER, MAX_ARRAY_SIZE, MAX_JOB_COUNT, MIN_JOB_AGE_SECONDS};
+use crate::status::{CLUSTER, MAX_ARRAY_SIZE, MIN_JOB_AGE_SECONDS};
 use crate::{VERSION, time};
 
 const ENTITIES: &str = "jobs jobid steps nodes nodename partitions partitionname configuration \
     reservations hostnames hostlist hostlistsorted";
+
+/// The size of the queue in releases without `queue.max_jobs`.
+const OLD_MAX_JOBS: u64 = 10_000;
+
+/// `show config` also works without a cluster, so it does not wait long for one.
+const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn show(globals: &Globals, words: &[String], one_line: bool) -> Outcome<u8> {
     let (entity, name) = match words {
@@ -37,7 +47,7 @@ pub(super) async fn show(globals: &Globals, words: &[String], one_line: bool) ->
         "steps" => return jobs(&client()?, name, true, one_line).await,
         "nodes" | "nodename" => nodes(&client()?, name, one_line).await?,
         "partitions" | "partitionname" => partitions(&client()?, name, one_line).await?,
-        "configuration" => configuration(),
+        "configuration" => configuration(Box::pin(max_jobs(globals)).await),
         "reservations" => "No reservations in the system\n".to_owned(),
         form => hosts(form, name)?,
     };
@@ -102,8 +112,30 @@ async fn partitions(client: &Client, name: Option<&str>, one_line: bool) -> Outc
     }
 }
 
-/// The Slurm settings that have a fixed counterpart in mete.
-fn configuration() -> String {
+/// The framework's `queue.max_jobs`, or with a warning, its default.
+async fn max_jobs(globals: &Globals) -> u64 {
+    let status = async {
+        let cluster = Client::new(globals)?.cluster.within(CONFIGURATION_TIMEOUT);
+        let call = cluster.ask_batch(|mut batch| async move {
+            batch.get_queue_status(GetQueueStatusRequest {}).await
+        });
+        call.await
+    };
+    match status.await {
+        Ok(status) => status.max_jobs,
+        Err(error) if error.is(Code::Unsupported) => OLD_MAX_JOBS,
+        Err(error) => {
+            let cause = error.message;
+            note(&format!(
+                "scontrol: warning: MaxJobCount is only the default: {cause}"
+            ));
+            MAX_JOBS as u64
+        }
+    }
+}
+
+/// The Slurm settings that have a counterpart in mete.
+fn configuration(max_jobs: u64) -> String {
     format!(
         "Configuration data as of {}\n\
          ClusterName             = {CLUSTER}\n\
@@ -111,7 +143,7 @@ fn configuration() -> String {
          JobRequeue              = 1\n\
          KillWait                = 10 sec\n\
          MaxArraySize            = {MAX_ARRAY_SIZE}\n\
-         MaxJobCount             = {MAX_JOB_COUNT}\n\
+         MaxJobCount             = {max_jobs}\n\
          MinJobAge               = {MIN_JOB_AGE_SECONDS} sec\n\
          SLURM_VERSION           = {VERSION}\n",
         time::timestamp(display::now().0)

@@ -1,0 +1,47 @@
+//! One connection to the batch framework for a series of calls, such as the pages of a list.
+
+use std::time::Duration;
+
+use mete_client::admin::Error;
+use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use super::Cluster;
+use crate::error::Outcome;
+
+/// Gives each call the whole request timeout, so that a long list does not exceed it.
+#[derive(Clone, Debug)]
+pub struct BatchConnection {
+    service: BatchServiceClient<Channel>,
+    timeout: Duration,
+}
+
+impl BatchConnection {
+    /// Finds the framework and connects.
+    ///
+    /// # Errors
+    /// As [`Cluster::ask_batch`].
+    pub async fn open(cluster: &Cluster) -> Outcome<Self> {
+        let service = cluster.ask_batch(|service| async { Ok(Response::new(service)) });
+        Ok(Self {
+            service: Box::pin(service).await?,
+            timeout: cluster.timeout(),
+        })
+    }
+
+    /// Makes one call.
+    ///
+    /// # Errors
+    /// The refusal, or `TIMED_OUT`.
+    pub async fn ask<T, F>(&self, call: impl FnOnce(BatchServiceClient<Channel>) -> F) -> Outcome<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let answer = tokio::time::timeout(self.timeout, Box::pin(call(self.service.clone())));
+        let answer = answer
+            .await
+            .map_err(|_late| Error::BatchTimedOut(self.timeout))?;
+        Ok(answer.map_err(Error::from)?.into_inner())
+    }
+}
