@@ -179,7 +179,8 @@ impl Cluster {
             .map_or_else(Vec::new, |it| it.prefix(host));
         let home = self.site.arg(&format!("work/{user}"));
         all.extend(words(&format!(
-            "setpriv --reuid {user} --regid {user} --init-groups env -C {home} -u XDG_STATE_HOME \
+            "setpriv --reuid {user} --regid {user} --init-groups env -C {home} \
+             XDG_STATE_HOME={home}/.local/state \
              HOME={home} USER={user} METE_SOCKET_DIR=/run/{host} \
              PATH=/run/bin:/usr/bin:/bin:/usr/sbin:/sbin"
         )));

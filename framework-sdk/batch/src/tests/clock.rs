@@ -44,9 +44,7 @@ fn jumps_keep_history() {
         jump(&mut queue);
         for (days, is_kept) in [(0, true), (8, false)] {
             let now = MONTH_LATER.after(Span::days(days));
-            queue
-                .submit(spec("", 0), String::new(), now)
-                .expect("a job");
+            queue.prune(now);
             assert_eq!(queue.find(&name).is_ok(), is_kept);
         }
     }
