@@ -151,7 +151,7 @@ class Cluster:
         env = {key: value for key, value in os.environ.items() if not key.startswith("METE_")}
         env["PATH"] = os.pathsep.join([str(self._root / "bin"), *os.get_exec_path()])
         # A batch framework keeps its history database there.
-        env["XDG_STATE_HOME"] = str(self._state / "xdg")
+        env.setdefault("XDG_STATE_HOME", str(self._state / "xdg"))
         return env | self.variables
 
     def run(self, *args: Argument, check: bool = True, timeout: float = TIMEOUT) -> subprocess.CompletedProcess[str]:
