@@ -46,7 +46,7 @@ pub(crate) enum Error {
 }
 
 impl Error {
-    /// The error as a user is told it.
+    /// The message for users.
     pub(crate) fn unavailable(&self) -> String {
         format!("the history database cannot be read: {self}")
     }

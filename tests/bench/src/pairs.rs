@@ -8,7 +8,7 @@ use super::{percentile, rate};
 
 /// Adds the median of each cost on both sides, and the median and range of their paired ratio.
 ///
-/// `measure` is told whether to run the baseline, and returns the costs in the order of `names`.
+/// `measure` takes whether to run the baseline, and returns the costs in the order of `names`.
 pub(super) async fn compare<const N: usize>(
     figures: &mut Figures,
     count: u32,

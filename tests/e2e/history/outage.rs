@@ -20,7 +20,7 @@ fn with_old_job(database: &Database) -> Site {
     site
 }
 
-/// Runs two jobs, and checks that users and operators are told of the outage.
+/// Runs two jobs, and checks that the commands report the outage.
 fn run_without_database(site: &Site, cause: &str) {
     run(site, &["a", "b"]);
     wait_for_status(site, "a write to fail", |it| {

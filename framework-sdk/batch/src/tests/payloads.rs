@@ -21,7 +21,7 @@ fn similar_jobs_share_bytes() {
     for directory in 0..100 {
         let mut spec = with_environment(600, "a");
         spec.environment
-            .insert("PWD".to_owned(), format!("/work/{}", directory % 50));
+            .insert("PWD".to_owned(), format!("/data/{}", directory % 50));
         add_job(&mut queue, spec);
     }
     store(&mut stored, &mut queue);
