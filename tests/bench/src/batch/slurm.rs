@@ -10,7 +10,10 @@ use mete_local_kubernetes::free_port;
 use mete_model::Code;
 use tokio::process::{Child, Command};
 
-use super::super::float;
+use super::spawn_daemon;
+use crate::float;
+use crate::policy::until;
+use crate::site::output;
 
 /// Timeout for the node to become idle, and for the next task to end.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -60,7 +63,7 @@ pub(super) async fn rate(home: &Path, tasks: u32) -> Outcome<Option<f64>> {
 /// Slurm's daemons, which are killed on drop.
 struct Slurm {
     folder: std::path::PathBuf,
-    _daemons: [Child; 2],
+    _daemons: [Child; 3],
 }
 
 impl Slurm {
@@ -88,6 +91,7 @@ impl Slurm {
             child.map_err(|error| CliError::io(name, &error))
         };
         let daemons = [
+            start_munge(folder).await?,
             daemon("slurmctld", &[])?,
             daemon("slurmd", &["-N", host.trim()])?,
         ];
@@ -135,8 +139,6 @@ fn settings(folder: &Path, host: &str, (control, node): (u16, u16)) -> String {
     format!(
         "{common}\
          SlurmdPort={node}\n\
-         AuthType=auth/none\n\
-         CredType=cred/none\n\
          SlurmdSpoolDir={folder}/spool\n\
          SlurmdPidFile={folder}/slurmd.pid\n\
          SelectTypeParameters=CR_Core\n\
@@ -156,6 +158,7 @@ pub(crate) fn common_settings(folder: &Path, host: &str, port: u16) -> String {
          SlurmctldHost={host}(127.0.0.1)\n\
          SlurmctldPort={port}\n\
          SlurmUser=root\n\
+         AuthInfo=socket={folder}/munge.socket\n\
          StateSaveLocation={folder}/state\n\
          SlurmctldPidFile={folder}/slurmctld.pid\n\
          SlurmctldLogFile={folder}/slurmctld.log\n\
@@ -170,4 +173,21 @@ pub(crate) fn common_settings(folder: &Path, host: &str, port: u16) -> String {
          SlurmdParameters=config_overrides\n\
          PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP\n"
     )
+}
+
+/// Starts MUNGE with a new key. Slurm listens on all interfaces and runs jobs as root, so it must
+/// authenticate its clients.
+pub(crate) async fn start_munge(folder: &Path) -> Outcome<Child> {
+    let file = |kind: &str| folder.join(format!("munge.{kind}"));
+    let mut mungekey = Command::new("/usr/sbin/mungekey");
+    output(mungekey.args(["--create", "--keyfile"]).arg(file("key"))).await?;
+    let mut munged = Command::new("/usr/sbin/munged");
+    munged.args(["--foreground", "--force", "--socket"]);
+    munged.arg(file("socket"));
+    for kind in ["key", "pid", "seed"] {
+        munged.arg(format!("--{kind}-file")).arg(file(kind));
+    }
+    let munged = spawn_daemon(&mut munged)?;
+    until("munged did not start", async || Ok(file("socket").exists())).await?;
+    Ok(munged)
 }

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use super::jobs::{Job, Workload};
 use super::{NODE_CPUS, NODE_MEMORY_MIB, Queue};
-use crate::batch::slurm::common_settings;
+use crate::batch::slurm::{common_settings, start_munge};
 use crate::batch::spawn_daemon;
 use crate::policy::until;
 use crate::site::{MAX_JOBS, output};
@@ -64,7 +64,7 @@ impl Slurm {
             home: ScratchDir::make()?,
         };
         slurm.configure(nodes)?;
-        slurm.start_munge().await?;
+        slurm.daemons.push(start_munge(&slurm.home.0).await?);
         slurm.resume().await?;
         for number in 1..=nodes {
             // The PID namespace ends a node's jobs with it.
@@ -83,8 +83,7 @@ impl Slurm {
         let mut text = common_settings(&self.home.0, "localhost", self.port);
         let _infallible = write!(
             text,
-            "AuthInfo=socket={home}/munge.socket\n\
-             SlurmdSpoolDir={home}/spool-%n\n\
+            "SlurmdSpoolDir={home}/spool-%n\n\
              SlurmdPidFile={home}/%n.pid\n\
              SelectTypeParameters=CR_Core_Memory\n\
              MaxJobCount={MAX_JOBS}\n\
@@ -97,21 +96,6 @@ impl Slurm {
         }
         std::fs::write(self.home.0.join("slurm.conf"), text)
             .map_err(|error| CliError::io("cannot write slurm.conf", &error))
-    }
-
-    async fn start_munge(&mut self) -> Outcome {
-        let file = |kind: &str| self.home.0.join(format!("munge.{kind}"));
-        let mut mungekey = self.command("mungekey");
-        output(mungekey.args(["--create", "--keyfile"]).arg(file("key"))).await?;
-        let mut munged = self.command("munged");
-        munged
-            .args(["--foreground", "--force", "--socket"])
-            .arg(file("socket"));
-        for kind in ["key", "pid", "seed"] {
-            munged.arg(format!("--{kind}-file")).arg(file(kind));
-        }
-        self.daemons.push(spawn_daemon(&mut munged)?);
-        until("munged did not start", async || Ok(file("socket").exists())).await
     }
 
     /// Fills the nodes, and then the queue.
