@@ -13,10 +13,14 @@ pub(crate) fn mete_binary() -> Result<PathBuf> {
     run(&mut cargo("build"), "dev")
 }
 
-/// An example, with the features of the tests' build so that no dependency is compiled again.
+/// An example from the tests' build. Alone, it would compile dependencies again with other features.
 pub(crate) fn example(name: &str) -> Result<PathBuf> {
-    let artifacts = artifacts(cargo("build --workspace --example").arg(name))?;
-    let path = artifacts.iter().find_map(|it| it["executable"].as_str());
+    let artifacts = artifacts(&mut cargo("test --workspace --no-run"))?;
+    let mut examples = artifacts
+        .iter()
+        .filter(|it| it["target"]["kind"][0] == "example");
+    let example = examples.find(|it| it["target"]["name"] == name);
+    let path = example.and_then(|it| it["executable"].as_str());
     Ok(path.context("cargo built no example")?.into())
 }
 
