@@ -72,7 +72,10 @@ fn argument<S: Daemon>(setting: &Setting<S>, defaults: &mut S) -> Option<Arg> {
     let checked = setting.clone();
     let check = move |text: &str| {
         let given = [text.to_owned()];
-        checked.take(&mut S::default(), &given)?;
+        // clap would quote a URL with its password. It is checked when the settings are merged.
+        if !text.contains("://") {
+            checked.take(&mut S::default(), &given)?;
+        }
         Ok::<String, String>(given.concat())
     };
     let argument = argument.help(help).value_parser(check);

@@ -39,6 +39,11 @@ pub fn start_log(verbose: u8, with_events: bool) -> Outcome {
     let events = if with_events { ",mete::event=info" } else { "" };
     let filter = std::env::var("METE_LOG").unwrap_or_else(|_| format!("{level}{events}"));
     let filter = EnvFilter::try_new(filter).unwrap_or_else(|_| EnvFilter::new(level));
+    // It quotes malformed lines of a password file.
+    let filter = "sqlx_postgres::options=off"
+        .parse()
+        .into_iter()
+        .fold(filter, EnvFilter::add_directive);
     stderr::start_queue(&mete_broker::DROPPED_LOG_LINES);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)

@@ -4,6 +4,7 @@
 //! restarted, failed over or replaced needs no further handling.
 
 mod database;
+mod postgres;
 mod read;
 mod schema;
 mod write;
@@ -29,8 +30,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Why the database could not be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error(transparent)]
+    #[error("{}", message(.0))]
     Sql(#[from] sqlx::Error),
+    #[error("{0}; {1}")]
+    Connection(Box<Self>, &'static str),
+    #[error("cannot read {0}: {1}")]
+    Certificate(String, std::io::Error),
     #[error("cannot create the file: {0}")]
     File(#[from] std::io::Error),
     #[error("no answer within {0:?}")]
@@ -43,6 +48,12 @@ pub(crate) enum Error {
     Schema(Box<sqlx::Error>, Box<sqlx::Error>),
     #[error("the record of job {0} is damaged: {1}")]
     Damaged(i64, String),
+}
+
+/// Without the line of the server's source, which sqlx adds.
+fn message(error: &sqlx::Error) -> String {
+    let from_server = error.as_database_error().map(|it| it.message().to_owned());
+    from_server.unwrap_or_else(|| error.to_string())
 }
 
 impl Error {

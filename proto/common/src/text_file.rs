@@ -295,6 +295,10 @@ fn toml_hint(text: &str, at: usize, message: &str) -> Option<String> {
         return Some("a quote is missing at one end of the string".to_owned());
     }
     let bare = value.starts_with(|c: char| c.is_alphabetic() || matches!(c, '/' | '_' | '~'));
+    if bare && value.contains("://") {
+        // It may have a password.
+        return Some("put the URL in quotes".to_owned());
+    }
     if bare && !matches!(value, "true" | "false") {
         return Some(format!("put the string in quotes: \"{value}\""));
     }

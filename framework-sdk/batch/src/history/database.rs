@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use sqlx::any::AnyConnectOptions;
-use sqlx::postgres::PgConnectOptions;
 use sqlx::{AnyConnection, ConnectOptions as _};
 
-use super::{Error, within};
+use super::{Error, postgres, within};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -35,11 +34,7 @@ impl FromStr for Database {
         let scheme = text.split_once(':').map(|it| it.0.to_ascii_lowercase());
         match scheme.as_deref() {
             Some("postgres" | "postgresql") if text.contains("://") => {
-                // Not the parser's message, which may quote the password.
-                PgConnectOptions::from_str(text).map_err(|_| {
-                    "invalid PostgreSQL URL; percent-encode special characters in a password, \
-                     and name only one host"
-                })?;
+                postgres::check(text)?;
                 Ok(Self::Postgres(text.to_owned()))
             }
             Some(scheme) if !scheme.contains('/') => Err(EXPECTED.to_owned()),
@@ -57,25 +52,10 @@ impl FromStr for Database {
 
 impl fmt::Display for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let url = match self {
-            Self::Sqlite(path) => return path.display().fmt(f),
-            Self::Postgres(url) => AnyConnectOptions::from_str(url),
-        };
-        let mut url = url.map_err(|_| fmt::Error)?.database_url;
-        if url.password().is_some() {
-            let _has_host = url.set_password(Some("***"));
+        match self {
+            Self::Sqlite(path) => path.display().fmt(f),
+            Self::Postgres(url) => f.write_str(&postgres::masked(url).ok_or(fmt::Error)?),
         }
-        let pairs = url.query().into_iter().flat_map(|it| it.split('&'));
-        let masked = |pair| {
-            if str::starts_with(pair, "password=") {
-                "password=***"
-            } else {
-                pair
-            }
-        };
-        let query = pairs.map(masked).collect::<Vec<_>>().join("&");
-        url.set_query(Some(query.as_str()).filter(|it| !it.is_empty()));
-        f.write_str(url.as_str())
     }
 }
 
@@ -103,6 +83,17 @@ fn create_private(path: &Path) -> std::io::Result<()> {
 }
 
 impl Database {
+    /// Creates an SQLite file if it is missing.
+    ///
+    /// # Errors
+    /// The file or its directory cannot be created.
+    pub fn create(&self) -> std::io::Result<()> {
+        match self {
+            Self::Sqlite(path) => create_private(path),
+            Self::Postgres(_) => Ok(()),
+        }
+    }
+
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Sqlite(_) => "sqlite",
@@ -121,10 +112,10 @@ impl Database {
                     let path = path.as_os_str().as_encoded_bytes();
                     format!("sqlite:{}", percent_encode(path, NON_ALPHANUMERIC))
                 }
-                Self::Postgres(url) => url.clone(),
+                Self::Postgres(url) => postgres::prepared(url)?,
             };
             let options = AnyConnectOptions::from_str(&url)?.disable_statement_logging();
-            Ok(options.connect().await?)
+            options.connect().await.map_err(postgres::explained)
         };
         within(CONNECT_TIMEOUT, connecting).await
     }
@@ -156,6 +147,10 @@ mod tests {
             "mysql://db/mete",
             "postgres:/db",
             "postgresql://mete:secret@db:port/mete",
+            "postgresql://mete:secret@a,b/mete",
+            "postgresql://db/mete?ssl_mode=verify-full",
+            "postgresql://mete:secret@db/mete?sslmode=verify_full",
+            "postgresql://db/mete?sslpassword=secret",
             "host=db dbname=mete",
             "~/history.db",
             "/var/lib/",
