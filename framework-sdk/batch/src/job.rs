@@ -84,6 +84,8 @@ pub(crate) struct Wait {
     pub since: Option<Timestamp>,
     /// It has no claim, because too many jobs are ahead of it.
     pub is_backlog: bool,
+    /// No node could run it when it last had a claim.
+    pub is_infeasible: bool,
     /// How long it had waited when it got its claim.
     pub credit: Span,
 }
@@ -276,6 +278,10 @@ impl Job {
     fn waits(&self) -> (&str, &str) {
         match &self.blocked {
             Some(blocked) => (blocked.code.as_str(), &blocked.detail),
+            None if self.wait.is_backlog && self.wait.is_infeasible && !self.is_over() => (
+                Code::Infeasible.as_str(),
+                "no node could run it when the masters last considered it; it is now beyond queue.depth",
+            ),
             None if self.wait.is_backlog && !self.is_over() => (
                 Code::Order.as_str(),
                 "more jobs wait than queue.depth, and this one is behind others of the same user",

@@ -236,7 +236,9 @@ impl CliError {
         match (fact("rule"), fact("measure")) {
             ("hook", _) => self,
             ("operator", _) => self.detail("ask an operator to make this change"),
-            (_, "queued") => self.next("mete ps", "submit again when some jobs have ended"),
+            (_, "queued") | ("max_jobs_per_user", _) => {
+                self.next("mete ps", "submit again when some jobs have ended")
+            }
             _ => self.next("mete policy show", "see the site's rules"),
         }
     }

@@ -203,9 +203,11 @@ fn unblock(row: &JobRow) -> Option<Help> {
         ("remove its throttle", "set --throttle 0")
     } else if code == Code::Order {
         (
-            "move it ahead of its owner's other jobs",
+            "move it ahead of its owner's other jobs; above 0 needs an operator, so lower theirs",
             "set --priority N",
         )
+    } else if code == Code::Infeasible {
+        ("compare its request with the nodes", "show")
     } else {
         ("drop its dependency", "set --dependency ''")
     };

@@ -53,3 +53,19 @@ fn hides_no_job() {
     finish(&site, &jobs);
     site.mete(&["batch", "wait", &other]).done();
 }
+
+#[test]
+fn infeasible_jobs_say_so() {
+    let site = cluster::start(&["METE_QUEUE__DEPTH=2"]);
+    for _ in 0..5 {
+        site.cli("submit --cpus 50 -- true").done();
+    }
+    until("all jobs to be infeasible", || {
+        let reasons = site.cli("slurm squeue -h -o %r").done();
+        holds(reasons.lines().eq(["BadConstraints"; 5]), || {
+            reasons.clone()
+        })
+    });
+    assert_eq!(cluster::status(&site).backlog, 3);
+    assert!(site.cli("why job true-5").stdout.contains("INFEASIBLE"));
+}

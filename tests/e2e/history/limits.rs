@@ -87,6 +87,7 @@ fn jobs_per_user() {
 
     fill("second");
     hold("third")
+        .stderr_has("retrying for")
         .stderr_has("error[BUSY]")
         .stderr_has("the queue is full");
     site.cli("batch cancel --yes true-2").done();

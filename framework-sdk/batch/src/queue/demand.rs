@@ -86,8 +86,11 @@ impl Queue {
             let since = job.started.map_or(self.now, |_| job.submitted);
             let since = *job.wait.since.get_or_insert(since);
             self.window.set(job, since, outlook);
+            job.wait.is_infeasible =
+                outlook.map_or(job.wait.is_infeasible, |it| it == Outlook::Infeasible);
             return;
         }
+        job.wait.is_infeasible = false;
         self.window.remove(number);
         if job.blocked.is_some() && job.started.is_none() {
             (job.wait.since, job.wait.credit) = Default::default();

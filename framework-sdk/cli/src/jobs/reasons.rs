@@ -15,10 +15,10 @@ pub fn reason(code: &str, layer: &str, detail: String) -> Reason {
     }
 }
 
-/// Whether a job could start, but is beyond the queue's depth. That is not a hold.
+/// Whether a job is eligible, but beyond the queue's depth. That is not a hold.
 #[must_use]
 pub fn is_backlog(row: &JobRow) -> bool {
-    row.waits == Code::Order.as_str()
+    row.waits == Code::Order.as_str() || row.waits == Code::Infeasible.as_str()
 }
 
 /// Whether none of a job's pending elements has a claim.

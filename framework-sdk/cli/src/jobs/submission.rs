@@ -16,6 +16,9 @@ use crate::command::Client;
 use crate::error::{CliError, Outcome};
 use crate::jobs::watch::RETRY_INTERVAL;
 
+/// Programs search for Slurm's text.
+const SLURM_BUSY: &str = "error: Slurm temporarily unable to accept job, sleeping and retrying";
+
 /// Asks the leader whether and where the job's claim would start.
 pub async fn forecast(
     client: &Client,
@@ -135,7 +138,7 @@ async fn call(
     // Fail at once if there is no framework; retry only when a response may have been lost.
     let mut batch = Ok(client.cluster.batch().await?);
     let (started, limit) = (Instant::now(), client.cluster.timeout());
-    let mut may_have_applied = false;
+    let (mut may_have_applied, mut has_warned) = (false, false);
     loop {
         let sent = async { Ok(batch?.submit(request.clone()).await?.into_inner()) };
         let error: CliError = match tokio::time::timeout(limit / 2, sent).await {
@@ -161,6 +164,12 @@ async fn call(
             return Err(error
                 .detail("the job may have been accepted anyway")
                 .next("mete ps", "check whether it was"));
+        }
+        if error.is(Code::Busy) && !std::mem::replace(&mut has_warned, true) {
+            crate::output::note(&match is_slurm {
+                true => SLURM_BUSY.to_owned(),
+                false => format!("warning: {}; retrying for {limit:?}", error.message),
+            });
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
         batch = client.cluster.batch().await;

@@ -402,7 +402,7 @@ impl Row {
         let code = match self.job.blocked_by() {
             "" if !self.element.reason.is_empty() => self.element.reason.as_str(),
             "" if (1..=job.running).contains(&job.throttle) => "THROTTLED",
-            "" if self.job.is_backlog() => "ORDER",
+            "" if self.job.is_backlog() => &job.waits,
             "" => &self.claim_reason,
             code => code,
         };

@@ -191,6 +191,23 @@ fn alerts_fire() {
 }
 
 #[test]
+fn queue_alerts_fire() {
+    let mut site = Site::with_master();
+    let targets = [monitor(&mut site, "batch")];
+    let flags = ["--max-jobs=1", "--history-database=/dev/null/history.db"];
+    site.spawn("batch", &["batch", "start", flags[0], flags[1]]);
+    let Some(prometheus) = Prometheus::start(&site, &targets) else {
+        return;
+    };
+    site.cli("submit --hold -- true").done();
+    prometheus.wait_for_alert("MeteQueueNearlyFull", "");
+    prometheus.wait_for_alert("MeteHistoryFailing", "");
+    site.cli("batch cancel --yes 1").done();
+    prometheus.wait_for("mete_batch_unarchived_jobs == 1");
+    prometheus.wait_for("absent(ALERTS{alertname='MeteQueueNearlyFull'})");
+}
+
+#[test]
 fn kubernetes_framework_is_scraped() {
     let mut site = Site::new();
     let targets = [monitor(&mut site, "kube")];
