@@ -37,6 +37,7 @@ pub async fn start(settings: &Batch) -> Outcome {
         );
     }
     let mut config = settings.config();
+    config.history = config.history.filter(|_| has_database(settings));
     config.credentials = Credentials::of_process();
     let mut stop = pin!(stop_signal());
     loop {
@@ -66,6 +67,24 @@ pub async fn start(settings: &Batch) -> Outcome {
             return ended.map_err(|error| from_sdk(&error));
         }
     }
+}
+
+/// A framework needs no writable directory. Without one, it has only the history in its queue. Any
+/// other fault counts as an outage of the database.
+fn has_database(settings: &Batch) -> bool {
+    use std::io::ErrorKind::{NotADirectory, PermissionDenied, ReadOnlyFilesystem};
+    let database = settings.database();
+    let Some(Err(error)) = settings.history.is_none().then(|| database.create()) else {
+        return true;
+    };
+    if ![NotADirectory, PermissionDenied, ReadOnlyFilesystem].contains(&error.kind()) {
+        return true;
+    }
+    note(&format!(
+        "warning: cannot create {database}: {error}; ended jobs are forgotten when they leave the \
+         queue, unless you set history.database"
+    ));
+    false
 }
 
 /// Binds the API's listener. Clients get its address from the masters, so a free port can replace

@@ -39,8 +39,7 @@ impl Shared {
     /// The jobs with these ids that only the database has.
     async fn archived_jobs(&self, mut ids: BTreeSet<u64>) -> Result<Jobs, Refused> {
         let has_removed = self.read(|queue| {
-            let table = queue.table();
-            ids.retain(|id| *id <= table.last_number() && table.holder_of(*id).is_none());
+            ids.retain(|id| queue.table().has_left(*id));
             queue.removed_until().0 > 0
         });
         let Some(history) = self.history.as_ref().filter(|_| !ids.is_empty()) else {

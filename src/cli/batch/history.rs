@@ -30,7 +30,7 @@ pub struct History {
 /// Runs the command.
 ///
 /// # Errors
-/// `USAGE` for an unknown state or an empty period, or the request failed.
+/// `USAGE` for an unknown state or an empty period; the request or the history database failed.
 pub async fn history(client: &Client, flags: History) -> Outcome {
     let since_ms = flags.since.unwrap_or(0);
     if flags.until.is_some_and(|until| until <= since_ms) {
@@ -58,7 +58,13 @@ pub async fn history(client: &Client, flags: History) -> Outcome {
             "only the newest {DEFAULT_LIMIT} jobs are listed; for others, use --until or --limit"
         ));
     }
-    print(client, &listed.jobs, warnings).await
+    print(client, &listed.jobs, warnings).await?;
+    // A script must not take a partial answer for the whole.
+    if listed.missing.is_temporary() {
+        let message = "the list has only the jobs that are still in the queue";
+        return Err(CliError::new(Code::HistoryUnavailable, message));
+    }
+    Ok(())
 }
 
 /// Those of `given` in which a job has ended; all such states if none is given.

@@ -32,12 +32,8 @@ fn run_without_database(site: &Site, cause: &str) {
     assert_eq!((partial.code, &*partial.stdout), (1, "a\nb\n"), "{partial}");
     partial.stderr_has("missing").stderr_has(cause);
     let history = site.cli("batch history -o name");
-    assert_eq!(
-        history.stderr_has("missing").stdout,
-        "b-3
-a-2
-"
-    );
+    assert_eq!((history.code, &*history.stdout), (1, "b-3\na-2\n"));
+    history.stderr_has("missing");
     let recent = site.cli("slurm sacct -nPX -j 2 -o jobname");
     assert_eq!((&*recent.done(), &*recent.stderr), ("a", ""));
     for line in ["batch show old-1", "submit -d afterok:old-1 -- true"] {
@@ -113,4 +109,15 @@ fn standby_continues_history() {
         .done();
     assert_all_arrive(&site, &database);
     assert_eq!(database.sql("SELECT COUNT(*) FROM queues"), "1");
+}
+
+#[test]
+fn unwritable_state_directory() {
+    let mut site = cluster::start(&["METE_HISTORY__RECENT_JOBS=1", "XDG_STATE_HOME=/dev/null"]);
+    site.wait_for_log("batch", "unless you set history.database");
+    run(&site, &["a", "b"]);
+    wait_for_stored(&site, &["b-2"]);
+    let report = sacct(&site, "jobname");
+    assert_eq!(report.stderr_has("has no history database").done(), "b");
+    site.cli("status --check").done();
 }

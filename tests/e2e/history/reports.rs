@@ -4,7 +4,7 @@ use super::cluster::{self, cli_as, configure, keeping, restart, wait_for_stored}
 use super::database::Database;
 use crate::support::Site;
 
-on_each_database!(are_unchanged);
+on_each_database!(are_unchanged, find_rare_jobs, warn_of_later_gap);
 
 const VARIABLE: &str = "variable-81c4e2";
 const SCRIPT: &str = "script-3b9f60";
@@ -114,10 +114,43 @@ fn are_unchanged(database: Database) {
     let expected = format!("2_2|tester|FAILED|2:0|{node}\n6|other|FAILED|1:0|{node}");
     assert_eq!(failed.done(), expected);
 
+    site.cli("batch requeue bad-6")
+        .stderr_has("have ended and left");
+
     // A dependency brings its job back into the store for a while.
     let rows = || database.sql("SELECT * FROM jobs WHERE number <= 7 ORDER BY number");
     let before = rows();
     check_dependencies(&site);
     wait_for_stored(&site, &[]);
     assert_eq!(rows(), before);
+}
+
+/// More rows lie between the two jobs than one page searches.
+fn find_rare_jobs(database: Database) {
+    let site = cluster::start(&keeping(0, &database));
+    site.cli("submit --wait --name rare -- false");
+    site.cli("slurm sbatch -H -a 1-60000 --mem 64M --wrap true")
+        .done();
+    site.cli("slurm scancel 2").done();
+    site.cli("submit --wait --name rare -- false");
+    wait_for_stored(&site, &[]);
+    database.sql(
+        "WITH RECURSIVE copies(n) AS (SELECT 3 UNION ALL SELECT n + 1 FROM copies WHERE n < 60000) \
+         INSERT INTO jobs SELECT queue, n, name, full_name, user_name, role, partition_name, qos, state, \
+         exit_code, elements, submitted_ms, started_ms, ended_ms, '' FROM copies, jobs WHERE number = 2",
+    );
+    let failed = site.cli("batch history --state failed -o name");
+    assert_eq!(failed.done(), "rare-60003\nrare-1");
+    let named = site.cli("slurm sacct -nPX -S now-1hour --name rare -o jobid");
+    assert_eq!(named.done(), "1\n60003");
+}
+
+fn warn_of_later_gap(database: Database) {
+    let site = cluster::start(&keeping(0, &database));
+    cluster::run(&site, &["a"]);
+    wait_for_stored(&site, &[]);
+    database
+        .sql("INSERT INTO gaps SELECT queue, archived_until_ms, archived_until_ms + 1 FROM queues");
+    site.cli("slurm sacct -S now-2hours -E now-1hour")
+        .stderr_has("may be missing");
 }

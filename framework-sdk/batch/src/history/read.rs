@@ -23,6 +23,9 @@ use crate::job::Job;
 const MAX_ROWS: usize = 2_000;
 const MAX_BYTES: usize = 4 << 20;
 
+/// One read tests no more rows than this for a name or a state, which have no index.
+const MAX_SCANNED_ROWS: usize = 50_000;
+
 /// Ids that one statement looks up.
 const MAX_IDS: usize = 500;
 
@@ -157,6 +160,20 @@ impl Reader<'_> {
         let (first, last) = (integer(*numbers.start()), integer(*numbers.end()));
         conditions.and(format_args!("number BETWEEN {first} AND {last}"));
         conditions.any_of(&["user_name"], filter.users);
+        let (order, up_to) = match newest {
+            Some(_) => ("DESC", ">="),
+            None => ("ASC", "<="),
+        };
+        let mut bound: Option<i64> = None;
+        if !filter.names.is_empty() || !filter.states.is_empty() {
+            let rest = format!("ORDER BY number {order} LIMIT 1 OFFSET {MAX_SCANNED_ROWS}");
+            let row = conditions.select("number", &rest);
+            let row = row.fetch_optional(&mut self.connection).await?;
+            bound = row.map(|it| it.try_get(0)).transpose()?;
+        }
+        if let Some(bound) = bound {
+            conditions.and(format_args!("number {up_to} {bound}"));
+        }
         conditions.any_of(&["name", "full_name"], filter.names);
         let states: Vec<String> = filter.states.iter().map(|it| state_name(*it)).collect();
         conditions.any_of(&["state"], &states);
@@ -168,9 +185,10 @@ impl Reader<'_> {
             let before = integer(filter.submitted_before_ms);
             conditions.and(format_args!("submitted_ms + 0 <= {before}"));
         }
-        let order = if newest.is_some() { "DESC" } else { "ASC" };
-        self.jobs(&conditions, order, newest.unwrap_or(MAX_ROWS))
-            .await
+        let limit = newest.unwrap_or(MAX_ROWS);
+        let mut found = self.jobs(&conditions, order, limit).await?;
+        found.stopped_at = found.stopped_at.or(bound.map(i64::unsigned_abs));
+        Ok(found)
     }
 
     /// The jobs that these ascending ids of jobs or elements may belong to.

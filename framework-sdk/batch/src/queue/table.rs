@@ -72,6 +72,11 @@ impl JobTable {
         job.ids().contains(&id).then_some(job)
     }
 
+    /// Whether this id was given to a job or an element that is no longer here.
+    pub(crate) fn has_left(&self, id: u64) -> bool {
+        id <= self.last_number && self.holder_of(id).is_none()
+    }
+
     /// Updates a job's entry among the namesakes, after it has ended or its name has changed.
     pub(super) fn index_name(&mut self, number: u64) {
         if let Some(hash) = self.name_hashes.remove(&number) {
@@ -164,7 +169,7 @@ impl JobTable {
             Some(number) => *number,
             None => match self.numbered(name).or_else(|| self.called(name)) {
                 Some(number) => number,
-                None if self.is_forgotten(name) => return Err(no_job(name)),
+                None if self.is_forgotten(name) => return Err(not_in_queue(name)),
                 None => self.by_prefix(name)?,
             },
         };
@@ -340,5 +345,13 @@ fn read_number(text: &str) -> Option<u64> {
 
 fn no_job(name: &str) -> Refused {
     let detail = format!("no job '{name}'; `mete batch list -A` lists all jobs");
+    Refused::new(Code::NotFound, detail)
+}
+
+fn not_in_queue(name: &str) -> Refused {
+    let detail = format!(
+        "no job '{name}' in the queue; `mete batch history -A` lists those that have ended and left \
+         it, and any missing periods"
+    );
     Refused::new(Code::NotFound, detail)
 }

@@ -69,7 +69,7 @@ async fn read(
             from_ms,
             until_ms,
             is_temporary: false,
-            cause: "they left the queue without reaching this history database".to_owned(),
+            cause: "they have left the queue, and this history database lacks them".to_owned(),
         }));
     reader.close().await;
     Ok(archived)
@@ -82,6 +82,13 @@ impl Api {
         (filter, selection): (&Filter<'_>, &Selection<'_>),
         build: impl Fn(&Queue, &Archived) -> T,
     ) -> Result<(T, Archived), Refused> {
+        let without_database = |queue: &Queue| {
+            let is_whole = matches!(selection, Selection::Ids(ids) if !ids.iter().any(|id| queue.table().has_left(*id)));
+            is_whole.then(|| build(queue, &Archived::default()))
+        };
+        if let Some(page) = self.shared.read(without_database) {
+            return Ok((page, Archived::default()));
+        }
         for _ in 0..MAX_TRIES {
             let (mark, removed_until) = self
                 .shared
@@ -103,10 +110,9 @@ impl Api {
                 }],
                 ..Archived::default()
             });
-            archived.missing.retain(|it| {
-                it.until_ms >= filter.ended_after_ms.max(1)
-                    && (filter.submitted_before_ms == 0 || it.from_ms <= filter.submitted_before_ms)
-            });
+            // A job may end at any time after its submission, so later periods count too.
+            let since = filter.ended_after_ms.max(1);
+            archived.missing.retain(|it| it.until_ms >= since);
             let page = self
                 .shared
                 .read(|it| (!it.has_moved_since(mark)).then(|| build(it, &archived)));
@@ -229,10 +235,9 @@ impl Api {
             let incomplete = incomplete_jobs(queue, &archived.found, &page);
             let is_found = |id: &u64| {
                 let before = archived.found.jobs.range(..=id).next_back();
-                queue.table().holder_of(*id).is_some()
+                !queue.table().has_left(*id)
                     || before.is_some_and(|it| it.1.ids().contains(id))
                     || archived.found.stopped_at.is_some_and(|last| *id > last)
-                    || *id > queue.table().last_number()
             };
             (
                 page,

@@ -35,6 +35,7 @@ const SYNTAX: Syntax = Syntax {
         (value("starttime", 'S'), "Start of the period; default: midnight, or now with -s"),
         (value("endtime", 'E'), "End of the period; default: now, or its start with -s"),
         (flag("allocations", 'X'), "Leave out steps"),
+        (flag("duplicates", 'D'), "No effect: ids are never reused"),
         (flag("array", ' '), "One line per waiting array element"),
         (value("format", 'o'), "Columns, such as JobID,State%20"),
         (value("fields", 'o'), "--format"),
