@@ -109,6 +109,18 @@ impl Cli {
         root.mut_subcommands(|command| hide_unused(command, ""))
     }
 
+    /// The tree that parses these words. Building all of it takes a large part of an `sbatch`.
+    fn command_for(words: &[OsString]) -> clap::Command {
+        if words.get(1).is_none_or(|it| it != "slurm") {
+            return Self::command();
+        }
+        let slurm = <commands::Command as clap::Subcommand>::augment_subcommands(
+            clap::Command::new("slurm"),
+        );
+        <Globals as clap::Args>::augment_args(clap::Command::new("mete"))
+            .subcommand(slurm.subcommand_required(true))
+    }
+
     /// Parses a command line.
     ///
     /// # Errors
@@ -120,7 +132,7 @@ impl Cli {
     {
         let words = commands::normalize(words.into_iter().map(Into::into).collect());
         let words = with_numbers(words.into_iter());
-        let mut matches = Self::command()
+        let mut matches = Self::command_for(&words)
             .try_get_matches_from(&words)
             .or_else(|_| Self::documented().try_get_matches_from(&words))?;
         let levels = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
@@ -317,9 +329,20 @@ fn requested_format(arguments: &[OsString]) -> Format {
     }
 }
 
+/// Whether a command fetches pages of jobs on one thread and formats them on another.
+fn is_report(command: &Command) -> bool {
+    use commands::Command::{Sacct, Squeue};
+    matches!(command, Command::Slurm(Squeue(_) | Sacct(_)))
+}
+
 fn in_runtime(cli: Cli) -> Outcome<u8> {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let runtime = if matches!(
+    let runtime = if is_report(&cli.command) {
+        Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+    } else if matches!(
         cli.command,
         Command::Batch(Batch::Executor(_)) | Command::Slurm(_)
     ) {

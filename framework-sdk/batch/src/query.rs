@@ -18,7 +18,10 @@ use crate::redact;
 use crate::refused::Refused;
 
 /// A page ends after this size. That also bounds how long the queue stays locked.
-const PAGE_BYTES: usize = 1 << 20;
+const PAGE_BYTES: usize = 256 << 10;
+
+/// The same with the history, where each page reads the database again.
+const HISTORY_PAGE_BYTES: usize = 1 << 20;
 
 /// The maximum encoded size of an array index.
 const INDEX_BYTES: usize = 4;
@@ -143,6 +146,10 @@ impl<'a> Query<'a> {
             now_ms: now.0,
             ..wire::QueryResponse::default()
         };
+        let max_bytes = match request.history {
+            true => HISTORY_PAGE_BYTES,
+            false => PAGE_BYTES,
+        };
         let mut bytes = 0;
         let end = archived
             .stopped_at
@@ -173,11 +180,11 @@ impl<'a> Query<'a> {
                     && (job.is_listed(*at) || unused == Some(*at))
                     && latest_end(job, element, now) >= request.ended_after_ms
             });
-            let mut allocations: Vec<wire::JobAllocation> = Vec::new();
+            let mut allocations: Vec<wire::JobAllocation> = Vec::with_capacity(1);
             let mut foldable = None;
             let requested = job.requested();
             for (at, element) in elements {
-                if bytes > PAGE_BYTES {
+                if bytes > max_bytes {
                     page.next_page_token = from.token(job.number, at);
                     break;
                 }

@@ -177,9 +177,17 @@ pub(crate) fn keys(number: u64, pieces: usize) -> Vec<Vec<u8>> {
 pub(crate) fn record(job: &Job) -> wire::JobRecord {
     let mut spec = job.spec.clone();
     wire::JobRecord {
-        number: job.number,
         slurm_shape: spec.shape.take_if(|_| job.spec.slurm.is_some()),
         spec: Some(spec),
+        ..record_without_spec(job)
+    }
+}
+
+fn record_without_spec(job: &Job) -> wire::JobRecord {
+    wire::JobRecord {
+        number: job.number,
+        slurm_shape: None,
+        spec: None,
         submitted_ms: job.submitted.0,
         key: job.key.clone(),
         started_ms: job.started.map_or(0, |at| at.0),
@@ -204,8 +212,10 @@ pub(crate) fn record(job: &Job) -> wire::JobRecord {
     }
 }
 
+/// The size of a job's record, without copying its environment.
 pub(crate) fn job_bytes(job: &Job) -> usize {
-    record(job).encoded_len()
+    let spec = job.spec.encoded_len();
+    record_without_spec(job).encoded_len() + 1 + prost::length_delimiter_len(spec) + spec
 }
 
 /// What a new job takes in the store, without its payloads.

@@ -62,7 +62,10 @@ impl Api {
         Box::pin(shared.roles.assign(&site.policy, spec)).await?;
         shared.read(|queue| queue.join_session(spec, input))?;
         shared.read(|queue| shared.access(caller, queue).submit(spec, priority))?;
+        // The policy copies the spec several times, and does not look at this.
+        let environment = std::mem::take(&mut spec.environment);
         notes.extend(Box::pin(self.apply_policy(&site, &groups, &request.key, spec)).await?);
+        spec.environment = environment;
         // A session's tasks make no claim.
         if spec.in_session.is_empty() {
             check_launch(spec)?;

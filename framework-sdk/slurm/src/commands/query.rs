@@ -18,11 +18,13 @@ use mete_model::Code;
 use mete_model::policy::{Key, Policy, ScopeKind};
 use mete_proto::admin::v1::{self as admin, Kind, Node};
 use mete_proto::batch::v1::{
-    JobRow, JobState, PartitionsRequest, PartitionsResponse, QueryRequest,
+    JobRow, JobState, PartitionsRequest, PartitionsResponse, QueryRequest, QueryResponse,
 };
 use mete_proto::convert::policy::read_cap_usage;
 use mete_sdk::node::NodeClient;
 use mete_sdk::{RunId, TaskId};
+use tokio::sync::mpsc;
+use tokio::task::JoinError;
 use tonic::Status;
 
 use super::accounts::Caller;
@@ -162,8 +164,8 @@ pub(super) async fn jobs(
 /// The rows of a query that `select` returns, and the periods that they may lack.
 pub(super) async fn search(
     client: &Client,
-    mut request: QueryRequest,
-    select: impl Fn(Row) -> Option<Row>,
+    request: QueryRequest,
+    mut select: impl FnMut(Row) -> Option<Row>,
 ) -> Outcome<(Vec<Row>, MissingPeriods)> {
     let policy = Arc::new(policy(client).await?);
     let batch = BatchConnection::open(&client.cluster).await?;
@@ -172,20 +174,15 @@ pub(super) async fn search(
         names.map_err(explain_old_release)
     });
     let names = names.await?;
-    let (mut rows, mut missing) = (Vec::new(), MissingPeriods::default());
+    let (sender, mut fetched) = mpsc::channel(1);
+    // The next page is fetched while one is converted.
+    let fetching = tokio::spawn(fetch_pages(batch, request, sender));
+    let (mut rows, mut pages, mut last_job) = (Vec::new(), Vec::new(), None);
     let mut convert = |pages| {
         let converted = job::rows(pages, &names, &policy).into_iter();
-        rows.extend(converted.filter_map(&select));
+        rows.extend(converted.filter_map(&mut select));
     };
-    let (mut pages, mut last_job) = (Vec::new(), None);
-    while pages.is_empty() || !request.page_token.is_empty() {
-        let sent = request.clone();
-        let page = batch
-            .ask(|mut batch| async move { batch.query(sent).await.map_err(explain_old_release) });
-        let mut page = page.await?;
-        request.page_token = std::mem::take(&mut page.next_page_token);
-        missing.add(std::mem::take(&mut page.missing));
-        request.history &= !missing.is_temporary();
+    while let Some(page) = fetched.recv().await {
         // The pages of one array are converted together, so that its waiting elements share a row.
         if page.jobs.first().map(|it| it.number) != last_job {
             convert(std::mem::take(&mut pages));
@@ -194,7 +191,28 @@ pub(super) async fn search(
         pages.push(page);
     }
     convert(pages);
-    Ok((rows, missing))
+    let failed = |error: JoinError| CliError::new(Code::Internal, error.to_string());
+    Ok((rows, fetching.await.map_err(failed)??))
+}
+
+async fn fetch_pages(
+    batch: BatchConnection,
+    mut request: QueryRequest,
+    pages: mpsc::Sender<QueryResponse>,
+) -> Outcome<MissingPeriods> {
+    let mut missing = MissingPeriods::default();
+    loop {
+        let sent = request.clone();
+        let page = batch
+            .ask(|mut batch| async move { batch.query(sent).await.map_err(explain_old_release) });
+        let mut page = page.await?;
+        request.page_token = std::mem::take(&mut page.next_page_token);
+        missing.add(std::mem::take(&mut page.missing));
+        request.history &= !missing.is_temporary();
+        if pages.send(page).await.is_err() || request.page_token.is_empty() {
+            return Ok(missing);
+        }
+    }
 }
 
 /// Adds the masters' reasons to the rows that wait for resources.

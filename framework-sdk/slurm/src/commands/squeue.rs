@@ -100,9 +100,37 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
         Some(_) if filter.id_count() > 0 || filter.names.is_some() => 0,
         Some(_) => display::now().0.saturating_sub(MIN_JOB_AGE_SECONDS * 1_000),
     };
-    let mut rows = query::jobs(client, filter, ended_after).await?;
+    let order = options.get("sort").unwrap_or(order);
+    let key = format::sort_key(fields, order).map_err(usage)?;
+    let (lists_steps, unfolds) = (options.has("steps"), options.has("array"));
+    let (unit, mut lines) = (options.has("noconvert").then_some('M'), Vec::new());
+    let mut add = |serial: usize, mut row: Row| {
+        let mut add = |row: Row| {
+            let line = table.render(std::slice::from_ref(&row), false);
+            lines.push(((key(&row), serial), line));
+        };
+        row.unit = unit;
+        match unfolds {
+            true => row.unfold().for_each(add),
+            false => add(row),
+        }
+    };
+    // A row takes many times the memory of its line, so only those that lack something are kept.
+    let (mut numbers, mut serials) = (Vec::new(), Vec::new());
+    let select = |row| {
+        let row = filter.narrow(row)?;
+        numbers.push(row.job.number);
+        if lists_steps || row.may_have_claim() {
+            serials.push(numbers.len());
+            return Some(row);
+        }
+        add(numbers.len(), row);
+        None
+    };
+    let search = query::search(client, filter.request(ended_after), select);
+    let (mut rows, _) = Box::pin(search).await?;
     // A single id is an error if the job does not exist, but not if a filter hides it.
-    if rows.is_empty() && filter.id_count() == 1 {
+    if numbers.is_empty() && filter.id_count() == 1 {
         let ids = JobId::list(&joined(options, "jobs").unwrap_or_default()).map_err(usage)?;
         if query::jobs(client, &Filter::default().with_ids(&ids), 0)
             .await?
@@ -111,23 +139,20 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
             return Err(usage(query::INVALID_ID));
         }
     }
-    let order = options.get("sort").unwrap_or(order);
-    if options.has("steps") {
+    if lists_steps {
         rows = query::steps(filter, rows).await;
     } else if table.shows("rR") || order.contains(['r', 'R']) {
         query::explain(client, &mut rows).await?;
     }
-    let has_several_jobs =
-        rows.first().map(|it| it.job.number) != rows.last().map(|it| it.job.number);
+    let has_several_jobs = numbers.first() != numbers.last();
     if table.shows("Q") || (has_several_jobs && order.contains(['p', 'Q'])) {
         query::rank(client, &mut rows).await?;
     }
-    for row in &mut rows {
-        row.unit = options.has("noconvert").then_some('M');
-    }
-    if options.has("array") {
-        rows = rows.into_iter().flat_map(Row::unfold).collect();
-    }
-    format::sort(fields, order, &mut rows).map_err(usage)?;
-    Ok(table.render(&rows, !options.has("noheader")))
+    // A job may have several steps.
+    let serials = serials.into_iter().chain(std::iter::repeat(usize::MAX));
+    serials.zip(rows).for_each(|(serial, row)| add(serial, row));
+    lines.sort_by(|a, b| a.0.cmp(&b.0));
+    let mut report = table.render(&[], !options.has("noheader"));
+    report.extend(lines.into_iter().map(|it| it.1));
+    Ok(report)
 }

@@ -167,26 +167,47 @@ pub fn accounting_help<T>(fields: &[Field<T>]) -> String {
     names.join("\n") + "\n"
 }
 
-/// Sorts by field letters such as `P,-t`, where `-` means descending.
+/// One field of a row's sort key.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    /// The lowest value comes first.
+    Ascending(Value),
+    /// The highest value comes first.
+    Descending(Reverse<Value>),
+}
+
+/// Parses field letters such as `P,-t`, where `-` means descending. Returns the function that gives
+/// a row's sort key.
 ///
 /// # Errors
 /// A letter names no field.
-pub fn sort<T>(fields: &[Field<T>], keys: &str, rows: &mut [T]) -> Result<(), String> {
-    for (at, letter) in keys
-        .char_indices()
-        .rev()
-        .filter(|it| !",+-#".contains(it.1))
-    {
+pub fn sort_key<'a, T>(
+    fields: &'a [Field<T>],
+    letters: &str,
+) -> Result<impl Fn(&T) -> Vec<Key> + use<'a, T>, String> {
+    let mut parts = Vec::new();
+    for (at, letter) in letters.char_indices().filter(|it| !",+-#".contains(it.1)) {
         let field = find(fields, &format!("%{letter}"));
-        let value = field
-            .map_err(|_| format!("Invalid sort specification: {letter}"))?
-            .value;
-        if keys[..at].ends_with('-') {
-            rows.sort_by_cached_key(|row| Reverse(value(row)));
-        } else {
-            rows.sort_by_cached_key(value);
-        }
+        let field = field.map_err(|_| format!("Invalid sort specification: {letter}"))?;
+        parts.push((field, letters[..at].ends_with('-')));
     }
+    Ok(move |row: &T| {
+        let keys = parts
+            .iter()
+            .map(|(field, is_descending)| match is_descending {
+                true => Key::Descending(Reverse((field.value)(row))),
+                false => Key::Ascending((field.value)(row)),
+            });
+        keys.collect()
+    })
+}
+
+/// Sorts by [`sort_key`].
+///
+/// # Errors
+/// A letter names no field.
+pub fn sort<T>(fields: &[Field<T>], letters: &str, rows: &mut [T]) -> Result<(), String> {
+    rows.sort_by_cached_key(sort_key(fields, letters)?);
     Ok(())
 }
 
