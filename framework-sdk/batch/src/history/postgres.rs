@@ -98,7 +98,7 @@ pub(super) fn explained(error: sqlx::Error) -> Error {
     let advice = if is_password {
         "a password file needs mode 600 and five fields"
     } else if is_tls {
-        "certificates must be X.509 version 3, and the server's must not be a CA's"
+        "check the CA and the host name; certificates must be X.509 v3, and the server's not a CA's"
     } else {
         return error.into();
     };

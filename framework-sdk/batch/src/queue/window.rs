@@ -4,10 +4,12 @@
 //! user with one partition, QOS and band. The masters thus see every queue that they must order. A
 //! group gives half of its places to its first jobs. The others go to the first jobs of each
 //! *lane*, which are jobs of similar size, length and constraints. So a job that could backfill is
-//! not hidden behind many that cannot. The remaining jobs are the *backlog*.
+//! not hidden behind many that cannot. If there are more lanes than places, the smallest of each kind
+//! come first, because they fit wherever the others do. The remaining jobs are the *backlog*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::ops::Bound;
 
 use mete_sdk::model::Timestamp;
 use prost::Message as _;
@@ -26,6 +28,12 @@ const MAX_EXEMPT: usize = 5_000;
 /// A job's position in its group, and its number.
 type Rank = (i64, u64);
 
+/// A hash of the constraints, and the bit lengths of the amounts, from the scarcest to the time.
+type Lane = (u64, [u8; 6]);
+
+/// A lane's turn: the number of leading parts that it shares with a smaller lane, and its first job.
+type Head = (usize, Rank, Lane);
+
 /// What the masters say about a waiting job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Outlook {
@@ -42,7 +50,7 @@ pub(crate) enum Outlook {
 struct Entry {
     role: u64,
     group: u64,
-    lane: u64,
+    lane: Lane,
     rank: Rank,
     outlook: Outlook,
 }
@@ -57,12 +65,13 @@ impl Entry {
     fn of(job: &Job, since: Timestamp, outlook: Outlook) -> Self {
         let (spec, size) = (&job.spec, job.requested());
         let amounts = [
+            size.gpu_milli,
             size.nodes.into(),
             job.min_size() as u64,
             size.cpu_milli,
             size.memory_bytes,
-            size.gpu_milli,
-            spec.time_limit_ms,
+            // 0 means no limit.
+            spec.time_limit_ms.wrapping_sub(1),
         ];
         let shape = spec.shape.iter();
         let devices = shape.clone().flat_map(|it| &it.devices).map(|it| &it.class);
@@ -82,13 +91,10 @@ impl Entry {
                 spec.no_reclaim,
                 spec.priority > 0,
             )),
-            lane: hash((
-                amounts.map(u64::checked_ilog2),
-                names,
-                constraints,
-                is_container,
-                outlook,
-            )),
+            lane: (
+                hash((names, constraints, is_container, outlook)),
+                amounts.map(|it| u8::try_from(u64::BITS - it.leading_zeros()).unwrap_or(u8::MAX)),
+            ),
             rank: (since.0.cast_signed().saturating_sub(bonus), job.number),
             outlook,
         }
@@ -99,17 +105,35 @@ impl Entry {
 struct Group {
     len: usize,
     feasible: BTreeSet<Rank>,
-    lanes: BTreeMap<u64, BTreeSet<Rank>>,
-    /// The first job of each lane.
-    heads: BTreeSet<(Rank, u64)>,
+    lanes: BTreeMap<Lane, BTreeSet<Rank>>,
+    heads: BTreeSet<Head>,
 }
 
 impl Group {
+    fn head(&self, lane: Lane) -> Option<Head> {
+        let first = *self.lanes.get(&lane)?.first()?;
+        let smaller = self.lanes.range(..lane).next_back().map(|it| it.0);
+        let shared = smaller.filter(|it| it.0 == lane.0).map_or(0, |it| {
+            1 + it.1.iter().zip(&lane.1).take_while(|(a, b)| a == b).count()
+        });
+        Some((shared, first, lane))
+    }
+
+    /// The heads that depend on a lane: its own, and that of the next larger one.
+    fn heads_at(&self, lane: Lane) -> impl Iterator<Item = Head> + use<> {
+        let larger = self
+            .lanes
+            .range((Bound::Excluded(lane), Bound::Unbounded))
+            .next();
+        let larger = larger.and_then(|it| self.head(*it.0));
+        self.head(lane).into_iter().chain(larger)
+    }
+
     fn set(&mut self, entry: &Entry, is_member: bool) {
-        let lane = self.lanes.entry(entry.lane).or_default();
-        if let Some(head) = lane.first() {
-            self.heads.remove(&(*head, entry.lane));
+        for head in self.heads_at(entry.lane) {
+            self.heads.remove(&head);
         }
+        let lane = self.lanes.entry(entry.lane).or_default();
         if is_member {
             self.len += 1;
             lane.insert(entry.rank);
@@ -120,10 +144,10 @@ impl Group {
             lane.remove(&entry.rank);
             self.feasible.remove(&entry.rank);
         }
-        match lane.first() {
-            Some(head) => drop(self.heads.insert((*head, entry.lane))),
-            None => drop(self.lanes.remove(&entry.lane)),
+        if lane.is_empty() {
+            self.lanes.remove(&entry.lane);
         }
+        self.heads.extend(self.heads_at(entry.lane));
     }
 
     fn choose(&self, places: usize, chosen: &mut Vec<u64>) {
@@ -132,7 +156,7 @@ impl Group {
         chosen.extend(first.iter().map(|it| it.1));
         let mut left = places - first.len();
         let lanes = self.heads.iter().take(places);
-        let lanes = lanes.filter_map(|(_, lane)| self.lanes.get(lane));
+        let lanes = lanes.filter_map(|it| self.lanes.get(&it.2));
         let mut lanes: Vec<_> = lanes.map(BTreeSet::iter).collect();
         // A lane whose first job is chosen already has had its turn.
         while left > 0 && !lanes.is_empty() {

@@ -84,6 +84,22 @@ fn different_job_is_not_hidden() {
 }
 
 #[test]
+fn smallest_job_is_not_hidden() {
+    let mut site = Site::new(8);
+    for shift in 0..20 {
+        for cpu_milli in [8_000, 4_000] {
+            site.submit(1, |it| {
+                (it.shape, it.time_limit_ms) = (cpu_shape(cpu_milli), 1_000 << shift);
+            });
+        }
+    }
+    site.submit(2, |it| it.shape = cpu_shape(1_000));
+    assert!(site.claims().contains(&41));
+    site.queue.cancel("job-41", false, NOW).expect("it waits");
+    assert!(site.claims().contains(&42));
+}
+
+#[test]
 fn roles_share_equally() {
     let mut site = Site::new(40);
     for user in 0..10 {
