@@ -126,8 +126,9 @@ pub(crate) struct Contender<'a> {
     /// Claims that had a turn in an earlier pass, with their indexes among the examined claims.
     pub(crate) examined_by_key: BTreeMap<&'a QueueKey, usize>,
     /// Shapes that fit nowhere for this contender, because of declines or reservations. This
-    /// applies to claims that stay at least as long.
-    pub(crate) failed: BTreeMap<usize, Occupancy>,
+    /// applies to claims that stay at least as long, from the given one on: backfill tries claims out
+    /// of order, and an earlier one may hold the reservation that was in the way.
+    pub(crate) failed: BTreeMap<usize, (Occupancy, Option<&'a QueueKey>)>,
     /// Its first claim with a reservation, and the backfill window until that starts.
     pub(crate) reservation: Option<(QueueKey, Span)>,
     /// Claims behind that one, sorted for backfill, the next one last.

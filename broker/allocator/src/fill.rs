@@ -447,10 +447,11 @@ impl<'a> Fill<'a> {
 
     fn is_dead(&self, contender: usize, head: &Head<'_>) -> bool {
         let failed = self.contenders.get(contender).is_some_and(|contender| {
-            let occupancy = contender.failed.get(&head.shape);
-            occupancy.is_some_and(|occupancy| {
+            let failed = contender.failed.get(&head.shape);
+            failed.is_some_and(|(occupancy, from)| {
                 let claim = self.view.claim(contender.framework, &head.key.claim);
-                claim.is_none_or(|claim| Occupancy::of(claim).is_as_long(*occupancy))
+                from.is_none_or(|from| from <= head.key)
+                    && claim.is_none_or(|claim| Occupancy::of(claim).is_as_long(*occupancy))
             })
         });
         let dead = |shape: &ShapeState<'_>| match head.domain {
@@ -705,7 +706,8 @@ impl<'a> Fill<'a> {
         if unreserved == 0 {
             examined.blocked_by_reservation = true;
             let occupancy = Occupancy::of(examined.claim);
-            contender.failed.insert(examined.shape, occupancy);
+            let from = contender.head.map(|it| it.key);
+            contender.failed.insert(examined.shape, (occupancy, from));
         }
         permitted.min(unreserved)
     }

@@ -69,3 +69,29 @@ fn infeasible_jobs_say_so() {
     assert_eq!(cluster::status(&site).backlog, 3);
     assert!(site.cli("why job true-5").stdout.contains("INFEASIBLE"));
 }
+
+/// Backfill tries the short job first, and the long one's reservation is in its way.
+#[test]
+fn reservation_holder_starts() {
+    let mut site = cluster::start(&["METE_QUEUE__DEPTH=10"]);
+    let occupy = |site: &Site, cpus: &str| {
+        let script = format!("touch {cpus}; sleep 3600");
+        let job = site
+            .sh(&format!("submit --cpus {cpus} --time 1h"), &script)
+            .done();
+        wait_for_file(&site.path("work").join(cpus));
+        job
+    };
+    let large = occupy(&site, "1");
+    site.start_agent("n2", &["--share=0.5,1GiB"]);
+    let small = occupy(&site, "0.5");
+    let jobs = ["1 --time 1h", "0.5 --time 5h", "0.5 --time 50m"];
+    let [_, long, short] = jobs.map(|it| site.cli(&format!("submit --cpus {it} -- true")).done());
+    until("the short job to have a claim", || {
+        let waits = site.job(&short)["waits"].to_string();
+        holds(waits.contains("NO_CAPACITY"), || waits)
+    });
+    site.mete(&["batch", "cancel", "--yes", &small]).done();
+    site.mete(&["batch", "wait", &long, &short]).done();
+    site.mete(&["batch", "cancel", "--yes", &large]).done();
+}

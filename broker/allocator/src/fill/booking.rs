@@ -174,9 +174,12 @@ impl Fill<'_> {
         }
         if is_reserved {
             let occupancy = Occupancy::of(examined.claim);
-            contender.failed.insert(examined.shape, occupancy);
+            let from = contender.head.map(|it| it.key);
+            contender.failed.insert(examined.shape, (occupancy, from));
         } else if is_restricted || exclusions.refused.is_some() || exclusions.budget.is_some() {
-            contender.failed.insert(examined.shape, Occupancy::NONE);
+            contender
+                .failed
+                .insert(examined.shape, (Occupancy::NONE, None));
         } else {
             shape.dead_dirty = true;
             shape.dead |= everywhere;
