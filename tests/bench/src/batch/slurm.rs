@@ -12,8 +12,6 @@ use tokio::process::{Child, Command};
 
 use super::spawn_daemon;
 use crate::float;
-use crate::policy::until;
-use crate::site::output;
 
 /// Timeout for the node to become idle, and for the next task to end.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -180,7 +178,10 @@ pub(crate) fn common_settings(folder: &Path, host: &str, port: u16) -> String {
 pub(crate) async fn start_munge(folder: &Path) -> Outcome<Child> {
     let file = |kind: &str| folder.join(format!("munge.{kind}"));
     let mut mungekey = Command::new("/usr/sbin/mungekey");
-    output(mungekey.args(["--create", "--keyfile"]).arg(file("key"))).await?;
+    mungekey.args(["--create", "--keyfile"]).arg(file("key"));
+    // Without a key, munged does not start.
+    let created = mungekey.status().await;
+    created.map_err(|error| CliError::io("mungekey", &error))?;
     let mut munged = Command::new("/usr/sbin/munged");
     munged.args(["--foreground", "--force", "--socket"]);
     munged.arg(file("socket"));
@@ -188,6 +189,12 @@ pub(crate) async fn start_munge(folder: &Path) -> Outcome<Child> {
         munged.arg(format!("--{kind}-file")).arg(file(kind));
     }
     let munged = spawn_daemon(&mut munged)?;
-    until("munged did not start", async || Ok(file("socket").exists())).await?;
+    let begun = Instant::now();
+    while !file("socket").exists() {
+        if begun.elapsed() > TIMEOUT {
+            return Err(CliError::new(Code::TimedOut, "munged did not start"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     Ok(munged)
 }
