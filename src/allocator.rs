@@ -1,5 +1,5 @@
-//! The global memory allocator: mimalloc with a long purge delay, or the system allocator in shims,
-//! executors and `sbatch`.
+//! The global memory allocator: mimalloc with a long purge delay, or the system allocator in shims
+//! and executors.
 
 #![expect(
     unsafe_code,
@@ -11,7 +11,6 @@ use std::ffi::{CStr, c_char, c_int, c_long};
 use std::sync::LazyLock;
 
 use mimalloc::MiMalloc;
-use rustix::fs::{Mode, OFlags, open};
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
@@ -22,22 +21,7 @@ const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP";
 /// Evaluated on the first allocation, so it must not allocate.
 // SAFETY: the name ends with NUL, and nothing in this program changes its environment.
 static IS_SMALL: LazyLock<bool> =
-    LazyLock::new(|| unsafe { !getenv(SMALL_HEAP.as_ptr()).is_null() } || is_sbatch());
-
-/// Clearing mimalloc's first huge pages would take a quarter of its CPU time.
-fn is_sbatch() -> bool {
-    let mut buffer = [0; 512];
-    let length = open(c"/proc/self/cmdline", OFlags::CLOEXEC, Mode::empty())
-        .and_then(|file| rustix::io::read(file, &mut buffer));
-    let mut words = buffer
-        .get(..length.unwrap_or(0))
-        .unwrap_or_default()
-        .split(|it| *it == 0);
-    let program = words
-        .next()
-        .and_then(|it| it.rsplit(|it| *it == b'/').next());
-    program == Some(b"sbatch") || words.take(2).eq([&b"slurm"[..], b"sbatch"])
-}
+    LazyLock::new(|| unsafe { !getenv(SMALL_HEAP.as_ptr()).is_null() });
 
 /// Masters and agents allocate on many threads and free on others, which mimalloc does cheaply. But
 /// mimalloc keeps separate pages for each size class, which every forked shim would fault in again,
