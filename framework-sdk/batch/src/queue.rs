@@ -459,7 +459,13 @@ impl Queue {
     /// The jobs whose claim or task spec has changed since the last call.
     pub(crate) fn take_changed_specs(&mut self) -> BTreeSet<String> {
         self.update_avoided();
-        self.outbox.take_changed_specs()
+        let names = self.outbox.take_changed_specs();
+        for name in &names {
+            if let Some(number) = self.jobs.number_of(name) {
+                self.reconsider(number);
+            }
+        }
+        names
     }
 
     /// Schedules warnings for the victims of a preemption, and drains the executors among them.

@@ -203,7 +203,7 @@ fn unblock(row: &JobRow) -> Option<Help> {
         ("remove its throttle", "set --throttle 0")
     } else if code == Code::Order {
         (
-            "move it ahead of its owner's other jobs; above 0 needs an operator, so lower theirs",
+            "reorder its owner's jobs (only an operator can set a priority above 0)",
             "set --priority N",
         )
     } else if code == Code::Infeasible {

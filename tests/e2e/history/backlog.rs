@@ -54,20 +54,25 @@ fn hides_no_job() {
     site.mete(&["batch", "wait", &other]).done();
 }
 
+/// All jobs are of similar size, and the oldest, which keep their places, never fit.
 #[test]
-fn infeasible_jobs_say_so() {
-    let site = cluster::start(&["METE_QUEUE__DEPTH=2"]);
-    for _ in 0..5 {
-        site.cli("submit --cpus 50 -- true").done();
-    }
-    until("all jobs to be infeasible", || {
-        let reasons = site.cli("slurm squeue -h -o %r").done();
-        holds(reasons.lines().eq(["BadConstraints"; 5]), || {
-            reasons.clone()
-        })
-    });
+fn infeasible_jobs_are_reconsidered() {
+    let mut site = cluster::start(&["METE_QUEUE__DEPTH=2"]);
+    let jobs = ["2", "2", "2", "1.5", "2"];
+    let jobs = jobs.map(|it| site.cli(&format!("submit --cpus {it} -- true")).done());
+    let all_infeasible = |site: &Site, count| {
+        until("all jobs to be infeasible", || {
+            let reasons = site.cli("slurm squeue -h -o %r").done();
+            let expected = std::iter::repeat_n("BadConstraints", count);
+            holds(reasons.lines().eq(expected), || reasons.clone())
+        });
+    };
+    all_infeasible(&site, 5);
     assert_eq!(cluster::status(&site).backlog, 3);
     assert!(site.cli("why job true-5").stdout.contains("INFEASIBLE"));
+    site.start_agent("n2", &["--share=1.5,1GiB"]);
+    site.mete(&["batch", "wait", &jobs[3]]).done();
+    all_infeasible(&site, 4);
 }
 
 /// Backfill tries the short job first, and the long one's reservation is in its way.

@@ -1,4 +1,5 @@
-//! Gives the queue the list of nodes that it needs to place work again after a failure.
+//! Gives the queue the list of nodes that it needs to place work again after a failure, and to
+//! notice a node for an infeasible job.
 
 use std::time::Duration;
 

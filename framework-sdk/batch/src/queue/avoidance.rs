@@ -291,13 +291,15 @@ impl Queue {
         }
     }
 
-    /// Whether a job with failures waits for a launch, or an executor may report a failed start.
+    /// Whether a job with failures waits for a launch, an executor may report a failed start, or a
+    /// job in the backlog waits for a node that could run it.
     pub(crate) fn needs_nodes(&self) -> bool {
         self.avoidance
             .jobs
             .keys()
             .any(|it| self.pending.ready_count(*it) > 0)
             || self.sessions.any_spawns(&self.jobs)
+            || self.window.infeasible_backlog().next().is_some()
     }
 
     /// Records that the leader may have changed.
@@ -307,6 +309,8 @@ impl Queue {
 
     /// Replaces the list of the nodes that take tasks.
     pub(crate) fn set_nodes(&mut self, nodes: Vec<Node>) {
+        let known = std::mem::take(&mut self.avoidance.nodes);
+        self.reconsider_for_nodes(&known, &nodes);
         self.avoidance.nodes = nodes;
         for (number, failures) in &mut self.avoidance.jobs {
             failures.nodes_changed();

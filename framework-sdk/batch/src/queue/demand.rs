@@ -1,10 +1,13 @@
 //! How many launches each job asks the masters for.
 
+use std::collections::BTreeMap;
+
 use mete_sdk::RunId;
 use mete_sdk::model::Timestamp;
 
 use super::Queue;
 use super::window::Outlook;
+use crate::allocation::inventory::Node;
 use crate::job::{Job, Ownership};
 
 /// Running elements of a job whose layout is planned. Each has claims, and the broker limits those.
@@ -109,6 +112,29 @@ impl Queue {
             if self.window.is_backlog(number) {
                 self.outbox.touch(number);
             }
+        }
+    }
+
+    /// Has the masters judge a job in the backlog again, if they found it infeasible.
+    pub(super) fn reconsider(&mut self, number: u64) {
+        let job = self.jobs.get(&number);
+        if job.is_some_and(|it| it.wait.is_infeasible) && self.window.is_backlog(number) {
+            self.update_window(number, Some(Outlook::Waiting));
+            self.outbox.touch(number);
+        }
+    }
+
+    /// Reconsiders the infeasible backlog if one of `nodes` is not in `known`, or has changed.
+    pub(super) fn reconsider_for_nodes(&mut self, known: &[Node], nodes: &[Node]) {
+        let known: BTreeMap<&str, &Node> = known.iter().map(|it| (it.name.as_str(), it)).collect();
+        let is_known = |node: &Node| {
+            known.get(node.name.as_str()).is_some_and(|it| {
+                (&it.total, &it.labels, &it.devices) == (&node.total, &node.labels, &node.devices)
+            })
+        };
+        if !nodes.iter().all(is_known) {
+            let jobs: Vec<u64> = self.window.infeasible_backlog().collect();
+            jobs.into_iter().for_each(|it| self.reconsider(it));
         }
     }
 

@@ -192,6 +192,7 @@ pub(super) struct Window {
     /// The jobs that have a place.
     chosen: BTreeSet<u64>,
     exempt: BTreeSet<u64>,
+    infeasible: BTreeSet<u64>,
     /// The jobs that have come since the last choice.
     added: Vec<u64>,
     is_stale: bool,
@@ -216,6 +217,8 @@ impl Window {
         self.remove(job.number);
         self.entries.insert(job.number, entry);
         self.is_stale = true;
+        self.infeasible
+            .extend((outlook == Outlook::Infeasible).then_some(job.number));
         if outlook == Outlook::Reclaiming {
             self.exempt.insert(job.number);
             return;
@@ -231,6 +234,7 @@ impl Window {
         };
         self.is_stale = true;
         self.chosen.remove(&number);
+        self.infeasible.remove(&number);
         if !self.exempt.remove(&number)
             && let Some(groups) = self.roles.get_mut(&entry.role)
             && let Some(group) = groups.get_mut(&entry.group)
@@ -279,6 +283,11 @@ impl Window {
 
     pub(super) fn is_backlog(&self, number: u64) -> bool {
         self.contains(number) && !self.chosen.contains(&number) && !self.exempt.contains(&number)
+    }
+
+    /// The infeasible jobs that have no claim, so that the masters do not judge them again.
+    pub(super) fn infeasible_backlog(&self) -> impl Iterator<Item = u64> {
+        self.infeasible.difference(&self.chosen).copied()
     }
 
     /// The number of jobs without a place.
