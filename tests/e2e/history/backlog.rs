@@ -58,8 +58,11 @@ fn hides_no_job() {
 #[test]
 fn infeasible_jobs_are_reconsidered() {
     let mut site = cluster::start(&["METE_QUEUE__DEPTH=2"]);
-    let jobs = ["2", "2", "2", "1.5", "2"];
-    let jobs = jobs.map(|it| site.cli(&format!("submit --cpus {it} -- true")).done());
+    let jobs = [1900, 1900, 1900, 1400, 1900];
+    let jobs = jobs.map(|it| {
+        site.cli(&format!("submit --cpus 0.5 --memory {it}MiB -- true"))
+            .done()
+    });
     let all_infeasible = |site: &Site, count| {
         until("all jobs to be infeasible", || {
             let reasons = site.cli("slurm squeue -h -o %r").done();
@@ -70,7 +73,7 @@ fn infeasible_jobs_are_reconsidered() {
     all_infeasible(&site, 5);
     assert_eq!(cluster::status(&site).backlog, 3);
     assert!(site.cli("why job true-5").stdout.contains("INFEASIBLE"));
-    site.start_agent("n2", &["--share=1.5,1GiB"]);
+    site.start_agent("n2", &["--share=0.5,1500MiB"]);
     site.mete(&["batch", "wait", &jobs[3]]).done();
     all_infeasible(&site, 4);
 }

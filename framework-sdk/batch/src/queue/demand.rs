@@ -118,7 +118,7 @@ impl Queue {
     /// Has the masters judge a job in the backlog again, if they found it infeasible.
     pub(super) fn reconsider(&mut self, number: u64) {
         let job = self.jobs.get(&number);
-        if job.is_some_and(|it| it.wait.is_infeasible) && self.window.is_backlog(number) {
+        if job.is_some_and(|it| it.wait.is_infeasible && it.wait.is_backlog) {
             self.update_window(number, Some(Outlook::Waiting));
             self.outbox.touch(number);
         }
