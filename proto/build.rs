@@ -34,6 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".mete.types.v1.Status.details")
         .boxed(".mete.internal.v1.StoredStatus.details")
         .boxed(".mete.admin.v1.ClaimRow.cap")
+        .boxed(".mete.admin.v1.Node.task_usage")
         .boxed(".mete.admin.v1.Task.details")
         .boxed(".mete.admin.v1.Task.preemption_cost")
         .boxed(".mete.batch.v1.JobSpec.requested_size")

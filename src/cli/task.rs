@@ -13,7 +13,7 @@ use mete_cli::logs::{self, CopyOptions, Reading, Source};
 use mete_cli::output::shared::{ResourcesView, UsageView, exit_code, exit_signal};
 use mete_cli::output::view::Time;
 use mete_cli::output::{Listing, Table, View, display, note, view};
-use mete_cli::tasks::{LIVE, find, of, reference, run_name};
+use mete_cli::tasks::{self, LIVE, find, of, reference, run_name};
 use mete_common::shell::quote;
 use mete_model::details::GpuUsage;
 use mete_model::{Bytes, Code, MilliCpu, Span};
@@ -194,6 +194,7 @@ view! {
         name: String = display::run(&run),
         task: String = run.task,
         attempt: u32 = run.attempt,
+        pod: Option<String>,
         framework: String,
         framework_id: String,
         role: String,
@@ -236,7 +237,7 @@ pub(crate) fn sorted(objects: Vec<Object>) -> Vec<Task> {
     let mut tasks: Vec<Task> = objects.into_iter().filter_map(of).collect();
     tasks.sort_by_cached_key(|task| {
         let owner = (task.framework.clone(), task.framework_id.clone());
-        (owner, display::natural(&run_name(task)))
+        (owner, display::natural(&tasks::label(task)))
     });
     tasks
 }
@@ -245,7 +246,7 @@ pub(crate) fn sorted(objects: Vec<Object>) -> Vec<Task> {
 pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
     let resources = |task: &Task| task.resources.clone().unwrap_or_default();
     Table::new("TaskList", &sorted(objects), TaskView::new)
-        .column("TASK", run_name)
+        .column("TASK", tasks::label)
         .column("FRAMEWORK", |task| &task.framework)
         .column("ROLE", |task| &task.role)
         .column("NODE", |task| &task.node)
@@ -369,6 +370,7 @@ fn sheet(task: &Task) -> String {
     let framework = format!("{} ({})", task.framework, task.framework_id);
     display::sheet(&[
         ("task", run_name(task)),
+        ("pod", task.pod.clone()),
         ("framework", framework),
         ("role", task.role.clone()),
         ("claim", task.claim.clone()),
@@ -442,7 +444,7 @@ async fn labelled(client: &Client, flags: &TaskKill) -> Outcome<Vec<Task>> {
         let message = format!("no live task has the labels {labels}");
         return Err(CliError::new(Code::NotFound, message));
     }
-    let some: Vec<String> = tasks.iter().take(5).map(run_name).collect();
+    let some: Vec<String> = tasks.iter().take(5).map(tasks::label).collect();
     let more = if tasks.len() > some.len() {
         ", …"
     } else {

@@ -86,7 +86,8 @@ view! {
     }
     struct TicketVictimView(victim: &TicketVictim) {
         framework: String,
-        task: Option<String> = run_name(victim),
+        task: Option<String> = run_of(victim).map(display::run),
+        pod: Option<String>,
         end: String,
         role: Option<String>,
     }
@@ -117,8 +118,8 @@ fn is_over(ticket: &Ticket) -> bool {
     matches!(ticket.phase.as_str(), "consumed" | "cancelled" | "expired")
 }
 
-fn run_name(victim: &TicketVictim) -> Option<String> {
-    victim.run.as_ref()?.run.as_ref().map(display::run)
+fn run_of(victim: &TicketVictim) -> Option<&mete_proto::types::v1::Run> {
+    victim.run.as_ref()?.run.as_ref()
 }
 
 /// `ended/total` victims, not counting spared ones.
@@ -177,8 +178,8 @@ fn sheet(ticket: &Ticket) -> String {
         }
         text += "\n";
         for victim in &place.victims {
-            let run = run_name(victim).unwrap_or_default();
-            text += &format!("  {}/{run}", victim.framework);
+            let run = run_of(victim).map(|it| display::run_or_pod(it, &victim.pod));
+            text += &format!("  {}/{}", victim.framework, run.unwrap_or_default());
             if !victim.role.is_empty() {
                 text += &format!("  role {}", victim.role);
             }

@@ -215,6 +215,8 @@ struct Nodes {
     unreachable: Vec<String>,
     /// Warnings for the first few nodes that registered under older validation rules.
     outdated: Vec<String>,
+    /// Warnings for the first few nodes whose tasks and pods hold more than they have.
+    overcommitted: Vec<String>,
 }
 
 impl Nodes {
@@ -252,6 +254,15 @@ impl Nodes {
             self.unreachable.push(name.clone());
         }
         if is_ready
+            && self.overcommitted.len() < MAX_NAMED
+            && super::rows::overcommitted(state, agent).is_some()
+        {
+            self.overcommitted.push(format!(
+                "node {name} is overcommitted: mete node show {}",
+                quote(&name)
+            ));
+        }
+        if is_ready
             && self.outdated.len() < MAX_NAMED
             && let Some(why) = agent.outdated()
         {
@@ -287,6 +298,7 @@ pub async fn status(
     let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let revision = state.revision().max(feed_revision);
     let mut warnings = warnings(&nodes.unreachable, state.unreachable_agents(), &now);
+    warnings.append(&mut nodes.overcommitted);
     warnings.append(&mut nodes.outdated);
     warnings.extend(state.frameworks().filter_map(hold_warning));
     warnings.extend(now.freshness.sentence(revision).filter(|_| local));

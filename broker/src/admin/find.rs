@@ -274,6 +274,25 @@ fn display_name(state: &State, framework: FrameworkId, rest: &str) -> String {
 /// # Errors
 /// `NOT_FOUND`, or `AMBIGUOUS` with candidates.
 pub fn task(state: &State, name: &str) -> Result<(FrameworkId, RunId), ReadError> {
+    task_by_id(state, name).or_else(|error| pod(state, name).ok_or(error))
+}
+
+/// The newest run of the pod `NAMESPACE/NAME`, which may end in `#ATTEMPT`.
+fn pod(state: &State, name: &str) -> Option<(FrameworkId, RunId)> {
+    let (name, attempt) = match name.split_once('#') {
+        Some((name, attempt)) => (name, Some(attempt.parse::<u32>().ok()?)),
+        None => (name, None),
+    };
+    name.split_once('/')?;
+    let runs = state.all_runs().chain(state.history()).filter(|run| {
+        attempt.is_none_or(|it| it == run.id.attempt)
+            && super::rows::pod_name(run).as_deref() == Some(name)
+    });
+    let newest = runs.max_by_key(|run| run.launched_at)?;
+    Some((newest.framework, newest.id.clone()))
+}
+
+fn task_by_id(state: &State, name: &str) -> Result<(FrameworkId, RunId), ReadError> {
     let interpretations = interpretations(state, name);
     let exact = interpretations.iter().filter_map(|(framework, rest)| {
         let run = match rest.parse::<RunId>() {

@@ -58,7 +58,7 @@ pub async fn list(
     feed: &Feed,
     request: wire::ListRequest,
 ) -> Result<wire::ListResponse, ReadError> {
-    let is_local = request.local;
+    let (is_local, has_task_usage) = (request.local, request.task_usage);
     let is_first = request.page_token.is_empty();
     let (kind, filter, after, size) = read_request(request)?;
     if is_first && !is_local {
@@ -91,6 +91,9 @@ pub async fn list(
     } else {
         page.fill(handle, feed, kind, after).await?
     };
+    if has_task_usage && kind == wire::Kind::Node {
+        super::task_usage::add(handle, &page.state, &mut page.rows).await?;
+    }
     let mut warnings = page.filter.warnings.clone();
     warnings.extend(page.filter.prefix_warning(&page.rows));
     Ok(wire::ListResponse {

@@ -26,6 +26,7 @@ pub mod role_history;
 pub mod role_watch;
 pub mod rows;
 pub(crate) mod shares;
+mod task_usage;
 mod tickets;
 pub mod usage;
 pub(crate) mod utilization;

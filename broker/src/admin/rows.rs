@@ -78,7 +78,9 @@ pub fn node(state: &State, agent: &Agent) -> wire::Node {
             until_ms: why.until.map(|until| until.0),
             actor: why.actor.clone(),
             reason: why.reason.clone(),
+            by_cordon: why.actor == mete_state::Drain::CORDON,
         }),
+        task_usage: None,
         total: Some(write_resources(&inventory.total)),
         granted: state.granted(agent.id).map(write_resources),
         offered: None,
@@ -295,6 +297,7 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
         usage: last.and_then(|status| status.usage).map(write_usage),
         details: last.and_then(|status| write_status_details(&status.details)),
         preemption_cost: run.preemption_cost().map(write_cost).map(Box::new),
+        pod: pod_name(run).unwrap_or_default(),
         grant_id: run.grant.0,
         agent_state: unready_agent
             .map(|agent| condition(agent.condition).to_owned())
@@ -312,6 +315,17 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
         replaces: replacements.replaces.as_ref().map(write_run),
         replaced_by: replacements.replaced_by.as_ref().map(write_run),
     }
+}
+
+/// `namespace/name`, if the run is a Kubernetes pod.
+#[must_use]
+pub fn pod_name(run: &Run) -> Option<String> {
+    run.spec.containers.as_ref()?;
+    let label = |key: &str| {
+        let of_spec = || run.spec.labels.get(key).map(String::as_str);
+        run.labels.get(key).or_else(of_spec)
+    };
+    Some(format!("{}/{}", label("namespace")?, label("pod")?))
 }
 
 /// A framework's name, or its id if its record is gone.

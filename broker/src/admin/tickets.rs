@@ -5,7 +5,7 @@ use mete_proto::admin::v1 as wire;
 use mete_proto::convert::write_run_ref;
 use mete_state::{AnswerKind, Place, Run, State, Ticket, Victim};
 
-use super::rows::{amounts, framework_name};
+use super::rows::{amounts, framework_name, pod_name};
 
 /// The open and the recently closed tickets, newest first.
 pub(super) fn newest_first(state: &State) -> impl Iterator<Item = &Ticket> {
@@ -59,6 +59,7 @@ fn place_row(state: &State, place: &Place) -> wire::TicketPlace {
         run: Some(write_run_ref(victim.framework, &victim.run)),
         end: victim.end.word().to_owned(),
         role: run_of(state, victim).map_or(String::new(), |run| run.role.to_string()),
+        pod: run_of(state, victim).and_then(pod_name).unwrap_or_default(),
     };
     wire::TicketPlace {
         agent_id: place.agent.to_string(),

@@ -15,7 +15,7 @@ pub(super) fn path_of(role: &RolePath) -> impl Iterator<Item = RolePath> {
 }
 
 #[derive(Debug)]
-pub(super) struct Guarantees<'a> {
+pub(crate) struct Guarantees<'a> {
     state: &'a State,
     targets: &'a Targets,
 
@@ -27,7 +27,7 @@ impl<'a> Guarantees<'a> {
     /// Leaves out victims, and runs on owned or unreachable nodes. `scans_runs` also leaves out those
     /// that are being killed or reach their time limit before any ticket is due, which takes a pass over
     /// all runs.
-    pub(super) fn of(state: &'a State, targets: &'a Targets, scans_runs: bool) -> Self {
+    pub(crate) fn of(state: &'a State, targets: &'a Targets, scans_runs: bool) -> Self {
         let mut guarantees = Self {
             state,
             targets,
@@ -107,7 +107,30 @@ impl<'a> Guarantees<'a> {
         path_of(role).any(|path| self.owns(path, task))
     }
 
-    /// The same for the role's own guarantee.
+    /// Stops counting a run if its role and all ancestors keep what they own without it. Returns whether
+    /// they do. Ask once for each run.
+    pub(crate) fn take_borrowed(&mut self, run: &Run) -> bool {
+        if self.state.ticket_of_run(run.framework, &run.id).is_some() {
+            return true;
+        }
+        if let Some(owner) = self.state.host_of(run) {
+            return !run.role.is_within(owner);
+        }
+        let task = Charge::of(&run.resources);
+        let is_borrowed = path_of(&run.role).all(|path| {
+            let (guarantee, used) = &*self.role(path);
+            let without = |kind: &Kind| used.get(kind).saturating_sub(task.get(kind));
+            leading_kinds(guarantee, &task).into_iter().all(|lead| {
+                owned(guarantee, lead, &|kind| used.get(kind)) == owned(guarantee, lead, &without)
+            })
+        });
+        if is_borrowed {
+            self.change(&run.role, &task, Charge::subtract);
+        }
+        is_borrowed
+    }
+
+    /// Whether the role's own guarantee owns a task that is part of its usage.
     pub(super) fn owns(&mut self, role: RolePath, task: &Charge) -> bool {
         let (guarantee, used) = &*self.role(role);
         let without = |kind: &Kind| used.get(kind).saturating_sub(task.get(kind));

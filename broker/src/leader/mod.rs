@@ -31,7 +31,7 @@ mod counters;
 pub mod dispatch;
 pub mod dry_run;
 pub mod frameworks;
-mod guarantees;
+pub(crate) mod guarantees;
 mod losses;
 pub mod numbers;
 pub mod offers;

@@ -16,6 +16,7 @@ mod history;
 mod lapses;
 mod lookahead;
 mod overcommit;
+mod overdue;
 mod passes;
 mod planning;
 mod recheck;
@@ -314,9 +315,11 @@ impl Preemption {
     }
 }
 
-/// Cancels tickets that can no longer start their gang or super-gang, or whose node has room again.
-pub(crate) fn cancel_useless(state: &State) -> impl Iterator<Item = Command> {
+/// Cancels tickets that can no longer start their gang or super-gang, whose node has room again, or
+/// whose victim does not end.
+pub(crate) fn cancel_useless(state: &State, now: Timestamp) -> impl Iterator<Item = Command> {
     super_gangs::cancel_incomplete(state)
         .chain(lapses::cancel_too_small(state))
         .chain(overcommit::cancel_resolved(state))
+        .chain(overdue::cancel_waiting(state, now))
 }

@@ -530,18 +530,37 @@ impl AdminService for Admin {
         let agent = object::node(&self.handle, "node", &request.node)?;
         let within =
             validate(|faults| read_amount(request.within_ms, At::root("within_ms"), faults))?;
-        let actor = Drain::CORDON.to_owned();
-        let command = if request.cordoned {
+        let actor = || Drain::CORDON.to_owned();
+        let deactivated_by = self.handle.state().agent(agent).and_then(|it| {
+            let deactivation = it.deactivation()?;
+            Some(deactivation.actor.clone())
+        });
+        let command = if !request.cordoned {
+            if deactivated_by == Some(actor()) {
+                let actor = actor();
+                let reactivate = Command::ReactivateAgent { agent, actor };
+                self.apply(&caller, reactivate, false).await?;
+            }
+            let actor = actor();
+            Command::EndDrain { agent, actor }
+        } else if request.keeps_tasks {
+            Command::DeactivateAgent {
+                agent,
+                pause: None,
+                reason: "kubectl uncordon ends this".to_owned(),
+                actor: actor(),
+            }
+        } else {
             Command::DrainAgent {
                 agent,
                 within: Span(within),
                 kill_grace: KILL_GRACE,
-                actor,
+                actor: actor(),
             }
-        } else {
-            Command::EndDrain { agent, actor }
         };
-        let (revision, _) = self.apply(&caller, command, false).await?;
+        // An operator's deactivation stays as it is.
+        let is_needless = request.cordoned && request.keeps_tasks && deactivated_by.is_some();
+        let (revision, _) = self.apply(&caller, command, is_needless).await?;
         Ok(Response::new(wire::CordonNodeResponse { revision }))
     }
 

@@ -33,6 +33,11 @@ pub fn run_name(task: &Task) -> String {
     display::run(&task.run.clone().unwrap_or_default())
 }
 
+/// The name to show: `namespace/name#attempt` for a pod, otherwise as [`run_name`].
+pub fn label(task: &Task) -> String {
+    display::run_or_pod(&task.run.clone().unwrap_or_default(), &task.pod)
+}
+
 /// Fetches a task by name, with the revision that it was read at.
 pub async fn find(client: &Client, name: &str) -> Outcome<(u64, Task)> {
     let (revision, object) = client.cluster.get(Kind::Task, name).await?;

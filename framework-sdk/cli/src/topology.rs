@@ -64,7 +64,7 @@ fn flat_topology(cores: &CpuSet) -> Topology {
 
 fn owner(task: &Task) -> Option<(String, CpuSet)> {
     let cores: CpuSet = task.resources.as_ref()?.cores.parse().ok()?;
-    let run = display::run(task.run.as_ref()?);
+    let run = display::run_or_pod(task.run.as_ref()?, &task.pod);
     (!cores.is_empty()).then_some((run, cores))
 }
 

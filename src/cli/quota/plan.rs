@@ -203,6 +203,7 @@ view! {
         framework: String,
         framework_id: String,
         job: Option<String>,
+        pod: Option<String>,
         role: String,
         claim: Option<String>,
         node: String,
@@ -289,7 +290,10 @@ fn job_label(framework: &str, job: &str, claim: &str) -> String {
 fn reclaims(reclaims: &[PlannedReclaim]) -> Vec<String> {
     let mut groups: BTreeMap<(String, &str, &str, u64), Vec<&PlannedReclaim>> = BTreeMap::new();
     for reclaim in reclaims {
-        let name = job_label(&reclaim.framework, &reclaim.job, &reclaim.claim);
+        let name = match reclaim.pod.as_str() {
+            "" => job_label(&reclaim.framework, &reclaim.job, &reclaim.claim),
+            pod => format!("pod {pod}"),
+        };
         let key = (
             name,
             reclaim.role.as_str(),

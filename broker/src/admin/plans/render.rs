@@ -107,6 +107,9 @@ fn reclaim(state: &State, victim: &ForecastVictim) -> wire::PlannedReclaim {
         grace_ms: victim.grace.0,
         running_since_ms: run.and_then(|run| run.started).map_or(0, |at| at.0),
         job: run.map(job_of_run).unwrap_or_default(),
+        pod: run
+            .and_then(crate::admin::rows::pod_name)
+            .unwrap_or_default(),
     }
 }
 

@@ -13,6 +13,7 @@ use mete_state::{AgentCondition, PlacePlan, Run, SHARING_LEVEL, State, Ticket};
 use super::Preemption;
 use super::exemptions::restrict_fair_share;
 use super::fair_share::pace;
+use super::overdue::has_overdue_pod;
 use super::roles::Roles;
 use crate::leader::offers::Offers;
 
@@ -109,8 +110,10 @@ impl<'a> Snapshot<'a> {
             .agent(id)
             .is_none_or(|it| it.condition != AgentCondition::Ready);
         let index = |role: Option<&RolePath>| self.roles.index(role?.as_str());
-        // Overhead runs are left out, so they are never victims.
-        for run in state.runs_on(id).filter(|run| !run.is_overhead()) {
+        let keeps_pods = has_overdue_pod(state, id, sources.now);
+        // These runs are left out, so they are never victims.
+        let stays = |run: &Run| run.is_overhead() || keeps_pods && state.is_pod(&run.spec);
+        for run in state.runs_on(id).filter(|run| !stays(run)) {
             let Some(role) = self.roles.leaf(&run.role) else {
                 continue;
             };

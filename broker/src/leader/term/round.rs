@@ -86,7 +86,7 @@ impl LeaderTerm {
         }
         self.preemption.begin_round(&mut self.offers, state, now);
         self.shrink_tickets(state, now);
-        for cancel in preemption::cancel_useless(state) {
+        for cancel in preemption::cancel_useless(state, now.at) {
             self.log_preemption(cancel, state, now);
         }
         // A plan would share the victims of tickets that are being cancelled. Further cancellations

@@ -114,7 +114,7 @@ fn task_table(tasks: &[Task], load: &LoadResponse) -> Markup {
             None => link("why", [("kind", "task"), ("name", &name)]),
         };
         let cells = [
-            html! { a href=(href) { (name) } },
+            html! { a href=(href) { (task.framework) "/" (tasks::label(task)) } },
             badge(&display::phase(task.phase())),
             text(&task.role),
             text(display::amounts(&task.resources)),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
 use mete_cli::output::display;
-use mete_cli::tasks::run_name;
+use mete_cli::tasks;
 use mete_cli::topology::{self, Machine, States};
 use mete_model::topology::Core;
 use mete_model::{Bytes, CpuSet, DeviceShare};
@@ -155,7 +155,7 @@ fn device(device: &DeviceShare, machine: &Machine, tasks: &[Task], load: &LoadRe
             .flat_map(|it| &it.devices)
             .any(|it| it.id == id)
     };
-    let owners: Vec<_> = tasks.iter().filter(holds).map(run_name).collect();
+    let owners: Vec<_> = tasks.iter().filter(holds).map(tasks::label).collect();
     html! {
         div.device.held[!owners.is_empty()] {
             b { (device.class) } small { (id) }

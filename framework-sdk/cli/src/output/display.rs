@@ -67,6 +67,15 @@ pub fn run(run: &types::Run) -> String {
     format!("{}#{}", run.task, run.attempt)
 }
 
+/// Like [`run`], with the `namespace/name` of a pod in place of its UID.
+#[must_use]
+pub fn run_or_pod(id: &types::Run, pod: &str) -> String {
+    match pod {
+        "" => run(id),
+        pod => format!("{pod}#{}", id.attempt),
+    }
+}
+
 /// A duration as people read it.
 #[must_use]
 pub fn span(ms: u64) -> String {

@@ -117,6 +117,7 @@ async fn sync(
                 node: agent.agent_id.clone(),
                 cordoned,
                 within_ms: shared.config.cordon_grace.as_millis().try_into()?,
+                keeps_tasks: false,
             };
             tokio::time::timeout(CALL_TIMEOUT, masters.cordon_node(request)).await??;
         }

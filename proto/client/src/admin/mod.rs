@@ -246,6 +246,7 @@ impl Cluster {
                 page_size: u32::try_from(limit.min(1_000)).unwrap_or(0),
                 min_revision: 0,
                 local: self.local,
+                task_usage: false,
             };
             let page = self
                 .read(|channel| {
