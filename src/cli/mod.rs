@@ -377,14 +377,17 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
 
 /// The number of tokio workers. A master leaves one core to its event loop, and the Kubernetes
 /// framework one to its reconciliation, because competing workers cost more than they gain. The
-/// commit benchmark uses one, to leave the rest to the servers.
+/// commit benchmark uses one, to leave the rest to the servers, and so does a placeholder pod.
 fn workers(command: &Command, cores: usize) -> usize {
     if matches!(
         command,
         Command::Master(master::Command::Start(_)) | Command::Kube(kube::Command::Start(_))
     ) {
         cores.saturating_sub(1).max(1)
-    } else if matches!(command, Command::Bench(Bench::Commit(_))) {
+    } else if matches!(
+        command,
+        Command::Bench(Bench::Commit(_)) | Command::Kube(kube::Command::Pause)
+    ) {
         1
     } else {
         cores

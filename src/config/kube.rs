@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mete_client::security::Credentials;
-use mete_kubernetes::{Config, ExtenderTls, Interface, Mode, manifests};
+use mete_kubernetes::{Config, ExtenderTls, Interface, Mode, PlaceholderImage, manifests};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
 use super::kinds::{
@@ -63,8 +63,20 @@ pub struct Kube {
     pub mode: Mode,
     /// The scheduler that calls the extender, if not the mode's default.
     pub scheduler: Option<String>,
+    /// Further schedulers that it replaces in mapped namespaces.
+    pub replaced_schedulers: Vec<String>,
     /// Runs in a pod of `kube manifests kubelet`.
     pub sidecar: bool,
+    /// Serves the admission webhook from that pod.
+    pub webhook: bool,
+    /// The image of placeholder pods, which enables them.
+    pub placeholder_image: Option<String>,
+    /// The arguments of its program.
+    pub placeholder_args: Vec<String>,
+    /// The Secret with its registry's login.
+    pub placeholder_pull_secret: Option<String>,
+    /// Gives Guaranteed pods exclusive cores.
+    pub pin_guaranteed: bool,
     /// The role that is charged for pods.
     pub role: String,
     /// Roles of namespaces that have one of their own.
@@ -109,7 +121,13 @@ impl Default for Kube {
             name: "kubernetes".to_owned(),
             mode: Mode::Virtual,
             scheduler: None,
+            replaced_schedulers: Vec::new(),
             sidecar: false,
+            webhook: false,
+            placeholder_image: None,
+            placeholder_args: Vec::new(),
+            placeholder_pull_secret: None,
+            pin_guaranteed: true,
             role: "kubernetes".to_owned(),
             namespaces: BTreeMap::new(),
             bands: BTreeMap::new(),
@@ -143,7 +161,17 @@ impl Kube {
         session.roles.extend(others.cloned());
         config.mode = self.mode;
         config.scheduler.clone_from(&self.scheduler);
+        config
+            .replaced_schedulers
+            .clone_from(&self.replaced_schedulers);
         config.sidecar = self.sidecar;
+        config.webhook = self.webhook;
+        config.placeholders = self.placeholder_image.clone().map(|name| PlaceholderImage {
+            name,
+            args: self.placeholder_args.clone(),
+            pull_secret: self.placeholder_pull_secret.clone(),
+        });
+        config.pins_guaranteed = self.pin_guaranteed;
         config.namespaces.clone_from(&self.namespaces);
         config.bands = self
             .bands
@@ -195,6 +223,27 @@ impl Kube {
             let why = "kubelet mode runs a second scheduler, which needs a name of its own";
             faults.push(("cluster.scheduler", why.to_owned()));
         }
+        if self
+            .replaced_schedulers
+            .iter()
+            .any(|it| it == self.config().scheduler_name())
+        {
+            let why = "must not name mete's own scheduler";
+            faults.push(("cluster.replaced_schedulers", why.to_owned()));
+        }
+        let for_kubelets = [
+            (
+                "cluster.replaced_schedulers",
+                !self.replaced_schedulers.is_empty(),
+            ),
+            ("placeholders.image", self.placeholder_image.is_some()),
+            ("nodes.pin_guaranteed", !self.pin_guaranteed),
+        ];
+        let misplaced = for_kubelets.into_iter().filter(|it| it.1 && !shares);
+        faults.extend(misplaced.map(|(key, _)| (key, "needs kubelet mode".to_owned())));
+        if self.webhook && !self.sidecar {
+            faults.push(("framework.webhook", "needs framework.sidecar".to_owned()));
+        }
         if self.sidecar && (!shares || super::listener_at(&self.listen, false).is_err()) {
             let why = "needs kubelet mode and a listen address on loopback";
             faults.push(("framework.sidecar", why.to_owned()));
@@ -232,6 +281,7 @@ impl Daemon for Kube {
         all.extend(framework());
         all.extend(cluster());
         all.extend(nodes());
+        all.extend(placeholders());
         all
     }
 
@@ -286,6 +336,11 @@ fn framework() -> Vec<Setting> {
             "Run in a pod beside the scheduler, with credentials in a Secret; set by \
              mete kube manifests kubelet",
             |kube| &mut kube.sidecar,
+        ),
+        Setting::switch(
+            "framework.webhook",
+            "Serve the admission webhook from that pod; set by mete kube manifests kubelet",
+            |kube| &mut kube.webhook,
         ),
         Setting::one(
             "framework.role",
@@ -352,6 +407,13 @@ fn cluster() -> Vec<Setting> {
             |kube| &mut kube.scheduler,
         )
         .flag("scheduler-name", "NAME"),
+        Setting::many(
+            "cluster.replaced_schedulers",
+            "Further schedulers whose pods the manifests send to mete's, in mapped namespaces",
+            SCHEDULER,
+            &["volcano"],
+            |kube| &mut kube.replaced_schedulers,
+        ),
         Setting::within(
             "cluster.pods",
             "Maximum number of pods per node",
@@ -389,12 +451,17 @@ fn nodes() -> Vec<Setting> {
         .flag("nodes-listen", "ADDR"),
         Setting::within(
             "nodes.cordon_grace",
-            "Time that tasks get to leave a cordoned Node before they are evicted",
+            "Time that tasks get to leave a cordoned Node, or with placeholders a drained one",
             DURATION,
             Duration::ZERO..=Duration::from_secs(30 * 86_400),
             |kube| &mut kube.cordon_grace,
         )
         .flag("cordon-grace", "SPAN"),
+        Setting::switch(
+            "nodes.pin_guaranteed",
+            "Beside a kubelet with NRI, give exclusive cores to Guaranteed pods that request whole CPUs",
+            |kube| &mut kube.pin_guaranteed,
+        ),
         Setting::many(
             "nodes.allowed_sysctls",
             "Unsafe sysctl that pods on virtual nodes may set; a name may end in *",
@@ -424,6 +491,33 @@ fn nodes() -> Vec<Setting> {
             DIRECTORY,
             "/etc/kubernetes/pki/ca.crt",
             |kube| &mut kube.client_authority,
+        ),
+    ]
+}
+
+fn placeholders() -> Vec<Setting> {
+    vec![
+        Setting::maybe(
+            "placeholders.image",
+            "Image whose program only waits; enables the pods that show tasks to Kubernetes",
+            TEXT,
+            "localhost/pause:1",
+            |kube| &mut kube.placeholder_image,
+        )
+        .flag("placeholder-image", "IMAGE"),
+        Setting::many(
+            "placeholders.args",
+            "Arguments for that program; mete's own image needs these",
+            TEXT,
+            &["kube", "pause"],
+            |kube| &mut kube.placeholder_args,
+        ),
+        Setting::maybe(
+            "placeholders.pull_secret",
+            "Secret in mete-system with the registry login for that image",
+            TEXT,
+            "registry",
+            |kube| &mut kube.placeholder_pull_secret,
         ),
     ]
 }

@@ -36,6 +36,9 @@ pub enum Command {
     Manifests(Box<manifests::KubeManifests>),
     /// Check that a Kubernetes cluster is set up for the framework; in kubelet mode, also schedule a probe pod
     Check(Flags<Kube>),
+    /// Wait for SIGINT or SIGTERM, as the program of a placeholder pod
+    #[command(hide = true)]
+    Pause,
 }
 
 /// `mete kube …`.
@@ -65,6 +68,10 @@ pub async fn run(flags: Command, globals: &Globals, style: &Style) -> Outcome<u8
             .await
             .map(|()| 0),
         Command::Check(flags) => Box::pin(check::run(&flags, globals, style)).await,
+        Command::Pause => {
+            stop_signal().await;
+            Ok(0)
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::time::sleep_until;
 use crate::backend::{Backend, BindRequest};
 use crate::capacity::node_of_run;
 use crate::dra::{self, Chosen};
-use crate::error::Refusal;
+use crate::error::{Refusal, message};
 use crate::patch::patch_pod;
 use crate::pod::fields::{
     ATTEMPT, OWNER, REBOOTED, ended_attempt, is_copy, is_waiting, node_of, uid_of,
@@ -349,19 +349,7 @@ async fn post_binding(
     annotations: Value,
 ) -> Result<(), BindError> {
     let pods = shared.pods_in(&request.namespace);
-    let binding = json!({
-        "apiVersion": "v1",
-        "kind": "Binding",
-        "metadata": {
-            "name": request.name, "namespace": request.namespace, "uid": request.uid,
-            "annotations": annotations,
-        },
-        "target": { "apiVersion": "v1", "kind": "Node", "name": request.node },
-    });
-    let params = PostParams::default();
-    let posted: Result<serde_json::Value, _> = pods
-        .create_subresource("binding", &request.name, &params, &binding)
-        .await;
+    let posted = create_binding(shared, request, annotations, false).await;
     let Err(error) = posted else { return Ok(()) };
     // The response may have been lost, or the bind repeated: check the pod.
     let pod = pods.get_opt(&request.name).await.map_err(|error| {
@@ -373,11 +361,37 @@ async fn post_binding(
     if is_bound.as_ref().and_then(node_of) == Some(&request.node) {
         return Ok(());
     }
-    let why = Refusal::new(Code::Conflict, format!("the binding was refused: {error}"));
     // A Binding without a definite answer may still take effect.
     let is_refused = matches!(&error, kube::Error::Api(response) if response.code < 500);
+    let why = format!("the binding was refused: {}", message(error));
+    let why = Refusal::new(Code::Conflict, why);
     Err(match is_refused {
         true => BindError::Refused(why),
         false => BindError::Unknown(why),
     })
+}
+
+/// With `dry_run`, the API server only runs its admission checks.
+pub(crate) async fn create_binding(
+    shared: &Shared,
+    request: &BindRequest,
+    annotations: Value,
+    dry_run: bool,
+) -> kube::Result<Value> {
+    let binding = json!({
+        "apiVersion": "v1",
+        "kind": "Binding",
+        "metadata": {
+            "name": request.name, "namespace": request.namespace, "uid": request.uid,
+            "annotations": annotations,
+        },
+        "target": { "apiVersion": "v1", "kind": "Node", "name": request.node },
+    });
+    let params = PostParams {
+        dry_run,
+        ..PostParams::default()
+    };
+    let pods = shared.pods_in(&request.namespace);
+    pods.create_subresource("binding", &request.name, &params, &binding)
+        .await
 }

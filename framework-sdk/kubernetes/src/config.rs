@@ -32,6 +32,17 @@ pub enum Mode {
     Kubelet,
 }
 
+/// The container of the pods that show the nodes' tasks to Kubernetes.
+#[derive(Clone, Debug)]
+pub struct PlaceholderImage {
+    /// An image whose program only waits.
+    pub name: String,
+    /// The program's arguments.
+    pub args: Vec<String>,
+    /// The Secret in `mete-system` with the registry login.
+    pub pull_secret: Option<String>,
+}
+
 /// The framework's settings.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -41,9 +52,18 @@ pub struct Config {
     pub mode: Mode,
     /// The name of the scheduler that calls the extender; see [`Config::scheduler_name`].
     pub scheduler: Option<String>,
+    /// Further schedulers whose pods the admission policy sends to mete's, in mapped namespaces.
+    pub replaced_schedulers: Vec<String>,
+    /// The sidecars serve a webhook that does the work of a mutating admission policy.
+    pub webhook: bool,
+    /// Enables placeholder pods.
+    pub placeholders: Option<PlaceholderImage>,
+    /// Beside a kubelet, a Guaranteed pod gets exclusive cores without asking for them.
+    pub pins_guaranteed: bool,
     /// Runs in a pod with its kube-scheduler, whose Lease decides which replica is active.
     pub sidecar: bool,
-    /// How long other tasks may run on a kubelet's node after it is cordoned.
+    /// How long other tasks may run on a kubelet's node after it is cordoned or, with placeholders,
+    /// drained.
     pub cordon_grace: Duration,
     /// Roles of namespaces. A key that ends in `*` matches by prefix.
     pub namespaces: BTreeMap<String, String>,
@@ -79,6 +99,10 @@ impl Config {
             session: SessionConfig::new(masters, "kubernetes", role),
             mode: Mode::default(),
             scheduler: None,
+            replaced_schedulers: Vec::new(),
+            webhook: false,
+            placeholders: None,
+            pins_guaranteed: true,
             cordon_grace: Duration::from_secs(60),
             sidecar: false,
             namespaces: BTreeMap::new(),

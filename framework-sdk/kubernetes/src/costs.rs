@@ -6,6 +6,7 @@ use tokio::time::sleep;
 
 use crate::config::Mode;
 use crate::disruption::Budgets;
+use crate::pod::fields::node_of;
 use crate::shared::Shared;
 
 /// Budgets are polled, because installed manifests do not permit watching them.
@@ -33,11 +34,29 @@ pub(crate) async fn run(shared: &Shared) {
             .filter_map(|(run, claim)| Some((shared.pods.get(run.task.as_str())?, claim, run)));
         let pods = pods.collect();
         let budgets = shared.budgets.lock().clone();
-        let costs = budgets.preemption_costs(pods);
+        let mut costs = budgets.preemption_costs(pods);
+        for (run, cost) in &mut costs {
+            cost.protected |= is_on_unready_node(shared, run.task.as_str());
+        }
         if let Err(error) = shared.session.sync_preemption_costs(costs).await {
             tracing::info!(%error, "cannot state preemption costs; retrying");
             sleep(REFUSED_RETRY).await;
         }
         sleep(INTERVAL).await;
     }
+}
+
+/// Such a pod's kubelet would probably not stop it.
+fn is_on_unready_node(shared: &Shared, uid: &str) -> bool {
+    let node = shared
+        .pods
+        .get(uid)
+        .and_then(|pod| shared.watched.get()?.node(node_of(&pod)?));
+    let conditions = node
+        .iter()
+        .flat_map(|it| &it.status)
+        .flat_map(|it| &it.conditions);
+    conditions
+        .flatten()
+        .any(|it| it.type_ == "Ready" && it.status != "True")
 }

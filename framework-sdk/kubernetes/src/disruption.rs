@@ -1,5 +1,7 @@
-//! What disrupting a pod costs: its priority, its disruption budgets and its gang.
+//! What disrupting a pod costs: its priority, its disruption budgets, its gang and the pods that it
+//! owns.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -10,10 +12,23 @@ use kube::{Api, Client, ResourceExt as _};
 use mete_sdk::PreemptionCost;
 use mete_sdk::model::ClaimId;
 
+use crate::pod::fields::uid_of;
 use crate::pod_group::{CLAIM_PREFIX, Group};
 
 pub(crate) fn priority(pod: &Pod) -> i32 {
     pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0)
+}
+
+/// By the UID of each pod that owns some of these, their highest priority.
+fn highest_owned_priorities<'a>(pods: impl Iterator<Item = &'a Pod>) -> HashMap<String, i32> {
+    let mut owners = HashMap::new();
+    for pod in pods {
+        for owner in pod.owner_references().iter().filter(|it| it.kind == "Pod") {
+            let highest = owners.entry(owner.uid.clone()).or_insert(i32::MIN);
+            *highest = priority(pod).max(*highest);
+        }
+    }
+    owners
 }
 
 /// The evictions that disruption budgets still allow.
@@ -61,7 +76,7 @@ impl Budgets {
     }
 
     /// The costs of all running pods, by key. The youngest use up the evictions that a budget allows, and
-    /// it protects the rest.
+    /// it protects the rest. A pod that owns others goes after them, since they are deleted with it.
     pub(crate) fn preemption_costs<K>(
         mut self,
         mut pods: Vec<(Arc<Pod>, Option<ClaimId>, K)>,
@@ -69,8 +84,13 @@ impl Budgets {
         pods.sort_by_cached_key(|(pod, ..)| {
             std::cmp::Reverse((pod.creation_timestamp(), pod.uid()))
         });
+        let owned = highest_owned_priorities(pods.iter().map(|it| &*it.0));
         let costs = pods.into_iter().map(|(pod, claim, key)| {
-            let cost = self.preemption_cost(&pod, claim.as_ref());
+            let mut cost = self.preemption_cost(&pod, claim.as_ref());
+            if let Some(highest) = owned.get(uid_of(&pod)) {
+                cost.protected = true;
+                cost.priority = cost.priority.max(highest.saturating_add(1));
+            }
             self.spend(&[pod]);
             (key, cost)
         });
@@ -139,6 +159,25 @@ mod tests {
         let budgets = Budgets::new(from_value(budgets).expect("budgets"));
         let costs = budgets.preemption_costs(vec![(Arc::new(pod(true)), None, ()); 3]);
         assert_eq!(costs.iter().filter(|it| it.1.protected).count(), 2);
+    }
+
+    #[test]
+    fn owner_goes_last() {
+        let (mut driver, mut executor) = (pod(true), pod(true));
+        driver.metadata.uid = Some("u".to_owned());
+        executor.owner_references_mut()[0].kind = "Pod".to_owned();
+        let pods = [(driver, "driver"), (executor, "executor")];
+        let pods = pods.map(|(pod, key)| (Arc::new(pod), None, key));
+        let costs = Budgets::default().preemption_costs(pods.into());
+        let cost = |protected, priority| {
+            PreemptionCost::default()
+                .protected(protected)
+                .priority(priority)
+        };
+        assert_eq!(
+            costs,
+            [("driver", cost(true, 8)), ("executor", cost(false, 7))]
+        );
     }
 
     #[test]

@@ -18,6 +18,7 @@
 //! | `pod_group` | Finds a pod's gang and its minimum size |
 //! | `quota` | Mirrors a role's quota as a ResourceQuota |
 //! | `standby`, [`sidecar`] | Leader election among framework processes |
+//! | [`webhook`] | Sets the scheduler of new pods where no admission policy can |
 //! | [`pod`] | Translates pods to tasks, and task statuses to pod statuses |
 //! | [`why`], [`manifests`], [`check`] | `mete why pod`, `mete kube manifests` and `mete kube check` |
 //!
@@ -59,10 +60,11 @@ pub mod sidecar;
 mod standby;
 mod util;
 mod virtual_node;
+pub mod webhook;
 pub mod why;
 mod work_queue;
 
-pub use config::{Config, Mode};
+pub use config::{Config, Mode, PlaceholderImage};
 pub use endpoint::Interface;
 pub use error::Error;
 pub use extender_tls::ExtenderTls;

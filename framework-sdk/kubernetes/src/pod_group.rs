@@ -18,6 +18,10 @@ use crate::util::hash;
 const NAME: &str = "mete/gang";
 const SIZE: &str = "mete/gang-size";
 const COSCHEDULING: &str = "scheduling.x-k8s.io/pod-group";
+const VOLCANO: [&str; 2] = [
+    "scheduling.k8s.io/group-name",
+    "scheduling.volcano.sh/group-name",
+];
 const KUEUE_NAME: &str = "kueue.x-k8s.io/pod-group-name";
 const KUEUE_SIZE: &str = "kueue.x-k8s.io/pod-group-total-count";
 
@@ -45,6 +49,8 @@ enum Source {
     Coscheduling,
     /// Kueue's annotation on each pod.
     Kueue,
+    /// Volcano's PodGroup.
+    Volcano,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,14 +89,18 @@ impl Group {
             .spec
             .as_ref()
             .and_then(|it| it.scheduling_group.as_ref()?.pod_group_name.as_deref());
-        let (source, name) = match native {
-            _ if has_gang_labels(pod) => (Source::Labels, setting(pod, NAME).unwrap_or_default()),
-            Some(name) => (Source::Native, name),
-            None => match setting(pod, COSCHEDULING).filter(|it| !it.is_empty()) {
-                Some(name) => (Source::Coscheduling, name),
-                None => (Source::Kueue, kueue_group(pod)?),
-            },
-        };
+        let named = |key: &str| setting(pod, key).filter(|it| !it.is_empty());
+        let own = has_gang_labels(pod).then(|| setting(pod, NAME).unwrap_or_default());
+        let sources = [
+            (Source::Labels, own),
+            (Source::Native, native),
+            (Source::Coscheduling, named(COSCHEDULING)),
+            (Source::Kueue, kueue_group(pod)),
+            (Source::Volcano, VOLCANO.into_iter().find_map(named)),
+        ];
+        let (source, name) = sources
+            .into_iter()
+            .find_map(|(source, name)| Some((source, name?)))?;
         Some(Self {
             namespace: namespace_and_name(pod).0.to_owned(),
             name: name.to_owned(),
@@ -142,7 +152,11 @@ impl Group {
             "/parentCompositePodGroupName",
             "/schedulingConstraints/topology",
         ];
-        if let Some(field) = unsupported.iter().find(|it| spec.pointer(it).is_some()) {
+        let is_hard = spec["networkTopology"]["mode"] != "soft";
+        let mut unsupported = unsupported
+            .into_iter()
+            .chain(is_hard.then_some("/networkTopology"));
+        if let Some(field) = unsupported.find(|it| spec.pointer(it).is_some()) {
             let text = format!(
                 "uses spec{} in its PodGroup, which mete does not support",
                 field.replace('/', ".")
@@ -209,6 +223,7 @@ impl Minimums {
             Source::Labels | Source::Kueue => return group.min_of_labels(pending),
             Source::Native => ("scheduling.k8s.io", &["v1beta1", "v1alpha3", "v1alpha2"]),
             Source::Coscheduling => ("scheduling.x-k8s.io", &["v1alpha1"]),
+            Source::Volcano => ("scheduling.volcano.sh", &["v1beta1"]),
         };
         let min = group.fetch_min(client, api, versions).await;
         self.0.insert(group.clone(), (Instant::now(), min.clone()));
@@ -298,6 +313,8 @@ mod tests {
         );
         assert_eq!(min(json!({ "schedulingPolicy": { "basic": {} } })), Some(1));
         assert_eq!(min(json!({ "parentCompositePodGroupName": "b" })), None);
+        let topology = |mode| json!({ "minMember": 2, "networkTopology": { "mode": mode } });
+        assert_eq!(["soft", "hard"].map(topology).map(min), [Some(2), None]);
     }
 
     #[test]

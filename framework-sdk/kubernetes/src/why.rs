@@ -14,15 +14,17 @@ use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::ListParams;
 use kube::config::KubeConfigOptions;
-use kube::{Api, Client};
+use kube::{Api, Client, ResourceExt as _};
 use mete_sdk::Code;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 pub(crate) use self::names::name_pods;
 pub use self::names::{Mention, mention};
-use crate::pod::fields::{is_finished, is_waiting, node_of};
+use crate::pod::fields::{is_finished, is_waiting, node_of, volume_claim_names};
 use crate::pod::{NodeInfo, shape_of, task_of};
 
 /// The label of a framework that serves this endpoint.
@@ -34,6 +36,9 @@ pub const SCHEDULER_LABEL: &str = "scheduler";
 const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A working kubelet reports a pod's end within this time after its grace period.
+const STOP_DELAY_SECONDS: i64 = 10;
 
 const MAX_BODY_LEN: usize = 1 << 20;
 
@@ -51,6 +56,12 @@ pub struct Known {
     pub claim: Option<String>,
     /// Why it is not running, most relevant first.
     pub obstacles: Vec<Obstacle>,
+    /// The names of its persistent volume claims.
+    #[serde(default)]
+    pub volumes: Vec<String>,
+    /// It waits while pods of an earlier revision of its Deployment run.
+    #[serde(default)]
+    pub is_surge: bool,
 }
 
 /// One obstacle.
@@ -95,11 +106,27 @@ pub async fn read(scheduler: Option<&str>, namespace: &str, name: &str) -> Resul
         .map_err(|error| unavailable(&error))?
         .ok_or(Unknown::NoPod)?;
     let is_virtual = scheduler.is_none();
-    Ok(describe(
-        &pod,
-        scheduler.unwrap_or(DEFAULT_SCHEDULER),
-        is_virtual,
-    ))
+    let is_surge = tokio::time::timeout(CALL_TIMEOUT, is_surge(&pods, &pod)).await;
+    Ok(Known {
+        is_surge: is_surge == Ok(Some(true)),
+        ..describe(&pod, scheduler.unwrap_or(DEFAULT_SCHEDULER), is_virtual)
+    })
+}
+
+/// See [`Known::is_surge`]. `None` if the pod is of no Deployment, or the others cannot be listed.
+async fn is_surge(pods: &Api<Pod>, pod: &Pod) -> Option<bool> {
+    const REVISION: &str = "pod-template-hash";
+    let own = pod.labels().get(REVISION).filter(|_| is_waiting(pod))?;
+    let deployment = |pod: &Pod| {
+        let name = pod.metadata.generate_name.as_ref()?.strip_suffix('-')?;
+        Some(name.strip_suffix(pod.labels().get(REVISION)?)?.to_owned())
+    };
+    let name = deployment(pod)?;
+    let others = ListParams::default()
+        .labels(&format!("{REVISION},{REVISION}!={own}"))
+        .fields("status.phase=Running");
+    let others = pods.list(&others).await.ok()?;
+    Some(others.iter().filter_map(deployment).any(|it| it == name))
 }
 
 pub(crate) fn describe(pod: &Pod, scheduler: &str, is_virtual: bool) -> Known {
@@ -108,6 +135,7 @@ pub(crate) fn describe(pod: &Pod, scheduler: &str, is_virtual: bool) -> Known {
         phase: phase.unwrap_or_else(|| "Pending".to_owned()),
         node: node_of(pod).map(str::to_owned),
         obstacles: obstacles(pod, scheduler, is_virtual),
+        volumes: volume_claim_names(pod).collect(),
         ..Known::default()
     }
 }
@@ -125,8 +153,16 @@ fn obstacles(pod: &Pod, scheduler: &str, is_virtual: bool) -> Vec<Obstacle> {
     let (Some(spec), false) = (&pod.spec, is_finished(pod)) else {
         return all;
     };
-    if pod.metadata.deletion_timestamp.is_some() {
+    if let Some(due) = &pod.metadata.deletion_timestamp {
         all.push(obstacle(Code::Ending, "the pod is being deleted"));
+        let is_overdue = Timestamp::now().as_second() > due.0.as_second() + STOP_DELAY_SECONDS;
+        all.extend(node_of(pod).filter(|_| is_overdue).map(|node| {
+            let text = format!(
+                "the kubelet has not stopped the pod within its grace period; see kubectl describe \
+                 node {node}"
+            );
+            obstacle(Code::NotReady, text)
+        }));
     }
     if node_of(pod).is_some() {
         return all;
@@ -163,26 +199,33 @@ fn status_obstacles(pod: &Pod) -> Vec<Obstacle> {
         return Vec::new();
     };
     let init_containers = status.init_container_statuses.iter().flatten();
-    let waiting = init_containers
-        .chain(status.container_statuses.iter().flatten())
-        .filter_map(|one| {
-            let waiting = one.state.as_ref()?.waiting.as_ref()?;
-            let reason = waiting
-                .reason
-                .as_deref()
-                .filter(|it| !["ContainerCreating", "PodInitializing"].contains(it))?;
-            let text = waiting.message.as_deref().unwrap_or_default();
-            Some(obstacle(
-                Code::NotReady,
-                format!("container {}: {reason} {text}", one.name),
-            ))
-        });
+    let containers = init_containers.chain(status.container_statuses.iter().flatten());
+    let failed = containers.clone().filter_map(|one| {
+        let ended = one.state.as_ref()?.terminated.as_ref()?;
+        let (name, code) = (&one.name, ended.exit_code);
+        let reason = ended.reason.as_deref().unwrap_or("Error");
+        let text = format!("container {name} exited with code {code} ({reason})");
+        (code != 0 && is_finished(pod)).then(|| obstacle(Code::ExitCode, text))
+    });
+    let waiting = containers.filter_map(|one| {
+        let waiting = one.state.as_ref()?.waiting.as_ref()?;
+        let reason = waiting
+            .reason
+            .as_deref()
+            .filter(|it| !["ContainerCreating", "PodInitializing"].contains(it))?;
+        let text = waiting.message.as_deref().unwrap_or_default();
+        Some(obstacle(
+            Code::NotReady,
+            format!("container {}: {reason} {text}", one.name),
+        ))
+    });
     let refused = status.reason.as_ref().zip(status.message.as_ref());
     let refused =
         refused.map(|(reason, text)| obstacle(Code::AlreadyTerminal, format!("{reason}: {text}")));
     refused
         .filter(|_| is_finished(pod))
         .into_iter()
+        .chain(failed)
         .chain(waiting)
         .collect()
 }

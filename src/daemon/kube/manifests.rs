@@ -11,8 +11,8 @@ use mete_cli::globals::Globals;
 use mete_cli::output::{Style, View, note, view};
 use mete_cli::text_file;
 use mete_client::security::{Credentials, JoinToken};
-use mete_kubernetes::Mode;
 use mete_kubernetes::manifests::{self, Admission, Installed, Workload};
+use mete_kubernetes::{Mode, check};
 use mete_model::Code;
 use schemars::JsonSchema;
 use serde_json::Value;
@@ -62,7 +62,11 @@ pub struct KubeManifests {
     /// Band of a PriorityClass; may be repeated, and replaces the installed list
     #[arg(long, value_name = "CLASS=BAND")]
     band: Vec<String>,
-    /// Time that tasks get to leave a cordoned Node before they are evicted [default: 1m]
+    /// In mapped namespaces, also schedule the pods that name this scheduler, such as volcano; may
+    /// be repeated, and replaces the installed list
+    #[arg(long, value_name = "NAME")]
+    replace_scheduler: Vec<String>,
+    /// Time that tasks get to leave a cordoned Node, or with placeholders a drained one [default: 1m]
     #[arg(long, value_name = "SPAN")]
     cordon_grace: Option<String>,
     /// Name of the framework [default: kubernetes]
@@ -89,12 +93,36 @@ struct PodFlags {
     /// Secret in mete-system with the registry login for both images
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     image_pull_secret: Option<String>,
+    /// Show tasks to Kubernetes as placeholder pods; a cordon then evicts no task [default: as
+    /// installed, otherwise false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    placeholders: Option<bool>,
+    /// Give exclusive cores to Guaranteed pods that request whole CPUs [default: as installed,
+    /// otherwise true]
+    #[arg(long, value_name = "BOOL")]
+    pin_guaranteed: Option<bool>,
     /// Token of a privileged framework, for the first installation in a secure cluster
     #[arg(long, value_name = "TOKEN")]
     token: Option<String>,
     /// Read the token from this file, where other users' `ps` does not show it
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
+}
+
+impl PodFlags {
+    /// Changes the settings for the pods. Placeholders use the same image as they do.
+    fn apply(&self, workload: &Workload, settings: &mut Kube) {
+        settings.pin_guaranteed = self.pin_guaranteed.unwrap_or(settings.pin_guaranteed);
+        let is_installed = settings.placeholder_image.is_some();
+        let source = self
+            .placeholders
+            .unwrap_or(is_installed)
+            .then_some(workload);
+        settings.placeholder_image = source.map(|it| it.image.clone());
+        settings.placeholder_pull_secret = source.and_then(|it| it.pull_secret.clone());
+        let args = source.map(|_| ["kube", "pause"].map(str::to_owned).into());
+        settings.placeholder_args = args.unwrap_or_default();
+    }
 }
 
 impl KubeManifests {
@@ -110,6 +138,7 @@ impl KubeManifests {
             ("framework.bands", &self.band),
             ("nodes.cordon_grace", self.cordon_grace.as_slice()),
             ("cluster.scheduler", self.scheduler_name.as_slice()),
+            ("cluster.replaced_schedulers", &self.replace_scheduler),
             ("cluster.kubeconfig", self.kubeconfig.as_slice()),
             ("cluster.context", self.kube_context.as_slice()),
         ];
@@ -167,7 +196,7 @@ pub(super) async fn print(flags: &KubeManifests, globals: &Globals, style: &Styl
     if flags.which != Manifests::Kubelet && flags.pods != PodFlags::default() {
         return Err(CliError::new(
             Code::Usage,
-            "images and tokens are for mete kube manifests kubelet",
+            "images and tokens are for mete kube manifests kubelet, as are --placeholders and --pin-guaranteed",
         ));
     }
     let objects = match (flags.which, settings.mode) {
@@ -241,7 +270,7 @@ async fn kubelet(flags: &KubeManifests, given: &Kube, globals: &Globals) -> Outc
     }
     let image = image.or_else(|| Some(old.as_ref()?.image.clone()));
     let scheduler_image = scheduler_image.or_else(|| Some(old.as_ref()?.scheduler_image.clone()));
-    let workload = Workload {
+    let mut workload = Workload {
         image: image.ok_or_else(|| {
             CliError::flag("--image", "is required for the first installation").next(
                 "cargo xtask image",
@@ -259,16 +288,16 @@ async fn kubelet(flags: &KubeManifests, given: &Kube, globals: &Globals) -> Outc
             )
         })?,
         pull_secret: image_pull_secret.or_else(|| old?.pull_secret),
-        variables: variables(settings.clone()),
+        variables: BTreeMap::new(),
         token,
     };
+    // `kubectl apply` deletes nothing, so an installed webhook stays in use.
+    settings.webhook |= !admission.sets_scheduler();
+    flags.pods.apply(&workload, &mut settings);
+    workload.variables = variables(settings.clone());
     let config = settings.config();
-    if !admission.sets_scheduler() {
-        note(&format!(
-            "this cluster has no MutatingAdmissionPolicy, so pods of mapped namespaces must set \
-             schedulerName: {}",
-            config.scheduler_name()
-        ));
+    for name in check::missing_namespaces(&client, &config).await {
+        note(&format!("warning: the namespace {name} does not exist"));
     }
     Ok(manifests::kubelet(&config, admission, Some(&workload)))
 }

@@ -14,8 +14,9 @@ use mete_common::metrics::readiness;
 use mete_common::shell::quote;
 use mete_kubernetes::check::missing_role;
 use mete_kubernetes::sidecar::{Election, EnrolError, StoredCredentials};
-use mete_kubernetes::{Config, Error};
+use mete_kubernetes::{Config, Error, webhook};
 use mete_model::Code;
+use tokio::task::JoinSet;
 
 use super::{
     MAINTENANCE_INTERVAL, RETRY_INTERVAL, advised, require_privileged, token_command,
@@ -35,6 +36,13 @@ pub(super) async fn start(mut settings: Kube) -> Outcome {
     let home =
         tempfile::tempdir_in(memory).map_err(|error| CliError::file("write", memory, &error))?;
     let stored = StoredCredentials::new(&client, home.path());
+    // It runs in both pods, and does not depend on the masters.
+    let mut webhook = JoinSet::new();
+    if settings.webhook {
+        let listener = bind(&format!("0.0.0.0:{}", webhook::PORT), true).await?;
+        let (client, config) = (client.clone(), settings.config());
+        webhook.spawn(async move { Box::pin(webhook::serve(&client, &config, listener)).await });
+    }
     let cluster = tokio::select! {
         cluster = Box::pin(connect(&mut settings, &stored)) => cluster?,
         () = stop.clone() => return Ok(()),

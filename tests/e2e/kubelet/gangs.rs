@@ -208,3 +208,23 @@ fn pending_volume_blocks_all_members() {
     until_refused(&bed, "a1", "TIMED_OUT: pod a2 on n1");
     assert_nothing_is_held(&bed);
 }
+
+/// The single pod is older than the replacement.
+#[test]
+fn replacement_goes_first() {
+    let Some(bed) = Bed::start(Options {
+        kube_flags: MAPPED,
+        ..Options::default()
+    }) else {
+        return;
+    };
+    apply(&bed, "a1 a2", |name| member(name, "2", "1500m"));
+    until_running(&bed, "a1 a2");
+    bed.apply(sized("single", "1500m"));
+    until_refused(&bed, "single", "CPU_SHORT");
+    bed.kubectl("drain n2 --force");
+    bed.apply(member("a3", "2", "1500m"));
+    until_refused(&bed, "a3", "waits for room");
+    bed.kubectl("uncordon n2");
+    until_running(&bed, "a3");
+}

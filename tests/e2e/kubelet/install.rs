@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use mete_test_support::tool;
 use serde_json::{Value, json};
 
 use super::bed::{Bed, CONTROL, IMAGE, Options, TIMEOUT, container, is_running, pod};
 use crate::support::command::Answer;
+use crate::support::control_plane::{NEWEST, OLDEST};
 use crate::support::{holds, within};
 
 const APPLY: &str = "| kubectl apply -f -";
@@ -220,15 +222,15 @@ fn replace_revoked_credentials(bed: &Bed) {
     assert!(until_healthy(bed).contains("policy for web"));
 }
 
-/// Installs mete, calls `meanwhile`, and removes it. New pods have to name `scheduler`.
-fn install_and_remove(kubernetes: &str, scheduler: &str, meanwhile: impl Fn(&Bed)) {
+/// Installs mete, calls `meanwhile`, and removes it.
+fn install_and_remove(kubernetes: &str, meanwhile: impl Fn(&Bed)) {
     let options = Options {
         kubernetes,
         secure: true,
         agent_flags: &[],
         services: true,
         framework: false,
-        ..Options::default()
+        ..Options::newest()
     };
     let Some(bed) = Bed::start(options) else {
         return;
@@ -236,7 +238,7 @@ fn install_and_remove(kubernetes: &str, scheduler: &str, meanwhile: impl Fn(&Bed
     bed.namespace("web");
     let old = bed.run(&sleeper("web", "old", "default-scheduler"));
     install(&bed);
-    let new = bed.run(&sleeper("web", "new-one", scheduler));
+    let new = bed.run(&sleeper("web", "new-one", "default-scheduler"));
     assert_eq!(new["spec"]["schedulerName"], "mete");
     for pod in [&old, &new] {
         until_charged(&bed, pod, "web");
@@ -262,7 +264,7 @@ fn install_and_remove(kubernetes: &str, scheduler: &str, meanwhile: impl Fn(&Bed
 
 #[test]
 fn mutating_policy_on_newest_kubernetes() {
-    install_and_remove("kubernetes", "default-scheduler", |bed| {
+    install_and_remove(NEWEST, |bed| {
         // The active pod saves its copy whenever the Secret differs, as after a renewal.
         let secret = "-n mete-system secret/mete-credentials";
         bed.kubectl(&format!(
@@ -278,9 +280,8 @@ fn mutating_policy_on_newest_kubernetes() {
 }
 
 #[test]
-fn validating_policy_on_oldest_kubernetes() {
-    install_and_remove("kubernetes-oldest/bin", "mete", |bed| {
-        assert!(admit(bed, "web", &json!({})).contains("set schedulerName: mete"));
+fn webhook_on_oldest_kubernetes() {
+    install_and_remove(OLDEST, |bed| {
         // Cuts the pod off from the master, but not from the API server's Service address.
         let cut = format!("nsenter --net --target $pid ip route add blackhole {CONTROL}");
         assert!(recover_from(bed, &cut), "the standby takes over");
@@ -309,4 +310,65 @@ fn open_cluster_needs_no_token() {
     .done();
     assert!(until_healthy(&bed).contains("pods get schedulerName: shared"));
     assert_eq!(admit(&bed, "kube-system", &json!({})), "default-scheduler");
+}
+
+#[test]
+fn chart_on_oldest_kubernetes() {
+    let options = Options {
+        kubernetes: OLDEST,
+        nodes: 1,
+        secure: true,
+        services: true,
+        framework: false,
+        ..Options::newest()
+    };
+    let Some((helm, bed)) = tool("helm/bin/helm").and_then(|it| Some((it, Bed::start(options)?)))
+    else {
+        return;
+    };
+    std::os::unix::fs::symlink(helm, bed.site.path("bin/helm")).expect("writable");
+    load_images(&bed);
+    bed.namespace("web");
+    sh(&bed, "mete quota set web").done();
+    let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/src/package/chart");
+    let values = format!(
+        "image=$IMAGE,schedulerImage=localhost/kube-scheduler:test,masters={{{CONTROL}:7443}},namespaces.web=web"
+    );
+    let token = "token=$(mete token create framework --name kubernetes --privileged)";
+    let helm = "HOME=$PWD helm -n kube-system";
+    sh(
+        &bed,
+        &format!("{helm} install mete {chart} --set \"{values}\" --set-literal \"{token}\""),
+    )
+    .done();
+    until_done(
+        &bed,
+        "kubectl -n mete-system get pods -l mete/placeholder=owned | grep Running",
+    );
+    assert!(until_healthy(&bed).contains("nodes with one: 1"));
+    until_charged(
+        &bed,
+        &bed.run(&sleeper("web", "a", "default-scheduler")),
+        "web",
+    );
+
+    // The upgrade keeps the certificate that the pods have entered.
+    sh(
+        &bed,
+        &format!("{helm} upgrade mete {chart} --reuse-values --set replacedSchedulers={{volcano}}"),
+    )
+    .done();
+    until_healthy(&bed);
+    let volcano = json!({ "spec": { "schedulerName": "volcano" } });
+    assert_eq!(admit(&bed, "web", &volcano), "mete");
+
+    bed.kubectl("-n mete-system scale deployment/mete --replicas=0");
+    within(TIMEOUT, "the webhook to be down", || {
+        let answer = admit(&bed, "web", &json!({}));
+        holds(answer.contains("failed calling webhook"), || answer)
+    });
+    bed.run(&sleeper("default", "b", "default-scheduler"));
+    sh(&bed, &format!("{helm} uninstall mete")).done();
+    until_done(&bed, "! kubectl get namespace mete-system");
+    bed.run(&sleeper("web", "c", "default-scheduler"));
 }

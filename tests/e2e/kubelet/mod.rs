@@ -8,5 +8,8 @@ mod drain;
 mod gangs;
 mod install;
 mod outage;
+mod placeholders;
 mod priority;
 mod sharing;
+mod tickets;
+mod workloads;

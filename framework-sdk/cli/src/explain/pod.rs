@@ -36,9 +36,13 @@ pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome
             .obstacles
             .into_iter()
             .filter(|it| it.code == Code::NotReady.as_str());
-        answer
-            .reasons
-            .splice(..0, problems.map(|it| reason(&it.code, "node", it.detail)));
+        let volumes = (known.node.is_none() && !known.volumes.is_empty()).then(|| {
+            let names = known.volumes.join(", ");
+            let detail = format!("the scheduler waits for the pod's volumes: {names}");
+            reason(Code::NotReady.as_str(), "framework", detail)
+        });
+        let problems = problems.map(|it| reason(&it.code, "node", it.detail));
+        answer.reasons.splice(..0, problems.chain(volumes));
         return Ok(answer);
     }
     let known = match known(client, namespace, name).await {
@@ -103,7 +107,9 @@ async fn waiting(
             "node",
             format!("the pod is on node {node}, which mete does not manage"),
         )),
-        Some(node) if ["Succeeded", "Failed"].contains(&known.phase.as_str()) => {
+        Some(node)
+            if known.phase == "Succeeded" || known.phase == "Failed" && reasons.is_empty() =>
+        {
             reasons.push(reason(
                 "OK",
                 "node",
@@ -144,6 +150,15 @@ async fn waiting(
     answer.state = if is_waiting { "waiting" } else { "known" }.to_owned();
     answer.title = format!("{title}  {}", known.phase.to_uppercase());
     let (namespace, name) = title.split_once('/').unwrap_or((DEFAULT_NAMESPACE, title));
+    if is_waiting && known.is_surge {
+        answer.helps.push(Help {
+            who: "you".to_owned(),
+            text: "this pod is the surge of a rolling update, and the old pods keep their room until \
+                   it is ready; set maxUnavailable to 1, or ask for a guarantee that covers maxSurge"
+                .to_owned(),
+            command: format!("kubectl get deployments -n {namespace}"),
+        });
+    }
     answer.helps.push(Help {
         who: "wait".to_owned(),
         text: "see its events".to_owned(),

@@ -61,6 +61,9 @@ pub(super) async fn check(
             None => ready.push(pod.name_any()),
         }
     }
+    if config.placeholders.is_some() {
+        findings.push(Box::pin(placeholders(client)).await?);
+    }
     findings.push(scheduler(
         leader.as_ref().filter(|it| ready.contains(it)),
         DESCRIBE,
@@ -90,6 +93,24 @@ pub(super) async fn check(
         ));
     }
     Ok(findings)
+}
+
+async fn placeholders(client: &Client) -> Result<Finding, Error> {
+    let pods = Api::<Pod>::namespaced(client.clone(), SYSTEM_NAMESPACE);
+    let owned = ListParams::default().labels("mete/placeholder=owned");
+    let pods = pods.list(&owned).await.map_err(api_error)?.items;
+    let what = "placeholders";
+    Ok(
+        match pods.iter().find_map(|pod| Some((pod, problem(pod)?.0))) {
+            Some((pod, why)) => warn(what, format!("pod {}: {why}", pod.name_any()), DESCRIBE),
+            None if pods.is_empty() => warn(
+                what,
+                "there are none, so other schedulers do not see tasks",
+                format!("upgrade all masters, and run {}", logs("framework")),
+            ),
+            None => ok(what, format!("nodes with one: {}", pods.len())),
+        },
+    )
 }
 
 /// Why a pod is not ready, and the next step.

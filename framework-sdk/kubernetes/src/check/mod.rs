@@ -10,6 +10,8 @@ use std::time::Duration;
 use k8s_openapi::api::authorization::v1::{
     ResourceAttributes, SelfSubjectAccessReview, SubjectAccessReview,
 };
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::scheduling::v1::PriorityClass;
 use kube::api::PostParams;
 use kube::{Api, Client};
 use mete_client::admin::{self, Cluster};
@@ -108,6 +110,7 @@ pub async fn kubelets(
     let workload = installed.map(|it| &it.workload);
     let mut findings = vec![version, permissions(client).await?];
     findings.extend(Box::pin(probe::admission(client, config, workload)).await?);
+    findings.extend(Box::pin(bands(client, config)).await?);
     findings.extend(installation::check(client, config, installed, minor).await?);
     match masters(cluster, config).await {
         Ok((found, agents)) => {
@@ -127,6 +130,29 @@ pub async fn kubelets(
         },
     );
     Ok(findings)
+}
+
+/// Warns of the PriorityClasses with a band that do not exist.
+async fn bands(client: &Client, config: &Config) -> Result<Vec<Finding>, Error> {
+    let (classes, mut findings) = (Api::<PriorityClass>::all(client.clone()), Vec::new());
+    for class in config.bands.keys() {
+        if classes.get_opt(class).await.map_err(api_error)?.is_none() {
+            let (what, fix) = (format!("band of {class}"), "create it, or correct --band");
+            findings.push(warn(&what, "no such PriorityClass", fix));
+        }
+    }
+    Ok(findings)
+}
+
+/// The mapped namespaces, other than patterns, that do not exist.
+pub async fn missing_namespaces(client: &Client, config: &Config) -> Vec<String> {
+    let (namespaces, mut missing) = (Api::<Namespace>::all(client.clone()), Vec::new());
+    for name in config.namespaces.keys().filter(|it| !it.ends_with('*')) {
+        if let Ok(None) = namespaces.get_metadata_opt(name).await {
+            missing.push(name.clone());
+        }
+    }
+    missing
 }
 
 /// Also returns the minor version.

@@ -103,7 +103,7 @@ fn compare(node: &Node, agents: &[Agent], is_reserved: bool) -> Vec<Finding> {
     if !agent.labels.contains_key(NRI_LABEL) {
         findings.push(warn(
             what,
-            "no NRI, so pinned pods cannot run here",
+            "no NRI, so no pod gets exclusive cores here",
             "enable NRI in the container runtime",
         ));
     }

@@ -1,5 +1,6 @@
 //! Sends probe pods through admission, as dry runs, and one through the scheduler to an agent.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Namespace, Pod};
@@ -14,7 +15,9 @@ use super::installation::logs;
 use super::{Finding, REAPPLY, Verdict, fail, ok, warn};
 use crate::config::{Config, DEFAULT_SCHEDULER};
 use crate::error::{Error, api_error, message};
-use crate::manifests::{SYSTEM_NAMESPACE, Workload, scheduler_field, security_context};
+use crate::manifests::{
+    SYSTEM_NAMESPACE, WEBHOOK_NAME, Workload, scheduler_field, security_context,
+};
 use crate::masters::rows;
 
 pub(super) const WHAT: &str = "probe pod";
@@ -91,7 +94,11 @@ pub(super) async fn admission(
             match created.map(|it| it.spec?.scheduler_name).map_err(message) {
                 Ok(Some(name)) if name == scheduler => ok(what, format!("pods get {field}")),
                 Ok(_) => fail(what, "new pods bypass mete's scheduler", REAPPLY),
-                Err(why) if why.contains(&field) => ok(what, format!("pods must set {field}")),
+                Err(why) if why.contains(&field) => {
+                    let namespaces = namespaces.iter().map(|it| it.name_any()).filter(matches);
+                    Box::pin(refused_workloads(client, namespaces, what, &field)).await?
+                }
+                Err(why) if why.contains(WEBHOOK_NAME) => fail(what, why, logs("framework")),
                 Err(why) => warn(
                     what,
                     format!("not checked: {why}"),
@@ -101,6 +108,35 @@ pub(super) async fn admission(
         );
     }
     Ok(findings)
+}
+
+/// Finds the controllers whose next pods a validating policy would refuse.
+async fn refused_workloads(
+    client: &Client,
+    namespaces: impl Iterator<Item = String>,
+    what: &str,
+    field: &str,
+) -> Result<Finding, Error> {
+    let selector = format!("spec.schedulerName={DEFAULT_SCHEDULER},status.phase=Running");
+    let (params, mut workloads) = (ListParams::default().fields(&selector), BTreeSet::new());
+    for namespace in namespaces {
+        let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
+        let pods = pods.list_metadata(&params).await.map_err(api_error)?;
+        let owners = pods.iter().flat_map(|it| it.owner_references());
+        let owners = owners.filter(|it| !["DaemonSet", "Node"].contains(&it.kind.as_str()));
+        workloads.extend(owners.map(|it| format!("{} {namespace}/{}", it.kind, it.name)));
+    }
+    if workloads.is_empty() {
+        return Ok(ok(what, format!("pods must set {field}")));
+    }
+    let names = Vec::from_iter(workloads).join(", ");
+    let fix =
+        format!("set {field} in their pod templates, or install mete with its webhook: {REAPPLY}");
+    Ok(fail(
+        what,
+        format!("new pods of {names} would be refused"),
+        fix,
+    ))
 }
 
 /// Creates a pod, waits until it is bound and its agent has accepted the grant, and deletes it.

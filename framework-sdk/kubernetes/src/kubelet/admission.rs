@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use mete_sdk::Code;
 
+use super::placeholders::Tier;
 use crate::error::Refusal;
 use crate::pod::fields::{is_finished, node_of};
 use crate::pod::{Accounted, milli, whole};
@@ -19,9 +20,13 @@ pub(super) const CPU: &str = "cpu";
 pub(super) const MEMORY: &str = "memory";
 pub(super) const PODS: &str = "pods";
 
-/// A pod's requests, including one slot of the pod count.
+/// A pod's requests, including one slot of the pod count. A placeholder has only that, because it
+/// shrinks for any pod that has a grant.
 pub(super) fn requests(pod: &Pod) -> Amounts {
-    let mut requests = Accounted::requests(pod);
+    let mut requests = match Tier::of(pod) {
+        Some(_) => Amounts::new(),
+        None => Accounted::requests(pod),
+    };
     requests.insert(PODS.to_owned(), 1);
     requests
 }

@@ -42,10 +42,12 @@ impl PairedAgents {
     pub(super) async fn refresh(
         &self,
         masters: &mut AdminServiceClient<Channel>,
+        task_usage: bool,
     ) -> Result<(), Status> {
         let mut request = ListRequest {
             kind: Kind::Node.into(),
             local: true,
+            task_usage,
             ..ListRequest::default()
         };
         let mut agents = Vec::new();

@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::error::Refusal;
 use crate::evict::Evictions;
 use crate::placement::Cluster;
-use crate::pod::fields::is_waiting;
+use crate::pod::fields::{is_waiting, uid_of};
 use crate::pod::{Accounted, Obstacle};
 use crate::shared::{PodPolicy, Shared};
 use crate::why::{self, Known};
@@ -95,6 +95,7 @@ impl Backend for KubeletBackend {
         self.usage.lock().update(uid, pod.as_deref());
         if !pod.as_deref().is_some_and(is_waiting) {
             self.pending.forget(uid);
+            self.volumes.forget(uid);
         }
     }
 
@@ -128,7 +129,7 @@ impl Backend for KubeletBackend {
     }
 
     fn is_claimable(&self, pod: &Pod) -> bool {
-        !self.gangs.holds(pod)
+        !self.gangs.holds(pod) && self.refused.get(uid_of(pod)).is_none()
     }
 
     fn scope<'a>(&self, cluster: Cluster<'a>) -> Cluster<'a> {

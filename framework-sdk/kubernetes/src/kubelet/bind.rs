@@ -1,5 +1,5 @@
 //! Binds a pod to a kubelet's node: checks the admission, commits the grant, waits until the agent
-//! has set cores and devices aside, and posts the Binding.
+//! has set cores and devices aside and the placeholders have made room, and posts the Binding.
 
 use std::time::Duration;
 
@@ -10,12 +10,13 @@ use tokio::time::{Instant, sleep, timeout};
 use super::KubeletBackend;
 use super::filter::pair;
 use super::needs::Needs;
+use super::placeholders;
 use super::pods::{launch_of, may_pin};
 use crate::backend::BindRequest;
 use crate::bind::{commit, post_granted, unbound_pod};
-use crate::dra::{add_claims, has_claims};
+use crate::dra::add_claims;
 use crate::error::Refusal;
-use crate::pod::fields::{is_waiting, uid_of, volume_claims};
+use crate::pod::fields::uid_of;
 use crate::shared::Shared;
 
 /// Below the scheduler's timeout, after which it no longer counts the pod on the node.
@@ -37,7 +38,11 @@ pub(super) async fn bind(backend: &KubeletBackend, request: &BindRequest) -> Res
     };
     let run = reserve(backend, &pod, &request.node).await?;
     // After a failure the pod counts on the node until its next attempt, since it may be bound.
-    post_granted(shared, &pod, request, &run).await
+    let posted = post_granted(shared, &pod, request, &run).await;
+    posted.inspect_err(|why| {
+        backend.refused.insert(request, why);
+        shared.requests.invalidate();
+    })
 }
 
 /// Builds the launch for a pod that mete places, with the devices of its ResourceClaims.
@@ -51,34 +56,24 @@ pub(super) async fn build_launch(
     add_claims(shared, pod, launch).await
 }
 
-/// Commits the grant of a pod with volumes as soon as its node is known. The scheduler provisions
-/// them before it calls bind, which can take long and ties the pod to that node.
-pub(super) async fn reserve_for_volumes(backend: &KubeletBackend, pod: &Pod) {
-    let shared = &backend.shared;
-    if !is_waiting(pod) || volume_claims(pod).next().is_none() || has_claims(shared, pod) {
-        return;
-    }
-    let _guard = shared.grants.lock(uid_of(pod)).await;
-    if let Some(node) = backend.pending.chosen_node(pod)
-        && let Err(why) = reserve(backend, pod, &node).await
-    {
-        tracing::debug!(%why, node, "cannot grant a pod ahead of its bind");
-    }
-}
-
-async fn reserve(backend: &KubeletBackend, pod: &Pod, node: &str) -> Result<RunId, Refusal> {
+pub(super) async fn reserve(
+    backend: &KubeletBackend,
+    pod: &Pod,
+    node: &str,
+) -> Result<RunId, Refusal> {
     let shared = &backend.shared;
     let uid = uid_of(pod);
     let reserved = timeout(GRANT_TIMEOUT, async {
         assume(backend, pod, node)?;
         let run = grant(backend, pod, node).await?;
         backend.pending.release(uid);
+        placeholders::until_room(backend, node).await;
         until_prepared(shared, &run).await.map(|()| run)
     });
     let timed_out = |_| {
         Err(Refusal::new(
             Code::TimedOut,
-            "the masters or the agent have not confirmed the pod's grant yet",
+            "the masters or the node have not confirmed the pod's grant yet",
         ))
     };
     reserved.await.unwrap_or_else(timed_out).inspect_err(|why| {

@@ -16,9 +16,10 @@ use serde_json::json;
 
 use super::KubeletBackend;
 use super::adopt::adopt;
-use super::bind::reserve_for_volumes;
+use super::placeholders::Tier;
 use super::pods::static_uid;
 use super::resize::ResizeFollower;
+use super::volumes::reserve_for_volumes;
 use crate::bind::{annotate_grant, release};
 use crate::capacity::node_of_run;
 use crate::evict::delete_within;
@@ -52,7 +53,10 @@ pub(super) async fn run(backend: &Arc<KubeletBackend>) {
         let controller = Arc::clone(&controller);
         async move { Box::pin(controller.reconcile(&uid)).await }
     });
-    let orphans = orphans::run(shared, |uid| backend.gangs.is_starting(uid));
+    let orphans = orphans::run(shared, |uid| {
+        let pod = shared.pods.get(uid);
+        backend.gangs.is_starting(uid) || pod.is_some_and(|it| backend.volumes.contains(&it))
+    });
     tokio::join!(queue, orphans);
 }
 
@@ -73,6 +77,10 @@ impl Controller {
             }
             return Ok(());
         };
+        if Tier::of(&pod).is_some() {
+            // The ledger has the tasks that it stands for.
+            return Ok(());
+        }
         let Some(node) = node_of(&pod) else {
             if let Some(update) = &update {
                 orphans::unbound(shared, &pod, update).await?;

@@ -1,5 +1,8 @@
 //! Keeps the cordon of each Node and the drain of its agent in step.
 //!
+//! With placeholders, a cordon only deactivates the agent. The drain begins when `kubectl drain`
+//! evicts the node's placeholder.
+//!
 //! Each side records whether it only follows the other: the Node in an annotation, and the masters
 //! in the drain. A state that follows is undone with its cause and is never a cause itself, so the
 //! loop needs no memory and cannot oscillate.
@@ -18,7 +21,6 @@ use serde_json::json;
 use tonic::transport::Channel;
 
 use super::KubeletBackend;
-use crate::shared::Shared;
 use crate::util::ignore_stale;
 
 /// Node annotation: the cordon follows a drain of the agent.
@@ -35,7 +37,11 @@ type Failure = Box<dyn Error + Send + Sync>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     SetCordon(bool),
-    SetDrain(bool),
+    Deactivate,
+    /// Evicts the tasks after this time.
+    Drain(Duration),
+    /// Ends both.
+    Resume,
 }
 
 /// Follows the paired agents on whichever master leads.
@@ -64,13 +70,16 @@ async fn follow(backend: &KubeletBackend, address: &str) -> Result<(), Failure> 
     let (shortest, longest) = SYNC_INTERVAL;
     loop {
         let started_at = Instant::now();
-        tokio::time::timeout(CALL_TIMEOUT, backend.paired.refresh(&mut masters)).await??;
+        let task_usage = shared.config.placeholders.is_some();
+        let refresh = backend.paired.refresh(&mut masters, task_usage);
+        tokio::time::timeout(CALL_TIMEOUT, refresh).await??;
+        backend.placeholders.wake();
         let mut pause = (started_at.elapsed() * 20).clamp(shortest, longest);
         let nodes = shared.watched.get().map(|watched| watched.nodes());
         for node in nodes.unwrap_or_default() {
             let name = node.name_any();
             if let Some(agent) = backend.paired.get(&name)
-                && let Err(error) = sync(shared, &mut masters, &node, &agent).await
+                && let Err(error) = sync(backend, &mut masters, &node, &agent).await
             {
                 tracing::warn!(%error, node = name, "cannot pass on a cordon or drain; retrying");
                 pause = longest;
@@ -80,24 +89,37 @@ async fn follow(backend: &KubeletBackend, address: &str) -> Result<(), Failure> 
     }
 }
 
-fn next_step(node: &Node, agent: &Agent) -> Option<Step> {
+/// `grace` is the time that the tasks get if the Node is cordoned; `None` if they may stay.
+fn next_step(node: &Node, agent: &Agent, grace: Option<Duration>) -> Option<Step> {
     let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
     if agent.drain_deadline_ms.is_some() && !agent.drained_by_cordon {
         (!is_cordoned).then_some(Step::SetCordon(true))
     } else if node.annotations().contains_key(CORDONED) {
         Some(Step::SetCordon(false))
+    } else if !is_cordoned {
+        let is_deactivated = agent.deactivation.as_ref().is_some_and(|it| it.by_cordon);
+        (agent.drained_by_cordon || is_deactivated).then_some(Step::Resume)
+    } else if agent.drained_by_cordon {
+        None
     } else {
-        (is_cordoned != agent.drained_by_cordon).then_some(Step::SetDrain(is_cordoned))
+        let deactivate = agent.deactivation.is_none().then_some(Step::Deactivate);
+        grace.map(Step::Drain).or(deactivate)
     }
 }
 
 async fn sync(
-    shared: &Shared,
+    backend: &KubeletBackend,
     masters: &mut AdminServiceClient<Channel>,
     node: &Node,
     agent: &Agent,
 ) -> Result<(), Failure> {
-    match next_step(node, agent) {
+    let shared = &backend.shared;
+    let longest = shared.config.cordon_grace;
+    let grace = match agent.task_usage {
+        Some(_) => backend.placeholders.drain_grace(&node.name_any()),
+        None => Some(longest),
+    };
+    match next_step(node, agent, grace.map(|it| it.min(longest))) {
         None => {}
         Some(Step::SetCordon(cordoned)) => {
             // The version keeps a cordon that an operator has just set from being marked as ours.
@@ -112,12 +134,17 @@ async fn sync(
             let name = node.name_any();
             ignore_stale(nodes.patch(&name, &PatchParams::default(), &patch).await)?;
         }
-        Some(Step::SetDrain(cordoned)) => {
+        Some(step @ (Step::Deactivate | Step::Drain(_) | Step::Resume)) => {
+            let within = if let Step::Drain(grace) = step {
+                grace
+            } else {
+                longest
+            };
             let request = CordonNodeRequest {
                 node: agent.agent_id.clone(),
-                cordoned,
-                within_ms: shared.config.cordon_grace.as_millis().try_into()?,
-                keeps_tasks: false,
+                cordoned: step != Step::Resume,
+                within_ms: within.as_millis().try_into()?,
+                keeps_tasks: step == Step::Deactivate,
             };
             tokio::time::timeout(CALL_TIMEOUT, masters.cordon_node(request)).await??;
         }
@@ -127,7 +154,7 @@ async fn sync(
 
 #[cfg(test)]
 mod tests {
-    use super::Step::{SetCordon, SetDrain};
+    use super::Step::{Drain, Resume, SetCordon};
     use super::*;
 
     #[test]
@@ -145,11 +172,16 @@ mod tests {
                 "spec": { "unschedulable": unschedulable },
             });
             let node: Node = serde_json::from_value(node).expect("a Node");
-            agents.each_ref().map(|agent| next_step(&node, agent))
+            agents
+                .each_ref()
+                .map(|agent| next_step(&node, agent, Some(Duration::ZERO)))
         };
         let (cordon, uncordon) = (Some(SetCordon(true)), Some(SetCordon(false)));
-        assert_eq!(steps(false, "other"), [None, Some(SetDrain(false)), cordon]);
-        assert_eq!(steps(true, "other"), [Some(SetDrain(true)), None, None]);
+        assert_eq!(steps(false, "other"), [None, Some(Resume), cordon]);
+        assert_eq!(
+            steps(true, "other"),
+            [Some(Drain(Duration::ZERO)), None, None]
+        );
         assert_eq!(steps(true, CORDONED), [uncordon, uncordon, None]);
         assert_eq!(steps(false, CORDONED), [uncordon, uncordon, cordon]);
     }

@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use mete_sdk::model::fit_on;
 use mete_sdk::{Code, Connection, Shape, TaskPhase};
 
-use super::KubeletBackend;
 use super::needs::Needs;
 use super::pending::Hold;
+use super::{KubeletBackend, annotations};
 use crate::backend::{FilterRequest, FilterResult};
 use crate::bind::read_pod;
 use crate::capacity::{Capacity, NodeCapacity, Obstacle, node_of_run};
@@ -73,8 +73,20 @@ async fn check_and_hold<'a>(
         return refuse_all(names, &why);
     }
     backend.usage.lock().remove_unbound(uid);
+    backend.volumes.forget(uid);
+    if pending.latest_call(uid).is_none() {
+        annotations::warn_of_unknown(shared, pod);
+    }
+    let unpinned = match annotations::unpin(shared, pod, names).await {
+        Ok(unpinned) => unpinned,
+        Err(why) => return refuse_all(names, &why),
+    };
+    let pod = unpinned.as_deref().unwrap_or(pod);
     pending.record(pod, names);
     shared.requests.notify();
+    if let Some(why) = backend.refused.get(uid) {
+        return refuse_all(names, &why);
+    }
     if let Some(refused) = backend.gangs.filter(pod, names) {
         return refused;
     }
@@ -97,7 +109,10 @@ async fn check_and_hold<'a>(
         .collect();
     if passed.is_empty() {
         pending.set_refused(uid, Some(needs.claim));
-    } else if granted_node(shared, uid).is_none() {
+        return refused;
+    }
+    backend.volumes.begin(pod);
+    if granted_node(shared, uid).is_none() {
         pending.hold(uid, needs, &passed);
         shared.queue.add(uid.to_owned());
     }
@@ -119,7 +134,7 @@ async fn until_cached(shared: &Shared, pod: &Pod) -> Result<(), Refusal> {
 }
 
 /// The node of a pending pod's grant: of its gang, or from an earlier attempt.
-fn granted_node(shared: &Shared, uid: &str) -> Option<String> {
+pub(super) fn granted_node(shared: &Shared, uid: &str) -> Option<String> {
     let (run, info) = shared.runs.run_of(uid).ok()?;
     node_of_run(
         &info.filter(|it| it.phase != TaskPhase::Finishing && !shared.runs.is_released(&run))?,

@@ -5,16 +5,19 @@
 //! backend                    the interface to the core
 //! filter, needs, admission   checks nodes for a pod, as the ledger and the kubelet will
 //! pending, retry             remembers the scheduler's attempts, and asks for the next one
-//! bind                       commits the grant and binds
+//! annotations                reviews a pending pod's annotations
+//! bind, volumes, refused     commits the grant and binds; slow volumes; refused Bindings
 //! controller, adopt, resize  makes the ledger follow the pods
 //! pods, reserved             what counts as a node's overhead
 //! gang, priority, assumed    gang scheduling; preemption by pod priority
+//! placeholders               shows the nodes' tasks to Kubernetes
 //! agents, drain              the paired agents; cordons and drains
 //! ```
 
 mod admission;
 mod adopt;
 mod agents;
+mod annotations;
 mod assumed;
 mod backend;
 mod bind;
@@ -24,11 +27,14 @@ mod filter;
 mod gang;
 mod needs;
 mod pending;
+mod placeholders;
 mod pods;
 mod priority;
+mod refused;
 mod reserved;
 mod resize;
 mod retry;
+mod volumes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,6 +64,9 @@ struct KubeletBackend {
     pending: Pending,
     gangs: gang::Gate,
     nominations: priority::Nominations,
+    placeholders: placeholders::Placeholders,
+    refused: refused::RefusedBindings,
+    volumes: volumes::VolumeWaits,
     /// Locked after the capacity.
     usage: Mutex<Usage>,
     /// The scheduler has had time to filter the pods that an earlier process refused.
@@ -79,6 +88,9 @@ pub(crate) fn open(
         pending: Pending::default(),
         gangs: gang::Gate::default(),
         nominations: priority::Nominations::default(),
+        placeholders: placeholders::Placeholders::default(),
+        refused: refused::RefusedBindings::default(),
+        volumes: volumes::VolumeWaits::default(),
         usage: Mutex::default(),
         has_recovered: AtomicBool::new(false),
     };
@@ -95,6 +107,8 @@ async fn run(backend: &Arc<KubeletBackend>) {
         Box::pin(priority::run(backend)),
         Box::pin(reserved::run(backend)),
         Box::pin(drain::run(backend)),
+        Box::pin(placeholders::run(backend)),
+        Box::pin(refused::run(backend)),
     );
 }
 

@@ -77,12 +77,21 @@ impl Pending {
         Some(Arc::clone(&call.candidates))
     }
 
+    /// Records the node that the scheduler has chosen, and ends the pod's hold on all of them.
+    pub(super) fn narrow(&self, uid: &str, node: &str) {
+        self.release(uid);
+        if let Some(call) = self.calls.lock().get_mut(uid) {
+            call.candidates = Arc::new([node.to_owned()].into());
+        }
+    }
+
     /// The pod among these that was filtered last.
     pub(super) fn latest<'a>(&self, uids: &[&'a str]) -> Option<&'a str> {
-        let calls = self.calls.lock();
-        uids.iter()
-            .copied()
-            .max_by_key(|uid| calls.get(*uid).map(|it| it.at))
+        uids.iter().copied().max_by_key(|uid| self.latest_call(uid))
+    }
+
+    pub(super) fn latest_call(&self, uid: &str) -> Option<Instant> {
+        self.calls.lock().get(uid).map(|it| it.at)
     }
 
     /// Marks a pod of this claim as waiting for a retry, or with `None` as retried.

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{CREDENTIALS_SECRET, NAME, SYSTEM_NAMESPACE, TOKEN_SECRET, namespace};
+use super::{CREDENTIALS_SECRET, NAME, SYSTEM_NAMESPACE, TOKEN_SECRET, WEBHOOK_SECRET, namespace};
 use crate::config::Mode;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
@@ -77,6 +77,7 @@ const KUBELET_PERMISSIONS: &[Permission] = &[
     ),
     ("scheduling.k8s.io", "podgroups", &["get"]),
     ("scheduling.x-k8s.io", "podgroups", &["get"]),
+    ("scheduling.volcano.sh", "podgroups", &["get"]),
     ("policy", "poddisruptionbudgets", &["list"]),
 ];
 
@@ -89,7 +90,7 @@ pub(crate) fn permissions_for(mode: Mode) -> impl Iterator<Item = &'static Permi
     own.iter().chain(COMMON_PERMISSIONS)
 }
 
-pub(super) fn objects(mode: Mode) -> Vec<Value> {
+pub(super) fn objects(mode: Mode, has_webhook: bool) -> Vec<Value> {
     let own = json!({ "name": NAME, "namespace": namespace(mode) });
     let role = |kind: &str, metadata: &Value, rules: Vec<Value>| json!({ "apiVersion": format!("{RBAC}/v1"), "kind": kind, "metadata": metadata, "rules": rules });
     let binding = |kind: &str, metadata: Value, role: &str| {
@@ -106,25 +107,32 @@ pub(super) fn objects(mode: Mode) -> Vec<Value> {
         Mode::Virtual => NAME,
         Mode::Kubelet => "mete:framework",
     };
+    let mut webhook = rule(&(
+        "admissionregistration.k8s.io",
+        "mutatingwebhookconfigurations",
+        &["get", "update"],
+    ));
+    webhook["resourceNames"] = json!([NAME]);
+    let rules = permissions_for(mode).map(rule);
+    let rules = rules.chain(has_webhook.then_some(webhook));
     let mut objects = vec![
         json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": own }),
-        role(
-            "ClusterRole",
-            &json!({ "name": name }),
-            permissions_for(mode).map(rule).collect(),
-        ),
+        role("ClusterRole", &json!({ "name": name }), rules.collect()),
         binding("ClusterRole", json!({ "name": name }), name),
     ];
     if mode == Mode::Kubelet {
         let mut secrets = rule(&("", "secrets", &["get", "update"]));
-        secrets["resourceNames"] = json!([CREDENTIALS_SECRET, TOKEN_SECRET]);
+        secrets["resourceNames"] = json!([CREDENTIALS_SECRET, TOKEN_SECRET, WEBHOOK_SECRET]);
         let leases = rule(&(
             "coordination.k8s.io",
             "leases",
             &["get", "create", "patch", "update"],
         ));
+        // For the placeholders.
+        let create = rule(&("", "pods", &["create"]));
+        let resize = rule(&("", "pods/resize", &["patch"]));
         objects.extend([
-            role("Role", &own, vec![leases, secrets]),
+            role("Role", &own, vec![leases, secrets, create, resize]),
             binding("Role", own, NAME),
         ]);
         // The API server keeps these roles current for its own release of the scheduler.

@@ -1,12 +1,13 @@
 //! The admission policy that sends the new pods of mapped namespaces to mete's scheduler.
 //!
-//! The API server evaluates it by itself, so pods can be created while mete is down.
+//! The API server evaluates a policy by itself, so pods can be created while mete is down. Without
+//! mutating policies, a webhook does the same, or else a validating policy refuses the pods.
 
 use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use kube::{Api, Client};
 use serde_json::{Value, json};
 
-use super::{NAME, SYSTEM_NAMESPACE, scheduler_field};
+use super::{NAME, SYSTEM_NAMESPACE, WEBHOOK_NAME, scheduler_field};
 use crate::config::{Config, DEFAULT_SCHEDULER};
 use crate::error::{Error, api_error};
 
@@ -18,6 +19,7 @@ const MUTATING: &str = "MutatingAdmissionPolicy";
 pub struct Admission {
     /// The API version of the mutating policy, if the cluster serves one.
     mutating: Option<&'static str>,
+    /// A validating policy is installed.
     validating: bool,
 }
 
@@ -46,11 +48,11 @@ impl Admission {
         let old = policies.get_metadata_opt(NAME).await.map_err(api_error)?;
         Ok(Self {
             mutating,
-            validating: mutating.is_none() || old.is_some(),
+            validating: old.is_some(),
         })
     }
 
-    /// Whether the policy sets `schedulerName`. Otherwise it refuses pods without it.
+    /// Whether a policy can set `schedulerName`.
     #[must_use]
     pub fn sets_scheduler(self) -> bool {
         self.mutating.is_some()
@@ -75,7 +77,25 @@ impl Admission {
                 json!({ "policyName": NAME }),
             ));
         }
-        if self.validating {
+        if config.webhook {
+            let mut webhook = selection(config);
+            let constraints = webhook
+                .as_object_mut()
+                .and_then(|it| it.remove("matchConstraints"));
+            let constraints = constraints.unwrap_or_default();
+            webhook["namespaceSelector"] = constraints["namespaceSelector"].clone();
+            webhook["rules"] = constraints["resourceRules"].clone();
+            webhook["name"] = WEBHOOK_NAME.into();
+            webhook["admissionReviewVersions"] = json!(["v1"]);
+            webhook["sideEffects"] = "None".into();
+            webhook["clientConfig"] =
+                json!({ "service": { "namespace": SYSTEM_NAMESPACE, "name": NAME } });
+            objects.push(json!({
+                "apiVersion": format!("{GROUP}/v1"), "kind": "MutatingWebhookConfiguration",
+                "metadata": { "name": NAME }, "webhooks": [webhook],
+            }));
+        }
+        if self.validating || self.mutating.is_none() && !config.webhook {
             let field = scheduler_field(scheduler);
             let message = format!(
                 "mete schedules this namespace: set {field} in the spec of the \
@@ -91,8 +111,8 @@ impl Admission {
     }
 }
 
-/// Selects new pods that the default scheduler would place. A pod that names a third scheduler may
-/// depend on it, so it is left alone. Mirror pods have a `nodeName`.
+/// Selects new pods that the default scheduler or a replaced one would place. A pod that names another
+/// may depend on it, so it is left alone. Mirror pods have a `nodeName`.
 fn selection(config: &Config) -> Value {
     let keys = config.namespaces.keys();
     let names: Vec<_> = keys.clone().filter(|it| !it.ends_with('*')).collect();
@@ -103,11 +123,13 @@ fn selection(config: &Config) -> Value {
         json!(Config::SYSTEM_NAMESPACES),
         json!(prefixes),
     );
+    let replaced = config.replaced_schedulers.iter().map(String::as_str);
+    let schedulers: Vec<&str> = [DEFAULT_SCHEDULER].into_iter().chain(replaced).collect();
     let conditions = [
         ("mapped", is_mapped.as_str()),
         (
             "default-scheduler",
-            &format!("object.spec.schedulerName == '{DEFAULT_SCHEDULER}'"),
+            &format!("object.spec.schedulerName in {}", json!(schedulers)),
         ),
         ("unbound", "!has(object.spec.nodeName)"),
         (

@@ -24,6 +24,18 @@ pub const SYSTEM_NAMESPACE: &str = "mete-system";
 pub(crate) const NAME: &str = "mete";
 pub(crate) const TOKEN_SECRET: &str = "mete-token";
 pub(crate) const CREDENTIALS_SECRET: &str = "mete-credentials";
+pub(crate) const WEBHOOK_SECRET: &str = "mete-webhook";
+/// The name of the webhook, which the API server's errors contain.
+pub(crate) const WEBHOOK_NAME: &str = "scheduler.mete-system.svc";
+/// The port on which the pods serve the webhook.
+pub const WEBHOOK_PORT: u16 = 7447;
+
+/// The PriorityClasses of the placeholders for owned and for borrowed tasks. The first is below the
+/// system's classes, for which a kubelet would evict pods. A pod without a class preempts the second.
+pub(crate) const PLACEHOLDER_CLASSES: [(&str, i32); 2] = [
+    ("mete-owned-tasks", 1_000_000_000),
+    ("mete-borrowed-tasks", -1),
+];
 
 /// The namespace of the framework's account and Lease.
 pub(crate) fn namespace(mode: Mode) -> &'static str {
@@ -36,7 +48,7 @@ pub(crate) fn namespace(mode: Mode) -> &'static str {
 /// The objects for virtual nodes, in the order for `kubectl apply`.
 #[must_use]
 pub fn objects() -> Vec<Value> {
-    access::objects(Mode::Virtual)
+    access::objects(Mode::Virtual, false)
 }
 
 /// The objects for sharing nodes with kubelets. Without a `workload`, the framework and its
@@ -47,12 +59,14 @@ pub fn kubelet(config: &Config, admission: Admission, workload: Option<&Workload
     let metadata = json!({ "name": SYSTEM_NAMESPACE, "labels": labels });
     let mut objects =
         vec![json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata })];
-    objects.extend(access::objects(Mode::Kubelet));
-    objects.extend(
-        workload
-            .into_iter()
-            .flat_map(|it| it.objects(config.scheduler_name())),
-    );
+    objects.extend(access::objects(Mode::Kubelet, config.webhook));
+    objects.extend(PLACEHOLDER_CLASSES.map(|(name, value)| {
+        json!({
+            "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": { "name": name },
+            "value": value, "preemptionPolicy": "Never",
+        })
+    }));
+    objects.extend(workload.into_iter().flat_map(|it| it.objects(config)));
     objects.extend(admission.objects(config));
     objects
 }

@@ -8,7 +8,11 @@ use base64::engine::general_purpose::STANDARD;
 use mete_client::security::JoinToken;
 use serde_json::{Value, json};
 
-use super::{CREDENTIALS_SECRET, NAME, SYSTEM_NAMESPACE, TOKEN_SECRET, second_scheduler};
+use super::{
+    CREDENTIALS_SECRET, NAME, SYSTEM_NAMESPACE, TOKEN_SECRET, WEBHOOK_PORT, WEBHOOK_SECRET,
+    second_scheduler,
+};
+use crate::config::Config;
 use crate::util::hash;
 
 pub(crate) const REPLICA_SELECTOR: &str = "app.kubernetes.io/name=mete";
@@ -36,14 +40,14 @@ pub struct Workload {
 }
 
 impl Workload {
-    pub(super) fn objects(&self, scheduler: &str) -> Vec<Value> {
+    pub(super) fn objects(&self, config: &Config) -> Vec<Value> {
         let object = |version: &str, kind: &str, name: &str, field: &str, value: Value| {
             let metadata = json!({ "name": name, "namespace": SYSTEM_NAMESPACE });
             json!({ "apiVersion": version, "kind": kind, "metadata": metadata, field: value })
         };
         let configuration = format!(
             "{:#}\n",
-            second_scheduler(&format!("http://{EXTENDER}"), "", scheduler)
+            second_scheduler(&format!("http://{EXTENDER}"), "", config.scheduler_name())
         );
         let token_id = self.token.as_ref().map(JoinToken::id).unwrap_or_default();
         let annotations = json!({
@@ -58,7 +62,7 @@ impl Workload {
             // A scheduler that exits at its start stops the rollout.
             "minReadySeconds": 5,
             "selector": selector,
-            "template": { "metadata": { "labels": labels, "annotations": annotations }, "spec": self.pod(&selector) },
+            "template": { "metadata": { "labels": labels, "annotations": annotations }, "spec": self.pod(&selector, config.webhook) },
         });
         let budget = json!({ "maxUnavailable": 1, "unhealthyPodEvictionPolicy": "AlwaysAllow", "selector": selector });
         // Some clusters admit this class only in namespaces with a quota for it.
@@ -71,7 +75,15 @@ impl Workload {
             .iter()
             .map(|it| json!({ "token": STANDARD.encode(it.to_string()) }));
         let token = token.map(|data| object("v1", "Secret", TOKEN_SECRET, "data", data));
+        // Pods of an earlier release lack the named port, and so get no calls.
+        let ports = json!([{ "port": 443, "targetPort": "webhook" }]);
+        let service = json!({ "selector": labels, "ports": ports });
+        let webhook = [
+            object("v1", "Secret", WEBHOOK_SECRET, "type", "Opaque".into()),
+            object("v1", "Service", NAME, "spec", service),
+        ];
         token
+            .chain(webhook.into_iter().filter(|_| config.webhook))
             .chain([
                 // The pods fill it. Applying it again keeps what they wrote.
                 object("v1", "Secret", CREDENTIALS_SECRET, "type", "Opaque".into()),
@@ -89,7 +101,7 @@ impl Workload {
             .collect()
     }
 
-    fn pod(&self, replicas: &Value) -> Value {
+    fn pod(&self, replicas: &Value, has_webhook: bool) -> Value {
         let mut scheduler = container(SCHEDULER, &self.scheduler_image);
         scheduler["command"] = json!([
             "kube-scheduler",
@@ -125,7 +137,7 @@ impl Workload {
             "affinity": { "podAntiAffinity": {
                 "preferredDuringSchedulingIgnoredDuringExecution": [{ "weight": 100, "podAffinityTerm": anti_affinity }],
             }},
-            "initContainers": [self.framework()],
+            "initContainers": [self.framework(has_webhook)],
             "containers": [scheduler],
             "volumes": [
                 { "name": SCHEDULER, "configMap": { "name": SCHEDULER } },
@@ -134,7 +146,7 @@ impl Workload {
     }
 
     /// As a sidecar container, it is ready before the scheduler starts, and stops after it.
-    fn framework(&self) -> Value {
+    fn framework(&self, has_webhook: bool) -> Value {
         let mut framework = container(FRAMEWORK, &self.image);
         let variables = self.variables.iter();
         framework["env"] = variables
@@ -149,7 +161,11 @@ impl Workload {
             format!("0.0.0.0:{METRICS_PORT}")
         ]);
         framework["restartPolicy"] = "Always".into();
-        framework["ports"] = json!([{ "name": "metrics", "containerPort": METRICS_PORT }]);
+        let webhook = has_webhook.then_some(("webhook", WEBHOOK_PORT));
+        let ports = [("metrics", METRICS_PORT)].into_iter().chain(webhook);
+        framework["ports"] = ports
+            .map(|(name, port)| json!({ "name": name, "containerPort": port }))
+            .collect();
         framework["startupProbe"] = probe("/readyz", 1, 900);
         framework["readinessProbe"] = probe("/readyz", 3, 3);
         framework["livenessProbe"] = probe("/healthz", 5, 6);

@@ -107,6 +107,17 @@ pub(crate) fn volume_claims(pod: &Pod) -> impl Iterator<Item = &str> {
     })
 }
 
+/// The names of a pod's persistent volume claims, including those of ephemeral volumes.
+pub(crate) fn volume_claim_names(pod: &Pod) -> impl Iterator<Item = String> {
+    let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
+    volumes.filter_map(|volume| {
+        let named = volume.persistent_volume_claim.as_ref();
+        let generated = || format!("{}-{}", namespace_and_name(pod).1, volume.name);
+        let named = named.map(|it| it.claim_name.clone());
+        named.or_else(|| volume.ephemeral.is_some().then(generated))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

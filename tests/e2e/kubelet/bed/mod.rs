@@ -23,7 +23,7 @@ use serde_json::Value;
 use self::machine::Machine;
 pub(crate) use crate::kubernetes::stage::{condition, container, cores, pod};
 use crate::support::command::{Answer, run_command};
-use crate::support::control_plane::ControlPlane;
+use crate::support::control_plane::{ControlPlane, NEWEST, OLDEST};
 use crate::support::daemon::program;
 use crate::support::{CLIENT, METE, Site};
 
@@ -58,7 +58,32 @@ pub(crate) struct Options<'a> {
 }
 
 impl Default for Options<'_> {
+    /// The newest Kubernetes, unless `METE_BED_OLDEST` is set.
     fn default() -> Self {
+        match std::env::var_os("METE_BED_OLDEST") {
+            Some(_) => Self::oldest(),
+            None => Self::newest(),
+        }
+    }
+}
+
+impl Options<'_> {
+    /// The oldest Kubernetes, with the mutating admission policies that later ones have by default.
+    pub(crate) fn oldest() -> Self {
+        Self {
+            kubernetes: OLDEST,
+            cluster_flags: &[
+                ("feature-gates", "MutatingAdmissionPolicy=true"),
+                (
+                    "runtime-config",
+                    "admissionregistration.k8s.io/v1beta1=true",
+                ),
+            ],
+            ..Self::newest()
+        }
+    }
+
+    pub(crate) fn newest() -> Self {
         Self {
             nodes: 2,
             without_nri: &[],
@@ -70,7 +95,7 @@ impl Default for Options<'_> {
             agent_flags: &["--cpus=0-1", "--memory=2GiB"],
             agent_settings: "",
             kubelet_settings: "",
-            kubernetes: "kubernetes",
+            kubernetes: NEWEST,
             cluster_flags: &[],
         }
     }
@@ -214,7 +239,10 @@ fn install_programs(site: &Site, options: &Options<'_>) -> Option<()> {
     let kubernetes = "kube-apiserver kube-controller-manager kube-scheduler kubectl kubelet";
     let mut wanted = vec![
         (options.kubernetes, kubernetes),
-        ("kubernetes", "etcd test-driver steered-driver"),
+        match options.kubernetes {
+            OLDEST => (OLDEST, "etcd"),
+            _ => (NEWEST, "etcd test-driver steered-driver"),
+        },
         ("containerd", "containerd containerd-shim-runc-v2 ctr"),
     ];
     if options.services {

@@ -143,11 +143,16 @@ impl Gang {
         sets::declare(shared, &members, &densest).await?;
         let sizes = sets::sizes(&members);
         self.claims = sizes.keys().map(|id| (*id).to_owned()).collect();
+        // An offer can arrive before its node is in the view, or among the members' nodes.
         let offered = |id: &str| {
-            shared
-                .capacity
-                .lock()
-                .offers()
+            let capacity = shared.capacity.lock();
+            let own = members.iter().filter(|it| it.claim == id);
+            let nodes = capacity.nodes().iter();
+            let nodes =
+                nodes.filter(|(name, _)| own.clone().any(|it| it.nodes.contains_key(*name)));
+            let agents: BTreeSet<_> = nodes.map(|(_, it)| it.agent.agent).collect();
+            let offers = capacity.offers().filter(|it| agents.contains(&it.agent));
+            offers
                 .filter(|it| it.claim.iter().any(|claim| claim.as_str() == id))
                 .map(|it| it.slots)
                 .sum::<u32>()

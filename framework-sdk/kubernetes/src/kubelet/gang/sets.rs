@@ -3,12 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use mete_sdk::model::Sets;
 use mete_sdk::{Claim, Code, Shape, TaskPhase};
 
 use crate::demand::{claim_on, current_request};
+use crate::disruption::priority;
 use crate::dra::demand_of;
 use crate::error::Refusal;
 use crate::kubelet::KubeletBackend;
@@ -47,6 +49,9 @@ pub(super) fn choose(
     let mut nodes_by_request = BTreeMap::new();
     for pod in pending {
         let member = Needs::of(shared, pod).and_then(|needs| {
+            if let Some(why) = backend.refused.get(uid_of(pod)) {
+                return Err(why);
+            }
             let shape = demand_of(shared, pod)
                 .ok_or_else(|| Refusal::new(Code::NotFound, "a ResourceClaim is missing"))?;
             let request = current_request(shared, pod, &shape);
@@ -191,6 +196,13 @@ pub(super) async fn declare(
         let running = live.get(id).map_or(0, |live| launched.min(*live));
         let claim = claim_on(shared, &own.clone().next()?.0.request, &nodes)?;
         let mut claim = claim.count(launched + size).together(running + size);
+        // The members that are left hold resources in vain, so the gang goes first in its role.
+        let pod = &own.clone().next()?.0.pod;
+        let prefix = Group::of(pod)?.claim_prefix();
+        if live.keys().any(|it| it.starts_with(&prefix)) {
+            let first = claim.priority(priority(pod).saturating_add(1));
+            claim = first.reserve_after(Duration::ZERO);
+        }
         let per_node = tally(own.clone().map(|(_, node)| node))
             .into_values()
             .max()?;

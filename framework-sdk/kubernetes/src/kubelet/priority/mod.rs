@@ -26,6 +26,7 @@ use super::KubeletBackend;
 use super::controller::disrupt;
 use super::pending::reached_extender;
 use super::pods::is_overhead;
+use crate::backend::Backend as _;
 use crate::config::API_TIMEOUT;
 use crate::disruption::{Budgets, priority};
 use crate::pod::fields::{is_finished, name_of, node_of, uid_of};
@@ -86,7 +87,7 @@ fn may_preempt(backend: &KubeletBackend, pod: &Pod) -> bool {
         .and_then(|it| it.preemption_policy.as_deref())
         != Some("Never")
         && !backend.nominations.contains(uid_of(pod))
-        && !backend.gangs.holds(pod)
+        && backend.is_claimable(pod)
         && reached_extender(pod) == Some(true)
 }
 
