@@ -55,7 +55,7 @@ enum Cli {
     },
     /// Run Kubernetes' conformance suite without mete, on shared nodes and on a virtual node
     Conformance(conformance::Args),
-    /// Build the tarball, the .deb and .rpm packages and the wheel in target/dist
+    /// Build the tarball, the .deb and .rpm packages, the wheel and the image in target/dist
     Package(package::Args),
     /// Build the container image for Kubernetes in target/image
     Image(package::ImageArgs),

@@ -5,7 +5,7 @@ use clap::ValueEnum;
 
 use super::binary::Binary;
 use super::stage::Stage;
-use super::{Format, archives, deb, require, rpm, shell};
+use super::{Format, archives, deb, image, require, rpm, shell};
 use crate::build;
 use crate::process::{command, is_root, root, run};
 use crate::setup::Tool;
@@ -44,6 +44,7 @@ fn check_format(stage: &mut Stage, format: Format, name: &str) -> Result<()> {
     let mut script = command(root().join("tests/xtask/src/package/check.sh"));
     match format {
         Format::Tar => archives::tarball(stage, directory)?,
+        Format::Image => image::archive(stage, directory)?,
         Format::Deb => drop(deb::build(stage, directory)?),
         Format::Rpm => {
             for revision in [1, 2] {

@@ -12,6 +12,7 @@ contains() { grep -E -- "$1" >/dev/null; }
 check_prefix() {
   test "$("$1/bin/mete" --version)" = "mete $version"
   zcat "$1/share/man/man1/mete-agent-start.1.gz" | contains state
+  contains "^version: $version\$" <"$1/share/mete/chart/Chart.yaml"
   test -f "$1/lib/systemd/system/mete-agent.service"
   contains 'Copyright .*Tokio' <"$1/share/doc/mete/third-party-licenses"
 }
@@ -88,6 +89,14 @@ check_rpm() {
   rpm_in_root --erase mete mete-slurm | contains 'kept the cluster state'
   expect_calls stop --quiet daemon-reload
   test -d "$root/var/lib/mete"
+}
+
+check_image() {
+  mkdir "$root"
+  tar -xf image-*.tar
+  contains "localhost/mete:$version-" <index.json
+  tar -xf "$(grep -o 'Layers.*' manifest.json | grep -o 'blobs/[^"]*')" -C "$root"
+  test "$("$root/usr/bin/mete" --version)" = "mete $version"
 }
 
 check_wheel() {

@@ -1,10 +1,11 @@
 //! `cargo xtask image`: builds the container image, with this host's shared libraries.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 
 use super::binary::Binary;
+use super::stage::Stage;
 use super::toolchain::Arch;
 use super::{default_revision, licenses, with_parent};
 use crate::build;
@@ -26,26 +27,39 @@ pub(crate) fn build_image(args: &ImageArgs) -> Result<String> {
         Some(path) => Binary::open(path)?,
         None => Binary::open(&build::run(&mut cargo("build"), "release")?)?,
     };
+    let version = format!("{}-{}", binary.version()?, default_revision()?);
+    let name = args.tag.clone().unwrap_or(default_name(&version));
+    write(&binary, &name, &root().join("target/image/mete.tar"))?;
+    Ok(name)
+}
+
+/// Writes a release's image to `directory`.
+pub(super) fn archive(stage: &Stage, directory: &Path) -> Result<()> {
+    let (version, arch) = (&stage.version, stage.binary.arch.name());
+    let name = default_name(&format!("{version}-{}", stage.revision));
+    let file = directory.join(format!("image-{version}-{arch}.tar"));
+    write(&stage.binary, &name, &file)
+}
+
+fn default_name(version: &str) -> String {
+    format!("localhost/mete:{version}")
+}
+
+fn write(binary: &Binary, name: &str, archive: &Path) -> Result<()> {
     ensure!(
         binary.arch == Arch::host()?,
         "build the image on an {} host",
         binary.arch.name()
     );
-    let version = format!("{}-{}", binary.version()?, default_revision()?);
-    let name = args
-        .tag
-        .clone()
-        .unwrap_or(format!("localhost/mete:{version}"));
-    let archive = root().join("target/image/mete.tar");
-    let notices = archive.with_file_name("licenses");
-    std::fs::write(with_parent(&notices)?, licenses::collect(binary.arch)?)?;
+    let notices = tempfile::NamedTempFile::new()?;
+    std::fs::write(&notices, licenses::collect(binary.arch)?)?;
     let mut script = command(root().join("src/package/image"));
-    script.env("LICENSES", notices);
+    script.env("LICENSES", notices.path());
     output(
         script
-            .arg(binary.path)
-            .args(["mete", &name])
-            .arg(with_parent(&archive)?),
+            .arg(&binary.path)
+            .args(["mete", name])
+            .arg(with_parent(archive)?),
     )?;
-    Ok(name)
+    Ok(())
 }

@@ -58,12 +58,13 @@ enum Format {
     Deb,
     Rpm,
     Wheel,
+    Image,
 }
 
 impl Format {
     fn require_tools(self) -> Result<()> {
         match self {
-            Self::Tar => require("the tarball", "tar", "tar"),
+            Self::Tar | Self::Image => require("an archive", "tar", "tar"),
             Self::Deb => require("the .deb", "dpkg-deb", "dpkg"),
             Self::Rpm => require("the .rpm", "rpmbuild", "rpm"),
             Self::Wheel => Tool::Python
@@ -127,6 +128,11 @@ pub(crate) fn build(args: &Args) -> Result<()> {
         if formats.contains(&Format::Tar) {
             archives::tarball(&stage, &dist)?;
         }
+        // The image has this host's libraries.
+        let has_image = stage.binary.arch == Arch::host()? || !args.format.is_empty();
+        if formats.contains(&Format::Image) && has_image {
+            image::archive(&stage, &dist)?;
+        }
         if formats.contains(&Format::Rpm) {
             rpm::build(&stage, &dist)?;
         }
@@ -143,7 +149,7 @@ pub(crate) fn build(args: &Args) -> Result<()> {
     }
     let files = shell(
         &dist,
-        "sha256sum mete[-_]*.{tar,tar.gz,deb,rpm,whl} >SHA256SUMS; ls",
+        "sha256sum mete[-_]*.{tar,tar.gz,deb,rpm,whl} image-*.tar >SHA256SUMS; ls",
     )?;
     eprintln!("{}:\n{files}", dist.display());
     Ok(())

@@ -10,12 +10,13 @@ use super::{bash, copy, licenses, with_parent};
 use crate::process::{output, root, run};
 
 /// A file or directory of the checkout, and its path in the package.
-const FILES: [(&str, &str); 11] = [
+const FILES: [(&str, &str); 12] = [
     ("src/package/etc", "etc/mete"),
     ("src/package/systemd", "usr/lib/systemd/system"),
     ("src/package/sysusers.conf", "usr/lib/sysusers.d/mete.conf"),
     ("src/package/tmpfiles.conf", "usr/lib/tmpfiles.d/mete.conf"),
     ("src/package/monitoring", "usr/share/mete"),
+    ("src/package/chart", "usr/share/mete/chart"),
     (
         "src/package/local-context.toml",
         "usr/share/mete/local-context.toml",

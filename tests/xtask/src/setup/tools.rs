@@ -65,6 +65,7 @@ impl Tool {
         Self::Web,
         Self::Python,
         Self::Conda("grpcurl", "grpcurl=1.9.3"),
+        Self::Conda("helm", "kubernetes-helm=4.2.0"),
         Self::Conda("kubernetes-oldest", OLDEST_KUBERNETES),
     ];
 

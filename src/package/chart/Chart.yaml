@@ -1,0 +1,5 @@
+apiVersion: v2
+name: mete
+description: Shares the nodes of a Kubernetes cluster with mete's tasks
+type: application
+version: 0.2.0
