@@ -167,7 +167,9 @@ pub(crate) fn operator_command(state: &State, command: Command) -> Result<Comman
         let detail = format!("master {node} does not exist; the masters are {known}");
         return Err(Refusal::new(Code::NotFound, detail));
     }
-    if let Command::DrainAgent { agent, actor, .. } | Command::EndDrain { agent, actor } = &command
+    if let Command::DrainAgent { agent, actor, .. }
+    | Command::EndDrain { agent, actor }
+    | Command::DeactivateAgent { agent, actor, .. } = &command
         && actor == mete_state::Drain::CORDON
     {
         check_cordon(state, *agent)?;

@@ -26,7 +26,10 @@ pub(crate) fn check_command(
     if let Command::SetRole { path, .. } | Command::RemoveRole { path, .. } = command {
         return check_role(caller, path);
     }
-    if let Command::DrainAgent { actor, .. } | Command::EndDrain { actor, .. } = command
+    if let Command::DrainAgent { actor, .. }
+    | Command::EndDrain { actor, .. }
+    | Command::DeactivateAgent { actor, .. }
+    | Command::ReactivateAgent { actor, .. } = command
         && actor == Drain::CORDON
     {
         return match &rights.daemon {

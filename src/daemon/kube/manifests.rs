@@ -97,6 +97,10 @@ struct PodFlags {
     /// installed, otherwise false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     placeholders: Option<bool>,
+    /// Set the scheduler of new pods with a webhook [default: as installed; true with --image if the
+    /// cluster has no mutating admission policies]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    webhook: Option<bool>,
     /// Give exclusive cores to Guaranteed pods that request whole CPUs [default: as installed,
     /// otherwise true]
     #[arg(long, value_name = "BOOL")]
@@ -113,6 +117,7 @@ impl PodFlags {
     /// Changes the settings for the pods. Placeholders use the same image as they do.
     fn apply(&self, workload: &Workload, settings: &mut Kube) {
         settings.pin_guaranteed = self.pin_guaranteed.unwrap_or(settings.pin_guaranteed);
+        settings.webhook = self.webhook.unwrap_or(settings.webhook);
         let is_installed = settings.placeholder_image.is_some();
         let source = self
             .placeholders
@@ -196,7 +201,7 @@ pub(super) async fn print(flags: &KubeManifests, globals: &Globals, style: &Styl
     if flags.which != Manifests::Kubelet && flags.pods != PodFlags::default() {
         return Err(CliError::new(
             Code::Usage,
-            "images and tokens are for mete kube manifests kubelet, as are --placeholders and --pin-guaranteed",
+            "images and tokens are for mete kube manifests kubelet, as are --placeholders, --webhook and --pin-guaranteed",
         ));
     }
     let objects = match (flags.which, settings.mode) {
@@ -291,11 +296,17 @@ async fn kubelet(flags: &KubeManifests, given: &Kube, globals: &Globals) -> Outc
         variables: BTreeMap::new(),
         token,
     };
-    // `kubectl apply` deletes nothing, so an installed webhook stays in use.
-    settings.webhook |= !admission.sets_scheduler();
+    // An installed webhook stays in use, and an installed image may be too old to serve one.
+    settings.webhook |= !admission.sets_scheduler() && flags.pods.image.is_some();
     flags.pods.apply(&workload, &mut settings);
     workload.variables = variables(settings.clone());
     let config = settings.config();
+    if !admission.sets_scheduler() && !config.webhook {
+        let scheduler = config.scheduler_name();
+        note(&format!(
+            "without --webhook, pods of mapped namespaces must set schedulerName: {scheduler}"
+        ));
+    }
     for name in check::missing_namespaces(&client, &config).await {
         note(&format!("warning: the namespace {name} does not exist"));
     }

@@ -352,6 +352,11 @@ fn chart_on_oldest_kubernetes() {
         "web",
     );
 
+    for (command, state) in [("cordon", "deactivated"), ("uncordon", "ready")] {
+        bed.kubectl(&format!("{command} n1"));
+        until_done(&bed, &format!("mete node list | grep ' {state} '"));
+    }
+
     // The upgrade keeps the certificate that the pods have entered.
     sh(
         &bed,

@@ -73,6 +73,7 @@ fn check(options: Options<'_>) {
     let job = submit_on(&bed, "n2", "1.75");
     owned_work_stays(&bed);
     borrowed_work_yields(&mut bed);
+    pod_grows(&bed);
     owner_reclaims(&bed);
     drain_waits(&bed);
     bed.site.cli(&format!("batch cancel --yes {job}")).done();
@@ -114,6 +115,17 @@ fn borrowed_work_yields(bed: &mut Bed) {
     until_shown(bed, "1750m 1m");
 }
 
+fn pod_grows(bed: &Bed) {
+    bed.run(&on_node("n2", sized("growing", "100m")));
+    let patch = r#"{"spec":{"containers":[{"name":"main","resources":{"requests":{"cpu":"1"}}}]}}"#;
+    bed.kubectl(&format!(
+        "patch pod growing --subresource resize --patch '{patch}'"
+    ));
+    until_tasks(bed, "batch", 0);
+    bed.kubectl("delete pod growing");
+    until_shown(bed, "1750m 1m");
+}
+
 /// The kubelet admits the gang only after the placeholder has shrunk.
 fn owner_reclaims(bed: &Bed) {
     bed.site
@@ -140,10 +152,13 @@ fn drain_waits(bed: &Bed) {
     assert_eq!(attempts(bed), before);
     bed.kubectl("drain n2");
     assert_eq!(attempts(bed), [0; 0]);
-    until_state(bed, "drained");
-    bed.kubectl("uncordon n2");
-    until_state(bed, "ready");
-    until_shown(bed, "1750m 1m");
+    for flags in ["", "--grace-period=0"] {
+        bed.kubectl(&format!("drain n2 {flags}"));
+        until_state(bed, "drained");
+        bed.kubectl("uncordon n2");
+        until_state(bed, "ready");
+        until_shown(bed, "1750m 1m");
+    }
 }
 
 fn short_tasks_cause_few_writes(bed: &Bed) {

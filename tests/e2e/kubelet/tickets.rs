@@ -200,3 +200,21 @@ fn overdue_victim_is_replaced() {
         "{tickets}"
     );
 }
+
+#[test]
+fn refused_node_is_avoided() {
+    let Some(bed) = Bed::start(Options {
+        kube_flags: &["--namespace", "default=ml"],
+        ..Options::default()
+    }) else {
+        return;
+    };
+    bed.apply(REFUSE_BINDINGS.replace(r#""false""#, r#""object.target.name != 'n2'""#));
+    bed.run(&on_node("n1", sized("first", "1500m")));
+    bed.apply(on_node("n2", sized("stuck", "1m")));
+    until_refused(&bed, "stuck", "no bindings today");
+    bed.apply(sized("second", "1"));
+    until_refused(&bed, "second", "no bindings today");
+    bed.kubectl("delete pod first");
+    until_running(&bed, "second");
+}

@@ -34,6 +34,8 @@ impl Agents {
     /// Returns whether it has been met.
     pub(crate) fn confirm_deactivation(&mut self, agent: AgentId, state: &State) -> bool {
         let current = state.agent(agent).and_then(|it| it.deactivation());
+        // An uncordon would return the node to service.
+        let current = current.filter(|it| it.actor != mete_state::Drain::CORDON);
         let is_met = current.is_some_and(|it| it.until.is_none() || it.actor == ACTOR);
         if is_met
             && let Some(link) = self.presence.link(agent)

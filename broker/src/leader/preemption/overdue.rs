@@ -1,7 +1,7 @@
 //! Gives up on the pods of a kubelet that does not stop one, so that claims take other victims.
 
 use mete_model::{AgentId, Span, Timestamp};
-use mete_state::{Command, Run, State};
+use mete_state::{Command, Run, State, Ticket};
 
 /// How long a pod may outlast its kill grace.
 const TIMEOUT: Span = Span(30_000);
@@ -28,6 +28,9 @@ pub(super) fn cancel_waiting(state: &State, now: Timestamp) -> impl Iterator<Ite
             .filter_map(|(_, it)| state.run(it.framework, &it.run));
         let mut pods = victims.filter(|run| state.is_pod(&run.spec));
         let agent = pods.find(|it| has_overdue_pod(state, it.agent, now))?.agent;
+        if has_given_up(state, ticket) {
+            return None;
+        }
         let node = &state.agent(agent)?.node_name;
         Some(Command::CancelTicket {
             ticket: ticket.id,
@@ -36,4 +39,20 @@ pub(super) fn cancel_waiting(state: &State, now: Timestamp) -> impl Iterator<Ite
             actor: String::new(),
         })
     })
+}
+
+/// Whether a pod that an earlier ticket of the claim has killed still runs. Then the API server may be
+/// down, and every further victim would be lost when it returns.
+fn has_given_up(state: &State, ticket: &Ticket) -> bool {
+    let claim = |ticket: &Ticket| ticket.claimant.clone().map(|it| (it.framework, it.claim));
+    let own = claim(ticket);
+    let earlier = state.closed_tickets().filter(|it| claim(it) == own);
+    let victims = earlier.flat_map(|it| &it.places).flat_map(|it| &it.victims);
+    victims
+        .filter_map(|it| state.run(it.framework, &it.run))
+        .any(|run| {
+            run.kill.is_some()
+                && !run.phase.is_terminal()
+                && state.ticket_of_run(run.framework, &run.id).is_none()
+        })
 }

@@ -130,8 +130,9 @@ async fn refused_workloads(
         return Ok(ok(what, format!("pods must set {field}")));
     }
     let names = Vec::from_iter(workloads).join(", ");
-    let fix =
-        format!("set {field} in their pod templates, or install mete with its webhook: {REAPPLY}");
+    let fix = format!(
+        "set {field} in their pod templates, or apply mete kube manifests kubelet --webhook"
+    );
     Ok(fail(
         what,
         format!("new pods of {names} would be refused"),

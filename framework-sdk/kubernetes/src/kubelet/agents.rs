@@ -46,7 +46,8 @@ impl PairedAgents {
     ) -> Result<(), Status> {
         let mut request = ListRequest {
             kind: Kind::Node.into(),
-            local: true,
+            // A follower would answer without the usage.
+            local: !task_usage,
             task_usage,
             ..ListRequest::default()
         };

@@ -93,7 +93,11 @@ impl Backend for KubeletBackend {
     fn on_pod_changed(&self, uid: &str) {
         let pod = self.shared.pods.get(uid);
         self.usage.lock().update(uid, pod.as_deref());
+        if let Some(pod) = &pod {
+            self.placeholders.observe(pod);
+        }
         if !pod.as_deref().is_some_and(is_waiting) {
+            self.refused.forget(uid);
             self.pending.forget(uid);
             self.volumes.forget(uid);
         }

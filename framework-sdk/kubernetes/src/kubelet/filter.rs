@@ -44,13 +44,21 @@ pub(super) async fn filter<'a>(
         mut names,
         has_workload_ref,
     } = request;
-    let refused = if has_workload_ref && Group::of(pod).is_none() {
+    let mut failed = Refusals::new();
+    if let Some((nodes, why)) = backend.refused.nodes(uid_of(pod)) {
+        failed = refuse_all(
+            &Vec::from_iter(names.extract_if(.., |it| nodes.contains(*it))),
+            &why,
+        );
+    }
+    let mut refused = if has_workload_ref && Group::of(pod).is_none() {
         let why = "mete does not read spec.workloadRef; add the labels mete/gang and \
                    mete/gang-size, with size 1 for a pod that may start alone";
         refuse_all(&names, &Refusal::new(Code::Unsupported, why))
     } else {
         check_and_hold(backend, pod, &names).await
     };
+    refused.append(&mut failed);
     names.retain(|name| !refused.contains_key(name));
     let messages = refused.into_iter().map(|(name, why)| (name, why.message));
     FilterResult {

@@ -90,6 +90,16 @@ impl Pending {
         uids.iter().copied().max_by_key(|uid| self.latest_call(uid))
     }
 
+    /// The nodes of a pod's latest filter call.
+    pub(super) fn latest_nodes(&self, uid: &str) -> Vec<String> {
+        let calls = self.calls.lock();
+        calls
+            .get(uid)
+            .iter()
+            .flat_map(|it| it.candidates.iter().cloned())
+            .collect()
+    }
+
     pub(super) fn latest_call(&self, uid: &str) -> Option<Instant> {
         self.calls.lock().get(uid).map(|it| it.at)
     }

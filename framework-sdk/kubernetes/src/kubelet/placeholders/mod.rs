@@ -11,7 +11,7 @@ mod object;
 mod plan;
 mod size;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 pub(super) use self::object::Tier;
-use self::plan::{Observed, Planner, Step};
+use self::plan::{Observed, Planner, Step, deferred_growth};
 use self::size::Size;
 use super::KubeletBackend;
 use super::admission::{Usage, allocatable};
@@ -41,6 +41,9 @@ const INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::fr
 /// After each write, the next pass waits this much longer. That allows 50 writes a second.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
+/// Writes in one pass, so that a bind does not wait long for the next.
+const MAX_WRITES: usize = 50;
+
 const MAX_CONCURRENT: usize = 8;
 
 /// The results of the last pass, by Node name.
@@ -54,12 +57,24 @@ struct Published {
 pub(super) struct Placeholders {
     /// Locked after the usage; `None` before the first pass.
     published: Mutex<Option<Published>>,
+    /// The nodes whose owned placeholder has been evicted since the last pass.
+    evicted: Mutex<HashSet<String>>,
     changed: Notify,
 }
 
 impl Placeholders {
     pub(super) fn wake(&self) {
         self.changed.notify_one();
+    }
+
+    /// Records an eviction. Without a grace period, the pod can be gone before the next pass.
+    pub(super) fn observe(&self, pod: &Pod) {
+        let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+        if Tier::of(pod) == Some(Tier::Owned)
+            && conditions.any(|it| it.reason.as_deref() == Some("EvictionByEvictionAPI"))
+        {
+            self.evicted.lock().extend(node_of(pod).map(str::to_owned));
+        }
     }
 
     /// The time that a node's tasks get, if its placeholder has been evicted.
@@ -118,9 +133,16 @@ pub(super) async fn run(backend: &KubeletBackend) {
     }
 }
 
-/// By Node name, the placeholders and the requests of other schedulers' nominated pods.
-fn pods_by_node(shared: &Shared) -> BTreeMap<String, (Vec<Arc<Pod>>, Size)> {
-    let mut nodes: BTreeMap<_, (Vec<_>, Size)> = BTreeMap::new();
+/// The parts of [`Observed`] that come from the pod cache.
+#[derive(Default)]
+struct NodePods {
+    placeholders: Vec<Arc<Pod>>,
+    nominated: Size,
+    growth: Size,
+}
+
+fn pods_by_node(shared: &Shared) -> BTreeMap<String, NodePods> {
+    let mut nodes: BTreeMap<_, NodePods> = BTreeMap::new();
     for pod in shared.pods.lock().pods().values() {
         let nominated = pod
             .status
@@ -130,10 +152,15 @@ fn pods_by_node(shared: &Shared) -> BTreeMap<String, (Vec<Arc<Pod>>, Size)> {
             nodes
                 .entry(node.to_owned())
                 .or_default()
-                .0
+                .placeholders
                 .push(Arc::clone(pod));
+        } else if shared.config.placeholders.is_none() {
+            // Only leftover placeholders matter.
+        } else if let Some((growth, node)) = deferred_growth(pod).zip(node_of(pod)) {
+            let sum = &mut nodes.entry(node.to_owned()).or_default().growth;
+            *sum = sum.with(growth, u64::saturating_add);
         } else if let Some(node) = nominated.filter(|_| is_waiting(pod) && !shared.is_ours(pod)) {
-            let (_, sum) = nodes.entry(node.clone()).or_default();
+            let sum = &mut nodes.entry(node.clone()).or_default().nominated;
             *sum = sum.with(Accounted::requests(pod).into(), u64::saturating_add);
         }
     }
@@ -150,23 +177,34 @@ fn plan(
     let mut pods = pods_by_node(shared);
     let is_needed = shared.config.placeholders.is_some() || !pods.is_empty();
     let watched = shared.watched.get().filter(|_| is_needed);
-    let (mut steps, mut published) = (Vec::new(), Published::default());
+    let (mut steps, mut later, mut published) = (Vec::new(), Vec::new(), Published::default());
     let mut before = std::mem::take(planners);
+    let evicted = std::mem::take(&mut *backend.placeholders.evicted.lock());
     let usage = backend.usage.lock();
     for node in watched.map(|it| it.nodes()).unwrap_or_default() {
         let name = node.name_any();
-        let (pods, nominated) = pods.remove(&name).unwrap_or_default();
+        let own = pods.remove(&name).unwrap_or_default();
         let agent = backend.paired.get(&name);
         let observed = Observed {
-            pods: &pods,
+            pods: &own.placeholders,
             agent: agent.as_deref().filter(|it| it.task_usage.is_some()),
             is_cordoned: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true),
             room: room(&node, &usage),
-            nominated,
+            nominated: own.nominated,
+            growth: own.growth,
         };
         let mut planner = before.remove(&name).unwrap_or_default();
+        if evicted.contains(&name) {
+            planner.note_eviction(now);
+        }
         let plan = planner.plan(&observed, now);
-        steps.extend(plan.steps.into_iter().map(|it| (Arc::clone(&node), it)));
+        let is_in_the_way = !plan.counted.fits(observed.room);
+        let queue = if is_in_the_way {
+            &mut steps
+        } else {
+            &mut later
+        };
+        queue.extend(plan.steps.into_iter().map(|it| (Arc::clone(&node), it)));
         published
             .drain_graces
             .extend(plan.drain_grace.map(|it| (name.clone(), it)));
@@ -175,7 +213,7 @@ fn plan(
     }
     *backend.placeholders.published.lock() = Some(published);
     drop(usage);
-    steps
+    steps.into_iter().chain(later).take(MAX_WRITES).collect()
 }
 
 async fn write(shared: &Shared, node: &Node, step: Step) -> kube::Result<()> {

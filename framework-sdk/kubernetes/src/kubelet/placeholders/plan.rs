@@ -38,6 +38,8 @@ pub(super) struct Observed<'a> {
     pub(super) room: Size,
     /// The requests of the pods that have preempted here and wait for their bind.
     pub(super) nominated: Size,
+    /// What pods wait for that the kubelet cannot resize yet.
+    pub(super) growth: Size,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +58,8 @@ pub(super) struct Planner {
     /// By UID, since when a placeholder has been terminating or waiting for a resize.
     unsettled: HashMap<String, Instant>,
     rejected: Option<Instant>,
+    /// When an eviction was seen that has not started a drain yet.
+    evicted: Option<Instant>,
 }
 
 fn desired(pod: &Pod) -> Size {
@@ -68,6 +72,14 @@ fn desired(pod: &Pod) -> Size {
 
 fn allocated(pod: &Pod) -> Size {
     Accounted::requests(pod).into()
+}
+
+/// How much more a pod has asked for than its kubelet has allocated.
+pub(super) fn deferred_growth(pod: &Pod) -> Option<Size> {
+    let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
+    conditions
+        .find(|it| it.type_ == "PodResizePending" && it.reason.as_deref() == Some("Deferred"))?;
+    Some(desired(pod).with(allocated(pod), u64::saturating_sub)).filter(|_| !is_finished(pod))
 }
 
 fn is_terminating(pod: &Pod) -> bool {
@@ -87,13 +99,30 @@ impl Planner {
         self.rejected = Some(now);
     }
 
+    pub(super) fn note_eviction(&mut self, now: Instant) {
+        self.evicted.get_or_insert(now);
+    }
+
+    /// Whether the node is to be drained although its evicted placeholder may be gone.
+    fn owes_drain(&mut self, node: &Observed<'_>, now: Instant) -> bool {
+        let is_due = self.evicted.is_some_and(|at| now >= at + CORDON_LAG);
+        let is_draining = node.agent.is_some_and(|it| it.drain_deadline_ms.is_some());
+        self.evicted
+            .take_if(|_| is_draining || is_due && !node.is_cordoned);
+        is_due && self.evicted.is_some()
+    }
+
     pub(super) fn plan(&mut self, node: &Observed<'_>, now: Instant) -> Plan {
         let unsettled = node.pods.iter();
         let unsettled = unsettled.filter(|it| is_terminating(it) || desired(it) != allocated(it));
         let since = |uid: &str| (uid.to_owned(), *self.unsettled.get(uid).unwrap_or(&now));
         self.unsettled = unsettled.map(|pod| since(uid_of(pod))).collect();
         let (mut plan, mut room) = (Plan::default(), node.room);
+        plan.drain_grace = self.owes_drain(node, now).then_some(Duration::MAX);
         for tier in Tier::ALL {
+            if tier == Tier::Borrowed {
+                room = room.with(node.growth, u64::saturating_sub);
+            }
             let mut kept = None;
             for pod in node.pods.iter().filter(|it| Tier::of(it) == Some(tier)) {
                 let size = desired(pod).with(allocated(pod), u64::max);

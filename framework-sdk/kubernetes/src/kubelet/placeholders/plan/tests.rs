@@ -49,6 +49,7 @@ fn node<'a>(pods: &'a [Arc<Pod>], agent: &'a Agent, room: u64) -> Observed<'a> {
         is_cordoned: false,
         room: cpus(room),
         nominated: Size::default(),
+        growth: Size::default(),
     }
 }
 
