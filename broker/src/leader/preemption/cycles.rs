@@ -99,7 +99,7 @@ pub(super) struct Cycles(BTreeMap<ClaimKey, ClaimHistory>);
 
 impl Cycles {
     /// Records a ticket that has ended.
-    pub(super) fn add(&mut self, ticket: &Ticket, was_displaced: bool, state: &State) {
+    pub(super) fn add(&mut self, ticket: &Ticket, gave_way: bool, state: &State) {
         let at = ticket.ended.unwrap_or_default();
         for (_, victim) in ticket.victims().filter(|(_, it)| it.end.is_reclaimed()) {
             let live = state.run(victim.framework, &victim.run);
@@ -114,7 +114,7 @@ impl Cycles {
         let history = self.0.entry((by.framework, by.claim.clone()));
         if ticket.launched > 0 {
             history.or_default().win(ticket, at);
-        } else if was_displaced && (ticket.cause == Cause::R0 || ticket.cause.is_fair()) {
+        } else if gave_way && (ticket.cause == Cause::R0 || ticket.cause.is_fair()) {
             history.or_default().give_way(ticket, at);
         }
     }

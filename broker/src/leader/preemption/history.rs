@@ -12,6 +12,7 @@ use mete_state::{Claimant, State, Ticket};
 
 use super::cycles::Cycles;
 use super::lapses::is_lapse;
+use super::planning::Cancellation;
 use super::super_gangs::are_one;
 
 pub(super) const MEMORY: Span = Span::minutes(60);
@@ -73,8 +74,9 @@ impl History {
         let is_news = !new.is_empty() || !self.logged.is_empty();
         for ticket in new.into_iter().rev() {
             self.add(ticket, state);
-            self.cycles
-                .add(ticket, self.displaced.contains_key(&ticket.id), state);
+            let gave_way = self.displaced.contains_key(&ticket.id)
+                || ticket.reason == Cancellation::NotEntitled.message();
+            self.cycles.add(ticket, gave_way, state);
         }
         self.displaced.retain(|_, at| at.after(MEMORY) > now);
         self.last = newest.or(self.last);

@@ -36,7 +36,8 @@ pub(super) enum Cancellation {
 }
 
 impl Cancellation {
-    fn message(self) -> &'static str {
+    /// It is stored in the ticket and compared, so it must not change.
+    pub(super) fn message(self) -> &'static str {
         match self {
             Self::Displaced => "an owner or a higher band needs its room",
             Self::NotEntitled => "its claim may no longer take these victims",
