@@ -70,7 +70,8 @@ impl From<Status> for CriError {
         let text = status.message().to_owned();
         let is_starting = text.contains("server is not initialized yet");
         let transient = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled];
-        let is_broken = text.contains("transport error");
+        // A status that the runtime has sent has no source.
+        let is_broken = std::error::Error::source(&status).is_some();
         if is_starting || is_broken || transient.contains(&status.code()) {
             Self::Unavailable(text)
         } else if status.code() == Code::NotFound {
