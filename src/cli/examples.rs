@@ -46,6 +46,7 @@ mete kube manifests kubelet --image mete:1 --token-file token --namespace web=we
 mete kube manifests | kubectl apply -f -
 mete kube manifests scheduler > scheduler.yaml
 mete kube check --kubeconfig /etc/mete/kubeconfig
+mete kube pause
 mete batch submit --cpus 2 --time 1h -- ./simulate
 mete batch list --all
 mete batch logs -f train-41

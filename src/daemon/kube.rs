@@ -37,7 +37,6 @@ pub enum Command {
     /// Check that a Kubernetes cluster is set up for the framework; in kubelet mode, also schedule a probe pod
     Check(Flags<Kube>),
     /// Wait for SIGINT or SIGTERM, as the program of a placeholder pod
-    #[command(hide = true)]
     Pause,
 }
 

@@ -93,7 +93,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (OUTPUT | PROGRESS | ROWS, &["framework test"]),
     (OUTPUT | PROGRESS, &["simulate"]),
     (READ_ONLY, &["config default", "completion"]),
-    (0, &["dev", "demo", "master start", "login start", "man", "slurm link"]),
+    (0, &["dev", "demo", "master start", "login start", "kube pause", "man", "slurm link"]),
 ];
 
 /// Looks up a command such as `node list`. All benchmarks share one entry, as do Slurm's commands.

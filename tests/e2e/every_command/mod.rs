@@ -33,6 +33,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("service start", "runs until it is stopped"),
     ("login start", "runs until it is stopped"),
     ("kube start", "runs until it is stopped"),
+    ("kube pause", "runs until it is stopped"),
     ("kube check", "needs an API server; tested in kubernetes"),
     (
         "bench kubernetes",
