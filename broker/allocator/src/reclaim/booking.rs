@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_model::Resources;
 use mete_model::fit::fit_on;
-use mete_model::quota::{Cause, Kind};
+use mete_model::quota::{Cause, Charge, Kind};
 
 use super::outcome::Plan;
 use super::problem::Claimant;
@@ -219,16 +219,25 @@ impl Schedule<'_> {
         let mut left: BTreeMap<usize, u64> = below
             .map(|unit| (*unit, planner.charge(*unit).get(kind)))
             .collect();
+        // The idle room that a booking earmarks is lost to the cluster's reserves, whatever its victims on
+        // other agents will leave over.
+        let is_by_agent = planner.is_root(top) && !matches!(kind, Kind::Counted(_));
+        let pool = |agent: usize| is_by_agent.then_some(agent);
         for other in self
             .bookings
             .iter()
             .filter(|it| !it.slots.is_empty() && planner.is_below(it.role, top))
         {
-            let mut need = other.charge().get(kind);
+            let mut needs = BTreeMap::<_, u64>::new();
+            for (agent, slot) in &other.slots {
+                let need = needs.entry(pool(*agent)).or_default();
+                *need = need.saturating_add(Charge::of(slot).get(kind));
+            }
             for unit in &other.victims {
+                let need = needs.entry(pool(planner.unit(*unit).agent)).or_default();
                 let left = left.entry(*unit).or_default();
-                let drawn = need.min(*left);
-                for amount in [&mut need, left, &mut excess] {
+                let drawn = (*need).min(*left);
+                for amount in [need, left, &mut excess] {
                     *amount = amount.saturating_sub(drawn);
                 }
             }

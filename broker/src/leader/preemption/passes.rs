@@ -328,6 +328,8 @@ impl<'a> Passes<'a> {
             let (class, first) = (candidate.class, self.planning.schedule.bookings().len());
             let search = |planning: &Planning<'a>, it: &Candidate<'a>| {
                 Some(planning.search(it, |planner, claimant| {
+                    // An owner must not wait beyond its grace, whichever rule serves it.
+                    claimant.shortens_notices = it.is_owned;
                     planner.plan_by(claimant, &[Cause::R0])
                 }))
             };
