@@ -10,7 +10,7 @@ pub(crate) mod sharing;
 
 pub use self::detect::Kubelet;
 pub use self::pairing::{Pairing, Settings, Share};
-pub(crate) use self::runtime::PodRuntime;
+pub(crate) use self::runtime::{EndedPod, PodExit, PodRuntime};
 
 /// Generated from `proto/kubelet` and `proto/nri`.
 #[allow(

@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 61] = [
+const REACHED: [(&str, &str); 62] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     (
         "AccountingService.SetUsageRetention",
@@ -84,6 +84,10 @@ const REACHED: [(&str, &str); 61] = [
     ("ExplainService.Explain", "mete why job train-41 --nodes"),
     ("ExplainService.Preview", "mete submit --dry-run -- true"),
     ("ExplainService.CheckClaim", "mete submit --gang 2 -- true"),
+    (
+        "ExplainService.CheckReclaim",
+        "mete kube start --mode kubelet",
+    ),
     ("EventService.Watch", "mete events -f --since 5m"),
     ("BatchService.Submit", "mete submit --array 0-9 -- true"),
     ("BatchService.Partitions", "mete slurm sinfo"),

@@ -93,6 +93,8 @@ pub struct Kube {
     pub context: Option<String>,
     /// How long tasks may stay on a cordoned Node.
     pub cordon_grace: Duration,
+    /// The keys of Node taints that keep new tasks away.
+    pub cordon_taints: Vec<String>,
     /// Unsafe sysctls that pods on virtual nodes may set.
     pub allowed_sysctls: Vec<String>,
     /// The maximum number of pods on one node.
@@ -136,6 +138,7 @@ impl Default for Kube {
             kubeconfig: None,
             context: None,
             cordon_grace: Duration::from_secs(60),
+            cordon_taints: Vec::new(),
             allowed_sysctls: Vec::new(),
             pods: 110,
             dns: Vec::new(),
@@ -181,6 +184,7 @@ impl Kube {
         config.kubeconfig.clone_from(&self.kubeconfig);
         config.context.clone_from(&self.context);
         config.cordon_grace = self.cordon_grace;
+        config.cordon_taints.clone_from(&self.cordon_taints);
         config.allowed_sysctls.clone_from(&self.allowed_sysctls);
         config.max_pods = self.pods;
         config.cluster_dns.clone_from(&self.dns);
@@ -238,6 +242,7 @@ impl Kube {
             ),
             ("placeholders.image", self.placeholder_image.is_some()),
             ("nodes.pin_guaranteed", !self.pin_guaranteed),
+            ("nodes.cordon_taints", !self.cordon_taints.is_empty()),
         ];
         let misplaced = for_kubelets.into_iter().filter(|it| it.1 && !shares);
         faults.extend(misplaced.map(|(key, _)| (key, "needs kubelet mode".to_owned())));
@@ -457,6 +462,14 @@ fn nodes() -> Vec<Setting> {
             |kube| &mut kube.cordon_grace,
         )
         .flag("cordon-grace", "SPAN"),
+        Setting::many(
+            "nodes.cordon_taints",
+            "Key of a Node taint that keeps new tasks and mete's pods off the node",
+            TEXT,
+            &["example.com/maintenance"],
+            |kube| &mut kube.cordon_taints,
+        )
+        .flag("cordon-taint", "KEY"),
         Setting::switch(
             "nodes.pin_guaranteed",
             "Beside a kubelet with NRI, give exclusive cores to Guaranteed pods that request whole CPUs",

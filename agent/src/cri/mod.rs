@@ -22,6 +22,7 @@
 //! pull         pulls with logins; image_access: who may use an image; image_name: references
 //! image_gc     removes unused images; pulled_images: those that it may remove
 //! listing      polls all containers; processes: finds them through cgroups
+//! kubelet_pod  the exit code of a pod that a kubelet ran
 //! helpers      spawns the deadline watchdog and the connection holder
 //! shutdown     ends that must outlast a shutdown of the node
 //! client       CRI calls; api: generated types; spdy: streams for exec and attach
@@ -46,6 +47,7 @@ mod image_gc;
 mod image_name;
 mod images;
 mod keyed_lock;
+pub(crate) mod kubelet_pod;
 mod listing;
 mod logins;
 mod logs;

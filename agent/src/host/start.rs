@@ -269,7 +269,14 @@ async fn run_until(
         config.kubelet.nri_socket.clone(),
         runtimes.processes.sender(),
     );
-    let _serving_pods = runtimes.pods.serve(pairing.clone(), nri, sender).await;
+    let _serving_pods = (runtimes.pods)
+        .serve(
+            pairing.clone(),
+            nri,
+            sender,
+            crate::cri::kubelet_pod::pod_exit,
+        )
+        .await;
     let kubelet = KubeletNode {
         sharing: runtimes.pods.sharing(),
         runtime_socket: config.containers.find(),

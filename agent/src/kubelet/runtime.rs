@@ -1,6 +1,7 @@
 //! Implements [`Runtime`] for pods that the kubelet runs: it accounts for them and sets their
 //! cores aside, but starts and kills nothing. One worker serves all runs in order.
 
+mod exit;
 mod record;
 mod runs;
 
@@ -15,6 +16,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
+pub(crate) use self::exit::{EndedPod, PodExit};
 use self::record::Records;
 use self::runs::{Request, Runs};
 use super::Pairing;
@@ -27,6 +29,9 @@ use crate::runtime::{
 
 /// How long a starting agent waits for NRI, so that its labels do not change with a restart.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long the end of a run waits for its exit code.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The runtime for the kubelet's pods.
 #[derive(Clone, Debug)]
@@ -63,12 +68,14 @@ impl PodRuntime {
     }
 
     /// Starts the worker and the NRI plugin, which stop when the result is dropped. Call it after
-    /// every runtime has listed its runs, so that all exclusive cores are known.
-    pub(crate) async fn serve(
+    /// every runtime has listed its runs, so that all exclusive cores are known. `read_exit` asks the
+    /// container runtime at a socket.
+    pub(crate) async fn serve<F: Future<Output = Option<PodExit>> + Send + 'static>(
         &self,
         pairing: Pairing,
         nri_socket: PathBuf,
         events: mpsc::Sender<RuntimeEvent>,
+        read_exit: fn(PathBuf, EndedPod) -> F,
     ) -> JoinSet<()> {
         let is_paired = pairing.borrow().is_some();
         let mut tasks = JoinSet::new();
@@ -85,21 +92,39 @@ impl PodRuntime {
             };
             drop(timeout(STARTUP_TIMEOUT, self.sharing().wait_for(is_settled)).await);
         }
-        tasks.spawn(self.clone().work(events));
+        tasks.spawn(self.clone().work(events, read_exit));
         tasks
     }
 
-    async fn work(self, events: mpsc::Sender<RuntimeEvent>) {
+    async fn work<F: Future<Output = Option<PodExit>> + Send + 'static>(
+        self,
+        events: mpsc::Sender<RuntimeEvent>,
+        read_exit: fn(PathBuf, EndedPod) -> F,
+    ) {
         loop {
             let shared = Arc::clone(&self.0);
             let requests = std::mem::take(&mut *shared.requests.lock());
-            let Ok((reports, interval)) =
+            let Ok((reports, ended, interval)) =
                 spawn_blocking(move || shared.runs.lock().step(requests)).await
             else {
                 return;
             };
             for event in reports {
                 let _shutting_down = events.send(event).await;
+            }
+            for mut end in ended {
+                let sharing = self.0.sharing.borrow().clone();
+                let exit = sharing.map(|it| read_exit(it.kubelet.runtime_socket, end.pod.clone()));
+                let events = events.clone();
+                tokio::spawn(async move {
+                    if let Some(exit) = exit
+                        && let Ok(Some(exit)) = timeout(EXIT_TIMEOUT, exit).await
+                    {
+                        end.set_exit(exit);
+                    }
+                    let (run, ended) = (end.run, end.ended);
+                    let _shutting_down = events.send(RuntimeEvent::Ended { run, ended }).await;
+                });
             }
             let _elapsed = timeout(interval, self.0.wake.notified()).await;
         }

@@ -22,6 +22,7 @@ pub mod object;
 pub mod page_token;
 pub mod plans;
 mod reason_text;
+pub(crate) mod reclaim_check;
 pub mod role_history;
 pub mod role_watch;
 pub mod rows;

@@ -14,7 +14,7 @@ pub(super) fn path_of(role: &RolePath) -> impl Iterator<Item = RolePath> {
         .filter_map(|it| RolePath::new(it).ok())
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Guarantees<'a> {
     state: &'a State,
     targets: &'a Targets,
@@ -110,6 +110,22 @@ impl<'a> Guarantees<'a> {
     /// Stops counting a run if its role and all ancestors keep what they own without it. Returns whether
     /// they do. Ask once for each run.
     pub(crate) fn take_borrowed(&mut self, run: &Run) -> bool {
+        self.take_borrowed_for(run, None)
+    }
+
+    /// Counts a new task of a role, if the guarantee of the role or of an ancestor without victims covers it.
+    pub(crate) fn add_owned(&mut self, role: &RolePath, task: &Charge, victims: &[&Run]) -> bool {
+        let is_outside = |path: &RolePath| !victims.iter().any(|it| it.role.is_within(path));
+        let is_owned = path_of(role).filter(is_outside).any(|path| {
+            let (guarantee, used) = self.role(path);
+            owned_tasks(guarantee, task, &|kind| used.get(kind)) > 0
+        });
+        self.change(role, task, Charge::add);
+        is_owned
+    }
+
+    /// Like [`Self::take_borrowed`], but the ancestors that it shares with `claimant` lose nothing.
+    pub(crate) fn take_borrowed_for(&mut self, run: &Run, claimant: Option<&RolePath>) -> bool {
         if self.state.ticket_of_run(run.framework, &run.id).is_some() {
             return true;
         }
@@ -117,7 +133,8 @@ impl<'a> Guarantees<'a> {
             return !run.role.is_within(owner);
         }
         let task = Charge::of(&run.resources);
-        let is_borrowed = path_of(&run.role).all(|path| {
+        let is_shared = |path: &RolePath| claimant.is_some_and(|it| it.is_within(path));
+        let is_borrowed = path_of(&run.role).filter(|it| !is_shared(it)).all(|path| {
             let (guarantee, used) = &*self.role(path);
             let without = |kind: &Kind| used.get(kind).saturating_sub(task.get(kind));
             leading_kinds(guarantee, &task).into_iter().all(|lead| {

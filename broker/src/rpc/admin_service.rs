@@ -547,7 +547,7 @@ impl AdminService for Admin {
             Command::DeactivateAgent {
                 agent,
                 pause: None,
-                reason: "kubectl uncordon ends this".to_owned(),
+                reason: "its Kubernetes Node is cordoned or tainted".to_owned(),
                 actor: actor(),
             }
         } else {

@@ -7,7 +7,7 @@ use mete_proto::explain::v1::explain_service_server::ExplainService;
 use tonic::{Request, Response, Status};
 
 use crate::admin::what_if::WhatIf;
-use crate::admin::{Feed, admission, why};
+use crate::admin::{Feed, admission, reclaim_check, why};
 use crate::handle::Handle;
 
 /// The service.
@@ -48,6 +48,14 @@ impl ExplainService for Explain {
         request: Request<wire::CheckClaimRequest>,
     ) -> Result<Response<wire::CheckClaimResponse>, Status> {
         let answer = admission::check(&self.handle, request.into_inner()).await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn check_reclaim(
+        &self,
+        request: Request<wire::CheckReclaimRequest>,
+    ) -> Result<Response<wire::CheckReclaimResponse>, Status> {
+        let answer = reclaim_check::check(&self.handle, request.into_inner()).await?;
         Ok(Response::new(answer))
     }
 

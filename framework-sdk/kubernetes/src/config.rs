@@ -65,6 +65,8 @@ pub struct Config {
     /// How long other tasks may run on a kubelet's node after it is cordoned or, with placeholders,
     /// drained.
     pub cordon_grace: Duration,
+    /// The keys of Node taints that keep new tasks away.
+    pub cordon_taints: Vec<String>,
     /// Roles of namespaces. A key that ends in `*` matches by prefix.
     pub namespaces: BTreeMap<String, String>,
     /// Bands of PriorityClasses; pods of all others are ordinary work.
@@ -103,6 +105,7 @@ impl Config {
             webhook: false,
             placeholders: None,
             pins_guaranteed: true,
+            cordon_taints: Vec::new(),
             cordon_grace: Duration::from_secs(60),
             sidecar: false,
             namespaces: BTreeMap::new(),

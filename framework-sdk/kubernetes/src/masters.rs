@@ -1,8 +1,15 @@
-//! Queries of the masters' admin API.
+//! Queries of the masters' admin and explain APIs.
 
 use mete_client::admin::{self, Cluster};
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Filter, Kind};
+use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
+use mete_sdk::Connection;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use crate::config::API_TIMEOUT;
+use crate::shared::Shared;
 
 pub(crate) async fn rows(
     cluster: &Cluster,
@@ -24,4 +31,23 @@ pub(crate) async fn is_connected(
         (it.name == name && it.state != "torn_down")
             .then(|| it.connected.unwrap_or(it.state == "connected"))
     }))
+}
+
+/// A client of the master with which the framework has its session.
+pub(crate) async fn explainer(shared: &Shared) -> Result<ExplainServiceClient<Channel>, String> {
+    let Connection::Connected { address } = shared.session.connection().borrow().clone() else {
+        return Err("the framework cannot reach the masters".to_owned());
+    };
+    let channel = shared.config.session.dial.dial(&address).await;
+    Ok(ExplainServiceClient::new(
+        channel.map_err(|error| error.to_string())?,
+    ))
+}
+
+pub(crate) async fn within_timeout<T>(
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, String> {
+    let response = tokio::time::timeout(API_TIMEOUT, call).await;
+    let response = response.map_err(|timed_out| timed_out.to_string())?;
+    Ok(response.map_err(|status| status.to_string())?.into_inner())
 }

@@ -175,6 +175,13 @@ impl Group {
         })
     }
 
+    /// Whether Volcano's CRD is missing, or the permissions of an earlier release forbid reading it.
+    fn is_unused_api(&self, response: &kube::core::Status) -> bool {
+        let names_object = response.details.iter().any(|it| !it.name.is_empty());
+        self.source == Source::Volcano
+            && (response.code == 403 || response.code == 404 && !names_object)
+    }
+
     /// Reads the PodGroup in the first of these versions that the cluster serves.
     async fn fetch_min(
         &self,
@@ -188,6 +195,15 @@ impl Group {
                 Api::<DynamicObject>::namespaced_with(client.clone(), &self.namespace, &resource);
             match groups.get(&self.name).await {
                 Ok(found) => return self.min_of_spec(&found.data["spec"]),
+                Err(kube::Error::Api(response)) if self.is_unused_api(&response) => {
+                    let (group, why) = (&self.name, &response.message);
+                    tracing::warn!(
+                        group,
+                        why,
+                        "cannot read Volcano's PodGroups; pods start alone"
+                    );
+                    return Ok(1);
+                }
                 Err(kube::Error::Api(response)) if response.code == 404 => {}
                 Err(error) => {
                     return Err(self.refusal(

@@ -69,6 +69,10 @@ pub struct KubeManifests {
     /// Time that tasks get to leave a cordoned Node, or with placeholders a drained one [default: 1m]
     #[arg(long, value_name = "SPAN")]
     cordon_grace: Option<String>,
+    /// Key of a Node taint that keeps new tasks and mete's pods off the node; may be repeated, and
+    /// replaces the installed list
+    #[arg(long, value_name = "KEY")]
+    cordon_taint: Vec<String>,
     /// Name of the framework [default: kubernetes]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -142,6 +146,7 @@ impl KubeManifests {
             ("framework.namespaces", &self.namespace),
             ("framework.bands", &self.band),
             ("nodes.cordon_grace", self.cordon_grace.as_slice()),
+            ("nodes.cordon_taints", &self.cordon_taint),
             ("cluster.scheduler", self.scheduler_name.as_slice()),
             ("cluster.replaced_schedulers", &self.replace_scheduler),
             ("cluster.kubeconfig", self.kubeconfig.as_slice()),

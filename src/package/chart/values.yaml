@@ -29,5 +29,7 @@ admission: auto
 placeholders: true
 # The time that tasks get in a drain or, without placeholders, after a cordon.
 cordonGrace: 1m
+# The keys of Node taints that keep new tasks and mete's pods off a node.
+cordonTaints: []
 # Gives exclusive cores to Guaranteed pods that request whole CPUs.
 pinGuaranteed: true

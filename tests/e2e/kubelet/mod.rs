@@ -2,14 +2,18 @@
 
 mod accounting;
 mod bed;
+mod conflicts;
 mod cores;
+mod demo;
 mod devices;
 mod drain;
 mod gangs;
 mod install;
+mod operators;
 mod outage;
 mod placeholders;
 mod priority;
+mod random;
 mod sharing;
 mod tickets;
 mod workloads;

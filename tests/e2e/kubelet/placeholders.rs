@@ -59,6 +59,7 @@ fn check(options: Options<'_>) {
     let flags = [
         "--namespace=web=web",
         "--cordon-grace=8s",
+        "--cordon-taint=maintenance",
         "--placeholder-image",
         PAUSE,
     ];
@@ -75,6 +76,7 @@ fn check(options: Options<'_>) {
     borrowed_work_yields(&mut bed);
     pod_grows(&bed);
     owner_reclaims(&bed);
+    taint_keeps_tasks_away(&bed);
     drain_waits(&bed);
     bed.site.cli(&format!("batch cancel --yes {job}")).done();
     short_tasks_cause_few_writes(&bed);
@@ -141,6 +143,16 @@ fn owner_reclaims(bed: &Bed) {
     }
     bed.kubectl("-n web delete pod a1 a2");
     until_tasks(bed, "batch", 1);
+}
+
+fn taint_keeps_tasks_away(bed: &Bed) {
+    let before = attempts(bed);
+    bed.kubectl("taint node n2 other:NoSchedule maintenance:NoSchedule");
+    until_state(bed, "deactivated");
+    bed.kubectl("taint node n2 maintenance-");
+    until_state(bed, "ready");
+    bed.kubectl("taint node n2 other-");
+    assert_eq!(attempts(bed), before);
 }
 
 fn drain_waits(bed: &Bed) {

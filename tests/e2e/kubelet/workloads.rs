@@ -8,7 +8,7 @@ use super::sharing::{deployment, until_ready};
 use super::tickets::explains;
 use crate::support::{holds, within};
 
-const VOLCANO: &str = "apiVersion: apiextensions.k8s.io/v1
+pub(super) const VOLCANO: &str = "apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: podgroups.scheduling.volcano.sh}
 spec:
@@ -65,6 +65,10 @@ fn guaranteed_pod_runs_without_nri(bed: &Bed) {
 }
 
 fn volcano_group_starts_whole(bed: &Bed) {
+    let mut alone = sized("alone", "1m");
+    alone["metadata"]["annotations"] = json!({ "scheduling.k8s.io/group-name": "no-crd" });
+    bed.run(&alone);
+    bed.kubectl("delete pod alone");
     bed.apply(VOLCANO);
     bed.kubectl("wait --for=condition=Established crd/podgroups.scheduling.volcano.sh");
     bed.apply(json!({
@@ -86,6 +90,10 @@ fn volcano_group_starts_whole(bed: &Bed) {
         holds(name == "mete", || name)
     });
     bed.run(&sized("blocker", "600m"));
+    let mut early = sized("early", "1m");
+    early["metadata"]["annotations"] = json!({ "scheduling.k8s.io/group-name": "later" });
+    bed.apply(early);
+    until_refused(bed, "early", "waits for its PodGroup");
     ["v1", "v2", "v3"]
         .map(member)
         .into_iter()
@@ -94,14 +102,34 @@ fn volcano_group_starts_whole(bed: &Bed) {
     assert_eq!(bed.kubectl("get pods -o jsonpath={..nodeName}"), "n1");
     bed.kubectl("delete pod blocker");
     until_running(bed, "v1 v2 v3");
-    bed.kubectl("delete pod v1 v2 v3");
+    bed.kubectl("delete pod v1 v2 v3 early");
 }
 
 fn failed_pod_shows_exit_code(bed: &Bed) {
-    let mut fails = pod("fails", &[container("main", "exit 3", json!({}))]);
-    fails["spec"]["restartPolicy"] = "Never".into();
-    bed.apply(fails);
+    for (name, code, phase) in [("fails", 3, "FAILED"), ("succeeds", 0, "FINISHED")] {
+        let mut pod = pod(
+            name,
+            &[container("main", &format!("exit {code}"), json!({}))],
+        );
+        let mut sidecar = container("sidecar", "exec sleep 999", json!({}));
+        sidecar["restartPolicy"] = "Always".into();
+        pod["spec"]["initContainers"] = json!([sidecar]);
+        pod["spec"]["restartPolicy"] = "Never".into();
+        bed.apply(pod);
+        let task = within(TIMEOUT, "the task's end", || {
+            let tasks = bed.site.json(&["task", "list", "--all"]);
+            let is_it = |it: &&Value| it["labels"]["pod"] == name && !it["ended"].is_null();
+            let found = tasks.items().iter().find(is_it).cloned();
+            found.ok_or_else(|| tasks.0.to_string())
+        });
+        assert_eq!(
+            json!([task["phase"], task["exit_code"]]),
+            json!([phase, code]),
+            "{task}"
+        );
+    }
     explains(bed, "fails", "container main exited with code 3");
+    assert!(!bed.kubectl("get events").contains("GrantFailed"));
 }
 
 fn surge_is_explained(bed: &Bed) {

@@ -19,10 +19,10 @@ const CASES: [(&str, &str); 2] = [
     ("placeholders=false", "--placeholders=false"),
     (
         "namespaces.web=web,namespaces.team-*=teams,bands.urgent=production,role=pods,name=lab,\
-         schedulerName=shared,replacedSchedulers={volcano},cordonGrace=5m,pinGuaranteed=false,imagePullSecret=login",
+         schedulerName=shared,replacedSchedulers={volcano},cordonGrace=5m,cordonTaints={a.b/c},pinGuaranteed=false,imagePullSecret=login",
         "--namespace web=web --namespace team-*=teams --band urgent=production --role pods --name lab \
          --scheduler-name shared --replace-scheduler volcano --cordon-grace 5m --pin-guaranteed false \
-         --image-pull-secret login --placeholders",
+         --cordon-taint a.b/c --image-pull-secret login --placeholders",
     ),
 ];
 

@@ -10,6 +10,7 @@ mod build;
 mod checks;
 mod ci;
 mod conformance;
+mod demo;
 mod junit;
 mod leaks;
 mod nextest;
@@ -55,6 +56,8 @@ enum Cli {
     },
     /// Run Kubernetes' conformance suite without mete, on shared nodes and on a virtual node
     Conformance(conformance::Args),
+    /// Show pods and jobs lending and reclaiming beside a real kubelet
+    Demo,
     /// Build the tarball, the .deb and .rpm packages, the wheel and the image in target/dist
     Package(package::Args),
     /// Build the container image for Kubernetes in target/image
@@ -68,6 +71,7 @@ fn main() -> Result<ExitCode> {
         Cli::Pytest { args } => python::run_selected(&args)?,
         Cli::Setup { long } => setup::run(long)?,
         Cli::Conformance(args) => conformance::run(&args)?,
+        Cli::Demo => return demo::run().map(|()| ExitCode::SUCCESS),
         Cli::Image(args) => {
             println!("{}", package::build_image(&args)?);
             return Ok(ExitCode::SUCCESS);

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use mete_common::fs;
+use mete_model::container::Restart;
 use mete_model::legacy;
 use mete_proto::internal::v1::{CheckpointRun, ShimHeld};
 use prost::Message;
@@ -40,6 +41,9 @@ pub(super) struct Record {
     pub(super) cpu_ns: u64,
     #[prost(uint64, tag = "9")]
     pub(super) memory_peak_bytes: u64,
+    /// The containers that decide the pod's result, which sidecars do not.
+    #[prost(string, repeated, tag = "10")]
+    pub(super) containers: Vec<String>,
 }
 
 /// The kubelet's UID of a launch's pod; `None` if it cannot be part of a cgroup's name.
@@ -63,7 +67,9 @@ impl Record {
             cores: launch.cores.clone(),
             ..launch.limits.clone()
         };
+        let init = group.init.iter().filter(|it| it.restart != Restart::Always);
         Ok(Self {
+            containers: Vec::from_iter(init.chain(&group.containers).map(|it| it.name.clone())),
             reference: launch.reference.clone(),
             uid: pod_uid(launch).ok_or("the pod's UID is not valid")?,
             limits: limits_to_wire(&limits),

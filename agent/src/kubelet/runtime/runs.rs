@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use super::exit::{EndedPod, EndedRun};
 use super::record::{Record, Records};
 use crate::cgroup::{CgroupStats, Isolation, MemoryPeak, TaskCgroup};
 use crate::kubelet::sharing::Sharing;
@@ -37,7 +38,8 @@ struct Run {
     record: Record,
     /// The host knows the run and expects its events.
     is_watched: bool,
-    is_stopping: bool,
+    /// When a stop was requested, in Unix milliseconds.
+    stop_ms: Option<u64>,
     /// Waits for the start, or for cores that a stopping task still holds.
     resize: Option<Box<Resize>>,
     peak: MemoryPeak,
@@ -45,6 +47,10 @@ struct Run {
 }
 
 impl Run {
+    fn is_stopping(&self) -> bool {
+        self.stop_ms.is_some()
+    }
+
     fn sample(&mut self, isolation: &Isolation, cgroup: &TaskCgroup) {
         let mut stats = isolation.stats(cgroup);
         self.peak.sample(isolation, cgroup);
@@ -66,9 +72,9 @@ impl Run {
                 memory_peak_bytes: record.memory_peak_bytes,
                 ..CgroupStats::default()
             },
-            stop_asked: self.is_stopping,
-            // Only Kubernetes knows the containers' exit codes.
-            ..Ended::bare(if self.is_stopping {
+            stop_asked: self.is_stopping(),
+            // Unless the container runtime still has the exit codes.
+            ..Ended::bare(if self.is_stopping() {
                 Ending::Unknown
             } else {
                 Ending::Code(0)
@@ -84,6 +90,7 @@ pub(super) struct Runs {
     sharing: watch::Receiver<Option<Sharing>>,
     live: BTreeMap<RunName, Run>,
     events: Vec<RuntimeEvent>,
+    ended: Vec<EndedRun>,
     polled: Instant,
 }
 
@@ -99,6 +106,7 @@ impl Runs {
             sharing,
             live: BTreeMap::new(),
             events: Vec::new(),
+            ended: Vec::new(),
             polled: Instant::now(),
         }
     }
@@ -134,17 +142,18 @@ impl Runs {
         Ok(found)
     }
 
-    /// Handles requests and polls the pods. Returns the events and the time until the next step.
+    /// Handles requests and polls the pods. Returns the events, the runs whose pods have ended, and the
+    /// time until the next step.
     pub(super) fn step(
         &mut self,
         requests: Vec<(RunName, Request)>,
-    ) -> (Vec<RuntimeEvent>, Duration) {
+    ) -> (Vec<RuntimeEvent>, Vec<EndedRun>, Duration) {
         for (name, request) in requests {
             self.handle(name, request);
         }
         let is_due = self.polled.elapsed() >= POLL_INTERVAL;
         let due = self.live.iter().filter(|(_, run)| {
-            run.is_watched && (is_due || run.is_stopping || run.resize.is_some())
+            run.is_watched && (is_due || run.is_stopping() || run.resize.is_some())
         });
         for name in Vec::from_iter(due.map(|(name, _)| name.clone())) {
             self.try_resize(&name);
@@ -154,9 +163,10 @@ impl Runs {
             self.polled = Instant::now();
             self.isolation.check_kubelet_cgroups();
         }
-        let is_stopping = self.live.values().any(|run| run.is_stopping);
+        let is_stopping = self.live.values().any(|run| run.is_stopping());
         (
             std::mem::take(&mut self.events),
+            std::mem::take(&mut self.ended),
             if is_stopping {
                 STOP_INTERVAL
             } else {
@@ -188,7 +198,9 @@ impl Runs {
                 }
                 Err(text) => {
                     let stage = "reserve the pod's resources".into();
-                    self.end(name, Ended::bare(Ending::PrepareFailed { stage, text }));
+                    let ended = Ended::bare(Ending::PrepareFailed { stage, text });
+                    self.release(&name);
+                    self.events.push(RuntimeEvent::Ended { run: name, ended });
                 }
             },
             (Request::Adopt, Some(run)) => {
@@ -204,7 +216,7 @@ impl Runs {
                 self.handle(name, Request::Adopt);
             }
             (Request::Resize(resize), Some(run)) => run.resize = Some(resize),
-            (Request::Stop, Some(run)) => run.is_stopping = true,
+            (Request::Stop, Some(run)) => run.stop_ms = run.stop_ms.or_else(|| Some(now_ms())),
             (Request::Forget, _) => {
                 self.release(&name);
                 self.records.remove(&name);
@@ -270,25 +282,28 @@ impl Runs {
         };
         let is_over = match self.isolation.kubelet_pod_cgroup(&run.record.uid) {
             Some(cgroup) => {
-                let is_over =
-                    run.is_stopping && matches!(self.isolation.populated(&cgroup), Ok(Some(false)));
+                let is_over = run.is_stopping()
+                    && matches!(self.isolation.populated(&cgroup), Ok(Some(false)));
                 if is_over || run.sampled.is_none_or(|at| at.elapsed() >= SAMPLE_INTERVAL) {
                     run.sample(&self.isolation, &cgroup);
                     let _retried_with_each_sample = self.records.write(&name, &run.record);
                 }
                 is_over
             }
-            None => run.is_stopping || run.record.was_seen,
+            None => run.is_stopping() || run.record.was_seen,
         };
         if is_over {
-            let ended = run.ended();
-            self.end(name, ended);
+            self.ended.push(EndedRun {
+                run: name.clone(),
+                pod: EndedPod {
+                    uid: run.record.uid.clone(),
+                    containers: run.record.containers.clone(),
+                },
+                ended: run.ended(),
+                stop_ms: run.stop_ms,
+            });
+            self.release(&name);
         }
-    }
-
-    fn end(&mut self, run: RunName, ended: Ended) {
-        self.release(&run);
-        self.events.push(RuntimeEvent::Ended { run, ended });
     }
 
     fn release(&mut self, name: &RunName) {

@@ -11,13 +11,15 @@ impl Planner<'_> {
     /// Indexes of borrowed units that free `excess` on an agent, or as much of it as they can.
     ///
     /// Gangs go last, and whole. Before them go the units that `is_late` names; otherwise the lowest
-    /// band and the youngest go first.
+    /// band and the youngest go first. If that is not enough, units that `lost_race` go even if they
+    /// are owned.
     #[must_use]
     pub fn relieve(
         &self,
         agent: usize,
         excess: &Charge,
         is_late: impl Fn(usize) -> bool,
+        lost_race: impl Fn(usize) -> bool,
     ) -> Vec<usize> {
         let missing = |victims: &[usize]| {
             let mut missing = excess.clone();
@@ -37,10 +39,15 @@ impl Planner<'_> {
             )
         });
         let mut victims = Vec::new();
-        for index in order {
+        let borrowed = order.iter().map(|index| (*index, false));
+        for (index, is_new) in borrowed.chain(order.iter().map(|index| (*index, true))) {
             let pick = self.ending_with(index, &victims);
             let with_pick = [&victims[..], &pick].concat();
-            if missing(&with_pick) != missing(&victims) && self.are_borrowed(&with_pick) {
+            let may_go = || match is_new {
+                true => pick.iter().all(|unit| lost_race(*unit)),
+                false => self.are_borrowed(&with_pick),
+            };
+            if missing(&with_pick) != missing(&victims) && may_go() {
                 victims = with_pick;
             }
         }

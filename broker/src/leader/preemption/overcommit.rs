@@ -1,11 +1,14 @@
 //! Decides when borrowed work must leave a node that a kubelet's pods have overcommitted.
 
 use mete_model::quota::{Charge, RoleQuota};
-use mete_model::{AgentId, Span};
+use mete_model::{AgentId, Span, Timestamp};
 use mete_state::{AgentCondition, Command, Run, State};
 
 use crate::leader::offers::Offers;
 use crate::leader::offers::overcommit::excess;
+
+/// Another scheduler may not have known of a task that was launched this long before its pod.
+const RACE_WINDOW: Span = Span(15_000);
 
 /// What an agent must free, beyond the runs that are leaving anyway.
 pub(super) struct Overcommit {
@@ -13,6 +16,19 @@ pub(super) struct Overcommit {
     pub(super) excess: Charge,
     /// The grace of the newest pod's role.
     pub(super) grace: Span,
+    /// When the newest pod that did not wait for mete was entered.
+    adopted: Option<Timestamp>,
+}
+
+impl Overcommit {
+    /// Whether a task started at about the same time as such a pod, and can start again elsewhere.
+    pub(super) fn lost_race(&self, state: &State, run: &Run) -> bool {
+        let is_close = |at| run.launched <= at && at <= run.launched.after(RACE_WINDOW);
+        self.adopted.is_some_and(is_close)
+            && !state.is_pod(&run.spec)
+            && !run.terms.no_reclaim
+            && state.is_preemptible(&run.role, &run.terms)
+    }
 }
 
 /// The agents that need a ticket.
@@ -25,10 +41,13 @@ pub(super) fn unresolved(offers: &Offers, state: &State) -> Vec<Overcommit> {
         let pods = state.runs_on(agent).filter(|run| state.is_pod(&run.spec));
         let role = state.role(&pods.max_by_key(|run| run.launched_at)?.role);
         let grace = role.map_or_else(|| RoleQuota::default().grace, |it| it.quota.grace);
+        let runs = state.runs_on(agent);
+        let adopted = runs.filter(|run| state.adopts(&run.spec, &run.labels.to_map()));
         Some(Overcommit {
             agent,
             excess,
             grace,
+            adopted: adopted.map(|run| run.launched).max(),
         })
     });
     found.collect()

@@ -303,7 +303,12 @@ impl<'a> Planning<'a> {
     pub(super) fn relieve(&mut self, node: &Overcommit) {
         if let Ok(agent) = self.snapshot.agents.binary_search(&node.agent) {
             let is_pod = |unit: usize| self.sources.state.is_pod(&self.snapshot.runs[unit].spec);
-            let victims = self.planner().relieve(agent, &node.excess, is_pod);
+            let planner = self.planner();
+            let lost_race = |unit: usize| {
+                !planner.cluster().units[unit].protected
+                    && node.lost_race(self.sources.state, self.snapshot.runs[unit])
+            };
+            let victims = planner.relieve(agent, &node.excess, is_pod, lost_race);
             self.evict(&victims, None, node.grace);
         }
     }

@@ -6,6 +6,8 @@ use mete_model::container::{Container, ContainerGroup, KUBELET_HANDLER};
 use mete_model::quota::RolePatch;
 use mete_model::task::{ADOPTED, NODE_OVERHEAD};
 use mete_model::{Code, ContainerSize, Size, Span, TaskPhase};
+use mete_proto::convert::{write_run_ref, write_shape};
+use mete_proto::explain::v1 as wire;
 use mete_proto::kubelet::NODE_LABEL;
 use mete_state::{Command, Drain};
 
@@ -13,7 +15,9 @@ use super::grants::{grant, task};
 use super::offers::audits;
 use super::overhead::victims;
 use super::quota::cores;
+use super::why::serve;
 use super::world::*;
+use crate::admin::reclaim_check;
 use crate::request::{AcceptLaunch, FrameworkAction};
 
 const OVERHEAD: &[&str] = &[ADOPTED, NODE_OVERHEAD];
@@ -50,6 +54,7 @@ impl Node {
             ..RolePatch::default()
         };
         node.world.change_role("owner", quota);
+        node.world.pass_alive(16_000, &mut [&mut node.agent]);
         node
     }
 
@@ -127,6 +132,58 @@ fn adopted_pod_preempts_minimal_borrowed_work() {
     assert_eq!(node.victims(), "large");
     assert_eq!(node.pod("daemon", 2500, OVERHEAD), Code::Ok);
     assert_eq!(node.victims(), "bound large small");
+}
+
+#[test]
+fn owned_task_loses_race() {
+    let mut node = Node::with(&[("old", "owner", 1000), ("borrowed", "guest", 500)]);
+    assert_eq!(node.launch("owner", task("new", 1000)), Code::Ok);
+    assert_eq!(node.pod("small", 2000, OVERHEAD), Code::Ok);
+    assert_eq!(node.victims(), "borrowed");
+    assert_eq!(node.pod("large", 2000, OVERHEAD), Code::Ok);
+    assert_eq!(node.victims(), "borrowed new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reclaim_check_follows_guarantees() {
+    let mut node = Node::with(&[("guest", "guest", 1000), ("owned", "owner", 1000)]);
+    assert_eq!(node.pod("daemon", 1500, OVERHEAD), Code::Ok);
+    node.victims();
+    let (agent, framework) = (node.world.id_of(&node.agent), node.framework.id);
+    let step = |milli, victim: &str| wire::ReclaimStep {
+        agent_id: agent.to_string(),
+        shape: Some(write_shape(&claim("c", "owner", milli, 1).shape)),
+        victims: Vec::from_iter(
+            (!victim.is_empty()).then(|| write_run_ref(framework, &run(victim))),
+        ),
+    };
+    let mut allowed = async |role: &str, chosen, options| {
+        let role = role.to_owned();
+        let request = wire::CheckReclaimRequest {
+            role,
+            chosen,
+            options,
+        };
+        let call = async |handle| reclaim_check::check(&handle, request).await;
+        serve(&mut node.world, call).await.unwrap().allowed
+    };
+    let options = [
+        (1000, "guest"),
+        (1000, ""),
+        (1001, "guest"),
+        (1, "owned"),
+        (1, "daemon"),
+    ];
+    let options = options.map(|(milli, victim)| step(milli, victim)).to_vec();
+    let verdicts = allowed("owner", vec![], options).await;
+    assert_eq!(verdicts, [true, true, false, false, false]);
+    let options = vec![step(400, ""), step(401, "")];
+    let verdicts = allowed("owner", vec![step(600, "guest")], options).await;
+    assert_eq!(verdicts, [true, false]);
+    assert_eq!(
+        allowed("pods", vec![], vec![step(1, "guest")]).await,
+        [false]
+    );
 }
 
 #[test]

@@ -33,7 +33,7 @@ use crate::util::{format_time, ignore_stale};
 const STATUS_LAG: Duration = Duration::from_secs(2);
 
 /// A stopped pod's grace in seconds, so that it ends within ten like any preempted task.
-const STOP_GRACE: u32 = 8;
+pub(super) const STOP_GRACE: u32 = 8;
 
 struct Controller {
     backend: Arc<KubeletBackend>,
@@ -106,7 +106,8 @@ impl Controller {
             Some(Code::Evicted | Code::KilledByOperator | Code::GangBelowMinimum)
         ) {
             stop(shared, pod).await?;
-        } else if matches!(end.phase, TaskPhase::Failed | TaskPhase::Refused) {
+        } else if matches!(end.phase, TaskPhase::Failed | TaskPhase::Refused) && end.exit.is_none()
+        {
             self.unprepared.lock().insert(uid.to_owned());
             shared.publish_event(pod, ("GrantFailed", &end.message), true);
         }

@@ -89,13 +89,18 @@ async fn follow(backend: &KubeletBackend, address: &str) -> Result<(), Failure> 
     }
 }
 
-/// `grace` is the time that the tasks get if the Node is cordoned; `None` if they may stay.
-fn next_step(node: &Node, agent: &Agent, grace: Option<Duration>) -> Option<Step> {
+/// `grace` is the time that the tasks get if the Node is cordoned; `None` if they may stay. A taint with
+/// one of these keys only keeps new tasks away.
+fn next_step(node: &Node, agent: &Agent, grace: Option<Duration>, keys: &[String]) -> Option<Step> {
+    let mut taints = node.spec.iter().flat_map(|it| &it.taints).flatten();
+    let is_tainted = taints.any(|it| it.effect != "PreferNoSchedule" && keys.contains(&it.key));
     let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
     if agent.drain_deadline_ms.is_some() && !agent.drained_by_cordon {
         (!is_cordoned).then_some(Step::SetCordon(true))
     } else if node.annotations().contains_key(CORDONED) {
         Some(Step::SetCordon(false))
+    } else if !is_cordoned && is_tainted && !agent.drained_by_cordon {
+        agent.deactivation.is_none().then_some(Step::Deactivate)
     } else if !is_cordoned {
         let is_deactivated = agent.deactivation.as_ref().is_some_and(|it| it.by_cordon);
         (agent.drained_by_cordon || is_deactivated).then_some(Step::Resume)
@@ -119,7 +124,8 @@ async fn sync(
         Some(_) => backend.placeholders.drain_grace(&node.name_any()),
         None => Some(longest),
     };
-    match next_step(node, agent, grace.map(|it| it.min(longest))) {
+    let grace = grace.map(|it| it.min(longest));
+    match next_step(node, agent, grace, &shared.config.cordon_taints) {
         None => {}
         Some(Step::SetCordon(cordoned)) => {
             // The version keeps a cordon that an operator has just set from being marked as ours.
@@ -174,7 +180,7 @@ mod tests {
             let node: Node = serde_json::from_value(node).expect("a Node");
             agents
                 .each_ref()
-                .map(|agent| next_step(&node, agent, Some(Duration::ZERO)))
+                .map(|agent| next_step(&node, agent, Some(Duration::ZERO), &[]))
         };
         let (cordon, uncordon) = (Some(SetCordon(true)), Some(SetCordon(false)));
         assert_eq!(steps(false, "other"), [None, Some(Resume), cordon]);

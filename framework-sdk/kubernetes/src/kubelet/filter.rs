@@ -210,7 +210,7 @@ pub(super) fn check<'a>(
         if closed.contains(name) {
             return Err(Refusal::new(
                 Code::Order,
-                "a pod of higher priority is making room on the node",
+                "another pod, which goes first, is making room on the node",
             ));
         }
         let (mut available, topology) = (

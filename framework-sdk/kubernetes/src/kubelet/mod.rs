@@ -10,6 +10,7 @@
 //! controller, adopt, resize  makes the ledger follow the pods
 //! pods, reserved             what counts as a node's overhead
 //! gang, priority, assumed    gang scheduling; preemption by pod priority
+//! conflicts                  reclaims through host ports and anti-affinity
 //! placeholders               shows the nodes' tasks to Kubernetes
 //! agents, drain              the paired agents; cordons and drains
 //! ```
@@ -21,6 +22,7 @@ mod annotations;
 mod assumed;
 mod backend;
 mod bind;
+mod conflicts;
 mod controller;
 mod drain;
 mod filter;
@@ -105,6 +107,7 @@ async fn run(backend: &Arc<KubeletBackend>) {
         Box::pin(retry::recover(backend)),
         Box::pin(gang::run(backend)),
         Box::pin(priority::run(backend)),
+        Box::pin(conflicts::run(backend)),
         Box::pin(reserved::run(backend)),
         Box::pin(drain::run(backend)),
         Box::pin(placeholders::run(backend)),

@@ -12,7 +12,7 @@ use kube::core::SelectorExt as _;
 use super::Labels;
 use super::pod_filter::{Matcher, anti_affinity_of, selector};
 use super::rules::Rules;
-use crate::pod::fields::{namespace_and_name, node_of};
+use crate::pod::fields::{namespace_and_name, node_of, uid_of};
 use crate::pod::{collide, host_ports, requests_of, whole};
 use crate::util::AGENT;
 
@@ -40,9 +40,7 @@ impl<'a> Host<'a> {
     }
 
     fn has_ports(&self, rules: &Rules) -> bool {
-        let specs = self.pods.iter().flat_map(|pod| &pod.spec);
-        let mut taken = specs.flat_map(host_ports);
-        rules.ports.is_empty() || !taken.any(|it| rules.ports.iter().any(|own| collide(own, &it)))
+        rules.ports.is_empty() || !self.pods.iter().any(|pod| has_port_of(pod, rules))
     }
 
     fn has_extended(&self, rules: &Rules) -> bool {
@@ -54,6 +52,11 @@ impl<'a> Host<'a> {
             used.fold(*wanted, u64::saturating_add) <= total
         })
     }
+}
+
+fn has_port_of(pod: &Pod, rules: &Rules) -> bool {
+    let mut taken = pod.spec.iter().flat_map(host_ports);
+    taken.any(|it| rules.ports.iter().any(|own| collide(own, &it)))
 }
 
 /// The snapshot.
@@ -145,6 +148,44 @@ impl<'a> Cluster<'a> {
             Pace::Unlimited
         };
         (hosts.into_iter().map(|(name, _)| *name).collect(), pace)
+    }
+
+    /// By node, the pods that keep a pod with these rules away through a host port or anti-affinity.
+    pub(crate) fn conflicts(&self, rules: &Rules) -> BTreeMap<&'a str, Vec<&'a Pod>> {
+        let avoided = rules
+            .anti_affinity
+            .iter()
+            .map(|it| (it, Some(Matcher::new(it))));
+        let terms: Vec<_> = avoided
+            .chain(rules.repelled_by.iter().map(|it| (it, None)))
+            .collect();
+        let mut by_domain: BTreeMap<_, Vec<&Pod>> = BTreeMap::new();
+        for (host, (term, matcher)) in self
+            .hosts
+            .values()
+            .flat_map(|host| terms.iter().map(move |it| (host, it)))
+        {
+            let pods = host.pods.iter().copied().filter(|pod| match matcher {
+                Some(matcher) => self.matches(matcher, pod),
+                None => anti_affinity_of(pod).contains(term),
+            });
+            if let Some(domain) = host.domain(&term.topology_key) {
+                by_domain.entry(domain).or_default().extend(pods);
+            }
+        }
+        let found = self.hosts.iter().filter_map(|(name, host)| {
+            let domains = terms
+                .iter()
+                .filter_map(|(it, _)| host.domain(&it.topology_key));
+            let near = domains.filter_map(|it| by_domain.get(&it)).flatten();
+            let on_ports = host.pods.iter().filter(|pod| has_port_of(pod, rules));
+            let pods: BTreeMap<_, _> = near
+                .chain(on_ports)
+                .map(|pod| (uid_of(pod), *pod))
+                .collect();
+            (!pods.is_empty()).then(|| (*name, pods.into_values().collect()))
+        });
+        found.collect()
     }
 
     fn matches(&self, matcher: &Matcher<'_>, pod: &Pod) -> bool {

@@ -76,7 +76,9 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         }
         ("mete.agent.v1.AgentService", "Link") => (Daemon(&[Agent, Master]), Refusals),
         (ACCESS, "Review" | "ConfirmRotation") => (Daemon(&[Agent, Framework]), Refusals),
-        (ACCESS, "ListBlocked") => (Daemon(&[Framework]), Refusals),
+        (ACCESS, "ListBlocked") | ("mete.explain.v1.ExplainService", "CheckReclaim") => {
+            (Daemon(&[Framework]), Refusals)
+        }
         (ADMIN, "CordonNode") => (Daemon(&[Framework]), All),
         ("mete.batch.v1.ExecutorService", "Attach") => (Task, Refusals),
 

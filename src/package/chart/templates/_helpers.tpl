@@ -26,6 +26,7 @@
   "METE_CLUSTER__SCHEDULER" (ternary "" $values.schedulerName (eq $values.schedulerName "mete"))
   "METE_CLUSTER__REPLACED_SCHEDULERS" (join "," $values.replacedSchedulers)
   "METE_NODES__CORDON_GRACE" (ternary "" $values.cordonGrace (eq $values.cordonGrace "1m"))
+  "METE_NODES__CORDON_TAINTS" (join "," $values.cordonTaints)
   "METE_NODES__PIN_GUARANTEED" (ternary "" "false" $values.pinGuaranteed)
   "METE_PLACEHOLDERS__IMAGE" (ternary $values.image "" $values.placeholders)
   "METE_PLACEHOLDERS__ARGS" (ternary "kube,pause" "" $values.placeholders)

@@ -57,7 +57,7 @@ impl Bed {
         self.join_framework("batch", tokens["framework"].as_str());
         self.serve(
             "batch",
-            &["batch", "start", "--role", "batch"],
+            &["batch", "start", "--role", "batch", "--all-roles"],
             &format!("{CONTROL}:7445"),
         );
         for node in self.nodes() {

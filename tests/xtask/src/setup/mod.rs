@@ -4,7 +4,7 @@
 //! installed is reported as skipped, and so are the tests that need it.
 
 mod cache;
-mod packages;
+pub(crate) mod packages;
 mod tools;
 
 use std::path::PathBuf;

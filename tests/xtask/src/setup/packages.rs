@@ -58,7 +58,7 @@ const LONG: &[Package] = &[
     ("/lib/systemd/systemd", "systemd"),
 ];
 
-pub(super) fn install(long: bool) -> Tally {
+pub(crate) fn install(long: bool) -> Tally {
     let missing = || -> Vec<&str> {
         let wanted = GATE.iter().chain(LONG.iter().filter(|_| long));
         let missing = wanted.filter(|(program, _)| !is_installed(program));

@@ -7,7 +7,7 @@ use std::{fmt, fs};
 use anyhow::Result;
 
 use super::cache;
-use crate::process::{cargo, command, is_installed, read, root, run};
+use crate::process::{cargo, command, is_installed, output, read, root, run};
 
 const NEXTEST: &str = "0.9.132";
 const DENY: &str = "0.19.0";
@@ -57,6 +57,8 @@ pub(crate) enum Tool {
 impl Tool {
     pub(crate) const COREDNS: Self = Self::Conda("coredns", "coredns=1.8.4");
 
+    pub(crate) const OLDEST_KUBERNETES: Self = Self::Conda("kubernetes-oldest", OLDEST_KUBERNETES);
+
     /// All of these are prebuilt.
     pub(super) const GATE: &[Self] = &[
         Self::Nextest,
@@ -66,7 +68,7 @@ impl Tool {
         Self::Python,
         Self::Conda("grpcurl", "grpcurl=1.9.3"),
         Self::Conda("helm", "kubernetes-helm=4.2.0"),
-        Self::Conda("kubernetes-oldest", OLDEST_KUBERNETES),
+        Self::OLDEST_KUBERNETES,
     ];
 
     pub(super) const LONG: &[Self] = &[
@@ -76,6 +78,7 @@ impl Tool {
         Self::Go("crictl"),
         Self::Go("nvidia"),
         Self::Go("conformance"),
+        Self::Go("operators"),
         Self::COREDNS,
         Self::Workflows,
         Self::Nextflow,
@@ -226,11 +229,13 @@ fn pip_install(requirements: &str, to: &Path) -> Result<()> {
         .args(["--requirement", requirements]))
 }
 
-/// Each line of `build` is a flag or a package; `PACKAGE.test` builds that package's test binary.
+/// Each line of `build` is a flag or a package; `PACKAGE.test` builds that package's test binary, and
+/// `MODULE:PATH` copies a file of that module.
 fn go_build(module: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     let build = read(&module.join("build"))?;
     let (flags, packages): (Vec<_>, Vec<_>) = build.lines().partition(|it| it.starts_with('-'));
+    let (files, packages): (Vec<_>, Vec<_>) = packages.into_iter().partition(|it| it.contains(':'));
     // Only a module that passes flags to the C linker uses cgo.
     let cgo = if build.contains("-extldflags") {
         "1"
@@ -247,6 +252,12 @@ fn go_build(module: &Path, to: &Path) -> Result<()> {
     go(&["build"], &programs.copied().collect::<Vec<_>>())?;
     for package in packages.iter().filter_map(|it| it.strip_suffix(".test")) {
         go(&["test", "-c"], &[package])?;
+    }
+    for (source, path) in files.iter().filter_map(|it| it.split_once(':')) {
+        let mut list = command("go");
+        list.args(["list", "-m", "-f={{.Dir}}", source]);
+        let file = Path::new(output(list.current_dir(module))?.trim()).join(path);
+        fs::copy(&file, to.join(file.file_name().unwrap_or_default()))?;
     }
     // Go names a program after its package, and etcd's is `server`.
     if to.join("server").exists() {

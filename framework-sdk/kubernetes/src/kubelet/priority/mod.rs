@@ -16,9 +16,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
-use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
 use mete_proto::explain::v1::{ExplainRequest, Subject};
-use mete_sdk::{Code, Connection};
+use mete_sdk::Code;
 
 pub(super) use self::nominations::Nominations;
 use self::plan::{Plan, Planner};
@@ -27,8 +26,8 @@ use super::controller::disrupt;
 use super::pending::reached_extender;
 use super::pods::is_overhead;
 use crate::backend::Backend as _;
-use crate::config::API_TIMEOUT;
 use crate::disruption::{Budgets, priority};
+use crate::masters::{explainer, within_timeout};
 use crate::pod::fields::{is_finished, name_of, node_of, uid_of};
 use crate::shared::Shared;
 
@@ -139,9 +138,7 @@ async fn pass(
 
 /// Whether the masters are making room for a claim, or have yet to decide.
 async fn is_left_to_masters(shared: &Shared, claim: &str) -> Result<bool, String> {
-    let Connection::Connected { address } = shared.session.connection().borrow().clone() else {
-        return Ok(true);
-    };
+    let mut masters = explainer(shared).await?;
     // A pod that lacks what only the kubelet counts has no claim.
     let Some(framework) = shared
         .session
@@ -155,21 +152,7 @@ async fn is_left_to_masters(shared: &Shared, claim: &str) -> Result<bool, String
         name: format!("{framework}/{claim}"),
         ..ExplainRequest::default()
     };
-    let channel = shared
-        .config
-        .session
-        .dial
-        .dial(&address)
-        .await
-        .map_err(|error| error.to_string())?;
-    let response = tokio::time::timeout(
-        API_TIMEOUT,
-        ExplainServiceClient::new(channel).explain(request),
-    )
-    .await;
-    let response = response
-        .map_err(|timed_out| timed_out.to_string())?
-        .map_err(|status| status.to_string())?;
+    let response = within_timeout(masters.explain(request)).await?;
     let codes = [
         Code::Reclaiming,
         Code::Earmarked,
@@ -177,7 +160,6 @@ async fn is_left_to_masters(shared: &Shared, claim: &str) -> Result<bool, String
         Code::NotDecided,
     ];
     Ok(response
-        .get_ref()
         .reasons
         .iter()
         .any(|it| codes.iter().any(|code| it.code == code.as_str())))

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 use crate::disruption::priority;
+use crate::kubelet::assumed::{bound_to, rules_of, with_pods};
 use crate::pod::fields::uid_of;
 use crate::shared::Shared;
 
@@ -29,7 +30,7 @@ struct Nomination {
 pub(crate) struct Nominations(Mutex<BTreeMap<String, Nomination>>);
 
 impl Nominations {
-    pub(super) fn insert(&self, uid: &str, node: &str, grace: Duration) {
+    pub(in crate::kubelet) fn insert(&self, uid: &str, node: &str, grace: Duration) {
         let nomination = Nomination {
             node: node.to_owned(),
             since: Instant::now(),
@@ -59,7 +60,7 @@ impl Nominations {
     }
 
     /// The pods that wait for their victims, with their nodes.
-    pub(super) fn active(&self, shared: &Shared) -> Vec<(Arc<Pod>, String)> {
+    pub(in crate::kubelet) fn active(&self, shared: &Shared) -> Vec<(Arc<Pod>, String)> {
         let active: Vec<_> = self
             .0
             .lock()
@@ -78,17 +79,26 @@ impl Nominations {
             .collect()
     }
 
-    /// The nodes that a pod must leave to more important pods of its role.
+    /// The nodes that a pod must leave to more important pods of its role, and those where it would
+    /// conflict with a nominated pod of another.
     pub(crate) fn closed_to(&self, shared: &Shared, uid: &str) -> BTreeSet<String> {
-        let yields_to = |other: &Pod| {
-            shared.pods.get(uid).is_some_and(|pod| {
-                priority(&pod) < priority(other) && shared.role_for(&pod) == shared.role_for(other)
-            })
+        let active = self.active(shared);
+        let Some(pod) = shared.pods.get(uid).filter(|_| !active.is_empty()) else {
+            return BTreeSet::new();
         };
-        self.active(shared)
+        let (own, others): (Vec<_>, Vec<_>) = (active.into_iter())
+            .partition(|(other, _)| shared.role_for(&pod) == shared.role_for(other));
+        let above = own
             .into_iter()
-            .filter(|(other, _)| yields_to(other))
-            .map(|(_, node)| node)
-            .collect()
+            .filter(|it| priority(&pod) < priority(&it.0));
+        let mut closed: BTreeSet<String> = above.map(|(_, node)| node).collect();
+        if !others.is_empty() && !self.contains(uid) {
+            let assumed = Vec::from_iter(others.iter().map(|(pod, node)| bound_to(pod, node)));
+            let rules = rules_of(shared, &pod);
+            with_pods(shared, &assumed, |cluster| {
+                closed.extend(cluster.conflicts(&rules).into_keys().map(str::to_owned));
+            });
+        }
+        closed
     }
 }

@@ -12,12 +12,11 @@ use crate::disruption::{Budgets, priority};
 use crate::dra::demand_of;
 use crate::kubelet::KubeletBackend;
 use crate::kubelet::admission::{Amounts, requests};
-use crate::kubelet::assumed::{bound_to, depends_on_other_pods, with_cluster};
+use crate::kubelet::assumed::{bound_to, depends_on_other_pods, rules_of, with_cluster};
 use crate::kubelet::filter::{check, pair};
 use crate::kubelet::gang::is_gang_run;
 use crate::kubelet::needs::Needs;
-use crate::placement::Rules;
-use crate::pod::fields::{namespace_and_name, node_of, uid_of};
+use crate::pod::fields::{node_of, uid_of};
 use crate::pod_group::Group;
 
 /// Preemptors per role and pass.
@@ -145,17 +144,7 @@ impl<'a> Planner<'a> {
                 .iter()
                 .map(|(pod, node)| bound_to(pod, node))
                 .collect();
-            let labels = self
-                .backend
-                .shared
-                .watched
-                .get()?
-                .labels_of(namespace_and_name(pod).0);
-            let rules = self
-                .backend
-                .shared
-                .requests
-                .with_terms(|terms| Rules::of(pod, BTreeMap::new(), terms, labels));
+            let rules = rules_of(&self.backend.shared, pod);
             with_cluster(&self.backend.shared, &assumed, |cluster| {
                 let (eligible, _) = cluster.eligible(&rules);
                 names.retain(|name| eligible.contains(name));

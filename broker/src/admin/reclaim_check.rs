@@ -1,0 +1,143 @@
+//! Answers `CheckReclaim`: whether a role's guarantee entitles it to end certain runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_model::quota::{Charge, Kind, ReclaimPolicy};
+use mete_model::{AgentId, FrameworkId, RolePath, RunId};
+use mete_proto::convert::{At, Faults, read_agent, read_role, read_run_ref, read_shape, whole};
+use mete_proto::explain::v1 as wire;
+use mete_state::{Run, State};
+
+use super::{ReadError, list};
+use crate::handle::Handle;
+use crate::leader::guarantees::Guarantees;
+
+const MAX_STEPS: usize = 10_000;
+const MAX_VICTIMS: usize = 100_000;
+
+type RunKey = (FrameworkId, RunId);
+
+struct Step {
+    agent: AgentId,
+    task: Charge,
+    victims: Vec<RunKey>,
+}
+
+fn read_steps(steps: Vec<wire::ReclaimStep>, at: At<'_>, faults: &mut Faults) -> Option<Vec<Step>> {
+    let read = |step: wire::ReclaimStep| {
+        let agent = read_agent(&step.agent_id, at.field("agent_id"), faults)?;
+        let shape = read_shape(step.shape, at.field("shape"), faults)?;
+        let victims = step.victims.into_iter();
+        let victims = victims.map(|it| read_run_ref(Some(it), at.field("victims"), faults));
+        Some(Step {
+            agent,
+            task: Charge::of_shape(&shape),
+            victims: victims.collect::<Option<_>>()?,
+        })
+    };
+    steps.into_iter().map(read).collect()
+}
+
+/// # Errors
+/// `INVALID` for a malformed or oversized request; `NOT_FOUND` for an unknown role; `NOT_LEADER`.
+pub(crate) async fn check(
+    handle: &Handle,
+    request: wire::CheckReclaimRequest,
+) -> Result<wire::CheckReclaimResponse, ReadError> {
+    let steps = request.chosen.iter().chain(&request.options);
+    if steps.clone().count() > MAX_STEPS
+        || steps.map(|it| it.victims.len()).sum::<usize>() > MAX_VICTIMS
+    {
+        let fault = format!("must have at most {MAX_STEPS} steps and {MAX_VICTIMS} victims");
+        return Err(ReadError::field("options", fault));
+    }
+    let (role, chosen, options) = whole(|faults| {
+        Some((
+            read_role(&request.role, At::root("role"), faults)?,
+            read_steps(request.chosen, At::root("chosen"), faults)?,
+            read_steps(request.options, At::root("options"), faults)?,
+        ))
+    })?;
+    list::read_barrier(handle).await?;
+    let targets = handle.read(|master| Some(master.leader()?.published().targets.clone()));
+    let (targets, state) = (targets.await?.unwrap_or_default(), handle.state());
+    let found = state.role(&role);
+    let quota = &found
+        .ok_or_else(|| ReadError::not_found("role", role.as_str()))?
+        .quota;
+    let mut trial = Trial {
+        state: &state,
+        role: &role,
+        guarantees: Guarantees::of(&state, &targets, false),
+        ended: BTreeSet::new(),
+        placed: BTreeMap::new(),
+    };
+    let may_go_on = quota.reclaim != ReclaimPolicy::Never && chosen.iter().all(|it| trial.take(it));
+    let allowed = options.iter().map(|it| may_go_on && trial.clone().take(it));
+    Ok(wire::CheckReclaimResponse {
+        allowed: allowed.collect(),
+        grace_ms: quota.grace.0,
+    })
+}
+
+/// The cluster after some steps.
+#[derive(Clone)]
+struct Trial<'a> {
+    state: &'a State,
+    role: &'a RolePath,
+    guarantees: Guarantees<'a>,
+    /// The victims, and the borrowers that make room for the new tasks.
+    ended: BTreeSet<RunKey>,
+    placed: BTreeMap<AgentId, Charge>,
+}
+
+impl Trial<'_> {
+    /// Returns whether the step is allowed. If not, the trial is spoiled.
+    fn take(&mut self, step: &Step) -> bool {
+        let state = self.state;
+        let victims = step
+            .victims
+            .iter()
+            .map(|(framework, run)| state.run(*framework, run));
+        let victims: Vec<&Run> = victims.flatten().collect();
+        let is_owned = match state.node_owner(step.agent) {
+            Some(owner) => {
+                self.role.is_within(owner) && !victims.iter().any(|it| it.role.is_within(owner))
+            }
+            None => self.guarantees.add_owned(self.role, &step.task, &victims),
+        };
+        is_owned && victims.iter().all(|run| self.end(run)) && self.place(step)
+    }
+
+    /// Ends a run if it is borrowed from the role or already stopping.
+    fn end(&mut self, run: &Run) -> bool {
+        let key = (run.framework, run.id.clone());
+        let may_end = self.ended.contains(&key)
+            || run.kill.is_some()
+            || run.role != *self.role
+                && !run.is_overhead()
+                && !run.terms.no_reclaim
+                && self.state.is_preemptible(&run.role, &run.terms)
+                && self.guarantees.take_borrowed_for(run, Some(self.role));
+        self.ended.extend(may_end.then_some(key));
+        may_end
+    }
+
+    /// Adds the task to its node, and ends borrowers there until it fits.
+    fn place(&mut self, step: &Step) -> bool {
+        let state = self.state;
+        let placed = self.placed.entry(step.agent).or_default();
+        placed.add(&step.task);
+        let mut missing = placed.clone();
+        missing.subtract(&state.free(step.agent).map(Charge::of).unwrap_or_default());
+        let fits = |missing: &Charge| missing.iter().all(|it| matches!(it.0, Kind::Counted(_)));
+        let mut runs: Vec<&Run> = state.runs_on(step.agent).collect();
+        runs.sort_by_key(|run| !self.ended.contains(&(run.framework, run.id.clone())));
+        for run in runs {
+            if !fits(&missing) && self.end(run) {
+                missing.subtract(&Charge::of(&run.resources));
+            }
+        }
+        fits(&missing)
+    }
+}

@@ -1,0 +1,165 @@
+//! Judges a run by when each task held which CPUs. All times are in milliseconds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+const NODE_CPU: i64 = 2000;
+
+/// The grace, the time to stop, and some slack.
+const MAX_OVERCOMMIT: i64 = 25_000;
+
+/// An owned task may be requeued if an unmapped pod came this soon after it.
+const RACE: i64 = 15_000;
+
+/// Placeholders shrink this late, so until then the cluster's scheduler may not see free room.
+const SHRINK_DELAY: i64 = 25_000;
+
+/// A victim's room is in use again after this time.
+const REUSE: i64 = 15_000;
+
+#[derive(Debug)]
+struct Run<'a> {
+    name: String,
+    role: &'a str,
+    claim: &'a Value,
+    node: &'a str,
+    cpu: i64,
+    time: Range<i64>,
+}
+
+fn time(text: &Value) -> Option<i64> {
+    Some(text.as_str()?.parse::<Timestamp>().ok()?.as_millisecond())
+}
+
+impl<'a> Run<'a> {
+    fn of(task: &'a Value) -> Self {
+        let text = |key: &str| task[key].as_str().unwrap_or_default();
+        Self {
+            name: format!("{}#{}", text("task"), task["attempt"]),
+            role: text("role"),
+            claim: &task["claim"],
+            node: text("node"),
+            cpu: task["resources"]["cpu_milli"].as_i64().expect("CPU"),
+            time: time(&task["launched"]).expect("a time")
+                ..time(&task["ended"]).unwrap_or(i64::MAX),
+        }
+    }
+
+    fn is_owned(&self) -> bool {
+        ["web", "batch"].contains(&self.role)
+    }
+
+    fn is_unmapped(&self) -> bool {
+        self.role == "kubernetes"
+    }
+}
+
+fn used<'a>(runs: impl Iterator<Item = &'a Run<'a>>, at: i64) -> i64 {
+    runs.filter(|it| it.time.contains(&at))
+        .map(|it| it.cpu)
+        .sum()
+}
+
+/// The most CPU that these runs hold together within a period.
+fn peak(runs: &[&Run<'_>], period: &Range<i64>) -> i64 {
+    let starts = runs
+        .iter()
+        .map(|it| it.time.start)
+        .filter(|it| period.contains(it));
+    let sums = starts
+        .chain([period.start])
+        .map(|at| used(runs.iter().copied(), at));
+    sums.max().unwrap_or(0)
+}
+
+/// The longest time for which one node's runs exceed it.
+fn longest_overcommit(runs: &[&Run<'_>]) -> i64 {
+    let changes: BTreeSet<i64> = runs
+        .iter()
+        .flat_map(|it| [it.time.start, it.time.end])
+        .collect();
+    let (mut since, mut longest) = (None, 0);
+    for at in changes {
+        longest = longest.max(since.map_or(0, |since| at - since));
+        since = since
+            .or(Some(at))
+            .filter(|_| used(runs.iter().copied(), at) > NODE_CPU);
+    }
+    longest
+}
+
+/// What is wrong with one eviction.
+fn eviction_fault(
+    nodes: &BTreeMap<&str, Vec<&Run<'_>>>,
+    victim: &Run<'_>,
+    ticket: &Value,
+) -> Option<&'static str> {
+    let opened = time(&ticket["opened"]).expect("a time");
+    let here = &nodes[victim.node];
+    let newest_pod = here
+        .iter()
+        .filter(|it| it.is_unmapped() && it.time.start <= opened);
+    let newest_pod = newest_pod.max_by_key(|it| it.time.start);
+    let lost_race = ticket["claim"].is_null()
+        && newest_pod.is_some_and(|it| it.time.start <= victim.time.start + RACE);
+    if victim.is_unmapped() || victim.is_owned() && !lost_race {
+        return Some("it was not borrowed");
+    }
+    // Borrowers that came later do not justify it.
+    let counts = |it: &&&Run<'_>| {
+        it.name != victim.name && (it.time.start <= opened || it.is_owned() || it.is_unmapped())
+    };
+    let others = Vec::from_iter(here.iter().filter(counts).copied());
+    if peak(&others, &(opened..victim.time.end + REUSE)) + victim.cpu <= NODE_CPU {
+        return Some("the node had room for it all along");
+    }
+    let claimant = nodes
+        .values()
+        .flatten()
+        .find(|it| !it.claim.is_null() && *it.claim == ticket["claim"]);
+    let needed = claimant.or(newest_pod)?.cpu;
+    let before = opened - SHRINK_DELAY..victim.time.end;
+    let mut elsewhere = nodes.iter().filter(|(node, _)| **node != victim.node);
+    elsewhere
+        .any(|(_, runs)| peak(runs, &before) + needed < NODE_CPU)
+        .then_some("another node had room")
+}
+
+pub(super) fn faults(
+    tasks: &BTreeMap<String, Value>,
+    tickets: &BTreeMap<String, Value>,
+) -> Vec<String> {
+    let runs = Vec::from_iter(tasks.values().map(Run::of));
+    let mut nodes: BTreeMap<&str, Vec<&Run<'_>>> = BTreeMap::new();
+    for run in &runs {
+        nodes.entry(run.node).or_default().push(run);
+    }
+    let (mut faults, mut evictions, mut requeued) = (Vec::new(), 0, 0);
+    for ticket in tickets.values() {
+        let places = ticket["places"].as_array().into_iter().flatten();
+        let victims = places.flat_map(|it| it["victims"].as_array()).flatten();
+        for victim in victims.filter(|it| it["end"] == "evicted" || it["end"] == "handed back") {
+            let run = runs.iter().find(|it| victim["task"] == it.name);
+            let run = run.unwrap_or_else(|| panic!("no task for {victim}"));
+            evictions += 1;
+            requeued += usize::from(run.is_owned());
+            let fault = eviction_fault(&nodes, run, ticket);
+            faults.extend(fault.map(|why| format!("{run:?} was evicted, but {why}: {ticket}")));
+        }
+    }
+    let longest = nodes
+        .values()
+        .map(|it| longest_overcommit(it))
+        .max()
+        .unwrap_or(0);
+    let count = runs.len();
+    eprintln!(
+        "{count} runs, {evictions} evictions, {requeued} lost races, overcommitted for at most {longest} ms"
+    );
+    faults.extend((longest > MAX_OVERCOMMIT).then(|| format!("overcommitted for {longest} ms")));
+    faults.extend((evictions == 0).then(|| "nothing was evicted".to_owned()));
+    faults
+}
