@@ -8,8 +8,8 @@ use crate::kubelet::{EndedPod, PodExit};
 
 const UID_LABEL: &str = "io.kubernetes.pod.uid";
 
-/// The first non-zero exit code of the containers' latest attempts. `None` if one still runs, or if
-/// the kubelet has removed them all.
+/// The first non-zero exit code of the containers' latest attempts. `None` if one still runs, never
+/// started or has been removed.
 pub(crate) async fn pod_exit(socket: PathBuf, pod: EndedPod) -> Option<PodExit> {
     let client = Client::new(&socket).ok()?;
     let labels = [(UID_LABEL.to_owned(), pod.uid)];
@@ -21,7 +21,8 @@ pub(crate) async fn pod_exit(socket: PathBuf, pod: EndedPod) -> Option<PodExit> 
             Some((metadata.attempt, &container.id))
         });
         let Some((_, id)) = attempts.max() else {
-            continue;
+            // Nothing starts after a failed init container.
+            return exit.filter(|it| it.code != 0);
         };
         let status = client.status(id).await.ok()?;
         if status.state() != ContainerState::ContainerExited {

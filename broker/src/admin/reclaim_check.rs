@@ -6,6 +6,7 @@ use mete_model::quota::{Charge, Kind, ReclaimPolicy};
 use mete_model::{AgentId, FrameworkId, RolePath, RunId};
 use mete_proto::convert::{At, Faults, read_agent, read_role, read_run_ref, read_shape, whole};
 use mete_proto::explain::v1 as wire;
+use mete_proto::types::v1::RunRef;
 use mete_state::{Run, State};
 
 use super::{ReadError, list};
@@ -23,16 +24,19 @@ struct Step {
     victims: Vec<RunKey>,
 }
 
+fn read_runs(runs: Vec<RunRef>, at: At<'_>, faults: &mut Faults) -> Option<Vec<RunKey>> {
+    let runs = runs.into_iter();
+    runs.map(|it| read_run_ref(Some(it), at, faults)).collect()
+}
+
 fn read_steps(steps: Vec<wire::ReclaimStep>, at: At<'_>, faults: &mut Faults) -> Option<Vec<Step>> {
     let read = |step: wire::ReclaimStep| {
         let agent = read_agent(&step.agent_id, at.field("agent_id"), faults)?;
         let shape = read_shape(step.shape, at.field("shape"), faults)?;
-        let victims = step.victims.into_iter();
-        let victims = victims.map(|it| read_run_ref(Some(it), at.field("victims"), faults));
         Some(Step {
             agent,
             task: Charge::of_shape(&shape),
-            victims: victims.collect::<Option<_>>()?,
+            victims: read_runs(step.victims, at.field("victims"), faults)?,
         })
     };
     steps.into_iter().map(read).collect()
@@ -46,16 +50,17 @@ pub(crate) async fn check(
 ) -> Result<wire::CheckReclaimResponse, ReadError> {
     let steps = request.chosen.iter().chain(&request.options);
     if steps.clone().count() > MAX_STEPS
-        || steps.map(|it| it.victims.len()).sum::<usize>() > MAX_VICTIMS
+        || steps.map(|it| it.victims.len()).sum::<usize>() + request.leaving.len() > MAX_VICTIMS
     {
         let fault = format!("must have at most {MAX_STEPS} steps and {MAX_VICTIMS} victims");
         return Err(ReadError::field("options", fault));
     }
-    let (role, chosen, options) = whole(|faults| {
+    let (role, chosen, options, leaving) = whole(|faults| {
         Some((
             read_role(&request.role, At::root("role"), faults)?,
             read_steps(request.chosen, At::root("chosen"), faults)?,
             read_steps(request.options, At::root("options"), faults)?,
+            read_runs(request.leaving, At::root("leaving"), faults)?,
         ))
     })?;
     list::read_barrier(handle).await?;
@@ -68,10 +73,15 @@ pub(crate) async fn check(
     let mut trial = Trial {
         state: &state,
         role: &role,
-        guarantees: Guarantees::of(&state, &targets, false),
+        guarantees: Guarantees::of(&state, &targets, true),
         ended: BTreeSet::new(),
         placed: BTreeMap::new(),
     };
+    for run in leaving.iter().filter_map(|it| state.run(it.0, &it.1)) {
+        if trial.ended.insert((run.framework, run.id.clone())) {
+            trial.guarantees.take(run);
+        }
+    }
     let may_go_on = quota.reclaim != ReclaimPolicy::Never && chosen.iter().all(|it| trial.take(it));
     let allowed = options.iter().map(|it| may_go_on && trial.clone().take(it));
     Ok(wire::CheckReclaimResponse {

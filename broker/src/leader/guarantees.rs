@@ -113,6 +113,18 @@ impl<'a> Guarantees<'a> {
         self.take_borrowed_for(run, None)
     }
 
+    /// Stops counting a run that is about to end, unless `scans_runs` has left it out. Ask once for each run.
+    pub(crate) fn take(&mut self, run: &Run) {
+        let state = self.state;
+        if run.kill.is_none()
+            && (state.agent(run.agent)).is_some_and(|it| it.condition == AgentCondition::Ready)
+            && state.ticket_of_run(run.framework, &run.id).is_none()
+            && state.host_of(run).is_none()
+        {
+            self.change(&run.role, &Charge::of(&run.resources), Charge::subtract);
+        }
+    }
+
     /// Counts a new task of a role, if the guarantee of the role or of an ancestor without victims covers it.
     pub(crate) fn add_owned(&mut self, role: &RolePath, task: &Charge, victims: &[&Run]) -> bool {
         let is_outside = |path: &RolePath| !victims.iter().any(|it| it.role.is_within(path));

@@ -193,7 +193,7 @@ impl Preemption {
         is_fair_round: bool,
     ) -> Vec<Command> {
         let limits = self.limits_passed(state, now);
-        let overcommitted = overcommit::unresolved(offers, state);
+        let overcommitted = overcommit::unresolved(offers, state, now.at);
         let needs_review = std::mem::replace(&mut self.reviewed, state.revision())
             != state.revision()
             && state.open_tickets().any(review::is_revisable);

@@ -536,7 +536,7 @@ impl AdminService for Admin {
             Some(deactivation.actor.clone())
         });
         let command = if !request.cordoned {
-            if deactivated_by == Some(actor()) {
+            if deactivated_by == Some(actor()) && !request.keeps_tasks {
                 let actor = actor();
                 let reactivate = Command::ReactivateAgent { agent, actor };
                 self.apply(&caller, reactivate, false).await?;

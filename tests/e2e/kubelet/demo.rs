@@ -35,7 +35,7 @@ fn lends_and_reclaims() {
         "mete submit --name sim --array 0-3 --cpus 0.45 --memory 16MiB -- sleep 9999",
     );
     until_tasks(&bed, "batch", 4);
-    show(&bed, "mete quota list");
+    show(&bed, "mete quota tree");
 
     println!("# A Deployment of four pods takes that CPU back. Two pods fit.");
     bed.apply(deployment("web", "front", 4, ""));
@@ -47,7 +47,7 @@ fn lends_and_reclaims() {
     println!("# The jobs end, so the other two pods borrow their CPU.");
     show(&bed, "mete batch cancel --yes sim-1");
     until_ready(&bed, "-n web deployment/front", 4);
-    show(&bed, "mete quota list");
+    show(&bed, "mete quota tree");
 
     println!("# New jobs take it back.");
     show(

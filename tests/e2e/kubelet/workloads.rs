@@ -117,7 +117,7 @@ fn failed_pod_shows_exit_code(bed: &Bed) {
         pod["spec"]["restartPolicy"] = "Never".into();
         bed.apply(pod);
         let task = within(TIMEOUT, "the task's end", || {
-            let tasks = bed.site.json(&["task", "list", "--all"]);
+            let tasks = bed.site.json(&["task", "list"]);
             let is_it = |it: &&Value| it["labels"]["pod"] == name && !it["ended"].is_null();
             let found = tasks.items().iter().find(is_it).cloned();
             found.ok_or_else(|| tasks.0.to_string())

@@ -16,7 +16,7 @@ pub(super) struct Overcommit {
     pub(super) excess: Charge,
     /// The grace of the newest pod's role.
     pub(super) grace: Span,
-    /// When the newest pod that did not wait for mete was entered.
+    /// When the newest pod that did not wait for mete was entered, if that was just now.
     adopted: Option<Timestamp>,
 }
 
@@ -32,7 +32,7 @@ impl Overcommit {
 }
 
 /// The agents that need a ticket.
-pub(super) fn unresolved(offers: &Offers, state: &State) -> Vec<Overcommit> {
+pub(super) fn unresolved(offers: &Offers, state: &State, now: Timestamp) -> Vec<Overcommit> {
     let stays =
         |run: &Run| run.kill.is_none() && state.ticket_of_run(run.framework, &run.id).is_none();
     let found = offers.overcommitted().filter_map(|agent| {
@@ -42,7 +42,8 @@ pub(super) fn unresolved(offers: &Offers, state: &State) -> Vec<Overcommit> {
         let role = state.role(&pods.max_by_key(|run| run.launched_at)?.role);
         let grace = role.map_or_else(|| RoleQuota::default().grace, |it| it.quota.grace);
         let runs = state.runs_on(agent);
-        let adopted = runs.filter(|run| state.adopts(&run.spec, &run.labels.to_map()));
+        let recent = runs.filter(|run| now <= run.launched.after(RACE_WINDOW));
+        let adopted = recent.filter(|run| state.adopts(&run.spec, &run.labels.to_map()));
         Some(Overcommit {
             agent,
             excess,

@@ -81,6 +81,22 @@ impl Node {
         self.launch("pods", launch)
     }
 
+    fn resize(&mut self, name: &str, milli: u64) {
+        let mut size = Box::new(Size {
+            resources: cpu(milli),
+            ..Size::default()
+        });
+        size.group.containers.push(ContainerSize {
+            name: "main".to_owned(),
+            ..ContainerSize::default()
+        });
+        let resize = FrameworkAction::Resize {
+            run: run(name),
+            size,
+        };
+        self.world.call(&mut self.framework, resize).unwrap();
+    }
+
     fn report(&mut self, name: &str, phase: TaskPhase) {
         self.world
             .report(&self.agent, self.framework.id, name, phase);
@@ -144,6 +160,17 @@ fn owned_task_loses_race() {
     assert_eq!(node.victims(), "borrowed new");
 }
 
+#[test]
+fn race_is_forgotten() {
+    let mut node = Node::with(&[]);
+    assert_eq!(node.launch("owner", task("owned", 2000)), Code::Ok);
+    assert_eq!(node.pod("daemon", 1000, OVERHEAD), Code::Ok);
+    node.report("daemon", TaskPhase::Running);
+    node.world.pass_alive(16_000, &mut [&mut node.agent]);
+    node.resize("daemon", 3000);
+    assert_eq!(node.victims(), "");
+}
+
 #[tokio::test(start_paused = true)]
 async fn reclaim_check_follows_guarantees() {
     let mut node = Node::with(&[("guest", "guest", 1000), ("owned", "owner", 1000)]);
@@ -163,6 +190,7 @@ async fn reclaim_check_follows_guarantees() {
             role,
             chosen,
             options,
+            leaving: Vec::new(),
         };
         let call = async |handle| reclaim_check::check(&handle, request).await;
         serve(&mut node.world, call).await.unwrap().allowed
@@ -210,19 +238,7 @@ fn pod_growth_preempts_only_tasks() {
     let mut node = Node::with(&[("job", "guest", 3000)]);
     assert_eq!(node.pod("web", 1000, &[ADOPTED]), Code::Ok);
     node.report("web", TaskPhase::Running);
-    let mut size = Box::new(Size {
-        resources: cpu(5000),
-        ..Size::default()
-    });
-    size.group.containers.push(ContainerSize {
-        name: "main".to_owned(),
-        ..ContainerSize::default()
-    });
-    let resize = FrameworkAction::Resize {
-        run: run("web"),
-        size,
-    };
-    node.world.call(&mut node.framework, resize).unwrap();
+    node.resize("web", 5000);
     assert_eq!(node.victims(), "job");
 }
 

@@ -53,7 +53,7 @@ pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome
             None => return Err(error),
         },
     };
-    // The task of a kubelet's pod ends without the pod's result.
+    // The task of a kubelet's pod can end without the pod's result.
     let task = task.filter(|task| {
         let is_released = task.reason == Code::KilledByFramework.as_str();
         match known.phase.as_str() {
@@ -63,7 +63,15 @@ pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome
         }
     });
     if let (Some(task), true) = (&task, known.node.is_some()) {
-        return explain_task(client, task, &title).await;
+        let mut answer = explain_task(client, task, &title).await?;
+        let is_exit = |code: &str| code == Code::ExitCode.as_str();
+        let exits = known
+            .obstacles
+            .iter()
+            .filter(|it| is_exit(&it.code) && is_exit(&task.reason));
+        let exits = exits.map(|it| reason(&it.code, "node", it.detail.clone()));
+        answer.reasons.splice(..0, exits);
+        return Ok(answer);
     }
     waiting(client, &known, &title, nodes).await
 }

@@ -70,7 +70,8 @@ async fn follow(backend: &KubeletBackend, address: &str) -> Result<(), Failure> 
     let (shortest, longest) = SYNC_INTERVAL;
     loop {
         let started_at = Instant::now();
-        let task_usage = shared.config.placeholders.is_some();
+        let config = &shared.config;
+        let task_usage = config.placeholders.is_some() || !config.cordon_taints.is_empty();
         let refresh = backend.paired.refresh(&mut masters, task_usage);
         tokio::time::timeout(CALL_TIMEOUT, refresh).await??;
         backend.placeholders.wake();
@@ -89,11 +90,21 @@ async fn follow(backend: &KubeletBackend, address: &str) -> Result<(), Failure> 
     }
 }
 
-/// `grace` is the time that the tasks get if the Node is cordoned; `None` if they may stay. A taint with
-/// one of these keys only keeps new tasks away.
-fn next_step(node: &Node, agent: &Agent, grace: Option<Duration>, keys: &[String]) -> Option<Step> {
+/// Whether a Node has a taint with one of these keys. An earlier master, which reports no usage, would
+/// drain the node instead of deactivating it.
+fn is_tainted(node: &Node, agent: &Agent, keys: &[String]) -> bool {
     let mut taints = node.spec.iter().flat_map(|it| &it.taints).flatten();
-    let is_tainted = taints.any(|it| it.effect != "PreferNoSchedule" && keys.contains(&it.key));
+    agent.task_usage.is_some()
+        && taints.any(|it| it.effect != "PreferNoSchedule" && keys.contains(&it.key))
+}
+
+/// `grace` is the time that the tasks get if the Node is cordoned; `None` if they may stay.
+fn next_step(
+    node: &Node,
+    agent: &Agent,
+    grace: Option<Duration>,
+    is_tainted: bool,
+) -> Option<Step> {
     let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
     if agent.drain_deadline_ms.is_some() && !agent.drained_by_cordon {
         (!is_cordoned).then_some(Step::SetCordon(true))
@@ -120,12 +131,17 @@ async fn sync(
 ) -> Result<(), Failure> {
     let shared = &backend.shared;
     let longest = shared.config.cordon_grace;
-    let grace = match agent.task_usage {
+    let grace = match agent
+        .task_usage
+        .as_ref()
+        .and(shared.config.placeholders.as_ref())
+    {
         Some(_) => backend.placeholders.drain_grace(&node.name_any()),
         None => Some(longest),
     };
     let grace = grace.map(|it| it.min(longest));
-    match next_step(node, agent, grace, &shared.config.cordon_taints) {
+    let is_tainted = is_tainted(node, agent, &shared.config.cordon_taints);
+    match next_step(node, agent, grace, is_tainted) {
         None => {}
         Some(Step::SetCordon(cordoned)) => {
             // The version keeps a cordon that an operator has just set from being marked as ours.
@@ -150,7 +166,7 @@ async fn sync(
                 node: agent.agent_id.clone(),
                 cordoned: step != Step::Resume,
                 within_ms: within.as_millis().try_into()?,
-                keeps_tasks: step == Step::Deactivate,
+                keeps_tasks: step == Step::Deactivate || step == Step::Resume && is_tainted,
             };
             tokio::time::timeout(CALL_TIMEOUT, masters.cordon_node(request)).await??;
         }
@@ -180,7 +196,7 @@ mod tests {
             let node: Node = serde_json::from_value(node).expect("a Node");
             agents
                 .each_ref()
-                .map(|agent| next_step(&node, agent, Some(Duration::ZERO), &[]))
+                .map(|agent| next_step(&node, agent, Some(Duration::ZERO), false))
         };
         let (cordon, uncordon) = (Some(SetCordon(true)), Some(SetCordon(false)));
         assert_eq!(steps(false, "other"), [None, Some(Resume), cordon]);

@@ -70,11 +70,6 @@ impl Rules {
         }
     }
 
-    /// Whether another pod can keep this one off a node that has room.
-    pub(crate) fn may_conflict(&self) -> bool {
-        !(self.ports.is_empty() && self.anti_affinity.is_empty() && self.repelled_by.is_empty())
-    }
-
     /// The topology keys in whose domains two pods with these rules exclude each other.
     pub(super) fn exclusive_keys(&self) -> impl Iterator<Item = &str> {
         let own = self.anti_affinity.iter();

@@ -70,8 +70,8 @@ fn submit(bed: &Bed, source: &Source, number: usize, milli: u64, seconds: u64) {
 }
 
 /// Adds the rows of a list to those seen before, since the masters forget old ones.
-fn record(bed: &Bed, kind: &str, rows: &mut BTreeMap<String, Value>) {
-    for row in bed.site.json(&[kind, "list", "--all"]).items() {
+fn record(bed: &Bed, list: &[&str], rows: &mut BTreeMap<String, Value>) {
+    for row in bed.site.json(list).items() {
         rows.insert(format!("{}{}", row["name"], row["attempt"]), row.clone());
     }
 }
@@ -108,8 +108,8 @@ fn check(options: Options<'_>) {
             submit(&bed, source, number, milli, rng.between(5, 40));
         }
         if number % 30 == 0 {
-            record(&bed, "task", &mut tasks);
-            record(&bed, "ticket", &mut tickets);
+            record(&bed, &["task", "list"], &mut tasks);
+            record(&bed, &["ticket", "list", "--all"], &mut tickets);
         }
         // This paces the load; nothing is waited for.
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
@@ -118,8 +118,8 @@ fn check(options: Options<'_>) {
         let left = unfinished(&bed);
         holds(left.is_empty(), || format!("{left:?}"))
     });
-    record(&bed, "task", &mut tasks);
-    record(&bed, "ticket", &mut tickets);
+    record(&bed, &["task", "list"], &mut tasks);
+    record(&bed, &["ticket", "list", "--all"], &mut tickets);
     let mut faults = judge::faults(&tasks, &tickets);
     let rejected = bed.kubectl("get pods -A --no-headers");
     let rejected = rejected.lines().filter(|it| it.contains("OutOf"));

@@ -251,7 +251,7 @@ fn go_build(module: &Path, to: &Path) -> Result<()> {
     let programs = packages.iter().filter(|it| !it.ends_with(".test"));
     go(&["build"], &programs.copied().collect::<Vec<_>>())?;
     for package in packages.iter().filter_map(|it| it.strip_suffix(".test")) {
-        go(&["test", "-c"], &[package])?;
+        go(&["test", "-c", "-vet=off"], &[package])?;
     }
     for (source, path) in files.iter().filter_map(|it| it.split_once(':')) {
         let mut list = command("go");

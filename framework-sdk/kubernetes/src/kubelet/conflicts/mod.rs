@@ -12,14 +12,12 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use self::plan::Plan;
 use super::KubeletBackend;
-use super::assumed::rules_of;
 use super::controller::{STOP_GRACE, disrupt};
 use super::needs::Needs;
-use super::pending::reached_extender;
 use crate::evict::evict;
 use crate::pod::fields::{name_of, uid_of};
 use crate::pod_group::{self, Group, Minimums};
@@ -27,15 +25,24 @@ use crate::shared::Shared;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Plans in one pass.
-const MAX_PLANS: usize = 32;
+/// Searches in one pass.
+const MAX_SEARCHES: usize = 8;
+
+/// The pause after a search that found no plan.
+const BACKOFF: Duration = Duration::from_secs(4);
+
+/// Something else, such as a volume, may keep a pod off a node that it has had cleared.
+const MAX_ATTEMPTS: usize = 2;
 
 #[derive(Default)]
 struct Controller {
     minimums: Minimums,
-    /// By UID, the nodes that a pending pod has had cleared. Something else, such as a volume, may
-    /// keep it away, so it tries each once.
+    /// The plans whose pods are still nominated.
+    active: Vec<Arc<Plan>>,
+    /// By UID, the nodes that a pending pod has had cleared.
     tried: HashMap<String, BTreeSet<String>>,
+    /// By the claims of its pods, when a unit last got no plan.
+    failed: HashMap<Vec<String>, Instant>,
 }
 
 pub(super) async fn run(backend: &Arc<KubeletBackend>) {
@@ -43,54 +50,76 @@ pub(super) async fn run(backend: &Arc<KubeletBackend>) {
     let mut controller = Controller::default();
     loop {
         sleep(INTERVAL).await;
-        if let Err(why) = controller.pass(backend).await {
-            tracing::warn!(
-                why,
-                "cannot reclaim through host ports and anti-affinity; retrying"
-            );
-        }
+        controller.pass(backend).await;
     }
 }
 
+/// Whether the scheduler has refused some node for a host port or anti-affinity.
+fn has_met_conflict(pod: &Pod) -> bool {
+    let conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+    let mut messages = conditions
+        .filter(|it| it.type_ == "PodScheduled")
+        .flat_map(|it| &it.message);
+    messages.any(|it| it.contains("free ports") || it.contains("anti-affinity"))
+}
+
 impl Controller {
-    async fn pass(&mut self, backend: &Arc<KubeletBackend>) -> Result<(), String> {
+    async fn pass(&mut self, backend: &Arc<KubeletBackend>) {
         let shared = &backend.shared;
         (self.tried).retain(|uid, _| shared.pods.get(uid).is_some_and(|it| shared.is_ours(&it)));
-        let (mut failed, mut plans) = (BTreeSet::new(), 0);
-        for unit in self.blocked_units(backend).await {
-            let claims = unit
-                .iter()
-                .map(|pod| Needs::of(shared, pod).ok().map(|it| it.claim));
-            let claims: Vec<_> = claims.collect();
-            if failed.contains(&claims) {
+        let nominated = backend.nominations.active(shared);
+        let is_nominated = |pod: &Pod| nominated.iter().any(|it| uid_of(&it.0) == uid_of(pod));
+        (self.active).retain(|plan| plan.places.iter().any(|it| is_nominated(&it.0)));
+        let units = self.blocked_units(backend).await.into_iter().map(|unit| {
+            let claims = unit.iter().filter_map(|pod| Needs::of(shared, pod).ok());
+            (Vec::from_iter(claims.map(|it| it.claim)), unit)
+        });
+        let mut units = Vec::from_iter(units);
+        // Those that failed longest ago go first, so that all get a turn.
+        units.sort_by_key(|(claims, _)| self.failed.get(claims).copied());
+        let keys: BTreeSet<_> = units.iter().map(|(claims, _)| claims).collect();
+        self.failed.retain(|claims, _| keys.contains(claims));
+        let mut searches = 0;
+        for (claims, unit) in units {
+            if searches == MAX_SEARCHES
+                || self
+                    .failed
+                    .get(&claims)
+                    .is_some_and(|at| at.elapsed() < BACKOFF)
+            {
                 continue;
             }
-            let Some(plan) = plan::find(backend, &unit, &self.tried).await? else {
-                failed.insert(claims);
-                continue;
-            };
-            self.carry_out(backend, plan);
-            plans += 1;
-            if plans == MAX_PLANS {
-                break;
+            searches += 1;
+            let found = plan::find(backend, &unit, &self.active, &self.tried).await;
+            let found = found.inspect_err(|why| {
+                tracing::warn!(
+                    why,
+                    "cannot reclaim through a host port or anti-affinity; retrying"
+                );
+            });
+            match found {
+                Ok(Some(plan)) => self.carry_out(backend, Arc::new(plan)),
+                Ok(None) | Err(_) => drop(self.failed.insert(claims, Instant::now())),
             }
+            tokio::task::yield_now().await;
         }
-        Ok(())
     }
 
     /// The single pods, and the missing members of gangs, that other pods may keep from starting.
     async fn blocked_units(&mut self, backend: &KubeletBackend) -> Vec<Vec<Arc<Pod>>> {
         let shared = &backend.shared;
         let mut pods = Vec::from_iter(shared.pods.lock().pods().values().cloned());
-        let nominated = backend.nominations.active(shared);
+        let (nominated, tried) = (backend.nominations.active(shared), &self.tried);
         let is_waiting = |pod: &Pod| {
             shared.is_ours(pod)
-                && reached_extender(pod).is_some()
+                && tried
+                    .get(uid_of(pod))
+                    .is_none_or(|it| it.len() < MAX_ATTEMPTS)
                 && backend.refused.get(uid_of(pod)).is_none()
                 && !backend.gangs.is_starting(uid_of(pod))
                 && !nominated.iter().any(|(it, _)| uid_of(it) == uid_of(pod))
         };
-        let is_blocked = |pod: &Pod| is_waiting(pod) && rules_of(shared, pod).may_conflict();
+        let is_blocked = |pod: &Pod| has_met_conflict(pod) && is_waiting(pod);
         if !pods.iter().any(|pod| is_blocked(pod)) {
             return Vec::new();
         }
@@ -119,7 +148,7 @@ impl Controller {
         units
     }
 
-    fn carry_out(&mut self, backend: &KubeletBackend, plan: Plan) {
+    fn carry_out(&mut self, backend: &KubeletBackend, plan: Arc<Plan>) {
         let shared = &backend.shared;
         let Some((owner, _)) = plan.places.first() else {
             return;
@@ -136,16 +165,20 @@ impl Controller {
         let text = format!("reclaiming its guarantee from conflicting pods: {names}");
         shared.publish_event(owner, ("Preempting", &text), false);
         let deadline = Instant::now() + plan.grace;
-        for victim in plan.victims {
-            let (shared, owner) = (Arc::clone(shared), Arc::clone(owner));
-            tokio::spawn(async move { remove(&shared, &victim, &owner, deadline).await });
+        for victim in plan.victims.clone() {
+            let (shared, plan) = (Arc::clone(shared), Arc::clone(&plan));
+            tokio::spawn(async move { remove(&shared, &victim, &plan, deadline).await });
         }
+        self.active.push(plan);
     }
 }
 
-/// Evicts a victim as its disruption budget permits, and deletes it at the deadline. Gives up if the
-/// owner's pod no longer waits.
-async fn remove(shared: &Shared, victim: &Pod, owner: &Pod, deadline: Instant) {
+/// Evicts a victim as its disruption budget permits, and deletes it at the deadline if the plan is still
+/// allowed. Gives up if the owner's pod no longer waits.
+async fn remove(shared: &Shared, victim: &Pod, plan: &Plan, deadline: Instant) {
+    let Some((owner, _)) = plan.places.first() else {
+        return;
+    };
     let message = format!(
         "preempted by pod {}, which is within its guarantee and conflicts with this pod's host \
          port or anti-affinity, or with its gang's",
@@ -154,16 +187,19 @@ async fn remove(shared: &Shared, victim: &Pod, owner: &Pod, deadline: Instant) {
     shared.publish_event(victim, ("Preempted", &message), false);
     while (shared.pods.get(uid_of(owner))).is_some_and(|it| shared.is_ours(&it)) {
         let is_done = if Instant::now() < deadline {
-            evict(shared, victim, Some(deadline)).await
-        } else {
-            let deleted = disrupt(
+            // The client repeats a refused eviction by itself.
+            timeout_at(deadline, evict(shared, victim, Some(deadline))).await == Ok(true)
+        } else if let Ok(is_allowed) = plan.is_allowed(shared).await {
+            let delete = disrupt(
                 shared,
                 victim,
                 "TerminationByMete",
                 &message,
                 Some(STOP_GRACE),
             );
-            deleted.await.is_ok()
+            !is_allowed || delete.await.is_ok()
+        } else {
+            false
         };
         if is_done || shared.pods.get(uid_of(victim)).is_none() {
             return;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use mete_proto::convert::{write_run_ref, write_shape};
 use mete_proto::explain::v1::{CheckReclaimRequest, ReclaimStep};
+use mete_proto::types::v1::RunRef;
 
 use crate::dra::demand_of;
 use crate::kubelet::KubeletBackend;
@@ -20,14 +21,69 @@ use crate::pod::fields::{is_finished, node_of, uid_of};
 use crate::pod_group::Group;
 use crate::shared::Shared;
 
-/// Nodes that the masters compare for one pod.
+/// The masters compare this many nodes for one pod, with at most so many victims in all.
 const MAX_NODES: usize = 1000;
+const MAX_VICTIMS: usize = 20_000;
 
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) places: Vec<(Arc<Pod>, String)>,
     pub(super) victims: Vec<Arc<Pod>>,
     pub(super) grace: Duration,
+    /// For each place.
+    steps: Vec<ReclaimStep>,
+}
+
+impl Plan {
+    /// Asks the masters again, since the victims may have become owned.
+    pub(super) async fn is_allowed(&self, shared: &Shared) -> Result<bool, String> {
+        let (Some((last, chosen)), Some((pod, _))) = (self.steps.split_last(), self.places.first())
+        else {
+            return Ok(false);
+        };
+        let request = CheckReclaimRequest {
+            role: shared.role_for(pod).to_owned(),
+            chosen: chosen.to_vec(),
+            options: vec![last.clone()],
+            leaving: Vec::new(),
+        };
+        let response = within_timeout(explainer(shared).await?.check_reclaim(request)).await?;
+        Ok(response.allowed == [true])
+    }
+}
+
+/// What the plans in progress mean for the next one of a role: the steps of its own nominated pods, and the
+/// runs of all pods that are leaving.
+fn request_after(
+    backend: &KubeletBackend,
+    role: &str,
+    active: &[Arc<Plan>],
+) -> CheckReclaimRequest {
+    let shared = &backend.shared;
+    let nominated = backend.nominations.active(shared);
+    let places = active.iter().flat_map(|it| it.places.iter().zip(&it.steps));
+    let own = places.filter(|((pod, _), _)| {
+        shared.role_for(pod) == role && nominated.iter().any(|it| uid_of(&it.0) == uid_of(pod))
+    });
+    let mut leaving = Vec::from_iter(shared.pods.lock().pods().values().cloned());
+    leaving.retain(|pod| pod.metadata.deletion_timestamp.is_some());
+    leaving.extend(active.iter().flat_map(|it| it.victims.clone()));
+    CheckReclaimRequest {
+        role: role.to_owned(),
+        chosen: own.map(|(_, step)| step.clone()).collect(),
+        options: Vec::new(),
+        leaving: leaving
+            .iter()
+            .filter_map(|pod| run_of(shared, pod))
+            .collect(),
+    }
+}
+
+/// `None` for a pod that is only nominated, or has not been counted yet.
+fn run_of(shared: &Shared, pod: &Pod) -> Option<RunRef> {
+    let (run, info) = shared.runs.run_of(uid_of(pod)).ok()?;
+    let framework = shared.session.framework_id()?.parse().ok()?;
+    info.map(|_| write_run_ref(framework, &run))
 }
 
 /// A node for one pod.
@@ -41,6 +97,7 @@ struct Choice {
 pub(super) async fn find(
     backend: &KubeletBackend,
     unit: &[Arc<Pod>],
+    active: &[Arc<Plan>],
     tried: &HashMap<String, BTreeSet<String>>,
 ) -> Result<Option<Plan>, String> {
     let shared = &backend.shared;
@@ -48,6 +105,9 @@ pub(super) async fn find(
         node_of(pod).is_some() && !is_finished(pod) && pod.metadata.deletion_timestamp.is_none()
     };
     let mut pods = Vec::from_iter(shared.pods.lock().pods().values().filter(stays).cloned());
+    let victims = active.iter().flat_map(|it| &it.victims);
+    let victims: BTreeSet<&str> = victims.map(|pod| uid_of(pod)).collect();
+    pods.retain(|pod| !victims.contains(uid_of(pod)));
     let nominated = backend.nominations.active(shared);
     pods.extend(nominated.iter().map(|(pod, node)| bound_to(pod, node)));
     let has_victims = |pod| {
@@ -55,11 +115,15 @@ pub(super) async fn find(
             .iter()
             .any(|it| !it.victims.is_empty())
     };
-    if !unit.iter().any(|pod| has_victims(pod)) {
+    let mut kinds = BTreeSet::new();
+    let mut distinct = unit
+        .iter()
+        .filter(|pod| kinds.insert(Needs::of(shared, pod).ok().map(|it| it.claim)));
+    if !distinct.any(|pod| has_victims(pod)) {
         return Ok(None);
     }
     let (mut masters, budgets) = (explainer(shared).await?, shared.budgets.lock().clone());
-    let (mut plan, mut chosen) = (Plan::default(), Vec::new());
+    let mut plan = Plan::default();
     for pod in unit {
         let was_tried = |node| tried.get(uid_of(pod)).is_some_and(|it| it.contains(node));
         let all = choices(backend, pod, &pods);
@@ -69,18 +133,21 @@ pub(super) async fn find(
         let mut open: Vec<&Choice> = open.collect();
         open.sort_by_cached_key(|it| budgets.cost(&it.victims));
         open.truncate(MAX_NODES);
-        let request = CheckReclaimRequest {
-            role: shared.role_for(pod).to_owned(),
-            chosen: chosen.clone(),
-            options: open.iter().map(|it| it.step.clone()).collect(),
-        };
+        let mut count = 0;
+        open.retain(|it| {
+            count += it.victims.len();
+            count <= MAX_VICTIMS
+        });
+        let mut request = request_after(backend, shared.role_for(pod), active);
+        request.chosen.extend(plan.steps.iter().cloned());
+        request.options = open.iter().map(|it| it.step.clone()).collect();
         let response = within_timeout(masters.check_reclaim(request)).await?;
         let Some((best, _)) = open.into_iter().zip(response.allowed).find(|it| it.1) else {
             return Ok(None);
         };
         pods.retain(|pod| !best.victims.iter().any(|it| Arc::ptr_eq(it, pod)));
         pods.push(bound_to(pod, &best.node));
-        chosen.push(best.step.clone());
+        plan.steps.push(best.step.clone());
         plan.places.push((Arc::clone(pod), best.node.clone()));
         plan.victims.extend(best.victims.iter().cloned());
         plan.grace = Duration::from_millis(response.grace_ms);
@@ -93,8 +160,7 @@ fn choices(backend: &KubeletBackend, pod: &Pod, pods: &[Arc<Pod>]) -> Vec<Choice
     let shared = &backend.shared;
     let (rules, role) = (rules_of(shared, pod), shared.role_for(pod));
     let known = Needs::of(shared, pod).ok().zip(demand_of(shared, pod));
-    let framework = shared.session.framework_id().and_then(|it| it.parse().ok());
-    let Some(((needs, shape), framework)) = known.zip(framework) else {
+    let Some((needs, shape)) = known else {
         return Vec::new();
     };
     let conflicts: BTreeMap<String, Vec<String>> = with_pods(shared, pods, |cluster| {
@@ -114,6 +180,7 @@ fn choices(backend: &KubeletBackend, pod: &Pod, pods: &[Arc<Pod>]) -> Vec<Choice
     let nodes = with_pods(shared, &others, |cluster| {
         Vec::from_iter(cluster.eligible(&rules).0.into_iter().map(str::to_owned))
     });
+    let units = units(shared, &blockers, pods);
     let choices = nodes.into_iter().filter_map(|node| {
         let agent = {
             let capacity = shared.capacity.lock();
@@ -121,15 +188,13 @@ fn choices(backend: &KubeletBackend, pod: &Pod, pods: &[Arc<Pod>]) -> Vec<Choice
             needs.admit(&object, &paired.agent, |_| 0).ok()?;
             paired.agent.agent
         };
-        let victims = conflicts
-            .get(&node)
-            .map(|uids| with_gangs(shared, uids, pods));
-        let victims = victims.unwrap_or_default();
-        // A pod without a run is only nominated, or has not been counted yet.
-        let runs = victims.iter().map(|pod| {
-            let (run, info) = shared.runs.run_of(uid_of(pod)).ok()?;
-            info.map(|_| write_run_ref(framework, &run))
-        });
+        let own = conflicts.get(&node).into_iter().flatten();
+        let own: BTreeMap<_, _> = own
+            .filter_map(|uid| units.get(uid.as_str()))
+            .map(|it| (uid_of(&it[0]), it))
+            .collect();
+        let victims = Vec::from_iter(own.into_values().flat_map(|it| it.iter().cloned()));
+        let runs = victims.iter().map(|pod| run_of(shared, pod));
         let step = ReclaimStep {
             agent_id: agent.to_string(),
             shape: Some(write_shape(&shape)),
@@ -144,20 +209,28 @@ fn choices(backend: &KubeletBackend, pod: &Pod, pods: &[Arc<Pod>]) -> Vec<Choice
     choices.collect()
 }
 
-/// The pods with these UIDs, and the rest of each gang whose minimum has one of them.
-fn with_gangs(shared: &Shared, uids: &[String], pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
-    let is_named = |pod: &Pod| uids.iter().any(|it| it == uid_of(pod));
+/// For each of these UIDs, the pods that end together: the pod, or all of the gang whose minimum it is in.
+fn units<'a>(
+    shared: &Shared,
+    uids: &BTreeSet<&str>,
+    pods: &'a [Arc<Pod>],
+) -> BTreeMap<&'a str, Arc<[Arc<Pod>]>> {
     let gang = |pod: &Pod| {
         let group = Group::of(pod)?;
         is_gang_run(&shared.runs.run_of(uid_of(pod)).ok()?.1?).then_some(group)
     };
-    let named = pods.iter().filter(|pod| is_named(pod));
-    let gangs: BTreeSet<Group> = named.filter_map(|pod| gang(pod)).collect();
-    let is_member =
-        |pod: &Pod| !gangs.is_empty() && gang(pod).is_some_and(|it| gangs.contains(&it));
-    Vec::from_iter(
-        pods.iter()
-            .filter(|pod| is_named(pod) || is_member(pod))
-            .cloned(),
-    )
+    let mut members: BTreeMap<_, Vec<&Arc<Pod>>> = BTreeMap::new();
+    for pod in pods.iter().filter(|_| !uids.is_empty()) {
+        members
+            .entry(gang(pod).ok_or(uid_of(pod)))
+            .or_default()
+            .push(pod);
+    }
+    let units = members.into_values().flat_map(|members| {
+        let unit: Arc<[_]> = members.iter().copied().cloned().collect();
+        members
+            .into_iter()
+            .map(move |pod| (uid_of(pod), Arc::clone(&unit)))
+    });
+    units.filter(|(uid, _)| uids.contains(uid)).collect()
 }

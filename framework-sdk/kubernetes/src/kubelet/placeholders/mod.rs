@@ -187,7 +187,8 @@ fn plan(
         let agent = backend.paired.get(&name);
         let observed = Observed {
             pods: &own.placeholders,
-            agent: agent.as_deref().filter(|it| it.task_usage.is_some()),
+            agent: (agent.as_deref())
+                .filter(|it| it.task_usage.is_some() && shared.config.placeholders.is_some()),
             is_cordoned: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true),
             room: room(&node, &usage),
             nominated: own.nominated,
