@@ -100,6 +100,8 @@ class Daemon:
 class Node:
     """Has its own host name, processes, mounts and boot id. Only its directory survives a reboot."""
 
+    kubelet = "off"
+
     def __init__(self, name, cgroup):
         self.name = name
         self._cgroup = f"{cgroup}-{name}"
@@ -118,10 +120,13 @@ class Node:
         self._enter = f"nsenter --target {self._init} --mount --uts --pid"
         self.shell(f"hostname {self.name}; mount -t tmpfs -o mode=755 run /run; echo {uuid.uuid4()} >/run/boot")
         self.shell("mount --bind /run/boot /proc/sys/kernel/random/boot_id; mount --make-rshared /")
+        self.start_services()
+        self.start()
+
+    def start_services(self):
         containerd = f"{self._enter} containerd --config {self._directory}/containerd.toml"
         Daemon(f"{self.name}-containerd", containerd, "successfully booted")
         self.shell(f"ctr -n k8s.io images import --snapshotter native {ROOT}/image.tar")
-        self.start()
 
     def shell(self, line):
         call(*self._enter.split(), "sh", "-ec", line)
@@ -129,13 +134,16 @@ class Node:
     def start(self):
         line = f"""{self._enter} mete agent start --state-dir {self._directory}/agent --cgroup-root /{self._cgroup}
             --listen 127.0.0.1:750{self.name[1]} --share {NODE_CPUS},{NODE_MEMORY} --container-mount ~
-            --containers /run/containerd/containerd.sock --device-plugins off --kubelet off --gpus off"""
+            --containers /run/containerd/containerd.sock --device-plugins off --kubelet {self.kubelet} --gpus off"""
         self._agent = Daemon(self.name, line, "is registered")
 
     def stop(self, how=signal.SIGTERM):
         """Stop the agent alone."""
-        os.kill(child_of(self._agent.process.pid), how)
-        self._agent.process.wait(120)
+        self._stop(self._agent, how)
+
+    def _stop(self, daemon, how=signal.SIGTERM):
+        os.kill(child_of(daemon.process.pid), how)
+        daemon.process.wait(120)
 
     def power_off(self):
         """After `stop`, do as systemd: send SIGTERM to all of the tasks' cgroup, wait, and kill the rest."""
@@ -163,7 +171,7 @@ def child_of(pid):
 
 
 class Cluster:
-    def __init__(self, roles, cgroup):
+    def __init__(self, roles, cgroup, node=Node):
         self.masters = {}
         cluster, key = "", "--new"
         for name, address in MASTERS.items():
@@ -175,7 +183,7 @@ class Cluster:
         self.leader()
         each(mete, [f"quota set {it}" for it in roles])
         each(mete, [f"access grant user --everyone --role {it}" for it in roles])
-        self.nodes = each(lambda name: Node(name, cgroup), NODES)
+        self.nodes = each(lambda name: node(name, cgroup), NODES)
         join("framework --name batch --run-as *", f"--state-dir {ROOT}/batch")
         line = f"env METE_CREDENTIALS={ROOT}/batch mete batch start --role {' --role '.join(roles)}"
         self.frameworks = [Daemon("batch", line)]

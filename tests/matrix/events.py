@@ -80,7 +80,7 @@ def time_limit(s):
         return [f"{it} is not stopped" for it in s.ledger.live(kind) if it.started < halfway and not kind.endless]
 
     s.warm_up()
-    s.last(s.event.limit / 2, since=min(it.started for kind in s.kinds for it in s.ledger.runs(kind)))
+    s.last(s.event.limit / 2, since=max(it.started for kind in s.kinds for it in s.ledger.runs(kind)))
     halfway = time.monotonic()
     s.finish_one()
     s.expect(stopped)
@@ -88,7 +88,8 @@ def time_limit(s):
 
 def bad_node(damage, repair, s):
     def tried_n1(kind):
-        if not any(it["node"] == "n1" and it["ended"] for it in items(f"task list --role {kind.name}")):
+        tasks = items(f"task list --role {kind.name}")
+        if not kind.self_contained and not any(it["node"] == "n1" and it["ended"] for it in tasks):
             yield "no start failed on n1"
 
     s.n1.shell(damage)
@@ -172,7 +173,7 @@ EVENTS = [
     Event("upgrade", upgrade, release="earlier"),
     Event("drain", drain, interrupts=("n1",)),
     Event("preemption", preemption, interrupts=("n1",)),
-    Event("time_limit", time_limit, interrupts=NODES, limit=90),
+    Event("time_limit", time_limit, interrupts=NODES, limit=120),
     Event("missing_mount", partial(bad_node, *HIDE_HOMES)),
     Event("missing_user", partial(bad_node, *HIDE_USERS)),
     Event("reboot", reboot, interrupts=("n1",)),

@@ -1,11 +1,14 @@
 """The kinds of work. Each runs `UNITS` units, `WIDTH` at a time, in a role of its own name."""
 
+import json
 import re
 from dataclasses import dataclass
 from datetime import datetime
+from pathlib import Path
 
 from daemons import Daemon, items, mete
-from machine import IMAGE, home
+from kubelets import NAMESPACE, apply, kubectl
+from machine import IMAGE, USERS, clock_offset, home
 
 UNITS, WIDTH = 5, 2
 CPUS = 0.04  # of each process
@@ -35,6 +38,8 @@ class Kind:
     moves: bool = False
     # A result reaches the user only through the node's agent, and is never stored.
     needs_agent: bool = False
+    # It needs neither the node's home directories nor its users.
+    self_contained: bool = False
 
     def expand(self, **values):
         return self.line.format(role=self.name, home=home(self.user), **values)
@@ -87,6 +92,69 @@ class Framework(Script):
         cluster.frameworks.append(self.daemon)
 
 
+class Pods(Kind):
+    """An Indexed Job, whose pods the kubelets run. `line` is the path of their script."""
+
+    def start(self, cluster, limit):
+        # Kubernetes takes exit code 0 for success, even from a pod that it evicts.
+        env = {"METE_ROLE": self.name, "EXIT_ON_TERM": "143"}
+        container = {
+            "name": "unit",
+            "image": IMAGE,
+            "command": ["/bin/bash", "-c", Path(self.expand()).read_text(), "unit", "$(JOB_COMPLETION_INDEX)"],
+            "env": [{"name": name, "value": value} for name, value in env.items()],
+            "resources": {"requests": {"cpu": str(CPUS), "memory": "64Mi"}},
+        }
+        pod = {
+            "containers": [container],
+            "activeDeadlineSeconds": limit,
+            "automountServiceAccountToken": False,
+            "hostNetwork": True,
+            "restartPolicy": "Never",
+            "securityContext": {"runAsUser": USERS[self.user]},
+        }
+        # Only a disruption or a reboot earns a retry. containerd reports 255 for a container that it has lost.
+        retries = [
+            {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]},
+            {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [255]}},
+        ]
+        spec = {
+            "completionMode": "Indexed",
+            "completions": UNITS,
+            "parallelism": WIDTH,
+            "backoffLimitPerIndex": 0,
+            "podFailurePolicy": {"rules": retries},
+            "template": {"spec": pod},
+        }
+        metadata = {"name": self.name, "namespace": NAMESPACE}
+        apply("job.json", json.dumps({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec}))
+
+    def reports(self):
+        job, *pods = json.loads(kubectl(f"-n {NAMESPACE} get jobs,pods -o json").stdout)["items"]
+        pods.sort(key=lambda it: it["metadata"]["creationTimestamp"])
+        newest = {int(it["metadata"]["labels"]["batch.kubernetes.io/job-completion-index"]): it for it in pods}
+        for index in range(UNITS):
+            pod = newest.get(index, {"spec": {}, "status": {}})
+            status, state, started = pod["status"], "pending", None
+            container = status.get("containerStatuses", [{}])[0].get("state", {})
+            if index in indexes(job["status"].get("completedIndexes", "")):
+                state = "completed"
+            elif index in indexes(job["status"].get("failedIndexes", "")):
+                state = "timeout" if status.get("reason") == "DeadlineExceeded" else "failed"
+            elif "running" in container:
+                # Kubernetes reads the true clock.
+                started = datetime.fromisoformat(container["running"]["startedAt"]).timestamp() + clock_offset()
+                state = "running"
+            messages = [it["message"] for it in [status, *status.get("conditions", [])] if "message" in it]
+            yield Report(index, state, pod["spec"].get("nodeName"), started, f"{container} {messages}")
+
+
+def indexes(text):
+    """Expands a list such as `0-2,4`."""
+    ranges = [it.split("-") for it in text.split(",") if it]
+    return [index for it in ranges for index in range(int(it[0]), int(it[-1]) + 1)]
+
+
 # Work that requests memory starts on n1; see `Scenario.start`.
 UNIT = "--memory 64MiB -- {home}/unit"
 SERVICE = f"mete service start --count {WIDTH} --cpus {CPUS}"
@@ -102,4 +170,5 @@ KINDS = [
     Script("dask", "user2", "./python calls.py dask {args}", moves=True),
     Framework("python", "user3", "./python framework.py {args} {home}/unit"),
     Framework("rust", "user1", "array {args} {home}/unit"),
+    Pods(NAMESPACE, "user2", "{home}/unit", self_contained=True),
 ]

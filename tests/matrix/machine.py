@@ -14,7 +14,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ROOT = Path("/mnt")
 USERS = {"user1": 23101, "user2": 23102, "user3": 23103}
-IMAGE = "mete.test/bash:1"
+IMAGE, PAUSE = "mete.test/bash:1", "mete.test/pause:1"
 
 
 def run(*command):
@@ -78,7 +78,10 @@ def hide_host(mounts):
 
 
 def build_image():
-    """The host's bash and sleep, in the format of `docker save`. It is the sandbox image too."""
+    """The host's bash and sleep, in the format of `docker save`. It is the sandbox image too.
+
+    `PAUSE` has the same files, and exits on SIGTERM as Kubernetes expects of a pause image.
+    """
     directory = ROOT / "image"
     directory.mkdir()
     with tarfile.open(directory / "layer.tar", "w", dereference=True) as layer:
@@ -88,11 +91,13 @@ def build_image():
     config = {
         "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],
         "os": "linux",
-        "config": {"Cmd": ["/bin/sleep", "infinity"]},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
     }
-    manifest = [{"Config": "config.json", "RepoTags": [IMAGE], "Layers": ["layer.tar"]}]
-    (directory / "config.json").write_text(json.dumps(config))
+    commands = {IMAGE: ["/bin/sleep", "infinity"], PAUSE: ["/bin/bash", "-c", "trap 'exit 0' TERM; sleep inf & wait"]}
+    manifest = []
+    for number, (tag, command) in enumerate(commands.items()):
+        (directory / f"{number}.json").write_text(json.dumps(config | {"config": {"Cmd": command}}))
+        manifest.append({"Config": f"{number}.json", "RepoTags": [tag], "Layers": ["layer.tar"]})
     (directory / "manifest.json").write_text(json.dumps(manifest))
     shutil.make_archive(directory, "tar", directory)
 

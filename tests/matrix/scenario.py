@@ -5,14 +5,17 @@ import os
 import sys
 import time
 
+import kinds
+import kubelets
 import machine
 from daemons import NODE_CPUS, NODE_MEMORY, Cluster, each, install, items, mete
 from events import EVENTS
 from judge import Judge
-from kinds import KINDS, WIDTH
+from kinds import WIDTH, Pods
 from ledger import Ledger
 from mete.testing import CommandError, wait_until
 
+KINDS = [it for it in kinds.KINDS if not (isinstance(it, Pods) and kubelets.MISSING)]
 STARTED = time.monotonic()
 TIMEOUT, POLL_INTERVAL = 90, 1
 
@@ -36,7 +39,8 @@ class Scenario:
         self.faults = {"status": [], **{it.name: [] for it in KINDS}}
         self.ledger = Ledger(log)
         install(event.release)
-        self.cluster = Cluster(["batch", *(it.name for it in KINDS)], cgroup)
+        cluster = Cluster if kubelets.MISSING else kubelets.KubernetesCluster
+        self.cluster = cluster(["batch", *(it.name for it in KINDS)], cgroup)
         self.n1 = self.cluster.nodes[0]
         self.judge = Judge(self.ledger, event)
         self._fillers = []
@@ -145,12 +149,17 @@ class Scenario:
 def main(name, directory, cgroup):
     event = next(it for it in EVENTS if it.name == name)
     programs = {"current/mete": "METE_BINARY", "earlier/mete": "METE_EARLIER", "bin/array": "METE_ARRAY_EXAMPLE"}
-    machine.prepare({"logs": directory} | {path: os.environ[it] for path, it in programs.items() if it in os.environ})
+    mounts = {"logs": directory} | {path: os.environ[it] for path, it in programs.items() if it in os.environ}
+    if not kubelets.MISSING:
+        mounts |= {kubelets.BIN / name: path for name, path in kubelets.PROGRAMS.items()}
+    machine.prepare(mounts)
     scenario = Scenario(event, cgroup)
     scenario.run()
     if any(scenario.faults.values()):
         for line in ("task list -o wide", "node list", "ps -A"):
             log(mete(line, check=False).stdout)
+        if not kubelets.MISSING:
+            log(kubelets.kubectl("get nodes,pods,events -A -o wide", check=False).stdout)
     (machine.ROOT / "logs/faults.json").write_text(json.dumps(scenario.faults))
 
 

@@ -10,12 +10,13 @@ import uuid
 import pytest
 from events import EVENTS
 from kinds import KINDS
+from kubelets import MISSING, NAMESPACE
 from machine import HERE, remove_cgroups
 from mete.testing import wait_until
 
 pytestmark = pytest.mark.long
 
-TOOLS = ("cc", "containerd", "ctr", "ip", "pgrep", "runc")
+TOOLS = ("cc", "containerd", "ctr", "ip", "openssl", "pgrep", "runc")
 # The PID namespace ends all daemons and tasks with the scenario, even if pytest is killed.
 ISOLATE = "setpriv --pdeathsig KILL unshare --net --mount --pid --mount-proc --kill-child"
 
@@ -43,9 +44,11 @@ def outcome(request, tmp_path_factory):
 
 @pytest.mark.parametrize("column", [*(it.name for it in KINDS), "status"])
 def test_work_survives(outcome, column):
+    if column == NAMESPACE and MISSING:
+        pytest.skip(f"needs {', '.join(MISSING)}: run `cargo xtask setup --long` and install the CNI plugins")
     if faults := json.loads((outcome / "faults.json").read_text())[column]:
         print((outcome / "scenario.log").read_text())
         for log in sorted(outcome.glob("*.log")):
-            if log.stem in (column, "batch", "n1"):
+            if log.stem in (column, "batch", "kube", "n1"):
                 print(f"--- {log.stem}", *log.read_text().splitlines()[-40:], sep="\n")
         pytest.fail("\n".join(faults), pytrace=False)
