@@ -19,7 +19,7 @@ fn template(cpu: &str) -> Value {
 fn install(bed: &Bed, file: &str) {
     let file = tool_path("operators").join(file);
     bed.kubectl(&format!("apply --server-side -f {}", file.display()));
-    bed.kubectl("wait --for=condition=Established crd --all");
+    bed.wait_for_crds();
 }
 
 /// Its webhooks use the API server's certificate, which is valid for the control machine.

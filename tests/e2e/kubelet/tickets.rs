@@ -66,17 +66,16 @@ fn owned_by(owner: &Value, mut pod: Value) -> Value {
     pod
 }
 
-/// Has a job reclaim some CPU, and returns the pods that are left.
-fn survivors(bed: &Bed, cpus: &str, count: usize) -> String {
+/// Has a job reclaim some CPU, and waits until one of these sets of pods is left.
+fn leaves(bed: &Bed, cpus: &str, expected: &[&str]) {
     let job = submit_on(bed, "n1", cpus);
     until_tasks(bed, "batch", 1);
-    let names = within(TIMEOUT, "the victims to go", || {
+    within(TIMEOUT, "the victims to go", || {
         let names = pod_names(bed);
-        holds(names.split(' ').count() <= count, || names.clone()).map(|()| names)
+        holds(expected.contains(&names.as_str()), || names)
     });
     bed.site.cli(&format!("batch cancel --yes {job}")).done();
     bed.kubectl("delete pods --all");
-    names
 }
 
 fn until_protected(bed: &Bed, pod: &str) {
@@ -103,7 +102,7 @@ fn spares_costly_pods() {
     bed.run(&db);
     bed.kubectl("create pdb db --selector app=db --min-available 1");
     until_protected(&bed, "db");
-    assert_eq!(survivors(&bed, "0.8", 1), "db");
+    leaves(&bed, "0.8", &["db"]);
     let tickets = bed.site.json(&["ticket", "list", "--all"]);
     assert_eq!(
         tickets.items()[0]["places"][0]["victims"][0]["pod"],
@@ -113,14 +112,13 @@ fn spares_costly_pods() {
     let driver = bed.run(&managed(sized("driver", "500m")));
     bed.run(&owned_by(&driver, sized("executor", "1400m")));
     until_protected(&bed, "driver");
-    assert_eq!(survivors(&bed, "0.5", 1), "driver");
+    leaves(&bed, "0.5", &["driver"]);
 
     bed.run(&managed(sized("single", "600m")));
     bed.apply(managed(member("a-launcher", "2", "300m")));
     bed.apply(managed(member("a-worker", "2", "1")));
     until_running(&bed, "a-launcher a-worker");
-    let left = survivors(&bed, "0.3", 2);
-    assert!(left == "single" || left == "a-launcher a-worker", "{left}");
+    leaves(&bed, "0.3", &["single", "a-launcher a-worker"]);
 }
 
 #[test]

@@ -70,7 +70,7 @@ fn volcano_group_starts_whole(bed: &Bed) {
     bed.run(&alone);
     bed.kubectl("delete pod alone");
     bed.apply(VOLCANO);
-    bed.kubectl("wait --for=condition=Established crd/podgroups.scheduling.volcano.sh");
+    bed.wait_for_crds();
     bed.apply(json!({
         "apiVersion": "scheduling.volcano.sh/v1beta1", "kind": "PodGroup",
         "metadata": { "name": "three" }, "spec": { "minMember": 3 },

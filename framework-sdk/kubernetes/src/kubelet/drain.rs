@@ -29,6 +29,8 @@ const CORDONED: &str = "mete/cordoned";
 /// Minimum and maximum interval between two passes. It grows with the time that listing takes.
 const SYNC_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 
+const RESUME_PAUSE: Duration = Duration::from_millis(100);
+
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -79,11 +81,17 @@ async fn follow(backend: &KubeletBackend, address: &str) -> Result<(), Failure> 
         let nodes = shared.watched.get().map(|watched| watched.nodes());
         for node in nodes.unwrap_or_default() {
             let name = node.name_any();
-            if let Some(agent) = backend.paired.get(&name)
-                && let Err(error) = sync(backend, &mut masters, &node, &agent).await
-            {
-                tracing::warn!(%error, node = name, "cannot pass on a cordon or drain; retrying");
-                pause = longest;
+            let Some(agent) = backend.paired.get(&name) else {
+                continue;
+            };
+            match sync(backend, &mut masters, &node, &agent).await {
+                // A drain that seems to last would hide the next eviction of a placeholder.
+                Ok(Some(Step::Resume)) => pause = RESUME_PAUSE,
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(%error, node = name, "cannot pass on a cordon or drain; retrying");
+                    pause = longest;
+                }
             }
         }
         tokio::time::sleep(pause).await;
@@ -128,7 +136,7 @@ async fn sync(
     masters: &mut AdminServiceClient<Channel>,
     node: &Node,
     agent: &Agent,
-) -> Result<(), Failure> {
+) -> Result<Option<Step>, Failure> {
     let shared = &backend.shared;
     let longest = shared.config.cordon_grace;
     let grace = match agent
@@ -141,7 +149,8 @@ async fn sync(
     };
     let grace = grace.map(|it| it.min(longest));
     let is_tainted = is_tainted(node, agent, &shared.config.cordon_taints);
-    match next_step(node, agent, grace, is_tainted) {
+    let step = next_step(node, agent, grace, is_tainted);
+    match step {
         None => {}
         Some(Step::SetCordon(cordoned)) => {
             // The version keeps a cordon that an operator has just set from being marked as ours.
@@ -171,7 +180,7 @@ async fn sync(
             tokio::time::timeout(CALL_TIMEOUT, masters.cordon_node(request)).await??;
         }
     }
-    Ok(())
+    Ok(step)
 }
 
 #[cfg(test)]

@@ -53,6 +53,13 @@ impl Bed {
         })
     }
 
+    /// `kubectl wait` fails for a CRD that has no status yet.
+    pub(crate) fn wait_for_crds(&self) {
+        poll("the CRDs", || {
+            self.try_kubectl("wait --for=condition=Established crd --all")
+        });
+    }
+
     /// Creates a pod and waits until it is ready.
     pub(crate) fn run(&self, pod: &Value) -> Value {
         self.apply(pod);
