@@ -12,7 +12,9 @@ use crate::support::{holds, within};
 const MEMBERS: usize = 3;
 
 fn template(cpu: &str) -> Value {
-    let main = container("main", "", json!({ "requests": { "cpu": cpu } }));
+    // A launcher that exits with 0 has completed its job.
+    let script = "trap 'exit 143' TERM; sleep 9999 & wait";
+    let main = container("main", script, json!({ "requests": { "cpu": cpu } }));
     json!({ "spec": { "terminationGracePeriodSeconds": 2, "containers": [main] } })
 }
 

@@ -80,7 +80,7 @@ fn check(options: Options<'_>) {
     drain_waits(&bed);
     bed.site.cli(&format!("batch cancel --yes {job}")).done();
     short_tasks_cause_few_writes(&bed);
-    let events = bed.kubectl("get events -A");
+    let events = bed.kubectl("get events -A -o jsonpath={..reason}");
     assert!(
         !events.contains("OutOf"),
         "a kubelet rejected a pod: {events}"
