@@ -13,7 +13,7 @@ use super::needs::Needs;
 use super::placeholders;
 use super::pods::{launch_of, may_pin};
 use crate::backend::BindRequest;
-use crate::bind::{commit, post_granted, unbound_pod};
+use crate::bind::{commit, post_granted, release, unbound_pod};
 use crate::dra::add_claims;
 use crate::error::Refusal;
 use crate::pod::fields::uid_of;
@@ -67,8 +67,12 @@ pub(super) async fn reserve(
         assume(backend, pod, node)?;
         let run = grant(backend, pod, node).await?;
         backend.pending.release(uid);
-        placeholders::until_room(backend, node).await;
-        until_prepared(shared, &run).await.map(|()| run)
+        until_prepared(shared, &run).await?;
+        let admitted = placeholders::until_room(backend, node, pod).await;
+        if admitted.is_err() {
+            release(shared, &run, "another scheduler has taken the pod's room").await;
+        }
+        admitted.map(|()| run)
     });
     let timed_out = |_| {
         Err(Refusal::new(

@@ -113,13 +113,24 @@ fn eviction_fault(
         it.name != victim.name && (it.time.start <= opened || it.is_owned() || it.is_unmapped())
     };
     let others = Vec::from_iter(here.iter().filter(counts).copied());
-    if peak(&others, &(opened..victim.time.end + REUSE)) + victim.cpu <= NODE_CPU {
+    let claimants = nodes.values().flatten();
+    let claimants = claimants.filter(|it| !it.claim.is_null() && *it.claim == ticket["claim"]);
+    let claimant = claimants
+        .filter(|it| it.time.start >= opened)
+        .min_by_key(|it| it.time.start);
+    let during = opened..victim.time.end + REUSE;
+    // Room that came free elsewhere while the victim was stopping could not be foreseen.
+    if let Some(moved) = claimant.filter(|it| it.node != victim.node) {
+        let has_room =
+            |runs: &Vec<&Run<'_>>| used(runs.iter().copied(), opened) + moved.cpu <= NODE_CPU;
+        return nodes
+            .values()
+            .any(has_room)
+            .then_some("a node had room when the ticket opened");
+    }
+    if peak(&others, &during) + victim.cpu <= NODE_CPU {
         return Some("the node had room for it all along");
     }
-    let claimant = nodes
-        .values()
-        .flatten()
-        .find(|it| !it.claim.is_null() && *it.claim == ticket["claim"]);
     let needed = claimant.or(newest_pod)?.cpu;
     let before = opened - SHRINK_DELAY..victim.time.end;
     let mut elsewhere = nodes.iter().filter(|(node, _)| **node != victim.node);

@@ -28,7 +28,8 @@ pub(super) use self::object::Tier;
 use self::plan::{Observed, Planner, Step, deferred_growth};
 use self::size::Size;
 use super::KubeletBackend;
-use super::admission::{Usage, allocatable};
+use super::admission::{self, Usage, allocatable, insufficient};
+use crate::error::Refusal;
 use crate::manifests::SYSTEM_NAMESPACE;
 use crate::pod::Accounted;
 use crate::pod::fields::{is_waiting, node_of};
@@ -94,16 +95,38 @@ fn room(node: &Node, usage: &Usage) -> Size {
     Size::of(|it| Some(allocatable(node, it)?.saturating_sub(usage.requested(name, it).all)))
 }
 
-/// Waits until the kubelet would admit the pods that are being bound to its node.
-pub(super) async fn until_room(backend: &KubeletBackend, name: &str) {
-    let has_room = || {
-        let node = backend.shared.watched.get()?.node(name);
-        let room = node.map(|node| room(&node, &backend.usage.lock()));
-        let published = backend.placeholders.published.lock();
-        let counted = published.as_ref()?.counted.get(name).zip(room);
-        Some(counted.is_none_or(|(counted, room)| counted.fits(room)))
-    };
-    while has_room() != Some(true) {
+/// Waits until the kubelet would admit the pods that are being bound to its node. Fails if another
+/// scheduler has taken the room that `pod` needs.
+pub(super) async fn until_room(
+    backend: &KubeletBackend,
+    name: &str,
+    pod: &Pod,
+) -> Result<(), Refusal> {
+    let requests = admission::requests(pod);
+    loop {
+        let node = backend.shared.watched.get().and_then(|it| it.node(name));
+        let room = node.map(|node| {
+            let usage = backend.usage.lock();
+            let is_short = |it: &&String| {
+                allocatable(&node, it).is_some_and(|max| usage.requested(name, it).all > max)
+            };
+            let short = requests.keys().find(is_short);
+            short.map_or_else(|| Ok(room(&node, &usage)), |it| Err(insufficient(it)))
+        });
+        let room = room.transpose()?;
+        let fits = |published: &Published| {
+            let counted = published.counted.get(name).zip(room);
+            counted.is_none_or(|(counted, room)| counted.fits(room))
+        };
+        if backend
+            .placeholders
+            .published
+            .lock()
+            .as_ref()
+            .is_some_and(fits)
+        {
+            return Ok(());
+        }
         backend.placeholders.wake();
         sleep(INTERVAL.0).await;
     }

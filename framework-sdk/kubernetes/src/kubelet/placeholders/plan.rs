@@ -74,6 +74,15 @@ fn allocated(pod: &Pod) -> Size {
     Accounted::requests(pod).into()
 }
 
+fn reports_size(pod: &Pod) -> bool {
+    let mut containers = pod
+        .status
+        .iter()
+        .flat_map(|it| &it.container_statuses)
+        .flatten();
+    containers.any(|it| it.allocated_resources.is_some())
+}
+
 /// How much more a pod has asked for than its kubelet has allocated.
 pub(super) fn deferred_growth(pod: &Pod) -> Option<Size> {
     let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
@@ -150,7 +159,17 @@ impl Planner {
                 && !plan.steps.iter().any(|it| matches!(it, Step::Delete(_)));
             let step = match (kept, wanted) {
                 (Some(pod), None) => Step::Delete(Arc::clone(pod)),
+                // A kubelet keeps the old size until the pod runs, and nothing shows that.
+                (Some(pod), Some(size)) if !current.fits(size) && !reports_size(pod) => {
+                    Step::Delete(Arc::clone(pod))
+                }
                 (Some(pod), Some(size)) if size != current => Step::Resize(Arc::clone(pod), size),
+                // The kubelet would reject it while the other one still has to shrink.
+                (None, Some(size))
+                    if !plan.counted.with(size, u64::saturating_add).fits(node.room) =>
+                {
+                    continue;
+                }
                 (None, Some(size)) if may_create && needs_new(tier, node) => {
                     Step::Create(tier, size)
                 }

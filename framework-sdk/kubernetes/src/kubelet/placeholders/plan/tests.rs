@@ -32,7 +32,10 @@ fn agent(owned: u64, borrowed: u64) -> Agent {
 
 fn placeholder(tier: &str, count: u64) -> Value {
     let container = super::super::object::sized_container(cpus(count));
+    let status =
+        json!({ "name": "tasks", "allocatedResources": container["resources"]["requests"] });
     json!({
+        "status": { "containerStatuses": [status] },
         "metadata": { "uid": tier, "namespace": "mete-system", "labels": { "mete/placeholder": tier } },
         "spec": { "containers": [container] },
     })
@@ -76,6 +79,26 @@ fn pods_take_the_borrowed_room_first() {
     let plan = first_plan(&node(&pods, &agent, 3));
     assert_eq!(steps(&plan), ["resize borrowed 1000"]);
     assert_eq!(plan.counted, cpus(6));
+}
+
+#[test]
+fn unstarted_pod_is_not_shrunk() {
+    let mut unstarted = placeholder("borrowed", 4);
+    unstarted["status"] = json!({ "phase": "Pending" });
+    let (pods, agent) = (pods(&[placeholder("owned", 2), unstarted]), agent(2, 4));
+    assert_eq!(
+        steps(&first_plan(&node(&pods, &agent, 3))),
+        ["delete borrowed"]
+    );
+}
+
+#[test]
+fn creation_waits_for_a_shrink() {
+    let (pods, agent) = (pods(&[placeholder("owned", 4)]), agent(1, 3));
+    assert_eq!(
+        steps(&first_plan(&node(&pods, &agent, 4))),
+        ["resize owned 1000"]
+    );
 }
 
 #[test]
