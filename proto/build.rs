@@ -26,6 +26,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // These traits are public API, and prost omits them once a field is a repeated message.
         .message_attribute(".mete.batch.v1.Element", "#[derive(Eq, Hash)]")
         .message_attribute(".mete.batch.v1.EndedElement", "#[derive(Eq, Hash)]")
+        .message_attribute(".mete.types.v1.Steps", "#[derive(Eq, Hash)]")
+        .message_attribute(".mete.types.v1.StatusDetails", "#[derive(Eq, Hash)]")
         // Rarely set, and larger than the rest of their messages.
         .boxed(".mete.types.v1.RoleQuota.sharing")
         .boxed(".mete.types.v1.RootQuota.sharing")

@@ -332,7 +332,8 @@ async fn execute<H: Host>(
         }
     }
     while !statuses.is_empty() {
-        let rest = statuses.split_off(statuses.len().min(MAX_STATUSES));
+        let details = statuses.iter().take(MAX_STATUSES).map(|it| &it.1.details);
+        let rest = statuses.split_off(mete_model::StatusDetails::batch_len(details));
         let part = std::mem::replace(&mut statuses, rest);
         send(core, channels, ToLink::Statuses(part)).await;
     }

@@ -74,7 +74,7 @@ impl Event {
             Self::AgentInventory { inventory: has, .. } => inventory(has),
             Self::AgentStatuses { statuses, .. } => statuses
                 .iter()
-                .map(|(_, status)| OVERHEAD_BYTES.saturating_add(status.message.len()))
+                .map(|(_, status)| OVERHEAD_BYTES + status.message.len() + status.details.size())
                 .fold(0, usize::saturating_add),
             Self::Subscribe { request, .. } => request.settings.roles.len().saturating_mul(64),
             Self::AgentHealth { problems, .. } => problems.iter().map(String::len).sum(),

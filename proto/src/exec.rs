@@ -25,14 +25,21 @@ pub const OOM_COUNTER: &str = "METE_OOM_COUNTER";
 /// task's memory. It is set with [`Exec::mete`].
 pub const SMALL_HEAP: &str = "METE_SMALL_HEAP";
 
-/// The variable that names a private directory for the records of job steps. It is set with
-/// [`Exec::slurm`]. The commands are in its sibling `bin`.
+/// The variable that names a private directory for the files of job steps. It is set with
+/// [`Exec::slurm`], and in a task that has the variable with an empty value. The commands are in its
+/// sibling `bin`.
 pub const STEPS: &str = "METE_STEPS";
 
+/// The socket in that directory on which the run's shim supervises steps.
+pub const STEP_SOCKET: &str = "shim";
+
+/// The directory in it that holds the files of containers, which are removed when the run ends.
+pub const CONTAINERS: &str = "containers";
+
 /// The names under which `mete` acts as a Slurm command.
-pub const SLURM_COMMANDS: [&str; 11] = [
-    "sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "sprio", "squeue",
-    "srun", "sshare",
+pub const SLURM_COMMANDS: [&str; 13] = [
+    "sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "seff", "sinfo", "sprio",
+    "squeue", "srun", "sshare", "sstat",
 ];
 
 /// The name under which `mete` starts the tasks of a job step.

@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 62] = [
+const REACHED: [(&str, &str); 63] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     (
         "AccountingService.SetUsageRetention",
@@ -112,6 +112,7 @@ const REACHED: [(&str, &str); 62] = [
     ),
     ("NodeService.Ledger", "mete agent show n1"),
     ("NodeService.Ends", "mete framework set batch --revive"),
+    ("NodeService.Steps", "mete slurm sstat 41"),
     ("NodeService.Load", "mete ui"),
     ("NodeService.Exec", "mete task exec web-1 -it -- bash"),
     ("NodeService.Attach", "mete task attach web-1"),

@@ -19,7 +19,8 @@ use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
 use mete_proto::node::v1::{
     AttachRequest, EndsRequest, EndsResponse, ExecRequest, ForwardRequest, LedgerRequest,
     LedgerResponse, LedgerRun, LoadRequest, LoadResponse, LogChunk, LogEnd, LogLine, LogLines,
-    LogPreparing, LogStream, LogsRequest, SetTimeLimitRequest, SetTimeLimitResponse, log_chunk,
+    LogPreparing, LogStream, LogsRequest, SetTimeLimitRequest, SetTimeLimitResponse, StepsRequest,
+    StepsResponse, log_chunk,
 };
 use mete_proto::types::v1::RunRef;
 use prost::Message;
@@ -245,6 +246,16 @@ impl NodeService for NodeApi {
             .set_time_limit(self, &Caller::of(&request), request.into_inner())
             .await?;
         Ok(Response::new(SetTimeLimitResponse {}))
+    }
+
+    async fn steps(
+        &self,
+        request: Request<StepsRequest>,
+    ) -> Result<Response<StepsResponse>, Status> {
+        let (caller, run) = (Caller::of(&request), request.into_inner().run);
+        let key = self.running(&caller, run).await?.key;
+        let steps = Some(self.sessions.steps(&run_name(&key)).await?);
+        Ok(Response::new(StepsResponse { steps }))
     }
 
     async fn ends(&self, request: Request<EndsRequest>) -> Result<Response<EndsResponse>, Status> {

@@ -186,6 +186,13 @@ impl SessionRelay {
         Ok(relay(requests, session, opened, false, permit))
     }
 
+    pub(super) async fn steps(
+        &self,
+        run: &crate::runtime::RunName,
+    ) -> Result<mete_proto::types::v1::Steps, Status> {
+        Ok(self.sessions.steps(run).await?)
+    }
+
     pub(super) async fn set_time_limit(
         &self,
         api: &NodeApi,

@@ -231,15 +231,15 @@ pub(super) fn pids(content: &str) -> Vec<u32> {
         .collect()
 }
 
-/// The processes in a cgroup and, if it is a pod's, in those of its containers.
+/// The processes in a cgroup and, with `children`, in those of its containers or job steps.
 pub(super) fn processes(
     files: &dyn CgroupFiles,
     directory: &Path,
-    is_pod: bool,
+    children: bool,
 ) -> Result<Vec<u32>, IsolateError> {
     let procs = |at: &Path| read(files, &at.join("cgroup.procs")).map(|text| pids(&text));
     let mut all = procs(directory)?;
-    if is_pod {
+    if children {
         for name in files.names(directory).unwrap_or_default().directories {
             // A cgroup that was removed meanwhile has no processes.
             all.extend(procs(&directory.join(name)).unwrap_or_default());
@@ -252,22 +252,17 @@ pub(super) fn processes(
 pub(super) fn remaining(
     files: &dyn CgroupFiles,
     directory: &Path,
-    is_pod: bool,
 ) -> Result<Vec<u32>, IsolateError> {
-    match processes(files, directory, is_pod) {
+    match processes(files, directory, true) {
         Err(error) if error.is_missing() => Ok(Vec::new()),
         found => found,
     }
 }
 
 /// Sends SIGKILL to all of a cgroup's [`processes`] but the caller.
-pub(super) fn kill_each(
-    files: &dyn CgroupFiles,
-    directory: &Path,
-    is_pod: bool,
-) -> Result<(), IsolateError> {
+pub(super) fn kill_each(files: &dyn CgroupFiles, directory: &Path) -> Result<(), IsolateError> {
     let own = std::process::id();
-    let others = processes(files, directory, is_pod)?
+    let others = processes(files, directory, true)?
         .into_iter()
         .filter(|pid| *pid != own);
     for pid in others.filter_map(|pid| Pid::from_raw(pid.try_into().ok()?)) {

@@ -50,6 +50,8 @@ pub struct Limits {
     pub devices: Vec<DeviceRule>,
     /// The disk quota, which the file system enforces.
     pub disk: Option<DiskLimit>,
+    /// It runs job steps, so the kernel kills only one process when memory runs out.
+    pub has_steps: bool,
 }
 
 impl Limits {
@@ -175,7 +177,7 @@ pub(super) fn task_v1(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
 pub(super) fn task_v2(limits: &Limits, sizes: &[PageSize]) -> Vec<Setting> {
     let mut settings = quota_v2(limits.cpu_limit_milli.filter(|_| limits.cores.is_empty()));
     settings.extend(memory_v2(limits.memory_bytes));
-    if limits.memory_bytes.is_some() {
+    if limits.memory_bytes.is_some() && !limits.has_steps {
         settings.push(Setting::optional(
             Controller::Memory,
             "memory.oom.group",

@@ -19,6 +19,8 @@
 //!     <group>/<run>/              one run: CPU weight on <group>, other limits on <run>
 //! ```
 //!
+//! A run with job steps has further cgroups inside its own; see `steps`.
+//!
 //! A run of containers gets a [`PodCgroup`], in which the container runtime creates one cgroup per
 //! container. With the runtime's systemd driver, it is a slice outside this tree; see `slices`.
 //!
@@ -57,6 +59,7 @@ mod registry;
 pub(crate) mod resctrl;
 pub(crate) mod slices;
 mod stats;
+mod steps;
 mod systemd;
 #[cfg(test)]
 mod tests;

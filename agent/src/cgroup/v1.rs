@@ -230,7 +230,9 @@ impl V1 {
         let containers = (cgroup.is_pod).then(|| cpuset::children(&*self.files, tracker));
         for name in containers.unwrap_or_else(|| vec![String::new()]) {
             let cpuset = own.directory.join(&name);
-            let (members, attached) = (pids(&tracker.join(&name)), pids(&cpuset));
+            // Job steps have cgroups in the tracker's hierarchy, but no cpusets.
+            let members = files::processes(&*self.files, &tracker.join(&name), !cgroup.is_pod);
+            let (members, attached) = (members.unwrap_or_default(), pids(&cpuset));
             let path = cpuset.join("cgroup.procs");
             for pid in members.iter().filter(|pid| !attached.contains(pid)) {
                 // It may have exited; otherwise the next pass tries again.
@@ -563,13 +565,13 @@ impl Cgroups for V1 {
         };
         let state = directory.join("freezer.state");
         if Self::owned(cgroup, Controller::Freezer).is_none() {
-            return files::kill_each(&*self.files, directory, cgroup.is_pod);
+            return files::kill_each(&*self.files, directory);
         }
         let frozen = files::write(&*self.files, &state, "FROZEN");
         if frozen.is_ok() {
             files::wait_frozen(&*self.files, &state, |text| text.trim() == "FROZEN");
         }
-        let signalled = files::kill_each(&*self.files, directory, cgroup.is_pod);
+        let signalled = files::kill_each(&*self.files, directory);
         // Thaw even after an error, because a frozen process never receives its signal.
         files::write(&*self.files, &state, "THAWED")?;
         frozen.and(signalled)
@@ -580,7 +582,7 @@ impl Cgroups for V1 {
     }
 
     fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError> {
-        let remaining = |at: &Path| files::remaining(&*self.files, at, cgroup.is_pod);
+        let remaining = |at: &Path| files::remaining(&*self.files, at);
         Self::tracker(cgroup).map(remaining).transpose()
     }
 

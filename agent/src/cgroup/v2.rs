@@ -303,7 +303,7 @@ impl V2 {
                 files::keyed(text, "frozen") == Some(1)
             });
         }
-        let signalled = files::kill_each(&*self.files, directory, false);
+        let signalled = files::kill_each(&*self.files, directory);
         if frozen.is_ok() {
             files::write(&*self.files, &freeze, "0")?;
         }
@@ -458,7 +458,7 @@ impl Cgroups for V2 {
     }
 
     fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError> {
-        let remaining = |at: &Path| files::remaining(&*self.files, at, cgroup.is_pod);
+        let remaining = |at: &Path| files::remaining(&*self.files, at);
         cgroup.v2.as_deref().map(remaining).transpose()
     }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use mete_model::container::GroupEnd;
-use mete_model::details::{ExecFailure, GpuUsage};
+use mete_model::details::{ExecFailure, GpuUsage, Steps};
 use mete_model::{Bytes, Code, Exit, Span, StatusDetails, TaskPhase, Timestamp, Usage, legacy};
 
 use super::event::StartTask;
@@ -94,6 +94,10 @@ pub struct RunEnd {
     pub out_of_contact: bool,
     /// A shutdown of the node caused the stop.
     pub node_stopped: bool,
+    /// The loss of a job step caused the stop.
+    pub step_lost: bool,
+    /// Its job steps, if it had any.
+    pub steps: Option<Box<Steps>>,
     /// The OOM killer ended it, because of its own limit (true) or the machine's (false).
     pub out_of_memory: Option<bool>,
     /// The kernel ended it because no huge page was left for it.
@@ -116,6 +120,8 @@ impl RunEnd {
             last_time_limit: None,
             out_of_contact: false,
             node_stopped: false,
+            step_lost: false,
+            steps: None,
             out_of_memory: None,
             out_of_pages: false,
             note: String::new(),
@@ -150,6 +156,9 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
             Some(Code::OutOfContact),
             format!("its node had not heard from a leader{limit}"),
         )
+    } else if end.step_lost {
+        let text = "the process that supervised one of its steps was lost".to_owned();
+        (TaskPhase::Lost, Some(Code::SupervisorLost), text)
     } else if let Some(reason) = killed.filter(|_| ended_by_the_kill(end)) {
         if reason == Code::DeviceGone {
             // No client requested the kill, so the framework may restart the task elsewhere.
@@ -184,6 +193,7 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
     let message = clauses.join("; ");
     let mut details = StatusDetails::default();
     details.gpu_usage.clone_from(&end.gpu_usage);
+    details.steps.clone_from(&end.steps);
     if let (Ending::ExecFailed(failure, _), Some(Code::ExecFailed | Code::PrepareFailed)) =
         (&end.ending, reason)
     {

@@ -54,6 +54,8 @@ pub(super) fn run_end(ended: &Ended) -> core::RunEnd {
         last_time_limit: (ended.time_limit_ms > 0).then_some(Span(ended.time_limit_ms)),
         out_of_contact: ended.out_of_contact,
         node_stopped: ended.node_stopped,
+        step_lost: ended.step_lost,
+        steps: ended.steps.clone(),
         out_of_memory: out_of_memory.map(|cause| !matches!(cause, OutOfMemory::Node)),
         out_of_pages: is_out_of_pages(ended),
         note: note(ended),

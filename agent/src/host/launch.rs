@@ -139,6 +139,7 @@ fn limits(start: &StartTask, defaults: &LaunchDefaults, own: &Path) -> Limits {
         ),
         cores: if defaults.cpusets { cores } else { Vec::new() },
         also_shares: false,
+        has_steps: false,
         mems: memory_nodes(&start.resources),
         pages: pages(&start.resources),
         devices: Vec::new(),

@@ -109,6 +109,10 @@ impl Sessions for Runtimes {
         self.sessions_of(run).set_time_limit(run, limit_ms)
     }
 
+    fn steps(&self, run: &RunName) -> Opening<mete_proto::types::v1::Steps> {
+        self.sessions_of(run).steps(run)
+    }
+
     fn check_logs(&self, run: &RunName) -> Result<(), SessionError> {
         self.sessions_of(run).check_logs(run)
     }

@@ -2,7 +2,7 @@
 
 use std::fs::{DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown, lchown, symlink};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown, symlink};
 use std::path::Path;
 
 use mete_model::details::{Exec, TaskFile};
@@ -30,8 +30,8 @@ pub(super) fn prepare(
         let path = files.join(name).display().to_string();
         prepared.environment.insert(variable, path);
     }
-    if exec.slurm {
-        add_slurm_commands(&mut prepared)?;
+    if has_steps(launch, exec.slurm) {
+        add_step_commands(&mut prepared, exec.slurm)?;
     }
     let mut command = Vec::new();
     if !exec.mete.is_empty() {
@@ -54,15 +54,25 @@ pub(super) fn prepare(
     Ok(prepared)
 }
 
-/// Links Slurm's commands into a directory on the task's `PATH`, and creates the step directory.
-fn add_slurm_commands(launch: &mut Launch) -> io::Result<()> {
-    let Some(program) = launch.environment.get("METE_PROGRAM") else {
-        return Ok(());
-    };
+/// Whether the run can have job steps.
+pub(super) fn has_steps(launch: &Launch, is_slurm: bool) -> bool {
+    let is_requested = launch.environment.get(STEPS).is_some_and(String::is_empty);
+    (is_slurm || is_requested) && launch.environment.contains_key("METE_PROGRAM")
+}
+
+/// Links the step helper and Slurm's commands into a directory on the task's `PATH`, and creates the
+/// step directory, which the shim hands to the task's user.
+fn add_step_commands(launch: &mut Launch, is_slurm: bool) -> io::Result<()> {
+    let program = launch.environment.get("METE_PROGRAM");
+    let program = program.ok_or(io::ErrorKind::NotFound)?;
     let bin = launch.log_directory.with_file_name("bin");
     std::fs::create_dir_all(&bin)?;
     std::fs::set_permissions(&bin, Permissions::from_mode(0o755))?;
-    for name in SLURM_COMMANDS.into_iter().chain([STEP_HELPER]) {
+    for name in SLURM_COMMANDS
+        .into_iter()
+        .filter(|_| is_slurm)
+        .chain([STEP_HELPER])
+    {
         match symlink(program, bin.join(name)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             linked => linked?,
@@ -73,9 +83,6 @@ fn add_slurm_commands(launch: &mut Launch) -> io::Result<()> {
         .recursive(true)
         .mode(0o700)
         .create(&steps)?;
-    if let Some(user) = &launch.user {
-        lchown(&steps, Some(user.uid), Some(user.gid))?;
-    }
     let path = launch.environment.get("PATH");
     let path = format!("{}:{}", bin.display(), path.map_or(PATH, String::as_str));
     launch.environment.extend([

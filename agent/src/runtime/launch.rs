@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use mete_model::details::Redirect;
 use mete_model::legacy;
+use mete_proto::exec::{CONTAINERS, STEPS};
 use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser, ShimView};
 
 use super::edits::RDMA_DEVICES;
@@ -158,7 +159,10 @@ fn in_directory(
     directory: &RunDirectory,
     cgroup: &mut TaskCgroup,
 ) -> Result<StartedShim, LaunchError> {
-    let held = held(launch).map_err(at("find a granted device"))?;
+    let (request, arguments) = legacy::argv::read(&launch.command);
+    let (redirect, is_slurm) = (request.redirect, request.slurm);
+    let mut held = held(launch).map_err(at("find a granted device"))?;
+    held.has_steps = exec::has_steps(launch, is_slurm);
     if isolation.is_some() {
         let name = CgroupName {
             group: launch.run.as_str(),
@@ -178,9 +182,8 @@ fn in_directory(
     if let Some(grant) = &launch.grant {
         write_grant(grant).map_err(at("write the grant file"))?;
     }
-    let (request, arguments) = legacy::argv::read(&launch.command);
-    let (redirect, is_slurm) = (request.redirect, request.slurm);
-    let prepared = (!request.is_empty()).then(|| exec::prepare(launch, request, arguments, cgroup));
+    let prepared = (!request.is_empty() || held.has_steps)
+        .then(|| exec::prepare(launch, request, arguments, cgroup));
     let prepared = prepared
         .transpose()
         .map_err(at("write the task's script"))?;
@@ -260,9 +263,12 @@ fn enforces_devices(isolation: &Isolation) -> bool {
     rows.any(|row| row.kind == "devices" && row.level == EnforcementLevel::Enforced)
 }
 
-/// Removes an ended run's `/tmp` and resctrl group.
+/// Removes an ended run's `/tmp`, resctrl group and steps' containers.
 pub(crate) fn clear(spec: Option<&ShimSpec>) {
     view::clear(spec);
+    if let Some(spec) = spec.filter(|spec| !spec.step_directory.is_empty()) {
+        let _none = crate::removal::remove_all(&Path::new(&spec.step_directory).join(CONTAINERS));
+    }
     if let Some(spec) = spec.filter(|spec| !spec.cache_group.is_empty()) {
         resctrl::clear(spec.cache_group.as_ref());
     }
@@ -387,6 +393,9 @@ fn spec(
         stdin: launch.stdin,
         terminal: launch.terminal,
         cache_group: String::new(),
+        step_directory: (launch.environment.get(STEPS).cloned())
+            .filter(|_| held.has_steps)
+            .unwrap_or_default(),
         redirect_stdout: redirect.stdout,
         redirect_stderr: redirect.stderr,
         redirect_append: redirect.append,

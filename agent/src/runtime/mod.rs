@@ -290,6 +290,10 @@ pub struct Ended {
     pub out_of_contact: bool,
     /// A shutdown of the node caused the stop.
     pub node_stopped: bool,
+    /// The loss of a job step caused the stop.
+    pub step_lost: bool,
+    /// Its job steps, if it had any.
+    pub steps: Option<Box<mete_model::details::Steps>>,
     /// SIGKILL was needed.
     pub forced: bool,
     /// Output lost because the disk was full, bytes.
@@ -313,6 +317,8 @@ impl Ended {
             time_limit_ms: 0,
             out_of_contact: false,
             node_stopped: false,
+            step_lost: false,
+            steps: None,
             forced: false,
             log_bytes_dropped: 0,
             cgroup_left: None,

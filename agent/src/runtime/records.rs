@@ -19,6 +19,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
 use mete_common::fs;
+use mete_proto::convert::read_steps;
 use mete_proto::internal::v1::{
     ExitRecord, LeafFacts, RunRecord, ShimCgroupV1, ShimCgroups, ShimDevice, ShimHeld, ShimSpec,
     exit_record,
@@ -252,6 +253,7 @@ pub fn limits_to_wire(limits: &Limits) -> ShimHeld {
         pids: limits.pids,
         cores: limits.cores.clone(),
         also_shares: limits.also_shares,
+        has_steps: limits.has_steps,
         mems: limits.mems.clone(),
         pages: limits.pages.clone(),
         devices: limits
@@ -278,6 +280,7 @@ pub fn limits_from_wire(wire: &ShimHeld) -> Limits {
         pids: wire.pids,
         cores: wire.cores.clone(),
         also_shares: wire.also_shares,
+        has_steps: wire.has_steps,
         mems: wire.mems.clone(),
         pages: wire.pages.clone(),
         devices: wire
@@ -364,6 +367,8 @@ pub fn ended_from_wire(record: &ExitRecord) -> Ended {
         time_limit_ms: record.time_limit_ms,
         out_of_contact: record.out_of_contact,
         node_stopped: record.node_stopped,
+        steps: record.steps.as_ref().map(|it| Box::new(read_steps(it))),
+        step_lost: record.step_lost,
         forced: record.forced,
         log_bytes_dropped: record.log_bytes_dropped,
         ..Ended::bare(ending)

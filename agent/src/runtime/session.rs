@@ -10,6 +10,7 @@ use std::pin::Pin;
 
 use mete_model::cause::ErrorCause;
 use mete_model::{Code, Exit};
+use mete_proto::types::v1::Steps;
 use prost::bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -143,6 +144,11 @@ pub trait Sessions: Send + Sync + fmt::Debug {
 
     /// Gives the task another time limit, counted from its start; 0 = none.
     fn set_time_limit(&self, run: &RunName, limit_ms: u64) -> Opening<()>;
+
+    /// The records of the task's job steps.
+    fn steps(&self, _run: &RunName) -> Opening<Steps> {
+        Box::pin(async { Ok(Steps::default()) })
+    }
 
     /// Fails if the run's logs are not kept by the agent.
     fn check_logs(&self, _run: &RunName) -> Result<(), SessionError> {

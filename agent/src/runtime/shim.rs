@@ -36,6 +36,7 @@ mod plan;
 mod processes;
 mod sessions;
 mod spawner;
+mod steps;
 mod supervisor;
 pub(crate) mod system;
 

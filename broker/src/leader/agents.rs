@@ -395,7 +395,9 @@ impl Agents {
             };
             let mut statuses = std::mem::take(&mut entry.statuses);
             while !statuses.is_empty() {
-                let rest = statuses.split_off(statuses.len().min(MAX_STATUSES_PER_COMMAND));
+                let first = statuses.iter().take(MAX_STATUSES_PER_COMMAND);
+                let len = mete_model::StatusDetails::batch_len(first.map(|it| &it.1.details));
+                let rest = statuses.split_off(len);
                 let count = u64::try_from(statuses.len()).unwrap_or(u64::MAX);
                 let command = Command::RecordStatuses { agent, statuses };
                 propose(command, now, link, count);

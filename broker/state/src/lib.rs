@@ -65,7 +65,10 @@ mod user_usage;
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
 /// A role setting that declares a higher level raises it.
-pub const LEVEL: u32 = mete_model::quota::settings::max_level(LARGE_QUEUE_LEVEL);
+pub const LEVEL: u32 = mete_model::quota::settings::max_level(STEPS_LEVEL);
+
+/// The feature level from which statuses keep the records of job steps.
+pub const STEPS_LEVEL: u32 = 10;
 
 /// The feature level of the higher limits on stores and claims.
 pub const LARGE_QUEUE_LEVEL: u32 = 9;

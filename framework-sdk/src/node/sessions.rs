@@ -217,6 +217,25 @@ impl NodeClient {
         answer.map(drop).map_err(|status| node_error(&status))
     }
 
+    /// The job steps of a running task so far, with the present usage of those that run.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with `ALREADY_TERMINAL` if the task has ended, or `UNSUPPORTED` if an
+    /// older release started it.
+    pub async fn steps(
+        &self,
+        framework_id: &str,
+        run: &RunId,
+    ) -> Result<mete_model::details::Steps> {
+        let run = Some(reference(framework_id, run));
+        let answer = self.client().await?.steps(pb::StepsRequest { run }).await;
+        let steps = answer
+            .map_err(|status| node_error(&status))?
+            .into_inner()
+            .steps;
+        Ok(mete_proto::convert::read_steps(&steps.unwrap_or_default()))
+    }
+
     /// Executes a command inside a running task.
     ///
     /// # Errors

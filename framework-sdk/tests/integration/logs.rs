@@ -65,6 +65,13 @@ impl NodeService for Agent {
         Err(Status::unimplemented("not asked for"))
     }
 
+    async fn steps(
+        &self,
+        _: Request<pb::StepsRequest>,
+    ) -> Result<Response<pb::StepsResponse>, Status> {
+        Err(Status::unimplemented("not asked for"))
+    }
+
     async fn load(
         &self,
         _: Request<pb::LoadRequest>,

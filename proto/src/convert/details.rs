@@ -9,6 +9,7 @@ use mete_model::{ExtendedSpec, ExtendedStatus, FrameworkId, StatusDetails, TaskD
 use super::cost::{read_cost, write_cost};
 use super::faults::{At, Faults};
 use super::status::{read_status, write_status};
+use super::steps::{read_steps, write_steps};
 use super::task::{read_spec, write_spec};
 use crate::types::v1 as wire;
 
@@ -213,6 +214,7 @@ pub fn read_status_details(details: Option<&wire::StatusDetails>) -> StatusDetai
     let mut read = StatusDetails::default();
     if let Some(details) = details {
         read.exec_failure = read_exec_failure(details.exec_failure);
+        read.steps = details.steps.as_ref().map(|it| Box::new(read_steps(it)));
         read.gpu_usage = details.gpu_usage.map(|it| {
             let memory = (it.peak_memory_mib, it.mean_memory_mib);
             Box::new(GpuUsage::new(
@@ -241,6 +243,7 @@ pub fn complete_status_details(
 pub fn write_status_details(details: &StatusDetails) -> Option<Box<wire::StatusDetails>> {
     let written = wire::StatusDetails {
         exec_failure: write_exec_failure(details.exec_failure),
+        steps: details.steps.as_deref().map(write_steps),
         gpu_usage: details.gpu_usage.as_ref().map(|it| wire::GpuUsage {
             peak_percent: it.percent.unzip().0,
             mean_percent: it.percent.unzip().1,
@@ -264,11 +267,11 @@ pub fn write_exec_failure(failure: Option<ExecFailure>) -> i32 {
     number_in(&EXEC_FAILURES, failure)
 }
 
-fn value_in<T: Copy>(table: &[(T, i32)], number: i32) -> Option<T> {
+pub(super) fn value_in<T: Copy>(table: &[(T, i32)], number: i32) -> Option<T> {
     Some(table.iter().find(|row| row.1 == number)?.0)
 }
 
-fn number_in<T: Copy + Eq>(table: &[(T, i32)], value: Option<T>) -> i32 {
+pub(super) fn number_in<T: Copy + Eq>(table: &[(T, i32)], value: Option<T>) -> i32 {
     table
         .iter()
         .find(|row| Some(row.0) == value)

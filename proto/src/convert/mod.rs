@@ -29,6 +29,7 @@ pub mod shape;
 mod sharing;
 mod size;
 pub mod status;
+mod steps;
 pub mod task;
 pub mod terms;
 pub mod text;
@@ -69,6 +70,7 @@ pub use status::{
     read_exit, read_phase, read_source, read_status, read_usage, write_exit, write_phase,
     write_status, write_usage,
 };
+pub use steps::{read_step, read_steps, write_step, write_steps};
 pub use task::{read_spec, write_spec};
 pub use terms::{read_terms, write_terms};
 pub use text::{read_labels, read_text};

@@ -19,6 +19,7 @@ use mete_proto::internal::v1::{
     ShimSessionRequest, ShimWindow, shim_request, shim_session, shim_session_end,
     shim_session_event, shim_session_request,
 };
+use mete_proto::types::v1::Steps;
 use prost::bytes::Bytes;
 use rustix::pipe::{PipeFlags, pipe_with};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
@@ -111,6 +112,19 @@ impl Sessions for ProcessRuntime {
             let answer = timeout(OPEN_TIMEOUT, request_session(&mailbox, what, Vec::new())).await;
             answer.map_err(|_late| late())?.map(drop)
         })
+    }
+
+    fn steps(&self, run: &RunName) -> Opening<Steps> {
+        let mailbox = self.shared.mailboxes.get(run);
+        let ask = async move {
+            let (mailbox, what) = (mailbox.ok_or_else(over)?, shim_session::What::Steps(true));
+            let (mut control, _) = request_session(&mailbox, what, Vec::new()).await?;
+            match control.next().await.map_err(broken)?.and_then(|it| it.what) {
+                Some(shim_session_event::What::Steps(steps)) => Ok(steps),
+                Some(_) | None => Err(over()),
+            }
+        };
+        Box::pin(async { timeout(OPEN_TIMEOUT, ask).await.map_err(|_late| late())? })
     }
 
     fn connect(&self, run: &RunName, port: u16) -> Opening<Box<dyn Pipe>> {
@@ -347,7 +361,7 @@ async fn answer(stream: UnixStream) -> Result<(ControlSocket, Option<OwnedFd>), 
                     });
                 }
                 Some(shim_session_event::What::Ended(_)) => return Err(over()),
-                Some(shim_session_event::What::Input(_)) | None => has_replied = true,
+                Some(_) | None => has_replied = true,
             },
             Ok(None) if has_replied => return Err(over()),
             Ok(None) => {

@@ -22,6 +22,9 @@ const MAX_UNREAD: usize = 256 << 10;
 /// Reading pauses at this many queued descriptors until their requests are handled.
 const MAX_WAITING: usize = 16 * frame::MAX_DESCRIPTORS;
 
+/// The same for requests, so that a flood cannot keep the shim from its timers.
+const MAX_REQUESTS: usize = 16;
+
 /// An agent's connection, or a session's control socket.
 #[derive(Debug)]
 pub(super) struct Connection {
@@ -109,7 +112,7 @@ impl Connection {
                             }
                         }
                     }
-                    if self.descriptors.len() >= MAX_WAITING {
+                    if self.descriptors.len() >= MAX_WAITING || requests.len() >= MAX_REQUESTS {
                         return;
                     }
                     continue;
@@ -120,6 +123,12 @@ impl Connection {
             }
             return;
         }
+    }
+
+    /// Like [`Self::read`], for a peer that runs as the task's user and may send anything.
+    pub(super) fn read_without_descriptors<M: Message + Default>(&mut self, requests: &mut Vec<M>) {
+        self.read(requests);
+        self.closed |= !self.descriptors.is_empty() || requests.len() >= MAX_REQUESTS;
     }
 
     /// The descriptors of a request: they came in the order of the frames.

@@ -3,6 +3,8 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use mete_model::details::Steps;
+use mete_proto::convert::write_steps;
 use mete_proto::internal::v1::{ExitRecord, LaunchFailure, ShimSpec, exit_record};
 
 use super::system::Usage;
@@ -46,6 +48,8 @@ pub(super) struct Ending {
     pub(super) time_limit: bool,
     pub(super) out_of_contact: bool,
     pub(super) node_stopped: bool,
+    pub(super) step_lost: bool,
+    pub(super) steps: Option<Steps>,
     pub(super) forced: bool,
     pub(super) usage: Usage,
 }
@@ -96,6 +100,8 @@ impl Ending {
             boot_id: spec.boot_id.clone(),
             out_of_contact: self.out_of_contact,
             node_stopped: self.node_stopped,
+            step_lost: self.step_lost,
+            steps: self.steps.as_ref().map(write_steps),
         }
     }
 }

@@ -7,7 +7,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use rustix::process::{Signal, WaitId, WaitIdOptions, waitid};
+use mete_proto::exec::{SLURM_COMMANDS, STEP_HELPER};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, waitid};
 
 use crate::cgroup::{Isolation, MemoryPeak, TaskCgroup};
 use crate::runtime::handle::ProcessHandle;
@@ -104,6 +105,25 @@ impl Processes {
 
     pub(super) fn signal(&self, signal: Signal) {
         identity::signal_all(|| self.ids(), signal);
+    }
+
+    /// Signals `script` and then what it has started, apart from Slurm's commands and their steps.
+    pub(super) fn signal_script(&self, script: Pid, signal: Signal) {
+        let is_command = |pid: u32| {
+            let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+            name.trim_end() == STEP_HELPER || SLURM_COMMANDS.contains(&name.trim_end())
+        };
+        let script = script.as_raw_nonzero().get().unsigned_abs();
+        let list = || {
+            let (all, mut parents) = (self.descendants(), vec![script]);
+            let mut chosen = BTreeSet::from([script]);
+            while let Some(parent) = parents.pop() {
+                let children = all.iter().filter(|it| *it.1 == parent).map(|it| *it.0);
+                parents.extend(children.filter(|pid| !is_command(*pid) && chosen.insert(*pid)));
+            }
+            chosen
+        };
+        identity::signal_all(list, signal);
     }
 
     pub(super) fn kill(&self) {

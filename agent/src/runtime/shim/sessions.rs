@@ -67,6 +67,7 @@ pub(super) struct Sessions {
     clients: Vec<AttachedClient>,
     /// What the task's terminal showed last.
     recent: VecDeque<u8>,
+    spared: Option<Pid>,
 }
 
 pub(super) fn event(what: shim_session_event::What) -> ShimSessionEvent {
@@ -310,6 +311,11 @@ impl Sessions {
         command.send_event(&end(how));
     }
 
+    /// Lets a command finish even if the main process exits first, like any leftover process.
+    pub(super) fn spare(&mut self, pid: u32) {
+        self.spared = Pid::from_raw(pid.cast_signed());
+    }
+
     /// The run is being stopped, and its commands with it.
     pub(super) fn stop_commands(&mut self) {
         for command in &mut self.commands {
@@ -319,7 +325,11 @@ impl Sessions {
 
     /// Kills the exec commands, because the run's main process has exited.
     pub(super) fn end_commands(&mut self) {
-        for command in &mut self.commands {
+        for command in self
+            .commands
+            .iter_mut()
+            .filter(|it| Some(it.pid) != self.spared)
+        {
             command.with_run = true;
             command.signal(Signal::KILL);
         }

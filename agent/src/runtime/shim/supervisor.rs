@@ -33,6 +33,7 @@ use super::lease::LeaseTimer;
 use super::log::LogWriter;
 use super::processes::Processes;
 use super::sessions::Sessions;
+use super::steps::Steps;
 use super::system::{self, Signals};
 use crate::cgroup::Isolation;
 use crate::runtime::identity::{ProcessStat, describe};
@@ -58,6 +59,7 @@ const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 mod requests;
 mod shutdown;
 mod start;
+mod steps;
 mod stop_notice;
 
 pub(super) use self::start::pipe;
@@ -106,6 +108,7 @@ pub(super) struct Supervisor {
     sample_at: Instant,
     stuck: Vec<u32>,
     sessions: Sessions,
+    steps: Option<Steps>,
     /// The events to replay to an agent that connects.
     history: Vec<ShimEvent>,
 }
@@ -175,6 +178,7 @@ impl Supervisor {
             sample_at: Instant::now() + MEMORY_SAMPLE_INTERVAL,
             stuck: Vec::new(),
             sessions: Sessions::default(),
+            steps: None,
             history: Vec::new(),
         })
     }
@@ -234,6 +238,7 @@ impl Supervisor {
         self.read_output(16);
         self.reap();
         self.poll_sessions();
+        self.poll_steps();
         self.timers();
     }
 
@@ -533,6 +538,7 @@ impl Supervisor {
         let now = Instant::now();
         if self.sample_at <= now {
             self.processes.sample_memory();
+            self.steps.iter_mut().for_each(Steps::sample_memory);
             if self.time_limit_at.is_some() {
                 self.publish_deadline();
             }
@@ -599,6 +605,7 @@ impl Supervisor {
             self.tick_at,
             self.force_at.filter(|_| self.tick_at.is_none()),
             self.sessions.next(),
+            self.steps.as_ref().and_then(Steps::next),
             (self.stage == Stage::Running).then_some(self.sample_at),
         ];
         let next = timers.into_iter().flatten().min();
@@ -622,6 +629,7 @@ impl Supervisor {
         }
         fds.extend(self.control.connections.iter().map(Connection::watched));
         fds.extend(self.sessions.watched());
+        fds.extend(self.steps.iter().flat_map(Steps::watched));
         match poll(&mut fds, timeout.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(errno) => Err(errno.into()),
@@ -638,7 +646,13 @@ impl Supervisor {
             dropped = log.dropped_total();
         }
         self.sessions.end(self.ending.main);
-        let stats = self.processes.stats();
+        let mut stats = self.processes.stats();
+        if let Some(mut steps) = self.steps.take() {
+            // The helpers are gone, but their connections may not have been read.
+            drop(steps.poll(true));
+            steps.complete(&mut stats);
+            self.ending.steps = Some(steps.records()).filter(|it| *it != Default::default());
+        }
         let record = std::mem::take(&mut self.ending).record(&self.spec, stats, dropped);
         if let Some(init) = self.init.take() {
             init.end();

@@ -190,6 +190,14 @@ pub(crate) fn acknowledge(
             !is_acknowledged || is_current || status.phase.is_terminal()
         });
         run.statuses.shrink_to_fit();
+        // They are large, and the framework has them now.
+        for status in run
+            .statuses
+            .iter_mut()
+            .filter(|it| it.sequence <= acknowledged)
+        {
+            status.details.steps = None;
+        }
         ctx.changed(Change::Run(framework, id.clone()));
     }
     if run.phase.is_terminal() && run.acknowledged >= run.sequence {

@@ -99,6 +99,9 @@ impl Plan for Record<'_> {
                     if state.level() < crate::DETAILS_LEVEL {
                         status.details = StatusDetails::default();
                     }
+                    if state.level() < crate::STEPS_LEVEL {
+                        status.details.steps = None;
+                    }
                     runs::record(state, ctx, framework, status);
                 }
                 StatusKind::Old(sequence) => forget = sequence,

@@ -6,10 +6,12 @@
 
 mod cost;
 mod status;
+mod steps;
 mod task;
 
 pub use self::cost::PreemptionCost;
 pub use self::status::{ExecFailure, GpuUsage, StatusDetails};
+pub use self::steps::{StepRecord, StepState, Steps};
 pub use self::task::{
     ClaimedDevice, DnsPolicy, Exec, PodDetails, Redirect, TaskDetails, TaskFile, Trust,
 };

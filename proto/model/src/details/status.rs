@@ -8,6 +8,28 @@ pub struct StatusDetails {
     pub gpu_usage: Option<Box<GpuUsage>>,
     /// With the reason `EXEC_FAILED`, or `PREPARE_FAILED` for a prolog.
     pub exec_failure: Option<ExecFailure>,
+    /// In the last status of a run that had job steps.
+    pub steps: Option<Box<super::Steps>>,
+}
+
+impl StatusDetails {
+    /// About how many bytes its parts of variable size take in a message.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.steps.as_ref().map_or(0, |steps| steps.size())
+    }
+
+    /// How many of the first statuses fit one message, given their details: at least one.
+    #[doc(hidden)]
+    pub fn batch_len<'a>(all: impl Iterator<Item = &'a Self>) -> usize {
+        const MAX_SIZE: usize = 512 << 10;
+        let mut size = 0;
+        let fits = |details: &&Self| {
+            size += details.size();
+            size <= MAX_SIZE
+        };
+        all.take_while(fits).count().max(1)
+    }
 }
 
 /// What a run used of its GPUs.

@@ -38,6 +38,7 @@ impl Supervisor {
                 Some(refusal(no.code, no.detail))
             }
             Some(shim_session::What::TimeLimitMs(_)) => self.closed_to_sessions(),
+            Some(shim_session::What::Steps(_)) => None,
             Some(_) | None => self.closed_to_sessions().or_else(|| self.sessions.full()),
         };
         let opened = match (refused, session.what) {
@@ -60,6 +61,7 @@ impl Supervisor {
                     at_ms,
                 })));
             }
+            (None, Some(shim_session::What::Steps(_))) => return self.report_steps(line),
             (None, None) => {
                 let text = "the task was started by an older release, which does not support this \
                             kind of session";

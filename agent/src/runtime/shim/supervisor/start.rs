@@ -15,7 +15,9 @@ use super::super::init::NamespaceInit;
 use super::super::log::LogWriter;
 use super::super::plan::Plan;
 use super::super::spawner;
+use super::super::steps::Steps;
 use super::Supervisor;
+use crate::cgroup::TaskCgroup;
 use crate::runtime::frame;
 use crate::runtime::records::cgroup_from_wire;
 use crate::runtime::spawn::{Forked, fork_into};
@@ -32,6 +34,13 @@ fn at(stage: &'static str) -> impl FnOnce(io::Error) -> Failed {
     move |error| (stage.to_owned(), error)
 }
 
+fn run_cgroup(spec: &ShimSpec) -> TaskCgroup {
+    spec.cgroups
+        .as_ref()
+        .map(cgroup_from_wire)
+        .unwrap_or_default()
+}
+
 /// The shim's ends of the child's pipes and sockets.
 struct ShimEnds {
     stdin: Option<OwnedFd>,
@@ -45,6 +54,8 @@ struct ShimEnds {
 impl Supervisor {
     pub(super) fn make_child(&mut self) -> Result<(), Failed> {
         self.open_view()?;
+        self.steps =
+            Steps::open(&self.spec, &run_cgroup(&self.spec)).map_err(at("prepare job steps"))?;
         let log = LogWriter::open(
             self.spec.log_directory.as_ref(),
             self.spec.log_file_bytes,
@@ -183,11 +194,10 @@ impl Supervisor {
         ends: &Ends,
         gate: Option<&OwnedFd>,
     ) -> Result<Pid, Failed> {
-        let cgroup = spec
-            .cgroups
-            .as_ref()
-            .map(cgroup_from_wire)
-            .unwrap_or_default();
+        let cgroup = match &self.steps {
+            Some(steps) => steps.main.clone(),
+            None => run_cgroup(&spec),
+        };
         let v2 = cgroup
             .v2
             .as_ref()
