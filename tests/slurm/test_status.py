@@ -160,11 +160,11 @@ def test_refuses_by_name_and_escapes_text(mete):
         )
         assert r"a\u000a7|RUNNING\u001b[2J\u2028b" in text
     for command, name in [
-        ("squeue -o", "%X"),
-        ("squeue", "--json"),
-        ("sacct -o", "ConsumedEnergy"),
+        ("sinfo -o", "%y"),
+        ("sprio", "--weights"),
+        ("sacct -o", "Colour"),
         ("sinfo -t", "sleepy"),
-        ("scontrol", "suspend"),
+        ("scontrol", "takeover"),
         (f"scontrol update JobId={job} Comment=new", "NumNodes=2"),
         ("scontrol show node", "n9"),
     ]:

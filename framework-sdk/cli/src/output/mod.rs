@@ -386,7 +386,11 @@ fn pretty(value: &Value) -> String {
     serde_json::to_string_pretty(value).unwrap_or_default() + "\n"
 }
 
-fn yaml(value: &Value) -> Outcome<String> {
+/// Formats a value as YAML.
+///
+/// # Errors
+/// It cannot be written as YAML.
+pub fn yaml(value: &Value) -> Outcome<String> {
     serde_saphyr::to_string(value).map_err(|error| {
         CliError::new(mete_model::Code::Internal, format!("writing YAML: {error}"))
     })

@@ -7,20 +7,27 @@ mod accounts;
 mod allocation;
 mod job_nodes;
 mod link;
+mod live_steps;
+mod outage;
 mod query;
 mod refusal;
+mod remote_shell;
 mod sacct;
 mod sacctmgr;
 mod salloc;
 mod sbatch;
 mod scancel;
 mod scontrol;
+mod seff;
 mod sinfo;
 mod sprio;
 mod squeue;
 mod srun;
 mod sshare;
+mod sstat;
+mod step_links;
 mod syntax;
+mod watchdog;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -31,6 +38,7 @@ use mete_cli::globals::Globals;
 use mete_cli::output::{note, out};
 use mete_model::Code;
 
+pub use self::remote_shell::remote_shell;
 use crate::NAMES;
 
 /// `slurm …`.
@@ -72,6 +80,12 @@ pub enum Command {
     /// Show the order of waiting jobs and what decides it
     #[command(after_help = "Example:\n  mete slurm sprio -l")]
     Sprio(Words),
+    /// Show what the steps of running jobs have used
+    #[command(after_help = "Example:\n  mete slurm sstat -a -j 41")]
+    Sstat(Words),
+    /// Show how much of its CPUs and memory a job used
+    #[command(after_help = "Example:\n  mete slurm seff 41")]
+    Seff(Words),
 }
 
 /// The unparsed arguments of a Slurm command.
@@ -124,7 +138,10 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
         ),
         Command::Sshare(it) => ("sshare", Box::pin(sshare::run(globals, &it.words)).await),
         Command::Sprio(it) => ("sprio", Box::pin(sprio::run(globals, &it.words)).await),
+        Command::Sstat(it) => ("sstat", Box::pin(sstat::run(globals, &it.words)).await),
+        Command::Seff(it) => ("seff", Box::pin(seff::run(globals, &it.words)).await),
     };
+    let outcome = outage::announce_for(name, outcome);
     Ok(outcome.unwrap_or_else(|error| {
         report(name, &error);
         exit::FAILED

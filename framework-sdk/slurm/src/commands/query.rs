@@ -1,4 +1,4 @@
-//! Fetches jobs, steps, nodes and the site policy for the status commands.
+//! Fetches jobs, nodes and the site policy for the status commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,30 +12,30 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs::missing::MissingPeriods;
 use mete_cli::jobs::{own_user, waits};
 use mete_cli::nodes;
-use mete_cli::output::{display, note, out, reader_is_gone};
+use mete_cli::output::{display, out, reader_is_gone};
 use mete_client::policy::service;
 use mete_model::Code;
 use mete_model::policy::{Key, Policy, ScopeKind};
 use mete_proto::admin::v1::{self as admin, Kind, Node};
 use mete_proto::batch::v1::{
-    JobRow, JobState, PartitionsRequest, PartitionsResponse, QueryRequest, QueryResponse,
+    GetRequest, GetResponse, JobRow, JobState, PartitionsRequest, PartitionsResponse, QueryRequest,
+    QueryResponse,
 };
 use mete_proto::convert::policy::read_cap_usage;
-use mete_sdk::node::NodeClient;
-use mete_sdk::{RunId, TaskId};
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tonic::Status;
 
 use super::accounts::Caller;
+use super::syntax::print;
 use super::usage;
 use crate::getopt::Parsed;
-use crate::status::job::{self, RUNNING, Row};
+use crate::status::job::{self, Row};
 use crate::status::node::Group;
 use crate::status::partition::Terms;
 use crate::status::select::Filter;
 use crate::status::{CLUSTER, limits};
-use crate::{step, time};
+use crate::time;
 
 /// As a bound on the end time, selects the jobs that have not ended.
 pub(super) const ACTIVE: u64 = u64::MAX;
@@ -43,12 +43,10 @@ pub(super) const ACTIVE: u64 = u64::MAX;
 /// Scripts search for this text to learn that a job has left the queue.
 pub(super) const INVALID_ID: &str = "Invalid job id specified";
 
-const CONCURRENT_CALLS: usize = 16;
+pub(super) const CONCURRENT_CALLS: usize = 16;
 
 /// For more jobs, the order of the queue is selected only by their users.
 const MAX_NAMED_JOBS: usize = 1_000;
-
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The filter that the options describe, `--me` included.
 pub(super) async fn filter(client: &Client, options: &Parsed) -> Outcome<Filter> {
@@ -235,45 +233,39 @@ pub(super) async fn explain(client: &Client, rows: &mut [Row]) -> Outcome {
     Ok(())
 }
 
-/// The running steps of these jobs. Only a job's first node knows them.
-pub(super) async fn steps(filter: &Filter, mut jobs: Vec<Row>) -> Vec<Row> {
-    jobs.retain(|it| it.state() == RUNNING);
-    let steps = stream::iter(jobs).map(|job| Box::pin(steps_of(job)));
-    let mut steps = steps.buffered(CONCURRENT_CALLS).concat().await;
-    steps.retain(|it| filter.allows_step(it));
-    steps
+/// The jobs with these ids, from the queue or the history database.
+pub(super) async fn recorded_jobs(client: &Client, filter: &Filter) -> Outcome<Vec<Row>> {
+    let request = QueryRequest {
+        history: true,
+        ..filter.request(0)
+    };
+    let search = search(client, request, |row| filter.narrow(row));
+    let (rows, missing) = Box::pin(search).await?;
+    if rows.is_empty() && missing.is_temporary() {
+        return Err(CliError::new(
+            Code::Unreachable,
+            missing.warnings().join("; "),
+        ));
+    }
+    Ok(rows)
 }
 
-async fn steps_of(row: Row) -> Vec<Row> {
-    let reference = row.element.run.clone().unwrap_or_default();
-    let run = reference
-        .run
-        .and_then(|it| Some(RunId::new(TaskId::new(&it.task).ok()?, it.attempt)));
-    let mut steps = Vec::new();
-    if let Some(run) = run.filter(|_| row.job.spec.slurm.is_some() && !row.job.summary.redacted) {
-        let node = NodeClient::new(mete_client::dialer(), &row.element.node_address);
-        let listed = tokio::time::timeout(
-            STEP_TIMEOUT,
-            step::list(&node, &reference.framework_id, &run),
-        );
-        match listed.await.unwrap_or_else(|late| Err(late.to_string())) {
-            Ok(listed) => steps = listed,
-            Err(why) => note(&format!(
-                "warning: cannot list the steps of job {}: {why:?}",
-                row.id()
-            )),
-        }
-    }
-    let steps = steps.into_iter().map(|it| {
-        row.step(
-            &it.id.to_string(),
-            &it.name,
-            it.started_ms,
-            it.tasks,
-            it.nodes,
-        )
-    });
-    steps.chain(row.batch_step()).collect()
+/// The whole spec of a row's job, and the earlier attempts of the row's first element.
+pub(super) async fn details(client: &Client, row: &Row) -> Outcome<GetResponse> {
+    let summary = &row.job.summary;
+    let request = GetRequest {
+        job: if summary.array {
+            format!("{}/{}", summary.job, row.element.index)
+        } else {
+            summary.job.clone()
+        },
+        page_token: String::new(),
+        page_size: 1,
+    };
+    let call = client
+        .cluster
+        .ask_batch(|mut batch| async move { batch.get(request).await });
+    Box::pin(call).await
 }
 
 /// The nodes in the order of their names: all, or those among `names`.
@@ -364,6 +356,29 @@ pub(super) async fn partition_groups(
     Ok(groups)
 }
 
+/// One group for each node, whose partition lists all that the node is in.
+pub(super) async fn node_groups(client: &Client, nodes: Vec<Arc<Node>>) -> Outcome<Vec<Group>> {
+    let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for group in partition_groups(client, &nodes, true).await? {
+        for node in group.nodes {
+            let partitions = names.entry(node.name.clone()).or_default();
+            partitions.push(group.partition.clone());
+        }
+    }
+    let group = |node: Arc<Node>| Group {
+        partition: names.remove(&node.name).unwrap_or_default().join(","),
+        is_default: false,
+        terms: Arc::default(),
+        nodes: vec![node],
+    };
+    Ok(nodes.into_iter().map(group).collect())
+}
+
+/// A time as `ctime` prints it.
+pub(super) fn date(ms: u64) -> String {
+    time::strftime("%a %b %d %H:%M:%S %Y", ms).unwrap_or_default()
+}
+
 /// Prints a report once, or repeatedly with `--iterate`.
 pub(super) async fn print_report<F: Future<Output = Outcome<String>>>(
     options: &Parsed,
@@ -376,13 +391,14 @@ pub(super) async fn print_report<F: Future<Output = Outcome<String>>>(
     let seconds = seconds.transpose()?;
     loop {
         let report = Box::pin(report()).await?;
-        if !options.has("noheader") && (options.has("long") || seconds.is_some()) {
-            out(&time::strftime("%a %b %d %H:%M:%S %Y\n", display::now().0).unwrap_or_default())?;
+        let is_dated = options.has("long") || options.has("verbose") || seconds.is_some();
+        if !options.has("noheader") && is_dated {
+            out(&(date(display::now().0) + "\n"))?;
         }
         if !options.has("noheader") && options.has("clusters") {
             out(&format!("CLUSTER: {CLUSTER}\n"))?;
         }
-        out(&report)?;
+        print(&report)?;
         let Some(seconds) = seconds.filter(|_| !reader_is_gone()) else {
             return Ok(0);
         };

@@ -1,11 +1,12 @@
 //! `sacctmgr`: lists accounts, users, associations and QOS with the limits of the site policy.
 
+mod other;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
-use mete_cli::output::out;
 use mete_model::RolePath;
 use mete_model::policy::Measure::{Jobs, Nodes, Queued};
 use mete_model::policy::{Key, Measure, Policy, Rules, Scope, ScopeKind, Value as Rule};
@@ -13,22 +14,29 @@ use mete_model::quota::Kind;
 use mete_proto::batch::v1::Partition;
 
 use super::accounts::Accounts;
-use super::syntax::{Syntax, accounting_table};
+use super::syntax::{Syntax, accounting_table, print};
 use super::{query, usage};
 use crate::getopt::flag;
 use crate::status::CLUSTER;
 use crate::status::format::Value::{self, Missing};
-use crate::status::format::{Field, field, number, text};
+use crate::status::format::{Field, absent, field, number, text};
 use crate::status::rules::{combined, count, limit, list, thousandths, time, tres};
 
+#[rustfmt::skip]
 const SYNTAX: Syntax = Syntax {
     name: "sacctmgr",
-    operands: "list account|association|qos|user [NAME] [user=LIST] [account=LIST] [format=LIST]",
+    operands: "list account|association|cluster|qos|tres|user [NAME] [KEY=LIST]... [format=LIST]",
     options: &[
         (flag("noheader", 'n'), "Leave out the header"),
         (flag("parsable", 'p'), "End each value with |"),
         (flag("parsable2", 'P'), "Separate values by |"),
         (flag("associations", 's'), "One line per account and user"),
+        (flag("readonly", 'r'), "Change nothing, which is the only mode"),
+        (flag("quiet", 'Q'), "Print only results and errors, which is the default"),
+        (flag("immediate", 'i'), "Ask no questions, which is the default"),
+        (flag("oneliner", 'o'), "One line per record, which is the default"),
+        (flag("verbose", 'v'), "No effect: there is nothing more to report"),
+        (flag("help", 'h'), "--help"),
     ],
     variables: &[],
 };
@@ -44,7 +52,14 @@ const ASSOCIATION_COLUMNS: &str = "Cluster,Account,User,Partition,Share,Priority
 const USER_COLUMNS: &str = "User,DefaultAccount,AdminLevel,Cluster,Account,Partition,Share,\
     Priority,MaxJobs,MaxNodes,MaxCPUs,MaxSubmit,MaxWall,MaxCPUMins,QOS,DefaultQOS";
 
-/// A QOS, an account, or a user in an account.
+const CLUSTER_COLUMNS: &str = "Cluster,ControlHost,ControlPort,RPC,Share,GrpJobs,GrpTRES,\
+    GrpSubmit,MaxJobs,MaxTRES,MaxSubmit,MaxWall,QOS,DefaultQOS";
+
+/// Words that ask for more detail, of which mete has none.
+const MODIFIERS: &str = "where tree withcoord withdeleted withrawqos withrawqoslevel withfed \
+    withclusters withsubaccounts wolimits wopinfo woplimits";
+
+/// A QOS, an account, a user in an account, or the cluster.
 #[derive(Default)]
 struct Line {
     /// Of the QOS or the account.
@@ -76,7 +91,7 @@ const FIELDS: &[Field<Line>] = &[
     field("", "MaxWall", "MaxWallDurationPerJob%11", |it| time(&it.rules, Key::MaxTime)),
     field("", "MaxTRES", "MaxTRES%13 MaxTRESPerJob%13", |it| tres(&it.rules, Key::MaxJob)),
     field("", "MaxNodes", "MaxNodesPerJob%8", |it| count(&it.rules, Key::MaxJob, &Nodes)),
-    field("", "MaxCPUs", "MaxCPUs%8 MaxCPUsPerJob%8", max_cpus),
+    field("", "MaxCPUs", "MaxCPUs%8 MaxCPUsPerJob%8", |it| cpus(it, Key::MaxJob)),
     field("", "", "MaxTRESPerNode%14", |it| tres(&it.rules, Key::MaxPerNode)),
     field("", "MinTRES", "MinTRESPerJob%13", |it| tres(&it.rules, Key::MinJob)),
     field("", "", "MaxJobs%7", |it| count(&it.rules, Key::CapPerUser, &Jobs)),
@@ -88,10 +103,26 @@ const FIELDS: &[Field<Line>] = &[
     field("", "MaxJobsPA", "MaxJobsPA%9 MaxJobsPerAccount%9", |it| count(&it.rules, Key::CapPerRole, &Jobs)),
     field("", "MaxSubmitPA", "MaxSubmitPA%11 MaxSubmitJobsPA%11 MaxSubmitJobsPerAccount%11", |it| count(&it.rules, Key::CapPerRole, &Queued)),
 
+    field("", "Descr", "Description%20", |it| text(&it.name)),
+    field("", "Org", "Organization%20", |it| text(&it.name)),
+    field("", "", "GrpNodes%8", |it| count(&it.rules, Key::Cap, &Nodes)),
+    field("", "", "GrpCPUs%8", |it| cpus(it, Key::Cap)),
+    field("", "GrpMem", "GrpMemory%7", |it| limit(&it.rules, Key::Cap, &Measure::Resource(Kind::Memory)).map_or(Missing, |it| number(it >> 20))),
+    field("", "", "MaxNodesPU%10 MaxNodesPerUser%10", |it| count(&it.rules, Key::CapPerUser, &Nodes)),
+    field("", "", "MaxCPUsPU%9 MaxCPUsPerUser%9", |it| cpus(it, Key::CapPerUser)),
+
     field("", "Admin", "AdminLevel%9", |_| Missing),
     field("", "", "Partition%10 GraceTime%10 Preempt%10 PreemptExemptTime%19 GrpWall%11", |_| Missing),
-    field("", "", "UsageThres%10 UsageFactor%11", |_| Missing),
+    field("", "", "UsageThres%10 UsageThreshold%10 UsageFactor%11", |_| Missing),
     field("", "", "GrpTRESMins%13 GrpTRESRunMins%13 MaxTRESMins%13 MaxCPUMins%11", |_| Missing),
+    absent("", "", "ID%6 LFT%6 RGT%6 ParentID%8 GrpCPUMins%11 GrpCPURunMins%13 GrpJobsAccrue%13", ""),
+    absent("", "", "MaxJobsAccrue%13 MaxJobsAccruePA%15 MaxJobsAccruePU%15 MaxTRESMinsPerJob%13", ""),
+    absent("", "", "MinPrioThreshold%12 LimitFactor%11 QOSLevel%20 WithRawQOS%10 Federation%10", ""),
+    absent("", "", "Classification%9 ClusterNodes%20 ControlHost%15 ControlPort%12 NodeCount%9", ""),
+    absent("", "", "PluginIDSelect%14 TRES%20", ""),
+    absent("", "", "RPC%5", "9728"),
+    absent("", "Coord Accounts", "Coordinators%20", ""),
+    absent("", "Def WCKey", "DefaultWCKey%10", ""),
 ];
 
 fn preempt_mode(line: &Line) -> Value {
@@ -112,8 +143,8 @@ fn flags(line: &Line) -> Value {
     })
 }
 
-fn max_cpus(line: &Line) -> Value {
-    let milli = limit(&line.rules, Key::MaxJob, &Measure::Resource(Kind::Cpu));
+fn cpus(line: &Line, key: Key) -> Value {
+    let milli = limit(&line.rules, key, &Measure::Resource(Kind::Cpu));
     milli.map_or(Missing, |it| text(thousandths(it)))
 }
 
@@ -125,7 +156,12 @@ struct Listing<'a> {
     /// Of accounts or QOS.
     names: Option<BTreeSet<String>>,
     users: Option<BTreeSet<String>>,
+    /// The QOS of which an association must allow one.
+    qos: Option<BTreeSet<String>>,
     with_associations: bool,
+    only_defaults: bool,
+    /// A condition names another cluster or a partition, which no line has.
+    matches_nothing: bool,
 }
 
 fn unsupported(what: &str) -> CliError {
@@ -139,30 +175,41 @@ fn unsupported(what: &str) -> CliError {
 impl<'a> Listing<'a> {
     fn read(operands: &'a [String]) -> Outcome<Self> {
         let command = operands.get(..2).unwrap_or(operands).join(" ");
-        let entity = match command.to_lowercase().trim_end_matches('s').split_once(' ') {
-            Some(("list" | "show", "account")) => "account",
-            Some(("list" | "show", "user")) => "user",
-            Some(("list" | "show", "qo")) => "qos",
-            Some(("list" | "show", "assoc" | "association")) => "association",
-            _ => return Err(unsupported(&command)),
-        };
+        let lower = command.to_lowercase();
+        let (verb, noun) = lower.split_once(' ').unwrap_or_default();
+        let abbreviates = |given: &str, full: &str| given.len() >= 2 && full.starts_with(given);
+        let entities = ["account", "association", "cluster", "qos", "user"].into_iter();
+        let entity = entities
+            .chain(other::entities())
+            .find(|it| abbreviates(noun.strip_suffix('s').unwrap_or(noun), it))
+            .filter(|_| abbreviates(verb, "list") || abbreviates(verb, "show"))
+            .ok_or_else(|| unsupported(&command))?;
         let mut listing = Self {
             entity,
             ..Self::default()
         };
         for word in operands.iter().skip(2) {
             let (key, value) = word.split_once('=').unwrap_or(("name", word));
-            let names = value.split(',').map(str::to_owned);
+            let mut names = value.split(',').map(str::to_owned);
             match (key.to_lowercase().trim_end_matches('s'), entity) {
-                _ if word.eq_ignore_ascii_case("where") => {}
+                _ if MODIFIERS.split(' ').any(|it| word.eq_ignore_ascii_case(it)) => {}
+                _ if word.eq_ignore_ascii_case("onlydefaults") => listing.only_defaults = true,
                 _ if word.eq_ignore_ascii_case("withassoc") => listing.with_associations = true,
                 ("format", _) => listing.format = Some(value),
+                ("cluster", _) | ("name", "cluster") => {
+                    listing.matches_nothing |= !names.any(|it| ["", CLUSTER].contains(&&*it));
+                }
+                ("partition", _) => listing.matches_nothing |= !value.is_empty(),
+                ("qo" | "qoslevel", "user" | "account" | "association") => {
+                    listing.qos.get_or_insert_default().extend(names);
+                }
                 ("name", "user") | ("user", "user" | "account" | "association") => {
                     listing.users.get_or_insert_default().extend(names);
                 }
-                ("name", _) | ("account", "user" | "account" | "association") => {
+                ("name", _) | ("qo", "qos") | ("account", "user" | "account" | "association") => {
                     listing.names.get_or_insert_default().extend(names);
                 }
+                _ if other::is_always_empty(entity) => {}
                 _ => return Err(unsupported(word)),
             }
         }
@@ -177,6 +224,7 @@ impl<'a> Listing<'a> {
     fn columns(&self, has_policy: bool) -> &str {
         self.format.unwrap_or(match (self.entity, has_policy) {
             ("qos", _) => QOS_COLUMNS,
+            ("cluster", _) => CLUSTER_COLUMNS,
             ("account", true) if self.with_associations => ASSOCIATION_COLUMNS,
             ("account", _) => "Account",
             ("user", false) => "User,Account",
@@ -223,6 +271,11 @@ impl<'a> Listing<'a> {
                 lines.push(association(&accounts.policy, account, user, weight));
             }
         }
+        lines.retain(|line| {
+            let allowed = line.rules.names(Key::AllowQos).zip(self.qos.as_ref());
+            allowed.is_none_or(|(allowed, wanted)| wanted.iter().any(|it| allowed.contains(it)))
+                && (!self.only_defaults || line.name == line.default_account)
+        });
         if self.entity == "user" {
             lines.sort_by(|a, b| a.user.cmp(&b.user));
         }
@@ -287,11 +340,24 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     };
     let mut listing = Listing::read(&options.operands)?;
     listing.with_associations |= options.has("associations");
+    if other::entities().any(|it| it == listing.entity) {
+        return print(&other::report(&options, &listing)?);
+    }
     accounting_table(&options, FIELDS, listing.columns(true))?;
     let client = Client::new(globals)?;
     let accounts = Box::pin(Accounts::fetch(&client)).await?;
     let has_policy = !accounts.policy.is_empty();
-    let mut lines = if listing.entity == "qos" {
+    let mut lines = if listing.matches_nothing {
+        Vec::new()
+    } else if listing.entity == "cluster" {
+        let mut rules = combined(&accounts.policy, [Scope::CLUSTER]);
+        rules.set(Key::Weight, Rule::Weight(1_000));
+        vec![Line {
+            name: CLUSTER.to_owned(),
+            rules,
+            ..Line::default()
+        }]
+    } else if listing.entity == "qos" {
         listing.qos_lines(&accounts.policy)
     } else {
         let shares = query::shares(&client).await?.shares.into_iter();
@@ -311,5 +377,5 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         _ => {}
     }
     let table = accounting_table(&options, FIELDS, columns)?;
-    out(&table.render(&lines, !options.has("noheader"))).map(|()| 0)
+    print(&table.render(&lines, !options.has("noheader")))
 }

@@ -1,5 +1,6 @@
 //! `scontrol`: shows and changes jobs and nodes.
 
+mod job;
 mod show;
 mod update;
 
@@ -7,30 +8,43 @@ use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 
-use super::syntax::Syntax;
-use super::{usage, version};
-use crate::getopt::flag;
+use super::syntax::{FEDERATION, SIBLING, Syntax};
+use super::{outage, usage, version};
+use crate::getopt::{flag, value};
 
+#[rustfmt::skip]
 const SYNTAX: Syntax = Syntax {
     name: "scontrol",
     operands: "COMMAND
 
-  show job|step|node|partition [ID]
-  show config
+  show job|step|node|partition|licenses|config [NAME]
   show hostnames|hostlist|hostlistsorted [LIST]
-  hold|uhold|release|requeue JOB_ID,...
+  hold|uhold|release|requeue|requeuehold|suspend|resume JOB_ID,...
   update JobId=ID KEY=VALUE...   TimeLimit, JobName, Comment, Dependency, StartTime, Deadline,
-                                 Nice, ArrayTaskThrottle, Partition, QOS
+                                 Nice, ArrayTaskThrottle, Partition, QOS, MinMemoryNode,
+                                 MinMemoryCPU
   update NodeName=LIST State=DRAIN|RESUME [Reason=TEXT]
+  write batch_script JOB_ID [FILE|-]
+  wait_job JOB_ID
+  completing
   ping",
     options: &[
         (flag("oneliner", 'o'), "One line per record"),
-        (flag("details", 'd'), "No effect: all details are shown"),
-        (flag("all", 'a'), "No effect: nothing is hidden"),
+        (flag("details", 'd'), "Add a job's derived exit code"),
+        (flag("all", 'a'), "Show all partitions and jobs, which is the default"),
+        (flag("quiet", 'Q'), "Print only results and errors, which is the default"),
+        (flag("hide", ' '), "No effect: nothing is hidden"),
+        (flag("future", 'F'), "No effect: no node is in the state FUTURE"),
+        (flag("verbose", 'v'), "No effect: there is nothing more to report"),
+        (value("uid", 'u'), "Refused: commands run as the user who gives them"),
+        FEDERATION, SIBLING,
         (flag("help", 'h'), "--help"),
     ],
     variables: &[],
 };
+
+const COMMANDS: &str = "show update hold holdu uhold release requeue requeuehold suspend resume \
+    write wait_job completing ping version help";
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let Some(options) = SYNTAX.parse(words)? else {
@@ -40,22 +54,27 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return Err(usage("a command is required; `scontrol --help` lists them"));
     };
     let client = || Client::new(globals);
-    match (
-        keyword(
-            command,
-            "show update hold uhold release requeue ping version",
-        )?,
-        rest,
-    ) {
+    let outcome = match (keyword(command, COMMANDS)?, rest) {
+        ("help", []) => SYNTAX.parse(&["--help".to_owned()]).map(|_| 0),
         ("version", []) => version(),
         ("ping", []) => show::ping(&client()?).await,
-        ("version" | "ping", _) => Err(usage(format!("too many arguments for keyword:{command}"))),
+        ("completing", []) => Box::pin(job::completing(&client()?)).await,
+        ("help" | "version" | "ping" | "completing", _) => {
+            Err(usage(format!("too many arguments for keyword:{command}")))
+        }
         (_, []) => Err(usage(format!("too few arguments for keyword:{command}"))),
-        ("show", _) => Box::pin(show::show(globals, rest, options.has("oneliner"))).await,
+        ("show", _) => return Box::pin(show::show(globals, rest, &options)).await,
+        ("write", _) => Box::pin(job::write(&client()?, rest)).await,
+        ("wait_job", _) => Box::pin(job::wait(&client()?, rest)).await,
         ("update", _) => Box::pin(update::update(&client()?, rest)).await,
         ("requeue", _) => update::requeue(&client()?, rest).await,
+        ("requeuehold", _) => update::requeuehold(&client()?, rest).await,
+        ("suspend", _) => update::suspend(&client()?, rest).await,
+        ("resume", _) => update::resume(&client()?, rest).await,
+        ("holdu", _) => update::hold(&client()?, rest, "uhold").await,
         (command, _) => update::hold(&client()?, rest, command).await,
-    }
+    };
+    outage::announce(outage::JOBS, outcome)
 }
 
 /// The first of the `known` words that starts with `given`, in any case.
@@ -65,7 +84,6 @@ fn keyword(given: &str, known: &'static str) -> Outcome<&'static str> {
         .split(' ')
         .find(|it| lower.len() >= 3 && it.to_lowercase().starts_with(&lower));
     found.ok_or_else(|| {
-        usage(format!("invalid or unsupported keyword: {given}"))
-            .detail(format!("supported here: {known}"))
+        usage(format!("invalid keyword: {given}")).detail(format!("supported here: {known}"))
     })
 }

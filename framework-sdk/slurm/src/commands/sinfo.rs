@@ -1,16 +1,21 @@
 //! `sinfo`: lists partitions and the states of their nodes.
 
+use std::sync::Arc;
+
 use mete_batch::hostlist;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::out;
+use mete_proto::admin::v1::Node;
 
-use super::syntax::{Syntax, table};
+use super::syntax::{
+    FEDERATION, JSON, Syntax, YAML, print_document, print_settings, table, wants_document,
+};
 use super::{query, usage};
 use crate::getopt::{Parsed, flag, value};
-use crate::status::format;
-use crate::status::node::{NODE, TOPOLOGY_FIELDS, lines, retain_states};
+use crate::status::node::{self, NODE, TOPOLOGY_FIELDS, lines, retain_states};
+use crate::status::{format, json};
 
 #[rustfmt::skip]
 const SYNTAX: Syntax = Syntax {
@@ -33,13 +38,19 @@ const SYNTAX: Syntax = Syntax {
         (flag("helpFormat", ' '), "--helpformat"),
         (value("sort", 'S'), "Sort by field letters, such as -m"),
         (flag("noheader", 'h'), "Leave out the header"),
-        (flag("noconvert", ' '), "No effect: sizes are in MiB"),
+        (flag("noconvert", ' '), "Print sizes in MiB, which is the default"),
         (value("iterate", 'i'), "Repeat at this interval in seconds"),
         (flag("all", 'a'), "Also list the partitions that are closed to you"),
         (flag("hide", ' '), "Leave those out, which is the default"),
+        (flag("reservation", 'T'), "List the reservations; there are none"),
+        (flag("verbose", 'v'), "Print the settings first"),
+        JSON, YAML, FEDERATION,
     ],
     variables: &[("SINFO_FORMAT", "format"), ("SINFO_SORT", "sort"), ("SINFO_PARTITION", "partitions")],
 };
+
+const SETTINGS: &str = "dead? exact? format iterate long? no_header:noheader? node_format:Node? \
+    nodes partition:partitions responding? states sort summarize?";
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let Some(options) = SYNTAX.parse(words)? else {
@@ -48,7 +59,22 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if options.has("helpformat") {
         return out(&format::help(NODE)).map(|()| 0);
     }
+    if options.has("reservation") {
+        return out("No reservations in the system\n").map(|()| 0);
+    }
     let client = Client::new(globals)?;
+    if wants_document(&options) {
+        let nodes = selected_nodes(&client, &options, true).await?;
+        let mut groups = query::node_groups(&client, nodes).await?;
+        groups.retain(|it| {
+            it.partition
+                .split(',')
+                .any(|name| is_wanted(&options, name))
+        });
+        let nodes = groups.iter().filter_map(node::json).collect();
+        return print_document(&options, &json::document("nodes", nodes, false));
+    }
+    print_settings(&options, SETTINGS)?;
     query::print_report(&options, || report(&client, &options)).await
 }
 
@@ -65,9 +91,16 @@ fn default_format(options: &Parsed, p: usize, n: usize) -> String {
     }
 }
 
-async fn report(client: &Client, options: &Parsed) -> Outcome<String> {
-    let with_topology =
-        table(options, NODE, &default_format(options, 0, 0))?.shows(TOPOLOGY_FIELDS);
+fn is_wanted(options: &Parsed, partition: &str) -> bool {
+    let wanted = options.get("partitions");
+    wanted.is_none_or(|it| it.split(',').any(|name| name == partition))
+}
+
+async fn selected_nodes(
+    client: &Client,
+    options: &Parsed,
+    with_topology: bool,
+) -> Outcome<Vec<Arc<Node>>> {
     let names = options
         .get("nodes")
         .map(hostlist::expand)
@@ -87,11 +120,16 @@ async fn report(client: &Client, options: &Parsed) -> Outcome<String> {
             "dead"
         })
     });
+    Ok(nodes)
+}
+
+async fn report(client: &Client, options: &Parsed) -> Outcome<String> {
+    let with_topology =
+        table(options, NODE, &default_format(options, 0, 0))?.shows(TOPOLOGY_FIELDS);
+    let nodes = selected_nodes(client, options, with_topology).await?;
     let all = options.has("all") || options.has("partitions");
     let mut partitions = query::partition_groups(client, &nodes, all).await?;
-    if let Some(wanted) = options.get("partitions") {
-        partitions.retain(|it| wanted.split(',').any(|name| name == it.partition));
-    }
+    partitions.retain(|it| is_wanted(options, &it.partition));
     let partition_width = partitions
         .iter()
         .map(|it| it.partition.len() + usize::from(it.is_default))

@@ -13,7 +13,7 @@ use mete_model::policy::{Key, Policy, ScopeKind};
 use mete_proto::admin::v1::QueueEntry;
 use mete_proto::types::v1::Band;
 
-use super::syntax::{Syntax, table};
+use super::syntax::{FEDERATION, SIBLING, Syntax, print, print_settings, table};
 use super::{query, usage};
 use crate::getopt::{Parsed, flag, value};
 use crate::status::format::Value::{self, Ranked};
@@ -34,6 +34,9 @@ const SYNTAX: Syntax = Syntax {
         (flag("helpformat", ' '), "List the fields"),
         (value("sort", 'S'), "Sort by field letters, such as -Y"),
         (flag("noheader", 'h'), "Leave out the header"),
+        (flag("verbose", 'v'), "Print the settings first"),
+        (flag("weights", 'w'), "Refused: the factors are compared in turn, not weighted"),
+        FEDERATION, SIBLING,
     ],
     variables: &[("SPRIO_FORMAT", "format")],
 };
@@ -144,6 +147,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return out(&format::help(FIELDS)).map(|()| 0);
     }
     let table = table(&options, FIELDS, &default_format(&options))?;
+    print_settings(&options, "format jobs partition:partitions users")?;
     let client = Client::new(globals)?;
     let mut filter = query::filter(&client, &options).await?;
     filter.states = Some(vec![PENDING]);
@@ -175,5 +179,5 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
             display::count(backlog, "further job")
         ));
     }
-    out(&table.render(&lines, !options.has("noheader"))).map(|()| 0)
+    print(&table.render(&lines, !options.has("noheader")))
 }

@@ -5,13 +5,16 @@ use mete_cli::error::{Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::output::{display, note, out};
 
-use super::syntax::{Syntax, table};
-use super::{query, usage};
+use super::syntax::{
+    FEDERATION, JSON, SIBLING, Syntax, YAML, print_document, print_settings, table, wants_document,
+};
+use super::{live_steps, query, usage};
 use crate::getopt::{Parsed, flag, optional, value};
 use crate::status::job::{PENDING, Row};
-use crate::status::job_fields::{JOB, STEP};
+use crate::status::job_fields::JOB;
 use crate::status::select::{Filter, JobId, joined};
-use crate::status::{MIN_JOB_AGE_SECONDS, format};
+use crate::status::step_fields::STEP;
+use crate::status::{MIN_JOB_AGE_SECONDS, format, json};
 
 #[rustfmt::skip]
 const SYNTAX: Syntax = Syntax {
@@ -22,12 +25,14 @@ const SYNTAX: Syntax = Syntax {
         (value("users", 'u'), "Only jobs of these users"),
         (flag("me", ' '), "Only your jobs"),
         (value("names", 'n'), "Only jobs with these names"),
-        (value("states", 't'), "Only these states, or `all`; default: PD,R,CG"),
+        (value("states", 't'), "Only these states, or `all`; default: PD,R,S,CG"),
         (value("partitions", 'p'), "Only these partitions"),
         (value("accounts", 'A'), "Only these accounts"),
         (value("qos", 'q'), "Only these QOS names"),
         (value("nodelist", 'w'), "Only jobs on these nodes"),
         (value("nodes", 'w'), "--nodelist"),
+        (value("licenses", 'L'), "Only jobs that ask for one of these licences"),
+        (value("reservation", 'R'), "Only jobs in this reservation; there are none"),
         (optional("steps", 's'), "List running steps instead of jobs"),
         (flag("start", ' '), "List waiting jobs with their begin times"),
         (flag("array", 'r'), "One line per array element"),
@@ -40,16 +45,24 @@ const SYNTAX: Syntax = Syntax {
         (flag("noheader", 'h'), "Leave out the header"),
         (flag("noconvert", ' '), "Print sizes in MiB"),
         (value("iterate", 'i'), "Repeat at this interval in seconds"),
-        (flag("all", 'a'), "No effect: no job is hidden"),
+        (flag("verbose", 'v'), "Print the settings first"),
+        JSON, YAML,
+        (flag("all", 'a'), "Jobs in all partitions, which is the default"),
         (flag("hide", ' '), "--all"),
+        (flag("array-unique", ' '), "No effect: the waiting elements of an array share a line"),
+        (flag("priority", 'P'), "No effect: a job with several partitions has one line"),
+        FEDERATION, SIBLING,
     ],
     variables: &[
         ("SQUEUE_FORMAT", "format"), ("SQUEUE_FORMAT2", "Format"), ("SQUEUE_SORT", "sort"),
         ("SQUEUE_STATES", "states"), ("SQUEUE_USERS", "users"), ("SQUEUE_NAMES", "names"),
         ("SQUEUE_PARTITION", "partitions"), ("SQUEUE_ACCOUNT", "accounts"), ("SQUEUE_QOS", "qos"),
-        ("SQUEUE_ARRAY", "array"),
+        ("SQUEUE_ARRAY", "array"), ("SQUEUE_LICENSES", "licenses"),
     ],
 };
+
+const SETTINGS: &str = "all? array? federation? format iterate jobs licenses local? names \
+    nodes:nodelist partitions priority? reservation sibling? sort states steps users";
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let Some(mut options) = SYNTAX.parse(words)? else {
@@ -71,6 +84,13 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if options.has("start") {
         filter.states.get_or_insert(vec![PENDING]);
     }
+    if wants_document(&options) {
+        return print_document(
+            &options,
+            &Box::pin(document(&client, &options, &filter)).await?,
+        );
+    }
+    print_settings(&options, SETTINGS)?;
     match query::print_report(&options, || report(&client, &options, &filter)).await {
         Err(error) if error.message == query::INVALID_ID => {
             note(&format!("slurm_load_jobs error: {}", error.message));
@@ -78,6 +98,27 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         }
         other => other,
     }
+}
+
+fn recently() -> u64 {
+    display::now().0.saturating_sub(MIN_JOB_AGE_SECONDS * 1_000)
+}
+
+/// As in Slurm, it includes the jobs that have just ended.
+async fn document(
+    client: &Client,
+    options: &Parsed,
+    filter: &Filter,
+) -> Outcome<serde_json::Value> {
+    let ended_after = if filter.id_count() > 0 { 0 } else { recently() };
+    let mut rows = query::jobs(client, filter, ended_after).await?;
+    query::explain(client, &mut rows).await?;
+    query::rank(client, &mut rows).await?;
+    if options.has("array") {
+        rows = rows.into_iter().flat_map(Row::unfold).collect();
+    }
+    let jobs = rows.iter().map(json::queued).collect();
+    Ok(json::document("jobs", jobs, false))
 }
 
 async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<String> {
@@ -98,7 +139,7 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
     let ended_after = match filter.states {
         None => query::ACTIVE,
         Some(_) if filter.id_count() > 0 || filter.names.is_some() => 0,
-        Some(_) => display::now().0.saturating_sub(MIN_JOB_AGE_SECONDS * 1_000),
+        Some(_) => recently(),
     };
     let order = options.get("sort").unwrap_or(order);
     let key = format::sort_key(fields, order).map_err(usage)?;
@@ -130,17 +171,19 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
     let search = query::search(client, filter.request(ended_after), select);
     let (mut rows, _) = Box::pin(search).await?;
     // A single id is an error if the job does not exist, but not if a filter hides it.
-    if numbers.is_empty() && filter.id_count() == 1 {
+    // Programs repeat the id to avoid the error.
+    if numbers.is_empty() && !lists_steps && filter.id_count() == 1 {
         let ids = JobId::list(&joined(options, "jobs").unwrap_or_default()).map_err(usage)?;
-        if query::jobs(client, &Filter::default().with_ids(&ids), 0)
-            .await?
-            .is_empty()
+        if ids.len() == 1
+            && query::jobs(client, &Filter::default().with_ids(&ids), 0)
+                .await?
+                .is_empty()
         {
             return Err(usage(query::INVALID_ID));
         }
     }
     if lists_steps {
-        rows = query::steps(filter, rows).await;
+        rows = live_steps::running(filter, rows).await;
     } else if table.shows("rR") || order.contains(['r', 'R']) {
         query::explain(client, &mut rows).await?;
     }

@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
-use mete_cli::output::out;
+use mete_cli::output::{note, out};
 use mete_model::policy::{Key, Scope, ScopeKind};
 use mete_model::quota::Kind;
 use mete_proto::admin::v1::Share;
 
 use super::accounts::Accounts;
 use super::query;
-use super::syntax::{Syntax, accounting_table};
+use super::syntax::{Syntax, accounting_table, print};
 use crate::getopt::{Parsed, flag, value};
 use crate::status::CLUSTER;
 use crate::status::format::Value::{self, Missing};
-use crate::status::format::{self, Field, field, text};
+use crate::status::format::{self, Field, absent, field, text};
 use crate::status::rules::{combined, thousandths, tres_unit};
 use crate::status::select::{joined, user_name};
 
@@ -35,6 +35,8 @@ const SYNTAX: Syntax = Syntax {
         (flag("noheader", 'n'), "Leave out the header"),
         (flag("parsable", 'p'), "End each value with |"),
         (flag("parsable2", 'P'), "Separate values by |"),
+        (flag("partition", 'm'), "Add the partition column, which is empty"),
+        (flag("verbose", 'v'), "Report the selected users and accounts"),
     ],
     variables: &[],
 };
@@ -69,7 +71,7 @@ const FIELDS: &[Field<Line>] = &[
     field("", "", "FairShare%10", fair_share),
     field("", "", "LevelFS%10", |it| ratio(it, level)),
     field("", "", "GrpTRESRaw%30", resource_minutes),
-    field("", "", "GrpTRESMins%30 TRESRunMins%30 Partition%12", |_| Missing),
+    absent("", "", "GrpTRESMins%30 TRESRunMins%30 Partition%12 ID%6", ""),
 ];
 
 fn ratio(line: &Line, get: impl Fn(&Share) -> f64) -> Value {
@@ -204,7 +206,7 @@ impl Branch {
 /// Earlier releases printed only the accounts' names. Scripts still get that list, unless the site
 /// has a policy or they use an option that those releases lacked.
 fn is_brief(options: &Parsed, accounts: &Accounts) -> bool {
-    let newer = ["all", "users", "accounts", "long"];
+    let newer = ["all", "users", "accounts", "long", "partition"];
     accounts.policy.is_empty() && !newer.iter().any(|it| options.has(it))
 }
 
@@ -252,12 +254,29 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return out(&format::accounting_help(FIELDS)).map(|()| 0);
     }
     let default = if options.has("long") { LONG } else { DEFAULT };
-    let mut table = accounting_table(&options, FIELDS, options.get("format").unwrap_or(default))?;
+    let default = if options.has("partition") {
+        default.replacen("User,", "User,Partition,", 1)
+    } else {
+        default.to_owned()
+    };
+    let mut table = accounting_table(&options, FIELDS, options.get("format").unwrap_or(&default))?;
     let client = Client::new(globals)?;
     let accounts = Box::pin(Accounts::fetch(&client)).await?;
     if is_brief(&options, &accounts) && !options.has("format") {
         table = accounting_table(&options, FIELDS, BRIEF)?;
     }
+    if options.has("verbose") {
+        let own = if options.has("all") {
+            "all"
+        } else {
+            &accounts.caller.user
+        };
+        let users = options.get("users").unwrap_or(own);
+        let wanted = options.get("accounts").unwrap_or("all");
+        note(&format!(
+            "Users requested:\n\t: {users}\nAccounts requested:\n\t: {wanted}"
+        ));
+    }
     let lines = lines(&options, &accounts, query::shares(&client).await?.shares);
-    out(&table.render(&lines, !options.has("noheader"))).map(|()| 0)
+    print(&table.render(&lines, !options.has("noheader")))
 }

@@ -1,23 +1,33 @@
 //! The command lines of the status commands: their options, input variables and help.
 
 use mete_cli::error::Outcome;
-use mete_cli::output::out;
+use mete_cli::output::{note, out, out_bytes, yaml};
 
 use super::{usage, version};
 use crate::getopt::{self, Opt, Parsed, Takes, flag, value};
 use crate::status::CLUSTER;
-use crate::status::format::{Field, Table};
+use crate::status::format::{Field, Table, escape};
 
-/// An option and its help. Help of the form `--name` makes it an alias of that option.
+/// An option and its help. Help of the form `--name` makes it an alias of that option. Help
+/// that starts with `No effect: ` becomes a note, and with `Refused: ` an error.
 type Described = (Opt, &'static str);
 
 const COMMON: &[Described] = &[
     (value("clusters", 'M'), "Only `mete` or `all`"),
-    (flag("local", ' '), "No effect: there is one cluster"),
+    (
+        flag("local", ' '),
+        "Only this cluster, which is the only one",
+    ),
     (flag("version", 'V'), "Print the version"),
     (flag("help", ' '), "Print this help"),
     (flag("usage", ' '), "--help"),
 ];
+
+pub(super) const FEDERATION: Described =
+    (flag("federation", ' '), "No effect: there is one cluster");
+pub(super) const SIBLING: Described = (flag("sibling", ' '), "No effect: there is one cluster");
+pub(super) const JSON: Described = (flag("json", ' '), "Print JSON");
+pub(super) const YAML: Described = (flag("yaml", ' '), "Print YAML");
 
 /// What a command accepts.
 pub(super) struct Syntax {
@@ -52,14 +62,22 @@ impl Syntax {
         if parsed.has("version") {
             return version().map(|_| None);
         }
+        for (option, help) in self.all().filter(|it| parsed.has(it.0.long)) {
+            let (name, long) = (self.name, option.long);
+            if let Some(why) = help.strip_prefix("Refused: ") {
+                return Err(usage(format!("--{long} is not supported: {why}")));
+            }
+            if let Some(why) = help.strip_prefix("No effect: ") {
+                note(&format!("{name}: --{long} has no effect: {why}"));
+            }
+        }
         if let Some(word) = parsed.operands.first().filter(|_| self.operands.is_empty()) {
             return Err(usage_error(format!("Unrecognized option: {word}")));
         }
         let mut clusters = parsed.get("clusters").unwrap_or(CLUSTER).split(',');
         if let Some(name) = clusters.find(|it| ![CLUSTER, "all"].contains(it)) {
-            return Err(usage(format!(
-                "--clusters: unknown cluster '{name}'; the only one is '{CLUSTER}'"
-            )));
+            return Err(usage(format!("No cluster '{name}' known by database."))
+                .detail(format!("the only cluster is '{CLUSTER}'")));
         }
         for &(variable, long) in self.variables {
             let is_flag = table
@@ -97,6 +115,51 @@ impl Syntax {
         }
         text
     }
+}
+
+/// Prints a report whose values are escaped. The separators in the caller's format stay as they are.
+pub(super) fn print(report: &str) -> Outcome<u8> {
+    out_bytes(report.as_bytes()).map(|()| 0)
+}
+
+/// Whether the options ask for JSON or YAML.
+pub(super) fn wants_document(options: &Parsed) -> bool {
+    options.has("json") || options.has("yaml")
+}
+
+/// Prints JSON or, with `--yaml`, YAML.
+pub(super) fn print_document(options: &Parsed, document: &serde_json::Value) -> Outcome<u8> {
+    let text = if options.has("yaml") {
+        yaml(document)?
+    } else {
+        format!("{document:#}\n")
+    };
+    out(&text).map(|()| 0)
+}
+
+/// With `--verbose`, prints the settings between two rules. A key is that of the option with the
+/// same name unless it is followed by another, as in `nodes:nodelist`. Flags end with `?`.
+pub(super) fn print_settings(options: &Parsed, keys: &str) -> Outcome {
+    if !options.has("verbose") {
+        return Ok(());
+    }
+    let lines = keys.split_whitespace().map(|word| {
+        let names = word.trim_end_matches('?');
+        let (key, long) = names.split_once(':').unwrap_or((names, names));
+        let value = if word.ends_with('?') {
+            options.has(long).to_string()
+        } else {
+            escape(options.get(long).unwrap_or("(null)"))
+        };
+        format!("{key:11} = {value}\n")
+    });
+    let level = options
+        .options
+        .iter()
+        .filter(|it| it.0 == "verbose")
+        .count();
+    let (rule, lines) = ("-".repeat(29), lines.collect::<String>());
+    out(&format!("{rule}\n{lines}verbose     = {level}\n{rule}\n\n"))
 }
 
 /// The table of the last `--format` or `--Format`, or else of the letters in `default`.

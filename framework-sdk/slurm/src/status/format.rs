@@ -1,7 +1,8 @@
 //! Prints rows in Slurm's four format languages: `%.9P`, `Partition:.9`, `Partition%9` and
 //! `Key=value` records. All read the same tables of [`Field`]s.
 //!
-//! Every value is escaped, so a user's text cannot start a line or act on a terminal.
+//! Every value is escaped, so a user's text cannot start a line or act on a terminal. The caller's
+//! format is not, since programs separate columns by control characters.
 
 use std::cmp::Reverse;
 
@@ -69,6 +70,19 @@ impl Value {
     }
 }
 
+/// Times become seconds since the epoch, and durations minutes.
+impl From<Value> for serde_json::Value {
+    fn from(value: Value) -> Self {
+        match value {
+            Value::Missing => "".into(),
+            Value::Text(text) | Value::Ranked(_, _, text) => text.into(),
+            Value::Time(ms) => (ms / 1_000).into(),
+            Value::Span(ms) => ms.div_ceil(60_000).into(),
+            Value::Unlimited => Self::Null,
+        }
+    }
+}
+
 /// Whether text is printable ASCII, which is most of a long report.
 fn is_plain(text: &str) -> bool {
     text.bytes().all(|it| (b' '..=b'~').contains(&it))
@@ -107,7 +121,7 @@ pub(super) fn size(bytes: u64, unit: Option<char>) -> String {
 }
 
 /// A property of a row, with its names in each format language.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Field<T> {
     /// The letter for `--format` and the names for `--Format`: `%P Partition`.
     pub(super) names: &'static str,
@@ -115,7 +129,26 @@ pub struct Field<T> {
     header: &'static str,
     /// The names and default widths in `sacct`: `NCPUS%10 AllocCPUS%10`.
     accounting: &'static str,
-    pub(super) value: fn(&T) -> Value,
+    source: Source<T>,
+}
+
+#[derive(Clone, Debug)]
+enum Source<T> {
+    Computed(fn(&T) -> Value),
+    Placeholder(&'static str),
+}
+
+impl<T> Field<T> {
+    fn value(&self, row: &T) -> Value {
+        match self.source {
+            Source::Computed(value) => value(row),
+            Source::Placeholder(fixed) => text(fixed),
+        }
+    }
+
+    fn is_placeholder(&self) -> bool {
+        matches!(self.source, Source::Placeholder(_))
+    }
 }
 
 /// Defines a field. The names for a language that lacks it are empty.
@@ -129,7 +162,22 @@ pub const fn field<T>(
         names,
         header,
         accounting,
-        value,
+        source: Source::Computed(value),
+    }
+}
+
+/// Defines a field for which mete has no value, with what Slurm prints if it has none either.
+pub const fn absent<T>(
+    names: &'static str,
+    header: &'static str,
+    accounting: &'static str,
+    placeholder: &'static str,
+) -> Field<T> {
+    Field {
+        names,
+        header,
+        accounting,
+        source: Source::Placeholder(placeholder),
     }
 }
 
@@ -138,7 +186,7 @@ fn find<'a, T>(fields: &'a [Field<T>], name: &str) -> Result<&'a Field<T>, Strin
     let found = fields
         .iter()
         .find(|it| it.names.split_whitespace().any(is_it));
-    found.ok_or_else(|| format!("Invalid or unsupported format specification: {name}"))
+    found.ok_or_else(|| format!("Invalid job format specification: {name}"))
 }
 
 /// The names, default widths and fields that `sacct` accepts.
@@ -156,7 +204,9 @@ fn accounting_columns<T>(
 
 /// Lists the fields for `--format` and `--Format`, one per line.
 pub fn help<T>(fields: &[Field<T>]) -> String {
-    let named = fields.iter().filter(|it| !it.header.is_empty());
+    let named = fields
+        .iter()
+        .filter(|it| !it.header.is_empty() || it.names.starts_with('%'));
     named.map(|it| it.names.to_owned() + "\n").collect()
 }
 
@@ -195,8 +245,8 @@ pub fn sort_key<'a, T>(
         let keys = parts
             .iter()
             .map(|(field, is_descending)| match is_descending {
-                true => Key::Descending(Reverse((field.value)(row))),
-                false => Key::Ascending((field.value)(row)),
+                true => Key::Descending(Reverse(field.value(row))),
+                false => Key::Ascending(field.value(row)),
             });
         keys.collect()
     })
@@ -240,7 +290,7 @@ pub fn records<T>(
     for row in rows {
         let mut previous = None;
         for (line, key, field, is_optional) in &words {
-            let value = field.map_or_else(|| text(""), |it| (it.value)(row));
+            let value = field.map_or_else(|| text(""), |it| it.value(row));
             if !(*is_optional && value == Value::Missing) {
                 output += previous
                     .replace(line)
@@ -311,8 +361,10 @@ impl<'a, T> Table<'a, T> {
         let mut parts = format.split('%');
         let mut table = Self::new(parts.next().unwrap_or_default(), Style::Squeue);
         if format == "%all" {
-            for field in fields.iter().filter(|it| it.names.starts_with('%')) {
-                table.push(field, (false, 0, ""));
+            for letter in ('a'..='z').chain('A'..='Z') {
+                if let Ok(field) = find(fields, &format!("%{letter}")) {
+                    table.push(field, (false, 0, ""));
+                }
             }
             return Ok(table.delimited("|", false));
         }
@@ -333,15 +385,18 @@ impl<'a, T> Table<'a, T> {
     /// # Errors
     /// A field or width is invalid.
     pub fn from_names(fields: &'a [Field<T>], format: &str) -> Result<Self, String> {
+        if format.eq_ignore_ascii_case("all") {
+            return Self::from_letters(fields, "%all");
+        }
         let mut table = Self::new("", Style::Squeue);
-        for part in format.split_terminator(',') {
+        for part in format.split(',').filter(|it| !it.trim().is_empty()) {
             let (name, width) = part.split_once(':').unwrap_or((part, "20"));
             table.push(find(fields, name)?, read_width(width)?);
         }
         Ok(table)
     }
 
-    /// Parses `JobID%-18,State`. Names may be abbreviated.
+    /// Parses `JobID%-18,State`. Names may be abbreviated; a field with values then wins.
     ///
     /// # Errors
     /// A field or width is invalid.
@@ -355,7 +410,8 @@ impl<'a, T> Table<'a, T> {
             let name = name.to_lowercase();
             let first = known
                 .iter()
-                .find(|it| !name.is_empty() && it.0.to_lowercase().starts_with(&name));
+                .filter(|it| !name.is_empty() && it.0.to_lowercase().starts_with(&name))
+                .min_by_key(|it| (it.0.len() != name.len(), it.2.is_placeholder()));
             let chosen = match first {
                 _ if name == "all" => known.as_slice(),
                 Some(first) => std::slice::from_ref(first),
@@ -405,7 +461,7 @@ impl<'a, T> Table<'a, T> {
             .columns
             .iter()
             .filter(|it| !has_letter(it.field, letters));
-        columns.map(|it| (it.field.value)(row)).collect()
+        columns.map(|it| it.field.value(row)).collect()
     }
 
     /// Formats the rows, after the header if it is wanted.
@@ -420,7 +476,7 @@ impl<'a, T> Table<'a, T> {
         let cut_mark = if self.style == Style::Sacct { "+" } else { "" };
         for row in rows {
             self.line(&mut output, cut_mark, |it| {
-                (it.field.value)(row).spell(self.style)
+                it.field.value(row).spell(self.style)
             });
         }
         output

@@ -4,11 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_cli::jobs::reasons;
+use mete_model::details::Steps;
 use mete_model::legacy;
 use mete_model::policy::Policy;
 use mete_proto::batch::v1::{self as wire, JobState};
+use mete_proto::convert::read_steps;
 use mete_proto::exec::STEP_HELPER;
 use mete_proto::types::v1::exit::How;
+
+use super::step::Step;
 
 /// A job state's full and short name.
 pub type State = (&'static str, &'static str);
@@ -17,7 +21,10 @@ pub type State = (&'static str, &'static str);
 pub const PENDING: State = ("PENDING", "PD");
 /// Started and not ended.
 pub const RUNNING: State = ("RUNNING", "R");
-pub(super) const COMPLETING: State = ("COMPLETING", "CG");
+/// Being stopped.
+pub const COMPLETING: State = ("COMPLETING", "CG");
+pub(super) const SUSPENDED: State = ("SUSPENDED", "S");
+pub(super) const REQUEUED: State = ("REQUEUED", "RQ");
 const CANCELLED: State = ("CANCELLED", "CA");
 
 pub(super) const STATES: [(JobState, State); 10] = [
@@ -41,7 +48,7 @@ pub fn priority_at(position: u32) -> u32 {
     TOP_PRIORITY.saturating_sub(position).max(1)
 }
 
-/// What the rows of one job share.
+/// What the rows of one job share. Each component of a heterogeneous job has its own.
 #[derive(Debug)]
 pub struct Job {
     /// The id of the job or of the whole array.
@@ -111,11 +118,18 @@ pub struct Row {
     pub job: Arc<Job>,
     /// The array index and numeric id of each element. Only unstarted elements share a row.
     pub(super) members: Vec<(u32, u64)>,
-    pub(super) allocation: Arc<wire::JobAllocation>,
+    /// Its nodes and amounts.
+    pub allocation: Arc<wire::JobAllocation>,
     /// The state of its first element.
     pub element: Arc<wire::Element>,
-    /// The step's id and name.
-    pub(super) step: Option<(String, String)>,
+    /// Set if the row is that of a step.
+    pub(super) step: Option<Step>,
+    /// The job's steps, if they are known. In a heterogeneous job, the first component has all.
+    pub steps: Option<Arc<Steps>>,
+    /// It is an attempt that was followed by another.
+    is_past: bool,
+    /// The end of the period that its times are cut to.
+    until_ms: u64,
     /// The masters' reason code for the job's waiting claim, or Slurm's name for the cap that it
     /// waits for, if that was fetched.
     pub claim_reason: String,
@@ -199,7 +213,8 @@ pub(super) fn ranges(members: &[(u32, u64)]) -> String {
 
 impl Row {
     fn new(job: Arc<Job>, mut allocation: wire::JobAllocation) -> Self {
-        let element = allocation.first.take().unwrap_or_default();
+        let mut element = allocation.first.take().unwrap_or_default();
+        let steps = element.details.as_mut().and_then(|it| it.steps.take());
         let indices =
             std::iter::once(element.index).chain(std::mem::take(&mut allocation.more_indices));
         let ids = (allocation.id..).map(|id| {
@@ -215,6 +230,9 @@ impl Row {
             allocation: Arc::new(allocation),
             element: Arc::new(element),
             step: None,
+            steps: steps.map(|it| Arc::new(read_steps(&it))),
+            is_past: false,
+            until_ms: u64::MAX,
             claim_reason: String::new(),
             position: None,
             unit: None,
@@ -230,59 +248,82 @@ impl Row {
         })
     }
 
-    /// The step that stands for the script, if that has started.
-    pub fn batch_step(&self) -> Option<Self> {
-        if self.is_pending() || self.element.attempt == 0 || self.job.is_interactive() {
-            return None;
-        }
-        let node = self.allocation.nodes.iter().take(1).cloned().collect();
-        let mut row = self.step("batch", "batch", self.element.started_ms, 1, node);
-        if let Some(first) = self.element.nodes.first() {
-            let allocation = Arc::make_mut(&mut row.allocation);
-            allocation.cpu_milli = u64::from(first.cpus) * 1_000;
-            allocation.memory_bytes = first.memory_bytes;
-            allocation.gpu_milli = u64::from(first.gpus) * 1_000;
-        }
-        Some(row)
+    /// How many attempts came before the one that it shows.
+    pub fn restarts(&self) -> u32 {
+        self.element
+            .attempt
+            .saturating_sub((!self.is_pending()).into())
     }
 
-    /// The row of one of this job's steps.
-    #[must_use]
-    pub fn step(
-        &self,
-        id: &str,
-        name: &str,
-        started_ms: u64,
-        tasks: u32,
-        nodes: Vec<String>,
-    ) -> Self {
-        let mut row = self.clone();
-        row.step = Some((id.to_owned(), name.to_owned()));
-        Arc::make_mut(&mut row.element).started_ms = started_ms;
-        let allocation = Arc::make_mut(&mut row.allocation);
-        allocation.node_count = u32::try_from(nodes.len().max(1)).unwrap_or(u32::MAX);
-        (allocation.tasks, allocation.nodes) = (tasks, nodes);
-        row
+    /// The row of an earlier attempt, if that is one of this element. Only its first node is known.
+    pub fn past(&self, past: &wire::PastAttempt) -> Option<Self> {
+        let member = self.members.iter().find(|it| it.0 == past.index)?;
+        let element = wire::Element {
+            index: past.index,
+            state: past.state,
+            attempt: past.attempt,
+            exit: past.exit,
+            reason: past.reason.clone(),
+            message: past.message.clone(),
+            started_ms: past.started_ms,
+            ended_ms: past.ended_ms,
+            ..wire::Element::default()
+        };
+        let allocation = wire::JobAllocation {
+            nodes: vec![past.node.clone()],
+            usage: past.usage,
+            completing: false,
+            suspended: false,
+            suspended_ms: 0,
+            ..(*self.allocation).clone()
+        };
+        Some(Self {
+            members: vec![*member],
+            element: Arc::new(element),
+            allocation: Arc::new(allocation),
+            steps: None,
+            is_past: true,
+            ..self.clone()
+        })
     }
 
-    /// `41`, `41_7`, `41_[3-9%4]` or `41.batch`.
+    /// Cuts its times to a period.
+    pub fn truncate(&mut self, from_ms: u64, to_ms: u64) {
+        let from_ms = from_ms.min(self.job.now_ms).min(to_ms);
+        let element = Arc::make_mut(&mut self.element);
+        for ms in [&mut element.started_ms, &mut element.ended_ms] {
+            if *ms > 0 {
+                *ms = (*ms).clamp(from_ms, to_ms);
+            }
+        }
+        self.until_ms = to_ms;
+    }
+
+    /// Its position in a heterogeneous job.
+    pub fn component(&self) -> Option<u32> {
+        (self.allocation.het_job_id > 0).then_some(self.allocation.het_job_offset)
+    }
+
+    /// `41`, `41_7`, `41_[3-9%4]`, `41+1` or `41.batch`.
     pub fn id(&self) -> String {
         let number = self.job.number;
-        self.with_step(match self.indices() {
-            None => number.to_string(),
-            Some(index) if self.members.len() == 1 => format!("{number}_{index}"),
-            Some(indices) => format!("{number}_[{indices}]"),
+        self.with_step(match (self.indices(), self.component()) {
+            (None, None) => number.to_string(),
+            (None, Some(offset)) => format!("{number}+{offset}"),
+            (Some(index), _) if self.members.len() == 1 => format!("{number}_{index}"),
+            (Some(indices), _) => format!("{number}_[{indices}]"),
         })
     }
 
     pub(super) fn with_step(&self, id: String) -> String {
         match &self.step {
-            Some((step, _)) => format!("{id}.{step}"),
+            Some(step) => format!("{id}.{}", step.id),
             None => id,
         }
     }
 
-    pub(super) fn numeric_id(&self) -> u64 {
+    /// The id of its element, or else of its job.
+    pub fn numeric_id(&self) -> u64 {
         match self.members[..] {
             [(_, id)] => id,
             _ => self.job.number,
@@ -317,7 +358,7 @@ impl Row {
         match self.position {
             _ if self.job.policy.is_empty() => self.job.spec.priority.into(),
             _ if !self.is_pending() => TOP_PRIORITY.into(),
-            _ if self.job.summary.waits == "HELD" => 0,
+            _ if self.job.summary.waits == "HELD" || self.element.reason == "HELD" => 0,
             position => priority_at(position.unwrap_or(TOP_PRIORITY)).into(),
         }
     }
@@ -327,6 +368,11 @@ impl Row {
         self.element.state() == JobState::Pending
     }
 
+    /// Whether it holds its nodes, even if it is suspended or being stopped.
+    pub fn is_running(&self) -> bool {
+        self.element.state() == JobState::Running
+    }
+
     /// Whether it waits, and the masters may know why and in which position.
     pub fn may_have_claim(&self) -> bool {
         self.is_pending() && self.job.summary.waits.is_empty()
@@ -334,7 +380,7 @@ impl Row {
 
     /// Whether it has not ended.
     pub(super) fn is_active(&self) -> bool {
-        self.is_pending() || self.element.state() == JobState::Running
+        self.is_pending() || self.is_running()
     }
 
     /// The state in `squeue` and `scontrol`.
@@ -347,14 +393,18 @@ impl Row {
     }
 
     /// The state in `sacct`, where a step that was stopped from outside is cancelled.
-    pub(super) fn accounting_state(&self) -> State {
+    pub fn accounting_state(&self) -> State {
         let state = self.element.state();
-        let was_stopped = matches!(
+        let ended_with_job = matches!(
             state,
             JobState::Timeout | JobState::Evicted | JobState::Deadline | JobState::NodeFail
-        ) || (state == JobState::Failed && self.exit().1 > 0);
-        if self.step.is_some() && was_stopped {
-            return CANCELLED;
+        );
+        let was_signalled = state == JobState::Failed && self.exit().1 > 0;
+        match &self.step {
+            _ if self.allocation.suspended && self.is_running() => return SUSPENDED,
+            Some(step) if was_signalled || (step.is_batch() && ended_with_job) => return CANCELLED,
+            None if self.is_past && state == JobState::Cancelled => return REQUEUED,
+            _ => {}
         }
         STATES
             .iter()
@@ -363,7 +413,7 @@ impl Row {
     }
 
     /// The exit code and the signal.
-    pub(super) fn exit(&self) -> (u32, u32) {
+    pub fn exit(&self) -> (u32, u32) {
         match self.element.exit.and_then(|it| it.how) {
             Some(How::Code(code)) => (code, 0),
             Some(How::Signal(signal)) => (0, signal),
@@ -431,27 +481,58 @@ impl Row {
     /// 0 if it has not ended, or the time is no longer kept.
     pub(super) fn ended_ms(&self) -> u64 {
         match self.element.ended_ms {
+            _ if self.is_running() && self.until_ms < self.job.now_ms => self.until_ms,
             _ if self.is_active() => 0,
             0 if !self.job.summary.array => self.job.summary.ended_ms,
             ms => ms,
         }
     }
 
-    /// Whole seconds, so that it is the difference of the printed times. `None` if no longer kept.
-    pub(super) fn elapsed_seconds(&self) -> Option<u64> {
+    /// Whole seconds, so that it is the difference of the printed times, less suspensions. `None`
+    /// if no longer kept.
+    pub fn elapsed_seconds(&self) -> Option<u64> {
         let until = if self.is_active() {
-            self.job.now_ms
+            self.job.now_ms.min(self.until_ms)
         } else {
             self.ended_ms()
         };
         (!self.element.details_dropped).then(|| match self.element.started_ms {
             0 => 0,
-            started => (until / 1_000).saturating_sub(started / 1_000),
+            started => (until / 1_000)
+                .saturating_sub(started / 1_000 + self.allocation.suspended_ms / 1_000),
         })
     }
 
     /// Fractions, which only mete's own jobs have, are rounded up.
-    pub(super) fn cpus(&self) -> u64 {
+    pub fn cpus(&self) -> u64 {
         self.allocation.cpu_milli.div_ceil(1_000)
+    }
+
+    /// When it could first have started, as far as that is recorded; 0 if it still cannot.
+    pub(super) fn eligible_ms(&self) -> u64 {
+        let begin_ms = self
+            .job
+            .spec
+            .conditions
+            .as_ref()
+            .map_or(0, |it| it.begin_ms);
+        let earliest = self.job.summary.submitted_ms.max(begin_ms);
+        match self.element.started_ms {
+            started if self.step.is_some() => started,
+            started @ 1.. => earliest.min(started),
+            0 if self.is_pending() && matches!(self.job.blocked_by(), "HELD" | "DEPENDENCY") => 0,
+            0 => earliest,
+        }
+    }
+
+    /// The seconds from `since_ms` until it started or ended, or until now.
+    pub(super) fn waited_seconds(&self, since_ms: u64) -> u64 {
+        let until = match self.element.started_ms {
+            _ if since_ms == 0 => 0,
+            0 if self.is_active() => self.job.now_ms,
+            0 => self.ended_ms(),
+            started => started,
+        };
+        (until / 1_000).saturating_sub(since_ms / 1_000)
     }
 }

@@ -1,5 +1,4 @@
-//! The job fields of `squeue`, `sacct` and `scontrol show job`. What mete does not record has no
-//! field, so a format that asks for it is refused.
+//! The job fields of `squeue` and `scontrol show job`, and those that `sacct` shares with them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,101 +8,147 @@ use mete_batch::dependency::{Condition, Dependency};
 use mete_batch::hostlist;
 use mete_batch::pattern::Names;
 use mete_model::legacy;
-use mete_proto::batch::v1::{Conditions, JobState};
+use mete_proto::batch::v1::{Conditions, JobState, MailEvent};
 
 use super::CLUSTER;
 use super::format::Value::{self, Missing, Ranked, Span, Time, Unlimited};
-use super::format::{Field, field, number, optional, size, text};
+use super::format::{Field, absent, field, number, optional, size, text};
 use super::job::Row;
-use crate::{time, values};
+use crate::values;
 
 /// The fields of a job.
 #[rustfmt::skip]
 pub const JOB: &[Field<Row>] = &[
     field("%i JobArrayID", "JOBID", "JobID%-12", id),
     field("%A JobID", "JOBID", "JobIDRaw%-12", numeric_id),
-    field("%F ArrayJobID", "ARRAY_JOB_ID", "", |it| number(it.job.number)),
+    field("%F ArrayJobID", "ARRAY_JOB_ID", "", array_job_id),
+    field("HetJobID", "HET_JOB_ID", "", |it| or_na(it.component().map(|_| it.job.number.to_string()))),
+    field("HetJobOffset", "HET_JOB_OFFSET", "", |it| or_na(it.component().map(|it| it.to_string()))),
+    field("HetJobIDSet", "HET_JOB_ID_SET", "", |it| or_na(component_ids(it))),
     field("%K ArrayTaskID", "ARRAY_TASK_ID", "", |it| or_na(it.indices())),
     field("%j Name", "NAME", "JobName%10", name),
     field("%u UserName", "USER", "User%9", |it| of_job(it, text(&it.job.spec.user))),
-    field("%U UserID", "UID", "UID%6", |it| of_job(it, uid(it).map_or(Missing, number))),
+    field("%U UserID", "UID", "UID%6", |it| of_job(it, owner(it).map_or(Missing, |it| number(it.uid)))),
+    field("%g GroupName", "GROUP", "Group%9", |it| of_job(it, owner(it).map_or(Missing, |it| text(it.group)))),
+    field("%G GroupID", "GROUP", "GID%6", |it| of_job(it, owner(it).map_or(Missing, |it| number(it.gid)))),
     field("%P Partition", "PARTITION", "Partition%10", |it| of_job(it, text(it.partition()))),
     field("%a Account", "ACCOUNT", "Account%10", |it| text(&it.job.account)),
     field("%q QOS", "QOS", "QOS%10", |it| of_job(it, optional(it.job.qos()))),
     field("%k Comment", "COMMENT", "Comment%14", |it| of_job(it, optional(&it.job.request.comment))),
-    field("SystemComment", "SYSTEM_COMMENT", "SystemComment%15", |it| of_job(it, system_comment(it))),
+    field("system_comment SystemComment", "SYSTEM_COMMENT", "SystemComment%15", |it| of_job(it, system_comment(it))),
     field("%w WCKey", "WCKEY", "WCKey%10", |it| recorded(it, "wckey")),
     field("%v Reservation", "RESERVATION", "Reservation%20", |_| Missing),
     field("Cluster", "CLUSTER", "Cluster%10", |_| text(CLUSTER)),
     field("%Q %p PriorityLong Priority", "PRIORITY", "Priority%10", |it| of_job(it, number(it.priority()))),
-    field("%y Nice", "NICE", "", nice),
+    field("%y Nice", "NICE", "", |it| number(nice(it))),
 
     field("%T State", "STATE", "", |it| text(it.state().0)),
     field("%t StateCompact", "ST", "", |it| text(it.state().1)),
-    field("", "", "State%10", |it| text(it.accounting_state().0)),
     field("%r Reason", "REASON", "Reason%22", |it| of_job(it, text(it.reason()))),
     field("%R ReasonList", "NODELIST(REASON)", "", nodes_or_reason),
     field("%E Dependency", "DEPENDENCY", "", dependency),
-    field("exit_code", "EXIT_CODE", "", |it| number((it.exit().0 << 8) | it.exit().1)),
-    field("", "", "ExitCode%8", accounting_exit),
+    field("exit_code", "EXIT_CODE", "", |it| number(wait_status(it.exit()))),
+    field("DerivedEC", "DERIVED_EC", "", |it| number(wait_status(it.derived_exit()))),
     field("Requeue", "REQUEUE", "", requeue),
-    field("RestartCnt", "RESTART_COUNT", "Restarts%8", restarts),
+    field("RestartCnt", "RESTART_COUNT", "Restarts%8", |it| number(it.restarts())),
     field("BatchFlag", "BATCH_FLAG", "", |it| private(it, number(!it.job.is_interactive()))),
 
     field("%V SubmitTime", "SUBMIT_TIME", "Submit%19", submitted),
     field("%S StartTime", "START_TIME", "", |it| Time(expected_start(it))),
     field("%e EndTime", "END_TIME", "", expected_end),
-    field("", "", "Start%19", |it| if it.is_active() || is_allocated(it) { Time(it.element.started_ms) } else { text("None") }),
-    field("", "", "End%19", |it| Time(it.ended_ms())),
+    field("EligibleTime", "ELIGIBLE_TIME", "Eligible%19", |it| Time(it.eligible_ms())),
+    field("AccrueTime", "ACCRUE_TIME", "", |it| Time(it.eligible_ms())),
+    field("PendingTime", "PENDING_TIME", "", |it| number(it.waited_seconds(it.job.summary.submitted_ms))),
+    field("PreemptTime", "PREEMPT_TIME", "", |it| Time(preempted_ms(it))),
+    field("LastSchedEval", "LAST_SCHED_EVAL", "", |it| Time(evaluated_ms(it))),
     field("Deadline", "DEADLINE", "", |it| non_zero(condition(it, |it| it.deadline_ms), Time)),
     field("%M TimeUsed", "TIME", "Elapsed%10", |it| elapsed(it, 1_000, Span)),
-    field("", "", "ElapsedRaw%10", |it| elapsed(it, 1, number)),
-    field("", "", "CPUTime%10", |it| elapsed(it, it.allocation.cpu_milli, Span)),
-    field("", "", "CPUTimeRAW%10", |it| elapsed(it, it.allocation.cpu_milli, |ms| number(ms / 1_000))),
     field("%l TimeLimit", "TIME_LIMIT", "Timelimit%10", |it| limit(it, Span)),
-    field("", "", "TimelimitRaw%10", |it| limit(it, |ms| number(ms.div_ceil(60_000)))),
     field("%L TimeLeft", "TIME_LEFT", "", time_left),
     field("MinTime", "TIME_MIN", "", |it| non_zero(it.job.spec.time_min_ms, Span)),
-    field("", "", "Suspended%10", |_| Span(0)),
-    field("", "", "TotalCPU%10", cpu_used),
-    field("", "", "MaxRSS%10", memory_peak),
 
     field("%N NodeList", "NODELIST", "", nodes),
-    field("", "", "NodeList%15", |it| if is_allocated(it) { nodes(it) } else { text("None assigned") }),
     field("%B BatchHost", "EXEC_HOST", "", |it| text(it.allocation.nodes.first().map_or("n/a", String::as_str))),
     field("%n ReqNodes", "REQ_NODES", "", |it| text(hostlist::compress(&it.job.request.required_nodes))),
     field("%x ExcNodes", "EXC_NODES", "", |it| text(excluded_nodes(it))),
     field("%Y SchedNodes", "SCHEDNODES", "", |_| Missing),
     field("%f Feature", "FEATURES", "Constraints%19", |it| recorded(it, "constraint")),
     field("%D NumNodes", "NODES", "NNodes%8 ReqNodes%8", |it| number(it.allocation.node_count)),
-    field("", "", "AllocNodes%10", |it| number(if is_allocated(it) { it.allocation.node_count } else { 0 })),
+    field("MaxNodes", "MAX_NODES", "", max_nodes),
+    field("MaxCPUs", "MAX_CPUS", "", |it| number(it.cpus())),
+    field("NTPerNode", "NTASKS_PER_NODE", "", |it| number(it.job.request.tasks_per_node)),
     field("%C NumCPUs", "CPUS", "AllocCPUS%10 NCPUS%10 ReqCPUS%8", |it| number(it.cpus())),
     field("NumTasks", "TASKS", "", |it| number(it.allocation.tasks)),
-    field("", "", "NTasks%8", |it| it.step.as_ref().map_or(Missing, |_| number(it.allocation.tasks))),
     field("cpus-per-task", "CPUS_PER_TASK", "", |it| number(cpus_per_task(it))),
-    field("%c MinCPUs", "MIN_CPUS", "", min_cpus),
+    field("%c MinCPUs", "MIN_CPUS", "", |it| number(min_cpus(it))),
     field("%m MinMemory", "MIN_MEMORY", "", min_memory),
-    field("", "", "ReqMem%10", |it| of_job(it, bytes(it, it.allocation.memory_bytes))),
-    field("%d MinTmpDisk", "MIN_TMP_DISK", "", |it| bytes(it, it.job.spec.shape.as_ref().map_or(0, |it| it.disk_bytes))),
+    field("%d MinTmpDisk", "MIN_TMP_DISK", "", |it| bytes(it, disk_bytes(it))),
     field("%h OverSubscribe", "OVER_SUBSCRIBE", "", |it| text(if it.job.request.exclusive { "NO" } else { "OK" })),
     field("%W Licenses", "LICENSES", "", licenses),
     field("%b tres-per-node gres", "TRES_PER_NODE", "", |it| or_na(gpus_per_node(it))),
     field("tres-per-job", "TRES_PER_JOB", "", |it| or_na(gres(it, it.job.request.gpus.into()))),
     field("tres-per-task", "TRES_PER_TASK", "", |it| or_na(gres(it, it.job.request.gpus_per_task.into()))),
+    field("cpus-per-tres", "CPUS_PER_TRES", "", |it| or_na(cpus_per_gpu(it))),
+    field("mem-per-tres", "MEM_PER_TRES", "", |it| or_na(memory_per_gpu(it))),
     field("tres-alloc tres", "TRES_ALLOC", "", |it| text(tres(it).join(","))),
-    field("", "", "AllocTRES%10", |it| if is_allocated(it) { sorted_tres(it) } else { Missing }),
-    field("", "", "ReqTRES%10", |it| of_job(it, sorted_tres(it))),
 
     field("%o Command", "COMMAND", "", command),
     field("%Z WorkDir", "WORK_DIR", "WorkDir%20", |it| of_job(it, optional(&it.job.spec.working_directory))),
     field("StdOut", "STDOUT", "StdOut%20", |it| output_file(it, false)),
     field("StdErr", "STDERR", "StdErr%20", |it| output_file(it, true)),
 
+    absent("admin_comment", "ADMIN_COMMENT", "", "(null)"),
+    absent("AllocNodes", "ALLOC_NODES", "", "(null)"),
+    absent("AllocSID", "ALLOC_SID", "", "0"),
+    absent("AssocID", "ASSOC_ID", "AssocID%7", "0"),
+    absent("BoardsPerNode", "BOARDS_PER_NODE", "", "0"),
+    absent("BurstBuffer", "BURST_BUFFER", "", "(null)"),
+    absent("BurstBufferState", "BURST_BUFFER_STATE", "", "(null)"),
+    absent("ClusterFeature", "CLUSTER_FEATURES", "", "(null)"),
+    absent("Container", "CONTAINER", "", "(null)"),
+    absent("%O Contiguous", "CONTIGUOUS", "", "0"),
+    absent("%I Cores", "CORES_PER_SOCKET", "", "*"),
+    absent("%X CoreSpec", "CORE_SPEC", "", "N/A"),
+    absent("DelayBoot", "DELAY_BOOT", "", "0:00"),
+    absent("MCSLabel", "MCSLABEL", "", "(null)"),
+    absent("Network", "NETWORK", "", "(null)"),
+    absent("NTPerBoard", "NTASKS_PER_BOARD", "", "0"),
+    absent("NTPerCore", "NTASKS_PER_CORE", "", "N/A"),
+    absent("NTPerSocket", "NTASKS_PER_SOCKET", "", "N/A"),
+    absent("Origin", "ORIGIN", "", "NA"),
+    absent("OriginRaw", "ORIGIN_RAW", "", "NA"),
+    absent("Prefer", "PREFER", "", "(null)"),
+    absent("Profile", "PROFILE", "", "NotSet"),
+    absent("Reboot", "REBOOT", "", "0"),
+    absent("ReqSwitch", "REQ_SWITCH", "", "0"),
+    absent("ResizeTime", "RESIZE_TIME", "", "N/A"),
+    absent("%z SCT", "S:C:T", "", "*:*:*"),
+    absent("%s SelectJobInfo", "", "", ""),
+    absent("SiblingsActive", "ACTIVE_SIBLINGS", "", "NA"),
+    absent("SiblingsActiveRaw", "ACTIVE_SIBLINGS_RAW", "", "NA"),
+    absent("SiblingsViable", "VIABLE_SIBLINGS", "", "NA"),
+    // Slurm's spelling.
+    absent("SiblingsViableRaw", "VIALBLE_SIBLINGS_RAW", "", "NA"),
+    absent("%H Sockets", "SOCKETS_PER_NODE", "", "*"),
+    absent("SPerBoard", "SOCKETS_PER_BOARD", "", "0"),
+    absent("StdIn", "STDIN", "", "/dev/null"),
+    absent("%J Threads", "THREADS_PER_CORE", "", "*"),
+    absent("tres-bind", "TRES_BIND", "", "N/A"),
+    absent("tres-freq", "TRES_FREQ", "", "N/A"),
+    absent("tres-per-socket", "TRES_PER_SOCKET", "", "N/A"),
+    absent("Wait4Switch", "WAIT4SWITCH", "", "0:00"),
+
     // Only for `JOB_RECORD`.
+    field("Leader", "", "", |it| it.component().map_or(Missing, |_| number(it.job.number))),
+    field("Offset", "", "", |it| it.component().map_or(Missing, number)),
+    field("Components", "", "", |it| component_ids(it).map_or(Missing, text)),
     field("Array", "", "", |it| it.indices().map_or(Missing, |_| number(it.job.number))),
     field("Indices", "", "", |it| it.indices().map_or(Missing, text)),
     field("Throttle", "", "", |it| if it.job.summary.throttle > 0 { number(it.job.summary.throttle) } else { Missing }),
-    field("Owner", "", "", owner),
+    field("Owner", "", "", user_and_id),
+    field("OwnerGroup", "", "", |it| owner(it).map_or(Missing, |it| text(format!("{}({})", it.group, it.gid)))),
+    field("Derived", "", "", derived_exit),
+    field("TaskLayout", "", "", |it| text(format!("{}:0:*:*", it.job.request.tasks_per_node))),
     field("Exit", "", "", exit),
     field("Required", "", "", |it| optional(hostlist::compress(&it.job.request.required_nodes))),
     field("Excluded", "", "", |it| optional(excluded_nodes(it))),
@@ -111,58 +156,60 @@ pub const JOB: &[Field<Row>] = &[
     field("NodeMemory", "", "", |it| if it.job.request.memory_per_cpu_bytes == 0 { min_memory(it) } else { Missing }),
     field("CpuMemory", "", "", |it| if it.job.request.memory_per_cpu_bytes > 0 { min_memory(it) } else { Missing }),
     field("NodeGpus", "", "", |it| gpus_per_node(it).map_or(Missing, text)),
+    field("JobGpus", "", "", |it| gres(it, it.job.request.gpus.into()).map_or(Missing, text)),
+    field("TaskGpus", "", "", |it| gres(it, it.job.request.gpus_per_task.into()).map_or(Missing, text)),
+    field("GpuCpus", "", "", |it| cpus_per_gpu(it).map_or(Missing, text)),
+    field("GpuMemory", "", "", |it| memory_per_gpu(it).map_or(Missing, text)),
+    field("MailUser", "", "", mail_user),
+    field("MailType", "", "", mail_type),
 ];
+
+/// The part of [`JOB_RECORD`] that needs `--details`.
+pub const JOB_DETAILS: &str = "DerivedExitCode=$Derived";
 
 /// The template of `scontrol show job`.
 pub const JOB_RECORD: &str = "
-    JobId=$JobID ArrayJobId=?Array ArrayTaskId=?Indices ArrayTaskThrottle=?Throttle JobName=$Name
-    UserId=$Owner
+    JobId=$JobID ArrayJobId=?Array ArrayTaskId=?Indices ArrayTaskThrottle=?Throttle \
+        HetJobId=?Leader HetJobOffset=?Offset JobName=$Name
+    HetJobIdSet=?Components
+    UserId=$Owner GroupId=$OwnerGroup MCS_label=N/A
     Priority=$Priority Nice=$Nice Account=$Account QOS=$QOS WCKey=?WCKey
     JobState=$State Reason=$Reason Dependency=$Dependency
     Requeue=?Requeue Restarts=$RestartCnt BatchFlag=?BatchFlag Reboot=0 ExitCode=$Exit
+    DerivedExitCode=$Derived
     RunTime=$TimeUsed TimeLimit=$TimeLimit TimeMin=$MinTime
-    SubmitTime=$SubmitTime
+    SubmitTime=$SubmitTime EligibleTime=$EligibleTime
+    AccrueTime=$AccrueTime
     StartTime=$StartTime EndTime=$EndTime Deadline=$Deadline
-    Partition=$Partition
+    SuspendTime=None SecsPreSuspend=0 LastSchedEval=$LastSchedEval Scheduler=Main
+    Partition=$Partition AllocNode:Sid=(null):0
     ReqNodeList=$Required ExcNodeList=$Excluded
     NodeList=$NodeList
     BatchHost=?Host
-    NumNodes=$NumNodes NumCPUs=$NumCPUs NumTasks=$NumTasks CPUs/Task=$cpus-per-task
+    NumNodes=$NumNodes NumCPUs=$NumCPUs NumTasks=$NumTasks CPUs/Task=$cpus-per-task \
+        ReqB:S:C:T=0:0:*:*
     TRES=$tres
+    Socks/Node=* NtasksPerN:B:S:C=$TaskLayout CoreSpec=*
     MinCPUsNode=$MinCPUs MinMemoryNode=?NodeMemory MinMemoryCPU=?CpuMemory MinTmpDiskNode=$%d
-    Features=$Feature
-    OverSubscribe=$OverSubscribe Contiguous=0 Licenses=$Licenses
+    Features=$Feature DelayBoot=00:00:00
+    OverSubscribe=$OverSubscribe Contiguous=0 Licenses=$Licenses Network=(null)
     Command=$Command
     WorkDir=$WorkDir
     SystemComment=?SystemComment
     Comment=?Comment
     StdErr=?StdErr
+    StdIn=$StdIn
     StdOut=?StdOut
-    TresPerNode=?NodeGpus";
-
-/// The fields of a running step.
-#[rustfmt::skip]
-pub const STEP: &[Field<Row>] = &[
-    field("%i StepID", "STEPID", "", id),
-    field("%j StepName", "NAME", "", name),
-    field("%P Partition", "PARTITION", "", |it| text(it.partition())),
-    field("%u UserName", "USER", "", |it| text(&it.job.spec.user)),
-    field("%U UserID", "UID", "", |it| uid(it).map_or(Missing, number)),
-    field("%S StartTime", "START_TIME", "", |it| Time(it.element.started_ms)),
-    field("%M TimeUsed", "TIME", "", |it| elapsed(it, 1_000, Span)),
-    field("%N Nodes", "NODELIST", "", nodes),
-    field("%A NumTasks", "TASKS", "", |it| number(it.allocation.tasks)),
-    field("NumNodes", "NODES", "", |it| number(it.allocation.node_count)),
-];
-
-/// The template of `scontrol show step`.
-pub const STEP_RECORD: &str = "
-    StepId=$StepID UserId=$UserID StartTime=$StartTime
-    State=RUNNING Partition=$Partition NodeList=$Nodes
-    Nodes=$NumNodes Tasks=$NumTasks Name=$StepName";
+    Power=
+    CpusPerTres=?GpuCpus
+    MemPerTres=?GpuMemory
+    TresPerJob=?JobGpus
+    TresPerNode=?NodeGpus
+    TresPerTask=?TaskGpus
+    MailUser=?MailUser MailType=?MailType";
 
 /// A value that `sacct` leaves blank for steps.
-fn of_job(row: &Row, value: Value) -> Value {
+pub(super) fn of_job(row: &Row, value: Value) -> Value {
     if row.step.is_some() { Missing } else { value }
 }
 
@@ -175,7 +222,7 @@ fn private(row: &Row, value: Value) -> Value {
     }
 }
 
-fn or_na(value: Option<String>) -> Value {
+pub(super) fn or_na(value: Option<String>) -> Value {
     text(value.as_deref().unwrap_or("N/A"))
 }
 
@@ -183,11 +230,11 @@ fn non_zero(ms: u64, value: fn(u64) -> Value) -> Value {
     if ms == 0 { or_na(None) } else { value(ms) }
 }
 
-fn bytes(row: &Row, bytes: u64) -> Value {
+pub(super) fn bytes(row: &Row, bytes: u64) -> Value {
     Ranked(bytes.into(), 0, size(bytes, row.unit))
 }
 
-fn recorded(row: &Row, option: &str) -> Value {
+pub(super) fn recorded(row: &Row, option: &str) -> Value {
     of_job(
         row,
         row.job
@@ -198,11 +245,11 @@ fn recorded(row: &Row, option: &str) -> Value {
     )
 }
 
-fn condition(row: &Row, get: fn(&Conditions) -> u64) -> u64 {
+pub(super) fn condition(row: &Row, get: fn(&Conditions) -> u64) -> u64 {
     row.job.spec.conditions.as_ref().map_or(0, get)
 }
 
-fn id(row: &Row) -> Value {
+pub(super) fn id(row: &Row) -> Value {
     Ranked(
         row.job.number.into(),
         row.members.first().map_or(0, |it| it.0),
@@ -215,28 +262,80 @@ fn numeric_id(row: &Row) -> Value {
     Ranked(id.into(), 0, row.with_step(id.to_string()))
 }
 
-fn name(row: &Row) -> Value {
-    text(row.step.as_ref().map_or(row.job.name(), |it| &it.1))
+pub(super) fn name(row: &Row) -> Value {
+    text(row.step.as_ref().map_or(row.job.name(), |it| &it.name))
 }
 
-/// The owner's id on this host.
-fn uid(row: &Row) -> Option<u32> {
-    thread_local!(static CACHE: RefCell<BTreeMap<String, Option<u32>>> = RefCell::default());
+pub(super) fn array_job_id(row: &Row) -> Value {
+    number(row.component().map_or(row.job.number, |_| row.numeric_id()))
+}
+
+/// The range of a heterogeneous job's ids.
+pub(super) fn component_ids(row: &Row) -> Option<String> {
+    let first = row.job.number;
+    let last = first + u64::from(row.allocation.het_job_size.saturating_sub(1));
+    row.component().map(|_| format!("{first}-{last}"))
+}
+
+/// A job's user and primary group, as this host knows them.
+#[derive(Clone, Debug)]
+pub struct Owner {
+    /// The user's id.
+    pub uid: u32,
+    /// The group's id.
+    pub gid: u32,
+    /// The group's name, or else its id.
+    pub group: String,
+}
+
+/// `None` if this host does not know the job's user.
+pub fn owner(row: &Row) -> Option<Owner> {
+    thread_local!(static CACHE: RefCell<BTreeMap<String, Option<Owner>>> = RefCell::default());
+    let name = &row.job.spec.user;
+    let look_up = || {
+        let user = uzers::get_user_by_name(name)?;
+        let gid = user.primary_group_id();
+        let group = uzers::get_group_by_gid(gid).map(|it| it.name().to_string_lossy().into_owned());
+        Some(Owner {
+            uid: user.uid(),
+            gid,
+            group: group.unwrap_or_else(|| gid.to_string()),
+        })
+    };
+    CACHE.with_borrow_mut(|cache| cache.entry(name.clone()).or_insert_with(look_up).clone())
+}
+
+fn user_and_id(row: &Row) -> Value {
     let user = &row.job.spec.user;
-    let look_up = || uzers::get_user_by_name(user).map(|it| it.uid());
-    CACHE.with_borrow_mut(|cache| *cache.entry(user.clone()).or_insert_with(look_up))
+    owner(row).map_or_else(|| text(user), |it| text(format!("{user}({})", it.uid)))
 }
 
-fn owner(row: &Row) -> Value {
-    let user = &row.job.spec.user;
-    uid(row).map_or_else(|| text(user), |uid| text(format!("{user}({uid})")))
+fn mail_user(row: &Row) -> Value {
+    let spec = &row.job.spec;
+    match spec.mail.as_ref().map(|it| it.recipients.as_str()) {
+        None => Missing,
+        Some("") => text(&spec.user),
+        Some(recipients) => text(recipients),
+    }
 }
 
-fn is_allocated(row: &Row) -> bool {
+fn mail_type(row: &Row) -> Value {
+    let Some(mail) = &row.job.spec.mail else {
+        return Missing;
+    };
+    let name = |it: MailEvent| it.as_str_name().trim_start_matches("MAIL_EVENT_");
+    let names = mail.events().map(name);
+    let names: Vec<&str> = names
+        .chain(mail.per_element.then_some("ARRAY_TASKS"))
+        .collect();
+    optional(names.join(","))
+}
+
+pub(super) fn is_allocated(row: &Row) -> bool {
     !row.is_pending() && row.element.attempt > 0
 }
 
-fn nodes(row: &Row) -> Value {
+pub(super) fn nodes(row: &Row) -> Value {
     text(hostlist::compress(&row.allocation.nodes))
 }
 
@@ -247,14 +346,14 @@ fn nodes_or_reason(row: &Row) -> Value {
     }
 }
 
-fn excluded_nodes(row: &Row) -> String {
+pub(super) fn excluded_nodes(row: &Row) -> String {
     let tests = row.job.spec.constraints.iter().flat_map(|it| &it.nodes);
     let lists = tests.filter_map(|it| it.strip_prefix("node!="));
     hostlist::compress(&lists.flat_map(|it| it.split('|')).collect::<Vec<_>>())
 }
 
 /// The conditions of a blocked job. An older framework reports the status of only one.
-fn dependency(row: &Row) -> Value {
+pub(super) fn dependency(row: &Row) -> Value {
     let summary = &row.job.summary;
     let is_blocked = !row.job.blocked_by().is_empty() || !row.element.reason.is_empty();
     let given = row
@@ -295,14 +394,14 @@ fn dependency(row: &Row) -> Value {
 }
 
 /// The cause of a failure that the script could not report itself.
-fn system_comment(row: &Row) -> Value {
+pub(super) fn system_comment(row: &Row) -> Value {
     match row.reason() {
         "JobLaunchFailure" | "OutOfMemory" => optional(&row.element.message),
         _ => Missing,
     }
 }
 
-fn exit(row: &Row) -> Value {
+pub(super) fn exit(row: &Row) -> Value {
     if row.element.state() == JobState::OutOfMemory {
         return text("0:125");
     }
@@ -310,14 +409,14 @@ fn exit(row: &Row) -> Value {
     text(format!("{code}:{signal}"))
 }
 
-/// For a job that was stopped, `sacct` has the script's status only in the batch step.
-fn accounting_exit(row: &Row) -> Value {
-    let was_stopped = matches!(row.element.state(), JobState::Cancelled | JobState::Timeout);
-    if was_stopped && row.step.is_none() {
-        text("0:0")
-    } else {
-        exit(row)
-    }
+pub(super) fn derived_exit(row: &Row) -> Value {
+    let (code, signal) = row.derived_exit();
+    text(format!("{code}:{signal}"))
+}
+
+/// An exit code and a signal, as `wait` reports them.
+pub(super) fn wait_status((code, signal): (u32, u32)) -> u32 {
+    (code << 8) | signal
 }
 
 fn requeue(row: &Row) -> Value {
@@ -328,7 +427,7 @@ fn requeue(row: &Row) -> Value {
 }
 
 /// The value as given, unless the priority, which is coarser, has been changed since.
-fn nice(row: &Row) -> Value {
+pub(super) fn nice(row: &Row) -> i64 {
     let priority = row.job.spec.priority;
     let given = row
         .job
@@ -336,19 +435,26 @@ fn nice(row: &Row) -> Value {
         .recorded
         .get("nice")
         .filter(|it| values::nice(it) == Ok(priority));
-    number(
-        given
-            .and_then(|it| it.parse().ok())
-            .unwrap_or(-100 * i64::from(priority)),
-    )
+    given
+        .and_then(|it| it.parse().ok())
+        .unwrap_or(-100 * i64::from(priority))
 }
 
-fn restarts(row: &Row) -> Value {
-    number(
-        row.element
-            .attempt
-            .saturating_sub((!row.is_pending()).into()),
-    )
+pub(super) fn preempted_ms(row: &Row) -> u64 {
+    if row.element.state() == JobState::Evicted {
+        row.ended_ms()
+    } else {
+        0
+    }
+}
+
+/// A job that waits is considered all the time.
+pub(super) fn evaluated_ms(row: &Row) -> u64 {
+    if row.may_have_claim() {
+        row.job.now_ms
+    } else {
+        row.element.started_ms.max(row.job.summary.submitted_ms)
+    }
 }
 
 fn submitted(row: &Row) -> Value {
@@ -359,7 +465,7 @@ fn submitted(row: &Row) -> Value {
     )
 }
 
-fn expected_start(row: &Row) -> u64 {
+pub(super) fn expected_start(row: &Row) -> u64 {
     if row.reason() == "BeginTime" {
         condition(row, |it| it.begin_ms)
     } else {
@@ -367,19 +473,19 @@ fn expected_start(row: &Row) -> u64 {
     }
 }
 
-fn expected_end(row: &Row) -> Value {
+pub(super) fn expected_end(row: &Row) -> Value {
     Time(match (expected_start(row), row.allocation.time_limit_ms) {
         (start @ 1.., limit @ 1..) if row.is_active() => start.saturating_add(limit),
         _ => row.ended_ms(),
     })
 }
 
-fn elapsed(row: &Row, per_second: u64, value: fn(u64) -> Value) -> Value {
+pub(super) fn elapsed(row: &Row, per_second: u64, value: fn(u64) -> Value) -> Value {
     row.elapsed_seconds()
         .map_or(Missing, |it| value(it.saturating_mul(per_second)))
 }
 
-fn limit(row: &Row, value: impl FnOnce(u64) -> Value) -> Value {
+pub(super) fn limit(row: &Row, value: impl FnOnce(u64) -> Value) -> Value {
     let ms = row.allocation.time_limit_ms;
     of_job(row, if ms == 0 { Unlimited } else { value(ms) })
 }
@@ -391,32 +497,20 @@ fn time_left(row: &Row) -> Value {
     })
 }
 
-/// Usage is known for the first node only, so a job on several has no total.
-fn cpu_used(row: &Row) -> Value {
-    match row
-        .allocation
-        .usage
-        .filter(|_| row.allocation.node_count == 1)
-        .map(|it| it.cpu_ms)
-    {
-        Some(ms @ 1..3_600_000) => text(format!("{}.{:03}", &time::clock(ms)[3..], ms % 1_000)),
-        Some(ms) => Span(ms),
-        None if is_allocated(row) => Missing,
-        None => Span(0),
-    }
-}
-
-fn memory_peak(row: &Row) -> Value {
-    let peak = row.allocation.usage.map_or(0, |it| it.memory_peak_bytes);
-    let is_last_row = row.step.is_some() || row.job.is_interactive();
-    if peak > 0 && is_last_row {
-        bytes(row, peak)
+fn max_nodes(row: &Row) -> Value {
+    let requested = if row.is_pending() {
+        row.job.request.max_nodes
     } else {
-        Missing
-    }
+        0
+    };
+    number(requested.max(row.allocation.node_count))
 }
 
-fn cpus_per_task(row: &Row) -> u64 {
+pub(super) fn disk_bytes(row: &Row) -> u64 {
+    row.job.spec.shape.as_ref().map_or(0, |it| it.disk_bytes)
+}
+
+pub(super) fn cpus_per_task(row: &Row) -> u64 {
     row.job
         .spec
         .slurm
@@ -424,10 +518,10 @@ fn cpus_per_task(row: &Row) -> u64 {
         .map_or(row.cpus(), |it| it.cpus_per_task.max(1).into())
 }
 
-fn min_cpus(row: &Row) -> Value {
+pub(super) fn min_cpus(row: &Row) -> u64 {
     let request = &row.job.request;
     let for_tasks = cpus_per_task(row) * u64::from(request.tasks_per_node.max(1));
-    number(for_tasks.max(request.min_cpus_per_node.into()))
+    for_tasks.max(request.min_cpus_per_node.into())
 }
 
 fn min_memory(row: &Row) -> Value {
@@ -436,26 +530,34 @@ fn min_memory(row: &Row) -> Value {
     bytes(row, requested.unwrap_or(row.allocation.memory_bytes))
 }
 
-fn licenses(row: &Row) -> Value {
+pub(super) fn license_counts(row: &Row) -> impl Iterator<Item = (&str, u64)> {
     let counted = row.job.spec.shape.iter().flat_map(|it| &it.counted);
-    let named = counted.filter_map(|it| {
-        Some(format!(
-            "{}:{}",
-            it.kind.strip_prefix("count/")?,
-            it.amount?
-        ))
-    });
+    counted.filter_map(|it| Some((it.kind.strip_prefix("count/")?, it.amount?)))
+}
+
+pub(super) fn licenses(row: &Row) -> Value {
+    let named = license_counts(row).map(|(name, count)| format!("{name}:{count}"));
     optional(named.collect::<Vec<_>>().join(","))
 }
 
-fn gres(row: &Row, count: u64) -> Option<String> {
+pub(super) fn cpus_per_gpu(row: &Row) -> Option<String> {
+    let cpus = row.job.request.cpus_per_gpu;
+    (cpus > 0).then(|| format!("gres:gpu:{cpus}"))
+}
+
+pub(super) fn memory_per_gpu(row: &Row) -> Option<String> {
+    let mebibytes = row.job.request.memory_per_gpu_bytes >> 20;
+    (mebibytes > 0).then(|| format!("gres:gpu:{mebibytes}"))
+}
+
+pub(super) fn gres(row: &Row, count: u64) -> Option<String> {
     (count > 0).then(|| match row.job.request.gpu_type.as_str() {
         "" => format!("gres:gpu:{count}"),
         model => format!("gres:gpu:{model}:{count}"),
     })
 }
 
-fn gpus_per_node(row: &Row) -> Option<String> {
+pub(super) fn gpus_per_node(row: &Row) -> Option<String> {
     let requested = row
         .job
         .spec
@@ -469,7 +571,7 @@ fn gpus_per_node(row: &Row) -> Option<String> {
 }
 
 /// The trackable resources. Fair share within a role bills CPUs.
-fn tres(row: &Row) -> Vec<String> {
+pub(super) fn tres(row: &Row) -> Vec<String> {
     let all = &row.allocation;
     let mut parts = vec![
         format!("cpu={}", row.cpus()),
@@ -485,13 +587,7 @@ fn tres(row: &Row) -> Vec<String> {
     parts
 }
 
-fn sorted_tres(row: &Row) -> Value {
-    let mut parts = tres(row);
-    parts.sort();
-    text(parts.join(","))
-}
-
-fn command(row: &Row) -> Value {
+pub(super) fn command(row: &Row) -> Value {
     if row.job.spec.slurm.is_some() && row.job.summary.command == ["wrap"] {
         return Missing;
     }
@@ -507,7 +603,7 @@ fn command(row: &Row) -> Value {
     )
 }
 
-fn output_file(row: &Row, is_error: bool) -> Value {
+pub(super) fn output_file(row: &Row, is_error: bool) -> Value {
     let (job, spec) = (&row.job, &row.job.spec);
     let pattern = match &spec.files {
         Some(files) if is_error && !files.error.is_empty() => &files.error,

@@ -1,14 +1,19 @@
 //! Presents jobs and nodes in Slurm's terms, for `squeue`, `sacct`, `scancel`, `sinfo` and
 //! `scontrol`. Nothing here calls the cluster.
 
+pub mod accounting_fields;
+pub mod config;
 pub mod format;
 pub mod job;
 pub mod job_fields;
+pub mod json;
 pub mod limits;
 pub mod node;
 pub mod partition;
 pub mod rules;
 pub mod select;
+pub mod step;
+pub mod step_fields;
 
 /// The only cluster name.
 pub const CLUSTER: &str = "mete";

@@ -10,7 +10,8 @@ use mete_proto::types::v1::Resources;
 use mete_sdk::model::CpuSet;
 
 use super::format::Value::{self, Missing, Ranked, Unlimited};
-use super::format::{Field, Table, field, number, optional, size, text};
+use super::format::{Field, Table, absent, field, number, optional, size, text};
+use super::json::{EMPTY, object};
 use super::partition::Terms;
 use crate::time;
 
@@ -146,18 +147,20 @@ pub const NODE: &[Field<Group>] = &[
     field("%h OverSubscribe", "OVERSUBSCRIBE", "", |it| it.terms.oversubscribe()),
     field("%g Groups", "GROUPS", "", |it| it.terms.names(Key::AllowGroups).unwrap_or(text("all"))),
     field("%B MaxCPUsPerNode", "MAX_CPUS_PER_NODE", "", |it| it.terms.max_cpus_per_node()),
-    field("%p PriorityTier", "PRIO_TIER", "", |it| it.terms.priority_tier()),
+    field("%p PriorityTier Priority", "PRIO_TIER", "", |it| it.terms.priority_tier()),
     field("%M PreemptMode", "PREEMPT_MODE", "", |it| it.terms.preempt_mode()),
 
     field("%N NodeList", "NODELIST", "", names),
     field("%n NodeHost", "HOSTNAMES", "", names),
     field("%o NodeAddr", "NODE_ADDR", "", |it| first(it, address)),
+    field("Port", "PORT", "", |it| first(it, |node| number(port(node)))),
     field("%v Version", "VERSION", "", |it| first(it, |node| text(&node.version))),
     field("%D Nodes", "NODES", "", |it| sums(it, &[|_| 1])),
     field("%A NodeAI", "NODES(A/I)", "", |it| sums(it, &[busy, idle])),
     field("%F NodeAIOT", "NODES(A/I/O/T)", "", |it| sums(it, &[busy, idle, |node| 1 - busy(node) - idle(node), |_| 1])),
     field("%t StateCompact", "STATE", "", |it| first(it, |node| text(state(node).0))),
     field("%T StateLong", "STATE", "", |it| first(it, |node| text(state(node).1))),
+    field("StateComplete", "STATECOMPLETE", "", |it| first(it, |node| text(state(node).2.to_lowercase()))),
     field("%E Reason", "REASON", "", |it| first(it, |node| text(reason(node).as_deref().unwrap_or("none")))),
     field("%u %U User UserLong", "USER", "", |it| first(it, actor)),
     field("%H TimeStamp", "TIMESTAMP", "", |it| first(it, unavailable_since)),
@@ -175,11 +178,18 @@ pub const NODE: &[Field<Group>] = &[
     field("GresUsed", "GRES_USED", "", |it| first(it, |node| gres(node, &node.granted))),
     field("%f Features", "AVAIL_FEATURES", "", |it| first(it, features)),
     field("%b features_act", "ACTIVE_FEATURES", "", |it| first(it, features)),
-    field("%e FreeMem", "FREE_MEM", "", |_| text("N/A")),
-    field("%O CPUsLoad", "CPU_LOAD", "", |_| text("N/A")),
-    field("%w Weight", "WEIGHT", "", |_| text("N/A")),
+
+    absent("%e FreeMem", "FREE_MEM", "", "N/A"),
+    absent("%O CPUsLoad", "CPU_LOAD", "", "N/A"),
+    absent("%w Weight", "WEIGHT", "", "N/A"),
+    absent("%S AllocNodes", "ALLOCNODES", "", "all"),
+    absent("%V Cluster", "CLUSTER", "", "N/A"),
+    absent("%I PriorityJobFactor", "PRIO_JOB_FACTOR", "", "1"),
+    absent("Comment", "COMMENT", "", "(null)"),
+    absent("Extra", "EXTRA", "", "(null)"),
 
     // Only for the records.
+    field("Arch", "", "", |it| first(it, architecture)),
     field("Default", "", "", |it| text(if it.is_default { "YES" } else { "NO" })),
     field("Flags", "", "", |it| first(it, |node| text(state(node).2))),
     field("Why", "", "", |it| first(it, |node| reason(node).map_or(Missing, text))),
@@ -198,9 +208,6 @@ pub const NODE: &[Field<Group>] = &[
     field("MaxTime", "", "", |it| it.terms.time(Key::MaxTime, "UNLIMITED")),
     field("MinNodes", "", "", |it| number(it.terms.nodes(Key::MinJob).unwrap_or(0))),
     field("MaxNodes", "", "", |it| it.terms.nodes(Key::MaxJob).map_or(Unlimited, number)),
-    field("Tier", "", "", |it| it.terms.with_policy(it.terms.priority_tier())),
-    field("Sharing", "", "", |it| it.terms.with_policy(it.terms.oversubscribe())),
-    field("Preemption", "", "", |it| it.terms.with_policy(it.terms.preempt_mode())),
     field("PartitionState", "", "", |it| text(it.terms.state())),
     field("JobDefaults", "", "", |it| it.terms.job_defaults()),
     field("DefMemPerCPU", "", "", |it| it.terms.mebibytes(Key::DefaultMemoryPerCpu).unwrap_or(Missing)),
@@ -211,17 +218,23 @@ pub const NODE: &[Field<Group>] = &[
 
 /// The template of `scontrol show node`.
 pub const NODE_RECORD: &str = "
-    NodeName=$NodeList CoresPerSocket=$Cores
+    NodeName=$NodeList Arch=$Arch CoresPerSocket=$Cores
     CPUAlloc=$UsedCPUs CPUEfctv=$CPUs CPUTot=$CPUs CPULoad=$CPUsLoad
     AvailableFeatures=$Features
     ActiveFeatures=$Features
     Gres=$Gres
-    NodeAddr=$NodeAddr NodeHostName=$NodeHost Version=$Version
-    RealMemory=$Memory AllocMem=$AllocMem FreeMem=$FreeMem Sockets=$Sockets
-    State=$Flags ThreadsPerCore=$Threads TmpDisk=$Disk
+    NodeAddr=$NodeAddr NodeHostName=$NodeHost Port=$Port Version=$Version
+    OS=Linux
+    RealMemory=$Memory AllocMem=$AllocMem FreeMem=$FreeMem Sockets=$Sockets Boards=1
+    State=$Flags ThreadsPerCore=$Threads TmpDisk=$Disk Weight=1 Owner=N/A MCS_label=N/A
     Partitions=$PartitionName
+    BootTime=None SlurmdStartTime=None
+    LastBusyTime=Unknown
     CfgTRES=$Total
     AllocTRES=$Granted
+    CapWatts=n/a
+    CurrentWatts=0 AveWatts=0
+    ExtSensorsJoules=n/s ExtSensorsWatts=0 ExtSensorsTemp=n/s
     Reason=?Why";
 
 /// The template of `scontrol show partition`.
@@ -230,16 +243,50 @@ pub const PARTITION_RECORD: &str = "
     AllowGroups=?AllowGroups AllowUsers=?AllowUsers AllowAccounts=?AllowAccounts \
         DenyAccounts=?DenyAccounts AllowQos=?AllowQos DenyQos=?DenyQos
     AllocNodes=ALL Default=$Default QoS=N/A
-    DefaultTime=$UsualTime
-    MaxNodes=$MaxNodes MaxTime=$MaxTime MinNodes=$MinNodes MaxCPUsPerNode=$MaxCPUsPerNode
+    DefaultTime=$UsualTime DisableRootJobs=NO ExclusiveUser=NO GraceTime=0 Hidden=NO
+    MaxNodes=$MaxNodes MaxTime=$MaxTime MinNodes=$MinNodes LLN=NO MaxCPUsPerNode=$MaxCPUsPerNode
     Nodes=$NodeList
-    PriorityTier=?Tier OverSubscribe=?Sharing
-    PreemptMode=?Preemption
-    State=$PartitionState TotalCPUs=$AllCPUs TotalNodes=$Nodes
-    JobDefaults=?JobDefaults
+    PriorityJobFactor=1 PriorityTier=$PriorityTier RootOnly=NO ReqResv=NO \
+        OverSubscribe=$OverSubscribe
+    OverTimeLimit=NONE PreemptMode=$PreemptMode
+    State=$PartitionState TotalCPUs=$AllCPUs TotalNodes=$Nodes SelectTypeParameters=NONE
+    JobDefaults=$JobDefaults
     DefMemPerCPU=?DefMemPerCPU DefMemPerNode=?DefMemPerNode \
         MaxMemPerCPU=?MaxMemPerCPU MaxMemPerNode=?MaxMemPerNode
     TRES=$TotalWithNodes";
+
+/// A node as in `sinfo --json`. The group's partition lists all that the node is in.
+pub fn json(group: &Group) -> Option<serde_json::Value> {
+    let node = group.nodes.first()?;
+    let mut flags = state(node).2.split('+');
+    let [sockets, cores, threads] = shape(node).unwrap_or_default();
+    let partitions: Vec<&str> = group.partition.split_terminator(',').collect();
+    let deactivation = node.deactivation.as_ref();
+    let changed_ms = deactivation.map_or(node.state_since_ms, |it| it.since_ms);
+    Some(object! {
+        "name": node.name.as_str(), "hostname": node.name.as_str(), "address": address(node),
+        "port": port(node), "architecture": architecture(node), "operating_system": "Linux",
+        "slurmd_version": node.version.as_str(), "partitions": partitions,
+        "state": flags.next().map(str::to_lowercase), "state_flags": flags.collect::<Vec<_>>(),
+        "reason": reason(node).unwrap_or_default(),
+        "reason_changed_at": if is_available(node) { 0 } else { changed_ms / 1_000 },
+        "reason_set_by_user": deactivation.map(|it| it.actor.as_str()),
+        "boards": 1, "sockets": sockets, "cores": cores, "threads": threads,
+        "cpus": cpus(node), "alloc_cpus": used_cpus(node), "idle_cpus": idle_cpus(node),
+        "real_memory": amount(&node.total, |it| it.memory_bytes >> 20),
+        "alloc_memory": amount(&node.granted, |it| it.memory_bytes >> 20),
+        "temporary_disk": amount(&node.total, |it| it.disk_bytes >> 20),
+        "features": features(node), "active_features": features(node),
+        "gres": gres(node, &node.total), "gres_used": gres(node, &node.granted),
+        "tres": tres(group, |it| &it.total, 0), "tres_used": tres(group, |it| &it.granted, 0),
+        "tres_weighted": used_cpus(node), "weight": 1,
+        "gres_drained": "N/A", "next_state_after_reboot": "invalid";
+        "" => "burstbuffer_network_address comment extra mcs_label",
+        0 => "boot_time cpu_binding cpu_load free_memory last_busy slurmd_start_time",
+        () => "owner",
+        EMPTY => "next_state_after_reboot_flags",
+    })
+}
 
 fn first(group: &Group, value: fn(&Node) -> Value) -> Value {
     group
@@ -275,24 +322,18 @@ fn minimum(group: &Group, value: fn(&Node) -> u64) -> Value {
     Ranked(min.into(), 0, text)
 }
 
-/// Some of: sockets, cores per socket and threads per core.
+/// The sockets, cores per socket and threads per core.
+fn shape(node: &Node) -> Option<[usize; 3]> {
+    let cores = &node.topology.as_ref()?.cores;
+    let sockets: BTreeSet<_> = cores.iter().map(|it| it.socket).collect();
+    let threads: CpuSet = cores.first()?.threads.parse().ok()?;
+    let sockets = sockets.len();
+    Some([sockets, cores.len() / sockets, threads.iter().count()])
+}
+
+/// Some levels of the nodes' [`shape`].
 fn topology(group: &Group, levels: &[usize]) -> Value {
-    let counts = group.nodes.iter().map(|node| {
-        let cores = &node.topology.as_ref()?.cores;
-        let sockets = cores
-            .iter()
-            .map(|it| it.socket)
-            .collect::<BTreeSet<_>>()
-            .len();
-        let threads = cores
-            .first()?
-            .threads
-            .parse::<CpuSet>()
-            .ok()?
-            .iter()
-            .count();
-        Some([sockets, cores.len() / sockets, threads])
-    });
+    let counts = group.nodes.iter().map(|it| shape(it));
     let Some(counts) = counts.collect::<Option<Vec<_>>>() else {
         return text("N/A");
     };
@@ -340,6 +381,15 @@ fn address(node: &Node) -> Value {
             .rsplit_once(':')
             .map_or("", |it| it.0.trim_matches(['[', ']'])),
     )
+}
+
+fn port(node: &Node) -> u16 {
+    let port = node.node_address.rsplit_once(':');
+    port.and_then(|it| it.1.parse().ok()).unwrap_or(0)
+}
+
+fn architecture(node: &Node) -> Value {
+    node.labels.get("arch").map_or(Missing, text)
 }
 
 fn reason(node: &Node) -> Option<String> {

@@ -16,7 +16,6 @@ use super::rules::{combined, limit, list};
 pub struct Terms {
     rules: Rules,
     labels: Vec<Predicate>,
-    has_policy: bool,
 }
 
 impl Terms {
@@ -34,7 +33,6 @@ impl Terms {
         Self {
             labels: labels.filter_map(|it| it.parse().ok()).collect(),
             rules,
-            has_policy: !policy.is_empty(),
         }
     }
 
@@ -58,11 +56,6 @@ impl Terms {
         (users.is_none() && allowed.is_none())
             || users.is_some_and(|it| it.contains(user))
             || allowed.is_some_and(|it| groups.iter().any(|group| it.contains(group)))
-    }
-
-    /// Leaves a field out of a record if the cluster has no policy.
-    pub(super) fn with_policy(&self, value: Value) -> Value {
-        if self.has_policy { value } else { Missing }
     }
 
     /// A cap of no running jobs pauses a partition, and one of no queued jobs closes it.
@@ -131,7 +124,7 @@ impl Terms {
 
     /// An `allow` list in a record, where a `deny` list replaces `ALL`.
     pub(super) fn allowed(&self, allow: Key, deny: Key) -> Value {
-        let all = (!self.rules.has(deny)).then(|| self.with_policy(text("ALL")));
+        let all = (!self.rules.has(deny)).then(|| text("ALL"));
         self.names(allow).or(all).unwrap_or(Missing)
     }
 

@@ -7,21 +7,25 @@ use mete_batch::array::Array;
 use mete_batch::hostlist;
 use mete_proto::batch::v1::QueryRequest;
 
-use super::job::{COMPLETING, Job, PENDING, RUNNING, Row, STATES, State, ranges};
+use super::job::{
+    COMPLETING, Job, PENDING, REQUEUED, RUNNING, Row, STATES, SUSPENDED, State, ranges,
+};
+use super::job_fields::license_counts;
 use crate::getopt::Parsed;
 
 /// Valid in a filter, although no job here is ever in them.
-const UNUSED_STATES: &str = "SUSPENDED S BOOT_FAIL BF CONFIGURING CF RESIZING RS RESV_DEL_HOLD RD \
-    REQUEUED RQ REQUEUE_FED RF REQUEUE_HOLD RH REVOKED RV SIGNALING SI SPECIAL_EXIT SE STAGE_OUT \
-    SO STOPPED ST";
+const UNUSED_STATES: &str = "BOOT_FAIL BF CONFIGURING CF RESIZING RS RESV_DEL_HOLD RD \
+    REQUEUE_FED RF REQUEUE_HOLD RH REVOKED RV SIGNALING SI SPECIAL_EXIT SE STAGE_OUT SO STOPPED ST";
 
-/// `41`, `41_7`, `41_[1-3]` or `41.0`.
+/// `41`, `41_7`, `41_[1-3]`, `41+1` or `41.0`.
 #[derive(Clone, Debug)]
 pub struct JobId {
     /// As the user wrote it.
     pub text: String,
     number: u64,
     indices: Option<Vec<u32>>,
+    /// A component of a heterogeneous job.
+    offset: Option<u32>,
     /// A number, `batch` or `extern`.
     pub step: Option<String>,
 }
@@ -42,11 +46,26 @@ impl JobId {
         }
     }
 
+    /// The id of a job with all its elements, components and steps.
+    pub fn whole(number: u64) -> Self {
+        Self {
+            text: number.to_string(),
+            number,
+            indices: None,
+            offset: None,
+            step: None,
+        }
+    }
+
     fn parse(text: &str) -> Option<Self> {
         let (job, step) = match text.split_once('.') {
             Some((job, step @ ("batch" | "extern"))) => (job, Some(step.to_owned())),
             Some((job, step)) => (job, Some(step.parse::<u32>().ok()?.to_string())),
             None => (text, None),
+        };
+        let (job, offset) = match job.split_once('+') {
+            Some((job, offset)) => (job, Some(offset.parse().ok()?)),
+            None => (job, None),
         };
         let (number, indices) = job.split_once('_').unwrap_or((job, "*"));
         let bare = indices
@@ -60,11 +79,17 @@ impl JobId {
             text: text.to_owned(),
             number: number.parse().ok()?,
             indices,
+            offset,
             step,
         })
     }
 
     fn names(&self, job: &Job, (index, id): (u32, u64)) -> bool {
+        if let Some(offset) = self.offset {
+            return self.number == job.number
+                && !job.summary.array
+                && id.checked_sub(job.number) == Some(offset.into());
+        }
         match &self.indices {
             None => self.number == job.number || self.number == id,
             Some(indices) => {
@@ -92,6 +117,11 @@ pub struct Filter {
     qos: Option<Vec<String>>,
     wckeys: Option<Vec<String>>,
     nodes: Option<Vec<String>>,
+    licenses: Option<Vec<String>>,
+    /// No job is in one.
+    reservations: Option<Vec<String>>,
+    reasons: Option<Vec<String>>,
+    constraints: Option<Vec<String>>,
 }
 
 /// The values of all occurrences of an option, joined by commas.
@@ -106,7 +136,10 @@ fn read_states(names: &str) -> Result<Vec<State>, String> {
     let mut states = Vec::new();
     for given in names.split(',') {
         let (name, count) = (given.to_uppercase(), states.len());
-        let known = STATES.iter().map(|it| it.1).chain([COMPLETING]);
+        let known = STATES
+            .iter()
+            .map(|it| it.1)
+            .chain([COMPLETING, SUSPENDED, REQUEUED]);
         states.extend(known.filter(|it| [it.0, it.1, "ALL"].contains(&name.as_str())));
         if states.len() == count && !UNUSED_STATES.split(' ').any(|it| it == name) {
             return Err(format!("Invalid job state specified: {given}"));
@@ -146,6 +179,10 @@ impl Filter {
             accounts: list("accounts"),
             qos: list("qos"),
             wckeys: list("wckeys"),
+            licenses: list("licenses"),
+            reservations: list("reservation"),
+            reasons: list("reason"),
+            constraints: list("constraints"),
             nodes: joined(options, "nodelist")
                 .map(|it| hostlist::expand(&it))
                 .transpose()?,
@@ -207,6 +244,13 @@ impl Filter {
                 &self.wckeys,
                 job.request.recorded.get("wckey").map_or("", String::as_str),
             )
+            && self.reservations.is_none()
+            && (self.licenses.is_none()
+                || license_counts(&row).any(|it| allows(&self.licenses, it.0)))
+            && self.constraints.iter().flatten().all(|wanted| {
+                let given = job.request.recorded.get("constraint");
+                given.is_some_and(|it| it.split(['&', '|', ',']).any(|it| it == wanted))
+            })
             && (self.nodes.is_none()
                 || row
                     .allocation
@@ -220,9 +264,23 @@ impl Filter {
         matches.then_some(row)
     }
 
+    /// Whether the row has one of the selected reasons. Those of waiting rows must have been fetched.
+    pub fn allows_reason(&self, row: &Row) -> bool {
+        let is_it = |it: &String| it.eq_ignore_ascii_case(row.reason());
+        self.reasons.as_ref().is_none_or(|it| it.iter().any(is_it))
+    }
+
+    /// Whether the row is selected by its own id, and not only by that of its heterogeneous job.
+    pub fn allows_component(&self, row: &Row) -> bool {
+        let mut ids = row.members.iter().flat_map(|it| self.ids_of(&row.job, *it));
+        self.ids.is_empty()
+            || row.component().is_none()
+            || ids.any(|id| id.offset.is_some() || id.number == row.numeric_id())
+    }
+
     /// Whether an id asks for this row's step, or for its whole job.
     pub fn allows_step(&self, row: &Row) -> bool {
-        let step = row.step.as_ref().map(|it| &it.0);
+        let step = row.step.as_ref().map(|it| &it.id);
         let mut ids = row.members.iter().flat_map(|it| self.ids_of(&row.job, *it));
         self.ids.is_empty() || ids.any(|id| id.step.is_none() || id.step.as_ref() == step)
     }
@@ -239,12 +297,7 @@ impl Filter {
         let mut targets = Vec::new();
         for rows in rows.chunk_by(|a, b| a.job.number == b.job.number) {
             let job = &rows[0].job;
-            let whole = JobId {
-                text: job.number.to_string(),
-                number: job.number,
-                indices: None,
-                step: None,
-            };
+            let whole = JobId::whole(job.number);
             let mut by_id = BTreeMap::new();
             for member in rows.iter().flat_map(|it| &it.members) {
                 for id in self
@@ -305,6 +358,7 @@ pub fn was_in_state(row: &Row, states: Option<&[State]>, from_ms: u64, to_ms: u6
     let was_in = |state: &State| match *state {
         PENDING => overlaps(submitted, if started > 0 { started } else { latest_end }),
         RUNNING => (started > 0 || row.state() == RUNNING) && overlaps(started, latest_end),
+        SUSPENDED => row.state() == SUSPENDED && overlaps(started, latest_end),
         state => state == row.state() && overlaps(earliest_end, latest_end),
     };
     states.map_or(overlaps(submitted, latest_end), |it| it.iter().any(was_in))

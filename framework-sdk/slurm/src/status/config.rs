@@ -1,0 +1,100 @@
+//! The settings that `scontrol show config` lists: every one of Slurm 22.05, with mete's behaviour
+//! in Slurm's terms or else the value of a feature that is turned off.
+
+use super::{CLUSTER, MAX_ARRAY_SIZE, MIN_JOB_AGE_SECONDS};
+use crate::VERSION;
+
+/// Programs read these to learn what the cluster can do.
+const FIXED: &str = "AccountingStorageEnforce=associations,limits,qos \
+    AccountingStorageTRES=cpu,mem,energy,node,billing,fs/disk,vmem,pages,gres/gpu \
+    AccountingStorageType=accounting_storage/slurmdbd AccountingStorageUser=N/A \
+    AccountingStoreFlags=job_comment AcctGatherEnergyType=acct_gather_energy/none \
+    AcctGatherFilesystemType=acct_gather_filesystem/none \
+    AcctGatherInterconnectType=acct_gather_interconnect/none \
+    AcctGatherProfileType=acct_gather_profile/none BOOT_TIME=Unknown \
+    CoreSpecPlugin=core_spec/none CpuFreqDef=Unknown DefMemPerNode=UNLIMITED \
+    EnforcePartLimits=ANY ExtSensorsType=ext_sensors/none FirstJobId=1 GresTypes=gpu \
+    HASH_VAL=Match HealthCheckNodeState=ANY JobAcctGatherType=jobacct_gather/cgroup \
+    JobCompType=jobcomp/none JobContainerType=job_container/none JobRequeue=1 \
+    LaunchType=launch/slurm LogTimeFormat=iso8601_ms MaxJobId=4294967293 MaxMemPerNode=UNLIMITED \
+    MaxNodeCount=4294967293 MaxStepCount=4294967293 MaxTasksPerNode=65533 MCSPlugin=mcs/none \
+    MpiDefault=pmix PreemptExemptTime=00:00:00 PreemptMode=REQUEUE PreemptType=preempt/qos \
+    PriorityType=priority/multifactor PrivateData=none ProctrackType=proctrack/cgroup \
+    PropagateResourceLimits=CORE,FSIZE,NOFILE,STACK ReturnToService=2 RoutePlugin=route/default \
+    SchedulerType=sched/backfill SelectType=select/cons_tres SelectTypeParameters=CR_CPU_MEMORY \
+    SlurmctldDebug=info SlurmdDebug=info SrunPortRange=0-0 SuspendTime=INFINITE \
+    SwitchType=switch/none TaskPlugin=task/cgroup,task/affinity TmpFS=/tmp \
+    TopologyPlugin=topology/none";
+
+/// Placeholders, and the settings that have them.
+#[rustfmt::skip]
+const ABSENT: [(&str, &str); 8] = [
+    ("(null)", "AccountingStorageBackupHost AccountingStorageExternalHost AccountingStorageHost \
+        AccountingStorageParameters AuthAltParameters AuthAltTypes AuthInfo AuthType BcastExclude \
+        BcastParameters BurstBufferType CliFilterPlugins CommunicationParameters CpuFreqGovernors \
+        CredType DebugFlags DependencyParameters Epilog EpilogSlurmctld FederationParameters \
+        GpuFreqDef HealthCheckProgram InteractiveStepOptions JobAcctGatherParams JobCompHost \
+        JobCompLoc JobCompUser JobCredentialPrivateKey JobCredentialPublicCertificate JobDefaults \
+        JobSubmitPlugins LaunchParameters Licenses MailDomain MailProg MCSParameters MpiParams \
+        NodeFeaturesPlugins PluginDir PlugStackConfig PowerParameters PowerPlugin PrEpParameters \
+        PrEpPlugins PriorityParameters PrioritySiteFactorParameters PrioritySiteFactorPlugin Prolog \
+        PrologFlags PrologSlurmctld PropagateResourceLimitsExcept RebootProgram ReconfigFlags \
+        RequeueExit RequeueExitHold ResumeFailProgram ResumeProgram ResvEpilog ResvProlog \
+        SchedulerParameters ScronParameters SLURM_CONF SlurmctldAddr SlurmctldLogFile \
+        SlurmctldParameters SlurmctldPidFile SlurmctldPlugstack SlurmctldPrimaryOffProg \
+        SlurmctldPrimaryOnProg SlurmctldSyslogDebug SlurmdLogFile SlurmdParameters SlurmdPidFile \
+        SlurmdSpoolDir SlurmdSyslogDebug SlurmdUser SlurmSchedLogFile SlurmUser SrunEpilog \
+        SrunProlog StateSaveLocation SuspendExcNodes SuspendExcParts SuspendProgram \
+        SwitchParameters TaskEpilog TaskPluginParam TaskProlog TopologyParam UnkillableStepProgram \
+        X11Parameters"),
+    ("0", "AccountingStoragePort EioTimeout GroupUpdateForce JobAcctGatherFrequency JobCompPort \
+        JobFileAppend KillOnBadExit MaxDBDMsgs NEXT_JOB_ID PrologEpilogTimeout PropagatePrioProcess \
+        SlurmctldPort SlurmdPort SlurmSchedLogLevel TreeWidth"),
+    ("0 sec", "AcctGatherNodeFreq BatchStartTimeout CompleteWait ExtSensorsFreq GetEnvTimeout \
+        GroupUpdateTime HealthCheckInterval InactiveLimit MessageTimeout ResumeTimeout \
+        SchedulerTimeSlice SlurmctldTimeout SlurmdTimeout SuspendTimeout TCPTimeout \
+        UnkillableStepTimeout WaitTime"),
+    ("No", "AllowSpecResourcesUsage DisableRootJobs MULTIPLE_SLURMD TrackWCKey UsePam"),
+    ("0 min", "OverTimeLimit ResvOverRun"),
+    ("0 nodes/min", "ResumeRate SuspendRate"),
+    ("0 usec", "EpilogMsgTime"),
+    ("0 percent", "VSizeFactor"),
+];
+
+/// The settings that come from the cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Site {
+    /// The size of the queue.
+    pub max_jobs: u64,
+    /// The time between SIGTERM and SIGKILL.
+    pub kill_wait_ms: u64,
+    /// The masters' addresses.
+    pub masters: Vec<String>,
+}
+
+/// The names and values of all settings, sorted by name.
+pub fn settings(site: &Site) -> Vec<(String, String)> {
+    let own = [
+        ("ClusterName", CLUSTER.to_owned()),
+        ("KillWait", format!("{} sec", site.kill_wait_ms / 1_000)),
+        ("MaxArraySize", MAX_ARRAY_SIZE.to_string()),
+        ("MaxJobCount", site.max_jobs.to_string()),
+        ("MinJobAge", format!("{MIN_JOB_AGE_SECONDS} sec")),
+        ("SLURM_VERSION", VERSION.to_owned()),
+    ];
+    let fixed = FIXED.split(' ').filter_map(|it| it.split_once('='));
+    let absent = ABSENT
+        .into_iter()
+        .flat_map(|(value, names)| names.split(' ').map(move |name| (name, value)));
+    let hosts = site.masters.iter().enumerate().map(|(at, address)| {
+        let host = address.rsplit_once(':').map_or(&**address, |it| it.0);
+        (format!("SlurmctldHost[{at}]"), host.to_owned())
+    });
+    let all = fixed
+        .chain(absent)
+        .map(|it| (it.0, it.1.to_owned()))
+        .chain(own);
+    let mut all: Vec<_> = all.map(|it| (it.0.to_owned(), it.1)).chain(hosts).collect();
+    all.sort_by_cached_key(|it| it.0.to_lowercase());
+    all
+}

@@ -1,0 +1,166 @@
+"""What programs rely on in the status commands: separators, error texts, steps, JSON, sstat and seff."""
+
+import json
+import re
+
+import pytest
+import sites
+from mete.testing import wait_until
+from test_status import expect
+
+UNREACHABLE = "Unable to contact slurm controller"
+# Uses CPU time for about a tenth of a second.
+WORK = "dd if=/dev/zero of=/dev/null bs=32M count=20 status=none"
+
+
+def seconds(text):
+    return sum(float(it) * 60**at for at, it in enumerate(reversed(text.split(":"))))
+
+
+def test_separators_are_not_escaped(site):
+    job = site.submit("true", "-H")
+    assert site.out("squeue", "-hj", job, "-o", "\x1e%i\x1f%t") == f"\x1e{job}\x1fPD"
+    assert site.out("squeue", "-hj", job, "-O", "JobID:\x1f,StateCompact:\x1f") == f"{job}\x1fPD\x1f"
+    assert site.out("sinfo", "-hn", "n1", "-o", "%c\x1f%n") == "4\x1fn1"
+    expect(site, f"sacct -nPj {job} -o JobID,State --delimiter=$'\\x1f'", f"{job}\x1fPENDING")
+
+
+def test_values_cannot_forge_separators(mete):
+    job = mete.submit("true", "-H", "--comment", "a\x1fb\x9b")
+    assert mete.out("squeue", "-hj", job, "-o", "%k\x1f") == "a\\u001fb\\u009b\x1f"
+    text = mete.out(f"squeue --json -j {job}")
+    assert text.isascii() and json.loads(text)["jobs"][0]["comment"] == "a\x1fb\x9b"
+
+
+def test_repeated_unknown_id(site):
+    ran = site.run("squeue -h --jobs=9999999,9999999")
+    assert (ran.stdout, ran.stderr) == ("", "")
+
+
+def test_fields_without_a_source(site):
+    job = site.submit("true", "-H")
+    expect(site, f"squeue -hj {job} -O GroupName:'|',SCT:'|',admin_comment:", "root|*:*:*|(null)")
+    expect(site, f"sacct -nPj {job} -o Group,AdminComment,MaxVMSize,DerivedExitCode", "root|||0:0")
+    expect(site, "sacctmgr -nP show user root withassoc format=account where cluster=mete account=gpu", "gpu")
+    expect(site, "sacctmgr -nP show assoc cluster=other")
+    expect(site, "sacctmgr -nP show cluster format=cluster", "mete")
+    expect(site, "scontrol show config | grep ClusterName", "ClusterName             = mete")
+
+
+def test_option_without_effect_gets_a_note(mete):
+    assert mete.run("squeue --sibling").stderr.startswith("squeue: --sibling has no effect")
+    assert mete.run("squeue --all --local -M mete").stderr == ""
+
+
+def test_outage_has_slurms_text(mete):
+    lines = {
+        "squeue -h -j 1": f"slurm_load_jobs error: {UNREACHABLE}",
+        "scontrol show job 1": f"slurm_load_jobs error: {UNREACHABLE}",
+        "sinfo": f"slurm_load_partitions: {UNREACHABLE}",
+        "sacct": "sacct: error: Problem talking to the database",
+    }
+    mete.cluster.kill("batch")
+    try:
+        for line, text in lines.items():
+            ran = mete.run(f"{mete.cluster.binary} --timeout=300ms slurm {line}", check=False)
+            assert ran.returncode == 1 and ran.stderr.startswith(text), ran
+    finally:
+        mete.cluster.restart("batch")
+
+
+@pytest.mark.long
+def test_outage_of_the_masters():
+    with sites.start_mete(masters=1) as site:
+        site.cluster.kill_leader()
+        ran = site.run("squeue -h -j 1", check=False)
+        assert ran.returncode == 1 and ran.stderr.startswith(f"slurm_load_jobs error: {UNREACHABLE}"), ran
+
+
+def test_every_step_has_a_row(site):
+    script = "srun false; srun -N1 -n1 -w n2 -J killed sh -c 'kill -9 $$'; srun -J last sleep 600; true"
+    job = site.submit(script, "-N2", "-w", "n[1-2]")
+    report = f"sacct -nPj {job} -o JobID,JobName,State,ExitCode,NTasks,NodeList"
+    ended = [f"{job}.0|false|FAILED|1:0|2|n[1-2]", f"{job}.1|killed|CANCELLED|0:9|1|n2"]
+    first = [f"{job}|job.sh|RUNNING|0:0||n[1-2]", f"{job}.batch|batch|RUNNING|0:0|1|n1"]
+    expect(site, report, *first, *ended, f"{job}.2|last|RUNNING|0:0|2|n[1-2]")
+    expect(site, f"sstat -nP -o JobID,Nodelist {job}", f"{job}.2|n[1-2]")
+    expect(site, f"sstat -anP -o JobID -j {job}", f"{job}.batch", f"{job}.2")
+    assert f"StepId={job}.0 not found running" in site.run(f"sstat -j {job}.0").stderr
+    site.run(f"scancel {job}.2")
+    assert site.wait(job) == "COMPLETED"
+    expect(site, f"{report} | grep -E '^{job}.[01]'", *ended)
+    expect(site, f"sacct -nPj {job}.2 -o State | grep -o ^CANCELLED", "CANCELLED")
+    expect(site, f"sacct -XnPj {job} -o DerivedExitCode", "1:0")
+    assert f"No steps running for job {job}" in site.run(f"sstat -j {job}").stderr
+
+
+def test_steps_add_up_to_the_job(mete):
+    job = mete.submit(f"{WORK}; srun {WORK}", "-N2", "--mem=200M")
+    assert mete.wait(job) == "COMPLETED"
+    whole, batch, step = map(seconds, mete.out(f"sacct -nPj {job} -o TotalCPU").split())
+    assert batch > 0 and step > 0 and whole == pytest.approx(batch + step)
+    report = dict(it.split(": ", 1) for it in mete.out("seff", job).splitlines())
+    assert (report["State"], report["Nodes"]) == ("COMPLETED (exit code 0)", "2")
+    assert re.fullmatch(r"[1-9][\d.]*% of 400.00 MB \(200.00 MB/node\)", report["Memory Efficiency"])
+    assert mete.run("seff 9999999", check=False).returncode == 2
+    [record] = json.loads(mete.out(f"sacct --json -j {job}"))["jobs"]
+    assert [(it["step"]["id"], it["state"]) for it in record["steps"]] == [("batch", "COMPLETED"), (0, "COMPLETED")]
+
+
+def test_sstat_shows_present_memory(mete):
+    job = mete.submit("srun python3 -c 'import signal; held = b\"x\" * (64 << 20); signal.pause()'")
+
+    def mebibytes():
+        return float(mete.out(f"sstat -nP --noconvert -o MaxRSS {job}.0").removesuffix("M") or 0)
+
+    wait_until(lambda: 64 <= mebibytes() < 128, "the step's memory")
+
+
+def test_earlier_attempts(mete):
+    job = mete.submit("test -e again && exit; touch again; sleep 600")
+    mete.wait_for_file("again")
+    mete.run("scontrol", "requeue", job)
+    expect(mete, f"sacct -DXnPj {job} -o State", "REQUEUED", "COMPLETED")
+    expect(mete, f"sacct -XnPj {job} -o State", "COMPLETED")
+    expect(mete, f"sacct -DXnPj {job} -o State -s RQ -S now-1hour -E now", "REQUEUED")
+
+
+def test_filters_by_size(site):
+    job = site.submit("true", "-H", "-N2", "-n4", "-t10")
+    expect(site, f"sacct -XnPj {job} -o JobID -k 5 -K 20 -g root", job)
+    for option in ("-i 3-4", "-I 5", "-k 5", "-k 1 -K 5", "-g daemon"):
+        expect(site, f"sacct -XnPj {job} -o JobID {option}")
+
+
+def test_writes_the_script(site):
+    job = site.submit("echo 'é\t'", "-H")
+    assert site.out(f"scontrol write batch_script {job}") == f"batch script for job {job} written to slurm-{job}.sh"
+    assert site.read(f"slurm-{job}.sh") == site.read("job.sh") == site.run(f"scontrol write batch {job} -").stdout
+
+
+def test_heterogeneous_ids(site):
+    job = site.out("sbatch --parsable -H -n1 --mem=1G : -n2 --mem=2G --wrap true")
+    second, ids = int(job) + 1, f"{job}-{int(job) + 1}"
+    columns = "JobArrayID:'|',JobID:'|',HetJobID:'|',HetJobOffset:'|',HetJobIDSet:'|',MinMemory:"
+    expect(
+        site,
+        f"squeue -hj {job} -O {columns} | sort",
+        f"{job}+0|{job}|{job}|0|{ids}|1G",
+        f"{job}+1|{second}|{job}|1|{ids}|2G",
+    )
+    for words in (f"{job}+1", second):
+        expect(site, f"sacct -nPj {words} -o JobID,JobIDRaw", f"{job}+1|{second}")
+    expect(site, f"sacct -nPj {job} --whole-hetjob=no -o JobID", f"{job}+0")
+    expect(site, f"sacct -nPj {second} --whole-hetjob=yes -o JobID", f"{job}+0", f"{job}+1")
+    record = set(site.out(f"scontrol show job {job}+1").split())
+    assert {f"JobId={second}", f"HetJobId={job}", "HetJobOffset=1", f"HetJobIdSet={ids}"} < record
+
+
+def test_suspended_state(site):
+    job = site.submit("touch started; sleep 600")
+    site.wait_for_file("started")
+    site.run("scontrol", "suspend", job)
+    expect(site, "squeue -h -t S -o '%i %t'", f"{job} S")
+    expect(site, f"sacct -XnPj {job} -o State", "SUSPENDED")
+    site.run("scontrol", "resume", job)
+    expect(site, "squeue -h -o %T", "RUNNING")
