@@ -18,6 +18,7 @@ const OLDEST_KUBERNETES: &str =
     "kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16";
 const PYTHON_REQUIREMENTS: &str = "tests/xtask/requirements.txt";
 const WORKFLOW_REQUIREMENTS: &str = "tests/slurm/tools/requirements.txt";
+const CLIENT_REQUIREMENTS: &str = "tests/slurm/tools/clients.txt";
 const NEXTFLOW_POM: &str = "tests/slurm/tools/pom.xml";
 
 /// Marks the error of a tool that this host cannot get. Whatever needs the tool is skipped.
@@ -42,6 +43,8 @@ pub(crate) enum Tool {
     Python,
     /// A virtual environment with the workflow tools that call Slurm.
     Workflows,
+    /// A second one, with tools that poll Slurm's status commands.
+    Clients,
     /// The jar files of Nextflow.
     Nextflow,
     /// The programs of the Go module `tests/NAME`, which its file `build` lists.
@@ -81,6 +84,7 @@ impl Tool {
         Self::Go("operators"),
         Self::COREDNS,
         Self::Workflows,
+        Self::Clients,
         Self::Nextflow,
         Self::SemverChecks,
     ];
@@ -94,6 +98,7 @@ impl Tool {
             Self::Web => "web",
             Self::Python => "python",
             Self::Workflows => "workflows",
+            Self::Clients => "clients",
             Self::Nextflow => "nextflow",
             Self::Go(name) | Self::Conda(name, _) => name,
             Self::ReleaseSource(commit) => return format!("source-{commit}"),
@@ -107,7 +112,7 @@ impl Tool {
         match self {
             Self::Nextest | Self::SemverChecks => "cargo",
             Self::Buf | Self::Web => "npm",
-            Self::Python | Self::Workflows => "python3",
+            Self::Python | Self::Workflows | Self::Clients => "python3",
             Self::Nextflow => "mvn",
             Self::Go(_) => "go",
             Self::Deny | Self::Conda(..) => "micromamba",
@@ -125,6 +130,7 @@ impl Tool {
             Self::Buf | Self::Web => npm_install(&inputs, to),
             Self::Python => pip_install(PYTHON_REQUIREMENTS, to),
             Self::Workflows => pip_install(WORKFLOW_REQUIREMENTS, to),
+            Self::Clients => pip_install(CLIENT_REQUIREMENTS, to),
             Self::Nextflow => maven_install(NEXTFLOW_POM, to),
             Self::Go(module) => go_build(&root().join("tests").join(module), to),
             Self::Conda(_, packages) => conda_install(packages, to),
@@ -159,6 +165,7 @@ impl Tool {
             Self::Web => WEB.to_owned(),
             Self::Python => read(&root().join(PYTHON_REQUIREMENTS))?,
             Self::Workflows => read(&root().join(WORKFLOW_REQUIREMENTS))?,
+            Self::Clients => read(&root().join(CLIENT_REQUIREMENTS))?,
             Self::Nextflow => read(&root().join(NEXTFLOW_POM))?,
             Self::Conda(_, packages) => packages.to_owned(),
             Self::ReleaseSource(commit) | Self::Release(commit) => commit.to_owned(),
