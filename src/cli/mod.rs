@@ -131,6 +131,7 @@ impl Cli {
         T: Into<OsString>,
     {
         let words = commands::normalize(words.into_iter().map(Into::into).collect());
+        let words = mete_slurm::script::decode_arguments(words);
         let words = with_numbers(words.into_iter());
         let mut matches = Self::command_for(&words)
             .try_get_matches_from(&words)

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mete_batch::queue::{Limits, LostNodes};
-use mete_batch::{Database, HookSettings, RoleSettings};
+use mete_batch::{Database, HookSettings, KILL_WAIT, MailSettings, RoleSettings, is_address};
 use mete_client::security::wire::MemberKind;
 use mete_client::security::{Credentials, default_home};
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
@@ -26,6 +26,14 @@ const LOST_NODE_ACTION: Kind<bool> = Kind {
 const DATABASE: Kind<Database> = Kind {
     read: str::parse,
     show: ToString::to_string,
+};
+
+const MAIL_DOMAIN: Kind<String> = Kind {
+    read: |text| {
+        let domain = (is_address(text) && !text.contains('@')).then(|| text.to_owned());
+        domain.ok_or_else(|| "expected a domain such as example.org".to_owned())
+    },
+    show: Clone::clone,
 };
 
 /// The name of the default history database in the framework's state directory.
@@ -64,6 +72,10 @@ pub struct Batch {
     pub lost_nodes: LostNodes,
     /// The submit hook.
     pub hook: HookSettings,
+    /// How mail about jobs is sent.
+    pub mail: MailSettings,
+    /// The time between SIGTERM and SIGKILL for Slurm jobs.
+    pub kill_wait: Duration,
     /// The size of the queue.
     pub limits: Limits,
     /// The history database, unless it is the default file.
@@ -86,6 +98,8 @@ impl Default for Batch {
             failover_timeout: None,
             lost_nodes: LostNodes::default(),
             hook: HookSettings::default(),
+            mail: MailSettings::default(),
+            kill_wait: KILL_WAIT,
             limits: Limits::default(),
             history: None,
         }
@@ -122,6 +136,8 @@ impl Batch {
         config.roles = self.role_settings.clone();
         config.lost_nodes = self.lost_nodes;
         config.hook = self.hook.clone();
+        config.mail = self.mail.clone();
+        config.kill_wait = self.kill_wait;
         config.limits = self.limits;
         config.history = Some(self.database());
         config.steps_down = self.standby;
@@ -248,6 +264,40 @@ impl Daemon for Batch {
                 |batch| &mut batch.hook.timeout,
             ),
             Setting::maybe(
+                "mail.program",
+                "Program that sends mail about jobs, called as PROGRAM -s SUBJECT ADDRESS; without \
+                 one, no mail is sent",
+                PROGRAM,
+                "/usr/bin/mail",
+                |batch| &mut batch.mail.program,
+            )
+            .flag("mail-program", "PROGRAM"),
+            Setting::maybe(
+                "mail.domain",
+                "Domain for recipients that are user names",
+                MAIL_DOMAIN,
+                "example.org",
+                |batch| &mut batch.mail.domain,
+            )
+            .flag("mail-domain", "DOMAIN"),
+            Setting::within(
+                "mail.timeout",
+                "Kill the mail program after this time",
+                DURATION,
+                Duration::from_millis(100)..=Duration::from_secs(600),
+                |batch| &mut batch.mail.timeout,
+            )
+            .flag("mail-timeout", "TIME"),
+            Setting::within(
+                "slurm.kill_wait",
+                "Time between SIGTERM and SIGKILL when a Slurm job is cancelled or reaches its time \
+                 limit; preemption allows at most 10s",
+                DURATION,
+                Duration::from_secs(1)..=Duration::from_secs(86_400),
+                |batch| &mut batch.kill_wait,
+            )
+            .flag("kill-wait", "TIME"),
+            Setting::maybe(
                 "slurm.default_partition",
                 "Partition of Slurm jobs that name none; by default the first role",
                 TEXT,
@@ -329,7 +379,8 @@ impl Daemon for Batch {
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.hook.fault().into_iter().collect()
+        let faults = [self.hook.fault(), self.mail.fault()];
+        faults.into_iter().flatten().collect()
     }
 
     fn masters(&mut self) -> Option<&mut Vec<String>> {

@@ -39,7 +39,7 @@ fn dependencies_signals_and_slurm_scripts() {
     std::fs::write(site.path("work/sweep.sh"), SCRIPT).expect("a script");
     let path = site.arg("work/sweep.sh");
     let sweep = site.mete(&["submit", &path, "--cpus", "0.1", "--", "point"]);
-    sweep.stderr_has("line 6: --mail-type is ignored");
+    sweep.stderr_has("no mail is sent");
     let sweep = sweep.done();
     let dependent = submit(&site, &["--name", "behind", "--after", &sweep], "exit 3");
     let never = submit(

@@ -68,10 +68,13 @@ impl Access<'_> {
         let job = jobs.named(name)?;
         let checked = match alteration {
             Alteration::Cancel => self.manage(job, "cancel"),
-            Alteration::Requeue => self.manage(job, "requeue").and_then(|()| {
-                self.caller
-                    .require(Rank::User, &job.spec.role, "requeue a job")
-            }),
+            Alteration::Suspend(_) => self.manage(job, "suspend or resume"),
+            Alteration::Requeue | Alteration::RequeueHeld => {
+                self.manage(job, "requeue").and_then(|()| {
+                    self.caller
+                        .require(Rank::User, &job.spec.role, "requeue a job")
+                })
+            }
             Alteration::Change(changes) => self.change(job, changes),
         };
         checked.map_err(denied)

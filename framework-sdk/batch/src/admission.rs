@@ -4,6 +4,7 @@
 //! Partitions are tried in the order of preference. The first that admits the job supplies the
 //! defaults, and each further one must accept the job without making it unfit for the earlier ones.
 
+mod components;
 mod resources;
 mod whole_nodes;
 
@@ -173,6 +174,9 @@ impl<'a> Admission<'a> {
     /// Completes and checks a job that has its user and role, and returns notes for the user. A
     /// refusal leaves the job incomplete.
     pub(crate) fn admit(&self, spec: &mut JobSpec) -> Result<Vec<String>, Refused> {
+        if !spec.components.is_empty() {
+            return self.admit_components(spec);
+        }
         merge_names(spec)?;
         allocation::check_request(spec, self.nodes)?;
         let role = RolePath::new(&spec.role)

@@ -6,6 +6,7 @@
 //! each attempt.
 
 pub(crate) mod bounds;
+pub(crate) mod components;
 pub(crate) mod inventory;
 pub(crate) mod layout;
 pub(crate) mod request;
@@ -28,11 +29,19 @@ use crate::refused::Refused;
 
 const FIELD: &str = "spec.slurm";
 
-/// The run label from which a restart rebuilds an allocation: `NODES:TASKS:CPUS:MEMORY:GPUS`.
+/// The run label from which a restart rebuilds an allocation: `NODES:TASKS:CPUS:MEMORY:GPUS`, and
+/// `:COMPONENT` unless that is 0.
 pub(crate) const LABEL: &str = "allocation";
 
-/// A companion's time limit is this much longer than the command's, so that steps do not end first.
-pub(crate) const COMPANION_MARGIN_MS: u64 = 10_000;
+/// The time limit of a companion. It outlasts the command's and its grace period, so that steps do
+/// not end first.
+pub(crate) fn companion_limit(limit_ms: u64, grace_ms: u64) -> u64 {
+    const MARGIN_MS: u64 = 10_000;
+    match limit_ms {
+        0 => 0,
+        limit => limit.saturating_add(grace_ms).saturating_add(MARGIN_MS),
+    }
+}
 
 /// The resources of one element, summed over its nodes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -140,10 +149,14 @@ pub(crate) fn run_at(first: &RunId, rank: usize) -> Option<RunId> {
 }
 
 pub(crate) fn write_label(count: usize, node: &AllocatedNode) -> String {
-    format!(
+    let amounts = format!(
         "{count}:{}:{}:{}:{}",
         node.tasks, node.cpus, node.memory_bytes, node.gpus
-    )
+    );
+    match node.component {
+        0 => amounts,
+        component => format!("{amounts}:{component}"),
+    }
 }
 
 pub(crate) fn read_label(text: &str) -> Option<(usize, AllocatedNode)> {
@@ -154,6 +167,7 @@ pub(crate) fn read_label(text: &str) -> Option<(usize, AllocatedNode)> {
         cpus: words.next()?.parse().ok()?,
         memory_bytes: words.next()?.parse().ok()?,
         gpus: words.next()?.parse().ok()?,
+        component: words.next().unwrap_or("0").parse().ok()?,
         ..AllocatedNode::default()
     };
     Some((count, node))
@@ -202,16 +216,18 @@ pub(crate) fn node_of(spec: &JobSpec, shape: &Shape, tasks: Option<u32>) -> Allo
 impl Job {
     /// Whether each attempt needs a planned layout.
     pub(crate) fn is_planned(&self) -> bool {
-        (self.spec.slurm.as_ref())
-            .is_some_and(|it| it.max_nodes != 1 || request::depends_on_node(it))
+        let request = self.spec.slurm.as_ref();
+        request.is_some_and(|it| it.max_nodes != 1 || request::depends_on_node(it))
+            || self.is_heterogeneous()
+            || self.component.is_some()
     }
 
-    /// The numeric id of an element.
+    /// The numeric id of an element, or of a component.
     pub(crate) fn id(&self, at: usize) -> u64 {
         let offset = if self.spec.element_ids {
             at as u64 + 1
         } else {
-            0
+            self.component.unwrap_or(0).into()
         };
         self.number.saturating_add(offset)
     }

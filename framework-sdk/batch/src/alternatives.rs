@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use mete_sdk::model::constraints::{MOST_CONSTRAINTS, NODE, Predicate, Test};
 use mete_sdk::model::fit::carve;
+use mete_sdk::model::policy::JobRules;
 
 use crate::allocation::bounds::NoLayout;
+use crate::allocation::components::{ANY_PARTITION, Components};
 use crate::allocation::inventory::Node;
 use crate::allocation::layout::{Basis, Layout};
 use crate::allocation::request::Request;
@@ -64,18 +66,37 @@ pub(crate) fn plan(
     excluded: &BTreeSet<String>,
     bases: &[Basis],
 ) -> Result<Layout, NoLayout> {
-    let mut request = Request::of(&job.spec).ok().flatten().ok_or(None)?;
+    let first = |plan: &dyn Fn(Basis) -> Result<Layout, NoLayout>| {
+        (bases.iter()).fold(Err(None), |found, basis| found.or_else(|_| plan(*basis)))
+    };
+    if !job.is_heterogeneous() {
+        let rules = job.claim_rules(target);
+        let request = request(job, rules.as_ref(), excluded).ok_or(None)?;
+        return first(&|basis| request.plan(rules.as_ref(), nodes, basis));
+    }
+    let parts = job.components();
+    let targets = parts.iter().map(|it| it.open_targets().pop());
+    let targets: Vec<Target> = targets.collect::<Option<_>>().ok_or(None)?;
+    let mut components = Components::new(job.rules(ANY_PARTITION).filter(|_| job.admitted.policy));
+    for (part, target) in parts.iter().zip(&targets) {
+        let rules = part.claim_rules(target);
+        components.push(request(part, rules.as_ref(), excluded).ok_or(None)?, rules);
+    }
+    first(&|basis| components.plan(nodes, basis))
+}
+
+fn request(
+    job: &Job,
+    rules: Option<&JobRules<'_>>,
+    excluded: &BTreeSet<String>,
+) -> Option<Request> {
+    let mut request = Request::of(&job.spec).ok()??;
     request.constraints.nodes.push(Predicate {
         label: NODE.to_owned(),
         test: Test::NotIn(excluded.iter().cloned().collect()),
     });
-    let rules = job.claim_rules(target);
-    if let Some(rules) = &rules {
+    if let Some(rules) = rules {
         request.restrict(rules);
     }
-    let mut found = Err(None);
-    for basis in bases {
-        found = found.or_else(|_| request.plan(rules.as_ref(), nodes, *basis));
-    }
-    found
+    Some(request)
 }

@@ -11,6 +11,9 @@ use crate::element::{Attempt, State};
 /// Elements in one page.
 pub(crate) const PAGE: usize = 64;
 
+/// A page is closed beyond this [`cost`], so that it fits one write to the store.
+const MAX_PAGE_BYTES: usize = 128 << 10;
+
 /// Elements per job and kind whose details are kept. Up to one more page may be.
 pub(crate) const MAX_PER_KIND: usize = 16_384;
 
@@ -96,6 +99,7 @@ pub(crate) fn cost(current: &Attempt) -> usize {
         current.reason.len(),
         current.message.len(),
         current.details.gpu_usage.as_ref().map_or(0, |_| FIXED),
+        current.details.size(),
         current.nodes.iter().map(|it| FIXED + it.node.len()).sum(),
     ]
     .into_iter()
@@ -156,7 +160,9 @@ impl Details {
     pub(crate) fn push(&mut self, kind: Kind, position: u32, cost: usize) -> PageId {
         let next = self.next;
         let pages = self.pages_mut(kind);
-        let fresh = pages.back().is_none_or(|page| page.positions.len() >= PAGE);
+        let fresh = pages
+            .back()
+            .is_none_or(|page| page.positions.len() >= PAGE || page.bytes > MAX_PAGE_BYTES);
         if fresh {
             pages.push_back(Page {
                 number: next,

@@ -31,6 +31,7 @@ mod clock;
 mod gang;
 mod history;
 mod load;
+mod mail;
 mod node_list;
 mod old_agents;
 mod reclaim;
@@ -102,6 +103,8 @@ pub(crate) struct EventLoop {
     limits: Limits,
     steps: clock::Steps,
     lost_nodes: LostNodes,
+    /// The running mail programs.
+    mailing: JoinSet<()>,
 }
 
 /// How long to refuse unused offers. A launch in flight may still be rejected, for example after a
@@ -171,6 +174,7 @@ impl EventLoop {
             limits,
             steps: clock::Steps::new(),
             lost_nodes,
+            mailing: JoinSet::new(),
         }
     }
 
@@ -221,6 +225,7 @@ impl EventLoop {
                 }
                 Some(verdicts) = self.verdicts.1.recv() => self.settle(&verdicts),
                 Some(Ok(written)) = self.archiver.writing.join_next() => self.archived(written),
+                Some(_) = self.mailing.join_next() => {}
                 Some(listed) = self.allocations.listing.join_next() => {
                     if let Ok(Some(nodes)) = listed {
                         self.plan_layouts(&nodes);
@@ -546,11 +551,9 @@ impl EventLoop {
         let now = self.read_clock();
         self.shared.change(|queue| queue.tick(now));
         let broker_kills = self.shared.change(|queue| {
-            let kills = queue
-                .take_kills()
-                .into_iter()
-                .chain(iteration.kills)
-                .collect();
+            let mut kills = queue.take_kills();
+            kills.extend(iteration.kills);
+            queue.continue_killed(&kills);
             queue.abandon(kills)
         });
         self.kills.extend(broker_kills);
@@ -582,6 +585,7 @@ impl EventLoop {
                 });
                 self.session.acknowledge_all(updates);
                 self.dispatch();
+                self.send_mail();
                 self.shared.notify_watchers();
             }
             // The master is unavailable, so other calls would fail too.

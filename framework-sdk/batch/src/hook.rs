@@ -3,7 +3,7 @@
 
 mod changes;
 mod input;
-mod process;
+pub(crate) mod process;
 #[cfg(test)]
 mod tests;
 
@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use mete_proto::batch::v1::{JobSpec, OperatorDecisions};
 use mete_sdk::Code;
-use rustix::fs::Access;
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use tokio::process::Command;
 use tokio::sync::Semaphore;
 
 use crate::refused::Refused;
@@ -51,14 +51,7 @@ impl HookSettings {
     /// Why this process cannot run the program, if it cannot.
     #[must_use]
     pub fn fault(&self) -> Option<String> {
-        let program = self.program.as_ref()?;
-        let cause = match rustix::fs::access(program, Access::EXEC_OK) {
-            Ok(()) if program.is_file() => return None,
-            Ok(()) => "it is not a file".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        let program = program.display();
-        Some(format!("cannot run the submit hook {program}: {cause}"))
+        process::fault("the submit hook", self.program.as_ref()?)
     }
 }
 
@@ -160,6 +153,24 @@ impl Hook {
         Ok(notes)
     }
 
+    /// Refuses a change to a job's memory, unless the hook would leave that alone in a new job.
+    pub(crate) async fn review_memory(
+        &self,
+        groups: &[String],
+        spec: &JobSpec,
+    ) -> Result<(), Refused> {
+        let mut hooked = spec.clone();
+        Box::pin(self.review(Event::Submit { dry_run: true }, groups, &mut hooked)).await?;
+        let memory = |it: &JobSpec| {
+            let request = it.slurm.as_ref()?;
+            Some((request.memory_per_node_bytes, request.memory_per_cpu_bytes))
+        };
+        if memory(&hooked) == memory(spec) {
+            return Ok(());
+        }
+        Err(refusal(Event::Change, "it sets the job's memory"))
+    }
+
     /// Whether a hook that answers `held` does more than repeat the user's hold. Otherwise a user
     /// could submit with `--hold`, and then release a job that the hook would have held.
     async fn is_own_hold(&self, groups: &[String], spec: &JobSpec) -> Result<bool, Refused> {
@@ -182,7 +193,9 @@ impl Hook {
             );
             return Err(Refused::new(Code::Busy, detail));
         };
-        let (output, stderr) = process::run(&self.settings, permit, format!("{input}\n")).await;
+        let command = Command::new(self.settings.program.clone().unwrap_or_default());
+        let (limit, input) = (self.settings.timeout, format!("{input}\n"));
+        let (output, stderr) = process::run(command, limit, Some(permit), input).await;
         let answer = output.and_then(|it| Answer::parse(&it));
         let answer = answer.map_err(|fault| failure(user, &fault, &stderr))?;
         if !stderr.is_empty() {

@@ -17,6 +17,7 @@ use crate::array::Array;
 use crate::dependency::Dependency;
 use crate::details::Details;
 use crate::element::{Element, Elements, State};
+use crate::holds::Holds;
 use crate::input::Input;
 use crate::payload::SharedParts;
 
@@ -59,6 +60,13 @@ pub(crate) struct Job {
     pub warned: Vec<wire::Warned>,
     /// The positions of running elements that run again however their attempt ends.
     pub requeued: BTreeSet<usize>,
+    pub holds: Holds,
+    /// The running attempts that are or were suspended.
+    pub suspensions: Vec<wire::Suspension>,
+    /// The mail events that have been sent, of those that the job gets only once.
+    pub mailed: Vec<i32>,
+    /// Set in the result of [`Job::components`].
+    pub component: Option<u32>,
     /// The nodes that its claim excludes because of failures there. Not stored.
     pub avoided: BTreeSet<String>,
     /// For a session job, the input of each task.
@@ -235,6 +243,10 @@ impl Job {
             past: Vec::new(),
             warned: Vec::new(),
             requeued: BTreeSet::new(),
+            holds: Holds::default(),
+            suspensions: Vec::new(),
+            mailed: Vec::new(),
+            component: None,
             avoided: BTreeSet::new(),
             input: Input::default(),
             answers: Vec::new(),
@@ -269,9 +281,16 @@ impl Job {
         self.shared.complete(&self.spec)
     }
 
-    /// Its number, and the ids of its elements.
+    /// Its number, and the ids of its elements or components.
     pub(crate) fn ids(&self) -> RangeInclusive<u64> {
-        self.number..=self.id(self.elements.len().saturating_sub(1))
+        let others = self.spec.components.len().saturating_sub(1) as u64;
+        let last = self.id(self.elements.len().saturating_sub(1));
+        self.number..=last.saturating_add(others)
+    }
+
+    /// Whether an element is held by itself, and not with its job.
+    pub(crate) fn is_element_held(&self, at: usize) -> bool {
+        (self.indices.get(at)).is_some_and(|it| self.holds.contains(*it))
     }
 
     /// The reason code and text of why it has no claim.
@@ -450,7 +469,7 @@ impl Job {
     }
 
     /// The highest exit code, and a signal if any element ended by one.
-    fn exits(&self) -> (u32, u32) {
+    pub(crate) fn exits(&self) -> (u32, u32) {
         let mut worst = (0, 0);
         if self.counts.failed == 0 && self.counts.cancelled == 0 {
             return worst;
@@ -541,6 +560,8 @@ impl Job {
             partition: self.spec.partition.clone(),
             qos: self.spec.qos.clone(),
             held_by_operator: self.spec.decisions.is_some_and(|it| it.held),
+            suspended: self.suspended_count(),
+            held_elements: self.holds.to_string(),
             redacted: false,
             time_limit_ms: self.spec.time_limit_ms,
             nodes: Vec::new(),

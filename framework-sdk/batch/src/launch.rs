@@ -13,7 +13,7 @@ use mete_sdk::{ExtendedLaunch, Launch, RunId, Slot};
 
 use crate::allocation::inventory::Inventory;
 use crate::allocation::variables::{self, Variables};
-use crate::allocation::{self, COMPANION_MARGIN_MS};
+use crate::allocation::{self, companion_limit};
 use crate::job::{Job, run_id};
 use crate::pattern::Names;
 use crate::task_spec::{TIME_LIMIT, WAIT_FOR_NODE, task_spec};
@@ -104,6 +104,8 @@ pub(crate) struct LaunchTemplate {
     /// The job's Slurm variables that are not in `spec`; `None` if it gets none.
     slurm: Option<Variables>,
     request: Option<SlurmRequest>,
+    /// Those of a heterogeneous job.
+    components: Vec<Job>,
     /// The amounts of a node with the job's shape.
     node: AllocatedNode,
     /// Whether to label runs with their launch time, which warning signals need after a restart.
@@ -116,11 +118,14 @@ pub(crate) fn limit_of(slot: &Slot) -> Option<u64> {
 }
 
 /// Sets the variables that have a value, and removes the others.
-fn assign(environment: &mut BTreeMap<String, String>, variables: Variables) {
+fn assign(
+    environment: &mut BTreeMap<String, String>,
+    variables: Vec<(impl AsRef<str>, Option<String>)>,
+) {
     for (name, value) in variables {
         match value {
-            Some(value) => environment.insert(name.to_owned(), value),
-            None => environment.remove(name),
+            Some(value) => environment.insert(name.as_ref().to_owned(), value),
+            None => environment.remove(name.as_ref()),
         };
     }
 }
@@ -174,6 +179,7 @@ impl LaunchTemplate {
             files: job.spec.files.clone().unwrap_or_default(),
             slurm,
             request,
+            components: job.components(),
             node,
             labels_launch_time: job.spec.warning.is_some(),
         }
@@ -308,13 +314,16 @@ impl LaunchTemplate {
             .retain(|name, _| shared.iter().all(|it| it.0 != name));
         let spec = Arc::make_mut(&mut first.spec);
         assign(&mut spec.environment, shared);
+        let per_component = variables::of_components(&self.components, nodes);
+        assign(&mut spec.environment, per_component);
         if nodes.len() > 1 {
             spec.partition
                 .replace_after
                 .get_or_insert(Span(WAIT_FOR_NODE.as_secs() * 1000));
         }
+        let grace_ms = spec.kill_grace.map_or(0, |it| it.0);
         let companion = TaskSpec {
-            time_limit: spec.time_limit.map(|it| Span(it.0 + COMPANION_MARGIN_MS)),
+            time_limit: (spec.time_limit).map(|it| Span(companion_limit(it.0, grace_ms))),
             stdin: false,
             terminal: false,
             ..spec.clone()

@@ -21,6 +21,7 @@ mod event_loop;
 pub mod executor;
 mod executor_service;
 mod history;
+mod holds;
 mod hook;
 mod input;
 mod job;
@@ -28,6 +29,7 @@ mod launch;
 mod launcher;
 mod list;
 mod lookup;
+mod mail;
 mod metrics;
 mod partitions;
 pub mod pattern;
@@ -75,15 +77,19 @@ use crate::event_loop::EventLoop;
 use crate::executor_service::Executors;
 pub use crate::history::Database;
 pub use crate::hook::HookSettings;
+pub use crate::mail::{MailSettings, is_address};
 pub use crate::roles::RoleSettings;
 use crate::service::Api;
-use crate::shared::Shared;
+use crate::shared::{Settings, Shared};
 
 /// How often the certificate and the masters' addresses are checked.
 const MAINTAIN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The masters treat a failover timeout above ten years as none.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// The default of [`Config::kill_wait`], which is Slurm's.
+pub const KILL_WAIT: Duration = Duration::from_secs(30);
 
 /// The framework's settings.
 #[derive(Clone, Debug)]
@@ -103,6 +109,10 @@ pub struct Config {
     pub roles: RoleSettings,
     /// The site's program that reviews each job.
     pub hook: HookSettings,
+    /// The site's program that sends mail about jobs.
+    pub mail: MailSettings,
+    /// The time between SIGTERM and SIGKILL for a Slurm job that states none.
+    pub kill_wait: Duration,
     /// The size of the queue.
     pub limits: queue::Limits,
     /// Where ended jobs are kept for good. Without one, they are gone once they leave the queue.
@@ -129,6 +139,8 @@ impl Config {
             steps_down: false,
             roles: RoleSettings::default(),
             hook: HookSettings::default(),
+            mail: MailSettings::default(),
+            kill_wait: KILL_WAIT,
             limits: queue::Limits::default(),
             history: None,
             previous_roles: Vec::new(),
@@ -226,7 +238,11 @@ where
         site,
         hook,
         history,
-        config.clock,
+        Settings {
+            clock: config.clock,
+            mail: config.mail,
+            kill_wait_ms: u64::try_from(config.kill_wait.as_millis()).unwrap_or(u64::MAX),
+        },
         credentials.clone(),
     );
     let api = BatchServiceServer::new(Api::new(shared.clone()))

@@ -50,8 +50,10 @@ impl Payload {
 /// The parts of a job's spec that are kept outside it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedParts {
-    /// Later ones override earlier ones.
+    /// Later variables override earlier ones, and the parts of a script are joined.
     pub payloads: Vec<Arc<Payload>>,
+    /// The script may be in several payloads.
+    pub has_split_script: bool,
     /// Variables of the payloads that the job does not have.
     pub unset: Vec<String>,
 }
@@ -65,9 +67,7 @@ impl SharedParts {
         let (mut spec, mut environment) = (spec.clone(), BTreeMap::new());
         for mut part in self.payloads.iter().map(|it| it.spec()) {
             environment.append(&mut part.environment);
-            if !part.script.is_empty() {
-                spec.script = part.script;
-            }
+            spec.script += &part.script;
         }
         environment.retain(|name, _| !self.unset.contains(name));
         environment.append(&mut spec.environment);

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use mete_client::Caller;
 use mete_proto::batch::v1 as wire;
+use mete_sdk::Code;
 use mete_sdk::model::Timestamp;
 use prost::Message as _;
 
@@ -118,7 +119,7 @@ impl<'a> Query<'a> {
             false => &job.spec.name,
         };
         (self.users.is_empty() || self.users.contains(job.spec.user.as_str()))
-            && (self.names.is_empty() || self.names.contains(name()))
+            && (self.names.is_empty() || job.is_heterogeneous() || self.names.contains(name()))
             && job
                 .ended
                 .is_none_or(|it| it.0 >= self.request.ended_after_ms)
@@ -135,10 +136,8 @@ impl<'a> Query<'a> {
         completed: &BTreeMap<u64, Box<Job>>,
     ) -> wire::QueryResponse {
         let Self {
-            caller,
             request,
             ref ids,
-            framework,
             now,
             ..
         } = *self;
@@ -160,7 +159,18 @@ impl<'a> Query<'a> {
             .filter(|it| self.matches(it))
         {
             let job = completed.get(&job.number).map_or(job, Box::as_ref);
-            let is_own = caller.acts_for(&job.spec.user);
+            if job.is_heterogeneous() {
+                // A page may end before the job, but not within it.
+                if bytes > max_bytes {
+                    page.next_page_token = from.token(job.number, 0);
+                    return page;
+                }
+                for component in self.components(job) {
+                    bytes += component.encoded_len();
+                    page.jobs.push(component);
+                }
+                continue;
+            }
             let is_whole = ids.is_empty() || ids.contains(&job.number);
             // One unused executor stands for a session in which none runs.
             let is_unused = |it: &Element| it.state == State::Pending && !has_started(it);
@@ -189,9 +199,10 @@ impl<'a> Query<'a> {
                     break;
                 }
                 let is_unstarted = !has_started(element);
-                let reason = queue
-                    .aftercorr_reason(job, at)
-                    .filter(|_| is_unused(element));
+                let is_held = element.state == State::Pending && job.is_element_held(at);
+                let reason = queue.aftercorr_reason(job, at);
+                let reason = reason.filter(|_| is_unused(element));
+                let reason = is_held.then(|| Code::Held.as_str()).or(reason);
                 if let Some(last) = allocations.last_mut()
                     && is_unstarted
                     && foldable == Some((at, element.state, reason))
@@ -199,12 +210,9 @@ impl<'a> Query<'a> {
                     last.more_indices.extend(job.indices.get(at));
                     bytes += INDEX_BYTES;
                 } else {
-                    let mut next = allocation(job, at, element, requested, framework);
+                    let mut next = self.allocation(job, at, element, requested);
                     if let (Some(element), Some(reason)) = (&mut next.first, reason) {
                         reason.clone_into(&mut element.reason);
-                    }
-                    if !is_own {
-                        next.first = next.first.map(redact::element);
                     }
                     bytes += next.encoded_len();
                     allocations.push(next);
@@ -212,13 +220,11 @@ impl<'a> Query<'a> {
                 foldable = is_unstarted.then_some((at + 1, element.state, reason));
             }
             if !allocations.is_empty() {
-                let (row, spec) = (redact::row(caller, job.row()), summary(&job.spec));
-                bytes += row.encoded_len() + spec.encoded_len();
+                let found = self.job(job);
+                bytes += found.encoded_len();
                 page.jobs.push(wire::QueriedJob {
-                    number: job.number,
-                    row: Some(row),
-                    spec: Some(if is_own { spec } else { redact::spec(spec) }),
                     allocations,
+                    ..found
                 });
             }
             if !page.next_page_token.is_empty() {
@@ -229,6 +235,56 @@ impl<'a> Query<'a> {
             page.next_page_token = from.token(end, 0);
         }
         page
+    }
+
+    /// A job without its allocations.
+    fn job(&self, job: &Job) -> wire::QueriedJob {
+        let (spec, is_own) = (summary(&job.spec), self.caller.acts_for(&job.spec.user));
+        wire::QueriedJob {
+            number: job.number,
+            row: Some(redact::row(self.caller, job.row())),
+            spec: Some(if is_own { spec } else { redact::spec(spec) }),
+            allocations: Vec::new(),
+        }
+    }
+
+    fn allocation(
+        &self,
+        job: &Job,
+        at: usize,
+        element: &Element,
+        requested: Totals,
+    ) -> wire::JobAllocation {
+        let mut found = wire::JobAllocation {
+            suspended: job.is_suspended(at),
+            suspended_ms: job.suspended_ms(at, self.now),
+            ..allocation(job, at, element, requested, self.framework)
+        };
+        if !self.caller.acts_for(&job.spec.user) {
+            found.first = found.first.map(redact::element);
+        }
+        found
+    }
+
+    /// The matching components of a heterogeneous job, each with its own spec.
+    fn components(&self, job: &Job) -> Vec<wire::QueriedJob> {
+        let is_whole = self.ids.is_empty() || self.ids.contains(&job.number);
+        let components = job.components();
+        let is_selected =
+            |it: &&Job| (is_whole || self.ids.contains(&it.id(0))) && self.matches(it);
+        let found = components.iter().filter(is_selected).filter_map(|it| {
+            let allocation = wire::JobAllocation {
+                het_job_id: job.number,
+                het_job_offset: it.component?,
+                het_job_size: u32::try_from(components.len()).ok()?,
+                ..self.allocation(it, 0, it.elements.get(0)?, it.requested())
+            };
+            Some(wire::QueriedJob {
+                allocations: vec![allocation],
+                ..self.job(it)
+            })
+        });
+        found.collect()
     }
 }
 
@@ -270,7 +326,8 @@ fn summary(spec: &wire::JobSpec) -> wire::JobSpec {
         element_ids,
         partition,
         qos,
-        decisions
+        decisions,
+        mail
     )
 }
 
@@ -282,10 +339,17 @@ fn allocation(
     framework: &str,
 ) -> wire::JobAllocation {
     let mut first = job.element(at, framework).unwrap_or_default();
-    let mut own_limit = element.current.as_ref().map(|it| it.limit_ms);
+    let (component, mut time_limit_ms) = (job.component.unwrap_or(0), job.time_limit_of(at));
+    if component > 0 {
+        // They cover the whole job.
+        (first.usage, first.details) = (None, None);
+        if !first.partition.is_empty() {
+            first.partition.clone_from(&job.spec.partition);
+        }
+    }
     if element.state == State::Pending {
         // The rest describes an earlier attempt.
-        own_limit = None;
+        time_limit_ms = job.spec.time_limit_ms;
         first = wire::Element {
             index: first.index,
             state: first.state,
@@ -302,15 +366,13 @@ fn allocation(
         memory_bytes: requested.memory_bytes,
         gpu_milli: requested.gpu_milli,
         usage: first.usage,
-        time_limit_ms: own_limit
-            .filter(|ms| *ms > 0)
-            .unwrap_or(job.spec.time_limit_ms),
+        time_limit_ms,
         ..wire::JobAllocation::default()
     };
     if !first.nodes.is_empty() {
-        let nodes = || first.nodes.iter();
+        let nodes = || first.nodes.iter().filter(|it| it.component == component);
         allocation.nodes = nodes().map(|it| it.node.clone()).collect();
-        allocation.node_count = u32::try_from(nodes().len()).unwrap_or(u32::MAX);
+        allocation.node_count = u32::try_from(nodes().count()).unwrap_or(u32::MAX);
         allocation.tasks = nodes().map(|it| it.tasks).fold(0, u32::saturating_add);
         allocation.cpu_milli = nodes().map(|it| u64::from(it.cpus) * 1_000).sum();
         allocation.memory_bytes = nodes().map(|it| it.memory_bytes).sum();

@@ -8,7 +8,7 @@
 //! `Queue` is composed of parts that own their state and never call back into it. The transitions
 //! that span several parts are its methods: submission here, and the others in `attempts`,
 //! `avoidance`, `gang_ends`, `companions`, `blocking`, `tasks`, `alter`, `confirm`, `policy`,
-//! `demand`, `retention` and `recover`.
+//! `holds`, `suspensions`, `mail`, `demand`, `retention` and `recover`.
 
 mod alter;
 mod attempts;
@@ -29,7 +29,9 @@ mod ended;
 mod failures;
 mod gang;
 mod gang_ends;
+mod holds;
 mod launch_check;
+mod mail;
 mod outbox;
 mod overdue;
 mod payloads;
@@ -42,6 +44,7 @@ mod retention;
 mod reuse;
 mod sessions;
 mod stuck;
+mod suspensions;
 mod table;
 mod tasks;
 mod unreachable;
@@ -51,9 +54,9 @@ mod window;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(crate) use alter::Alteration;
+pub(crate) use alter::{Alteration, is_move, is_resize};
 pub use capacity::{Limits, MAX_JOBS};
-pub(crate) use conditions::{resolve, would_block};
+pub(crate) use conditions::{drop_unknown, resolve, would_block};
 pub(crate) use launch_check::check_launch;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::RunId;
@@ -63,11 +66,12 @@ use mete_sdk::model::quota::TicketId;
 pub(crate) use policy::Requester;
 pub(crate) use restore::NUMBERS_KEY;
 pub(crate) use sessions::Order;
+pub(crate) use suspensions::RunLimits;
 pub use unreachable::LostNodes;
 pub(crate) use warnings::{Signal, user_signals};
 pub(crate) use window::Outlook;
 
-use crate::allocation::split_run;
+use crate::allocation::{components, split_run};
 use crate::input::Input;
 use crate::job::{Job, Ownership};
 pub(crate) use crate::launch::Start;
@@ -82,7 +86,20 @@ const MAX_RETRIES: u32 = 100;
 /// The part of the store's limit that evicted details may take while they wait for the database.
 const EVICTED_PERCENT: u64 = 12;
 
-fn check_full_name(name: &str) -> Result<(), Refused> {
+/// With the rest of a job, a script must fit in a task's spec.
+pub const MAX_SCRIPT_BYTES: usize = 768 << 10;
+
+/// Checks the size of a job's record, without the bytes that are stored apart from it.
+fn check_size(job: &Job, apart: usize) -> Result<(), Refused> {
+    let (bytes, max) = (records::job_bytes(job) - apart, records::MAX_JOB_BYTES);
+    if bytes > max {
+        let detail = format!("the job spec is {bytes} bytes, but the limit is {max}");
+        return Err(Refused::field("spec", detail));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_full_name(name: &str) -> Result<(), Refused> {
     if name.len() > MAX_FULL_NAME_BYTES || name.contains(char::is_control) {
         let detail =
             format!("a job name has at most {MAX_FULL_NAME_BYTES} bytes and no control characters");
@@ -134,6 +151,7 @@ pub(crate) struct Queue {
     policy: Arc<Policy>,
     queued: queued::Queued,
     warnings: warnings::Warnings,
+    mails: mail::Mails,
     details: detail_budget::DetailBudget,
     lost_nodes: LostNodes,
     overdue: overdue::UnreachableTasks,
@@ -251,6 +269,8 @@ impl Queue {
         let executors = (job.spec.reuse > 0).then(|| reuse::session_spec(&job));
         if self.capacity.is_upgraded() {
             self.payloads.share(&mut job);
+        } else {
+            check_size(&job, 0)?;
         }
         job.stored_bytes = records::stored_bytes(&job);
         self.capacity.check(&job, self.payloads.bytes())?;
@@ -297,6 +317,7 @@ impl Queue {
             return Err(Refused::field("spec.name", detail));
         }
         check_full_name(&spec.full_name)?;
+        components::check(&spec)?;
         if spec.retries > MAX_RETRIES {
             let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
             return Err(Refused::field("spec.retries", detail));
@@ -312,12 +333,13 @@ impl Queue {
         gang::check(&job)?;
         sessions::check(&job)?;
         end_rules::check(&job)?;
-        let bytes = records::job_bytes(&job);
-        if bytes > records::MAX_JOB_BYTES {
-            let max = records::MAX_JOB_BYTES;
-            let detail = format!("the job spec is {bytes} bytes, but the limit is {max}");
-            return Err(Refused::field("spec", detail));
+        let script = job.spec.script.len();
+        if script > MAX_SCRIPT_BYTES {
+            let detail =
+                format!("the script is {script} bytes, but the limit is {MAX_SCRIPT_BYTES}");
+            return Err(Refused::field("spec.script", detail));
         }
+        check_size(&job, script)?;
         Ok(job)
     }
 
@@ -420,6 +442,7 @@ impl Queue {
             self.pending.release(&mut self.outbox, now),
             self.warnings
                 .queue_due(&mut self.jobs, &mut self.dirty, now),
+            self.mail_reminders(now),
             self.maintain_sessions(now),
         ];
         timers.into_iter().flatten().min()

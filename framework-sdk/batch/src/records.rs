@@ -14,6 +14,7 @@ use prost::Message;
 
 use crate::details::{self, Kind, PageId};
 use crate::element::{Attempt, Element, STORED_BYTES};
+use crate::holds::Holds;
 use crate::job::Admitted;
 use crate::job::{Job, Ownership, wire_usage};
 use crate::payload::{self, Payload};
@@ -176,7 +177,16 @@ pub(crate) fn keys(number: u64, pieces: usize) -> Vec<Vec<u8>> {
 
 pub(crate) fn record(job: &Job) -> wire::JobRecord {
     let mut spec = job.spec.clone();
+    if !job.holds.is_empty() {
+        spec.conditions.get_or_insert_default().held = true;
+    }
+    let is_new_kind = job.is_heterogeneous() || job.shared.has_split_script;
     wire::JobRecord {
+        resources: is_new_kind.then(|| wire::JobSpec {
+            shape: spec.shape.take(),
+            slurm: spec.slurm.take(),
+            ..wire::JobSpec::default()
+        }),
         slurm_shape: spec.shape.take_if(|_| job.spec.slurm.is_some()),
         spec: Some(spec),
         ..record_without_spec(job)
@@ -209,6 +219,10 @@ fn record_without_spec(job: &Job) -> wire::JobRecord {
         requeued: (job.requeued.iter().take(MAX_REQUEUED))
             .filter_map(|at| u32::try_from(*at).ok())
             .collect(),
+        resources: None,
+        held_elements: job.holds.to_string(),
+        suspensions: job.suspensions.clone(),
+        mailed: job.mailed.clone(),
     }
 }
 
@@ -320,6 +334,14 @@ pub(crate) fn unused_payloads(jobs: &[Box<Job>], records: &[(Vec<u8>, Vec<u8>)])
 pub(crate) fn read_job(record: wire::JobRecord) -> Result<Box<Job>, String> {
     let mut spec = record.spec.ok_or("it has no spec")?;
     spec.shape = spec.shape.or(record.slurm_shape);
+    let has_split_script = record.resources.is_some();
+    if let Some(resources) = record.resources {
+        (spec.shape, spec.slurm) = (resources.shape, resources.slurm);
+    }
+    let holds = Holds::read(&record.held_elements).ok_or("its held elements are malformed")?;
+    if let Some(conditions) = spec.conditions.as_mut().filter(|_| !holds.is_empty()) {
+        conditions.held = false;
+    }
     let submitted = Timestamp(record.submitted_ms);
     let mut job =
         Job::new(record.number, spec, record.key, submitted).map_err(|error| error.fault)?;
@@ -335,6 +357,8 @@ pub(crate) fn read_job(record: wire::JobRecord) -> Result<Box<Job>, String> {
         qos: record.has_qos,
     };
     job.shared.unset = record.unset_variables;
+    job.shared.has_split_script = has_split_script;
+    (job.holds, job.suspensions, job.mailed) = (holds, record.suspensions, record.mailed);
     job.is_recalled = record.recalled;
     job.past = record.past;
     job.warned = record.warned;

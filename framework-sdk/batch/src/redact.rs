@@ -20,7 +20,7 @@ pub(crate) fn row(caller: &Caller, row: wire::JobRow) -> wire::JobRow {
         completed, failed, cancelled, exit_code, exit_signal, reason, array, throttle, waits,
         waits_detail, is_session, in_session, time_limit_ms, nodes, dependency_never_met,
         unmet_dependency, open_dependencies, failed_dependencies, owner_blocked, partition, qos,
-        held_by_operator
+        held_by_operator, suspended, held_elements
     );
     public.redacted = true;
     public
@@ -52,19 +52,27 @@ pub(crate) fn watch(caller: &Caller, job: wire::WatchResponse) -> wire::WatchRes
     }
 }
 
+fn request(request: wire::SlurmRequest) -> wire::SlurmRequest {
+    keep!(request as SlurmRequest:
+        min_nodes, max_nodes, tasks, tasks_per_node, cpus_per_task, min_cpus_per_node,
+        memory_per_node_bytes, memory_per_cpu_bytes, memory_per_gpu_bytes, gpus, gpus_per_node,
+        gpus_per_task, gpu_type, cpus_per_gpu, tasks_per_gpu, exclusive, overcommit,
+        required_nodes, extra, spread, partition, account, qos
+    )
+}
+
+fn component(mut component: wire::JobComponent) -> wire::JobComponent {
+    component.request = component.request.map(request);
+    keep!(component as JobComponent: request, constraints, shape)
+}
+
 pub(crate) fn spec(mut spec: wire::JobSpec) -> wire::JobSpec {
-    spec.slurm = spec.slurm.map(|request| {
-        keep!(request as SlurmRequest:
-            min_nodes, max_nodes, tasks, tasks_per_node, cpus_per_task, min_cpus_per_node,
-            memory_per_node_bytes, memory_per_cpu_bytes, memory_per_gpu_bytes, gpus, gpus_per_node,
-            gpus_per_task, gpu_type, cpus_per_gpu, tasks_per_gpu, exclusive, overcommit,
-            required_nodes, extra, spread, partition, account, qos
-        )
-    });
+    spec.slurm = spec.slurm.map(request);
+    spec.components = spec.components.into_iter().map(component).collect();
     keep!(spec as JobSpec:
         name, role, user, shape, array, throttle, retries, time_limit_ms, time_min_ms, priority,
         band, gang, gang_min, launcher, conditions, constraints, session, in_session, reuse,
-        cpu_limit_milli, pids_limit, slurm, element_ids, partition, qos, decisions
+        cpu_limit_milli, pids_limit, slurm, element_ids, partition, qos, decisions, components
     )
 }
 

@@ -128,6 +128,7 @@ impl Roles {
         Ok(PartitionsResponse {
             partitions,
             accounts: list(&accounts),
+            ..PartitionsResponse::default()
         })
     }
 

@@ -3,6 +3,7 @@
 
 mod intake;
 mod reports;
+mod suspend;
 
 use std::pin::Pin;
 use std::str::FromStr;
@@ -23,9 +24,10 @@ use tonic::{Request, Response, Status};
 use tonic_types::StatusExt;
 
 use crate::access::require_owner;
+use crate::allocation::components;
 use crate::input::Input;
 use crate::job::Job;
-use crate::queue::{Alteration, Queue, resolve, user_signals, would_block};
+use crate::queue::{Alteration, Queue, drop_unknown, resolve, user_signals, would_block};
 use crate::refused::{Refused, stopping};
 use crate::shared::{Command, Shared};
 use crate::watch::watch_job;
@@ -218,6 +220,8 @@ impl Api {
             Alteration::Change(wire::Changes {
                 held: Some(held), ..
             }) => format!("held {held}: "),
+            Alteration::RequeueHeld => "requeue held: ".to_owned(),
+            Alteration::Suspend(suspends) => format!("suspended {suspends}: "),
             Alteration::Change(_) | Alteration::Cancel | Alteration::Requeue => String::new(),
         };
         describe(&caller, dry_run, || detail + &jobs.join(" "));
@@ -296,6 +300,7 @@ impl BatchService for Api {
             return Err(Refused::field("spec", "spec: must be given").into());
         };
         let input = Input::read(&request.input).map_err(|fault| Refused::field("input", fault))?;
+        components::unpack(&mut spec)?;
         if let Some(rights) = caller.rights() {
             spec.user.clone_from(&rights.user);
         }
@@ -309,7 +314,9 @@ impl BatchService for Api {
             notes = Box::pin(self.admit(&caller, &request, &mut spec, &input)).await?;
             let dependency = spec.conditions.as_ref().map_or("", |it| &it.dependency);
             Box::pin(self.recall_parents(dependency)).await?;
+            notes.extend(self.shared.read(|it| drop_unknown(it.table(), &mut spec)));
         }
+        let sends_mail = self.shared.settings.mail.program.is_some();
         if request.dry_run {
             let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;
             self.shared.read(|queue| {
@@ -331,6 +338,7 @@ impl BatchService for Api {
                     .map_or_else(String::new, |it| it.code.to_string()),
                 waits_detail: blocked.map_or_else(String::new, |it| it.detail),
                 job: String::new(),
+                sends_mail,
                 notes,
                 elements,
                 claim: (!job.is_in_session()).then(|| forecast_claim(&job, grants)),
@@ -359,6 +367,7 @@ impl BatchService for Api {
             claim,
             framework_id: self.shared.framework().to_owned(),
             notes,
+            sends_mail,
             ..wire::SubmitResponse::default()
         }))
     }
@@ -420,7 +429,10 @@ impl BatchService for Api {
         self.loaded().await?;
         self.load_profile().await?;
         let policy = self.shared.current_site().await.policy;
-        Ok(Response::new(self.shared.roles.partitions(&policy).await?))
+        Ok(Response::new(wire::PartitionsResponse {
+            kill_wait_ms: self.shared.settings.kill_wait_ms,
+            ..self.shared.roles.partitions(&policy).await?
+        }))
     }
 
     type WatchStream = Watching;
@@ -492,13 +504,17 @@ impl BatchService for Api {
         let changes = changes.filter(|changes| *changes != wire::Changes::default());
         let changes = changes.ok_or_else(|| Refused::field("changes", "no change given"))?;
         let has_time_limit = changes.time_limit_ms.is_some() && !dry_run;
-        let what = Alteration::Change(changes);
+        let what = Alteration::of(changes)?;
+        if let Alteration::Suspend(suspends) = what {
+            let jobs = Box::pin(self.suspend(caller, jobs, suspends, dry_run)).await?;
+            return Ok(Response::new(wire::ChangeResponse { jobs }));
+        }
         let mut verdicts = self.alter(caller, jobs.clone(), what, dry_run).await?;
         for (job, answer) in jobs.iter().zip(&mut verdicts) {
             if has_time_limit && answer.code == Code::Ok.as_str() {
                 let shared = &self.shared;
                 let _guard = shared.changing_time_limit.lock().await;
-                *answer = verdict(time_limit::apply(shared, &shared.session, job).await);
+                *answer = verdict(time_limit::apply(shared, job).await);
             }
         }
         Ok(Response::new(wire::ChangeResponse { jobs: verdicts }))

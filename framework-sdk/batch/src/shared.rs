@@ -18,6 +18,7 @@ use crate::allocation::inventory::Inventory;
 use crate::history::History;
 use crate::hook::Hook;
 use crate::input::Input;
+use crate::mail::MailSettings;
 use crate::queue::{Alteration, Queue, Requester};
 use crate::records::Jobs;
 use crate::refused::Refused;
@@ -70,6 +71,14 @@ pub(crate) enum ExecutorEvent {
     Detached,
 }
 
+/// The parts of the configuration that requests and the event loop read.
+#[derive(Debug)]
+pub(crate) struct Settings {
+    pub clock: fn() -> Timestamp,
+    pub mail: MailSettings,
+    pub kill_wait_ms: u64,
+}
+
 /// The state that the event loop shares with the gRPC services.
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -84,7 +93,7 @@ pub(crate) struct Shared {
     pub(crate) history: Option<Arc<History>>,
     pub(crate) inventory: Inventory,
     pub(crate) session: Session,
-    clock: fn() -> Timestamp,
+    pub(crate) settings: Settings,
     /// Held while a time limit is sent to agents, so that the last change wins everywhere.
     pub(crate) changing_time_limit: tokio::sync::Mutex<()>,
     /// Set in a secure cluster.
@@ -98,7 +107,7 @@ impl Shared {
         site: SiteCache,
         hook: Hook,
         history: Option<History>,
-        clock: fn() -> Timestamp,
+        settings: Settings,
         credentials: Option<Credentials>,
     ) -> (Arc<Self>, mpsc::Receiver<Command>) {
         let (commands, receiver) = mpsc::channel(MAX_CALLS);
@@ -114,7 +123,7 @@ impl Shared {
             history: history.map(Arc::new),
             inventory: Inventory::new(session.clone(), credentials.clone()),
             session,
-            clock,
+            settings,
             changing_time_limit: tokio::sync::Mutex::default(),
             credentials,
         };
@@ -125,7 +134,7 @@ impl Shared {
     /// agree, because it does not lag by a message's delay.
     pub(crate) fn now(&self) -> Timestamp {
         const TOLERANCE_MS: u64 = 1_000;
-        let (cluster, host) = (self.session.cluster_time(), (self.clock)());
+        let (cluster, host) = (self.session.cluster_time(), (self.settings.clock)());
         cluster
             .filter(|it| it.0.abs_diff(host.0) > TOLERANCE_MS)
             .unwrap_or(host)

@@ -87,8 +87,12 @@ async fn send_one(session: &Session, mut signal: Signal) -> Result<(), Refused> 
 async fn deliver(session: &Session, signal: Signal) -> Result<(), Error> {
     let framework = session.framework_id().ok_or(Error::Closed)?;
     let node = session.node(&signal.node_address);
-    if let Target::Steps(which) = signal.target {
-        return step_helper::signal(&node, &framework, &signal.run, which, signal.number).await;
+    let run = (framework.as_str(), &signal.run);
+    let helper = |step, script| step_helper::signal(&node, run, step, signal.number, script);
+    match signal.target {
+        Target::Steps(which) => return helper(which, false).await.map(drop),
+        Target::Full if helper(None, true).await? => return Ok(()),
+        Target::Full | Target::Main => {}
     }
     let mut open = node.attach(&framework, &signal.run, "").await?;
     open.input.signal(signal.number).await?;

@@ -27,7 +27,9 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
             return Err(format!("{name}: {ms} ms is more than 10 years"));
         }
     }
-    if job.spec.time_min_ms > job.spec.time_limit_ms {
+    // Slurm accepts a minimum for a job without a limit.
+    let is_unlimited = job.spec.slurm.is_some() && job.spec.time_limit_ms == 0;
+    if job.spec.time_min_ms > job.spec.time_limit_ms && !is_unlimited {
         return Err("--time-min needs a --time that is at least as long".to_owned());
     }
     if job

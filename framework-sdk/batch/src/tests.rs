@@ -24,6 +24,7 @@ mod details;
 mod failed_starts;
 mod gangs;
 mod history;
+mod mail;
 mod names;
 mod payloads;
 mod policy;

@@ -10,8 +10,9 @@ use mete_sdk::{Code, Error, Reason, RunId, Session, TaskPhase};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::allocation::COMPANION_MARGIN_MS;
+use crate::allocation::companion_limit;
 use crate::launch::TIME_LIMIT_LABEL;
+use crate::queue::RunLimits;
 use crate::refused::Refused;
 use crate::shared::{Command, Shared};
 
@@ -27,36 +28,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// The first element that keeps its old limit, and how many do.
-pub(crate) async fn apply(shared: &Shared, session: &Session, job: &str) -> Result<(), Refused> {
-    let (limit_ms, runs) = shared.read(|queue| queue.time_limit_targets(job))?;
-    let mut missed = shared.read(|queue| queue.executors_without_timeout(job))?;
-    let deadline = Instant::now() + TIMEOUT;
-    let phase = |run: &RunId| session.run(run).map(|info| info.phase);
-    let is_starting = |run: &RunId| {
-        phase(run).is_none_or(|phase| phase < TaskPhase::Running)
-            && shared.read(|queue| queue.is_running(run))
-    };
-    while runs.iter().any(is_starting) && Instant::now() < deadline {
-        sleep(POLL_INTERVAL).await;
-    }
-    let (starting, runs): (Vec<RunId>, Vec<RunId>) = runs.into_iter().partition(is_starting);
-    let not_started = |run| (run, Reason::new(Code::NotReady, "it is still starting"));
-    missed.extend(starting.into_iter().map(not_started));
-    for runs in runs.chunks(BATCH) {
-        let changed = change(session, runs, limit_ms, &mut missed).await;
-        // The loop ends before its receiver does.
-        let _stopping = shared
-            .commands()
-            .send(Command::TimeLimit(changed, limit_ms))
-            .await;
-    }
-    let companion_limit = if limit_ms == 0 {
-        0
-    } else {
-        limit_ms.saturating_add(COMPANION_MARGIN_MS)
-    };
-    for runs in shared.read(|queue| queue.companions(&runs)).chunks(BATCH) {
-        change(session, runs, companion_limit, &mut missed).await;
+pub(crate) async fn apply(shared: &Shared, job: &str) -> Result<(), Refused> {
+    let limits = shared.read(|queue| queue.time_limit_targets(job))?;
+    let missed = shared.read(|queue| queue.executors_without_timeout(job))?;
+    enforce(shared, job, limits, missed).await
+}
+
+/// Gives runs of a job these limits. `missed` has those that are known to keep their old one.
+pub(crate) async fn enforce(
+    shared: &Shared,
+    job: &str,
+    limits: RunLimits,
+    mut missed: Vec<(RunId, Reason)>,
+) -> Result<(), Refused> {
+    let grace_ms = shared.read(|queue| {
+        let job = queue.find(queue.table().split(job).0);
+        job.map_or(0, |it| it.spec.kill_grace_ms)
+    });
+    for (limit_ms, runs) in limits {
+        set_limit(shared, runs, (limit_ms, grace_ms), &mut missed).await;
     }
     let Some((run, reason)) = missed.first() else {
         return Ok(());
@@ -70,6 +60,38 @@ pub(crate) async fn apply(shared: &Shared, session: &Session, job: &str) -> Resu
             reason.detail
         ),
     ))
+}
+
+/// Sets one limit for these runs and their companions.
+async fn set_limit(
+    shared: &Shared,
+    runs: Vec<RunId>,
+    (limit_ms, grace_ms): (u64, u64),
+    missed: &mut Vec<(RunId, Reason)>,
+) {
+    let (session, deadline) = (&shared.session, Instant::now() + TIMEOUT);
+    let phase = |run: &RunId| session.run(run).map(|info| info.phase);
+    let is_starting = |run: &RunId| {
+        phase(run).is_none_or(|phase| phase < TaskPhase::Running)
+            && shared.read(|queue| queue.is_running(run))
+    };
+    while runs.iter().any(is_starting) && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+    let (starting, runs): (Vec<RunId>, Vec<RunId>) = runs.into_iter().partition(is_starting);
+    let not_started = |run| (run, Reason::new(Code::NotReady, "it is still starting"));
+    missed.extend(starting.into_iter().map(not_started));
+    for runs in runs.chunks(BATCH) {
+        let changed = change(session, runs, limit_ms, missed).await;
+        // The loop ends before its receiver does.
+        let _stopping = shared
+            .commands()
+            .send(Command::TimeLimit(changed, limit_ms))
+            .await;
+    }
+    for runs in shared.read(|queue| queue.companions(&runs)).chunks(BATCH) {
+        change(session, runs, companion_limit(limit_ms, grace_ms), missed).await;
+    }
 }
 
 /// Returns the runs whose agents enforce the new limit.

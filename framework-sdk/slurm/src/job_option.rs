@@ -3,8 +3,9 @@
 
 use std::mem::discriminant;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use mete_batch::submit::flags::JobFlags;
+use mete_batch::submit::mail::Event;
 use mete_batch::submit::rules::SignalAhead;
 use mete_batch::submit::values::exact_size;
 use mete_common::values::{self, DeviceCount, some_text};
@@ -30,6 +31,8 @@ pub(crate) enum JobOption {
     Time(Span),
     TimeMin(Span),
     Signal(SignalAhead),
+    MailOn(Vec<Event>),
+    MailTo(String),
     OneCpu,
     Cores(u32),
     Memory(Bytes),
@@ -78,6 +81,12 @@ impl JobOption {
             Self::Time(span) => ("time", exact_time(*span)),
             Self::TimeMin(span) => ("time-min", exact_time(*span)),
             Self::Signal(it) => ("signal", format!("{}@{}s", it.signal, it.before.0 / 1000)),
+            Self::MailOn(events) => {
+                let words = events.iter().filter_map(ValueEnum::to_possible_value);
+                let words: Vec<String> = words.map(|it| it.get_name().to_owned()).collect();
+                ("mail-on", words.join(","))
+            }
+            Self::MailTo(text) => ("mail-to", text.clone()),
             Self::OneCpu => ("cpus", "1".to_owned()),
             Self::Cores(count) => ("cores", count.to_string()),
             Self::Memory(size) => ("memory", exact_size(size.0)),
@@ -136,6 +145,8 @@ impl JobOption {
             Self::Time(span) => job.time = Some(*span),
             Self::TimeMin(span) => job.time_min = Some(*span),
             Self::Signal(ahead) => job.ends.signal = Some(*ahead),
+            Self::MailOn(events) => job.mail.on.clone_from(events),
+            Self::MailTo(text) => job.mail.to = Some(text.clone()),
             Self::OneCpu => job.needs.cpus = Some(MilliCpu(1000)),
             Self::Cores(count) => job.needs.cores = Some(*count),
             Self::Memory(size) => job.needs.memory = Some(bounded(*size)?),

@@ -17,6 +17,17 @@ pub(super) const EXCLUSIVE: [&[&str]; 2] = [
     &["cpus-per-task", "cpus-per-gpu"],
 ];
 
+/// The options that a component of a heterogeneous job does not take over from the one before.
+const PER_COMPONENT: &str = "batch constraint contiguous core-spec cores-per-socket cpu-freq \
+    cpus-per-gpu cpus-per-task distribution exclusive extra-node-info gpu-bind gpu-freq gpus \
+    gpus-per-node gpus-per-socket gpus-per-task gres gres-flags hint licenses mem-bind mem-per-cpu \
+    mem-per-gpu mincpus network nodefile nodelist nodes ntasks ntasks-per-core ntasks-per-gpu \
+    ntasks-per-node ntasks-per-socket overcommit oversubscribe partition power sockets-per-node \
+    spread-job switches thread-spec threads-per-core tmp tres-bind tres-per-task use-min-nodes";
+
+/// The words of an `#SBATCH` line that ends a component.
+pub(crate) const SEPARATORS: [&str; 2] = ["hetjob", "packjob"];
+
 /// Where an option was given. It is displayed as the prefix of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
@@ -105,9 +116,6 @@ impl Options {
         while let Some(item) = parser.next() {
             match item? {
                 Item::Option(name, value) => options.set(name, &value, Source::CommandLine)?,
-                Item::Operand(first) if first == ":" => {
-                    return Err(format!("':' is not supported: {HETEROGENEOUS}"));
-                }
                 Item::Operand(first) => return Ok((options, [&[first], parser.rest()].concat())),
             }
         }
@@ -122,7 +130,7 @@ impl Options {
                 Some(format!("{source}--{name} is not supported in a script"))
             }
             Ok(Item::Option(name, value)) => self.set(name, &value, source.clone()).err(),
-            Ok(Item::Operand(word)) if word == "hetjob" || word == "packjob" => {
+            Ok(Item::Operand(word)) if SEPARATORS.contains(&word.as_str()) => {
                 Some(format!("{source}{word} is not supported: {HETEROGENEOUS}"))
             }
             Ok(Item::Operand(word)) => Some(format!(
@@ -143,6 +151,9 @@ impl Options {
             None => return Err(format!("{source}unrecognized option '--{name}'")),
             Some((_, Rule::Alias(other))) => return self.set(other, value, source),
             Some((_, Rule::Refused(advice))) => {
+                return Err(format!("{source}--{name} is not supported: {advice}"));
+            }
+            Some((_, Rule::Limited(is_accepted, advice))) if !is_accepted(value) => {
                 return Err(format!("{source}--{name} is not supported: {advice}"));
             }
             Some((_, rule)) => rule,
@@ -177,6 +188,19 @@ impl Options {
             },
         );
         Ok(())
+    }
+
+    /// Takes over the options of the previous component that this one leaves open, as Slurm does.
+    pub(crate) fn inherit(&mut self, previous: &Self) {
+        let is_open = |name: &str| {
+            let group = EXCLUSIVE.iter().find(|group| group.contains(&name));
+            !self.has(name)
+                && !group.is_some_and(|group| group.iter().any(|it| self.has(it)))
+                && !PER_COMPONENT.split(' ').any(|it| it == name)
+        };
+        let inherited = previous.given.iter().filter(|it| is_open(it.name));
+        let inherited: Vec<Given> = inherited.cloned().collect();
+        self.given.splice(..0, inherited);
     }
 
     fn find(&self, name: &str) -> Option<&Given> {
@@ -224,6 +248,25 @@ impl Options {
         self.given.retain(|it| it.name != name);
     }
 
+    /// What `--verbose` prints, in Slurm's format.
+    #[must_use]
+    pub fn listing(&self) -> Vec<String> {
+        let line = |it: &Given| {
+            let value = match it.value.as_str() {
+                "" if it.name == "verbose" => "1",
+                "" => "set",
+                value => value,
+            };
+            format!("{:20}: {value}", it.name)
+        };
+        let mut lines: Vec<String> = self.given.iter().map(line).collect();
+        lines.sort_unstable();
+        let rule = format!("{0} {0}", "-".repeat(20));
+        lines.splice(..0, ["defined options".to_owned(), rule.clone()]);
+        lines.extend([rule, "end of defined options".to_owned()]);
+        lines
+    }
+
     /// A note for each option that has no effect.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
@@ -250,7 +293,7 @@ pub fn help(command: Command) -> String {
         let (group, text) = match rule {
             Rule::Alias(_) => continue,
             Rule::Noted(text) => (&mut ignored, text),
-            Rule::Refused(text) => (&mut refused, text),
+            Rule::Limited(_, text) | Rule::Refused(text) => (&mut refused, text),
             Rule::Job(_) | Rule::Echoed | Rule::Own | Rule::Implied => (&mut honoured, ""),
         };
         let short = match opt.short {

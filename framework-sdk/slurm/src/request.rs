@@ -19,6 +19,8 @@ pub(crate) struct Request {
     pub(crate) options: Vec<JobOption>,
     /// `--signal` has no `B:`.
     pub(crate) signals_steps: bool,
+    /// `--sockets-per-node`, if it is given.
+    pub(crate) sockets: Option<u32>,
 }
 
 impl Request {
@@ -117,6 +119,27 @@ impl Request {
     /// `2` or `a100:2,t4:1`.
     pub(super) fn gpus_per_node(&mut self, text: &str) -> Parsed {
         self.gres(&format!("gpu:{}", text.replace(',', ",gpu:")))
+    }
+
+    /// `2` or `a100:2`, for each of the sockets that the job asks for.
+    pub(super) fn gpus_per_socket(&mut self, text: &str) -> Parsed {
+        let sockets = self.sockets.ok_or("it needs --sockets-per-node")?;
+        self.gpus(text, |slurm| &mut slurm.gpus_per_node)?;
+        self.slurm.gpus_per_node = self.slurm.gpus_per_node.saturating_mul(sockets);
+        Ok(())
+    }
+
+    /// `cpu=4,gres/gpu:a100=1`.
+    pub(super) fn per_task(&mut self, text: &str) -> Parsed {
+        for item in text.replace('=', ":").split_terminator(',') {
+            let item = item.trim_start_matches("gres/").trim_start_matches("gres:");
+            match item.split_once(':').unwrap_or((item, "")) {
+                ("cpu", count) => self.slurm.cpus_per_task = values::count(count)?,
+                ("gpu", rest) => self.gpus(rest, |slurm| &mut slurm.gpus_per_task)?,
+                _ => return Err("only cpu and gres/gpu are supported; use --gres".to_owned()),
+            }
+        }
+        Ok(())
     }
 
     /// `gpu:a100:2,fpga`. `NAME:TYPE` is the device class `NAME/TYPE`.

@@ -1,5 +1,6 @@
 //! Turns the options of `sbatch`, `srun` or `salloc` into a typed job with Slurm's defaults.
 
+mod components;
 #[cfg(test)]
 mod tests;
 
@@ -7,6 +8,7 @@ use mete_batch::submit::export::{self, Environment};
 use mete_batch::submit::job::{apply, keep_name_whole, user};
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 
+pub use self::components::heterogeneous;
 use crate::job_option::{self, JobOption};
 use crate::options::{EXCLUSIVE, Given, Options};
 use crate::request::Request;
@@ -26,6 +28,9 @@ const ECHOED: [&str; 7] = [
 
 /// The options whose text the status commands show.
 const RECORDED: [&str; 6] = ["constraint", "exclude", "gres", "licenses", "nice", "wckey"];
+
+/// The variable that stands in for `--nodefile`.
+const HOST_FILE: &str = "SLURM_HOSTFILE";
 
 /// Stands in for the login environment that Slurm loads when not everything is exported.
 const LOGIN_VARIABLES: [&str; 5] = ["HOME", "LOGNAME", "PATH", "SHELL", "USER"];
@@ -48,7 +53,14 @@ pub fn job(options: &Options, environment: &Environment) -> Result<JobSpec, Stri
             return Err(format!("--{} are mutually exclusive", group.join(", --")));
         }
     }
-    let mut spec = build(strict(options)?, options, environment)?;
+    let mut request = strict(options)?;
+    if let Some(path) = environment.get(HOST_FILE).filter(|it| !it.is_empty())
+        && request.slurm.required_nodes.is_empty()
+    {
+        let nodes = values::node_file(path).map_err(|why| format!("{HOST_FILE}: {why}"));
+        request.slurm.required_nodes = nodes?;
+    }
+    let mut spec = build(request, options, environment)?;
     for limit in [&mut spec.time_limit_ms, &mut spec.time_min_ms] {
         *limit = limit.next_multiple_of(60_000);
     }
@@ -69,6 +81,8 @@ fn variables(options: &Options, caller_environment: &Environment) -> Result<Envi
         caller_environment,
     )?);
     all.extend(file.map(export::from_file).transpose()?.unwrap_or_default());
+    // They describe the submitter's own job.
+    all.retain(|name, _| !(name.starts_with("SLURM_") && name.contains("_HET_GROUP_")));
     for name in ECHOED {
         let variable = inputs::variable("SLURM_", name);
         all.remove(&variable);
@@ -114,6 +128,8 @@ fn variables(options: &Options, caller_environment: &Environment) -> Result<Envi
 /// Parses the valid options, and also returns an error for each of the others.
 pub(crate) fn read(options: &Options) -> (Request, Vec<String>) {
     let (mut request, mut errors) = (Request::default(), Vec::new());
+    let sockets = options.get("sockets-per-node");
+    request.sockets = sockets.and_then(|it| values::count(it).ok());
     for Given {
         name,
         value,

@@ -1,6 +1,8 @@
 //! Parsers for the values of Slurm's options. An error says what is expected.
 
+use clap::ValueEnum as _;
 use mete_batch::hostlist;
+use mete_batch::submit::mail::Event;
 use mete_batch::submit::moments::{self, Moment};
 use mete_sdk::model::Bytes;
 
@@ -122,6 +124,34 @@ pub(super) fn exclusive(text: &str) -> Result<bool, String> {
         _ => Err(
             "sharing by user, label or topology is not supported; leave out the value".to_owned(),
         ),
+    }
+}
+
+/// Whether a list of clusters is empty or includes this one.
+pub(super) fn is_own_cluster(text: &str) -> bool {
+    text.is_empty() || text.split(',').any(|it| ["mete", "all"].contains(&it))
+}
+
+pub(super) fn is_own_user(text: &str) -> bool {
+    text.parse() == Ok(uzers::get_current_uid())
+        || uzers::get_current_username().is_some_and(|it| it == text)
+}
+
+pub(super) fn is_own_group(text: &str) -> bool {
+    text.parse() == Ok(uzers::get_current_gid())
+        || uzers::get_current_groupname().is_some_and(|it| it == text)
+}
+
+/// `END,FAIL`. As in Slurm, unknown words count only if there is no other. `STAGE_OUT` concerns
+/// burst buffers, so it never occurs.
+pub(super) fn mail_types(text: &str) -> Result<Vec<Event>, String> {
+    let words = text.to_lowercase().replace('_', "-");
+    let events = words.split(',').map(|it| Event::from_str(it.trim(), false));
+    let events: Vec<Event> = events.flatten().collect();
+    match events.as_slice() {
+        [] if words.contains("stage-out") => Ok(vec![Event::None]),
+        [] => Err("use BEGIN, END, FAIL, REQUEUE, TIME_LIMIT, ALL or NONE".to_owned()),
+        _ => Ok(events),
     }
 }
 

@@ -17,7 +17,7 @@ use crate::cli::support::verdicts;
 /// `hold`.
 #[derive(Clone, Debug, Args)]
 pub struct Hold {
-    /// Jobs, such as train-41
+    /// Jobs or elements: train-41, train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
     /// As an operator, let the owners release their jobs
@@ -36,7 +36,7 @@ pub struct Jobs {
 /// `release`.
 #[derive(Clone, Debug, Args)]
 pub struct Release {
-    /// Jobs, such as train-41
+    /// Jobs or elements: train-41, train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
     /// As an admin, give jobs from before the cluster was secured to this user

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use mete_batch::submit::mail;
 use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
@@ -74,6 +75,7 @@ view! {
     where
         conditions = spec.conditions.clone().unwrap_or_default();
         files = spec.files.clone().unwrap_or_default();
+        mail = spec.mail.clone().unwrap_or_default();
     {
         command: Vec<String>,
         environment: BTreeMap<String, String>,
@@ -92,6 +94,8 @@ view! {
         deadline: Time = Time(conditions.deadline_ms),
         output: Option<String> = non_empty(&files.output),
         error: Option<String> = non_empty(&files.error),
+        mail_on: Vec<String> = mail::words(&mail),
+        mail_to: Option<String> = non_empty(&mail.recipients),
     }
 }
 
@@ -121,6 +125,20 @@ pub async fn waiting_reason(client: &Client, row: &JobRow) -> Option<String> {
 
 fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<String> {
     let (row, elements, mut lines) = (&job.row, &job.elements, sheet(job));
+    if let Some(mail) = &job.spec.mail {
+        let events = mail::words(mail).join(", ");
+        lines.push(("mail", format!("to {} on {events}", mail.recipients)));
+    }
+    if job.spec.components.len() > 1 {
+        lines.push(("components", job.spec.components.len().to_string()));
+    }
+    if !row.held_elements.is_empty() {
+        lines.push(("held", format!("elements {}", row.held_elements)));
+    }
+    if row.suspended > 0 {
+        let count = format!("{} of {} running", row.suspended, row.running);
+        lines.push(("suspended", count));
+    }
     lines.extend(reason.map(|it| ("waits", it.to_owned())));
     let sheet = display::sheet(&lines);
     let shown: Vec<Element> = interesting(elements);

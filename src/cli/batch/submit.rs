@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mete_batch::submit::flags::JobFlags;
+use mete_batch::submit::mail;
 use mete_cli::client::completions;
 use mete_cli::client::preflight::check_claim;
 use mete_cli::command::Client;
@@ -95,7 +96,11 @@ pub(super) async fn send(
     spec: JobSpec,
     input: Vec<u8>,
 ) -> Outcome<SubmitResponse> {
-    let answer = send_with(client, spec, input, client.globals.dry_run).await?;
+    let wants_mail = mail::is_wanted(&spec);
+    let mut answer = send_with(client, spec, input, client.globals.dry_run).await?;
+    if wants_mail && !answer.sends_mail {
+        answer.notes.push(mail::NOT_SENT.to_owned());
+    }
     for text in &answer.notes {
         note(&format!("note: {text}"));
     }

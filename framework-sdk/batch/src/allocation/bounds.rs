@@ -9,7 +9,7 @@ use mete_sdk::model::policy::{
 use mete_sdk::model::quota::{Charge, Kind};
 
 use super::inventory::Node;
-use super::layout::{Basis, Layout};
+use super::layout::{Basis, Group, Layout};
 use super::request::{self, Request, Size};
 
 /// Why there is no layout: the rule that rules it out, or else the nodes cannot hold the request.
@@ -75,22 +75,27 @@ pub(crate) fn check_partition(
     Ok(())
 }
 
+pub(super) fn size_of<'a>(groups: impl Iterator<Item = &'a Group>) -> JobSize {
+    let (mut total, mut per_node, mut nodes) = (Charge::default(), BTreeMap::new(), 0);
+    for group in groups {
+        let size = JobSize::of_tasks(&Charge::of_shape(&group.shape), group.tasks.len() as u64);
+        total.add(&size.total);
+        nodes += size.nodes;
+        for (kind, amount) in size.per_node.iter() {
+            let max = per_node.entry(kind.clone()).or_insert(0);
+            *max = amount.max(*max);
+        }
+    }
+    JobSize {
+        total,
+        per_node: per_node.into_iter().collect(),
+        nodes,
+    }
+}
+
 impl Layout {
     fn size(&self) -> JobSize {
-        let (mut total, mut per_node) = (Charge::default(), BTreeMap::new());
-        for group in &self.groups {
-            let size = JobSize::of_tasks(&Charge::of_shape(&group.shape), group.tasks.len() as u64);
-            total.add(&size.total);
-            for (kind, amount) in size.per_node.iter() {
-                let max = per_node.entry(kind.clone()).or_insert(0);
-                *max = amount.max(*max);
-            }
-        }
-        JobSize {
-            total,
-            per_node: per_node.into_iter().collect(),
-            nodes: self.node_count() as u64,
-        }
+        size_of(self.groups.iter())
     }
 }
 

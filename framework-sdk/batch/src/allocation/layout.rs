@@ -43,11 +43,34 @@ pub(crate) struct Group {
     pub tasks: Vec<Option<u32>>,
     /// The nodes that it may use, which no other group has; empty = any.
     pub nodes: Vec<String>,
+    /// In a heterogeneous job, the component of each entry of `tasks`.
+    pub components: Vec<u32>,
     size: Size,
     is_required: bool,
 }
 
 impl Group {
+    /// The first of its components, whose constraints and partition all of them have.
+    pub(crate) fn component(&self) -> usize {
+        self.components.first().map_or(0, |it| *it as usize)
+    }
+
+    /// Whether a node of this size can stand in for one of the group's.
+    fn fits(&self, request: &Request, total: Size) -> bool {
+        !self.is_required && total.holds(self.size) && request.take(self.size, total) == self.size
+    }
+
+    /// Keeps the first nodes for which a claim has room, sorted. Returns whether they are enough.
+    fn trim_nodes(&mut self) -> bool {
+        let mut bytes = 0;
+        self.nodes.retain(|name| {
+            bytes += name.len() + 1;
+            bytes <= MAX_NAME_BYTES
+        });
+        self.nodes.sort_unstable();
+        self.nodes.len() >= self.tasks.len()
+    }
+
     /// Whether offered resources have the group's amounts.
     pub(crate) fn matches(&self, offered: &Resources) -> bool {
         let devices: u32 = self.shape.devices.iter().map(|it| it.count).sum();
@@ -272,6 +295,7 @@ impl Layout {
                     shape,
                     tasks: vec![tasks],
                     nodes: vec![name],
+                    components: Vec::new(),
                     size,
                     is_required,
                 }),
@@ -282,8 +306,48 @@ impl Layout {
         }
         let is_pinned = basis == Basis::Immediate && groups.len() > 1;
         let mut layout = Self { groups };
-        layout.widen(request, if is_pinned { &[] } else { spare })?;
+        if !request.is_component {
+            layout.widen(request, if is_pinned { &[] } else { spare })?;
+        }
         Some(layout)
+    }
+
+    /// Joins the layouts of a job's components, given each one's request and class. Equal groups of
+    /// one class are merged, and the spare nodes are shared as in [`Self::widen`].
+    pub(super) fn join<'a>(
+        parts: Vec<Self>,
+        requests: &[(&Request, usize)],
+        spare: impl Iterator<Item = &'a Node>,
+    ) -> Option<Self> {
+        let mut groups: Vec<(Group, &Request, usize)> = Vec::new();
+        for ((offset, part), &(request, class)) in (0..).zip(parts).zip(requests) {
+            for mut group in part.groups {
+                group.components = vec![offset; group.tasks.len()];
+                let is_equal = |it: &Group| it.shape == group.shape && !it.is_required;
+                let mut alike = groups.iter_mut().filter(|it| it.2 == class);
+                match alike.find(|it| is_equal(&it.0) && !group.is_required) {
+                    Some((equal, ..)) => {
+                        equal.tasks.append(&mut group.tasks);
+                        equal.nodes.append(&mut group.nodes);
+                        equal.components.append(&mut group.components);
+                    }
+                    None => groups.push((group, request, class)),
+                }
+            }
+        }
+        for node in spare {
+            let suitable = groups.iter_mut().filter(|(group, request, _)| {
+                let total = usable_size(request, node, &node.total);
+                request.admits(node) && total.is_some_and(|it| group.fits(request, it))
+            });
+            if let Some((group, ..)) = suitable.min_by_key(|it| it.0.nodes.len() / it.0.tasks.len())
+            {
+                group.nodes.push(node.name.clone());
+            }
+        }
+        let mut groups: Vec<Group> = groups.into_iter().map(|it| it.0).collect();
+        let fits = groups.len() <= MAX_GROUPS && groups.iter_mut().all(Group::trim_nodes);
+        fits.then_some(Self { groups })
     }
 
     /// Shares the spare nodes among the groups, so that the broker has a choice. Returns `None` if a
@@ -291,30 +355,20 @@ impl Layout {
     fn widen(&mut self, request: &Request, spare: &[Candidate<'_>]) -> Option<()> {
         let mut uses_all = self.groups.len() == 1 && request.given.required_nodes.is_empty();
         for candidate in spare {
-            let suitable = self.groups.iter_mut().filter(|it| {
-                !it.is_required
-                    && candidate.total.holds(it.size)
-                    && request.take(it.size, candidate.total) == it.size
-            });
+            let suitable = (self.groups.iter_mut()).filter(|it| it.fits(request, candidate.total));
             match suitable.min_by_key(|it| it.nodes.len() / it.tasks.len()) {
                 Some(group) => group.nodes.push(candidate.node.name.clone()),
                 None => uses_all &= !request::depends_on_node(&request.given),
             }
         }
         for group in &mut self.groups {
-            let mut bytes = 0;
-            group.nodes.retain(|name| {
-                bytes += name.len() + 1;
-                bytes <= MAX_NAME_BYTES
-            });
-            let is_short = group.nodes.len() < group.tasks.len();
+            let is_short = !group.trim_nodes();
             // A request for whole nodes names them if it can, in case a larger node joins.
             if uses_all && (is_short || !request::depends_on_node(&request.given)) {
                 group.nodes.clear();
             } else if is_short {
                 return None;
             }
-            group.nodes.sort_unstable();
         }
         Some(())
     }

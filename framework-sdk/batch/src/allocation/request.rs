@@ -50,6 +50,10 @@ pub(crate) struct Request {
     pub(super) min_each: Size,
     pub(super) max_each: Size,
     pub(super) max_memory_per_cpu: Option<u64>,
+    /// It is a component of a heterogeneous job, so its layout names exactly the nodes that it takes.
+    pub(super) is_component: bool,
+    /// The nodes of the other components.
+    pub(super) taken: BTreeSet<String>,
 }
 
 fn first_set<const N: usize>(values: [u32; N]) -> Option<u32> {
@@ -132,13 +136,25 @@ impl Request {
             min_each: Size::default(),
             max_each: Size::MAX,
             max_memory_per_cpu: None,
+            is_component: false,
+            taken: BTreeSet::new(),
         }))
     }
 
     /// Whether its constraints and its partition allow a node.
     pub(super) fn admits(&self, node: &Node) -> bool {
         let is_listed = |names: &BTreeSet<String>| names.contains(&node.name);
-        self.partition_nodes.as_ref().is_none_or(is_listed) && self.constraints.admit(&node.labels)
+        self.partition_nodes.as_ref().is_none_or(is_listed)
+            && !is_listed(&self.taken)
+            && self.constraints.admit(&node.labels)
+    }
+
+    /// Whether a node that suits a shape of one request also suits it in the other.
+    pub(super) fn is_interchangeable_with(&self, other: &Self) -> bool {
+        let whole = |it: &SlurmRequest| (it.exclusive, it.memory_per_node_bytes == Some(0));
+        self.constraints == other.constraints
+            && self.given.partition == other.given.partition
+            && whole(&self.given) == whole(&other.given)
     }
 
     /// Whether these nodes must be able to hold it. A cluster without any is still starting.

@@ -84,6 +84,7 @@ pub(crate) fn of_job(job: &Job) -> Variables {
             ("SLURM_NODE_ALIASES", text("(null)")),
             ("SLURM_TOPOLOGY_ADDR_PATTERN", text("node")),
             ("SLURM_TASK_PID", None),
+            ("SLURM_HET_SIZE", positive(job.spec.components.len() as u64)),
             ("SLURM_JOB_GPUS", None),
             (
                 crate::step_helper::IMPLICIT_GPUS,
@@ -108,7 +109,6 @@ pub(crate) fn of_job(job: &Job) -> Variables {
 
 /// Without a request, the submitter has set the variables that count tasks and CPUs.
 pub(crate) fn of_allocation(given: Option<&SlurmRequest>, nodes: &[AllocatedNode]) -> Variables {
-    let names = compress(&nodes.iter().map(|it| &it.node).collect::<Vec<_>>());
     let amounts = nodes.iter().map(|it| {
         format!(
             "{}:{}:{}:{}",
@@ -118,6 +118,10 @@ pub(crate) fn of_allocation(given: Option<&SlurmRequest>, nodes: &[AllocatedNode
             it.gpus
         )
     });
+    // Slurm's variables describe only the first component of a heterogeneous job.
+    let mut components = nodes.chunk_by(|a, b| a.component == b.component);
+    let nodes = components.next().unwrap_or_default();
+    let names = compress(&nodes.iter().map(|it| &it.node).collect::<Vec<_>>());
     let mut all = vec![
         ("SLURM_JOB_NODELIST", text(&names)),
         ("SLURM_NODELIST", Some(names)),
@@ -141,6 +145,51 @@ pub(crate) fn of_allocation(given: Option<&SlurmRequest>, nodes: &[AllocatedNode
                 counts(nodes.iter().map(|it| it.cpus)),
             ),
         ]);
+    }
+    all
+}
+
+/// The variables of a heterogeneous job that Slurm sets for each component. Those marked true also
+/// keep their plain name, with the first component's value.
+const PER_COMPONENT: [(&str, bool); 18] = [
+    ("SLURM_CPUS_PER_GPU", false),
+    ("SLURM_CPUS_PER_TASK", false),
+    ("SLURM_JOB_ACCOUNT", true),
+    ("SLURM_JOB_CPUS_PER_NODE", true),
+    ("SLURM_JOB_ID", true),
+    ("SLURM_JOB_NAME", true),
+    ("SLURM_JOB_NODELIST", true),
+    ("SLURM_JOB_NUM_NODES", true),
+    ("SLURM_JOB_PARTITION", true),
+    ("SLURM_JOB_QOS", true),
+    ("SLURM_MEM_PER_CPU", true),
+    ("SLURM_MEM_PER_GPU", false),
+    ("SLURM_MEM_PER_NODE", true),
+    ("SLURM_NPROCS", true),
+    ("SLURM_NTASKS", true),
+    ("SLURM_NTASKS_PER_GPU", false),
+    ("SLURM_NTASKS_PER_NODE", false),
+    ("SLURM_TASKS_PER_NODE", true),
+];
+
+/// The variables that a heterogeneous job has besides those of [`of_allocation`], or must lack.
+pub(crate) fn of_components(
+    components: &[Job],
+    nodes: &[AllocatedNode],
+) -> Vec<(String, Option<String>)> {
+    let mut all = Vec::new();
+    for (offset, job) in (0..).zip(components) {
+        let own = nodes.iter().filter(|it| it.component == offset);
+        let own: Vec<AllocatedNode> = own.cloned().collect();
+        let mut variables = of_job(job);
+        variables.extend(of_allocation(job.spec.slurm.as_ref(), &own));
+        variables.push(("SLURM_JOB_ID", text(job.id(0))));
+        for (name, value) in variables {
+            if let Some((_, is_kept)) = PER_COMPONENT.iter().find(|it| it.0 == name) {
+                all.push((format!("{name}_HET_GROUP_{offset}"), value));
+                all.extend((!is_kept).then(|| (name.to_owned(), None)));
+            }
+        }
     }
     all
 }

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use super::{EventLoop, RETRY_INTERVAL, attempt_in};
 use crate::allocation::bounds::NoLayout;
 use crate::allocation::inventory::{Node, Nodes};
-use crate::allocation::layout::{Basis, Layout};
+use crate::allocation::layout::{Basis, Group, Layout};
 use crate::allocation::node_of;
 use crate::alternatives;
 use crate::demand;
@@ -77,6 +77,19 @@ pub(super) fn job_of(id: &str) -> &str {
     id.split(['/', '+']).next().unwrap_or(id)
 }
 
+/// The job or component whose terms a group has, and its partition.
+fn owner<'a>(
+    job: &'a Job,
+    target: &Target,
+    components: &'a [Job],
+    group: Option<&Group>,
+) -> (&'a Job, Target) {
+    match group.and_then(|it| components.get(it.component())) {
+        Some(component) => (component, component.targets().pop().unwrap_or_default()),
+        None => (job, target.clone()),
+    }
+}
+
 impl Waiting {
     fn claims(&self, job: &Job) -> Vec<types::Claim> {
         let (mut claims, mut is_alternative) = (Vec::new(), false);
@@ -100,10 +113,12 @@ impl Waiting {
         let groups = layout.as_ref().map_or(&[][..], |it| &it.groups);
         let ids = (0..groups.len().max(1)).map(|it| claim_id(&self.run, it, target));
         let ids: Vec<String> = ids.collect();
+        let components = job.components();
         let claims = ids.iter().enumerate().map(|(at, id)| {
+            let (job, target) = owner(job, target, &components, groups.get(at));
             let mut claim = types::Claim {
                 id: id.clone(),
-                ..demand::claim_in(job, target, 1)
+                ..demand::claim_in(job, &target, 1)
             };
             let terms = claim.terms.get_or_insert_default();
             // New claims have not waited, but the rest of an array has.
@@ -310,13 +325,16 @@ impl EventLoop {
             .layouts
             .iter()
             .find(|it| it.0.partition == target.partition)?;
-        let (filter, mut placements) = (self.node_filter(name, target), Vec::new());
+        let mut placements = Vec::new();
         self.shared.read(|queue| {
             let job = queue
                 .find(name)
                 .ok()
                 .filter(|_| queue.next_run(name).as_ref() == Some(&next.run))?;
+            let components = job.components();
             for (at, group) in layout.as_ref().ok()?.groups.iter().enumerate() {
+                let (job, own_target) = owner(job, target, &components, Some(group));
+                let filter = job.node_filter(&own_target);
                 // The offers may be for an earlier layout.
                 let id = claim_id(&next.run, at, target);
                 let mut slots = offers.take_gang(&id);
@@ -332,8 +350,12 @@ impl EventLoop {
                     return None;
                 }
                 let shape = write_shape(&group.shape);
-                placements.extend(slots.into_iter().zip(&group.tasks).map(|(slot, tasks)| {
+                let shares = group.tasks.iter().enumerate();
+                placements.extend(slots.into_iter().zip(shares).map(|(slot, (at, tasks))| {
+                    let component = group.components.get(at).copied().unwrap_or(0);
+                    let job = components.get(component as usize).unwrap_or(job);
                     let node = AllocatedNode {
+                        component,
                         node: slot.node.clone(),
                         agent_id: slot.agent.to_string(),
                         node_address: slot.node_address.clone(),
@@ -345,6 +367,7 @@ impl EventLoop {
             Some(())
         })?;
         placements.sort_by(|a, b| sort_key(&a.0.node).cmp(&sort_key(&b.0.node)));
+        placements.sort_by_key(|it| it.1.component);
         let (mut slots, nodes): (Vec<_>, Vec<_>) = placements.into_iter().unzip();
         let window = slots.iter().filter_map(|it| it.longest).min();
         let first = slots.first_mut()?;

@@ -61,6 +61,7 @@ impl EventLoop {
             fresh.set_blocked_owners(blocked);
             fresh.set_lost_nodes(self.lost_nodes);
             fresh.set_limits(self.limits);
+            fresh.set_mail(self.shared.settings.mail.program.is_some());
             fresh.set_history(self.shared.history.is_some(), retained.removed_until);
             fresh.set_policy(Arc::clone(queue.policy()));
             fresh.number_after(retained.last_number);

@@ -1,19 +1,18 @@
-//! Runs the hook's program once, within bounds on its time and output.
+//! Runs a site's program once, within bounds on its time and output.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::PathBuf;
+use std::path::Path;
 use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
+use rustix::fs::Access;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout, timeout_at};
-
-use super::HookSettings;
 
 /// Maximum size of an answer.
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
@@ -24,11 +23,11 @@ const MAX_STDERR_BYTES: usize = 8 << 10;
 /// How long to wait for the rest of the error output, which a background process may keep open.
 const STDERR_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// A running hook. Unless it has succeeded, dropping it kills its process group.
+/// A running program. Unless it has succeeded, dropping it kills its process group.
 struct Process {
     child: Child,
     group: Option<Pid>,
-    _permit: OwnedSemaphorePermit,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Drop for Process {
@@ -41,9 +40,9 @@ impl Drop for Process {
 
 impl Process {
     /// Uses a thread of its own, because loading a program from a network file system can block.
-    async fn spawn(program: PathBuf, permit: OwnedSemaphorePermit) -> io::Result<Self> {
+    async fn spawn(mut command: Command, permit: Option<OwnedSemaphorePermit>) -> io::Result<Self> {
         let spawn = move || {
-            let child = Command::new(program)
+            let child = command
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .stderr(Stdio::piped())
@@ -64,7 +63,7 @@ impl Process {
         let stdin = self.child.stdin.take();
         let write = async {
             if let Some(mut stdin) = stdin {
-                // A hook need not read its input.
+                // A program need not read its input.
                 stdin.write_all(input.as_bytes()).await.ok();
             }
             std::future::pending().await
@@ -106,15 +105,26 @@ async fn read_tail(stderr: Option<ChildStderr>, tail: &mut Vec<u8>) {
     }
 }
 
+/// Why this process cannot run a program, if it cannot.
+pub(crate) fn fault(what: &str, program: &Path) -> Option<String> {
+    let cause = match rustix::fs::access(program, Access::EXEC_OK) {
+        Ok(()) if program.is_file() => return None,
+        Ok(()) => "it is not a file".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Some(format!("cannot run {what} {}: {cause}", program.display()))
+}
+
 /// Returns the program's output, or how it failed, and the end of its error output.
-pub(super) async fn run(
-    settings: &HookSettings,
-    permit: OwnedSemaphorePermit,
+pub(crate) async fn run(
+    command: Command,
+    limit: Duration,
+    permit: Option<OwnedSemaphorePermit>,
     input: String,
 ) -> (Result<Vec<u8>, String>, String) {
-    let deadline = Instant::now() + settings.timeout;
-    let late = || format!("did not finish within {:?}", settings.timeout);
-    let spawn = Process::spawn(settings.program.clone().unwrap_or_default(), permit);
+    let deadline = Instant::now() + limit;
+    let late = || format!("did not finish within {limit:?}");
+    let spawn = Process::spawn(command, permit);
     let mut process = match timeout_at(deadline, spawn).await {
         Ok(Ok(process)) => process,
         Ok(Err(error)) => return (Err(format!("cannot be started: {error}")), String::new()),

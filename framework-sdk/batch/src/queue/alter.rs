@@ -1,6 +1,7 @@
 //! User commands that change existing jobs: cancel, requeue, hold, release and set.
 
 use std::collections::BTreeSet;
+use std::mem::take;
 
 use mete_client::Caller;
 use mete_proto::batch::v1 as wire;
@@ -8,9 +9,12 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Reason, RunId};
 
 use super::decisions::{self, Authority};
-use super::{MAX_RETRIES, Queue, Requester, conditions, end_rules, gang, unreachable};
+use super::{
+    MAX_RETRIES, Queue, Requester, RunLimits, conditions, end_rules, gang, holds, unreachable,
+};
 use crate::admission::set_names;
 use crate::element::State;
+use crate::holds::Holds;
 use crate::job::Job;
 use crate::records;
 use crate::refused::Refused;
@@ -26,11 +30,35 @@ pub(crate) enum Alteration {
     Cancel,
     /// Run it again from the beginning.
     Requeue,
+    /// The same, but it waits until it is released.
+    RequeueHeld,
+    /// Suspend it, or else resume it.
+    Suspend(bool),
     Change(wire::Changes),
 }
 
-pub(super) fn is_move(changes: &wire::Changes) -> bool {
-    changes.partition.is_some() || changes.qos.is_some()
+impl Alteration {
+    /// What a request's changes stand for.
+    pub(crate) fn of(mut changes: wire::Changes) -> Result<Self, Refused> {
+        let alone = match (changes.suspended.take(), take(&mut changes.requeue_held)) {
+            (None, false) => return Ok(Self::Change(changes)),
+            (Some(suspends), false) => Some(Self::Suspend(suspends)),
+            (None, true) => Some(Self::RequeueHeld),
+            (Some(_), true) => None,
+        };
+        let detail = "suspended and requeue_held cannot be combined with other changes";
+        let alone = alone.filter(|_| changes == wire::Changes::default());
+        alone.ok_or_else(|| Refused::field("changes", detail))
+    }
+}
+
+pub(crate) fn is_resize(changes: &wire::Changes) -> bool {
+    changes.memory_per_node_bytes.is_some() || changes.memory_per_cpu_bytes.is_some()
+}
+
+/// Whether the job must be admitted again.
+pub(crate) fn is_move(changes: &wire::Changes) -> bool {
+    changes.partition.is_some() || changes.qos.is_some() || is_resize(changes)
 }
 
 /// A copy of the spec with the changes applied.
@@ -49,8 +77,18 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     if let Some(name) = &changes.full_name {
         spec.full_name.clone_from(name);
     }
-    if let (Some(comment), Some(request)) = (&changes.comment, &mut spec.slurm) {
-        request.comment.clone_from(comment);
+    if let Some(comment) = &changes.comment {
+        let components = spec.components.iter_mut().flat_map(|it| &mut it.request);
+        for request in components.chain(&mut spec.slurm) {
+            request.comment.clone_from(comment);
+        }
+    }
+    if let Some(request) = spec.slurm.as_mut().filter(|_| is_resize(changes)) {
+        // As at submission, 0 stands for all memory in either field.
+        let all = changes.memory_per_cpu_bytes.filter(|it| *it == 0);
+        request.memory_per_node_bytes = changes.memory_per_node_bytes.or(all);
+        request.memory_per_cpu_bytes = changes.memory_per_cpu_bytes();
+        request.memory_per_gpu_bytes = 0;
     }
     if let Some(throttle) = changes.throttle {
         spec.throttle = throttle;
@@ -102,6 +140,35 @@ impl Queue {
                 Ok(kills)
             }
             Alteration::Requeue => self.run_again(requester, selector, dry_run, now),
+            Alteration::RequeueHeld => {
+                let hold = wire::Changes {
+                    held: Some(true),
+                    ..wire::Changes::default()
+                };
+                // What has ended can be held only once it waits again.
+                let hold = Alteration::Change(hold);
+                if let Err(refused) = self.alter_as(requester, selector, &hold, true, now)
+                    && refused.code != Code::AlreadyTerminal
+                {
+                    return Err(refused);
+                }
+                let kills = self.run_again(requester, selector, dry_run, now)?;
+                if !dry_run {
+                    self.outbox.kill(kills);
+                    self.alter_as(requester, selector, &hold, false, now)?;
+                }
+                Ok(Vec::new())
+            }
+            Alteration::Suspend(suspends) => {
+                self.suspend(requester, (selector, *suspends), dry_run, now)?;
+                Ok(Vec::new())
+            }
+            Alteration::Change(changes)
+                if holds::is_hold(changes) && self.jobs.spell_out(selector).contains('/') =>
+            {
+                self.hold_elements(requester, selector, changes, dry_run)?;
+                Ok(Vec::new())
+            }
             Alteration::Change(changes) => {
                 let confirmed = self.jobs_to_confirm(selector, changes)?;
                 // The claim of a `--reuse` job belongs to its executors.
@@ -133,7 +200,7 @@ impl Queue {
         job: &str,
         changes: &wire::Changes,
     ) -> Option<wire::JobSpec> {
-        let job = self.jobs.named(job).ok()?;
+        let job = self.jobs.named(job.split('/').next()?).ok()?;
         let is_shown = !job.is_over() && !Authority::of(caller, job).is_operator();
         is_shown.then(|| changed(&job.full_spec(), changes))
     }
@@ -238,7 +305,7 @@ impl Queue {
     }
 
     /// Changes a job's spec, if the result passes the checks of a submission.
-    fn change(
+    pub(super) fn change(
         &mut self,
         requester: &Requester,
         selector: &str,
@@ -313,7 +380,18 @@ impl Queue {
         let Some(job) = self.jobs.get_mut(&number).filter(|_| !dry_run) else {
             return Ok(());
         };
-        job.spec = fresh.spec;
+        if job.spec.role != fresh.spec.role {
+            self.capacity.release(job);
+        }
+        (job.spec, job.role) = (fresh.spec, fresh.role);
+        self.capacity.update(job);
+        if changes.held.is_some() {
+            job.holds = Holds::default();
+            self.pending.set_holds(job);
+        }
+        for suspension in &mut job.suspensions {
+            suspension.time_limit_ms = changes.time_limit_ms.unwrap_or(suspension.time_limit_ms);
+        }
         job.depends = fresh.depends;
         job.throttle = fresh.throttle;
         job.admitted = fresh.admitted;
@@ -399,13 +477,11 @@ impl Queue {
         unreachable::node_among(self.jobs.get(&number)?, &positions)
     }
 
-    /// A job's time limit in milliseconds, and the runs of it that agents have.
-    pub(crate) fn time_limit_targets(&self, job: &str) -> Result<(u64, Vec<RunId>), Refused> {
+    /// The runs of a job that agents have, under the job's present time limit.
+    pub(crate) fn time_limit_targets(&self, job: &str) -> Result<RunLimits, Refused> {
         let job = self.jobs.named(job)?;
-        let elements = job.elements.touched().iter().enumerate();
-        let running = elements.filter(|(_, it)| it.state == State::Running && !job.is_in_session());
-        let runs = running.filter_map(|(at, _)| job.run(at));
-        Ok((job.spec.time_limit_ms, runs.collect()))
+        let positions = 0..job.elements.touched().len();
+        Ok(job.run_limits(positions, |_| job.spec.time_limit_ms))
     }
 
     /// The executors that may be running a job's elements and do not get its new time
@@ -432,13 +508,24 @@ impl Queue {
         let changed: BTreeSet<(u64, usize)> =
             running.filter_map(|run| self.jobs.locate(run)).collect();
         self.warnings.remove(&changed);
+        self.mails.remove_reminders(&changed);
         for (number, at) in changed {
             if let Some(job) = self.jobs.get_mut(&number)
                 && let Some(current) = job.elements.get_mut(at).and_then(|it| it.current.as_mut())
             {
                 current.limit_ms = limit_ms;
-                self.warnings.add(&job.spec, (number, at), current);
+                self.schedule_warnings(number, at);
             }
+        }
+    }
+
+    /// Schedules the signal and the mail that precede a running element's time limit.
+    pub(super) fn schedule_warnings(&mut self, number: u64, at: usize) {
+        if let Some(job) = self.jobs.get(&number).filter(|it| !it.is_suspended(at))
+            && let Some(current) = job.elements.get(at).and_then(|it| it.current.as_deref())
+        {
+            self.warnings.add(&job.spec, (number, at), current);
+            self.mails.add_reminders(job, at, self.now);
         }
     }
 }

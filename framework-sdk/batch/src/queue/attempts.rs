@@ -1,5 +1,6 @@
 //! The life cycle of an element's attempts: launch, statuses, and the end or retry that follows.
 
+use mete_proto::batch::v1::MailEvent;
 use mete_sdk::model::{Span, StatusSource, Timestamp};
 use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
 
@@ -112,6 +113,41 @@ impl Queue {
         }
     }
 
+    /// Records an attempt's start, at the first status that shows it.
+    fn mark_running(
+        &mut self,
+        (number, at): (u64, usize),
+        update: &ExtendedUpdate,
+        now: Timestamp,
+    ) -> Option<()> {
+        let job = self.jobs.get_mut(&number)?;
+        let element = job.elements.get_mut(at)?;
+        let is_running = update.phase == TaskPhase::Running;
+        let is_current = !element.state.is_final() && element.attempt() == update.attempt;
+        if !is_current || !(is_running || update.is_terminal()) {
+            return None;
+        }
+        let current = element.current.get_or_insert_default();
+        if std::mem::replace(&mut current.running, true) {
+            return None;
+        }
+        // If the first status is already terminal, derive the start from the run time.
+        let ran = update.usage.filter(|_| update.phase.is_terminal());
+        let ran = ran.map_or(0, |usage| usage.wall_ms);
+        current.attempt = update.attempt;
+        current.started = Timestamp(update.at.0.saturating_sub(ran));
+        self.warnings.add(&job.spec, (number, at), current);
+        // An earlier process may have launched it and crashed before storing that.
+        if job.started.is_none() {
+            job.started = Some(current.started);
+            self.dirty.mark_job(number);
+        }
+        if is_running || update.exit.is_some() {
+            self.mail_start((number, at), now);
+        }
+        Some(())
+    }
+
     /// Applies the status of an attempt.
     pub(super) fn apply(&mut self, update: &ExtendedUpdate, now: Timestamp) {
         let Some((number, at)) = self.jobs.locate(&update.run()) else {
@@ -119,6 +155,7 @@ impl Queue {
         };
         self.undo_gang_failure((number, at), update, now);
         self.note_start((number, at), update);
+        self.mark_running((number, at), update, now);
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
@@ -130,19 +167,6 @@ impl Queue {
         }
         let current = element.current.get_or_insert_default();
         current.attempt = update.attempt;
-        if (update.phase == TaskPhase::Running || update.is_terminal()) && !current.running {
-            current.running = true;
-            // If the first status is already terminal, derive the start from the run time.
-            let ran = update.usage.filter(|_| update.phase.is_terminal());
-            let ran = ran.map_or(0, |usage| usage.wall_ms);
-            current.started = Timestamp(update.at.0.saturating_sub(ran));
-            self.warnings.add(&job.spec, (number, at), current);
-            // An earlier process may have launched it and crashed before storing that.
-            if job.started.is_none() {
-                job.started = Some(current.started);
-                self.dirty.mark_job(number);
-            }
-        }
         if !update.phase.is_terminal() {
             if element.state == State::Pending {
                 self.pending.remove(number, at);
@@ -180,6 +204,9 @@ impl Queue {
         match next {
             Next::Final(state) => self.end(number, at, state, now),
             Next::Again { free } => self.requeue((number, at), end, free, now),
+        }
+        if let Some(job) = self.jobs.get_mut(&number) {
+            job.forget_suspension(at);
         }
         self.follow_gang(number, next, now);
         if let Some(task) =
@@ -274,6 +301,7 @@ impl Queue {
             self.conditions.job_ended(&self.jobs, number);
         }
         self.conditions.element_ended(number, at);
+        self.mail_end((number, at), state, now);
         self.changed(number, at);
         self.details.keep(
             &mut self.jobs,
@@ -300,6 +328,9 @@ impl Queue {
         let failures = element.attempts.saturating_sub(evictions);
         let wait = u64::try_from(wait(end, failures).as_millis()).unwrap_or(u64::MAX);
         self.pending.delay(number, at, now.after(Span(wait)));
+        if end_rules::has_reached_node(end) {
+            self.mail((number, at), MailEvent::Requeue, now);
+        }
         self.changed(number, at);
     }
 
@@ -307,7 +338,9 @@ impl Queue {
     pub(super) fn wait_again(&mut self, number: u64, at: usize, now: Timestamp) {
         if let Some(job) = self.jobs.get_mut(&number) {
             job.set(at, State::Pending);
-            job.ended = None;
+            if job.ended.take().is_some() {
+                job.mailed.clear();
+            }
         }
         self.pending.delay(number, at, now);
         self.sessions.register(&self.jobs, &mut self.outbox, number);

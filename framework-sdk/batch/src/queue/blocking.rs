@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use mete_proto::batch::v1::MailEvent;
 use mete_sdk::Code;
 use mete_sdk::model::Timestamp;
 
@@ -69,21 +70,21 @@ impl Queue {
             .or_else(|| super::policy::blocked(job));
         self.conditions.set_timer(number, again);
         self.conditions.set_timer(number, later);
-        if let Some(blocked) = blocked
-            .as_ref()
-            .filter(|it| it.never_met && !job.keeps_unmet())
-        {
-            let text = blocked.detail.clone();
-            self.end_waiting(number, State::Cancelled, (Code::Dependency, &text), now);
+        let (keeps_unmet, held) = (job.keeps_unmet(), self.held_for_owner(job));
+        if let Some(blocked) = blocked.as_ref().filter(|it| it.never_met) {
+            self.mail((number, 0), MailEvent::InvalidDepend, now);
+            if !keeps_unmet {
+                let why = (Code::Dependency, blocked.detail.as_str());
+                self.end_waiting(number, State::Cancelled, why, now);
+                return;
+            }
+        }
+        let blocked = held.or(blocked);
+        let job = self.jobs.get_mut(&number);
+        let Some(job) = job.filter(|it| it.blocked != blocked) else {
             return;
-        }
-        let blocked = self.held_for_owner(job).or(blocked);
-        if job.blocked == blocked {
-            return;
-        }
-        if let Some(job) = self.jobs.get_mut(&number) {
-            job.blocked = blocked;
-        }
+        };
+        job.blocked = blocked;
         self.demand_changed(number);
         self.outbox.bump_revision();
     }

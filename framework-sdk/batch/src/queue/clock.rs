@@ -15,6 +15,7 @@ impl Queue {
         self.avoidance.clock_stepped(step);
         self.gangs.clock_stepped(step);
         self.warnings.clock_stepped(step);
+        self.mails.clock_stepped(step);
         self.sessions.clock_stepped(step);
         self.overdue.clock_stepped(step);
         // A step back may undo a jump from before the load, which moved no stored time. Times that
@@ -39,6 +40,9 @@ impl Queue {
             for warned in &mut job.warned {
                 warned.from_ms = step.apply(Timestamp(warned.from_ms)).0;
                 warned.until_ms = step.apply(Timestamp(warned.until_ms)).0;
+            }
+            for suspension in job.suspensions.iter_mut().filter(|it| it.since_ms > 0) {
+                suspension.since_ms = shift(Timestamp(suspension.since_ms)).0;
             }
             for at in 0..job.elements.touched().len() {
                 if let Some(element) = job.elements.get_mut(at)

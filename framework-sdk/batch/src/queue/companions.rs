@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1::AllocatedNode;
 use mete_sdk::model::Timestamp;
+use mete_sdk::model::details::{StepState, Steps};
 use mete_sdk::{Code, ExtendedUpdate, RunId, RunInfo, TaskPhase};
 
 use super::Queue;
@@ -23,7 +24,19 @@ fn combine(
     mut ends: BTreeMap<usize, ExtendedUpdate>,
     nodes: &[AllocatedNode],
 ) -> Option<ExtendedUpdate> {
+    let steps = ends
+        .iter_mut()
+        .filter_map(|(rank, it)| Some((*rank, *it.details.steps.take()?)));
+    let steps: Vec<(usize, Steps)> = steps.collect();
+    let out_of_memory = steps.iter().find_map(|(rank, steps)| {
+        let step = steps
+            .records
+            .iter()
+            .find(|it| it.state == StepState::OutOfMemory)?;
+        Some((nodes.get(*rank).filter(|_| *rank > 0)?, step.id))
+    });
     let mut first = ends.remove(&0)?;
+    first.details.steps = (!steps.is_empty()).then(|| Box::new(Steps::of_runs(steps)));
     if let Some(usage) = &mut first.usage {
         for other in ends.values().filter_map(|it| it.usage) {
             usage.cpu_ms = usage.cpu_ms.saturating_add(other.cpu_ms);
@@ -35,7 +48,10 @@ fn combine(
     let causes = ends.into_iter().filter(|(_, it)| {
         let is_loss = it.phase == TaskPhase::Lost
             || matches!(it.reason, Some(Code::SupervisorLost | Code::Evicted));
-        !was_killed(it) && (was_killed(&first) || it.at < first.at || (is_loss && has_failed))
+        // The script may have carried on after its step, and the nodes' clocks may differ.
+        let has_lost_step = it.phase == TaskPhase::Lost && it.reason == Some(Code::SupervisorLost);
+        let came_first = was_killed(&first) || it.at < first.at || (is_loss && has_failed);
+        !was_killed(it) && (came_first || has_lost_step)
     });
     if let Some((rank, cause)) = causes.min_by_key(|(_, it)| it.at) {
         let node = nodes.get(rank).map_or("", |it| &it.node);
@@ -43,6 +59,12 @@ fn combine(
         (first.phase, first.reason) = (cause.phase, cause.reason);
         first.agent = cause.agent;
         first.details.exec_failure = cause.details.exec_failure;
+    } else if let Some((node, step)) = out_of_memory
+        && matches!(first.reason, None | Some(Code::ExitCode | Code::Signal))
+    {
+        // As on the first node, whose agent reports this itself.
+        first.message = format!("on node {}: step {step} ran out of memory", node.node);
+        (first.phase, first.reason) = (TaskPhase::Failed, Some(Code::OutOfMemory));
     } else if let Some(own) = nodes.first().filter(|_| has_failed && first.exit.is_none()) {
         first.message = format!("on node {}: {}", own.node, first.message);
     }

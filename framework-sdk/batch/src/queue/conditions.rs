@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_proto::batch::v1::JobSpec;
 use mete_sdk::Code;
 use mete_sdk::model::{Span, Timestamp};
 
@@ -228,6 +229,29 @@ fn evaluate(
             }
         }
     }
+}
+
+/// Like Slurm, takes a condition on a job number that is not known as met. Returns a note for each.
+pub(crate) fn drop_unknown(jobs: &JobTable, spec: &mut JobSpec) -> Vec<String> {
+    let is_sbatch = spec.slurm.as_ref().is_some_and(|it| !it.wait_for_nodes);
+    let Some(conditions) = spec.conditions.as_mut().filter(|_| is_sbatch) else {
+        return Vec::new();
+    };
+    let mut depends: Dependency = conditions.dependency.parse().unwrap_or_default();
+    let is_unknown = |condition: &mut Condition| {
+        matches!(condition, Condition::Job { job, .. }
+            if job.parse().is_ok_and(|id| jobs.holder_of(id).is_none()))
+    };
+    let unknown = depends.conditions.extract_if(.., is_unknown);
+    let notes = unknown.map(|it| format!("{it} counts as met, because the job is not known"));
+    let notes: Vec<String> = notes.collect();
+    if !notes.is_empty() {
+        if depends.any {
+            depends.conditions.clear();
+        }
+        conditions.dependency = depends.to_string();
+    }
+    notes
 }
 
 /// Replaces the job names in a job's dependencies with full ids.

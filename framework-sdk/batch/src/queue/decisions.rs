@@ -127,7 +127,11 @@ fn check_undone(old: &Job, new: &Job, changes: &Changes) -> Result<(), Refused> 
     let deadline = is_raised(before.deadline_ms, after.deadline_ms);
     let dependency = after.dependency != before.dependency;
     let undone = [
-        (set.held && !after.held, "held", "release it"),
+        (
+            set.held && changes.held == Some(false),
+            "held",
+            "release it",
+        ),
         (
             set.priority && is.priority > was.priority,
             "set the priority of",

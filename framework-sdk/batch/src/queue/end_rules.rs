@@ -159,9 +159,13 @@ fn past_state(end: End) -> State {
     }
 }
 
+pub(super) fn has_reached_node(end: End) -> bool {
+    end.phase != TaskPhase::Refused && end.reason != Some(Code::NeverStarted)
+}
+
 /// Records an attempt that will be followed by another, unless it never reached a node.
 pub(super) fn note_past(job: &mut Job, at: usize, end: End) {
-    if end.phase == TaskPhase::Refused || end.reason == Some(Code::NeverStarted) {
+    if !has_reached_node(end) {
         return;
     }
     let Some(element) = job.elements.get(at) else {

@@ -13,6 +13,9 @@ use crate::payload::{Hash, Payload};
 /// Anything smaller costs less inside the job's record.
 const MIN_BYTES: usize = 160;
 
+/// A longer script is split, because a record of the store has at most 256 KiB.
+const MAX_SCRIPT_PART: usize = crate::records::MAX_JOB_BYTES;
+
 /// An environment is stored as its difference from another if that is so many times smaller.
 const MIN_SAVING: usize = 4;
 
@@ -48,11 +51,16 @@ impl Payloads {
     /// Replaces a new job's script and environment with payloads.
     pub(super) fn share(&mut self, job: &mut Job) {
         if job.spec.script.len() >= MIN_BYTES {
-            let part = JobSpec {
-                script: take(&mut job.spec.script),
-                ..JobSpec::default()
-            };
-            job.shared.payloads.push(self.find(&part.encode_to_vec()));
+            job.shared.has_split_script = job.spec.script.len() > MAX_SCRIPT_PART;
+            let mut script = take(&mut job.spec.script);
+            while !script.is_empty() {
+                let rest = script.split_off(script.floor_char_boundary(MAX_SCRIPT_PART));
+                let part = JobSpec {
+                    script: std::mem::replace(&mut script, rest),
+                    ..JobSpec::default()
+                };
+                job.shared.payloads.push(self.find(&part.encode_to_vec()));
+            }
         }
         let (environment, bytes) = encoded(take(&mut job.spec.environment));
         if bytes.len() < MIN_BYTES {

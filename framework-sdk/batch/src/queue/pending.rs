@@ -16,6 +16,8 @@ pub(super) struct Pending {
     ready: BTreeMap<u64, Ready>,
     /// When each element's backoff expires, with its job and position.
     delayed: BTreeSet<(Timestamp, u64, usize)>,
+    /// The positions of a job that stay in `ready` but are not launched, ascending.
+    held: BTreeMap<u64, Vec<Range<usize>>>,
 }
 
 impl Pending {
@@ -28,6 +30,20 @@ impl Pending {
 
     pub(super) fn add_job(&mut self, job: &Job) {
         self.ready.insert(job.number, ready(job));
+        self.set_holds(job);
+    }
+
+    pub(super) fn set_holds(&mut self, job: &Job) {
+        if job.holds.is_empty() {
+            self.held.remove(&job.number);
+        } else {
+            let positions = job.holds.positions(&job.indices);
+            self.held.insert(job.number, positions);
+        }
+    }
+
+    fn held(&self, number: u64) -> &[Range<usize>] {
+        self.held.get(&number).map_or(&[], Vec::as_slice)
     }
 
     /// Recomputes a job's ready elements after its dependencies have changed.
@@ -41,6 +57,7 @@ impl Pending {
     /// Drops an ended job, which has no delayed elements.
     pub(super) fn forget_job(&mut self, number: u64) {
         self.ready.remove(&number);
+        self.held.remove(&number);
     }
 
     /// Drops a job in any state.
@@ -50,12 +67,20 @@ impl Pending {
     }
 
     pub(super) fn ready_count(&self, number: u64) -> usize {
-        self.ready.get(&number).map_or(0, Ready::len)
+        self.ready.get(&number).map_or(0, |ready| {
+            let held = self.held(number).iter().map(|it| ready.count_in(it));
+            ready.len().saturating_sub(held.sum())
+        })
     }
 
     /// A job's ready elements, in order.
     pub(super) fn ready(&self, number: u64) -> impl Iterator<Item = usize> {
-        self.ready.get(&number).into_iter().flat_map(Ready::iter)
+        let held = self.held(number);
+        let ready = self.ready.get(&number).into_iter().flat_map(Ready::iter);
+        ready.filter(move |at| {
+            let next = held.get(held.partition_point(|it| it.end <= *at));
+            !next.is_some_and(|it| it.contains(at))
+        })
     }
 
     pub(super) fn first_ready(&self, number: u64) -> Option<usize> {
@@ -127,6 +152,11 @@ impl Ready {
 
     fn len(&self) -> usize {
         self.single.len().saturating_add(self.rest.len())
+    }
+
+    fn count_in(&self, range: &Range<usize>) -> usize {
+        let common = range.start.max(self.rest.start)..range.end.min(self.rest.end);
+        self.single.range(range.clone()).count() + common.len()
     }
 
     fn iter(&self) -> impl Iterator<Item = usize> {

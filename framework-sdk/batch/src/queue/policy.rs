@@ -9,7 +9,7 @@ use mete_proto::batch::v1::{Changes, JobSpec};
 use mete_sdk::Code;
 use mete_sdk::model::policy::{JobRules, Policy, Scope, ScopeKind, Violation};
 
-use super::alter::is_move;
+use super::alter::{is_move, is_resize};
 use super::check_launch;
 use super::decisions::Authority;
 use super::{Queue, queued, reuse};
@@ -25,6 +25,8 @@ pub(crate) struct Requester {
     /// The Unix groups of the jobs' owners.
     pub groups: BTreeMap<String, Vec<String>>,
     pub nodes: Nodes,
+    /// For the jobs that move to a partition which only stands for a role: both names.
+    pub roles: BTreeMap<u64, Result<(String, String), Refused>>,
 }
 
 /// Why a job waits for a partition or QOS that no longer exists.
@@ -46,9 +48,22 @@ pub(super) fn blocked(job: &Job) -> Option<Blocked> {
     Some(Blocked::new(Code::Policy, detail))
 }
 
-/// Checks that a change of partition or QOS would have an effect.
-fn check_movable(job: &Job, changes: &Changes) -> Result<(), Refused> {
+/// Checks that a change of partition, QOS or memory would have an effect.
+fn check_movable(job: &Job, changes: &Changes, has_role: bool) -> Result<(), Refused> {
     let name = &job.name;
+    if job.is_heterogeneous() {
+        let detail =
+            format!("{name} is heterogeneous, so its partitions, QOS and memory are fixed");
+        return Err(Refused::new(Code::Unsupported, detail));
+    }
+    if is_resize(changes) && job.spec.slurm.is_none() {
+        let detail = "only the memory of a Slurm job can change";
+        return Err(Refused::field("changes", detail));
+    }
+    if (is_resize(changes) || has_role) && job.counts().running > 0 {
+        let detail = format!("{name} has started, so its role and memory cannot change");
+        return Err(Refused::new(Code::NotReady, detail));
+    }
     if job.spawns() || (job.is_in_session() && job.spec.reuse == 0) {
         let detail = format!("{name} has the partition and QOS of the job that it belongs to");
         return Err(Refused::field("changes.partition", detail));
@@ -58,7 +73,9 @@ fn check_movable(job: &Job, changes: &Changes) -> Result<(), Refused> {
         return Err(Refused::new(Code::NotReady, detail));
     }
     let partition = changes.partition.as_ref().filter(|it| !it.is_empty());
-    if let Some(partition) = partition.filter(|_| !job.policy.has(ScopeKind::Partition)) {
+    if let Some(partition) =
+        partition.filter(|_| !has_role && !job.policy.has(ScopeKind::Partition))
+    {
         let detail = "the site policy has no partitions, and a job's role cannot change";
         let scope = Scope::new(ScopeKind::Partition, partition);
         return Err(Refused::policy(&scope, "partition", detail));
@@ -91,9 +108,15 @@ impl Queue {
     ) -> Result<bool, Refused> {
         let is_operator = Authority::of(&requester.caller, job).is_operator();
         let is_held = job.spec.conditions.as_ref().is_some_and(|it| it.held);
+        let is_held = is_held || !job.holds.is_empty();
         let is_release = is_held && changes.held == Some(false) && !job.spawns();
         let waived = if is_move(changes) {
-            check_movable(job, changes)?;
+            let role = requester.roles.get(&job.number);
+            check_movable(job, changes, role.is_some())?;
+            if let Some((partition, role)) = role.cloned().transpose()? {
+                set_names(spec, Some(&partition), None);
+                spec.role = role;
+            }
             Waived {
                 access: is_operator,
                 max_time: is_operator,

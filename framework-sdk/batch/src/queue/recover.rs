@@ -62,12 +62,12 @@ impl Queue {
             } else if element.state == State::Pending {
                 let limit = info.labels.get(crate::launch::TIME_LIMIT_LABEL);
                 current.limit_ms = limit.and_then(|it| it.parse().ok()).unwrap_or(0);
-                self.warnings.add(&job.spec, (number, at), current);
                 self.warnings.recall(job, at, info.run.attempt);
                 job.started = job.started.or(start);
                 job.set(at, State::Running);
                 self.started.insert(number);
                 self.pending.remove(number, at);
+                self.schedule_warnings(number, at);
             }
         }
         self.settle_absent(&alive, now);

@@ -189,10 +189,9 @@ impl JobTable {
         only(jobs.clone()).or_else(|| only(jobs.filter(is_open)))
     }
 
-    /// A job by its number alone, as Slurm names jobs, or by the id of one of its elements.
+    /// A job by its number alone, as Slurm names jobs, or by the id of an element or a component.
     fn numbered(&self, name: &str) -> Option<u64> {
-        let own = read_number(name).filter(|number| self.jobs.contains_key(number));
-        own.or_else(|| Some(self.element(name)?.0.number))
+        Some(self.holder_of(read_number(name)?)?.number)
     }
 
     /// The array and the index that an element's numeric id stands for.

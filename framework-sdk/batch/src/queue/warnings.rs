@@ -260,6 +260,11 @@ impl Warnings {
         None
     }
 
+    /// Queues signals for the next delivery.
+    pub(super) fn send(&mut self, signals: impl Iterator<Item = Signal>) {
+        self.signals.extend(signals);
+    }
+
     /// Signals that have become due since the last call.
     pub(super) fn take_signals(&mut self) -> Vec<Signal> {
         std::mem::take(&mut self.signals)
@@ -286,7 +291,8 @@ pub(crate) fn user_signals(
     }
     let target = match (steps, has_steps(&job.spec), steps.parse()) {
         // The command of any other job counts as its only step.
-        ("", _, _) | ("all", false, _) => Target::Main,
+        ("", _, _) | ("all" | "full", false, _) => Target::Main,
+        ("full", true, _) => Target::Full,
         ("all", true, _) => Target::Steps(None),
         (_, true, Ok(step)) => Target::Steps(Some(step)),
         _ => {

@@ -5,18 +5,20 @@ use std::collections::BTreeSet;
 
 use mete_client::Caller;
 use mete_client::security::local;
+use mete_client::security::wire::Rank;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest};
 use mete_sdk::Code;
-use mete_sdk::model::policy::Scope;
+use mete_sdk::model::policy::{Scope, ScopeKind};
 use tonic::Status;
 
 use super::Api;
 use crate::access::refuse_system_account;
-use crate::admission::{Admission, Waived};
+use crate::admission::{Admission, Waived, set_names};
+use crate::allocation::components;
 use crate::hook::Event;
 use crate::input::Input;
-use crate::queue::check_launch;
-use crate::queue::{Alteration, Requester};
+use crate::mail;
+use crate::queue::{Alteration, Requester, check_launch, is_move, is_resize};
 use crate::refused::Refused;
 use crate::site::Site;
 
@@ -55,11 +57,19 @@ impl Api {
         }
         spec.requested_size = None;
         let (dry_run, priority) = (request.dry_run, spec.priority);
-        let reviewed = shared.hook.review(Event::Submit { dry_run }, &groups, spec);
-        let mut notes = Box::pin(reviewed).await.map_err(by_hook)?;
+        let (mut notes, mut parts) = (Vec::new(), components::split(std::mem::take(spec)));
+        for part in &mut parts {
+            let reviewed = shared.hook.review(Event::Submit { dry_run }, &groups, part);
+            notes.extend(Box::pin(reviewed).await.map_err(by_hook)?);
+            Box::pin(shared.roles.assign(&site.policy, part)).await?;
+        }
+        *spec = components::join(parts)?;
         // An open cluster has no operators.
         spec.decisions = spec.decisions.filter(|_| caller.rights().is_some());
-        Box::pin(shared.roles.assign(&site.policy, spec)).await?;
+        notes.extend(mail::admit(spec));
+        if spec.slurm.is_some() && spec.kill_grace_ms == 0 {
+            spec.kill_grace_ms = shared.settings.kill_wait_ms;
+        }
         shared.read(|queue| queue.join_session(spec, input))?;
         shared.read(|queue| shared.access(caller, queue).submit(spec, priority))?;
         // The policy copies the spec several times, and does not look at this.
@@ -128,14 +138,15 @@ impl Api {
             caller: caller.clone(),
             ..Requester::default()
         };
-        if *what == Alteration::Cancel {
+        if matches!(what, Alteration::Cancel | Alteration::Suspend(_)) {
             return Ok(requester);
         }
         let site = self.shared.current_site().await;
         let may_admit = match what {
-            Alteration::Change(it) if it.partition.is_some() || it.qos.is_some() => true,
+            Alteration::Change(it) if is_move(it) => true,
             Alteration::Change(it) => it.held == Some(false) && !site.policy.is_empty(),
-            Alteration::Cancel | Alteration::Requeue => !site.policy.is_empty(),
+            Alteration::Requeue | Alteration::RequeueHeld => !site.policy.is_empty(),
+            Alteration::Cancel | Alteration::Suspend(_) => false,
         };
         if !may_admit {
             return Ok(requester);
@@ -158,7 +169,47 @@ impl Api {
         if needs_nodes {
             requester.nodes = self.shared.inventory.refresh().await?;
         }
+        if let Alteration::Change(changes) = what
+            && !changes.partition().is_empty()
+            && !site.policy.has(ScopeKind::Partition)
+        {
+            for job in jobs {
+                let role = Box::pin(self.role_in(caller, &site, job, changes.partition()));
+                requester.roles.extend(role.await);
+            }
+        }
         Ok(requester)
+    }
+
+    /// A Slurm job's number, with its partition and role after a move to a partition that stands for
+    /// a role.
+    async fn role_in(
+        &self,
+        caller: &Caller,
+        site: &Site,
+        job: &str,
+        partition: &str,
+    ) -> Option<(u64, Result<(String, String), Refused>)> {
+        let (number, mut spec) = self.shared.read(|queue| {
+            let job = queue.table().named(job).ok()?;
+            let is_sbatch = !job.spec.slurm.as_ref()?.wait_for_nodes;
+            is_sbatch.then(|| (job.number, job.spec.clone()))
+        })?;
+        spec.role.clear();
+        set_names(&mut spec, Some(partition), None);
+        let assigned = async {
+            self.shared.roles.assign(&site.policy, &mut spec).await?;
+            let rank = if spec.priority > 0 {
+                Rank::Operator
+            } else {
+                Rank::User
+            };
+            let allowed = caller.require(rank, &spec.role, "move a job");
+            allowed.map_err(|it| Refused::new(Code::Denied, it.message()))?;
+            self.shared.subscribe(&spec.role).await
+        };
+        let assigned = assigned.await;
+        Some((number, assigned.map(|()| (spec.partition, spec.role))))
     }
 
     /// Lets the hook refuse a user's change to a job.
@@ -182,6 +233,10 @@ impl Api {
             return Ok(());
         };
         let groups = groups_of(caller, &spec.user).await;
+        if is_resize(changes) {
+            let reviewed = Box::pin(self.shared.hook.review_memory(&groups, &spec));
+            reviewed.await.map_err(by_hook)?;
+        }
         let reviewed = Box::pin(self.shared.hook.review(Event::Change, &groups, &mut spec));
         reviewed.await.map(drop).map_err(by_hook)
     }

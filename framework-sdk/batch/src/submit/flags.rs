@@ -10,6 +10,7 @@ use mete_sdk::model::quota::{Band, CountedName};
 use mete_sdk::model::{Align, Bytes, Level, MilliCpu, PortSet, Span};
 
 use super::image::{Network, Pull};
+use super::mail::Mail;
 use super::rules;
 use super::values::{self, DeviceCount};
 
@@ -243,4 +244,7 @@ pub struct JobFlags {
     /// Placement constraints.
     #[command(flatten)]
     pub places: rules::Places,
+    /// Mail about the job.
+    #[command(flatten)]
+    pub mail: Mail,
 }

@@ -167,6 +167,7 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
     gpus::apply(&flags.needs, spec);
     let rules = (&flags.when, &flags.ends, &flags.files, &flags.places);
     rules::apply(rules, spec);
+    flags.mail.apply(spec);
 }
 
 /// Adds the submitter's variables that `spec` does not set, except those that select devices or

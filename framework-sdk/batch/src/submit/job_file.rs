@@ -17,6 +17,7 @@ use serde::Deserialize;
 use super::file_keys::{self, Amount};
 use super::flags::{JobFlags, Needs};
 use super::image::{self, ExtraContainer};
+use super::mail::Mail;
 use super::rules::{self, Ends, Files, Places, When};
 use super::values::{self, DeviceCount};
 use super::{Outcome, SubmitError, Submitter, gpus, job, script, text_file};
@@ -45,6 +46,8 @@ struct File {
     files: Files,
     /// Where the job may run
     places: Places,
+    /// Mail about the job
+    mail: Mail,
 }
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
@@ -220,6 +223,7 @@ impl Reader<'_> {
         gpus::apply(&self.gpu_constraints(&file.task)?, &mut spec);
         let rules = (&file.when, &file.ends, &file.files, &file.places);
         rules::apply(rules, &mut spec);
+        file.mail.apply(&mut spec);
         Ok(spec)
     }
 

@@ -12,6 +12,7 @@ mod gpus;
 mod image;
 pub mod job;
 pub mod job_file;
+pub mod mail;
 pub mod moments;
 pub mod overrides;
 pub mod rules;

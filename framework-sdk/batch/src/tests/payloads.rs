@@ -43,6 +43,20 @@ fn last_job_frees_payload() {
 }
 
 #[test]
+fn long_script_is_split() {
+    let long = wire::JobSpec {
+        script: "echo é\n".repeat(90_000),
+        ..spec("", 0)
+    };
+    let (mut stored, (mut queue, name)) = (BTreeMap::new(), queue_for(long.clone()));
+    let mut queue = reloaded(&mut stored, &mut queue);
+    assert!(stored.values().all(|it| it.len() < 256 << 10));
+    assert!(queue.find(&name).expect("the job").full_spec().script == long.script);
+    queue.set_store_bytes(None);
+    assert!(queue.submit(long, String::new(), NOW).is_err());
+}
+
+#[test]
 fn old_masters_get_old_records() {
     let mut queue = Queue::new();
     queue.set_store_bytes(None);

@@ -14,7 +14,9 @@ use crate::refused::Refused;
 mod admission;
 mod changes;
 mod claims;
+mod components;
 mod layouts;
+mod pauses;
 mod queued;
 mod roles;
 
@@ -166,6 +168,7 @@ impl Site {
             caller: caller.clone(),
             groups: [("u1".to_owned(), self.groups.clone())].into(),
             nodes: self.nodes.clone().into(),
+            ..Requester::default()
         };
         let dry = outcome(self.queue.alter_as(&requester, job, what, true, NOW));
         let real = outcome(self.queue.alter_as(&requester, job, what, false, NOW));

@@ -128,7 +128,7 @@ async fn call(
     input: Vec<u8>,
     dry_run: bool,
 ) -> Outcome<SubmitResponse> {
-    let is_slurm = spec.slurm.is_some();
+    let is_slurm = spec.slurm.is_some() || !spec.components.is_empty();
     let request = SubmitRequest {
         spec: Some(spec),
         key: uuid::Uuid::new_v4().to_string(),

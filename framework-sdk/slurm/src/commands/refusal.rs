@@ -1,4 +1,4 @@
-//! Slurm's error texts for what the site policy refuses. Scripts and tools search for them.
+//! Slurm's error texts for what the site policy refuses, and for an outage. Scripts and tools search for them.
 
 use std::collections::BTreeMap;
 
@@ -65,6 +65,17 @@ impl Wording {
         };
         Some(Self { cause, error })
     }
+
+    fn of_outage(error: &CliError) -> Option<Self> {
+        let error = if error.is(Code::TimedOut) || error.is(Code::Unknown) {
+            "Socket timed out on send/recv operation"
+        } else if error.is(Code::NotReady) || (error.is_transient() && !error.is(Code::Busy)) {
+            "Unable to contact slurm controller (connect failure)"
+        } else {
+            return None;
+        };
+        Some(Self { cause: None, error })
+    }
 }
 
 async fn is_closed(client: &Client, partition: &str) -> bool {
@@ -119,7 +130,8 @@ pub(super) async fn failed(
     mut error: CliError,
 ) -> CliError {
     let metadata = error.metadata.take().filter(|_| error.is(Code::Policy));
-    if let Some(wording) = Wording::of(client, &metadata.unwrap_or_default()).await {
+    let wording = Wording::of(client, &metadata.unwrap_or_default()).await;
+    if let Some(wording) = wording.or_else(|| Wording::of_outage(&error)) {
         if let Some(cause) = wording.cause {
             note(&format!("{caller}: error: {cause}"));
         }

@@ -1,14 +1,16 @@
 //! `sbatch`: submits a batch script.
 
 use mete_batch::hostlist;
-use mete_batch::submit::export;
+use mete_batch::submit::export::{self, Environment};
+use mete_batch::submit::mail;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
-use mete_cli::jobs::submission::{self, add_umask, send};
+use mete_cli::jobs::submission::{self, add_umask};
 use mete_cli::jobs::watch::JobWatch;
 use mete_cli::output::{note, out};
 use mete_model::Code;
+use mete_model::legacy::errors::MISSING_SHAPE;
 use mete_model::policy::ScopeKind;
 use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse};
 use mete_proto::explain::v1::{ClaimPreview, Outlook};
@@ -25,10 +27,11 @@ const BAD_OPTION: u8 = 255;
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let environment = export::environment();
-    let (mut options, operands) = match Options::parse(Command::Sbatch, words, &environment) {
+    let (mut components, operands) = match parse(words, &environment) {
         Ok(parsed) => parsed,
         Err(errors) => return Ok(bad_options(&errors)),
     };
+    let options = merged(&components);
     if options.has("version") {
         return version();
     }
@@ -36,15 +39,18 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return out(&options::help(Command::Sbatch)).map(|()| 0);
     }
     let script = Script::load(&options, &operands).map_err(usage)?;
-    let (spec, mut notes) = match script.job(&mut options, &environment) {
+    let (spec, mut notes) = match script.job(&mut components, &environment) {
         Ok(job) => job,
         Err(errors) => return Ok(bad_options(&errors)),
     };
+    let options = merged(&components);
+    if std::env::args_os().any(|it| it.to_str().is_none()) {
+        notes.push("an argument is not UTF-8; the job gets it converted from Latin-1".to_owned());
+    }
     let lost = std::env::vars_os().filter(|(_, value)| value.to_str().is_none());
     notes.extend(lost.map(|it| format!("{} is not exported: it is not UTF-8", it.0.display())));
     if options.has("verbose") {
-        let show = |name| format!("{name:20}: {}", options.get(name).unwrap_or_default());
-        notes.extend(options.names().map(show));
+        notes.extend(components.iter().flat_map(Options::listing));
     }
     let is_quiet = options.has("quiet");
     for line in notes.iter().filter(|_| !is_quiet) {
@@ -69,18 +75,43 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     }
     let id = answer.job.rsplit('-').next().unwrap_or_default();
     if !is_quiet {
-        let words = if options.has("parsable") {
-            ""
-        } else {
-            "Submitted batch job "
+        let names_cluster = options.get("clusters").is_some_and(|it| !it.is_empty());
+        let line = match (options.has("parsable"), names_cluster) {
+            (true, false) => format!("{id}\n"),
+            (true, true) => format!("{id};mete\n"),
+            (false, false) => format!("Submitted batch job {id}\n"),
+            (false, true) => format!("Submitted batch job {id} on cluster mete\n"),
         };
-        out(&format!("{words}{id}\n"))
-            .map_err(|error| error.detail(format!("job {id} was submitted anyway")))?;
+        out(&line).map_err(|error| error.detail(format!("job {id} was submitted anyway")))?;
     }
     if options.has("wait") {
         return wait(&client, &answer.job).await;
     }
     Ok(0)
+}
+
+/// The options of each component, which `:` separates, and the script with its arguments.
+fn parse(
+    words: &[String],
+    environment: &Environment,
+) -> Result<(Vec<Options>, Vec<String>), String> {
+    let (mut components, mut rest) = (Vec::new(), words.to_vec());
+    loop {
+        let (options, operands) = Options::parse(Command::Sbatch, &rest, environment)?;
+        components.push(options);
+        match operands.split_first() {
+            Some((first, others)) if first == ":" => rest = others.to_vec(),
+            Some(_) | None => return Ok((components, operands)),
+        }
+    }
+}
+
+/// The options of the first component, with those of the others that concern the whole command.
+fn merged(components: &[Options]) -> Options {
+    let first = components.first().cloned();
+    let mut all = first.unwrap_or_else(|| Options::new(Command::Sbatch));
+    components.iter().skip(1).for_each(|it| all.inherit(it));
+    all
 }
 
 fn bad_options(errors: &str) -> u8 {
@@ -135,6 +166,26 @@ pub(super) async fn submit(client: &Client, mut spec: JobSpec) -> Outcome<Submit
         Box::pin(trial(client, spec.clone())).await?;
     }
     Box::pin(send(client, spec, false)).await
+}
+
+async fn send(client: &Client, mut spec: JobSpec, dry_run: bool) -> Outcome<SubmitResponse> {
+    let is_heterogeneous = !spec.components.is_empty();
+    if is_heterogeneous {
+        // An older framework would run the first component alone.
+        spec.slurm = None;
+    }
+    let wants_mail = mail::is_wanted(&spec);
+    let mut answer = match Box::pin(submission::send(client, spec, dry_run)).await {
+        Err(error) if is_heterogeneous && error.message.ends_with(MISSING_SHAPE) => {
+            let message = "the batch framework is too old for heterogeneous jobs; upgrade it";
+            return Err(CliError::new(Code::Unsupported, message));
+        }
+        other => other?,
+    };
+    if wants_mail && !answer.sends_mail {
+        answer.notes.push(mail::NOT_SENT.to_owned());
+    }
+    Ok(answer)
 }
 
 /// A dry run that fails if the job can never start. The framework itself checks only the nodes.

@@ -13,8 +13,8 @@ const GLOBAL: &str = "
     DataParserParameters DebugFlags DefaultStorage* EioTimeout EpilogMsgTime EpilogTimeout
     ExtSensors* FastSchedule FirstJobId GetEnvTimeout GpuFreqDef GresTypes GroupUpdate* HashPlugin
     HttpParserType InactiveLimit InteractiveStepOptions JobAcctGather* JobCheckpointDir JobComp*
-    JobContainerType JobCredential* JobFileAppend KeepAliveTime KillOnBadExit KillWait Launch*
-    LogTimeFormat Mail* MaxBatchRequeue MaxDBDMsgs MaxJobId MaxNodeCount MaxStepCount
+    JobContainerType JobCredential* JobFileAppend KeepAliveTime KillOnBadExit Launch*
+    LogTimeFormat MaxBatchRequeue MaxDBDMsgs MaxJobId MaxNodeCount MaxStepCount
     MemLimitEnforce MessageTimeout MetricsType MinJobAge Mpi* MsgAggregationParams NamespaceType
     PluginDir PrEp* PriorityCalcPeriod ProctrackType PrologEpilogTimeout PrologFlags PrologTimeout
     Propagate* RebootProgram ReconfigFlags ResumeFailProgram ResumeRate ResumeTimeout

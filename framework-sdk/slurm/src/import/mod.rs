@@ -9,6 +9,7 @@ mod association_limits;
 mod conf;
 mod dump;
 mod files;
+mod framework;
 mod known;
 mod limits;
 mod nodes;
@@ -126,6 +127,7 @@ fn translate(site: &mut Site<'_>) -> Vec<NodeLabels> {
     preemption::translate(site, &partitions, &qos);
     priority::translate(site, &partitions, &qos);
     usage::translate(site, &partitions, &nodes);
+    framework::translate(site);
     if !site.roles.is_empty() {
         let remark =
             "Set framework.all_roles = true in batch.toml, so that jobs can use the roles.";

@@ -672,3 +672,16 @@ fn large_queue_names_setting() {
     let it = site("MaxJobCount=500000", "", "");
     it.assert_outcome("MaxJobCount", Outcome::Approximated, "queue.max_jobs");
 }
+
+#[test]
+fn framework_settings_are_listed() {
+    let conf = format!("{ENFORCED}KillWait=120\nMailProg=/usr/bin/smail\nMailDomain=example.org\n");
+    let report = site(&conf, "", "").report;
+    for setting in [
+        "slurm.kill_wait = \"120s\"",
+        "mail.program = \"/usr/bin/smail\"",
+        "mail.domain",
+    ] {
+        assert!(report.contains(setting), "{report}");
+    }
+}

@@ -79,3 +79,41 @@ fn gpu_model_features_need_gpus() {
     assert_eq!(constraints("-C a100&ib -G1"), ["ib", "dev/gpu:model=a100"]);
     assert_eq!(constraints("-C a100"), ["a100"]);
 }
+
+#[test]
+fn components_inherit_some_options() {
+    let environment = Environment::new();
+    let components = [
+        "-J a -t 9 -c 2 --mem=1G -p gpu -G 1",
+        "-t 5 -H",
+        "--mem-per-cpu=1",
+    ]
+    .map(|it| {
+        let words: Vec<String> = it.split(' ').map(str::to_owned).collect();
+        let parsed = Options::parse(Command::Sbatch, &words, &environment);
+        parsed.expect("options").0
+    });
+    let spec = heterogeneous(&components, &environment).expect("a job");
+    let shown = spec.components.iter().map(|it| {
+        let request = it.request.clone().expect("a request");
+        let memory = request.memory_per_node_bytes() >> 30;
+        format!(
+            "{} {} {memory} {}",
+            it.name, request.cpus_per_task, request.partition
+        )
+    });
+    assert_eq!(shown.collect::<Vec<_>>(), ["a 2 1 gpu", "a 0 1 ", "a 0 0 "]);
+    assert_eq!(spec.environment["SLURM_GPUS_HET_GROUP_0"], "1");
+    assert_eq!(spec.time_limit_ms, 300_000);
+    assert!(spec.conditions.is_some_and(|it| it.held));
+}
+
+#[test]
+fn gpus_per_socket_and_task() {
+    let request = |arguments| sbatch("", "", arguments).map(|it| it.slurm.expect("a request"));
+    let sockets = request("--gpus-per-socket=a100:2 --sockets-per-node=2").expect("a job");
+    assert_eq!((sockets.gpus_per_node, &*sockets.gpu_type), (4, "a100"));
+    assert!(request("--gpus-per-socket=2").is_err());
+    let tasks = request("--tres-per-task=cpu=3,gres/gpu:t4=1").expect("a job");
+    assert_eq!((tasks.cpus_per_task, tasks.gpus_per_task), (3, 1));
+}

@@ -167,8 +167,8 @@ const SCRIPTS: [Case; 40] = [
     (
         "#SBATCH --switches=1\n#SBATCH --contiguous\n#SBATCH -N 8\nmpirun ./a",
         "--cpus 1 --gang 8 --launcher --spread node:1",
-        &[3],
-        &[2],
+        &[2, 3],
+        &[],
     ),
     (
         "#SBATCH --threads-per-core=1\n#SBATCH --mem=0\n#SBATCH -N 2\nmpirun ./a",
@@ -241,8 +241,8 @@ const SCRIPTS: [Case; 40] = [
     // Mail, accounts and placement.
     (
         "#SBATCH --mail-type=END,FAIL\n#SBATCH --mail-user=ada@example.org\n./a",
-        "--cpus 1",
-        &[2, 3],
+        "--mail-on=end,fail --mail-to=ada@example.org --cpus 1",
+        &[],
         &[],
     ),
     (
@@ -368,12 +368,12 @@ fn unsupported_lines_fail_unless_lenient() {
     assert!(spec.slurm_names);
     assert_eq!(spec.environment["A"], "1");
     assert_eq!(spec.environment["SLURM_MEM_PER_NODE"], "64");
-    let text = text.replace("-t 10", "-t 10 --reboot --bb=x");
+    let text = text.replace("-t 10", "-t 10 --x11 --bb=x");
     let error = read(path, &text, false, SUBMITTER).expect_err("two that cannot be done");
     assert_eq!(error.code, Code::Unsupported);
     let message = format!("{error} {}", error.facts.join(" "));
     assert!(
-        message.contains("--reboot") && message.contains("--bb"),
+        message.contains("--x11") && message.contains("--bb"),
         "{message}"
     );
     read(path, &text, true, SUBMITTER).expect("without them");

@@ -1,4 +1,4 @@
-//! `scontrol hold`, `uhold`, `release`, `requeue` and `update`.
+//! `scontrol hold`, `uhold`, `release`, `requeue`, `requeuehold`, `suspend`, `resume` and `update`.
 
 use mete_cli::client::admin;
 use mete_cli::command::Client;
@@ -7,6 +7,7 @@ use mete_cli::output::note;
 use mete_model::Code;
 use mete_proto::admin::v1::{DeactivateNodeRequest, DrainNodeRequest, ReactivateNodeRequest};
 use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest};
+use mete_proto::types::v1::Verdict;
 
 use super::keyword;
 use crate::commands::refusal::{DENIED, Wording};
@@ -16,7 +17,7 @@ use crate::status::select::{Filter, JobId, Target};
 use crate::values;
 
 const JOB_KEYS: &str = "JobId TimeLimit JobName Name Comment Dependency StartTime EligibleTime \
-    Deadline Nice ArrayTaskThrottle Partition QOS";
+    Deadline Nice ArrayTaskThrottle Partition QOS MinMemoryNode MinMemoryCPU";
 
 /// The jobs that a command names.
 struct Selection {
@@ -68,25 +69,23 @@ impl Selection {
         let Some(first) = self.targets.first() else {
             return Ok(());
         };
-        // An older framework would ignore these two beside other changes, but refuses them alone.
-        let probe = ChangeRequest {
-            jobs: vec![first.selector.clone()],
-            changes: Some(Changes {
-                partition: changes.partition.clone(),
-                qos: changes.qos.clone(),
-                ..Changes::default()
-            }),
-            dry_run: true,
+        // An older framework would ignore these beside other changes, but refuses them alone.
+        let names = Changes {
+            partition: changes.partition.clone(),
+            qos: changes.qos.clone(),
+            ..Changes::default()
         };
-        let call = client
-            .cluster
-            .ask_batch(|mut batch| async move { batch.change(probe).await });
-        Box::pin(call).await.map(drop).map_err(|error| {
-            if error.is(Code::Invalid) {
-                return error.detail("older batch frameworks cannot change Partition or QOS");
+        let memory = Changes {
+            memory_per_node_bytes: changes.memory_per_node_bytes,
+            memory_per_cpu_bytes: changes.memory_per_cpu_bytes,
+            ..Changes::default()
+        };
+        for changes in [names, memory] {
+            if changes != Changes::default() {
+                change(client, vec![first.selector.clone()], changes, true).await?;
             }
-            error
-        })
+        }
+        Ok(())
     }
 
     /// Applies `changes`, or without any requeues the jobs. Returns the exit code.
@@ -95,25 +94,18 @@ impl Selection {
             return Ok(self.has_failed.into());
         }
         let jobs = self.targets.iter().map(|it| it.selector.clone()).collect();
-        let (dry_run, is_requeue) = (client.globals.dry_run, changes.is_none());
-        let call = client.cluster.ask_batch(|mut batch| async move {
-            Ok(if is_requeue {
-                batch
-                    .requeue(RequeueRequest { jobs, dry_run })
-                    .await?
-                    .map(|it| it.jobs)
-            } else {
-                batch
-                    .change(ChangeRequest {
-                        jobs,
-                        changes,
-                        dry_run,
-                    })
-                    .await?
-                    .map(|it| it.jobs)
-            })
-        });
-        for (target, verdict) in self.targets.iter().zip(Box::pin(call).await?) {
+        let dry_run = client.globals.dry_run;
+        let is_requeue = changes.as_ref().is_none_or(|it| it.requeue_held);
+        let suspends = changes.as_ref().and_then(|it| it.suspended);
+        let verdicts = if let Some(changes) = changes {
+            change(client, jobs, changes, dry_run).await?
+        } else {
+            let request = RequeueRequest { jobs, dry_run };
+            let call =
+                (client.cluster).ask_batch(|mut it| async move { it.requeue(request).await });
+            Box::pin(call).await?.jobs
+        };
+        for (target, verdict) in self.targets.iter().zip(verdicts) {
             let why = match verdict.code.as_str() {
                 "OK" => continue,
                 "ALREADY_TERMINAL" => "Job has already finished",
@@ -127,10 +119,13 @@ impl Selection {
                     }
                     None => &verdict.detail,
                 },
-                "NOT_READY" if is_requeue && target.job.summary.running == 0 => {
+                "NOT_READY" if suspends == Some(false) => "Job is not suspended",
+                "NOT_READY"
+                    if (is_requeue || suspends.is_some()) && target.job.summary.running == 0 =>
+                {
                     "Job is pending execution"
                 }
-                "INVALID" if !is_requeue && target.selector.contains('/') => {
+                "INVALID" if !is_requeue && suspends.is_none() && target.selector.contains('/') => {
                     let (id, array) = (&target.id.text, target.job.number);
                     note(&format!(
                         "Cannot change {id}: only the whole array, {array}, can be changed"
@@ -144,6 +139,28 @@ impl Selection {
             self.has_failed = true;
         }
         Ok(self.has_failed.into())
+    }
+}
+
+async fn change(
+    client: &Client,
+    jobs: Vec<String>,
+    changes: Changes,
+    dry_run: bool,
+) -> Outcome<Vec<Verdict>> {
+    let request = ChangeRequest {
+        jobs,
+        changes: Some(changes),
+        dry_run,
+    };
+    let call = (client.cluster).ask_batch(|mut batch| async move { batch.change(request).await });
+    match Box::pin(call).await {
+        Ok(answer) => Ok(answer.jobs),
+        // It sees no change in the request.
+        Err(error) if error.is(Code::Invalid) => {
+            Err(error.detail("older batch frameworks cannot make this change"))
+        }
+        Err(error) => Err(error),
     }
 }
 
@@ -163,7 +180,37 @@ pub(super) async fn hold(client: &Client, words: &[String], command: &str) -> Ou
         .await
 }
 
+pub(super) async fn suspend(client: &Client, words: &[String]) -> Outcome<u8> {
+    set_suspended(client, words, true).await
+}
+
+pub(super) async fn resume(client: &Client, words: &[String]) -> Outcome<u8> {
+    set_suspended(client, words, false).await
+}
+
+async fn set_suspended(client: &Client, words: &[String], suspends: bool) -> Outcome<u8> {
+    let changes = Changes {
+        suspended: Some(suspends),
+        ..Changes::default()
+    };
+    let jobs = Selection::find(client, &words.join(",")).await?;
+    jobs.apply(client, Some(changes)).await
+}
+
 pub(super) async fn requeue(client: &Client, words: &[String]) -> Outcome<u8> {
+    requeueable(client, words).await?.apply(client, None).await
+}
+
+pub(super) async fn requeuehold(client: &Client, words: &[String]) -> Outcome<u8> {
+    let changes = Changes {
+        requeue_held: true,
+        ..Changes::default()
+    };
+    let jobs = requeueable(client, words).await?;
+    jobs.apply(client, Some(changes)).await
+}
+
+async fn requeueable(client: &Client, words: &[String]) -> Outcome<Selection> {
     let mut jobs = Selection::find(client, &words.join(",")).await?;
     jobs.targets.retain(|Target { id, job, .. }| {
         let why = if job.is_interactive() {
@@ -177,7 +224,7 @@ pub(super) async fn requeue(client: &Client, words: &[String]) -> Outcome<u8> {
         jobs.has_failed = true;
         false
     });
-    jobs.apply(client, None).await
+    Ok(jobs)
 }
 
 pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
@@ -213,7 +260,10 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
     if changes == Changes::default() {
         return Err(usage("No changes specified"));
     }
-    if changes.partition.is_some() || changes.qos.is_some() {
+    let memory = changes
+        .memory_per_node_bytes
+        .or(changes.memory_per_cpu_bytes);
+    if changes.partition.is_some() || changes.qos.is_some() || memory.is_some() {
         jobs.retain_movable(client, &changes).await?;
     }
     jobs.apply(client, Some(changes)).await
@@ -240,6 +290,11 @@ fn set(changes: &mut Changes, key: &str, value: &str, targets: &[Target]) -> Res
         "JobName" | "Name" => changes.full_name = Some(value.to_owned()),
         "Partition" => changes.partition = Some(value.to_owned()),
         "QOS" => changes.qos = Some(value.to_owned()),
+        "MinMemoryNode" | "MinMemoryCPU" => {
+            let (bytes, is_per_node) = (values::bytes(value)?, key == "MinMemoryNode");
+            changes.memory_per_node_bytes = is_per_node.then_some(bytes);
+            changes.memory_per_cpu_bytes = (!is_per_node).then_some(bytes);
+        }
         "Comment" => changes.comment = Some(value.to_owned()),
         "Dependency" => changes.dependency = Some(values::dependency(value)),
         "StartTime" | "EligibleTime" => changes.begin_ms = Some(values::moment(value)?),

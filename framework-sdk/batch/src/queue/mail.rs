@@ -1,0 +1,181 @@
+//! Decides which events of jobs are mailed, and holds the mail until the program takes it.
+//!
+//! Mail leaves only after its event is stored, and is not stored itself. A restart therefore loses
+//! what was waiting, but repeats nothing.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+
+use mete_common::clock::Step;
+use mete_proto::batch::v1::{JobState, MailEvent};
+use mete_sdk::model::{Span, Timestamp};
+
+use super::Queue;
+use crate::element::State;
+use crate::job::{Job, wire_state};
+use crate::mail::message::Message;
+
+/// Mail beyond these numbers is dropped.
+const MAX_WAITING: usize = 10_000;
+const MAX_WAITING_PER_USER: usize = 1_000;
+
+const REMINDERS: [(MailEvent, u64); 3] = [
+    (MailEvent::TimeLimit50, 50),
+    (MailEvent::TimeLimit80, 80),
+    (MailEvent::TimeLimit90, 90),
+];
+
+#[derive(Debug, Default)]
+pub(super) struct Mails {
+    is_enabled: bool,
+    /// By the jobs' users, who take turns.
+    waiting: BTreeMap<String, VecDeque<Message>>,
+    count: usize,
+    last_user: String,
+    /// Since the last report.
+    dropped: u64,
+    /// Time, job, position, attempt and event.
+    reminders: BTreeSet<(Timestamp, u64, usize, u32, MailEvent)>,
+}
+
+fn wants(job: &Job, event: MailEvent) -> bool {
+    (job.spec.mail.as_ref()).is_some_and(|it| it.events.contains(&i32::from(event)))
+}
+
+/// Whether one mail stands for all the elements of an array or a gang.
+fn is_summarized(job: &Job) -> bool {
+    let per_element = job.spec.mail.as_ref().is_some_and(|it| it.per_element);
+    job.is_array() && (job.spec.gang || !per_element)
+}
+
+impl Mails {
+    pub(super) fn clock_stepped(&mut self, step: Step) {
+        let reminders = self.reminders.iter();
+        self.reminders = reminders
+            .map(|&(when, job, at, attempt, event)| (step.apply(when), job, at, attempt, event))
+            .collect();
+    }
+
+    /// Schedules the reminders of a running element's time limit that are still to come.
+    pub(super) fn add_reminders(&mut self, job: &Job, at: usize, now: Timestamp) {
+        let current = job.elements.get(at).and_then(|it| it.current.as_deref());
+        let Some(current) = current.filter(|it| self.is_enabled && it.started.0 > 0) else {
+            return;
+        };
+        let (limit, paused) = (job.time_limit_of(at), job.suspended_ms(at, now));
+        for (event, percent) in REMINDERS {
+            let after = (limit / 100 * percent).saturating_add(paused);
+            let when = current.started.after(Span(after));
+            if limit > 0 && when > now && wants(job, event) && !job.is_suspended(at) {
+                self.reminders
+                    .insert((when, job.number, at, current.attempt, event));
+            }
+        }
+    }
+
+    pub(super) fn remove_reminders(&mut self, elements: &BTreeSet<(u64, usize)>) {
+        self.reminders
+            .retain(|it| !elements.contains(&(it.1, it.2)));
+    }
+
+    fn has_room(&self, user: &str) -> bool {
+        let own = self.waiting.get(user).map_or(0, VecDeque::len);
+        self.count < MAX_WAITING && own < MAX_WAITING_PER_USER
+    }
+}
+
+impl Queue {
+    pub(crate) fn set_mail(&mut self, is_enabled: bool) {
+        self.mails.is_enabled = is_enabled;
+    }
+
+    /// Mails an event of an element, if its job asks for that.
+    pub(super) fn mail(&mut self, (number, at): (u64, usize), event: MailEvent, now: Timestamp) {
+        let job = self.jobs.get_mut(&number);
+        let Some(job) = job.filter(|it| self.mails.is_enabled && wants(it, event)) else {
+            return;
+        };
+        // A dependency belongs to the whole job, and is evaluated again after a restart.
+        let is_whole = is_summarized(job) || event == MailEvent::InvalidDepend;
+        if is_whole && !matches!(event, MailEvent::End | MailEvent::Fail) {
+            if job.mailed.contains(&i32::from(event)) {
+                return;
+            }
+            job.mailed.push(event.into());
+            self.dirty.mark_job(number);
+        }
+        if !self.mails.has_room(&job.spec.user) {
+            self.mails.dropped += 1;
+        } else if let Some(message) = Message::new(job, (at, is_whole), event, now) {
+            let own = self.mails.waiting.entry(job.spec.user.clone());
+            own.or_default().push_back(message);
+            self.mails.count += 1;
+        }
+    }
+
+    /// Mails the start of an element's attempt.
+    pub(super) fn mail_start(&mut self, (number, at): (u64, usize), now: Timestamp) {
+        self.mail((number, at), MailEvent::Begin, now);
+        if let Some(job) = self.jobs.get(&number) {
+            self.mails.add_reminders(job, at, now);
+        }
+    }
+
+    /// Mails the end of an element, or of its job if that was the last one.
+    pub(super) fn mail_end(&mut self, (number, at): (u64, usize), state: State, now: Timestamp) {
+        if state == State::Timeout {
+            self.mail((number, at), MailEvent::TimeLimit, now);
+        }
+        let job = self.jobs.get(&number).filter(|it| it.spec.mail.is_some());
+        let Some(job) = job.filter(|it| it.is_over() || !is_summarized(it)) else {
+            return;
+        };
+        let state = if is_summarized(job) {
+            job.state()
+        } else {
+            wire_state(state)
+        };
+        let has_failed = !matches!(state, JobState::Completed | JobState::Cancelled);
+        let event = if has_failed && wants(job, MailEvent::Fail) {
+            MailEvent::Fail
+        } else {
+            MailEvent::End
+        };
+        self.mail((number, at), event, now);
+    }
+
+    /// Mails the reminders that are due. Returns the next timer.
+    pub(super) fn mail_reminders(&mut self, now: Timestamp) -> Option<Timestamp> {
+        while let Some((when, number, at, attempt, event)) = self.mails.reminders.first().copied() {
+            if when > now {
+                return Some(when);
+            }
+            self.mails.reminders.pop_first();
+            let element = self.jobs.get(&number).and_then(|it| it.elements.get(at));
+            if element.is_some_and(|it| it.state == State::Running && it.attempt() == attempt) {
+                self.mail((number, at), event, now);
+            }
+        }
+        None
+    }
+
+    /// The oldest mail of the next user in turn.
+    pub(crate) fn next_mail(&mut self) -> Option<Message> {
+        let mails = &mut self.mails;
+        let later = (Bound::Excluded(mails.last_user.as_str()), Bound::Unbounded);
+        let mut users = mails.waiting.range::<str, _>(later).chain(&mails.waiting);
+        let user = users.next()?.0.clone();
+        let own = mails.waiting.get_mut(&user)?;
+        let message = own.pop_front();
+        if own.is_empty() {
+            mails.waiting.remove(&user);
+        }
+        (mails.count, mails.last_user) = (mails.count - 1, user);
+        message
+    }
+
+    /// How much mail was dropped since the last call.
+    pub(crate) fn take_dropped_mail(&mut self) -> u64 {
+        std::mem::take(&mut self.mails.dropped)
+    }
+}

@@ -1,0 +1,215 @@
+//! Records which attempts are suspended and for how long, and what that does to their time limits.
+
+use std::collections::BTreeMap;
+
+use mete_proto::batch::v1::Suspension;
+use mete_sdk::model::Timestamp;
+use mete_sdk::{Code, RunId};
+
+use super::decisions::Authority;
+use super::{Queue, Requester, Signal};
+use crate::allocation::run_at;
+use crate::argv::has_steps;
+use crate::element::State;
+use crate::job::Job;
+use crate::records;
+use crate::refused::Refused;
+use crate::step_helper::Target;
+
+pub(crate) const SIGCONT: u8 = 18;
+pub(crate) const SIGSTOP: u8 = 19;
+
+/// The most that one suspension takes in a job's record.
+const STORED_BYTES: usize = 40;
+
+/// Runs by the time limit that their agents should enforce, in milliseconds; 0 = none.
+pub(crate) type RunLimits = BTreeMap<u64, Vec<RunId>>;
+
+fn is_at(suspension: &Suspension, at: usize) -> bool {
+    suspension.position as usize == at
+}
+
+impl Job {
+    fn suspension(&self, at: usize) -> Option<&Suspension> {
+        let attempt = self.elements.get(at)?.current.as_ref()?.attempt;
+        (self.suspensions.iter()).find(|it| is_at(it, at) && it.attempt == attempt)
+    }
+
+    pub(crate) fn is_suspended(&self, at: usize) -> bool {
+        let is_live = |at| (self.elements.get(at)).is_some_and(|it| it.state == State::Running);
+        self.suspension(at).is_some_and(|it| it.since_ms > 0) && is_live(at)
+    }
+
+    pub(crate) fn suspended_count(&self) -> u32 {
+        let all = self.suspensions.iter();
+        let suspended = all.filter(|it| self.is_suspended(it.position as usize));
+        u32::try_from(suspended.count()).unwrap_or(u32::MAX)
+    }
+
+    /// How long an element's attempt has been suspended until `now`.
+    pub(crate) fn suspended_ms(&self, at: usize, now: Timestamp) -> u64 {
+        self.suspension(at).map_or(0, |it| match it.since_ms {
+            0 => it.earlier_ms,
+            since => it.earlier_ms.saturating_add(now.0.saturating_sub(since)),
+        })
+    }
+
+    /// The run time that an element's attempt may take; 0 = no limit.
+    pub(crate) fn time_limit_of(&self, at: usize) -> u64 {
+        let current = self.elements.get(at).and_then(|it| it.current.as_deref());
+        let own = current.map(|it| it.limit_ms).filter(|it| *it > 0);
+        let suspended = self.suspension(at).map(|it| it.time_limit_ms);
+        suspended.or(own).unwrap_or(self.spec.time_limit_ms)
+    }
+
+    /// The limit for the agent of an attempt that may run for `limit_ms`.
+    fn agent_limit(&self, at: usize, limit_ms: u64) -> u64 {
+        match self.suspension(at) {
+            Some(it) if it.since_ms > 0 || limit_ms == 0 => 0,
+            Some(it) => limit_ms.saturating_add(it.earlier_ms),
+            None => limit_ms,
+        }
+    }
+
+    /// The limits of the running elements among `positions`, given the run time of each.
+    pub(super) fn run_limits(
+        &self,
+        positions: impl Iterator<Item = usize>,
+        limit_ms: impl Fn(usize) -> u64,
+    ) -> RunLimits {
+        let is_running = |at: &usize| {
+            (self.elements.get(*at)).is_some_and(|it| it.state == State::Running)
+                && !self.is_in_session()
+        };
+        let mut limits = RunLimits::new();
+        for at in positions.filter(is_running) {
+            let runs = limits.entry(self.agent_limit(at, limit_ms(at)));
+            runs.or_default().extend(self.run(at));
+        }
+        limits
+    }
+
+    /// A signal for all processes on each node of an element.
+    fn signal_nodes(&self, at: usize, number: u8) -> impl Iterator<Item = Signal> {
+        let current = self.elements.get(at).and_then(|it| it.current.as_deref());
+        let others = current.into_iter().flat_map(|it| it.nodes.iter().skip(1));
+        let addresses = current.map(|it| &it.node_address).into_iter();
+        let addresses = addresses.chain(others.map(|it| &it.node_address));
+        let first = self.run(at);
+        addresses.enumerate().filter_map(move |(rank, address)| {
+            Some(Signal {
+                run: run_at(first.as_ref()?, rank)?,
+                node_address: address.clone(),
+                number,
+                target: Target::Full,
+            })
+        })
+    }
+
+    /// Drops the record of an element's attempt.
+    pub(super) fn forget_suspension(&mut self, at: usize) {
+        self.suspensions.retain(|it| !is_at(it, at));
+    }
+}
+
+impl Queue {
+    /// The selected elements that can be suspended, or else resumed.
+    fn suspendable(&self, selector: &str, suspends: bool) -> Result<(&Job, Vec<usize>), Refused> {
+        let (number, mut positions) = self.jobs.select(selector)?;
+        let job = self.jobs.named(&number.to_string())?;
+        if !has_steps(&job.spec) {
+            let detail = format!("'{selector}' is not a Slurm job, so it cannot be suspended");
+            return Err(Refused::new(Code::Unsupported, detail));
+        }
+        let mut elements = positions.iter().filter_map(|at| job.elements.get(*at));
+        if elements.all(|it| it.state.is_final()) {
+            let detail = format!("'{selector}' has already ended");
+            return Err(Refused::new(Code::AlreadyTerminal, detail));
+        }
+        positions.retain(|at| {
+            let element = job
+                .elements
+                .get(*at)
+                .filter(|it| it.state == State::Running);
+            let runs = element.is_some_and(|it| it.current.as_ref().is_some_and(|it| it.running));
+            runs && (suspends || job.is_suspended(*at))
+        });
+        if positions.is_empty() {
+            let state = if suspends { "running" } else { "suspended" };
+            let detail = format!("'{selector}' is not {state}");
+            return Err(Refused::new(Code::NotReady, detail));
+        }
+        Ok((job, positions))
+    }
+
+    /// Records that elements are suspended or resumed. The caller tells their agents.
+    pub(super) fn suspend(
+        &mut self,
+        requester: &Requester,
+        (selector, suspends): (&str, bool),
+        dry_run: bool,
+        now: Timestamp,
+    ) -> Result<(), Refused> {
+        let job = self.jobs.named(self.jobs.split(selector).0)?;
+        if Authority::of(&requester.caller, job) == Authority::Owner {
+            let detail = format!("only an operator can suspend or resume {}", job.name);
+            return Err(Refused::new(Code::Denied, detail));
+        }
+        let (job, positions) = self.suspendable(selector, suspends)?;
+        let added = positions.iter().filter(|at| job.suspension(**at).is_none());
+        if records::job_bytes(job) + added.count() * STORED_BYTES > records::MAX_JOB_BYTES {
+            let detail = "too many elements would be suspended; select a range of them";
+            return Err(Refused::field("jobs", detail));
+        }
+        let number = job.number;
+        let Some(job) = self.jobs.get_mut(&number).filter(|_| !dry_run) else {
+            return Ok(());
+        };
+        for at in positions {
+            let suspension = Suspension {
+                position: u32::try_from(at).unwrap_or(u32::MAX),
+                attempt: job.run(at).map_or(0, |it| it.attempt),
+                since_ms: if suspends { now.0 } else { 0 },
+                earlier_ms: job.suspended_ms(at, now),
+                time_limit_ms: job.time_limit_of(at),
+            };
+            job.forget_suspension(at);
+            job.suspensions.push(suspension);
+        }
+        self.dirty.mark_job(number);
+        self.outbox.bump_revision();
+        Ok(())
+    }
+
+    /// The signals that stop or continue the selected elements.
+    pub(crate) fn suspension_signals(
+        &self,
+        selector: &str,
+        suspends: bool,
+    ) -> Result<Vec<Signal>, Refused> {
+        let (job, positions) = self.suspendable(selector, suspends)?;
+        let number = if suspends { SIGSTOP } else { SIGCONT };
+        let signals = positions.into_iter().map(|at| job.signal_nodes(at, number));
+        Ok(signals.flatten().collect())
+    }
+
+    /// The limits of the selected elements that are or were suspended.
+    pub(crate) fn suspension_limits(&self, selector: &str) -> Result<RunLimits, Refused> {
+        let (job, positions) = self.suspendable(selector, true)?;
+        let positions = positions.into_iter();
+        let positions = positions.filter(|at| job.suspension(*at).is_some());
+        Ok(job.run_limits(positions, |at| job.time_limit_of(at)))
+    }
+
+    /// Continues the suspended ones among runs that are being killed, so that they can end in order.
+    pub(crate) fn continue_killed(&mut self, runs: &[RunId]) {
+        for run in runs {
+            if let Some((number, at)) = self.jobs.locate(run)
+                && let Some(job) = self.jobs.get(&number)
+                && job.suspension(at).is_some_and(|it| it.since_ms > 0)
+            {
+                self.warnings.send(job.signal_nodes(at, SIGCONT));
+            }
+        }
+    }
+}
