@@ -143,11 +143,14 @@ def with_users(directory):
 class NamedHostsCluster(Cluster):
     """Runs each agent under its own host name and with simulated GPUs. Needs root."""
 
-    def __init__(self, *, users=False, **options):
+    def __init__(self, *, users=False, batch_flags=(), **options):
         self.has_users = users
+        self.batch_flags = batch_flags
         super().__init__(**options)
 
     def spawn(self, *command, **options):
+        if command[1:3] == ("batch", "start"):
+            command += tuple(self.batch_flags)
         if command[1:3] == ("batch", "start") and self.has_users:
             command = (*with_users(self.directory.parent), *command, "--all-roles")
         if command[1:4] == ("agent", "start", "--name"):
@@ -160,7 +163,10 @@ class NamedHostsCluster(Cluster):
 
 @contextmanager
 def start_mete(**options):
-    """`options` are `users` and those of `Cluster`. A secure cluster's agents are not root, and may have fewer CPUs."""
+    """`options` are `users`, `batch_flags` and those of `Cluster`.
+
+    A secure cluster's agents are not root, and may have fewer CPUs.
+    """
     has_namespaces = IS_ROOT and not options.get("secure")
     kind = NamedHostsCluster if has_namespaces else Cluster
     with kind(**{"agents": 0, "batch": True, "roles": ["gpu"], **options}) as cluster:

@@ -22,7 +22,8 @@ OMITTED = [
     "SLURM_STEP_LAUNCHER_PORT",
     "SLURM_CPU_BIND*",
     "SLURMD_TRES_BIND",
-    "SLURM_*_PACK_GROUP_0",
+    "SLURM_PACK_SIZE",
+    "SLURM_*_PACK_GROUP_*",
 ]
 
 # Differences that the manual states, and the lines that they may affect. They count as unequal.
