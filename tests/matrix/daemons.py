@@ -14,7 +14,9 @@ from mete.testing import CommandError, wait_until
 
 MASTERS = {f"m{it}": f"127.0.0.1:740{it}" for it in (1, 2, 3)}
 NODES = ("n1", "n2", "n3")
-NODE_CPUS, NODE_MEMORY = 2, "4GiB"
+# The kinds with job steps take whole CPUs, so they get a scenario of their own with larger nodes.
+HAS_STEPS = "MATRIX_STEPS" in os.environ
+NODE_CPUS, NODE_MEMORY = 6 if HAS_STEPS else 2, "4GiB"
 
 CONTAINERD = f"""\
 version = 2
@@ -120,6 +122,8 @@ class Node:
         self._enter = f"nsenter --target {self._init} --mount --uts --pid"
         self.shell(f"hostname {self.name}; mount -t tmpfs -o mode=755 run /run; echo {uuid.uuid4()} >/run/boot")
         self.shell("mount --bind /run/boot /proc/sys/kernel/random/boot_id; mount --make-rshared /")
+        if len(os.sched_getaffinity(0)) < NODE_CPUS:
+            self.shell(f"LAST_CPU={NODE_CPUS - 1} {ROOT}/bin/add-cpus /run/cpus true")
         self.start_services()
         self.start()
 

@@ -4,7 +4,7 @@ import itertools
 import time
 
 from daemons import items
-from kinds import CPUS, UNITS, WIDTH, Array, Pods
+from kinds import UNITS, WIDTH, Array, Pods
 from machine import USERS, clock_offset
 
 # The seconds that may lie between a task's start or end and that of its unit, on a loaded machine.
@@ -80,7 +80,7 @@ class Judge:
         """Charges follow elapsed time. The bounds allow for idle workers and for replacements."""
         user = "" if isinstance(kind, Pods) else f"--user {kind.user}"  # A pod is charged to its role alone.
         rows = items(f"usage report --role {kind.name} {user}")
-        charged = sum(it["cpu_hours"] for it in rows) * 3600 / CPUS
+        charged = sum(it["cpu_hours"] for it in rows) * 3600 / kind.cpus
         used = sum(it.seconds for it in self._ledger.runs(kind))
         if not used / 2 <= charged <= 2 * WIDTH * kind.ranks * (time.monotonic() - self._started):
             yield f"{charged:.0f} s are charged for {used:.0f} s of work"

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from daemons import Daemon, items, mete
+from daemons import Daemon, call, items, mete
 from kubelets import NAMESPACE, apply, kubectl
 from machine import IMAGE, USERS, clock_offset, home
 
@@ -40,6 +40,7 @@ class Kind:
     needs_agent: bool = False
     # It needs neither the node's home directories nor its users.
     self_contained: bool = False
+    cpus: float = CPUS
 
     def expand(self, **values):
         return self.line.format(role=self.name, home=home(self.user), **values)
@@ -57,7 +58,9 @@ class Array(Kind):
 
     def reports(self):
         for number, job in enumerate(self.jobs):
-            for it in items(f"batch show {job}", user=self.user)[0]["elements_list"]:
+            elements = items(f"batch show {job}", user=self.user)[0]["elements_list"]
+            # With a launcher, the other elements only hold their nodes.
+            for it in elements[:1] if "--launcher" in self.line else elements:
                 index = it["index"] if len(self.jobs) == 1 else number
                 started = it["started"] and datetime.fromisoformat(it["started"]).timestamp()
                 yield Report(index, it["state"].lower(), it["node"], started, f"{it['reason']}: {it['message']}")
@@ -71,6 +74,18 @@ class Jobs(Array):
         for index in range(UNITS):
             after = f"-d afterany:{self.jobs[-WIDTH]}" if index >= WIDTH else ""
             self.jobs.append(self.submit(limit, f"{after} {self.expand()} {index}"))
+
+
+class Scripts(Jobs):
+    """A job from `sbatch` for each unit. `line` is its script, without the unit's index."""
+
+    def start(self, cluster, limit):
+        self.jobs = []
+        for index in range(UNITS):
+            after = f"-d afterany:{self.jobs[-WIDTH]}" if index >= WIDTH else ""
+            flags = f"--parsable -N {self.ranks} -A {self.name} -t {limit // 60} {after}".split()
+            script = f"{self.expand()} {index}"
+            self.jobs.append(call("mete", "slurm", "sbatch", *flags, "--wrap", script, user=self.user).stdout.strip())
 
 
 class Script(Kind):
@@ -171,4 +186,12 @@ KINDS = [
     Framework("python", "user3", "./python framework.py {args} {home}/unit"),
     Framework("rust", "user1", "array {args} {home}/unit"),
     Pods(NAMESPACE, "user2", "{home}/unit", self_contained=True),
+]
+
+MPIRUN = "mpirun.openmpi --bind-to none --mca oob_tcp_if_include lo"
+
+STEP_KINDS = [
+    Scripts("srun", "user1", "srun {home}/unit", ranks=2, cpus=1),
+    Script("salloc", "user2", "./python salloc.py {args}", ranks=2, cpus=1, needs_agent=True),
+    Jobs("mpirun", "user3", f"--gang 2 --launcher --spread node:1 -- {MPIRUN} {{home}}/unit", ranks=2),
 ]

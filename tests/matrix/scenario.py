@@ -8,14 +8,15 @@ import time
 import kinds
 import kubelets
 import machine
-from daemons import NODE_CPUS, NODE_MEMORY, Cluster, each, install, items, mete
+from daemons import HAS_STEPS, NODE_CPUS, NODE_MEMORY, Cluster, each, install, items, mete
 from events import EVENTS
 from judge import Judge
 from kinds import WIDTH, Pods
 from ledger import Ledger
 from mete.testing import CommandError, wait_until
 
-KINDS = [it for it in kinds.KINDS if not (isinstance(it, Pods) and kubelets.MISSING)]
+HAS_PODS = not HAS_STEPS and not kubelets.MISSING
+KINDS = kinds.STEP_KINDS if HAS_STEPS else [it for it in kinds.KINDS if HAS_PODS or not isinstance(it, Pods)]
 STARTED = time.monotonic()
 TIMEOUT, POLL_INTERVAL = 90, 1
 
@@ -38,8 +39,9 @@ class Scenario:
         self.event = event
         self.faults = {"status": [], **{it.name: [] for it in KINDS}}
         self.ledger = Ledger(log)
-        install(event.release)
-        cluster = Cluster if kubelets.MISSING else kubelets.KubernetesCluster
+        # The steps of the released versions end with their agent.
+        install("current" if HAS_STEPS else event.release)
+        cluster = kubelets.KubernetesCluster if HAS_PODS else Cluster
         self.cluster = cluster(["batch", *(it.name for it in KINDS)], cgroup)
         self.n1 = self.cluster.nodes[0]
         self.judge = Judge(self.ledger, event)
@@ -150,7 +152,8 @@ def main(name, directory, cgroup):
     event = next(it for it in EVENTS if it.name == name)
     programs = {"current/mete": "METE_BINARY", "earlier/mete": "METE_EARLIER", "bin/array": "METE_ARRAY_EXAMPLE"}
     mounts = {"logs": directory} | {path: os.environ[it] for path, it in programs.items() if it in os.environ}
-    if not kubelets.MISSING:
+    mounts["bin/add-cpus"] = machine.HERE.parent / "slurm/four-cpus"
+    if HAS_PODS:
         mounts |= {kubelets.BIN / name: path for name, path in kubelets.PROGRAMS.items()}
     machine.prepare(mounts)
     scenario = Scenario(event, cgroup)
@@ -158,7 +161,7 @@ def main(name, directory, cgroup):
     if any(scenario.faults.values()):
         for line in ("task list -o wide", "node list", "ps -A"):
             log(mete(line, check=False).stdout)
-        if not kubelets.MISSING:
+        if HAS_PODS:
             log(kubelets.kubectl("get nodes,pods,events -A -o wide", check=False).stdout)
     (machine.ROOT / "logs/faults.json").write_text(json.dumps(scenario.faults))
 

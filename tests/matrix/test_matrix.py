@@ -9,7 +9,7 @@ import uuid
 
 import pytest
 from events import EVENTS
-from kinds import KINDS
+from kinds import KINDS, STEP_KINDS
 from kubelets import MISSING, NAMESPACE
 from machine import HERE, remove_cgroups
 from mete.testing import wait_until
@@ -24,10 +24,21 @@ ISOLATE = "setpriv --pdeathsig KILL unshare --net --mount --pid --mount-proc --k
 @pytest.fixture(scope="module", params=EVENTS, ids=lambda it: it.name)
 def outcome(request, tmp_path_factory):
     """Runs an event once for all its cells, and returns the directory with its faults and logs."""
-    event = request.param
+    return run_scenario(request.param, tmp_path_factory, {})
+
+
+@pytest.fixture(scope="module", params=EVENTS, ids=lambda it: it.name)
+def step_outcome(request, tmp_path_factory):
+    if not shutil.which("mpirun.openmpi"):
+        pytest.skip("needs Open MPI")
+    return run_scenario(request.param, tmp_path_factory, {"MATRIX_STEPS": "1"})
+
+
+def run_scenario(event, tmp_path_factory, variables):
     if os.geteuid() or not all(map(shutil.which, TOOLS)):
         pytest.skip(f"needs root and {', '.join(TOOLS)}")
-    for variable in ("METE_BINARY", "METE_ARRAY_EXAMPLE", *(["METE_EARLIER"] if event.release == "earlier" else [])):
+    needs_earlier = event.release == "earlier" and "MATRIX_STEPS" not in variables
+    for variable in ("METE_BINARY", "METE_ARRAY_EXAMPLE", *(["METE_EARLIER"] if needs_earlier else [])):
         if variable not in os.environ:
             pytest.skip(f"needs {variable}, which the long suite sets")
     directory, cgroup = tmp_path_factory.mktemp(event.name), f"mete-matrix-{uuid.uuid4().hex[:8]}"
@@ -35,7 +46,7 @@ def outcome(request, tmp_path_factory):
     try:
         with (directory / "scenario.log").open("w") as log:
             command = [*ISOLATE.split(), "sh", "-c", '"$@" & wait $!', "init", *scenario]
-            result = subprocess.run(command, stdout=log, stderr=log, check=False)
+            result = subprocess.run(command, stdout=log, stderr=log, env=os.environ | variables, check=False)
     finally:
         wait_until(lambda: remove_cgroups(f"{cgroup}-*"), "the cgroups to be empty")
     assert result.returncode == 0, (directory / "scenario.log").read_text()
@@ -46,6 +57,15 @@ def outcome(request, tmp_path_factory):
 def test_work_survives(outcome, column):
     if column == NAMESPACE and MISSING:
         pytest.skip(f"needs {', '.join(MISSING)}: run `cargo xtask setup --long` and install the CNI plugins")
+    check(outcome, column)
+
+
+@pytest.mark.parametrize("column", [*(it.name for it in STEP_KINDS), "status"])
+def test_steps_survive(step_outcome, column):
+    check(step_outcome, column)
+
+
+def check(outcome, column):
     if faults := json.loads((outcome / "faults.json").read_text())[column]:
         print((outcome / "scenario.log").read_text())
         for log in sorted(outcome.glob("*.log")):

@@ -1,9 +1,11 @@
 // Prints, for each rank, the lowest rank that shares its node. With the argument "abort" or
-// "crash", the last rank fails while the others wait for it.
+// "crash", the last rank fails while the others wait for it. With "wait", all wait for the file
+// "go" between MPI_Init and their work.
 #include <mpi.h>
 #include <signal.h>
 #include <stdio.h>
 #include <string.h>
+#include <unistd.h>
 
 // Under any launcher, MPICH 4.0 over UCX's TCP transport can deadlock in MPI_Finalize: one rank waits
 // in this call for a peer that no longer polls. This definition replaces the library's.
@@ -14,6 +16,18 @@ int main(int argc, char **argv) {
     MPI_Init(&argc, &argv);
     MPI_Comm_rank(MPI_COMM_WORLD, &rank);
     MPI_Comm_size(MPI_COMM_WORLD, &size);
+    if (argc > 1 && strcmp(argv[1], "wait") == 0) {
+        argc = 1;
+        MPI_Barrier(MPI_COMM_WORLD);
+        if (rank == 0) {
+            FILE *marker = fopen("waiting", "a");
+            fputs("once\n", marker);
+            fclose(marker);
+        }
+        while (access("go", F_OK) != 0) {
+            usleep(50000);
+        }
+    }
     if (argc > 1 && rank == size - 1) {
         if (strcmp(argv[1], "abort") == 0) {
             MPI_Abort(MPI_COMM_WORLD, 7);

@@ -131,8 +131,7 @@ def test_time_limit_of_a_step_and_warning_of_its_job(mete):
 
 
 @pytest.mark.long
-def test_srun_explains_refusals_and_the_end_of_its_job(mete):
-    assert "':' is not supported" in mete.run("srun true : true", check=False).stderr
+def test_srun_explains_the_end_of_its_job(mete):
     done = mete.run("srun sh -c 'scancel $SLURM_JOB_ID; sleep 600'", check=False)
     assert (done.returncode, done.stderr.split()[-1]) == (143, "CANCELLED")
 

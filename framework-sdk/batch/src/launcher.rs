@@ -11,8 +11,12 @@ use crate::job::Job;
 /// The placeholder command of every rank but the first.
 pub(crate) const IDLE: [&str; 2] = ["sleep", "2147483647"];
 
-/// Makes Open MPI, PRRTE and MPICH use the remote shell, whatever Slurm's variables suggest.
-pub(crate) const VARIABLES: [(&str, &str); 8] = [
+/// Makes Open MPI, PRRTE and MPICH use the remote shell, whatever Slurm's variables suggest. Each
+/// remote shell is a job step, which lasts as long as its daemon.
+pub(crate) const VARIABLES: [(&str, &str); 11] = [
+    (mete_proto::exec::STEPS, ""),
+    ("OMPI_MCA_plm_rsh_num_concurrent", "1000000"),
+    ("PRTE_MCA_plm_ssh_num_concurrent", "1000000"),
     ("OMPI_MCA_plm", "rsh"),
     ("OMPI_MCA_ras", "^slurm"),
     ("OMPI_MCA_plm_rsh_no_tree_spawn", "1"),

@@ -40,6 +40,8 @@ pub(crate) enum Target {
     Main,
     /// The tasks of one step, or of all.
     Steps(Option<u32>),
+    /// The main process, its children, and then the tasks of all steps.
+    Full,
 }
 
 /// Queues frames in order, without blocking.
@@ -52,6 +54,7 @@ impl Sender {
         let (sender, mut frames) = mpsc::channel::<(Vec<u8>, _)>(MAX_QUEUED_FRAMES);
         tokio::spawn(async move {
             while let Some((frame, _permit)) = frames.recv().await
+                && !frame.is_empty()
                 && stream.write_all(&frame).await.is_ok()
             {}
         });
@@ -70,14 +73,24 @@ impl Sender {
         bytes: &[u8],
         permit: Option<OwnedSemaphorePermit>,
     ) {
-        let json = serde_json::to_vec(message).unwrap_or_default();
-        let mut frame = Vec::with_capacity(8 + json.len() + bytes.len());
-        for part in [json.as_slice(), bytes] {
-            frame.extend(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
-            frame.extend_from_slice(part);
-        }
-        drop(self.0.try_send((frame, permit)));
+        drop(self.0.try_send((frame(message, bytes), permit)));
     }
+
+    /// Closes the stream after the queued frames, even if clones remain.
+    pub fn close(&self) {
+        drop(self.0.try_send((Vec::new(), None)));
+    }
+}
+
+/// Encodes one frame.
+pub fn frame(message: &impl Serialize, bytes: &[u8]) -> Vec<u8> {
+    let json = serde_json::to_vec(message).unwrap_or_default();
+    let mut frame = Vec::with_capacity(8 + json.len() + bytes.len());
+    for part in [json.as_slice(), bytes] {
+        frame.extend(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
+        frame.extend_from_slice(part);
+    }
+    frame
 }
 
 /// Reads one frame. Not cancel-safe.
@@ -114,9 +127,11 @@ pub async fn start(
     node: &NodeClient,
     framework: &str,
     run: &RunId,
-) -> mete_sdk::Result<(Sender, DuplexStream)> {
+    arguments: &[&str],
+) -> mete_sdk::Result<(DuplexStream, DuplexStream)> {
+    let command = [&[STEP_HELPER, ARGUMENT], arguments].concat();
     let exec = Exec {
-        command: vec![STEP_HELPER.to_owned(), ARGUMENT.to_owned()],
+        command: command.into_iter().map(str::to_owned).collect(),
         stdin: true,
         ..Exec::default()
     };
@@ -142,35 +157,48 @@ pub async fn start(
             }
         }
     });
-    Ok((Sender::new(requests), replies))
+    Ok((requests, replies))
 }
 
 #[derive(Serialize)]
 enum Request {
-    SignalSteps { step: Option<u32>, signal: u8 },
+    SignalSteps {
+        step: Option<u32>,
+        signal: u8,
+        script: bool,
+    },
 }
 
 #[derive(Deserialize)]
 enum Reply {
     Steps(Vec<IgnoredAny>),
+    /// The script has its signal too.
+    SignalledAll,
     Failed(String),
 }
 
-/// Signals the tasks of one step, or of all steps.
+/// Signals the tasks of one step or of all, and with `script` the main process first. Returns whether
+/// it did the latter, which the helper or shim of an older release does not.
 pub(crate) async fn signal(
     node: &NodeClient,
-    framework: &str,
-    run: &RunId,
+    (framework, run): (&str, &RunId),
     step: Option<u32>,
     signal: u8,
-) -> mete_sdk::Result<()> {
-    let (requests, mut replies) = start(node, framework, run).await?;
-    requests.send(&Request::SignalSteps { step, signal });
+    script: bool,
+) -> mete_sdk::Result<bool> {
+    let (requests, mut replies) = start(node, framework, run, &[]).await?;
+    let requests = Sender::new(requests);
+    requests.send(&Request::SignalSteps {
+        step,
+        signal,
+        script,
+    });
     let (code, detail) = match (receive(&mut replies).await, step) {
         (Ok((Reply::Steps(steps), _)), Some(step)) if steps.is_empty() => {
             (Code::NotFound, format!("step {step} is not running"))
         }
-        (Ok((Reply::Steps(_), _)), _) => return Ok(()),
+        (Ok((Reply::Steps(_), _)), _) => return Ok(false),
+        (Ok((Reply::SignalledAll, _)), _) => return Ok(true),
         (Ok((Reply::Failed(detail), _)), _) => (Code::Unreachable, detail),
         (Err(error), _) => (Code::Unreachable, describe(&error)),
     };

@@ -1,11 +1,12 @@
 //! `mete batch remote`: the ssh replacement that mpirun uses. It runs a command in another element
-//! of the same job, inside that element's cgroup. The command ends with the element.
+//! of the same job, inside that element's cgroup. It is a job step, and so outlives the agents.
 
 use clap::Args;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs::{self, source};
 use mete_model::Code;
+use mete_slurm::commands::remote_shell;
 
 use super::exec::is_running;
 use crate::cli::sessions;
@@ -83,6 +84,13 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
     let target = source(&row, target, false).map_err(CliError::with_mete_exit_code)?;
     let command = format!("{SEPARATE_TMPDIR}{command}");
     let shell = ["/bin/sh", "-c", &command].map(str::to_owned).to_vec();
+    let step = remote_shell(client, (&job, rank), &target, shell.clone());
+    if let Some(code) = Box::pin(step)
+        .await
+        .map_err(CliError::with_mete_exit_code)?
+    {
+        return Ok(code);
+    }
     sessions::exec::exec(client, &target, ExecOptions::default(), shell).await
 }
 

@@ -9,6 +9,7 @@ mod kubelet;
 mod memory;
 mod package;
 mod slices;
+mod steps;
 mod systemd;
 
 use std::collections::BTreeSet;

@@ -1,8 +1,5 @@
 //! An interactive job, which lasts as long as the `srun` or `salloc` that submitted it.
 
-use std::io::Write;
-use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use mete_batch::submit::export::Environment;
@@ -17,6 +14,7 @@ use mete_proto::batch::v1::JobState;
 use tokio::time::{sleep, timeout};
 
 use super::job_nodes::JobNodes;
+use super::watchdog::Watchdog;
 use super::{refusal, sbatch, usage};
 use crate::options::Options;
 use crate::spec;
@@ -43,11 +41,12 @@ impl<'a> Allocation<'a> {
     pub(super) async fn new(
         client: &'a Client,
         caller: &'a str,
-        options: &Options,
+        components: &[Options],
         environment: &Environment,
         command: &[String],
     ) -> Outcome<Self> {
-        let mut spec = spec::job(options, environment).map_err(usage)?;
+        let mut spec = spec::heterogeneous(components, environment).map_err(usage)?;
+        let options = &components[0];
         let immediate = Settings::immediate(options).map_err(usage)?;
         if spec.name.is_empty() {
             let program = command.first().filter(|_| caller == "srun");
@@ -79,7 +78,7 @@ impl<'a> Allocation<'a> {
         }
         let job = answer.job;
         let id = job.rsplit('-').next().unwrap_or_default();
-        let watchdog = Watchdog::start(client, id)
+        let watchdog = Watchdog::start(client, &["scancel", id], None)
             .map_err(|error| usage(format!("cannot start the watchdog of job {id}: {error}")))?;
         let info = |text: &str| {
             if !options.has("quiet") {
@@ -171,9 +170,7 @@ impl<'a> Allocation<'a> {
 
     /// Leaves the job as it is.
     pub(super) fn keep(mut self) {
-        if let Some(pipe) = &mut self.watchdog.0.stdin {
-            drop(pipe.write_all(b"\n"));
-        }
+        self.watchdog.dismiss();
     }
 }
 
@@ -193,45 +190,4 @@ async fn wait_for_start(client: &Client, job: &str) -> Outcome {
         "Job allocation {id} has been revoked: {}",
         reason.trim_end()
     )))
-}
-
-/// The variable that makes a child process use the same cluster.
-pub(super) fn cluster_variable(client: &Client) -> (&'static str, String) {
-    match &client.chosen.context {
-        Some(context) => ("METE_CONTEXT", context.clone()),
-        None => ("METE_MASTER", client.chosen.masters.join(",")),
-    }
-}
-
-/// A process that cancels the job when its stdin closes without a line, even after a SIGKILL.
-struct Watchdog(Child);
-
-impl Watchdog {
-    fn start(client: &Client, id: &str) -> std::io::Result<Self> {
-        Command::new("/bin/sh")
-            .args([
-                "-c",
-                r#"trap '' HUP TERM; read -r _ || exec "$0" slurm scancel "$1""#,
-            ])
-            .arg(std::env::current_exe()?)
-            .arg(id)
-            .env_clear()
-            .envs(std::env::vars_os().filter(|(name, _)| {
-                name != "METE_CONTEXT" && !name.as_encoded_bytes().starts_with(b"SCANCEL_")
-            }))
-            .envs([cluster_variable(client)])
-            .process_group(0)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .map(Self)
-    }
-}
-
-impl Drop for Watchdog {
-    fn drop(&mut self) {
-        // `wait` closes the pipe first.
-        drop(self.0.wait());
-    }
 }

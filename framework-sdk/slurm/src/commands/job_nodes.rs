@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mete_batch::step_helper;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::logs::{Source, refresh_source};
@@ -11,10 +12,10 @@ use mete_proto::batch::v1::{Element, JobState};
 use mete_proto::types::v1::RunRef;
 use tokio::time::{Instant, sleep};
 
-use crate::step::Link;
+use crate::step::{Link, Streams};
 
 /// How long a step waits for a restarting framework or agent, or for a run that is still starting.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct JobNodes<'a> {
@@ -26,6 +27,15 @@ pub(super) struct JobNodes<'a> {
 impl<'a> JobNodes<'a> {
     /// Fails with `ALREADY_TERMINAL` if the job has ended.
     pub(super) async fn find(client: &'a Client, id: &str) -> Outcome<Self> {
+        Self::read(client, id, true).await
+    }
+
+    /// Like [`Self::find`], but also for a job without Slurm's commands.
+    pub(super) async fn of_any_job(client: &'a Client, id: &str) -> Outcome<Self> {
+        Self::read(client, id, false).await
+    }
+
+    async fn read(client: &'a Client, id: &str, needs_slurm: bool) -> Outcome<Self> {
         let failed = |code, why: &str| {
             CliError::new(
                 code,
@@ -47,7 +57,10 @@ impl<'a> JobNodes<'a> {
         if row.redacted {
             return Err(failed(Code::Usage, "Access/permission denied"));
         }
-        if !spec.slurm_names || spec.containers.is_some() || !row.in_session.is_empty() {
+        if (needs_slurm && !spec.slurm_names)
+            || spec.containers.is_some()
+            || !row.in_session.is_empty()
+        {
             return Err(failed(
                 Code::Unsupported,
                 "it cannot run steps; use mete batch exec",
@@ -92,36 +105,51 @@ impl<'a> JobNodes<'a> {
         })
     }
 
-    /// Starts a helper on the node at this position.
-    pub(super) async fn connect(&self, node: usize) -> Outcome<Link> {
+    /// The run at this position.
+    pub(super) fn run(&self, node: usize) -> Outcome<&Source> {
         let missing = || {
             CliError::new(
                 Code::NotFound,
                 format!("job {} has no node {node}", self.id),
             )
         };
-        let mut source = self.runs.get(node).ok_or_else(missing)?.clone();
-        let deadline = Instant::now() + RETRY_TIMEOUT;
-        loop {
-            let agent = sessions::agent(&source);
-            let error =
-                match Box::pin(Link::remote(&agent, &source.framework_id, &source.run)).await {
-                    Ok(link) => return Ok(link),
-                    Err(error) => sessions::refused(&source, &error),
-                };
-            let is_transient = [Code::Busy, Code::NotReady, Code::Unreachable]
-                .into_iter()
-                .any(|it| error.is(it));
-            // The agent may have restarted on another port, or the run may be over.
-            if !is_transient
-                || Instant::now() >= deadline
-                || Box::pin(refresh_source(&self.client.cluster, &mut source))
-                    .await
-                    .is_some()
-            {
-                return Err(error);
-            }
-            sleep(RETRY_INTERVAL).await;
+        self.runs.get(node).ok_or_else(missing)
+    }
+
+    /// Starts a helper that ends with its connection, on the node at this position.
+    pub(super) async fn connect(&self, node: usize) -> Outcome<Link> {
+        let streams = start_helper(self.client, self.run(node)?, &[], Some(RETRY_TIMEOUT));
+        streams.await.map(Link::from)
+    }
+}
+
+/// Executes the helper in a run. Without a timeout, it retries as long as the run is alive.
+pub(super) async fn start_helper(
+    client: &Client,
+    source: &Source,
+    arguments: &[&str],
+    timeout: Option<Duration>,
+) -> Outcome<Streams> {
+    let (mut source, deadline) = (source.clone(), timeout.map(|it| Instant::now() + it));
+    loop {
+        let agent = sessions::agent(&source);
+        let started = step_helper::start(&agent, &source.framework_id, &source.run, arguments);
+        let error = match Box::pin(started).await {
+            Ok(streams) => return Ok(streams),
+            Err(error) => sessions::refused(&source, &error),
+        };
+        let is_transient = [Code::Busy, Code::NotReady, Code::Unreachable]
+            .into_iter()
+            .any(|it| error.is(it));
+        // The agent may have restarted on another port, or the run may be over.
+        if !is_transient
+            || deadline.is_some_and(|it| Instant::now() >= it)
+            || Box::pin(refresh_source(&client.cluster, &mut source))
+                .await
+                .is_some()
+        {
+            return Err(error);
         }
+        sleep(RETRY_INTERVAL).await;
     }
 }

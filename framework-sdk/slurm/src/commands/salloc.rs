@@ -14,16 +14,19 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::allocation::{Allocation, cluster_variable};
+use super::allocation::Allocation;
+use super::watchdog::cluster_variable;
 use super::{NAMES, srun, usage};
+use crate::step::QUEUE;
 use crate::table::Command;
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut environment = export::environment();
-    let (options, mut command) = match srun::parse(Command::Salloc, words, &environment)? {
+    let (components, mut command) = match srun::parse(Command::Salloc, words, &environment)? {
         Ok(parsed) => parsed,
         Err(code) => return Ok(code),
     };
+    let options = &components[0];
     let on_revoke = options.get("kill-command").map(|name| {
         let number = signal_number(if name.is_empty() { "TERM" } else { name }).ok();
         let signal = number.and_then(|number| Signal::from_named_raw(number.into()));
@@ -42,7 +45,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut allocation = Box::pin(Allocation::new(
         &client,
         "salloc",
-        &options,
+        &components,
         &environment,
         &command,
     ))
@@ -98,6 +101,8 @@ async fn supervise(
         signal(SignalKind::hangup())?,
         signal(SignalKind::terminate())?,
     );
+    let queue = TempDir::with_prefix("mete-salloc-")?;
+    environment.insert(QUEUE.to_owned(), queue.path().display().to_string());
     let _links = put_commands_on_path(&mut environment)?;
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let mut child = tokio::process::Command::new(program)

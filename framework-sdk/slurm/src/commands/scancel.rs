@@ -33,7 +33,7 @@ const SYNTAX: Syntax = Syntax {
         (value("nodelist", 'w'), "Only jobs on these nodes"),
         (value("signal", 's'), "Send this signal to the job's steps instead of cancelling"),
         (flag("batch", 'b'), "Signal only the script"),
-        (flag("full", 'f'), "Signal the script and the steps"),
+        (flag("full", 'f'), "Signal the script, its children and the steps"),
         (flag("interactive", 'i'), "Ask for each job"),
         (flag("quiet", 'Q'), "Do not report jobs that have ended"),
         (flag("verbose", 'v'), "Report each job"),
@@ -53,7 +53,6 @@ const SIGKILL: u8 = 9;
 /// Keeps each request within the framework's limits of size and time.
 const JOBS_PER_CALL: usize = 1_000;
 
-/// Steps are signalled before the script, whose exit would end them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Action {
     Cancel,
@@ -146,20 +145,18 @@ async fn plan<'a>(
             note(&format!("scancel: {what} job {}", target.id.text));
         }
         let steps = |which: &str| Action::SignalSteps(which.to_owned());
-        let actions = match target.id.step.as_deref() {
-            Some("batch") => vec![Action::SignalScript],
-            Some(step) => vec![steps(step)],
-            None if signal == SIGKILL => vec![Action::Cancel],
+        let action = match target.id.step.as_deref() {
+            Some("batch") => Action::SignalScript,
+            Some(step) => steps(step),
+            None if signal == SIGKILL => Action::Cancel,
             // mete's own jobs have no steps.
-            None if target.job.spec.slurm.is_none() => vec![Action::SignalScript],
-            None if target.job.is_interactive() => vec![steps("all")],
-            None if options.has("full") => vec![steps("all"), Action::SignalScript],
-            None if options.has("batch") => vec![Action::SignalScript],
-            None => vec![steps("all")],
+            None if target.job.spec.slurm.is_none() => Action::SignalScript,
+            None if target.job.is_interactive() => steps("all"),
+            None if options.has("full") => steps("full"),
+            None if options.has("batch") => Action::SignalScript,
+            None => steps("all"),
         };
-        for action in actions {
-            plan.entry(action).or_default().push(target);
-        }
+        plan.entry(action).or_default().push(target);
     }
     Ok(plan)
 }

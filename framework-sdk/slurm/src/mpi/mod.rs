@@ -59,6 +59,9 @@ pub struct Plan {
     namespace: String,
     /// Names the step where other users can see it.
     public_name: String,
+    /// The tasks take themselves for root, as in a container that remaps its user.
+    #[serde(default)]
+    pub appears_as_root: bool,
 }
 
 impl Plan {
@@ -70,6 +73,7 @@ impl Plan {
             nodes,
             namespace: format!("mete.{}", Uuid::new_v4().simple()),
             public_name: format!("mete-step-{}", Uuid::new_v4()),
+            appears_as_root: false,
         }
     }
 

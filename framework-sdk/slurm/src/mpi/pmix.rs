@@ -149,7 +149,7 @@ impl Pmix {
         api.init(node, &path)?;
         api.register_step(node, &path)?;
         for rank in &node.ranks {
-            api.register_client(&Proc::new(node, *rank))?;
+            api.register_client(&Proc::new(node, *rank), node.plan.appears_as_root)?;
         }
         let address = api.address(&Proc::new(node, 0))?;
         Ok(Self { address, directory })
@@ -257,8 +257,12 @@ impl Api {
         }
     }
 
-    fn register_client(&self, client: &Proc) -> io::Result<()> {
-        let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+    fn register_client(&self, client: &Proc, as_root: bool) -> io::Result<()> {
+        let (user, group) = if as_root {
+            (0, 0)
+        } else {
+            (geteuid().as_raw(), getegid().as_raw())
+        };
         // SAFETY: the types match the header, and the arguments outlive the call.
         unsafe {
             self.call::<RegisterClient>("PMIx_server_register_client", |register| {

@@ -19,8 +19,8 @@ unsafe extern "C" {
     ) -> c_int;
 }
 
-/// Spawns a command whose environment was cleared and set in full.
-pub(super) fn spawn(mut command: Command) -> io::Result<Child> {
+/// Spawns a command whose environment was cleared and set in full. `names_pid` adds the variable.
+pub(super) fn spawn(mut command: Command, names_pid: bool) -> io::Result<Child> {
     let program = CString::new(command.get_program().as_bytes())?;
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let words: Vec<CString> = words
@@ -41,7 +41,9 @@ pub(super) fn spawn(mut command: Command) -> io::Result<Child> {
     let exec = move || {
         let mut pid = [0_u8; 32];
         write!(&mut pid[..], "SLURM_TASK_PID={}", std::process::id())?;
-        envp[spare] = pid.as_ptr().expose_provenance();
+        if names_pid {
+            envp[spare] = pid.as_ptr().expose_provenance();
+        }
         // SAFETY: both lists end with a null pointer, and their strings outlive the spawn.
         unsafe { execvpe(program.as_ptr(), argv.as_ptr().cast(), envp.as_ptr().cast()) };
         Err(io::Error::last_os_error())

@@ -1,4 +1,4 @@
-//! The helper process: answers the requests of `srun` on its stdin and stdout.
+//! The helper process: answers the requests of `srun`.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use mete_batch::step_helper::{self, Sender};
 use mete_batch::submit::export::environment;
+use mete_model::details::StepState;
 use rustix::process::Signal;
-use tokio::io::{AsyncReadExt, BufReader};
+use tokio::io::{AsyncRead, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 
 use super::placement::{self, ALLOCATION, Demand};
 use super::registry::{Registry, Reservation};
+use super::shim::Shim;
 use super::streams::{reader, writer};
 use super::tasks::{Tasks, signal_descendants};
 use super::wire::{Event, Reply, Request};
@@ -41,24 +44,41 @@ struct Helper {
     replies: Sender,
     tasks: Option<Tasks>,
     hold: Option<pipe::Receiver>,
+    /// Holds the step's resources.
+    reservation: JoinSet<()>,
 }
 
-/// Runs until `srun` disconnects.
-pub(super) async fn serve(registry: Registry) -> io::Result<()> {
-    let mut children = signal(SignalKind::child())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    // A handler also keeps the tasks from inheriting that a shell ignores the signal.
-    for other in [
+/// A handler also keeps the tasks from inheriting that a shell ignores the signal.
+pub(super) fn ignore_signals() -> io::Result<()> {
+    let all = [
         Signal::HUP,
         Signal::INT,
         Signal::QUIT,
         Signal::USR1,
         Signal::USR2,
-    ] {
-        drop(signal(SignalKind::from_raw(other.as_raw()))?);
-    }
-    let mut stdin = BufReader::new(reader(io::stdin().as_fd().try_clone_to_owned()?)?);
+    ];
+    all.into_iter()
+        .try_for_each(|it| signal(SignalKind::from_raw(it.as_raw())).map(drop))
+}
+
+/// Serves a caller on stdin and stdout.
+pub(super) async fn serve_stdio(registry: Registry) -> io::Result<()> {
+    let requests = reader(io::stdin().as_fd().try_clone_to_owned()?)?;
     let replies = Sender::new(writer(io::stdout().as_fd().try_clone_to_owned()?)?);
+    serve(registry, requests, replies, &watch::Sender::new(false)).await
+}
+
+/// Runs until `srun` disconnects. Sets `is_over` when the job is stopping and no task is left.
+pub(super) async fn serve(
+    registry: Registry,
+    requests: impl AsyncRead + Send + Unpin + 'static,
+    replies: Sender,
+    is_over: &watch::Sender<bool>,
+) -> io::Result<()> {
+    let mut children = signal(SignalKind::child())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    ignore_signals()?;
+    let mut stdin = BufReader::new(requests);
     let (received, mut requests) = mpsc::channel(1);
     tokio::spawn(async move {
         while let Ok(frame) = step_helper::receive::<Request>(&mut stdin).await
@@ -70,6 +90,7 @@ pub(super) async fn serve(registry: Registry) -> io::Result<()> {
         replies,
         tasks: None,
         hold: None,
+        reservation: JoinSet::new(),
     };
     let mut is_stopping = false;
     loop {
@@ -84,7 +105,7 @@ pub(super) async fn serve(registry: Registry) -> io::Result<()> {
             }
             _ = children.recv() => {}
             request = requests.recv() => match request {
-                None | Some((Request::Close, _)) => return Ok(()),
+                None | Some((Request::Close, _)) => break,
                 Some((Request::Stop, _)) if !is_stopping => {
                     is_stopping = true;
                     signal_descendants(Signal::TERM);
@@ -99,7 +120,11 @@ pub(super) async fn serve(registry: Registry) -> io::Result<()> {
         if let Some(tasks) = &mut helper.tasks {
             tasks.reap(is_stopping);
         }
+        is_over.send_replace(is_stopping && helper.tasks.as_ref().is_none_or(Tasks::have_ended));
     }
+    drop(helper.tasks);
+    helper.reservation.shutdown().await;
+    Ok(())
 }
 
 impl Helper {
@@ -116,17 +141,42 @@ impl Helper {
             (Request::Hold, _) => self.hold = Some(self.registry.hold()?),
             (Request::Release(code), _) => self.registry.release(code)?,
             (Request::List, _) => self.replies.send(&Reply::Steps(self.registry.list()?)),
-            (Request::SignalSteps { step, signal }, _) => {
+            (
+                Request::SignalSteps {
+                    step,
+                    signal,
+                    script,
+                },
+                _,
+            ) => {
                 let mut steps = self.registry.list()?;
+                // The script's trap must run before it sees a step end.
+                let shim = script.then(Shim::connect).flatten();
+                let is_all = shim
+                    .map(|it| it.signal_script(signal))
+                    .transpose()?
+                    .is_some();
                 steps.retain(|it| {
                     step.is_none_or(|id| id == it.id) && self.registry.signal(it.id, signal)
                 });
-                self.replies.send(&Reply::Steps(steps));
+                self.replies.send(&if is_all {
+                    Reply::SignalledAll
+                } else {
+                    Reply::Steps(steps)
+                });
             }
-            (Request::Reserve { name, demand }, _) => {
+            (
+                Request::Reserve {
+                    name,
+                    demand,
+                    mut more,
+                },
+                _,
+            ) => {
+                more.insert(0, demand);
                 let (registry, replies) = (self.registry.clone(), self.replies.clone());
-                tokio::spawn(async move {
-                    if let Err(error) = reserve(&registry, &name, &demand, &replies).await {
+                self.reservation.spawn(async move {
+                    if let Err(error) = reserve(&registry, &name, &more, &replies).await {
                         replies.send(&Reply::Failed(error.to_string()));
                     }
                 });
@@ -137,6 +187,7 @@ impl Helper {
             (Request::Input, Some(tasks)) => tasks.streams.input(bytes),
             (Request::Resize(size), Some(tasks)) => tasks.streams.resize(size),
             (Request::Signal(number), Some(tasks)) => tasks.signal(number),
+            (Request::TimedOut, Some(tasks)) => tasks.outcome.stop = Some(StepState::Timeout),
             (Request::Mpi(message), Some(tasks)) => tasks.mpi.receive(message),
             _ => {}
         }
@@ -148,18 +199,21 @@ impl Helper {
 async fn reserve(
     registry: &Registry,
     name: &str,
-    demand: &Demand,
+    demands: &[Demand],
     replies: &Sender,
 ) -> io::Result<()> {
     let nodes = placement::nodes(&environment()).map_err(io::Error::other)?;
-    demand.check(&nodes).map_err(io::Error::other)?;
+    demands
+        .iter()
+        .try_for_each(|it| it.check(&nodes))
+        .map_err(io::Error::other)?;
     let mut interval = MIN_RETRY_INTERVAL;
     let Reservation {
         id,
         shares,
         mut signals,
     } = loop {
-        if let Some(reservation) = registry.reserve(name, demand, &nodes)? {
+        if let Some(reservation) = registry.reserve(name, demands, &nodes)? {
             break reservation;
         }
         if interval == MIN_RETRY_INTERVAL {

@@ -1,66 +1,73 @@
-//! Creates a step, and describes each node's tasks: their variables, commands and streams.
+//! Creates a step, and describes each node's tasks: their variables and commands.
 
-use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 
 use mete_batch::hostlist;
-use mete_batch::pattern::Names;
 use mete_batch::submit::export::{self, Environment};
 use rustix::fs::Mode;
 use rustix::process::{getrlimit, umask};
 use rustix::termios::tcgetwinsize;
 
 use super::binding::Binding;
+use super::components::Part;
 use super::join;
 use super::link::Link;
-use super::placement::{self, Node, Share};
+use super::placement::{self, Demand, NO_NODES, Node, Share};
+use super::registry::Registry;
 use super::settings::Settings;
-use super::streams::{open_input, open_output};
 use super::tasks::LIMITS;
-use super::wire::{Endpoint, Launch, Reply, Request, Task, WindowSize};
+use super::wire::{Identity, Launch, Reply, Request, Task, WindowSize};
+use super::wrapper::Wrapper;
 use crate::mpi;
+use crate::options::Options;
+use crate::table::Command;
 
 /// A step that has its resources.
 #[derive(Debug)]
 pub struct Step {
-    pub(super) settings: Settings,
+    /// At least one. The first decides about streams, signals and limits.
+    pub(super) parts: Vec<Part>,
     pub(super) shares: Vec<Share>,
-    id: u32,
+    pub(super) id: u32,
     nodes: Vec<Node>,
-    environment: Environment,
-}
-
-/// The value of `--input`, `--output` or `--error`.
-enum Route<'a> {
-    All,
-    None,
-    Task(u32),
-    /// One file, which `srun` opens.
-    Shared(&'a str),
-    /// A file per task or node, which is opened there.
-    Separate(&'a str),
 }
 
 impl Step {
-    /// Waits until the job has free resources for the step. `first` leads to the job's first node,
-    /// and `environment` includes the job's variables.
+    /// Waits until the job has free resources for the step. `first` leads to the job's first node.
     ///
     /// # Errors
     /// The step can never fit, or the job has ended.
-    pub async fn create(
-        settings: Settings,
-        environment: Environment,
-        first: &mut Link,
-    ) -> Result<Self, String> {
+    pub async fn create(parts: Vec<Part>, first: &mut Link) -> Result<Self, String> {
+        let Part {
+            settings,
+            environment,
+            ..
+        } = parts.first().ok_or("No command given to execute.")?;
         let job = environment.get("SLURM_JOB_ID").cloned().unwrap_or_default();
         let failed = |why: String| format!("Unable to create step for job {job}: {why}");
-        let nodes = placement::nodes(&environment).map_err(failed)?;
-        let demand = settings.demand(&nodes).map_err(failed)?;
+        let nodes = placement::nodes(environment).map_err(failed)?;
+        let demand = |part: &Part| {
+            let range = part.nodes.clone().unwrap_or(0..nodes.len());
+            let own = nodes.get(range.clone()).ok_or(NO_NODES)?;
+            Ok(part
+                .settings
+                .demand(own, &part.environment)?
+                .shifted(range.start))
+        };
+        let mut more: Vec<Demand> = parts
+            .iter()
+            .map(demand)
+            .collect::<Result<_, _>>()
+            .map_err(failed)?;
+        let (name, demand) = (settings.name.clone(), more.remove(0));
+        if !(first.is_current() || (more.is_empty() && demand.layout.is_empty())) {
+            return Err(failed(
+                "its first node has an older release, which cannot place it".to_owned(),
+            ));
+        }
         let timeout = Settings::immediate(&settings.options)?;
-        let name = settings.name.clone();
         let mut reply = first
-            .call(&Request::Reserve { name, demand })
+            .call(&Request::Reserve { name, demand, more })
             .await
             .map_err(failed)?;
         let has_waited = matches!(reply, Reply::Busy);
@@ -73,7 +80,10 @@ impl Step {
                 tokio::time::timeout(timeout.unwrap_or(std::time::Duration::MAX), first.receive());
             reply = next
                 .await
-                .unwrap_or_else(|_| Err(BUSY.to_owned()))
+                .map_or_else(
+                    |_| Err(BUSY.to_owned()),
+                    |reply| reply.map_err(String::from),
+                )
                 .map_err(failed)?
                 .0;
         }
@@ -86,12 +96,52 @@ impl Step {
             settings.info(&format!("Step created for job {job}"));
         }
         Ok(Self {
-            settings,
+            parts,
             shares,
             id,
             nodes,
-            environment,
         })
+    }
+
+    /// A step that runs a command in the run `node` of the caller's own job, and reserves nothing.
+    /// `None` if the caller's run has no steps.
+    #[must_use]
+    pub fn remote_shell(job: &str, node: &str, command: Vec<String>) -> Option<Self> {
+        let id = Registry::of_run().ok()?.next_id().ok()?;
+        let words = "--mpi=none --input=none --quiet --disable-status --wait-for-children --job-name=remote";
+        let words = words.split(' ').map(str::to_owned).collect::<Vec<_>>();
+        let (options, _) = Options::parse(Command::Srun, &words, &Environment::new()).ok()?;
+        let mut settings = Settings::new(options, command).ok()?;
+        settings.is_remote_shell = true;
+        let environment = [("SLURM_JOB_ID".to_owned(), job.to_owned())].into();
+        Some(Self {
+            parts: vec![Part {
+                settings,
+                nodes: None,
+                environment,
+                group: 0,
+            }],
+            shares: vec![Share {
+                ranks: vec![0],
+                ..Share::default()
+            }],
+            id,
+            nodes: vec![Node {
+                name: node.to_owned(),
+                cpus: 1,
+                memory: 0,
+                gpus: 0,
+            }],
+        })
+    }
+
+    pub(super) fn settings(&self) -> &Settings {
+        &self.parts[0].settings
+    }
+
+    pub(super) fn part_on(&self, node: usize) -> &Part {
+        let has_node = |part: &&Part| part.nodes.as_ref().is_some_and(|it| it.contains(&node));
+        self.parts.iter().find(has_node).unwrap_or(&self.parts[0])
     }
 
     /// The positions in the job of the step's nodes, apart from the job's first.
@@ -104,8 +154,10 @@ impl Step {
 
     /// Gives the tasks the address of the host where `srun` runs.
     pub fn set_launch_address(&mut self, address: std::net::IpAddr) {
-        self.environment
-            .insert("SLURM_LAUNCH_NODE_IPADDR".to_owned(), address.to_string());
+        for part in &mut self.parts {
+            part.environment
+                .insert("SLURM_LAUNCH_NODE_IPADDR".to_owned(), address.to_string());
+        }
     }
 
     /// `JOB.STEP`.
@@ -117,88 +169,15 @@ impl Step {
         self.nodes.get(node).map_or("", |node| &node.name)
     }
 
-    fn variable(&self, name: &str) -> &str {
-        self.environment.get(name).map_or("", String::as_str)
+    pub(super) fn variable(&self, name: &str) -> &str {
+        self.parts[0]
+            .environment
+            .get(name)
+            .map_or("", String::as_str)
     }
 
-    fn task_count(&self) -> usize {
+    pub(super) fn task_count(&self) -> usize {
         self.shares.iter().map(|share| share.ranks.len()).sum()
-    }
-
-    fn appends(&self) -> bool {
-        let mode = self.settings.options.get("open-mode");
-        mode.unwrap_or(self.variable("SLURM_OPEN_MODE"))
-            .starts_with(['a', 'A'])
-    }
-
-    fn routes(&self) -> [Route<'_>; 3] {
-        let option = |name| self.settings.options.get(name);
-        [
-            option("input"),
-            option("output"),
-            option("error").or(option("output")),
-        ]
-        .map(|text| {
-            let text = text.unwrap_or("all");
-            let other = Names {
-                node: "-",
-                node_id: 1,
-                task: 1,
-                ..Names::default()
-            };
-            match (text.to_lowercase().as_str(), text.parse::<u32>()) {
-                _ if self.settings.has_terminal() => Route::Task(0),
-                ("all" | "-", _) => Route::All,
-                ("none", _) => Route::None,
-                (_, Ok(rank)) if (rank as usize) < self.task_count() => Route::Task(rank),
-                _ if other.fill(text) == Names::default().fill(text) => Route::Shared(text),
-                _ => Route::Separate(text),
-            }
-        })
-    }
-
-    fn names(&self) -> Names<'_> {
-        let id = self.variable("SLURM_JOB_ID").parse().unwrap_or(0);
-        Names {
-            job: self.variable("SLURM_ARRAY_JOB_ID").parse().unwrap_or(id),
-            id,
-            index: self.variable("SLURM_ARRAY_TASK_ID").parse().ok(),
-            step: Some(self.id),
-            restarts: self.variable("SLURM_RESTART_COUNT").parse().unwrap_or(0),
-            name: self
-                .settings
-                .options
-                .get("job-name")
-                .unwrap_or(self.variable("SLURM_JOB_NAME")),
-            user: self.variable("SLURM_JOB_USER"),
-            ..Names::default()
-        }
-    }
-
-    /// What `srun` itself reads for the tasks, and where it writes their stdout and stderr.
-    pub(super) fn open_streams(&self) -> io::Result<(Option<File>, [File; 2])> {
-        let path = |pattern| self.settings.directory.join(self.names().fill(pattern));
-        let own = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map(File::from);
-        let [stdin, stdout, stderr] = self.routes();
-        let input = match stdin {
-            Route::All | Route::Task(_) => Some(own(io::stdin().as_fd())?),
-            Route::Shared(pattern) => Some(open_input(&path(pattern))?),
-            Route::None | Route::Separate(_) => None,
-        };
-        let output = |route, fd: BorrowedFd<'_>| {
-            if let Route::Shared(pattern) = route {
-                open_output(&path(pattern), self.appends())
-            } else {
-                own(fd)
-            }
-        };
-        Ok((
-            input,
-            [
-                output(stdout, io::stdout().as_fd())?,
-                output(stderr, io::stderr().as_fd())?,
-            ],
-        ))
     }
 
     pub(super) fn mpi_plan(&self) -> mpi::Plan {
@@ -206,19 +185,25 @@ impl Step {
             .shares
             .iter()
             .map(|it| (self.node_name(it.node).to_owned(), it.ranks.clone()));
-        mpi::Plan::new(self.settings.mpi, nodes.collect())
+        let mut plan = mpi::Plan::new(self.settings().mpi, nodes.collect());
+        plan.appears_as_root = self
+            .settings()
+            .wrapper
+            .as_ref()
+            .is_some_and(Wrapper::remaps_root);
+        plan
     }
 
-    /// The variables that all tasks share.
-    fn variables(&self, mask: u32) -> Result<Environment, String> {
-        let options = &self.settings.options;
-        let mut all = self.environment.clone();
+    /// The variables that all tasks of a part share.
+    fn variables(&self, part: &Part, mask: u32) -> Result<Environment, String> {
+        let options = &part.settings.options;
+        let mut all = part.environment.clone();
         if let Some(list) = options
             .get("export")
             .filter(|it| !it.eq_ignore_ascii_case("all"))
         {
             all.retain(|name, _| name.starts_with("SLURM") || name == mete_proto::exec::STEPS);
-            all.extend(export::select(Some(list), &self.environment)?);
+            all.extend(export::select(Some(list), &part.environment)?);
         }
         for stale in ["SLURM_TASK_PID", "SLURM_STEP_GPUS", "SLURM_GPUS_ON_NODE"] {
             all.remove(stale);
@@ -275,13 +260,17 @@ impl Step {
     pub(super) fn launches(&self, plan: &mpi::Plan) -> Result<Vec<Launch>, String> {
         let mask = umask(Mode::RWXG | Mode::RWXO);
         umask(mask);
-        let (settings, common) = (&self.settings, self.variables(mask.as_raw_mode())?);
-        let has_gpus = !settings
-            .options
-            .get("gres")
-            .is_some_and(|it| it.eq_ignore_ascii_case("none") || it.ends_with(":0"));
-        let reserves_gpus = self.shares.iter().any(|share| !share.gpus.is_empty());
         let launch = |(position, mut share): (usize, Share)| {
+            let part = self.part_on(share.node);
+            let (settings, options) = (&part.settings, &part.settings.options);
+            let has_gpus = !options
+                .get("gres")
+                .is_some_and(|it| it.eq_ignore_ascii_case("none") || it.ends_with(":0"));
+            let mut same_part = self
+                .shares
+                .iter()
+                .filter(|it| self.part_on(it.node).group == part.group);
+            let reserves_gpus = same_part.any(|it| !it.gpus.is_empty());
             let node = self.node_name(share.node);
             let job_gpus = self.nodes.get(share.node).map_or(0, |node| node.gpus);
             if has_gpus && !reserves_gpus {
@@ -297,7 +286,7 @@ impl Step {
             if !share.gpus.is_empty() {
                 own.push(("SLURM_GPUS_ON_NODE", share.gpus.len().to_string()));
             }
-            let mut environment = common.clone();
+            let mut environment = self.variables(part, mask.as_raw_mode())?;
             environment.extend(
                 own.into_iter()
                     .map(|(name, value)| (name.to_owned(), value)),
@@ -318,6 +307,14 @@ impl Step {
                 umask: mask.as_raw_mode(),
                 limits: LIMITS.map(|it| getrlimit(it).current).into(),
                 mpi: plan.clone(),
+                step: Some(Identity {
+                    job: self.variable("SLURM_JOB_ID").to_owned(),
+                    id: self.id,
+                    name: self.settings().name.clone(),
+                }),
+                wrapper: settings.wrapper.clone(),
+                waits_for_children: options.has("wait-for-children"),
+                is_remote_shell: settings.is_remote_shell,
             })
         };
         self.shares
@@ -329,30 +326,18 @@ impl Step {
     }
 
     fn tasks(&self, node_id: usize, share: &Share) -> Result<Vec<Task>, String> {
-        let (routes, node) = (self.routes(), self.node_name(share.node));
         let width = (self.task_count() - 1).to_string().len();
         let task = |&rank: &u32| {
-            let names = Names {
-                node,
-                node_id,
-                task: rank as usize,
-                ..self.names()
-            };
             Ok(Task {
                 rank,
-                command: self.settings.command(rank)?,
-                label: if self.settings.is_on("label") {
+                command: self.part_on(share.node).settings.command(rank)?,
+                label: if self.settings().is_on("label") {
                     format!("{rank:width$}: ")
                 } else {
                     String::new()
                 },
-                streams: routes.each_ref().map(|route| match route {
-                    Route::Task(only) if *only == rank => Endpoint::Srun,
-                    Route::All | Route::Shared(_) => Endpoint::Srun,
-                    Route::None | Route::Task(_) => Endpoint::Null,
-                    Route::Separate(pattern) => Endpoint::File(names.fill(pattern)),
-                }),
-                terminal: (rank == 0 && self.settings.has_terminal()).then(window_size),
+                streams: self.endpoints(share.node, node_id, rank),
+                terminal: (rank == 0 && self.settings().has_terminal()).then(window_size),
             })
         };
         share.ranks.iter().map(task).collect()

@@ -1,6 +1,7 @@
-//! A connection to a helper, which is a child process or an exec command on another node.
+//! A connection to a helper, which is a child process or is reached through an exec command.
 
 use std::process::Stdio;
+use std::time::Duration;
 use std::{fmt, io};
 
 use mete_batch::step_helper::{self, ARGUMENT, Sender, UNEXPECTED};
@@ -8,19 +9,77 @@ use mete_batch::submit::export::Environment;
 use mete_proto::exec::STEP_HELPER;
 use mete_sdk::RunId;
 use mete_sdk::node::NodeClient;
-use tokio::io::{AsyncRead, BufReader};
+use tokio::io::{AsyncRead, AsyncWriteExt, BufReader, DuplexStream};
 
+use super::resume::{self, Channel};
 use super::wire::{Reply, Request};
+
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The input and output of an exec command.
+pub type Streams = (DuplexStream, DuplexStream);
+
+/// Why a helper does not answer.
+pub(super) enum Failure {
+    /// It has exited, or cannot be reached any more.
+    Lost(String),
+    Other(String),
+}
+
+impl From<Failure> for String {
+    fn from((Failure::Lost(text) | Failure::Other(text)): Failure) -> Self {
+        text
+    }
+}
+
+/// Sends a request that a relay and the helper of any release answer.
+async fn greet((input, output): &mut Streams) -> io::Result<Reply> {
+    input
+        .write_all(&step_helper::frame(&Request::Describe, &[]))
+        .await?;
+    Ok(step_helper::receive(output).await?.0)
+}
+
+/// Carries a channel over one relay after another, until the helper closes it or is gone.
+async fn resume<F: Future<Output = Option<Streams>>>(
+    mut channel: Channel,
+    mut streams: Streams,
+    reconnect: impl Fn() -> F,
+) -> Option<()> {
+    while channel.run(streams.0, streams.1).await.is_err() {
+        streams = loop {
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
+            let mut streams = reconnect().await?;
+            match greet(&mut streams).await {
+                Ok(Reply::Resumable) => break streams,
+                Ok(_) => return None,
+                Err(_) => {}
+            }
+        };
+    }
+    Some(())
+}
 
 /// A running helper. Dropping the link ends the helper and its tasks.
 pub struct Link {
     pub(super) requests: Sender,
     replies: Box<dyn AsyncRead + Send + Sync + Unpin>,
+    is_current: bool,
 }
 
 impl fmt::Debug for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Link").finish_non_exhaustive()
+    }
+}
+
+impl From<Streams> for Link {
+    fn from((requests, replies): Streams) -> Self {
+        Self {
+            requests: Sender::new(requests),
+            replies: Box::new(replies),
+            is_current: false,
+        }
     }
 }
 
@@ -43,26 +102,66 @@ impl Link {
         Ok(Self {
             requests: Sender::new(stdin),
             replies: Box::new(BufReader::new(stdout)),
+            is_current: true,
         })
     }
 
-    /// Starts a helper in a run, through its agent.
+    /// Starts a helper in a run, through its agent. It ends with the connection.
     ///
     /// # Errors
     /// As [`NodeClient::exec`].
     pub async fn remote(node: &NodeClient, framework: &str, run: &RunId) -> mete_sdk::Result<Self> {
-        let (requests, replies) = step_helper::start(node, framework, run).await?;
+        step_helper::start(node, framework, run, &[])
+            .await
+            .map(Self::from)
+    }
+
+    /// Links to a detached helper through a relay. `reconnect` starts another relay, or gives up.
+    /// On a node of an older release, the link ends with the connection.
+    ///
+    /// # Errors
+    /// The connection broke before the relay answered.
+    pub async fn resumable<F: Future<Output = Option<Streams>> + Send + 'static>(
+        mut streams: Streams,
+        reconnect: impl Fn() -> F + Send + 'static,
+    ) -> Result<Self, String> {
+        match greet(&mut streams)
+            .await
+            .map_err(|error| step_helper::describe(&error))?
+        {
+            Reply::Resumable => {}
+            Reply::Variables(_) => return Ok(streams.into()),
+            _ => return Err(UNEXPECTED.to_owned()),
+        }
+        let (channel, requests, replies) = Channel::new();
+        tokio::spawn(resume(channel, streams, reconnect));
         Ok(Self {
-            requests,
-            replies: Box::new(replies),
+            is_current: true,
+            ..(requests, replies).into()
         })
     }
 
-    pub(super) async fn receive(&mut self) -> Result<(Reply, Vec<u8>), String> {
+    /// Ends the detached helper behind a relay, if there is one.
+    pub async fn abandon(mut streams: Streams) {
+        if let Ok(Reply::Resumable) = greet(&mut streams).await {
+            drop(resume::close(streams.0, streams.1).await);
+        }
+    }
+
+    /// Whether the helper is known to be of this release or a later one.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        self.is_current
+    }
+
+    pub(super) async fn receive(&mut self) -> Result<(Reply, Vec<u8>), Failure> {
         match step_helper::receive(&mut self.replies).await {
-            Ok((Reply::Failed(message), _)) => Err(message),
+            Ok((Reply::Failed(message), _)) => Err(Failure::Other(message)),
             Ok(reply) => Ok(reply),
-            Err(error) => Err(step_helper::describe(&error)),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                Err(Failure::Lost(step_helper::describe(&error)))
+            }
+            Err(error) => Err(Failure::Other(step_helper::describe(&error))),
         }
     }
 

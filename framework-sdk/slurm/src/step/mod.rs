@@ -4,56 +4,95 @@
 //! the helper of its own node itself, and the others as exec commands in the job's runs. The helper
 //! on the job's first node also reserves the step's resources, in a registry of files.
 //!
-//! A helper kills its tasks and frees its reservation when its stdin closes, so nothing outlives
-//! `srun`.
+//! The run's shim gives each node's tasks a cgroup and a record, and kills them if their helper dies.
+//! A helper on another node is detached from its exec command, so it outlives the agent and `srun`
+//! resumes its stream. It ends when `srun` or its watchdog closes that stream.
 
 mod binding;
+mod components;
+mod container;
 mod control;
+mod detached;
 mod exec;
 mod helper;
 mod launch;
 mod link;
+mod outcome;
 mod placement;
 mod registry;
 mod relay;
+mod resume;
+mod routes;
 mod settings;
+mod shim;
 mod streams;
 mod supervisor;
 mod tasks;
+mod waiting;
 mod wire;
+mod wrapper;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+pub use components::{Part, parts, segments};
 pub use control::list;
+pub use detached::{RESUME, START};
 pub use launch::Step;
-pub use link::Link;
+pub use link::{Link, Streams};
 use mete_batch::step_helper::ARGUMENT;
 use mete_proto::exec::STEP_HELPER;
 pub use placement::{ALLOCATION, local_node};
 pub use registry::StepInfo;
 pub use settings::Settings;
+pub use shim::report_lost_step;
+pub use supervisor::End;
+pub use waiting::{QUEUE, wait_for_turn};
 
 /// The command of a job that only holds its resources for `salloc` or `srun`.
 pub const HOLD: [&str; 3] = [STEP_HELPER, ARGUMENT, "hold"];
 
-/// Runs a helper, or with the argument `hold` the main process of an interactive job.
+/// Runs a helper in the mode that the first argument names. With `hold`, it is the main process of
+/// an interactive job.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let _unnamed = rustix::thread::set_name(c"mete-step");
-    let outcome = registry::Registry::of_run().and_then(|registry| {
-        if arguments.next().is_some_and(|word| word == "hold") {
-            return registry.wait_for_release();
-        }
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_all().build()?;
-        runtime.block_on(helper::serve(registry)).map(|()| 0)
-    });
+    let mut word = || {
+        arguments
+            .next()
+            .and_then(|it| it.into_string().ok())
+            .unwrap_or_default()
+    };
+    let mode = word();
+    let outcome = if mode == wrapper::TASK {
+        wrapper::main(arguments)
+    } else {
+        run(&mode, &word())
+    };
     ExitCode::from(outcome.unwrap_or_else(|error| {
         print(&format!("{STEP_HELPER}: error: {error}\n"));
         1
     }))
+}
+
+fn run(mode: &str, name: &str) -> io::Result<u8> {
+    let registry = registry::Registry::of_run()?;
+    if mode == "hold" {
+        return registry.wait_for_release();
+    }
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().build()?;
+    let outcome = runtime.block_on(async {
+        match mode {
+            START | RESUME => detached::relay(&registry, name, mode == START).await,
+            detached::SERVE => detached::serve(registry, name).await,
+            _ => helper::serve_stdio(registry).await,
+        }
+    });
+    // Saving a container must not keep a cancelled step alive.
+    runtime.shutdown_background();
+    outcome.map(|()| 0)
 }
 
 /// Writes to stderr in one call, so that the lines of concurrent steps do not mix.

@@ -48,7 +48,7 @@ pub(super) fn nodes(environment: &Environment) -> Result<Vec<Node>, String> {
 /// The position in its job of the run that has this environment, if it can start tasks itself.
 #[must_use]
 pub fn local_node(environment: &Environment) -> Option<usize> {
-    environment.get(STEPS)?;
+    environment.get(STEPS).filter(|it| !it.is_empty())?;
     let (nodes, name) = (
         nodes(environment).ok()?,
         environment.get("SLURMD_NODENAME")?,
@@ -80,6 +80,12 @@ pub(super) struct Demand {
     pub overcommit: bool,
     /// Ranks go round the nodes in groups of this size; 0 = consecutive ranks on each node.
     pub plane: usize,
+    /// Takes all GPUs that the job has on its nodes.
+    #[serde(default)]
+    pub all_gpus: bool,
+    /// The node of each rank, if the user has listed them.
+    #[serde(default)]
+    pub layout: Vec<usize>,
 }
 
 /// What a step has on one node. CPUs and GPUs are numbered within the job.
@@ -103,6 +109,13 @@ struct Candidate {
 }
 
 impl Demand {
+    /// Renumbers a demand on the nodes of a job from `first` on.
+    pub(super) fn shifted(mut self, first: usize) -> Self {
+        let lists = [&mut self.allowed, &mut self.required, &mut self.layout];
+        lists.into_iter().flatten().for_each(|at| *at += first);
+        self
+    }
+
     /// Fails with Slurm's message if the step would not fit even in an idle job.
     pub(super) fn check(&self, nodes: &[Node]) -> Result<(), &'static str> {
         let no_gpus = Self {
@@ -171,6 +184,7 @@ impl Demand {
         let is_usable = max_tasks > 0
             && !free.cpus.is_empty()
             && (self.exact || steps == 0)
+            && (!self.all_gpus || free.gpus.len() == node.gpus)
             && free.memory >= self.memory_per_node
             && free.gpus.len() >= self.gpus_per_node.max(self.gpus.min(1));
         is_usable.then_some(Candidate {
@@ -190,7 +204,16 @@ impl Demand {
             1,
             (self.tasks.saturating_sub(1) / chosen.len().saturating_sub(1).max(1)).max(1),
         );
-        let extra = distribute(self.tasks, group, &mut tasks, &limits(|it| it.slots));
+        let mut preferred = limits(|it| it.slots);
+        if !self.layout.is_empty() {
+            let listed =
+                |it: &Candidate| self.layout.iter().filter(|at| **at == it.free.node).count();
+            preferred = chosen
+                .iter()
+                .map(|it| Some(listed(it)).filter(|n| *n <= it.max_tasks))
+                .collect::<Option<_>>()?;
+        }
+        let extra = distribute(self.tasks, group, &mut tasks, &preferred);
         if distribute(extra, 1, &mut tasks, &limits(|it| it.max_tasks)) > 0
             || distribute(self.gpus, 1, &mut gpus, &limits(|it| it.free.gpus.len())) > 0
         {
@@ -201,9 +224,11 @@ impl Demand {
             if self.exact {
                 share.cpus.truncate(tasks * self.cpus_per_task);
             }
-            share
-                .gpus
-                .truncate(gpus.max(self.gpus_per_node).max(tasks * self.gpus_per_task));
+            if !self.all_gpus {
+                share
+                    .gpus
+                    .truncate(gpus.max(self.gpus_per_node).max(tasks * self.gpus_per_task));
+            }
             share.memory = self.memory_per_node.max(tasks * self.memory_per_task);
         }
         let plane = if self.plane == 0 {
@@ -212,6 +237,13 @@ impl Demand {
             self.plane
         };
         let mut ranks = 0..u32::try_from(self.tasks).ok()?;
+        for (node, rank) in self.layout.iter().zip(&mut ranks) {
+            shares
+                .iter_mut()
+                .find(|it| it.node == *node)?
+                .ranks
+                .push(rank);
+        }
         while !ranks.is_empty() {
             for (share, tasks) in shares.iter_mut().zip(&tasks) {
                 let count = plane.min(tasks - share.ranks.len());

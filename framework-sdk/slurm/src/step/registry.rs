@@ -6,6 +6,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -18,8 +19,9 @@ use tokio::net::unix::pipe;
 use super::now_ms;
 use super::placement::{Demand, Node, Share};
 
-/// How long an interactive job survives without its client, for example while its agent restarts.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long an interactive job or a step survives without its client, for example while its agent
+/// restarts.
+pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running step.
@@ -55,8 +57,22 @@ pub(super) struct Registry(PathBuf);
 
 impl Registry {
     pub(super) fn of_run() -> io::Result<Self> {
-        let directory = std::env::var_os(STEPS).map(|path| Self(path.into()));
+        let directory = std::env::var_os(STEPS)
+            .filter(|it| !it.is_empty())
+            .map(|path| Self(path.into()));
         directory.ok_or_else(|| io::Error::other("not inside a Slurm job"))
+    }
+
+    /// A path in the directory that is short enough for a socket, while the file is open.
+    pub(super) fn short_path(&self, name: &str) -> io::Result<(File, PathBuf)> {
+        let directory = File::open(&self.0)?;
+        let path = format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
+        Ok((directory, path.into()))
+    }
+
+    /// Takes an id for a step that reserves nothing.
+    pub(super) fn next_id(&self) -> io::Result<u32> {
+        take_id(&self.lock()?)
     }
 
     fn lock(&self) -> io::Result<File> {
@@ -92,7 +108,7 @@ impl Registry {
     pub(super) fn reserve(
         &self,
         name: &str,
-        demand: &Demand,
+        demands: &[Demand],
         nodes: &[Node],
     ) -> io::Result<Option<Reservation>> {
         let count = self.lock()?;
@@ -101,25 +117,29 @@ impl Registry {
             .into_iter()
             .flat_map(|it| it.reserved)
             .collect();
-        let Some(shares) = demand.place(nodes, &used) else {
-            return Ok(None);
-        };
-        let id = u32::try_from(count.metadata()?.len()).map_err(io::Error::other)?;
-        count.set_len(u64::from(id) + 1)?;
+        let (mut shares, mut reserved, mut tasks) = (Vec::new(), Vec::new(), 0);
+        for demand in demands {
+            let Some(mut own) = demand.place(nodes, &used) else {
+                return Ok(None);
+            };
+            own.iter_mut()
+                .flat_map(|it| &mut it.ranks)
+                .for_each(|rank| *rank += tasks);
+            tasks += u32::try_from(demand.tasks).map_err(io::Error::other)?;
+            reserved.extend(own.iter().filter(|_| !demand.overlap).cloned());
+            shares.extend(own);
+        }
+        let id = take_id(&count)?;
         let own = shares.iter().filter_map(|share| nodes.get(share.node));
         let record = Record {
             info: StepInfo {
                 id,
                 name: name.to_owned(),
                 started_ms: now_ms(),
-                tasks: u32::try_from(demand.tasks).map_err(io::Error::other)?,
+                tasks,
                 nodes: own.map(|node| node.name.clone()).collect(),
             },
-            reserved: if demand.overlap {
-                Vec::new()
-            } else {
-                shares.clone()
-            },
+            reserved,
         };
         fs::write(
             self.0.join(format!("{id}.step")),
@@ -174,6 +194,12 @@ impl Registry {
             std::thread::sleep(RELEASE_POLL_INTERVAL);
         }
     }
+}
+
+fn take_id(count: &File) -> io::Result<u32> {
+    let id = u32::try_from(count.metadata()?.len()).map_err(io::Error::other)?;
+    count.set_len(u64::from(id) + 1)?;
+    Ok(id)
 }
 
 fn reader(fifo: &Path) -> io::Result<pipe::Receiver> {

@@ -1,6 +1,7 @@
 //! Moves the tasks' input and output through `srun`. It runs apart from the supervisor, so that a
 //! blocked stream never delays a signal.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -13,22 +14,22 @@ use rustix::termios::tcgetpgrp;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore, mpsc};
 
-use super::link::Link;
+use super::link::{Failure, Link};
 use super::wire::{Event, Reply, Request};
 
 const FOREGROUND_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A node's position in the job with its event, or with the error that ended its link.
-pub(super) type NodeEvent = (usize, Result<Event, String>);
+pub(super) type NodeEvent = (usize, Result<Event, Failure>);
 
-/// Stdout and stderr. They share a lock, because they may be the same pipe.
-pub(super) type Outputs = Arc<Mutex<[File; 2]>>;
+/// Stdout and stderr of each component. They share a lock, because they may be the same pipe.
+pub(super) type Outputs = Arc<Mutex<BTreeMap<usize, [File; 2]>>>;
 
 /// Handles the replies of one helper. `window` counts the input that it can still take.
 pub(super) async fn replies(
     node: usize,
     mut link: Link,
-    outputs: Outputs,
+    (outputs, group): (Outputs, usize),
     window: Arc<Semaphore>,
     events: mpsc::Sender<NodeEvent>,
 ) {
@@ -39,7 +40,7 @@ pub(super) async fn replies(
             Ok((kind @ (Reply::Stdout | Reply::Stderr), bytes)) => {
                 let files = Arc::clone(&outputs).lock_owned().await;
                 let written = tokio::task::spawn_blocking(move || {
-                    let [stdout, stderr] = &*files;
+                    let [stdout, stderr] = &files[&group];
                     Blocking(if matches!(kind, Reply::Stdout) {
                         stdout
                     } else {
@@ -48,10 +49,10 @@ pub(super) async fn replies(
                     .write_all(&bytes)
                 });
                 if let Ok(Err(error)) = written.await {
-                    break format!("cannot write the output: {error}");
+                    break Failure::Other(format!("cannot write the output: {error}"));
                 }
             }
-            Ok(_) => break UNEXPECTED.to_owned(),
+            Ok(_) => break Failure::Other(UNEXPECTED.to_owned()),
             Err(error) => break error,
         }
     };

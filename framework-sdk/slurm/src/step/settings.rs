@@ -5,16 +5,29 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mete_batch::step_helper::IMPLICIT_GPUS;
+use mete_batch::submit::export::Environment;
 use mete_proto::batch::v1::SlurmRequest;
 
 use super::binding::{Binding, Rule};
 use super::placement::{Demand, NO_NODES, Node};
 use super::print;
+use super::wrapper::{Wrapper, hook};
 use crate::options::Options;
 use crate::{mpi, spec, values};
 
 /// The daemons of `mpirun`, which start the real tasks and so need all GPUs of their node.
 const MPI_DAEMONS: [&str; 3] = ["orted", "prted", "hydra_pmi_proxy"];
+
+const ARBITRARY: &str = "arbitrary";
+
+const GPU_OPTIONS: [&str; 5] = [
+    "gres",
+    "gpus",
+    "gpus-per-node",
+    "gpus-per-task",
+    "ntasks-per-gpu",
+];
 
 /// A line of a `--multi-prog` file.
 #[derive(Debug)]
@@ -34,6 +47,10 @@ pub struct Settings {
     pub(super) time_limit: Option<Duration>,
     /// How long the other tasks may run after the first has exited.
     pub(super) wait: Option<Duration>,
+    pub(super) wrapper: Option<Wrapper>,
+    pub(super) is_remote_shell: bool,
+    /// It has no GPU option, and so takes what the job asked for.
+    inherits_gpus: bool,
     amounts: SlurmRequest,
     plane: usize,
     command: Vec<String>,
@@ -47,11 +64,6 @@ impl Settings {
     /// A message that names the invalid option.
     pub fn new(mut options: Options, command: Vec<String>) -> Result<Self, String> {
         let program = command.first().ok_or("No command given to execute.")?;
-        if command.iter().any(|word| word == ":") {
-            return Err(
-                "':' is not supported: use --multi-prog instead of a heterogeneous step".to_owned(),
-            );
-        }
         let mut name = program.rsplit('/').next().unwrap_or(program).to_owned();
         // The job's own amounts arrive as variables. A step shares them and reserves none.
         let inherited = [
@@ -63,11 +75,9 @@ impl Settings {
             "cpus-per-gpu",
             "job-name",
         ];
+        let is_mpi_daemon = MPI_DAEMONS.contains(&name.as_str());
         let per_task = ["gpus-per-task", "ntasks-per-gpu", "gpu-bind"].into_iter();
-        for option in per_task
-            .filter(|_| MPI_DAEMONS.contains(&name.as_str()))
-            .chain(inherited)
-        {
+        for option in per_task.filter(|_| is_mpi_daemon).chain(inherited) {
             if !options.on_command_line(option) {
                 options.remove(option);
             }
@@ -81,6 +91,9 @@ impl Settings {
         let wait = number(&options, "wait")?.filter(|it| *it > 0);
         Ok(Self {
             name,
+            wrapper: Wrapper::of(&options)?,
+            is_remote_shell: false,
+            inherits_gpus: !is_mpi_daemon && !GPU_OPTIONS.iter().any(|it| options.has(it)),
             directory: directory.map_err(|error| format!("invalid working directory: {error}"))?,
             binding: binding(&options, &amounts)?,
             mpi: options
@@ -124,6 +137,13 @@ impl Settings {
         self.options.has("pty") && std::io::stdin().is_terminal()
     }
 
+    /// The program of `--prolog` or `--epilog`, with the step's command as its arguments.
+    pub(super) fn hook(&self, option: &str) -> Option<std::process::Command> {
+        let mut command = std::process::Command::new(hook(&self.options, option)?);
+        command.args(&self.command);
+        Some(command)
+    }
+
     pub(super) fn is_on(&self, option: &str) -> bool {
         self.options.get(option).is_some_and(|value| value != "0")
     }
@@ -164,7 +184,75 @@ impl Settings {
         Ok((allowed.map(|(at, _)| at).collect(), required))
     }
 
-    pub(super) fn demand(&self, nodes: &[Node]) -> Result<Demand, String> {
+    /// The node of each rank, from `SLURM_HOSTFILE` or `--distribution=arbitrary`; otherwise empty.
+    fn layout(&self, nodes: &[Node], environment: &Environment) -> Result<Vec<usize>, String> {
+        let distribution = self.options.get("distribution");
+        let is_arbitrary = distribution.map(|it| it.to_lowercase().starts_with(ARBITRARY));
+        let list = self
+            .options
+            .get("nodelist")
+            .filter(|_| self.options.on_command_line("nodelist"));
+        let text = match (list, environment.get("SLURM_HOSTFILE"), is_arbitrary) {
+            (Some(list), _, Some(true)) if !list.contains('/') => list.to_owned(),
+            (Some(path), _, Some(true)) => read_hostfile(path)?,
+            (None, Some(path), Some(true) | None) => read_hostfile(path)?,
+            (None, None, Some(true)) => {
+                return Err(
+                    "--distribution=arbitrary needs --nodelist or SLURM_HOSTFILE".to_owned(),
+                );
+            }
+            _ => return Ok(Vec::new()),
+        };
+        let mut layout = Vec::new();
+        for word in text
+            .lines()
+            .flat_map(|line| line.split('#').next())
+            .flat_map(str::split_whitespace)
+        {
+            let (names, times) = word.split_once('*').unwrap_or((word, "1"));
+            let times: u16 = times
+                .parse()
+                .map_err(|_| format!("invalid node list '{word}'"))?;
+            for name in mete_batch::hostlist::expand(names).map_err(|it| it.to_string())? {
+                let at = nodes
+                    .iter()
+                    .position(|node| node.name == name)
+                    .ok_or(NO_NODES)?;
+                layout.extend(std::iter::repeat_n(at, times.into()));
+            }
+        }
+        let (tasks, listed) = (self.amounts.tasks as usize, layout.len());
+        if listed == 0 || (tasks > listed && self.options.on_command_line("ntasks")) {
+            return Err(format!(
+                "Requested {} tasks, but the node list has {listed}",
+                tasks.max(1)
+            ));
+        }
+        layout.truncate(if tasks == 0 { listed } else { tasks });
+        Ok(layout)
+    }
+
+    pub(super) fn demand(
+        &self,
+        nodes: &[Node],
+        environment: &Environment,
+    ) -> Result<Demand, String> {
+        let layout = self.layout(nodes, environment)?;
+        let mut demand = self.demand_by_counts(nodes, layout.len())?;
+        demand.all_gpus = self.inherits_gpus && !environment.contains_key(IMPLICIT_GPUS);
+        if !layout.is_empty() {
+            demand.required.clone_from(&layout);
+            demand.required.sort_unstable();
+            demand.required.dedup();
+            demand.allowed.clone_from(&demand.required);
+            (demand.min_nodes, demand.max_nodes) = (demand.allowed.len(), demand.allowed.len());
+            demand.layout = layout;
+        }
+        Ok(demand)
+    }
+
+    /// `listed` is the number of tasks in a layout, or 0.
+    fn demand_by_counts(&self, nodes: &[Node], listed: usize) -> Result<Demand, String> {
         let requested = &self.amounts;
         let (mut allowed, mut required) = self.select_nodes(nodes)?;
         let (mut min, mut max) = (allowed.len(), allowed.len());
@@ -182,8 +270,12 @@ impl Settings {
             return Err(NO_NODES.to_owned());
         }
         let first = allowed.iter().take(max).filter_map(|at| nodes.get(*at));
-        let tasks = self.tasks(&first.collect::<Vec<_>>());
-        if tasks < min {
+        let tasks = if listed > 0 {
+            listed
+        } else {
+            self.tasks(&first.collect::<Vec<_>>())
+        };
+        if tasks < min && listed == 0 {
             self.info(&format!(
                 "Warning: can't run {tasks} processes on {min} nodes, setting nnodes to {tasks}"
             ));
@@ -235,6 +327,7 @@ impl Settings {
             overlap: self.is_on("overlap"),
             overcommit: requested.overcommit,
             plane: self.plane,
+            ..Demand::default()
         })
     }
 
@@ -292,6 +385,11 @@ impl Settings {
     }
 }
 
+fn read_hostfile(path: &str) -> Result<String, String> {
+    std::fs::read_to_string(path)
+        .map_err(|error| format!("cannot read the host file {path}: {error}"))
+}
+
 fn number(options: &Options, name: &str) -> Result<Option<u32>, String> {
     let parse = |text: &str| {
         text.parse()
@@ -304,14 +402,14 @@ fn plane(distribution: &str) -> Result<usize, String> {
     let text = distribution.to_lowercase();
     let plane = match text.split([':', ',']).next().unwrap_or_default() {
         _ if text.ends_with(",pack") => None,
-        "block" | "*" | "nopack" => Some(0),
+        "block" | "*" | "nopack" | ARBITRARY => Some(0),
         "cyclic" => Some(1),
         other => other
             .strip_prefix("plane=")
             .and_then(|size| size.parse().ok()),
     };
     plane.ok_or_else(|| {
-        format!("--distribution={distribution} is not supported; use block, cyclic or plane=N")
+        format!("--distribution={distribution} is not supported; use block, cyclic, arbitrary or plane=N")
     })
 }
 

@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use super::strerror;
-use super::wire::{Endpoint, Event, Launch, Reply, Task, WINDOW, WindowSize};
+use super::wire::{Endpoint, Launch, Reply, Task, WINDOW, WindowSize};
 
 /// How far a task may lag in reading stdin before it holds up the others. They share the chunks.
 const MAX_UNREAD_CHUNKS: usize = 256;
@@ -30,7 +30,6 @@ pub(super) struct Streams {
     terminal: Option<OwnedFd>,
     /// Files that an earlier task has opened, and that must not be truncated again.
     opened: HashSet<String>,
-    is_finished: bool,
 }
 
 impl Streams {
@@ -43,7 +42,6 @@ impl Streams {
             broadcast: None,
             terminal: None,
             opened: HashSet::new(),
-            is_finished: false,
         }
     }
 
@@ -197,16 +195,9 @@ impl Streams {
         }
     }
 
-    /// Reports [`Event::Finished`] after the remaining output.
-    pub(super) fn finish(&mut self) {
-        if std::mem::replace(&mut self.is_finished, true) {
-            return;
-        }
-        let (outputs, replies) = (std::mem::take(&mut self.outputs), self.replies.clone());
-        tokio::spawn(async move {
-            outputs.join_all().await;
-            replies.send(&Reply::Event(Event::Finished));
-        });
+    /// Completes when the remaining output has been queued.
+    pub(super) fn drained(&mut self) -> impl Future<Output = Vec<()>> + use<> {
+        std::mem::take(&mut self.outputs).join_all()
     }
 }
 

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_batch::step_helper::Sender;
+use mete_batch::submit::export::Environment;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::launch::{Step, window_size};
-use super::link::Link;
-use super::wire::{Endpoint, Event, Exit, Request, WINDOW};
-use super::{join, now_ms, relay};
+use super::link::{Failure, Link};
+use super::wire::{Endpoint, Event, Exit, Launch, Request, WINDOW};
+use super::{join, now_ms, relay, strerror};
 use crate::{mpi, time};
 
 /// The time between SIGTERM and SIGKILL, and the longest wait for a node after that.
@@ -51,11 +52,25 @@ enum Timer {
     GiveUp,
 }
 
+/// How a step ended.
+#[derive(Debug)]
+pub struct End {
+    /// The step's number in its job.
+    pub id: u32,
+    /// The exit code of `srun`.
+    pub code: u8,
+    /// The positions of the nodes whose helpers were lost while the job ran.
+    pub lost: Vec<usize>,
+}
+
 struct Supervisor {
     step: Step,
     /// By position in the job.
     helpers: BTreeMap<usize, Sender>,
+    /// Those whose helpers are of this release.
+    current: BTreeSet<usize>,
     unfinished: BTreeSet<usize>,
+    lost: Vec<usize>,
     hub: mpi::Hub,
     timers: BTreeMap<Timer, Instant>,
     unreported: BTreeMap<(usize, Exit), Vec<u32>>,
@@ -67,20 +82,63 @@ struct Supervisor {
 }
 
 impl Step {
-    /// Runs the tasks and returns the exit code of `srun`. `first` is the link that created the
+    /// Runs the tasks between `--prolog` and `--epilog`. `first` is the link that created the
     /// step, and `others` lead to [`Step::other_nodes`].
     ///
     /// # Errors
     /// No task was started, for example because a file cannot be opened.
-    pub async fn run(self, first: Link, others: Vec<Link>) -> Result<u8, String> {
+    pub async fn run(self, first: Link, others: Vec<Link>) -> Result<End, String> {
+        let links: Vec<_> = std::iter::once((0, first))
+            .chain(self.other_nodes().zip(others))
+            .collect();
         let plan = self.mpi_plan();
-        let mut launches = self.launches(&plan)?.into_iter().peekable();
-        let (input, outputs) = self.open_streams().map_err(|error| error.to_string())?;
+        let launches = self.launches(&plan)?;
+        for (node, _) in links.iter().filter(|(_, link)| !link.is_current()) {
+            let mut own = launches.iter().filter(|it| it.share.node == *node);
+            if own.any(|it| it.wrapper.is_some() || it.waits_for_children) {
+                let node = self.node_name(*node);
+                return Err(format!(
+                    "{node} has an older release, which lacks an option of this step"
+                ));
+            }
+        }
+        let hook = |name| {
+            Some((
+                name,
+                self.settings().hook(name)?,
+                launches.first()?.environment.clone(),
+            ))
+        };
+        let (prolog, epilog) = (hook("prolog"), hook("epilog"));
+        run_hook(prolog).await?;
+        let end = self.supervise(links, launches, &plan).await?;
+        run_hook(epilog).await.map(|()| end)
+    }
+
+    async fn supervise(
+        self,
+        links: Vec<(usize, Link)>,
+        launches: Vec<Launch>,
+        plan: &mpi::Plan,
+    ) -> Result<End, String> {
+        let mut launches = launches.into_iter().peekable();
+        let current = links
+            .iter()
+            .filter(|it| it.1.is_current())
+            .map(|it| it.0)
+            .collect();
+        let input = self.open_input().map_err(|error| error.to_string())?;
+        let outputs = self
+            .parts
+            .iter()
+            .map(|part| Ok((part.group, self.open_outputs(part)?)));
+        let outputs: std::io::Result<_> = outputs.collect();
+        let outputs = outputs.map_err(|error| error.to_string())?;
         let mut signals = listen().map_err(|error| error.to_string())?;
         let outputs = Arc::new(Mutex::new(outputs));
         let (reports, mut events) = mpsc::channel(WINDOW);
         let (mut helpers, mut readers) = (BTreeMap::new(), Vec::new());
-        for (node, link) in std::iter::once((0, first)).chain(self.other_nodes().zip(others)) {
+        for (node, link) in links {
             let window = Arc::new(Semaphore::new(WINDOW));
             if let Some(launch) = launches.next_if(|it| it.share.node == node) {
                 if launch
@@ -96,7 +154,7 @@ impl Step {
             tokio::spawn(relay::replies(
                 node,
                 link,
-                Arc::clone(&outputs),
+                (Arc::clone(&outputs), self.part_on(node).group),
                 window,
                 reports.clone(),
             ));
@@ -106,13 +164,15 @@ impl Step {
             relay::input(input, readers).map_err(|error| error.to_string())?;
         }
         let limit = self
-            .settings
+            .settings()
             .time_limit
             .and_then(|limit| Instant::now().checked_add(limit));
         let mut supervisor = Supervisor {
             helpers,
+            current,
+            lost: Vec::new(),
             unfinished: self.shares.iter().map(|share| share.node).collect(),
-            hub: mpi::Hub::new(&plan),
+            hub: mpi::Hub::new(plan),
             timers: limit.map(|at| (Timer::TimeLimit, at)).into_iter().collect(),
             unreported: BTreeMap::new(),
             worst: Exit::Code(0),
@@ -142,8 +202,30 @@ impl Step {
         // The next step must find the resources free.
         supervisor.broadcast(&Request::Close);
         let _late = timeout(KILL_WAIT, async { while events.recv().await.is_some() {} }).await;
-        Ok(supervisor.aborted.unwrap_or(supervisor.worst.code()))
+        Ok(End {
+            id: supervisor.step.id,
+            code: supervisor.aborted.unwrap_or(supervisor.worst.code()),
+            lost: if supervisor.job_is_stopping {
+                Vec::new()
+            } else {
+                supervisor.lost
+            },
+        })
     }
+}
+
+/// As in Slurm, its exit code does not count.
+async fn run_hook(hook: Option<(&str, std::process::Command, Environment)>) -> Result<(), String> {
+    let Some((option, command, variables)) = hook else {
+        return Ok(());
+    };
+    let status = tokio::process::Command::from(command)
+        .envs(variables)
+        .status()
+        .await;
+    status
+        .map(drop)
+        .map_err(|error| format!("cannot run --{option}: {}", strerror(&error)))
 }
 
 fn listen() -> std::io::Result<mpsc::Receiver<Signal>> {
@@ -161,7 +243,7 @@ fn listen() -> std::io::Result<mpsc::Receiver<Signal>> {
 }
 
 impl Supervisor {
-    fn on_event(&mut self, node: usize, event: Result<Event, String>) {
+    fn on_event(&mut self, node: usize, event: Result<Event, Failure>) {
         match event {
             Ok(Event::Exited { rank, exit }) => self.on_exit(node, rank, exit),
             Ok(Event::Finished) => {
@@ -172,6 +254,14 @@ impl Supervisor {
                 self.kill();
             }
             Ok(Event::Signalled(number)) => self.broadcast(&Request::Signal(number.into())),
+            Ok(Event::OutOfMemory) => {
+                // Its tasks' own statuses would only mislead.
+                let shares = self.step.shares.iter().filter(|it| it.node == node);
+                let ranks = shares.flat_map(|it| it.ranks.clone()).collect();
+                self.unreported.retain(|key, _| key.0 != node);
+                self.report_tasks(node, ranks, "Out Of Memory");
+                self.aborted.get_or_insert(1);
+            }
             Ok(Event::Stopping) => {
                 self.job_is_stopping = true;
                 // The other runs may be stopped only after the first, too late for a checkpoint.
@@ -197,7 +287,12 @@ impl Supervisor {
                 if self.job_is_stopping {
                     self.worst = self.worst.max(Exit::Signal(Signal::KILL.as_raw()));
                 } else {
-                    self.abort(1, &format!("{}: {error}", self.step.node_name(node)));
+                    self.lost
+                        .extend(matches!(error, Failure::Lost(_)).then_some(node));
+                    self.abort(
+                        1,
+                        &format!("{}: {}", self.step.node_name(node), String::from(error)),
+                    );
                 }
             }
             Err(_) => {}
@@ -206,7 +301,7 @@ impl Supervisor {
 
     fn on_exit(&mut self, node: usize, rank: u32, exit: Exit) {
         self.worst = self.worst.max(exit);
-        if let Some(wait) = self.step.settings.wait.take() {
+        if let Some(wait) = self.step.parts[0].settings.wait.take() {
             self.start(Timer::Wait, wait);
         }
         if exit == Exit::Code(0) {
@@ -214,17 +309,17 @@ impl Supervisor {
         }
         self.unreported.entry((node, exit)).or_default().push(rank);
         self.start(Timer::Report, REPORT_DELAY);
-        if self.step.settings.is_on("kill-on-bad-exit") && !self.is_ending() {
+        if self.step.settings().is_on("kill-on-bad-exit") && !self.is_ending() {
             self.report();
             self.step
-                .settings
+                .settings()
                 .info(&format!("Terminating StepId={}", self.step.full_id()));
             self.terminate();
         }
     }
 
     fn on_signal(&mut self, signal: Signal) {
-        let settings = &self.step.settings;
+        let settings = self.step.settings();
         match signal {
             Signal::WINCH => self.broadcast(&Request::Resize(window_size())),
             Signal::TERM => self.start(Timer::Terminated, STOPPING_TIMEOUT),
@@ -251,10 +346,15 @@ impl Supervisor {
             Timer::Report => self.report(),
             Timer::TimeLimit => {
                 self.report_cancel(" DUE TO TIME LIMIT");
+                let current = self
+                    .current
+                    .iter()
+                    .filter_map(|node| self.helpers.get(node));
+                current.for_each(|helper| helper.send(&Request::TimedOut));
                 self.terminate();
             }
             Timer::Wait => {
-                let settings = &self.step.settings;
+                let settings = self.step.settings();
                 settings.info(&format!(
                     "First task exited {}s ago",
                     settings.options.get("wait").unwrap_or_default()
@@ -306,13 +406,15 @@ impl Supervisor {
 
     fn force(&mut self) {
         self.kill();
-        self.step.settings.info("forcing job termination");
+        self.step.settings().info("forcing job termination");
     }
 
     fn abort(&mut self, code: u8, reason: &str) {
         self.kill();
         self.aborted.get_or_insert(code);
-        self.step.settings.print(&format!("srun: error: {reason}"));
+        self.step
+            .settings()
+            .print(&format!("srun: error: {reason}"));
     }
 
     fn report_cancel(&self, cause: &str) {
@@ -320,29 +422,31 @@ impl Supervisor {
         let node = self
             .step
             .node_name(self.step.shares.first().map_or(0, |it| it.node));
-        self.step.settings.print(&format!(
+        self.step.settings().print(&format!(
             "slurmstepd: error: *** STEP {id} ON {node} CANCELLED AT {now}{cause} ***"
         ));
     }
 
     fn report(&mut self) {
-        for ((node, exit), mut ranks) in std::mem::take(&mut self.unreported) {
-            ranks.sort_unstable();
-            let list = join(ranks.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
-                [first, .., last] => format!("{first}-{last}"),
-                _ => join(run),
-            }));
+        for ((node, exit), ranks) in std::mem::take(&mut self.unreported) {
             let how = match exit {
                 Exit::Code(code) => format!("Exited with exit code {code}"),
                 Exit::Signal(number) => describe(number),
             };
-            let (node, tasks) = (
-                self.step.node_name(node),
-                if ranks.len() == 1 { "task" } else { "tasks" },
-            );
-            self.step
-                .settings
-                .print(&format!("srun: error: {node}: {tasks} {list}: {how}"));
+            self.report_tasks(node, ranks, &how);
+        }
+    }
+
+    fn report_tasks(&self, node: usize, mut ranks: Vec<u32>, how: &str) {
+        ranks.sort_unstable();
+        let list = join(ranks.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => join(run),
+        }));
+        let (node, settings) = (self.step.node_name(node), self.step.settings());
+        let tasks = if ranks.len() == 1 { "task" } else { "tasks" };
+        if !settings.is_remote_shell {
+            settings.print(&format!("srun: error: {node}: {tasks} {list}: {how}"));
         }
     }
 }

@@ -13,14 +13,17 @@ use std::process::Command;
 use mete_batch::step_helper::Sender;
 use mete_batch::submit::export::{Environment, environment};
 use mete_common::tmpdir;
+use mete_model::details::StepState;
 use mete_proto::exec::STEPS;
 use rustix::fs::{Access, Mode, access};
 use rustix::process::{self, Pid, Resource, Rlimit, Signal, WaitOptions};
 use rustix::thread::sched_setaffinity;
 
 use super::binding::is_gpu_variable;
+use super::outcome::Outcome;
 use super::streams::Streams;
 use super::wire::{Event, Exit, Launch, Reply, Task};
+use super::wrapper::Wrapper;
 use super::{exec, strerror};
 use crate::mpi;
 
@@ -36,6 +39,9 @@ pub(super) const LIMITS: [Resource; 4] = [
 pub(super) struct Tasks {
     ranks: HashMap<Pid, u32>,
     replies: Sender,
+    /// `None` once no process is left.
+    launch: Option<Launch>,
+    pub outcome: Outcome,
     pub streams: Streams,
     pub mpi: mpi::Server,
 }
@@ -45,14 +51,18 @@ impl Tasks {
         process::set_child_subreaper(Some(process::getpid()))?;
         process::umask(Mode::from_raw_mode(launch.umask));
         set_limit(Resource::Nofile, None)?;
-        std::env::set_current_dir(&launch.directory).map_err(|error| {
-            io::Error::other(format!(
-                "couldn't chdir to `{}': {}",
-                launch.directory,
-                strerror(&error)
-            ))
-        })?;
-        localize(&mut launch.environment, environment());
+        if launch.is_remote_shell {
+            launch.environment = environment();
+        } else {
+            std::env::set_current_dir(&launch.directory).map_err(|error| {
+                io::Error::other(format!(
+                    "couldn't chdir to `{}': {}",
+                    launch.directory,
+                    strerror(&error)
+                ))
+            })?;
+            localize(&mut launch.environment, environment());
+        }
         let hub = replies.clone();
         let to_hub = move |message| hub.send(&Reply::Event(Event::Mpi(message)));
         let mut tasks = Self {
@@ -60,11 +70,15 @@ impl Tasks {
             replies: replies.clone(),
             streams: Streams::new(replies.clone()),
             mpi: mpi::Server::start(&launch.mpi, launch.position, to_hub)?,
+            launch: None,
+            outcome: Outcome::begin(&launch)?,
         };
         for (local, task) in launch.tasks.iter().enumerate() {
             tasks.spawn(&launch, local, task)?;
         }
+        tasks.outcome.spawned()?;
         tasks.streams.start_input();
+        tasks.launch = Some(launch);
         Ok(tasks)
     }
 
@@ -73,10 +87,26 @@ impl Tasks {
             .command
             .split_first()
             .ok_or(io::ErrorKind::InvalidInput)?;
+        let mut words = launch
+            .wrapper
+            .as_ref()
+            .map_or_else(Vec::new, Wrapper::prefix);
+        words.push(
+            if launch.wrapper.as_ref().is_some_and(Wrapper::has_container) {
+                program.clone()
+            } else {
+                find(program, &launch.environment).display().to_string()
+            },
+        );
         let cpus = launch.binding.cpus(&launch.share, local)?;
         let [stdin, stdout, mut stderr] = self.streams.open(launch, task)?;
-        let mut command = Command::new(find(program, &launch.environment));
+        let ranks = [
+            ("SLURM_PROCID", task.rank.to_string()),
+            ("SLURM_LOCALID", local.to_string()),
+        ];
+        let mut command = Command::new(&words[0]);
         command
+            .args(&words[1..])
             .args(arguments)
             .env_clear()
             .envs(&launch.environment)
@@ -89,8 +119,7 @@ impl Tasks {
                 tmpdir::VARIABLE,
                 usable_tmpdir(&launch.environment, &stderr)?,
             )
-            .env("SLURM_PROCID", task.rank.to_string())
-            .env("SLURM_LOCALID", local.to_string())
+            .envs(ranks.into_iter().filter(|_| !launch.is_remote_shell))
             .stdin(stdin)
             .stdout(stdout)
             .stderr(stderr.try_clone()?);
@@ -129,7 +158,7 @@ impl Tasks {
         // SAFETY: the closure only makes system calls; it neither allocates nor locks.
         unsafe { command.pre_exec(set_up) };
         self.mpi.prepare(task.rank, &mut command)?;
-        match exec::spawn(command) {
+        match exec::spawn(command, !launch.is_remote_shell) {
             Ok(child) => {
                 self.ranks.insert(Pid::from_child(&child), task.rank);
             }
@@ -145,16 +174,20 @@ impl Tasks {
         Ok(())
     }
 
-    fn report(&self, rank: u32, exit: Exit) {
+    fn report(&mut self, rank: u32, exit: Exit) {
+        self.outcome.exit = self.outcome.exit.max(Some(exit));
         self.mpi.exited(rank, exit.code());
         self.replies
             .send(&Reply::Event(Event::Exited { rank, exit }));
     }
 
     /// Reports ended tasks. After the last one, it kills the processes that they left, unless the
-    /// job is stopping: then those keep their grace period.
+    /// step waits for those, or the job is stopping and they keep their grace period.
     pub(super) fn reap(&mut self, is_stopping: bool) {
-        loop {
+        if is_stopping {
+            self.outcome.stop.get_or_insert(StepState::Cancelled);
+        }
+        while let Some(waits) = self.launch.as_ref().map(|it| it.waits_for_children) {
             match process::wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) => {
                     if let Some(rank) = self.ranks.remove(&pid) {
@@ -162,13 +195,38 @@ impl Tasks {
                         self.report(rank, status.terminating_signal().map_or(code, Exit::Signal));
                     }
                 }
-                Ok(None) if self.ranks.is_empty() && !is_stopping => {
+                Ok(None) if self.ranks.is_empty() && !is_stopping && !waits => {
                     return signal_descendants(Signal::KILL);
                 }
                 Ok(None) => return,
-                Err(_no_children) => return self.streams.finish(),
+                Err(_no_children) => self.finish(),
             }
         }
+    }
+
+    pub(super) fn have_ended(&self) -> bool {
+        self.launch.is_none()
+    }
+
+    /// Reports [`Event::Finished`] after the remaining output and the epilogs.
+    fn finish(&mut self) {
+        self.outcome.end(&self.replies);
+        let (launch, replies, drained) = (
+            self.launch.take(),
+            self.replies.clone(),
+            self.streams.drained(),
+        );
+        tokio::spawn(async move {
+            drained.await;
+            if let Some((wrapper, launch)) =
+                launch.and_then(|mut it| Some((it.wrapper.take()?, it)))
+                && let Ok(Err(error)) =
+                    tokio::task::spawn_blocking(move || wrapper.finish(&launch)).await
+            {
+                return replies.send(&Reply::Failed(error.to_string()));
+            }
+            replies.send(&Reply::Event(Event::Finished));
+        });
     }
 
     /// Signals each task once. Signals that kill, stop or continue also reach their descendants.
@@ -196,6 +254,10 @@ impl Drop for Tasks {
                 let _any = process::wait(WaitOptions::empty());
             }
         }
+        if self.launch.is_some() {
+            self.outcome.exit = Some(Exit::Signal(Signal::KILL.as_raw()));
+        }
+        self.outcome.end(&self.replies);
     }
 }
 

@@ -1,5 +1,8 @@
 //! The messages between `srun` and its helpers. The batch framework's `step_helper` frames them,
 //! and has its own definition of `SignalSteps` and its replies.
+//!
+//! The two can be of different releases. A helper ignores unknown fields, but exits on an unknown
+//! request.
 
 use mete_batch::submit::export::Environment;
 use serde::{Deserialize, Serialize};
@@ -7,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::binding::Binding;
 use super::placement::{Demand, Share};
 use super::registry::StepInfo;
+use super::wrapper::Wrapper;
 use crate::mpi;
 
 /// How many chunks of input or output may be in flight per node.
@@ -24,10 +28,16 @@ pub(super) enum Request {
     SignalSteps {
         step: Option<u32>,
         signal: u8,
+        /// Signals the job's script and its children first.
+        #[serde(default)]
+        script: bool,
     },
     Reserve {
         name: String,
         demand: Demand,
+        /// For further components of a heterogeneous job.
+        #[serde(default)]
+        more: Vec<Demand>,
     },
     Launch(Box<Launch>),
     /// Without bytes, the end of the input.
@@ -38,6 +48,8 @@ pub(super) enum Request {
     /// The job is stopping: sends SIGTERM to all processes, unless the agent has done so.
     Stop,
     Close,
+    /// The step has reached its time limit. Only for a helper of this release.
+    TimedOut,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,6 +68,12 @@ pub(super) enum Reply {
     Stderr,
     InputTaken,
     Event(Event),
+    /// Instead of `Steps`, if the script has been signalled too.
+    SignalledAll,
+    /// From a relay: the stream of a detached helper follows.
+    Resumable,
+    /// From a relay: its helper has exited.
+    Gone,
 }
 
 /// What a helper reports about a running step.
@@ -72,6 +90,8 @@ pub(super) enum Event {
     /// The agent has sent SIGTERM to all processes of the run.
     Stopping,
     Mpi(mpi::Message),
+    /// The kernel has killed a process of the step on this node.
+    OutOfMemory,
 }
 
 /// How a task ended. The greatest value is the result of the step.
@@ -112,6 +132,25 @@ pub(super) struct Launch {
     /// The soft values of [`super::tasks::LIMITS`].
     pub limits: Vec<Option<u64>>,
     pub mpi: mpi::Plan,
+    /// `None` from the `srun` of an older release.
+    #[serde(default)]
+    pub step: Option<Identity>,
+    #[serde(default)]
+    pub wrapper: Option<Wrapper>,
+    /// The step lasts until the tasks' children have exited too.
+    #[serde(default)]
+    pub waits_for_children: bool,
+    /// The task has the variables and the directory of the node's run, and none of Slurm's.
+    #[serde(default)]
+    pub is_remote_shell: bool,
+}
+
+/// What the step's record is filed under.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Identity {
+    pub job: String,
+    pub id: u32,
+    pub name: String,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -85,6 +85,7 @@ impl Tool {
         Self::COREDNS,
         Self::Workflows,
         Self::Clients,
+        Self::Conda("apptainer", "apptainer=1.4.5"),
         Self::Nextflow,
         Self::SemverChecks,
     ];
