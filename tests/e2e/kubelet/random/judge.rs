@@ -17,6 +17,9 @@ const RACE: i64 = 15_000;
 /// Placeholders shrink this late, so until then the cluster's scheduler may not see free room.
 const SHRINK_DELAY: i64 = 25_000;
 
+/// The masters may learn of a task's end this late.
+const LAG: i64 = 1000;
+
 /// A victim's room is in use again after this time.
 const REUSE: i64 = 15_000;
 
@@ -91,10 +94,17 @@ fn longest_overcommit(runs: &[&Run<'_>]) -> i64 {
     longest
 }
 
-/// What is wrong with one eviction.
+/// The victims that a ticket has ended.
+fn stopped(ticket: &Value) -> impl Iterator<Item = &Value> {
+    let places = ticket["places"].as_array().into_iter().flatten();
+    let victims = places.flat_map(|it| it["victims"].as_array()).flatten();
+    victims.filter(|it| it["end"] == "evicted" || it["end"] == "handed back")
+}
+
+/// What is wrong with one eviction. A victim that was not evicted at the deadline left at the notice.
 fn eviction_fault(
     nodes: &BTreeMap<&str, Vec<&Run<'_>>>,
-    victim: &Run<'_>,
+    (victim, is_evicted): (&Run<'_>, bool),
     ticket: &Value,
 ) -> Option<&'static str> {
     let opened = time(&ticket["opened"]).expect("a time");
@@ -118,17 +128,27 @@ fn eviction_fault(
     let claimant = claimants
         .filter(|it| it.time.start >= opened)
         .min_by_key(|it| it.time.start);
-    let during = opened..victim.time.end + REUSE;
-    // Room that came free elsewhere while the victim was stopping could not be foreseen.
-    if let Some(moved) = claimant.filter(|it| it.node != victim.node) {
-        let has_room =
-            |runs: &Vec<&Run<'_>>| used(runs.iter().copied(), opened) + moved.cpu <= NODE_CPU;
-        return nodes
-            .values()
-            .any(has_room)
-            .then_some("a node had room when the ticket opened");
+    // Room that came free while the victim was stopping could not be foreseen.
+    let decided = if is_evicted {
+        time(&ticket["deadline"])?
+    } else {
+        opened
+    };
+    let had_room = |runs: &[&Run<'_>], leaving: &[&Value]| {
+        let present = runs
+            .iter()
+            .filter(|it| it.time.start <= decided && decided - LAG < it.time.end);
+        let staying = present
+            .filter(|it| it.name == victim.name || !leaving.iter().any(|name| **name == it.name));
+        staying.map(|it| it.cpu).sum::<i64>() + claimant.map_or(0, |it| it.cpu) <= NODE_CPU
+    };
+    if claimant.is_some_and(|it| it.node != victim.node) {
+        let is_needless = nodes.values().any(|runs| had_room(runs, &[]));
+        return is_needless.then_some("a node had room at the time");
     }
-    if peak(&others, &during) + victim.cpu <= NODE_CPU {
+    let leaving = Vec::from_iter(stopped(ticket).map(|it| &it["task"]));
+    let during = opened..victim.time.end + REUSE;
+    if had_room(here, &leaving) && peak(&others, &during) + victim.cpu <= NODE_CPU {
         return Some("the node had room for it all along");
     }
     let needed = claimant.or(newest_pod)?.cpu;
@@ -150,14 +170,12 @@ pub(super) fn faults(
     }
     let (mut faults, mut evictions, mut requeued) = (Vec::new(), 0, 0);
     for ticket in tickets.values() {
-        let places = ticket["places"].as_array().into_iter().flatten();
-        let victims = places.flat_map(|it| it["victims"].as_array()).flatten();
-        for victim in victims.filter(|it| it["end"] == "evicted" || it["end"] == "handed back") {
+        for victim in stopped(ticket) {
             let run = runs.iter().find(|it| victim["task"] == it.name);
             let run = run.unwrap_or_else(|| panic!("no task for {victim}"));
             evictions += 1;
             requeued += usize::from(run.is_owned());
-            let fault = eviction_fault(&nodes, run, ticket);
+            let fault = eviction_fault(&nodes, (run, victim["end"] == "evicted"), ticket);
             faults.extend(fault.map(|why| format!("{run:?} was evicted, but {why}: {ticket}")));
         }
     }
