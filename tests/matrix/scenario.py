@@ -8,7 +8,16 @@ import time
 import kinds
 import kubelets
 import machine
-from daemons import HAS_STEPS, NODE_CPUS, NODE_MEMORY, Cluster, each, install, items, mete
+from daemons import (
+    HAS_STEPS,
+    NODE_CPUS,
+    NODE_MEMORY,
+    Cluster,
+    each,
+    install,
+    items,
+    mete,
+)
 from events import EVENTS
 from judge import Judge
 from kinds import WIDTH, Pods

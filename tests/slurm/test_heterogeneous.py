@@ -42,6 +42,38 @@ def test_components_have_their_own_variables(site):
     assert int(site.submit("true", "-H")) == job + 2
 
 
+@pytest.mark.parametrize("start", ["sbatch -W -o out {} ./steps", "salloc -Q {} ./steps >out"])
+def test_steps_run_in_their_components(site, start):
+    site.write("show", "#!/bin/sh\necho $1 $SLURM_PROCID/$SLURM_NTASKS $SLURMD_NODENAME\n")
+    steps = ["./show first", "--het-group=1 ./show second", "./show a : ./show b", "--het-group=0,1 ./show both"]
+    steps += ["--het-group=1 ./show c : --het-group=0 ./show d"]
+    site.write("steps", "#!/bin/sh\n" + "".join(f"srun {it} | sort\n" for it in steps))
+    site.run(start.format("-n1 -w n3 : -N2 -n2"))
+    expected = ["first 0/1 n3", "second 0/2 n1", "second 1/2 n2", "a 0/3 n3", "b 1/3 n1", "b 2/3 n2"]
+    expected += ["both 0/3 n3", "both 1/3 n1", "both 2/3 n2", "c 0/3 n1", "c 1/3 n2", "d 2/3 n3"]
+    assert site.read("out").splitlines() == expected
+
+
+@pytest.mark.parametrize("job", ["-n1 -w n1 : -n1 -w n2", "-N2 -w n1,n2"])
+def test_parts_of_a_step_agree(site, job):
+    show = site.write("show", "#!/bin/sh\necho $SLURMD_NODENAME $A $(pwd) $SLURM_JOB_NODELIST $SLURM_JOB_ID\n")
+    step = f"srun -N1 -n1 --export=ALL,A=1 -D /usr {show} : -N1 -n1 {show}"
+    number = site.submit(step, "-W", *job.split(), "-o", "out")
+    assert sorted(site.read("out").splitlines()) == [f"{it} 1 /usr n[1-2] {number}" for it in ("n1", "n2")]
+
+
+def test_efficiency_covers_all_components(mete):
+    job = mete.submit("true", "-W", "--mem=100", ":", "--mem=300")
+    report = mete.out("seff", int(job) + 1)
+    assert (report.count("Job ID"), "of 400.00 MB" in report) == (1, True), report
+
+
+def test_later_component_is_not_renamed(mete):
+    job = mete.submit("true", "-H", "-J", "first", ":", "-n1")
+    assert "first component" in refusal(mete, f"scontrol update jobid={job}+1 name=second")
+    expect(mete, f"squeue -hj {job} -o %j", "first", "first")
+
+
 def test_components_start_together(mete):
     blocker = mete.submit("sleep 600", "-N2", "--exclusive")
     mete.wait(blocker, "RUNNING")

@@ -67,7 +67,11 @@ pub(crate) fn plan(
     bases: &[Basis],
 ) -> Result<Layout, NoLayout> {
     let first = |plan: &dyn Fn(Basis) -> Result<Layout, NoLayout>| {
-        (bases.iter()).fold(Err(None), |found, basis| found.or_else(|_| plan(*basis)))
+        let mut found = Err(None);
+        for basis in bases {
+            found = found.or_else(|_| plan(*basis));
+        }
+        found
     };
     if !job.is_heterogeneous() {
         let rules = job.claim_rules(target);

@@ -521,7 +521,7 @@ impl EventLoop {
                     jobs.iter().map(one).collect::<Vec<_>>()
                 });
                 iteration.kills.extend(kills);
-                if matches!(&what, Alteration::Change(it) if it.priority.is_some()) {
+                if matches!(&*what, Alteration::Change(it) if it.priority.is_some()) {
                     // No later launch may state the old priority as its cost.
                     self.plans.clear();
                 }

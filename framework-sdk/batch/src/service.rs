@@ -238,7 +238,7 @@ impl Api {
         let command = Command::Alter {
             requester: Box::pin(self.requester(&caller, &reviewed, &what)).await?,
             jobs: reviewed,
-            what,
+            what: Box::new(what),
             dry_run,
             reply,
         };

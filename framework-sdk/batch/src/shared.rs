@@ -40,7 +40,7 @@ pub(crate) enum Command {
     Alter {
         requester: Requester,
         jobs: Vec<String>,
-        what: Alteration,
+        what: Box<Alteration>,
         dry_run: bool,
         reply: oneshot::Sender<Vec<Result<(), Refused>>>,
     },

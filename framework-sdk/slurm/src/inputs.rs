@@ -5,7 +5,7 @@ use crate::table::Command;
 
 /// Each word is an option, followed by `=VARIABLE` unless that is its name in capitals. The
 /// command's prefix goes before a variable that has none. Later ones win.
-const INPUTS: [(Commands, &str); 7] = [
+const INPUTS: [(Commands, &str); 8] = [
     (
         SBATCH | SALLOC,
         "clusters=SLURM_CLUSTERS hint=SLURM_HINT container wait-all-nodes",
@@ -24,6 +24,12 @@ const INPUTS: [(Commands, &str); 7] = [
         SBATCH,
         "array=ARRAY_INX batch error export get-user-env ignore-pbs input no-requeue output \
          requeue tres-bind tres-per-task verbose=DEBUG wait",
+    ),
+    (
+        SRUN,
+        "container-env=PYXIS_CONTAINER_ENV container-image=PYXIS_CONTAINER_IMAGE \
+         container-mounts=PYXIS_CONTAINER_MOUNTS container-name=PYXIS_CONTAINER_NAME \
+         container-workdir=PYXIS_CONTAINER_WORKDIR",
     ),
     (SALLOC, "kill-command=KILL_CMD"),
     (
@@ -47,7 +53,9 @@ pub(super) fn of(command: Command) -> impl Iterator<Item = (&'static str, String
     let lists = INPUTS.into_iter().filter(move |it| command.is_in(it.0));
     lists.flat_map(|it| it.1.split(' ')).map(move |word| {
         let (option, name) = word.split_once('=').unwrap_or((word, word));
-        let is_whole = name.starts_with("SLURM_") || name.starts_with("SRUN_");
+        let is_whole = ["SLURM_", "SRUN_", "PYXIS_"]
+            .iter()
+            .any(|it| name.starts_with(it));
         (option, variable(if is_whole { "" } else { prefix }, name))
     })
 }

@@ -203,6 +203,13 @@ impl Options {
         self.given.splice(..0, inherited);
     }
 
+    /// A copy with only these options.
+    pub(crate) fn only(&self, names: &[&str]) -> Self {
+        let mut copy = self.clone();
+        copy.given.retain(|it| names.contains(&it.name));
+        copy
+    }
+
     fn find(&self, name: &str) -> Option<&Given> {
         self.given.iter().find(|it| it.name == name)
     }

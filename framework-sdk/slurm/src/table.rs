@@ -94,6 +94,7 @@ pub(super) const TABLE: &[(Opt, Commands, Rule)] = &[
     (flag("container-entrypoint", ' '), SRUN, Own),
     (value("container-env", ' '), SRUN, Own),
     (value("container-id", ' '), ALL, Refused(IMAGE)),
+    (value("container-image", ' '), SBATCH | SALLOC, Refused(IMAGE)),
     (value("container-image", ' '), SRUN, Own),
     (flag("container-mount-home", ' '), SRUN, Own),
     (value("container-mounts", ' '), SRUN, Own),

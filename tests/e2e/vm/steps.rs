@@ -19,20 +19,14 @@ fn memory_kill_ends_only_its_step() {
     let Cluster { site, .. } = Cluster::start(Cluster::site(), &[], None);
     let output = site.path("steps.out");
     let path = output.display().to_string();
-    let flags = [
-        "--parsable",
-        "--mem=200",
-        "-o",
-        &path,
-        "--wrap",
-        SCRIPT,
-    ];
-    site.mete(&[&["slurm", "sbatch"][..], &flags].concat()).done();
+    let flags = ["--parsable", "--mem=200", "-o", &path, "--wrap", SCRIPT];
+    site.mete(&[&["slurm", "sbatch"][..], &flags].concat())
+        .done();
     // A deadline for each line, because emulation is slow.
     let printed = || std::fs::read_to_string(&output).unwrap_or_default();
     for count in 1..=5 {
         until(&format!("{count} lines of output"), || {
-            holds(printed().lines().count() >= count, printed())
+            holds(printed().lines().count() >= count, printed)
         });
     }
     site.cli("batch wait 1").done();

@@ -225,7 +225,11 @@ async fn attempts(client: &Client, job: Row) -> Outcome<Vec<Row>> {
 }
 
 /// Completes the heterogeneous jobs, and lets the filter select their steps.
-async fn add_components(client: &Client, filter: &mut Filter, jobs: &mut Vec<Row>) -> Outcome {
+pub(super) async fn add_components(
+    client: &Client,
+    filter: &mut Filter,
+    jobs: &mut Vec<Row>,
+) -> Outcome {
     let components = jobs.iter().filter(|it| it.component().is_some());
     let ids: Vec<JobId> = components.map(|it| JobId::whole(it.job.number)).collect();
     if ids.is_empty() {

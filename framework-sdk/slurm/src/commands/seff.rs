@@ -6,7 +6,7 @@ use mete_cli::globals::Globals;
 use mete_cli::output::{note, out};
 
 use super::syntax::Syntax;
-use super::{live_steps, query, usage};
+use super::{live_steps, query, sacct, usage};
 use crate::getopt::flag;
 use crate::status::CLUSTER;
 use crate::status::format::escape;
@@ -36,23 +36,45 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let [id] = &options.operands[..] else {
         return Err(usage("expected one job id"));
     };
-    let filter = Filter::default().with_ids(&JobId::list(id).map_err(usage)?);
-    let mut jobs = query::recorded_jobs(&Client::new(globals)?, &filter).await?;
+    let mut filter = Filter::default().with_ids(&JobId::list(id).map_err(usage)?);
+    let client = Client::new(globals)?;
+    let mut jobs = query::recorded_jobs(&client, &filter).await?;
+    sacct::add_components(&client, &mut filter, &mut jobs).await?;
     live_steps::add(&mut jobs).await;
     let mut reports = Vec::new();
-    for job in &jobs {
+    // The first component of a heterogeneous job has the usage of all.
+    for rows in jobs.chunk_by(|_, next| next.component().is_some_and(|it| it > 0)) {
+        let job = &rows[0];
         let present = if job.is_running() {
             live_steps::present_memory(job).await
         } else {
             None
         };
-        reports.push(report(job, present.unwrap_or(0)));
+        reports.push(report(job, &Size::of(rows), present.unwrap_or(0)));
     }
     if reports.is_empty() {
         note("Job not found.");
         return Ok(NOT_FOUND);
     }
     out(&reports.join("\n")).map(|()| 0)
+}
+
+/// What a job's components have together.
+struct Size {
+    nodes: u64,
+    cpus: u64,
+    memory_bytes: u64,
+}
+
+impl Size {
+    fn of(rows: &[Row]) -> Self {
+        let sum = |of: fn(&Row) -> u64| rows.iter().map(of).sum::<u64>();
+        Self {
+            nodes: sum(|it| it.allocation.node_count.into()).max(1),
+            cpus: sum(Row::cpus),
+            memory_bytes: sum(|it| it.allocation.memory_bytes),
+        }
+    }
 }
 
 fn size(bytes: u64) -> String {
@@ -71,8 +93,8 @@ fn percent(part: u64, whole: u64) -> String {
     format!("{:.2}%", ratio * 100.0)
 }
 
-fn report(row: &Row, present_bytes: u64) -> String {
-    let (state, nodes) = (row.accounting_state().0, row.allocation.node_count);
+fn report(row: &Row, all: &Size, present_bytes: u64) -> String {
+    let (state, nodes) = (row.accounting_state().0, all.nodes);
     let group = owner(row).map(|it| it.group).unwrap_or_default();
     let mut lines = vec![format!("Job ID: {}", row.numeric_id())];
     if row.job.summary.array {
@@ -88,17 +110,14 @@ fn report(row: &Row, present_bytes: u64) -> String {
     } else {
         format!("State: {state} (exit code {})", row.exit().0)
     });
-    lines.push(match row.cpus() {
+    lines.push(match all.cpus {
         1 => "Cores: 1".to_owned(),
-        cpus => format!(
-            "Nodes: {nodes}\nCores per node: {}",
-            cpus / u64::from(nodes.max(1))
-        ),
+        cpus => format!("Nodes: {nodes}\nCores per node: {}", cpus / nodes),
     });
     if row.is_pending() {
         lines.push("Efficiency not available for jobs in the PENDING state.".to_owned());
     } else {
-        lines.extend(efficiency(row, present_bytes));
+        lines.extend(efficiency(row, all, present_bytes));
     }
     if row.is_running() {
         lines.push("WARNING: Efficiency statistics may be misleading for RUNNING jobs.".to_owned());
@@ -107,16 +126,16 @@ fn report(row: &Row, present_bytes: u64) -> String {
 }
 
 /// The memory is that of the largest step, or of the fullest node if that is more.
-fn efficiency(row: &Row, present_bytes: u64) -> [String; 5] {
-    let (usage, all) = (row.usage(), &row.allocation);
+fn efficiency(row: &Row, all: &Size, present_bytes: u64) -> [String; 5] {
+    let usage = row.usage();
     let cpu_ms = usage.cpu_ms.unwrap_or(0);
     let wall_ms = row.elapsed_seconds().unwrap_or(0) * 1_000;
-    let core_ms = wall_ms.saturating_mul(row.cpus());
+    let core_ms = wall_ms.saturating_mul(all.cpus);
     let steps = row.numbered_steps();
     let of_steps = steps.iter().map(|it| it.usage().memory_bytes);
     let memory = of_steps.fold(usage.memory_bytes.max(present_bytes), u64::max);
-    let per_node = all.memory_bytes / u64::from(all.node_count.max(1));
-    let estimate = if all.tasks > 1 {
+    let per_node = all.memory_bytes / all.nodes;
+    let estimate = if row.allocation.tasks > 1 {
         " (estimated maximum)"
     } else {
         ""

@@ -67,12 +67,15 @@ fn components(
     Ok((all, first))
 }
 
+/// The options of each component, and the command.
+type Arguments = (Vec<Options>, Vec<String>);
+
 /// Parses the arguments of `srun` or `salloc`. The inner `Err` is an exit code to return at once.
 pub(super) fn parse(
     command: Command,
     words: &[String],
     environment: &Environment,
-) -> Outcome<Result<(Vec<Options>, Vec<String>), u8>> {
+) -> Outcome<Result<Arguments, u8>> {
     let name = if command == Command::Srun {
         "srun"
     } else {

@@ -15,11 +15,19 @@ use crate::options::Options;
 /// As [`job`], or the components cannot be combined.
 pub fn heterogeneous(components: &[Options], environment: &Environment) -> Result<JobSpec, String> {
     let (first, others) = components.split_first().ok_or("the job has no options")?;
-    let mut spec = job(first, environment)?;
+    let mut first = first.clone();
+    // Options before the script's name look like those of the last component.
+    if let Some(last) = others.last() {
+        let names = ["output", "error"]
+            .into_iter()
+            .filter(|it| last.on_command_line(it));
+        first.inherit(&last.only(&Vec::from_iter(names)));
+    }
+    let mut spec = job(&first, environment)?;
     if others.is_empty() {
         return Ok(spec);
     }
-    let (mut previous, mut environment) = (first.clone(), environment.clone());
+    let (mut previous, mut environment) = (first, environment.clone());
     environment.remove(HOST_FILE);
     let leader = spec.clone();
     add(&mut spec, leader);

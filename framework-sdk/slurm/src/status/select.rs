@@ -344,6 +344,14 @@ pub struct Target {
     pub selector: String,
 }
 
+impl Target {
+    /// Whether its id names a component of a heterogeneous job other than the first.
+    pub fn is_later_component(&self) -> bool {
+        let is_other = self.id.number != self.job.number && !self.job.summary.array;
+        is_other || self.id.offset.is_some_and(|it| it > 0)
+    }
+}
+
 /// Whether a row was in one of `states`, or by default in any, between two times.
 pub fn was_in_state(row: &Row, states: Option<&[State]>, from_ms: u64, to_ms: u64) -> bool {
     let (submitted, started) = (row.job.summary.submitted_ms, row.element.started_ms);

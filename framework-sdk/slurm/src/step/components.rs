@@ -1,4 +1,5 @@
-//! Divides a step among the components of a heterogeneous job. Any other job has one component.
+//! Divides a step among the components of a heterogeneous job. In any other job, the parts of
+//! `srun A : B` take consecutive nodes.
 
 use std::ops::Range;
 
@@ -7,6 +8,16 @@ use mete_batch::submit::export::Environment;
 use super::settings::Settings;
 use crate::options::Options;
 use crate::table::Command;
+
+/// The options that a part takes over from the one before.
+const INHERITED: [&str; 6] = [
+    "chdir",
+    "export",
+    "overlap",
+    "preserve-env",
+    "task-epilog",
+    "task-prolog",
+];
 
 /// The tasks of a step in one component.
 #[derive(Debug)]
@@ -33,16 +44,32 @@ pub fn segments(words: &[String]) -> impl Iterator<Item = &[String]> {
 }
 
 /// The positions of each component's nodes.
-fn components(environment: &Environment) -> Vec<Option<Range<usize>>> {
-    let mut end = 0;
-    let next = |group: usize| {
-        let count = environment.get(&format!("SLURM_JOB_NUM_NODES_HET_GROUP_{group}"))?;
-        let start = end;
-        end += count.parse::<usize>().ok()?;
-        Some(Some(start..end))
+fn components(
+    words: &[String],
+    environment: &Environment,
+) -> Result<Vec<Option<Range<usize>>>, String> {
+    let size = |group: usize| {
+        environment
+            .get(&format!("SLURM_JOB_NUM_NODES_HET_GROUP_{group}"))?
+            .parse::<usize>()
+            .ok()
     };
-    let all: Vec<_> = (0..usize::MAX).map_while(next).collect();
-    if all.is_empty() { vec![None] } else { all }
+    let mut sizes: Vec<usize> = (0..usize::MAX).map_while(size).collect();
+    if sizes.is_empty() {
+        if segments(words).count() == 1 {
+            return Ok(vec![None]);
+        }
+        for segment in segments(words) {
+            let (options, _) = Options::parse(Command::Srun, segment, &Environment::new())?;
+            sizes.push(options.count("nodes")?.unwrap_or(1) as usize);
+        }
+    }
+    let mut end = 0;
+    let range = |size: usize| {
+        end += size;
+        Some(end - size..end)
+    };
+    Ok(sizes.into_iter().map(range).collect())
 }
 
 /// Replaces each variable that differs among the components with its value in one of them.
@@ -56,6 +83,10 @@ fn select(environment: &Environment, group: usize) -> Environment {
     each().for_each(|((name, _), _)| drop(own.remove(name)));
     let values = each().filter(|((_, number), _)| number.parse() == Ok(group));
     own.extend(values.map(|((name, _), value)| (name.to_owned(), value.clone())));
+    // All tasks have the id of the first component.
+    if let Some(leader) = environment.get("SLURM_JOB_ID_HET_GROUP_0") {
+        own.insert("SLURM_JOB_ID".to_owned(), leader.clone());
+    }
     own
 }
 
@@ -80,10 +111,10 @@ pub fn parts(
     environment: &Environment,
     ignored: &[&str],
 ) -> Result<Vec<Part>, String> {
-    let (components, mut chosen) = (components(environment), Vec::new());
-    let mut next = 0;
+    let (components, mut chosen) = (components(words, environment)?, Vec::new());
+    let (mut next, mut inherited) = (0, Options::new(Command::Srun));
     for segment in segments(words) {
-        let (options, _) = Options::parse(Command::Srun, segment, environment)?;
+        let (mut options, _) = Options::parse(Command::Srun, segment, environment)?;
         let list = options
             .get("het-group")
             .map_or_else(|| next.to_string(), str::to_owned);
@@ -92,15 +123,22 @@ pub fn parts(
             format!("Attempt to run a job step with het group value of {list}, but the job has {count} component(s)")
         })?;
         next = groups.last().map_or(next, |last| last + 1);
-        chosen.extend(groups.into_iter().map(|group| (group, segment)));
+        options.inherit(&inherited);
+        inherited = options.only(&INHERITED);
+        chosen.extend(
+            groups
+                .into_iter()
+                .map(|group| (group, segment, inherited.clone())),
+        );
     }
     let (mut parts, mut command) = (Vec::new(), Vec::new());
-    for (at, (group, segment)) in chosen.iter().enumerate().rev() {
-        if chosen[..at].iter().any(|it| it.0 >= *group) {
-            return Err("a step must name each het group once, in ascending order".to_owned());
+    for (at, (group, segment, inherited)) in chosen.iter().enumerate().rev() {
+        if chosen[..at].iter().any(|it| it.0 == *group) {
+            return Err("a step must name each het group once".to_owned());
         }
         let environment = select(environment, *group);
         let (mut options, own) = Options::parse(Command::Srun, segment, &environment)?;
+        options.inherit(inherited);
         ignored.iter().for_each(|name| options.remove(name));
         command = if own.is_empty() { command } else { own };
         parts.push(Part {

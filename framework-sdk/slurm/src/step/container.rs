@@ -41,7 +41,7 @@ pub(super) struct Container {
     directory: Option<String>,
     /// The variables whose values override the image's.
     variables: Vec<String>,
-    save: Option<PathBuf>,
+    pub(super) save: Option<PathBuf>,
     /// The flags that were given, without `container-`.
     flags: Vec<String>,
 }
@@ -220,13 +220,13 @@ impl Container {
         Ok(command)
     }
 
-    /// Saves the container if this is the step's first node, and removes an unnamed one.
-    pub(super) fn finish(&self, is_first: bool, path: Option<&String>) -> io::Result<()> {
+    /// Saves the container if that was asked for, and removes an unnamed one.
+    pub(super) fn finish(&self, path: Option<&String>) -> io::Result<()> {
         let root = self.root()?;
         let saved = self
             .save
             .as_ref()
-            .filter(|_| is_first && root.exists())
+            .filter(|_| root.exists())
             .map_or(Ok(()), |to| {
                 let to = std::path::absolute(to)?;
                 let to = if to.is_dir() {
@@ -323,7 +323,10 @@ fn create_mount_point(root: &Path, target: &Path, is_directory: bool) -> io::Res
 /// Apptainer's name for `[USER@][REGISTRY#]IMAGE[:TAG]`, a path, or a URI.
 fn source(image: &str) -> String {
     const SCHEMES: [&str; 4] = ["docker-archive:", "oci-archive:", "oci:", "oras:"];
-    if image.starts_with(['/', '.']) || SCHEMES.iter().any(|it| image.starts_with(it)) {
+    let is_file = Path::new(image)
+        .extension()
+        .is_some_and(|it| it == "sqsh" || it == "sif");
+    if is_file || image.starts_with(['/', '.']) || SCHEMES.iter().any(|it| image.starts_with(it)) {
         return image.to_owned();
     }
     let name = image.strip_prefix("docker://").unwrap_or(image);
@@ -339,18 +342,17 @@ fn source(image: &str) -> String {
 fn mount(text: &str) -> Result<Mount, String> {
     let mut parts = text.splitn(3, ':');
     let source = parts.next().unwrap_or_default();
-    let (target, flags) = (
-        parts.next().unwrap_or(source),
-        parts.next().unwrap_or_default(),
-    );
-    if source.is_empty() || !target.starts_with('/') {
+    let same = || std::path::absolute(source).unwrap_or_default();
+    let target = parts.next().map_or_else(same, PathBuf::from);
+    let flags = parts.next().unwrap_or_default();
+    if source.is_empty() || !target.is_absolute() {
         return Err(format!(
             "--container-mounts: '{text}' is not SOURCE:/TARGET[:FLAGS]"
         ));
     }
     Ok(Mount {
         source: source.into(),
-        target: target.into(),
+        target,
         is_read_only: flags.split('+').any(|it| it == "ro"),
     })
 }
@@ -392,6 +394,7 @@ mod tests {
     fn image_names() {
         for (given, expected) in [
             ("ubuntu:22.04", "docker://ubuntu:22.04"),
+            ("images/a.sqsh", "images/a.sqsh"),
             (
                 "me@registry.example#a/b:1",
                 "docker://registry.example/a/b:1",

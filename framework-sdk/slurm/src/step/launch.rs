@@ -219,8 +219,17 @@ impl Step {
             _ => join(run.iter().map(|it| it.ranks.len())),
         }));
         let (tasks, nodes) = (self.task_count().to_string(), names.len().to_string());
+        let own_nodes = all.get("SLURM_JOB_NODELIST").cloned().unwrap_or_default();
         let mut set =
             |name: &str, value: &str| drop(all.insert(format!("SLURM_{name}"), value.to_owned()));
+        if self.parts.len() > 1 {
+            // Tasks that choose a coordinator from the list must agree.
+            set("JOB_NODELIST", &hostlist::compress(&names));
+            set("NODELIST", &hostlist::compress(&names));
+            set("JOB_NUM_NODES", &nodes);
+        } else if part.nodes.is_some() {
+            set("NODELIST", &own_nodes);
+        }
         set("STEP_ID", &self.id.to_string());
         set("STEPID", &self.id.to_string());
         set("STEP_NODELIST", &hostlist::compress(&names));
@@ -270,6 +279,11 @@ impl Step {
                 .shares
                 .iter()
                 .filter(|it| self.part_on(it.node).group == part.group);
+            let is_first = same_part
+                .clone()
+                .next()
+                .is_some_and(|it| it.node == share.node);
+            let wrapper = settings.wrapper.clone().map(|it| it.saving_if(is_first));
             let reserves_gpus = same_part.any(|it| !it.gpus.is_empty());
             let node = self.node_name(share.node);
             let job_gpus = self.nodes.get(share.node).map_or(0, |node| node.gpus);
@@ -312,7 +326,7 @@ impl Step {
                     id: self.id,
                     name: self.settings().name.clone(),
                 }),
-                wrapper: settings.wrapper.clone(),
+                wrapper,
                 waits_for_children: options.has("wait-for-children"),
                 is_remote_shell: settings.is_remote_shell,
             })

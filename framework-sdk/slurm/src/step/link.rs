@@ -125,13 +125,14 @@ impl Link {
         mut streams: Streams,
         reconnect: impl Fn() -> F + Send + 'static,
     ) -> Result<Self, String> {
-        match greet(&mut streams)
+        let reply = greet(&mut streams)
             .await
-            .map_err(|error| step_helper::describe(&error))?
-        {
-            Reply::Resumable => {}
-            Reply::Variables(_) => return Ok(streams.into()),
-            _ => return Err(UNEXPECTED.to_owned()),
+            .map_err(|error| step_helper::describe(&error))?;
+        if matches!(reply, Reply::Variables(_)) {
+            return Ok(streams.into());
+        }
+        if !matches!(reply, Reply::Resumable) {
+            return Err(UNEXPECTED.to_owned());
         }
         let (channel, requests, replies) = Channel::new();
         tokio::spawn(resume(channel, streams, reconnect));

@@ -98,7 +98,7 @@ impl Step {
         let [_, stdout, stderr] = self.routes(part);
         let open = |route, fd: BorrowedFd<'_>| match route {
             Route::Shared(pattern) => open_output(&self.path(part, pattern), self.appends()),
-            _ => own(fd),
+            Route::All | Route::None | Route::Task(_) | Route::Separate(_) => own(fd),
         };
         Ok([
             open(stdout, io::stdout().as_fd())?,

@@ -121,7 +121,8 @@ impl Step {
         launches: Vec<Launch>,
         plan: &mpi::Plan,
     ) -> Result<End, String> {
-        let mut launches = launches.into_iter().peekable();
+        let mut launches: BTreeMap<_, _> =
+            launches.into_iter().map(|it| (it.share.node, it)).collect();
         let current = links
             .iter()
             .filter(|it| it.1.is_current())
@@ -140,7 +141,7 @@ impl Step {
         let (mut helpers, mut readers) = (BTreeMap::new(), Vec::new());
         for (node, link) in links {
             let window = Arc::new(Semaphore::new(WINDOW));
-            if let Some(launch) = launches.next_if(|it| it.share.node == node) {
+            if let Some(launch) = launches.remove(&node) {
                 if launch
                     .tasks
                     .iter()

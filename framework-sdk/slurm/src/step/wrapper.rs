@@ -47,6 +47,14 @@ impl Wrapper {
         }))
     }
 
+    /// Only one node saves its container.
+    pub(super) fn saving_if(mut self, saves: bool) -> Self {
+        if let Some(container) = self.container.as_mut().filter(|_| !saves) {
+            container.save = None;
+        }
+        self
+    }
+
     pub(super) fn has_container(&self) -> bool {
         self.container.is_some()
     }
@@ -68,8 +76,7 @@ impl Wrapper {
     /// Runs after all of a node's tasks. Blocks.
     pub(super) fn finish(&self, launch: &Launch) -> io::Result<()> {
         let path = launch.environment.get("PATH");
-        let saved =
-            (self.container.iter()).try_for_each(|it| it.finish(launch.position == 0, path));
+        let saved = (self.container.iter()).try_for_each(|it| it.finish(path));
         for (local, task) in launch.tasks.iter().enumerate() {
             if let Some(epilog) = &self.epilog {
                 let mut command = Command::new(epilog);

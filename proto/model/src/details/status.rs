@@ -23,9 +23,9 @@ impl StatusDetails {
     #[doc(hidden)]
     pub fn batch_len<'a>(all: impl Iterator<Item = &'a Self>) -> usize {
         const MAX_SIZE: usize = 512 << 10;
-        let mut size = 0;
+        let mut size = 0_usize;
         let fits = |details: &&Self| {
-            size += details.size();
+            size = size.saturating_add(details.size());
             size <= MAX_SIZE
         };
         all.take_while(fits).count().max(1)

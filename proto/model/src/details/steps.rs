@@ -72,16 +72,18 @@ pub enum StepState {
 
 impl StepRecord {
     fn size(&self) -> usize {
-        48 + self.name.len() + 2 * self.nodes.len()
+        let nodes = self.nodes.len().saturating_mul(2);
+        self.name.len().saturating_add(nodes).saturating_add(48)
     }
 
     fn add(&mut self, other: Self) {
         self.state = self.state.max(other.state);
         self.exit = self.exit.max(other.exit);
         self.started_ms = self.started_ms.min(other.started_ms);
-        self.ended_ms = match self.state {
-            StepState::Running => 0,
-            _ => self.ended_ms.max(other.ended_ms),
+        self.ended_ms = if self.state == StepState::Running {
+            0
+        } else {
+            self.ended_ms.max(other.ended_ms)
         };
         self.nodes.extend(other.nodes);
         self.tasks = self.tasks.saturating_add(other.tasks);
@@ -133,11 +135,14 @@ impl Steps {
         for worst in [StepState::Completed, StepState::Timeout, StepState::Running] {
             self.records.retain(|it| {
                 let is_dropped = size > MAX_SIZE && it.state <= worst;
-                size -= if is_dropped { it.size() } else { 0 };
+                if is_dropped {
+                    size = size.saturating_sub(it.size());
+                }
                 !is_dropped
             });
         }
-        let dropped = u32::try_from(before - self.records.len()).unwrap_or(u32::MAX);
+        let dropped = before.saturating_sub(self.records.len());
+        let dropped = u32::try_from(dropped).unwrap_or(u32::MAX);
         self.omitted = self.omitted.saturating_add(dropped);
     }
 }

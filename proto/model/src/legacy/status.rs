@@ -70,6 +70,7 @@ mod tests {
         let details = |failure, peak| StatusDetails {
             exec_failure: Some(failure),
             gpu_usage: Some(Box::new(GpuUsage::new(None, (peak, 5), 80))),
+            ..StatusDetails::default()
         };
         let read = |given| read(given, Some(Code::ExecFailed), message);
         assert_eq!(

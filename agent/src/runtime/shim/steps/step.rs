@@ -55,10 +55,12 @@ impl Step {
     ) -> (StepRecord, CgroupStats, TaskCgroup) {
         let (mut record, stats) = self.measure(isolation);
         (record.exit, record.ended_ms) = (reported.exit, now_ms());
-        record.state = match reported.state {
-            _ if stats.oom_kills > 0 => StepState::OutOfMemory,
-            StepState::Running => StepState::Failed,
-            state => state,
+        record.state = if stats.oom_kills > 0 {
+            StepState::OutOfMemory
+        } else if reported.state == StepState::Running {
+            StepState::Failed
+        } else {
+            reported.state
         };
         if stats.cpu_ns == 0 {
             record.cpu_ms = reported.cpu_ms;

@@ -260,6 +260,11 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
     if changes == Changes::default() {
         return Err(usage("No changes specified"));
     }
+    if changes.full_name.is_some() && jobs.targets.iter().any(Target::is_later_component) {
+        return Err(usage(
+            "Only the first component of a heterogeneous job can be renamed",
+        ));
+    }
     let memory = changes
         .memory_per_node_bytes
         .or(changes.memory_per_cpu_bytes);
