@@ -3,7 +3,6 @@
 
 mod changes;
 mod input;
-pub(crate) mod process;
 #[cfg(test)]
 mod tests;
 
@@ -18,6 +17,7 @@ use serde_json::{Map, Value};
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 
+use crate::program;
 use crate::refused::Refused;
 
 /// Maximum number of hook processes at a time.
@@ -51,7 +51,7 @@ impl HookSettings {
     /// Why this process cannot run the program, if it cannot.
     #[must_use]
     pub fn fault(&self) -> Option<String> {
-        process::fault("the submit hook", self.program.as_ref()?)
+        program::fault("the submit hook", self.program.as_ref()?)
     }
 }
 
@@ -195,7 +195,7 @@ impl Hook {
         };
         let command = Command::new(self.settings.program.clone().unwrap_or_default());
         let (limit, input) = (self.settings.timeout, format!("{input}\n"));
-        let (output, stderr) = process::run(command, limit, Some(permit), input).await;
+        let (output, stderr) = program::run(command, limit, Some(permit), input).await;
         let answer = output.and_then(|it| Answer::parse(&it));
         let answer = answer.map_err(|fault| failure(user, &fault, &stderr))?;
         if !stderr.is_empty() {

@@ -20,6 +20,18 @@ use crate::element::{Element, Elements, State};
 use crate::holds::Holds;
 use crate::input::Input;
 use crate::payload::SharedParts;
+use crate::refused::Refused;
+
+const MAX_FULL_NAME_BYTES: usize = 1024;
+
+pub(crate) fn check_full_name(name: &str) -> Result<(), Refused> {
+    if name.len() > MAX_FULL_NAME_BYTES || name.contains(char::is_control) {
+        let detail =
+            format!("a job name has at most {MAX_FULL_NAME_BYTES} bytes and no control characters");
+        return Err(Refused::field("spec.full_name", detail));
+    }
+    Ok(())
+}
 
 #[derive(Clone, Debug)]
 pub(crate) struct Job {

@@ -34,6 +34,7 @@ mod metrics;
 mod partitions;
 pub mod pattern;
 mod payload;
+mod program;
 mod query;
 pub mod queue;
 mod records;

@@ -10,7 +10,7 @@ use mete_proto::batch::v1::JobSpec;
 use tokio::process::Command;
 
 use self::message::Message;
-use crate::hook::process;
+use crate::program;
 
 const MAX_RECIPIENTS: usize = 8;
 
@@ -46,7 +46,7 @@ impl MailSettings {
     /// Why this process cannot run the program, if it cannot.
     #[must_use]
     pub fn fault(&self) -> Option<String> {
-        process::fault("the mail program", self.program.as_ref()?)
+        program::fault("the mail program", self.program.as_ref()?)
     }
 
     fn addresses(&self, recipients: &str) -> String {
@@ -68,7 +68,7 @@ impl MailSettings {
             .env_clear()
             .envs(inherited.into_iter().flatten())
             .envs(message.variables);
-        let (output, stderr) = process::run(command, self.timeout, None, String::new()).await;
+        let (output, stderr) = program::run(command, self.timeout, None, String::new()).await;
         if let Err(fault) = output {
             let subject = message.subject;
             tracing::warn!(to, subject, ?stderr, "the mail program {fault}");

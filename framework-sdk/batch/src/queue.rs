@@ -73,13 +73,12 @@ pub(crate) use window::Outlook;
 
 use crate::allocation::{components, split_run};
 use crate::input::Input;
-use crate::job::{Job, Ownership};
+use crate::job::{Job, Ownership, check_full_name};
 pub(crate) use crate::launch::Start;
 use crate::records;
 use crate::refused::Refused;
 
 const MAX_NAME_BYTES: usize = 64;
-const MAX_FULL_NAME_BYTES: usize = 1024;
 /// Retries and requeues together must fit in an element's one-byte attempt count.
 const MAX_RETRIES: u32 = 100;
 
@@ -95,15 +94,6 @@ fn check_size(job: &Job, apart: usize) -> Result<(), Refused> {
     if bytes > max {
         let detail = format!("the job spec is {bytes} bytes, but the limit is {max}");
         return Err(Refused::field("spec", detail));
-    }
-    Ok(())
-}
-
-pub(crate) fn check_full_name(name: &str) -> Result<(), Refused> {
-    if name.len() > MAX_FULL_NAME_BYTES || name.contains(char::is_control) {
-        let detail =
-            format!("a job name has at most {MAX_FULL_NAME_BYTES} bytes and no control characters");
-        return Err(Refused::field("spec.full_name", detail));
     }
     Ok(())
 }

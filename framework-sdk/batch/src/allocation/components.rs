@@ -12,7 +12,7 @@ use super::bounds::{NoLayout, size_of};
 use super::inventory::Node;
 use super::layout::{Basis, Layout};
 use super::request::Request;
-use crate::job::Job;
+use crate::job::{Job, check_full_name};
 use crate::refused::Refused;
 
 const FIELD: &str = "spec.components";
@@ -49,7 +49,7 @@ pub(crate) fn check(spec: &JobSpec) -> Result<(), Refused> {
         return Err(Refused::field(FIELD, detail));
     }
     let mut names = spec.components.iter().map(|it| &it.name);
-    names.try_for_each(|it| crate::queue::check_full_name(it))
+    names.try_for_each(|it| check_full_name(it))
 }
 
 /// Each component as a job of its own. Any other job is its only component.

@@ -348,7 +348,7 @@ impl Queue {
         }
         let mut spec = changed(&job.spec, changes);
         let is_readmitted = self.admit_changed(job, &mut spec, changes, requester)?;
-        super::check_full_name(&spec.full_name)?;
+        crate::job::check_full_name(&spec.full_name)?;
         if spec.retries > MAX_RETRIES {
             let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
             return Err(Refused::field("changes.retries", detail));
