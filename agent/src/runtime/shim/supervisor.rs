@@ -301,6 +301,8 @@ impl Supervisor {
             }
             self.sessions.stop_commands();
             self.processes.signal(signal.unwrap_or(Signal::TERM));
+            // A suspended process would not see the signal before its grace ends.
+            self.processes.signal(Signal::CONT);
         }
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         let force_at_ms = now_ms().saturating_add(grace_ms);
