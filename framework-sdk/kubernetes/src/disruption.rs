@@ -33,7 +33,11 @@ fn highest_owned_priorities<'a>(pods: impl Iterator<Item = &'a Pod>) -> HashMap<
 
 /// The evictions that disruption budgets still allow.
 #[derive(Clone, Default)]
-pub(crate) struct Budgets(Vec<(Option<String>, Selector, i32)>);
+pub(crate) struct Budgets {
+    left: Vec<(Option<String>, Selector, i32)>,
+    /// See [`highest_owned_priorities`].
+    owners: Arc<HashMap<String, i32>>,
+}
 
 impl Budgets {
     pub(crate) fn new(budgets: Vec<PodDisruptionBudget>) -> Self {
@@ -45,7 +49,22 @@ impl Budgets {
                 .unwrap_or(0);
             Some((budget.metadata.namespace, selector, allowed))
         });
-        Self(budgets.collect())
+        Self {
+            left: budgets.collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Lets [`Self::rank`] know which pods own these.
+    pub(crate) fn with_owners_of(mut self, pods: &[Arc<Pod>]) -> Self {
+        self.owners = Arc::new(highest_owned_priorities(pods.iter().map(|it| &**it)));
+        self
+    }
+
+    /// The highest priority that ends with a pod, and whether it owns others.
+    pub(crate) fn rank(&self, pod: &Pod) -> (i32, bool) {
+        let (own, owned) = (priority(pod), self.owners.get(uid_of(pod)));
+        (owned.map_or(own, |it| own.max(*it)), owned.is_some())
     }
 
     /// Reads the budgets of all namespaces.
@@ -61,7 +80,7 @@ impl Budgets {
             .owner_references()
             .iter()
             .any(|it| it.controller == Some(true));
-        let is_forbidden = self.0.iter().any(|(namespace, selector, allowed)| {
+        let is_forbidden = self.left.iter().any(|(namespace, selector, allowed)| {
             *allowed <= 0 && pod.metadata.namespace == *namespace && selector.matches(pod.labels())
         });
         let mut cost = PreemptionCost::default()
@@ -100,7 +119,7 @@ impl Budgets {
     /// Counts evictions, and returns how many of them violate a budget.
     pub(crate) fn spend(&mut self, pods: &[Arc<Pod>]) -> usize {
         let mut violations = 0;
-        for (namespace, selector, allowed) in &mut self.0 {
+        for (namespace, selector, allowed) in &mut self.left {
             for _ in pods.iter().filter(|pod| {
                 pod.metadata.namespace == *namespace && selector.matches(pod.labels())
             }) {
@@ -112,10 +131,10 @@ impl Budgets {
     }
 
     /// Orders choices of victims: by violations, their highest priority and their number.
-    pub(crate) fn cost(&self, victims: &[Arc<Pod>]) -> (usize, Option<i32>, usize) {
+    pub(crate) fn cost(&self, victims: &[Arc<Pod>]) -> (usize, Option<(i32, bool)>, usize) {
         (
             self.clone().spend(victims),
-            victims.iter().map(|it| priority(it)).max(),
+            victims.iter().map(|it| self.rank(it)).max(),
             victims.len(),
         )
     }

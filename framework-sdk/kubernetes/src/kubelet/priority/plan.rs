@@ -91,7 +91,7 @@ impl<'a> Planner<'a> {
         });
         Self {
             backend,
-            budgets,
+            budgets: budgets.with_owners_of(bound),
             nodes,
             gangs,
             terminating,
@@ -210,7 +210,10 @@ impl<'a> Planner<'a> {
                     .map(Vec::as_slice),
                 None => Some(std::slice::from_ref(it.pod)),
             });
-        let lower = units.filter(|unit| unit.iter().all(|it| priority(it) < priority(pod)));
+        let lower = units.filter(|unit| {
+            unit.iter()
+                .all(|it| self.budgets.rank(it).0 < priority(pod))
+        });
         select(lower.collect(), &self.budgets, fits)
     }
 }

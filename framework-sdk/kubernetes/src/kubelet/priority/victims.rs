@@ -7,7 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 
-use crate::disruption::{Budgets, priority};
+use crate::disruption::Budgets;
 
 /// A minimal choice of `units`, each a pod or a whole gang, without which the preemptor `fits`.
 pub(super) fn select(
@@ -21,7 +21,7 @@ pub(super) fn select(
     units.sort_by_cached_key(|unit| {
         let oldest = unit.iter().map(|it| it.creation_timestamp()).min();
         (
-            unit.iter().map(|it| priority(it)).max(),
+            unit.iter().map(|it| budgets.rank(it)).max(),
             unit.len(),
             Reverse(oldest),
         )
@@ -65,6 +65,19 @@ mod tests {
             names(gone).len() >= needed
         })
         .map(|it| names(&it))
+    }
+
+    #[test]
+    fn owner_goes_after_its_pods() {
+        let owner = json!({ "apiVersion": "v1", "kind": "Pod", "name": "driver", "uid": "d" });
+        let pods = json!([
+            { "metadata": { "name": "driver", "uid": "d" }, "spec": { "priority": 10 } },
+            { "metadata": { "name": "worker", "ownerReferences": [owner] }, "spec": { "priority": 50 } },
+        ]);
+        let pods: Vec<Arc<Pod>> = from_value(pods).expect("pods");
+        let budgets = Budgets::default().with_owners_of(&pods);
+        let victims = select(pods.chunks(1).collect(), &budgets, |gone| !gone.is_empty());
+        assert_eq!(victims.as_deref(), Some(&pods[1..]));
     }
 
     #[test]
