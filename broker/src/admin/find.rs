@@ -85,7 +85,11 @@ pub fn find_strict(state: &State, kind: wire::Kind, name: &str) -> Result<Change
         Change::Claim(_, id) => (names_member(id.as_str()), id.to_string()),
         Change::Run(_, run) => {
             let full = run.to_string();
-            (names_member(run.task.as_str()) || names_member(&full), full)
+            let is_pod = pod(state, name).is_some_and(|it| it.1 == *run);
+            (
+                is_pod || names_member(run.task.as_str()) || names_member(&full),
+                full,
+            )
         }
         Change::Master(_) | Change::Ticket(_) => return Ok(found),
     };

@@ -173,6 +173,7 @@ fn grant_outlasts_slow_volume() {
         bed.site.json(&["task", "show", "default/owner"]).one()["attempt"],
         1
     );
+    bed.site.cli("task kill default/owner").done();
 }
 
 #[test]
