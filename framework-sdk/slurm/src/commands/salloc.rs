@@ -101,8 +101,9 @@ async fn supervise(
         signal(SignalKind::hangup())?,
         signal(SignalKind::terminate())?,
     );
-    let queue = TempDir::with_prefix("mete-salloc-")?;
-    environment.insert(QUEUE.to_owned(), queue.path().display().to_string());
+    // The first step creates it.
+    let queue = std::env::temp_dir().join(format!("mete-salloc-{}", uuid::Uuid::new_v4()));
+    environment.insert(QUEUE.to_owned(), queue.display().to_string());
     let _links = put_commands_on_path(&mut environment)?;
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let mut child = tokio::process::Command::new(program)
@@ -130,6 +131,7 @@ async fn supervise(
         _ = terminate.recv() => send(Signal::TERM),
         never = hold => never,
     };
+    drop(std::fs::remove_dir_all(queue));
     Ok(u8::try_from(code).unwrap_or(exit::FAILED))
 }
 

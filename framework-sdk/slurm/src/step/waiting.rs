@@ -5,9 +5,10 @@
 //! executes `srun` again when it has the lock.
 
 use std::ffi::OsString;
-use std::fs::File;
+use std::fs::{DirBuilder, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::fd::FromRawFd;
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -34,7 +35,11 @@ pub fn wait_for_turn(options: &Options, environment: &Environment) -> Option<Fil
     if options.has("overlap") || options.has("immediate") || options.has("jobid") {
         return None;
     }
-    let directory = environment.get(STEPS).or(environment.get(QUEUE))?;
+    let directory = environment.get(STEPS).or_else(|| {
+        let queue = environment.get(QUEUE)?;
+        let _or_exists = DirBuilder::new().mode(0o700).create(queue);
+        Some(queue)
+    })?;
     let mut hasher = DefaultHasher::new();
     environment.get("SLURM_JOB_ID")?.hash(&mut hasher);
     environment.get("SLURM_HOSTFILE").hash(&mut hasher);
