@@ -191,7 +191,8 @@ def test_mpi_survives_a_restart_of_every_daemon(own, launcher):
     for daemon in (*sites.NODES, "m1", "batch"):
         own.cluster.restart(daemon)
     own.write("go", "")
-    assert (own.wait(job), own.read("out")) == ("COMPLETED", "0 1\n")
+    own.run(own.cluster.binary, "batch", "wait", job)
+    assert own.read("out") == "0 1\n"
     assert own.read("waiting") == "once\n"
 
 

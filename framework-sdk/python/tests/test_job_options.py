@@ -21,6 +21,8 @@ FLAG_NAMES = {
 }
 KEY_NAMES = {
     **dict.fromkeys(["schema", "run.command"]),
+    "mail.on": "mail_on",
+    "mail.to": "mail_to",
     "run.beside": "sidecars",
     "task.count": "array",
     "task.min": "gang_min",
@@ -82,6 +84,11 @@ CASES = [
     ("--no-reclaim", "limits.no_reclaim = true", {"no_reclaim": True}),
     ("--signal usr2@5m", "ends.signal = 'USR2@5m'", {"signal": "usr2@5m"}),
     ("--signal USR1", "ends.signal = '10'", {"signal": signal.SIGUSR1}),
+    (
+        "--mail-on all,time-limit-90,array-tasks --mail-to u1",
+        "mail = {on = ['all', 'time-limit-90', 'array-tasks'], to = 'u1'}",
+        {"mail_on": ["all", "time-limit-90", "array-tasks"], "mail_to": "u1"},
+    ),
     ("--end-with-device", "ends.end_with_device = true", {"end_with_device": True}),
     ("-it", "run = {stdin = true, tty = true}", {"stdin": True, "tty": True}),
     ("--slurm-names", "run.slurm_names = true", {"slurm_names": True}),

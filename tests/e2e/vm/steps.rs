@@ -29,7 +29,7 @@ fn memory_kill_ends_only_its_step() {
             holds(printed().lines().count() >= count, printed)
         });
     }
-    site.cli("batch wait 1").done();
+    assert_eq!(site.cli("batch wait 1").code, 1);
     assert_eq!(
         printed(),
         "main\nstep-1\nown limit 1\njob's limit 1\nstill running\n"

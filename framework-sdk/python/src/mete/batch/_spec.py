@@ -110,6 +110,8 @@ class JobOptions(WorkerOptions, ContainerOptions, total=False):
     out: str | os.PathLike[str]
     err: str | os.PathLike[str]
     append: bool
+    mail_on: str | Iterable[str]
+    mail_to: str
 
 
 def check_names(options: Iterable[str], known: Iterable[str]) -> None:
@@ -127,6 +129,7 @@ def job_spec(command: Sequence[str | os.PathLike[str]], given: Mapping[str, Any]
     add_resources(spec, options)
     add_elements(spec, options)
     add_rules(spec, options)
+    add_mail(spec, options)
     # In an open cluster, a strict umask would hide the agent's files from their submitter.
     with contextlib.suppress(OSError):
         if secure and (umask := re.search(rb"Umask:\s*(\d+)", Path("/proc/self/status").read_bytes())):
@@ -285,6 +288,22 @@ def positive_ms(value: Duration, field: str) -> int:
     if not (result := milliseconds(value, field)):
         raise invalid(field, "must be above 0")
     return result
+
+
+def add_mail(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
+    if "mail_to" in options:
+        spec.mail.recipients = options["mail_to"]
+    names = [name for text in listed(options.get("mail_on", ())) for name in text.split(",")]
+    events = []
+    for name in names:
+        if name == "all":
+            events += ["begin", "end", "fail", "requeue", "invalid_depend"]
+        elif name not in ("none", "array-tasks"):
+            events.append(name.replace("-", "_"))
+    values = [enum_value(batch_pb2.MailEvent, it, "mail_on") for it in events]
+    if names:
+        spec.mail.events.extend(() if "none" in names else values)
+        spec.mail.per_element = "array-tasks" in names
 
 
 def warning_signal(value: int | str) -> dict[str, int]:
