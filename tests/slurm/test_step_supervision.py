@@ -91,17 +91,17 @@ def test_many_waiting_steps_fit_a_small_job(mete, count):
 def test_step_inherits_the_jobs_gpus(site):
     script = """
         srun -n1 --exclusive bash -c 'touch up; await end' & await up
-        srun -n1 --exclusive ls end 2>waiting &
-        until grep -qs 'temporarily disabled' waiting; do sleep 0.05; done
+        srun -n1 --exclusive --immediate=2 true 2>/dev/null || echo busy
         srun -n1 --exclusive --gres=none touch end; wait
+        srun -n1 --exclusive echo free
     """
-    assert output(site, script, "-N1", "-n3", "--gres=gpu:1", "--mem=0") == ["end"]
+    assert output(site, script, "-N1", "-n3", "--gres=gpu:1", "--mem=0") == ["busy", "free"]
 
 
 def test_host_file_places_the_ranks(site):
     site.write("hosts", "n3\n# a comment\nn1\nn3\n")
     script = "SLURM_HOSTFILE=hosts srun -l -m arbitrary -n3 hostname | sort"
-    assert output(site, script, "-N3", "--ntasks-per-node=2") == ["0: n3", "1: n1", "2: n3"]
+    assert output(site, script, "-N3", "-n12") == ["0: n3", "1: n1", "2: n3"]
 
 
 def test_full_signal_reaches_children_and_steps_once(mete):
