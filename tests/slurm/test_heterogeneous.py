@@ -50,7 +50,7 @@ def test_steps_run_in_their_components(site, start):
     site.write("steps", "#!/bin/sh\n" + "".join(f"srun {it} | sort\n" for it in steps))
     site.run(start.format("-n1 -w n3 : -N2 -n2"))
     expected = ["first 0/1 n3", "second 0/2 n1", "second 1/2 n2", "a 0/3 n3", "b 1/3 n1", "b 2/3 n2"]
-    expected += ["both 0/3 n3", "both 1/3 n1", "both 2/3 n2", "c 0/3 n1", "c 1/3 n2", "d 2/3 n3"]
+    expected += ["both 0/3 n3", "both 1/3 n1", "both 2/3 n2", "c 1/3 n1", "c 2/3 n2", "d 0/3 n3"]
     assert site.read("out").splitlines() == expected
 
 

@@ -148,7 +148,8 @@ pub fn parts(
             group: *group,
         });
     }
-    parts.reverse();
+    // As in Slurm, ranks follow the order of the components.
+    parts.sort_by_key(|it| it.group);
     Ok(parts)
 }
 
