@@ -3,7 +3,6 @@
 import os
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
 import sites
@@ -202,10 +201,10 @@ def test_steps_with_an_earlier_release():
     if not (earlier := os.environ.get("METE_EARLIER")) or not sites.IS_ROOT:
         pytest.skip("needs root and METE_EARLIER, which the long suite sets")
     with sites.start_mete() as shared:
-        site, current = shared.in_new_directory(), shared.cluster.binary
-        site.cluster.binary = Path(earlier)
+        site = shared.in_new_directory()
+        command, _ = site.cluster._commands["n2"]
+        command[command.index(site.cluster.binary)] = earlier
         site.cluster.restart("n2")
-        site.cluster.binary = current
         if site.run("srun -w n2 true", check=False).returncode:
             pytest.skip("that release has no steps")
         assert site.out("srun -N2 -w n1,n2 echo task") == "task\ntask"
