@@ -109,6 +109,8 @@ pub(super) async fn serve(
                 Some((Request::Stop, _)) if !is_stopping => {
                     is_stopping = true;
                     signal_descendants(Signal::TERM);
+                    // The job may be suspended.
+                    signal_descendants(Signal::CONT);
                 }
                 Some((request, bytes)) => {
                     if let Err(error) = helper.handle(request, bytes) {
