@@ -76,7 +76,7 @@ def test_options(site, image):
         run() {{ srun {image(site)} "$@"; }}
         A=host B=host C='$(host)' run --container-env=B sh -c 'echo $A $B $C; [ ! -e /usr ]'
         run --container-entrypoint '$x'
-        run --container-mounts=job.sh:/a/file,$PWD:/work:ro --container-workdir=/work sh -c \\
+        run --container-mounts=job.sh:/a/file,$PWD:/project:ro --container-workdir=/project sh -c \\
             'cat in*/file; ls /a; touch new 2>/dev/null || echo read-only'
         run --container-readonly sh -c 'touch /new 2>/dev/null; exit 7' 2>/dev/null; echo $?
         run --container-name=kept touch /mark
@@ -108,8 +108,8 @@ def test_tasks_get_their_gpus_and_the_driver(site, image):
 
 
 def test_cancellation_reaches_the_task(site):
-    command = "trap 'touch /work/saved; exit' TERM; touch /work/up; sleep 600 & wait"
-    job = site.submit(f"srun {enroot_image(site)} --container-mounts=$PWD:/work sh -c \"{command}\"")
+    command = "trap 'touch /project/saved; exit' TERM; touch /project/up; sleep 600 & wait"
+    job = site.submit(f"srun {enroot_image(site)} --container-mounts=$PWD:/project sh -c \"{command}\"")
     site.wait_for_file("up")
     site.run("scancel", job)
     site.wait_for_file("saved")
