@@ -96,8 +96,23 @@ fn owned_work_stays(bed: &Bed) {
         let message = condition(pod, "PodScheduled")["message"].to_string();
         message.contains("Insufficient cpu")
     });
+    replacement_leaves_no_gap(bed);
+    assert_eq!(
+        bed.get("pod/large").expect("a pod")["spec"]["nodeName"],
+        Value::Null
+    );
     assert_eq!(attempts(bed), [1]);
     bed.kubectl("delete pod first small large");
+}
+
+/// The rest of the node is taken, so the new placeholder has no room beside the old one.
+fn replacement_leaves_no_gap(bed: &Bed) {
+    bed.run(&on_node("n2", sized("rest", "250m")));
+    for _ in 0..2 {
+        bed.kubectl("-n mete-system delete pods --all");
+        until_shown(bed, "1750m");
+    }
+    bed.kubectl("delete pod rest");
 }
 
 /// The pod does not need the framework to get its node.

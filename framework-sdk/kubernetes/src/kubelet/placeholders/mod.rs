@@ -259,7 +259,12 @@ async fn write(shared: &Shared, node: &Node, step: Step) -> kube::Result<()> {
             {
                 // The next pass creates it again, with the right size.
                 Err(kube::Error::Api(response)) if matches!(response.code, 403 | 404 | 422) => {
-                    return delete(shared, &pod).await;
+                    delete(shared, &pod).await?;
+                    // The backoff after an error ends a handover, which needs a resize.
+                    let is_successor = plan::desired(&pod) == Size::default();
+                    return is_successor
+                        .then_some(kube::Error::Api(response))
+                        .map_or(Ok(()), Err);
                 }
                 resized => resized?,
             }

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::size::Size;
 use crate::config::PlaceholderImage;
+use crate::kubelet::admission::{CPU, allocatable};
 use crate::manifests::{PLACEHOLDER_CLASSES, SYSTEM_NAMESPACE, security_context};
 
 const LABEL: &str = "mete/placeholder";
@@ -55,6 +56,11 @@ pub(super) fn build(
     drain_grace: Duration,
 ) -> serde_json::Result<Pod> {
     let mut container = sized_container(size);
+    if size == Size::default() {
+        // Without any request or limit the pod would be BestEffort, which no resize may change.
+        let cpu = allocatable(node, CPU).unwrap_or(0);
+        container["resources"]["limits"] = json!({ "cpu": format!("{cpu}m") });
+    }
     container["image"] = image.name.clone().into();
     container["imagePullPolicy"] = "IfNotPresent".into();
     container["args"] = image.args.clone().into();

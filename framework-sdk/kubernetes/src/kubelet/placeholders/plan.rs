@@ -62,7 +62,7 @@ pub(super) struct Planner {
     evicted: Option<Instant>,
 }
 
-fn desired(pod: &Pod) -> Size {
+pub(super) fn desired(pod: &Pod) -> Size {
     pod.spec
         .as_ref()
         .map(requests_of)
@@ -132,12 +132,14 @@ impl Planner {
             if tier == Tier::Borrowed {
                 room = room.with(node.growth, u64::saturating_sub);
             }
-            let mut kept = None;
+            let (mut kept, mut retiring) = (None, Vec::new());
             for pod in node.pods.iter().filter(|it| Tier::of(it) == Some(tier)) {
                 let size = desired(pod).with(allocated(pod), u64::max);
                 plan.counted = plan.counted.with(size, u64::saturating_add);
                 if kept.is_none() && self.keeps(pod, node, now) {
                     kept = Some(pod);
+                } else if self.needs_successor(pod, node, now) {
+                    retiring.push(pod);
                 } else {
                     plan.steps.push(Step::Delete(Arc::clone(pod)));
                 }
@@ -155,7 +157,13 @@ impl Planner {
                 plan.drain_grace = Some(grace.saturating_sub(STOP_TIME));
                 continue;
             }
-            let may_create = self.rejected.is_none_or(|at| now >= at + BACKOFF)
+            if let Some(size) = wanted.filter(|_| !retiring.is_empty()) {
+                hand_over(&mut plan, &retiring, kept, size);
+                continue;
+            }
+            plan.steps
+                .extend(retiring.into_iter().cloned().map(Step::Delete));
+            let may_create = !self.is_backing_off(now)
                 && !plan.steps.iter().any(|it| matches!(it, Step::Delete(_)));
             let step = match (kept, wanted) {
                 (Some(pod), None) => Step::Delete(Arc::clone(pod)),
@@ -170,7 +178,7 @@ impl Planner {
                 {
                     continue;
                 }
-                (None, Some(size)) if may_create && needs_new(tier, node) => {
+                (None, Some(size)) if may_create && (!node.is_cordoned || has_tasks(node)) => {
                     Step::Create(tier, size)
                 }
                 _ => continue,
@@ -200,6 +208,15 @@ impl Planner {
         !is_finished(pod) && !is_terminating(pod) && waited < Some(RESIZE_TIMEOUT)
     }
 
+    fn is_backing_off(&self, now: Instant) -> bool {
+        self.rejected.is_some_and(|at| now < at + BACKOFF)
+    }
+
+    /// Whether an evicted placeholder must keep pending pods off its tasks until another one does.
+    fn needs_successor(&self, pod: &Pod, node: &Observed<'_>, now: Instant) -> bool {
+        is_evicted(pod) && !is_finished(pod) && has_tasks(node) && !self.is_backing_off(now)
+    }
+
     /// The owned placeholder also exists without tasks, so that no drain can miss it.
     fn wanted(&mut self, tier: Tier, node: &Observed<'_>, now: Instant) -> Size {
         let Some(usage) = node.agent.and_then(|it| it.task_usage.as_ref()) else {
@@ -221,9 +238,28 @@ fn task_count(agent: &Agent) -> u32 {
     agent.task_usage.as_ref().map_or(0, |it| it.tasks)
 }
 
-/// A cordoned node needs only the placeholder that a drain waits for.
-fn needs_new(tier: Tier, node: &Observed<'_>) -> bool {
-    !node.is_cordoned || tier == Tier::Owned && node.agent.is_some_and(|it| task_count(it) > 0)
+fn has_tasks(node: &Observed<'_>) -> bool {
+    node.agent.is_some_and(|it| task_count(it) > 0)
+}
+
+/// Replaces the owned placeholder without a moment in which the scheduler sees the room free.
+///
+/// The kubelet would reject a second pod of that size, so the successor starts empty and is then
+/// resized. The kubelet defers the resize until the old pod is gone, but the scheduler counts it at once.
+fn hand_over(plan: &mut Plan, retiring: &[&Arc<Pod>], successor: Option<&Arc<Pod>>, size: Size) {
+    let Some(pod) = successor else {
+        plan.steps.push(Step::Create(Tier::Owned, Size::default()));
+        return;
+    };
+    let is_admitted = pod.status.iter().any(|it| it.start_time.is_some());
+    if size.fits(desired(pod)) {
+        let old = retiring.iter().map(|it| Step::Delete(Arc::clone(it)));
+        plan.steps.extend(old);
+    } else if is_admitted {
+        let growth = size.with(desired(pod), u64::saturating_sub);
+        plan.counted = plan.counted.with(growth, u64::saturating_add);
+        plan.steps.push(Step::Resize(Arc::clone(pod), size));
+    }
 }
 
 #[cfg(test)]

@@ -41,6 +41,13 @@ fn placeholder(tier: &str, count: u64) -> Value {
     })
 }
 
+fn evicted(count: u64) -> Value {
+    let mut pod = placeholder("owned", count);
+    pod["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+    pod["metadata"]["deletionGracePeriodSeconds"] = 50.into();
+    pod
+}
+
 fn pods(all: &[Value]) -> Vec<Arc<Pod>> {
     serde_json::from_value(all.into()).expect("pods")
 }
@@ -130,10 +137,7 @@ fn replaces_a_pod_that_is_not_resized() {
 
 #[test]
 fn evicted_pod_stays_until_drained() {
-    let mut evicted = placeholder("owned", 1);
-    evicted["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
-    evicted["metadata"]["deletionGracePeriodSeconds"] = 50.into();
-    let (pods, start) = (pods(&[evicted]), Instant::now());
+    let (pods, start) = (pods(&[evicted(1)]), Instant::now());
     let plan = |owned, drain_deadline_ms, is_cordoned| {
         let agent = Agent {
             drain_deadline_ms,
@@ -150,8 +154,39 @@ fn evicted_pod_stays_until_drained() {
     };
     let waits = (0, Some(Duration::from_secs(20)));
     assert_eq!([plan(1, Some(1), true), plan(0, None, true)], [waits; 2]);
-    assert_eq!(
-        [plan(0, Some(1), true), plan(1, None, false)],
-        [(1, None); 2]
-    );
+    assert_eq!(plan(0, Some(1), true), (1, None));
+}
+
+#[test]
+fn successor_holds_the_room_first() {
+    let plan = |successor: &[Value]| {
+        let (pods, agent) = (pods(&[&[evicted(4)], successor].concat()), agent(4, 0));
+        let (mut planner, start) = (Planner::default(), Instant::now());
+        planner.plan(&node(&pods, &agent, 4), start);
+        steps(&planner.plan(&node(&pods, &agent, 4), start + CORDON_LAG))
+    };
+    let successor = |count, status| {
+        let mut pod = placeholder("owned", count);
+        pod["metadata"]["uid"] = "new".into();
+        pod["status"] = status;
+        [pod]
+    };
+    let admitted = json!({ "startTime": "2026-01-01T00:00:00Z" });
+    assert_eq!(plan(&[]), ["create Owned 0"]);
+    assert!(plan(&successor(0, json!({}))).is_empty());
+    assert_eq!(plan(&successor(0, admitted.clone())), ["resize new 4000"]);
+    assert_eq!(plan(&successor(4, admitted)), ["delete owned"]);
+}
+
+#[test]
+fn cordoned_node_shows_its_tasks() {
+    let plan = |pods: &[Arc<Pod>], agent: &Agent| {
+        steps(&first_plan(&Observed {
+            is_cordoned: true,
+            ..node(pods, agent, 4)
+        }))
+    };
+    assert!(plan(&[], &agent(0, 0)).is_empty());
+    let owned = pods(&[placeholder("owned", 1)]);
+    assert_eq!(plan(&owned, &agent(1, 2)), ["create Borrowed 2000"]);
 }
