@@ -177,7 +177,18 @@ fn obstacles(pod: &Pod, scheduler: &str, is_virtual: bool) -> Vec<Obstacle> {
     if is_waiting(pod) && used != scheduler {
         let text =
             format!("mete does not schedule the pod: its schedulerName is {used}, not {scheduler}");
-        all.push(obstacle(Code::Unsupported, text));
+        // The other scheduler's message is the reason, if it has tried the pod.
+        let refusal = scheduler_obstacle(pod);
+        let hint = match refusal.is_some() || is_virtual || used == DEFAULT_SCHEDULER {
+            true => String::new(),
+            false => format!(
+                "; if that scheduler does not run, install mete with --replace-scheduler {used} and \
+                 recreate the pod"
+            ),
+        };
+        all.extend(refusal);
+        all.push(obstacle(Code::Unsupported, text + &hint));
+        return all;
     }
     match shape_of(pod) {
         // A kubelet supports every field.
@@ -306,6 +317,7 @@ mod tests {
             "volumes": [claimed] });
         assert_eq!(codes(gated, ""), ["HELD", "UNSUPPORTED"]);
         let others = json!({ "containers": [], "schedulerName": "own" });
-        assert_eq!(codes(others, ""), ["UNSUPPORTED"]);
+        assert_eq!(codes(others.clone(), ""), ["UNSUPPORTED"]);
+        assert_eq!(codes(others, message), ["CONSTRAINED", "UNSUPPORTED"]);
     }
 }
