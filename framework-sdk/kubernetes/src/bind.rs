@@ -330,7 +330,8 @@ pub(crate) async fn verdict(shared: &Shared, run: &RunId) -> Result<Result<(), R
 /// Kills a run to release its grant. Its statuses are ignored from here on.
 pub(crate) async fn release(shared: &Shared, run: &RunId, why: &str) {
     shared.runs.mark_released(run);
-    let (session, run, why) = (shared.session.clone(), run.clone(), why.to_owned());
+    let why = shared.runs.cause(run).unwrap_or_else(|| why.to_owned());
+    let (session, run) = (shared.session.clone(), run.clone());
     // Spawned, because the caller may time out while the masters are down and does not retry.
     let killed = tokio::spawn(async move {
         if let Err(error) = session.kill(std::slice::from_ref(&run), None, &why).await {

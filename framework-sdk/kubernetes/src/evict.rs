@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, EvictParams};
-use mete_sdk::{Reclaim, RunId, TicketId};
+use mete_sdk::{Cause, Reclaim, RunId, TicketId};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
@@ -52,6 +52,9 @@ impl Evictions {
             if let Some(pod) = shared.pods.get(&uid) {
                 let text = format!("preempted by {}", notice.because);
                 shared.publish_event(&pod, ("Preempted", &text), false);
+                if notice.cause != Cause::Drain {
+                    shared.reclaimed.note_victim(&pod);
+                }
             }
             let task = tokio::spawn(async move {
                 // A late eviction would delete the pod whose status records the preemption.

@@ -13,7 +13,7 @@
 //! | `extender`, `bind` | Answers the kube-scheduler; commits the grant and binds |
 //! | `extender_tls`, `access`, `endpoint` | TLS and authorization of the extender and kubelet API |
 //! | `work_queue`, `orphans`, `patch`, `refit` | The common parts of the pod controllers |
-//! | `evict`, `dra` | Preemption; Dynamic Resource Allocation |
+//! | `evict`, `reclaimed`, `dra` | Preemption; the controllers of its victims; Dynamic Resource Allocation |
 //! | `disruption`, `costs` | What preempting a pod costs; keeps the masters informed of it |
 //! | `pod_group` | Finds a pod's gang and its minimum size |
 //! | `quota` | Mirrors a role's quota as a ResourceQuota |
@@ -52,6 +52,7 @@ pub mod pod;
 mod pod_cache;
 mod pod_group;
 mod quota;
+mod reclaimed;
 mod refit;
 mod reflect;
 mod run;

@@ -4,6 +4,8 @@ use serde_json::{Value, json};
 
 use super::bed::{Bed, condition};
 use super::gangs::{member, one_node, sized, until_refused, until_running, until_tasks};
+use super::placeholders::submit_on;
+use super::tickets::{owned_by, until_protected};
 
 fn of_class(class: &str, mut pod: Value) -> Value {
     pod["spec"]["priorityClassName"] = class.into();
@@ -78,4 +80,31 @@ fn preemption_is_minimal_and_benefits_preemptor() {
     // A gang is preempted whole, and the queued batch tasks do not get the freed resources.
     bed.run(&of_class("high", sized("third", "600m")));
     assert_eq!(remaining(&bed), "first guarded polite second third");
+}
+
+#[test]
+fn replacement_spares_the_budget() {
+    let Some(bed) = one_node() else { return };
+    let quota = "quota set batch --guarantee cpu=2 --grace 2s";
+    bed.site.cli(quota).done();
+    bed.kubectl("create priorityclass high --value=2");
+    let operator = |name: &str| {
+        bed.kubectl(&format!("create configmap {name}"));
+        bed.get(&format!("configmap/{name}")).expect("an owner")
+    };
+    let (web, other) = (operator("web"), operator("other"));
+    let mut db = owned_by(&operator("db"), sized("db", "800m"));
+    db["metadata"]["labels"] = json!({ "app": "db" });
+    bed.run(&db);
+    bed.run(&owned_by(&other, sized("small", "200m")));
+    bed.run(&of_class("high", owned_by(&web, sized("web-1", "1"))));
+    bed.kubectl("create pdb db --selector app=db --min-available 1");
+    until_protected(&bed, "db");
+    submit_on(&bed, "n1", "1");
+    until_tasks(&bed, "batch", 1);
+    bed.apply(of_class("high", owned_by(&web, sized("web-2", "800m"))));
+    until_refused(&bed, "web-2", "");
+    // This pod comes second in each pass, so the replacement has had its turn once it runs.
+    bed.run(&of_class("high", sized("later", "200m")));
+    assert_eq!(remaining(&bed), "db later web-2");
 }

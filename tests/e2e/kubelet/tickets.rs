@@ -57,7 +57,7 @@ fn pod_names(bed: &Bed) -> String {
     bed.kubectl("get pods -o jsonpath={.items[*].metadata.name}")
 }
 
-fn owned_by(owner: &Value, mut pod: Value) -> Value {
+pub(super) fn owned_by(owner: &Value, mut pod: Value) -> Value {
     let metadata = &owner["metadata"];
     pod["metadata"]["ownerReferences"] = json!([{
         "apiVersion": "v1", "kind": owner["kind"], "name": metadata["name"], "uid": metadata["uid"],
@@ -78,7 +78,7 @@ fn leaves(bed: &Bed, cpus: &str, expected: &[&str]) {
     bed.kubectl("delete pods --all");
 }
 
-fn until_protected(bed: &Bed, pod: &str) {
+pub(super) fn until_protected(bed: &Bed, pod: &str) {
     within(TIMEOUT, &format!("{pod} to be protected"), || {
         let task = bed
             .site

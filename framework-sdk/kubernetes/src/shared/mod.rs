@@ -35,6 +35,7 @@ use crate::placement::Watched;
 use crate::pod::Obstacle;
 use crate::pod::fields::{ATTEMPT, is_waiting, namespace_and_name, node_of};
 use crate::pod_cache::PodStore;
+use crate::reclaimed::Reclaimed;
 use crate::work_queue::WorkQueue;
 
 /// The API server rejects an event with a longer note.
@@ -62,6 +63,7 @@ pub(crate) struct Shared {
     pub(crate) grants: Grants,
     /// The disruption budgets as last listed.
     pub(crate) budgets: Mutex<Budgets>,
+    pub(crate) reclaimed: Reclaimed,
     /// Nodes and namespaces, once they are listed.
     pub(crate) watched: OnceLock<Watched>,
     pub(crate) dra: OnceLock<DraStores>,
@@ -90,6 +92,7 @@ impl Shared {
             requests: Requests::default(),
             grants: Grants::new(),
             budgets: Mutex::default(),
+            reclaimed: Reclaimed::default(),
             watched: OnceLock::new(),
             dra: OnceLock::new(),
             recorder: Recorder::new(client.clone(), reporter),

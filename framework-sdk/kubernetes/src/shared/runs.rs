@@ -20,6 +20,8 @@ pub(crate) struct Runs {
     reports: Mutex<BTreeMap<String, (TaskUpdate, Instant)>>,
     /// Runs that belong to no pod and are being killed.
     released: Mutex<BTreeSet<RunId>>,
+    /// Why the framework ends a pod that no ticket names, by pod UID.
+    causes: Mutex<BTreeMap<String, String>>,
 }
 
 impl Runs {
@@ -30,6 +32,7 @@ impl Runs {
             attempts: Mutex::default(),
             reports: Mutex::default(),
             released: Mutex::default(),
+            causes: Mutex::default(),
         }
     }
 
@@ -83,6 +86,18 @@ impl Runs {
     pub(crate) fn not_attempted(&self, run: &RunId) {
         let before = run.attempt.saturating_sub(1);
         self.attempts.lock().insert(run.task.to_string(), before);
+    }
+
+    pub(crate) fn set_cause(&self, uid: &str, text: Option<&str>) {
+        let mut causes = self.causes.lock();
+        match text {
+            Some(text) => causes.insert(uid.to_owned(), text.to_owned()),
+            None => causes.remove(uid),
+        };
+    }
+
+    pub(crate) fn cause(&self, run: &RunId) -> Option<String> {
+        self.causes.lock().get(run.task.as_str()).cloned()
     }
 
     pub(crate) fn mark_released(&self, run: &RunId) {
@@ -142,6 +157,7 @@ impl Runs {
     /// Drops the state of a deleted pod.
     pub(crate) fn forget(&self, uid: &str) {
         self.attempts.lock().remove(uid);
+        self.causes.lock().remove(uid);
         self.released.lock().retain(|run| run.task.as_str() != uid);
     }
 }

@@ -186,6 +186,7 @@ async fn remove(shared: &Shared, victim: &Pod, plan: &Plan, deadline: Instant) {
     );
     shared.publish_event(victim, ("Preempted", &message), false);
     while (shared.pods.get(uid_of(owner))).is_some_and(|it| shared.is_ours(&it)) {
+        shared.runs.set_cause(uid_of(victim), Some(&message));
         let is_done = if Instant::now() < deadline {
             // The client repeats a refused eviction by itself.
             timeout_at(deadline, evict(shared, victim, Some(deadline))).await == Ok(true)
@@ -206,4 +207,5 @@ async fn remove(shared: &Shared, victim: &Pod, plan: &Plan, deadline: Instant) {
         }
         sleep(INTERVAL / 2).await;
     }
+    shared.runs.set_cause(uid_of(victim), None);
 }

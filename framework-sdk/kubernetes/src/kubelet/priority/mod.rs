@@ -192,6 +192,7 @@ async fn preempt(backend: &KubeletBackend, plan: &Plan) -> Result<(), String> {
         name_of(pod)
     );
     for victim in victims {
+        shared.runs.set_cause(uid_of(victim), Some(&message));
         disrupt(shared, victim, "PreemptionByScheduler", &message, None).await?;
         shared.publish_event(victim, ("Preempted", &message), false);
     }

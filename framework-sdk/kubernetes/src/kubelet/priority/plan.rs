@@ -150,9 +150,11 @@ impl<'a> Planner<'a> {
                 names.retain(|name| eligible.contains(name));
             });
         }
+        let spares_budgets = self.backend.shared.reclaimed.is_replacement(pod);
         let choices = names
             .into_iter()
-            .filter_map(|name| Some((name.to_owned(), self.victims_on(name, pod, needs)?)));
+            .filter_map(|name| Some((name.to_owned(), self.victims_on(name, pod, needs)?)))
+            .filter(|(_, victims)| !spares_budgets || self.budgets.cost(victims).0 == 0);
         choices
             .take(MAX_NODES)
             .min_by_key(|(_, victims)| self.budgets.cost(victims))
