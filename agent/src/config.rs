@@ -12,7 +12,6 @@ use mete_proto::dial::SharedDial;
 
 use crate::cri;
 use crate::device;
-use crate::device::gpu::{Discovery, Locks};
 use crate::discover::Roots;
 use crate::discover::part::Part;
 use crate::kubelet::Share;
@@ -228,14 +227,6 @@ impl Config {
                     && self.run_directory.is_none()
             }
         }
-    }
-
-    /// Starts GPU discovery, unless it is disabled.
-    pub(crate) fn discover_gpus(&self, locks: Option<Locks>) -> Discovery {
-        if self.device_settings.gpus.is_off() || !self.roots.live() {
-            return Discovery::default();
-        }
-        Discovery::start(&self.roots, &self.part, &self.state_directory, locks)
     }
 }
 

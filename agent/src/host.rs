@@ -20,6 +20,7 @@ mod instance;
 mod inventory;
 mod kubelet_node;
 mod launch;
+mod node_groups;
 mod ports;
 mod private_state;
 mod program;

@@ -5,9 +5,11 @@
 //! welcome. While disconnected it discards outgoing messages, so the loop never waits for the
 //! network.
 
+mod gpus;
 mod refusals;
 pub mod wire;
 
+pub use self::gpus::GpuChannel;
 pub use self::refusals::Rejection;
 
 #[cfg(feature = "node")]
@@ -71,6 +73,7 @@ pub struct LinkSettings {
     credentials: Option<Credentials>,
     problems: watch::Receiver<Vec<String>>,
     deactivation: watch::Sender<Option<String>>,
+    gpus: GpuChannel,
 }
 
 impl LinkSettings {
@@ -83,6 +86,7 @@ impl LinkSettings {
             credentials: None,
             problems: watch::channel(Vec::new()).1,
             deactivation: watch::Sender::default(),
+            gpus: GpuChannel::default(),
         }
     }
 
@@ -99,6 +103,12 @@ impl LinkSettings {
             deactivation,
             ..self
         }
+    }
+
+    /// Reports the load of GPUs to the leader, and receives its policy for idle ones.
+    #[must_use]
+    pub fn with_gpus(self, gpus: GpuChannel) -> Self {
+        Self { gpus, ..self }
     }
 
     /// Passes the masters' addresses in each welcome on to `credentials`.
@@ -181,6 +191,7 @@ pub async fn link(
             credentials: settings.credentials.as_ref(),
             problems: settings.problems.clone(),
             deactivation: settings.deactivation.clone(),
+            gpus: settings.gpus.clone(),
         };
         let stream = stream(&identity, target, &to_driver, &mut from_driver);
         let StreamOutcome { end, welcomed } = stream.await;
@@ -250,6 +261,7 @@ struct Target<'a> {
     credentials: Option<&'a Credentials>,
     problems: watch::Receiver<Vec<String>>,
     deactivation: watch::Sender<Option<String>>,
+    gpus: GpuChannel,
 }
 
 async fn stream(
@@ -303,6 +315,7 @@ async fn exchange(
         credentials,
         mut problems,
         deactivation,
+        gpus,
     } = target;
     let mut requests = deactivation.subscribe();
     if requests.borrow().is_some() {
@@ -330,6 +343,9 @@ async fn exchange(
                 }
                 if let Some(master_message::Message::Deactivated(_)) = &message.message {
                     deactivation.send_replace(None);
+                }
+                if let Some(master_message::Message::Beacon(beacon)) = &message.message {
+                    let _repeated_later = gpus.answer(beacon).map(|it| sender.try_send(it).is_ok());
                 }
                 match receive(message, identity, address, connector) {
                     Received::Batch(batch) => {
@@ -561,6 +577,7 @@ mod tests {
             credentials: None,
             problems: watch::channel(Vec::new()).1,
             deactivation: watch::Sender::default(),
+            gpus: GpuChannel::default(),
         };
         let (sender, mut sent) = mpsc::channel(1);
         let (from_master, incoming) = mpsc::channel(1);
@@ -572,6 +589,7 @@ mod tests {
                 let beacon = master_message::Message::Beacon(MasterBeacon {
                     term: 1,
                     heard: Some(sequence),
+                    idle_gpu_warn_ms: None,
                 });
                 let message = MasterMessage {
                     message: Some(beacon),

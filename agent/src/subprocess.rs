@@ -1,12 +1,13 @@
 //! The entry point of `mete __shim`, through which the agent starts its helper processes.
 //!
 //! The single argument selects the helper: a run's shim, the shims' fork server, the containers'
-//! deadline watchdog, or the holder of the CRI connection.
+//! deadline watchdog, the holder of the CRI connection, or the GPU probe.
 
 use std::ffi::OsString;
 use std::io;
 
 use crate::cri::{connection, watchdog};
+use crate::device::gpu::probe;
 use crate::runtime::shim::{self, log_error, system};
 
 /// Runs the helper that `arguments` (what follows `__shim`) select, and returns its exit code.
@@ -23,6 +24,9 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
     }
     if argument == connection::HOLDER_FLAG {
         return i32::from(hold().is_err());
+    }
+    if argument == probe::FLAG {
+        return i32::from(probe::serve().is_err());
     }
     shim::main(argument)
 }

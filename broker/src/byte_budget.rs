@@ -78,6 +78,9 @@ impl Event {
                 .fold(0, usize::saturating_add),
             Self::Subscribe { request, .. } => request.settings.roles.len().saturating_mul(64),
             Self::AgentHealth { problems, .. } => problems.iter().map(String::len).sum(),
+            Self::AgentGpuLoads { loads, .. } => {
+                loads.iter().map(|it| size_of_val(it) + it.id.len()).sum()
+            }
             Self::AgentBeacon { .. }
             | Self::AgentDrained { .. }
             | Self::AgentClosed { .. }

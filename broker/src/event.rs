@@ -112,6 +112,13 @@ pub enum Event {
         /// Why the agent asks for its node to be deactivated, if it does.
         deactivation: Option<String>,
     },
+    /// The present load of the GPUs that an agent's tasks hold.
+    AgentGpuLoads {
+        /// The stream.
+        link: LinkId,
+        /// One for each GPU.
+        loads: Vec<mete_proto::node::v1::DeviceLoad>,
+    },
     /// The agent's outbox overflowed and has drained, so dropped messages can be sent again.
     AgentDrained {
         /// The stream.
@@ -301,6 +308,7 @@ impl fmt::Debug for Event {
             Self::AgentBeacon { link, progress } => write!(f, "AgentBeacon({link:?}, {progress})"),
             Self::AgentInventory { link, .. } => write!(f, "AgentInventory({link:?})"),
             Self::AgentHealth { link, .. } => write!(f, "AgentHealth({link:?})"),
+            Self::AgentGpuLoads { link, .. } => write!(f, "AgentGpuLoads({link:?})"),
             Self::AgentDrained { link } => write!(f, "AgentDrained({link:?})"),
             Self::AgentClosed { link } => write!(f, "AgentClosed({link:?})"),
             Self::Subscribe {

@@ -2,6 +2,7 @@
 //! sums over all masters are right.
 
 mod cluster;
+mod gpus;
 
 use std::sync::Arc;
 use std::time::Duration;

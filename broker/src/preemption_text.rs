@@ -26,6 +26,8 @@ pub(crate) fn ticket(ticket: &Ticket) -> String {
 pub(crate) fn rule(ticket: &Ticket) -> String {
     if ticket.is_for_overcommit() {
         format!("overcommitted node ({})", ticket.cause)
+    } else if ticket.is_for_idle_gpus() {
+        format!("idle GPUs ({})", ticket.cause)
     } else {
         ticket.cause.label()
     }

@@ -337,6 +337,14 @@ impl Claim {
         self
     }
 
+    /// Lets a gang wait this long for a placement within `max` domains of the cluster's narrowest
+    /// topology level.
+    #[must_use]
+    pub fn switches(mut self, max: u32, wait: Duration) -> Self {
+        self.terms.details.switches = mete_model::Switches::new(max, crate::util::span(wait));
+        self
+    }
+
     /// Spreads tasks over a label's values: `zone` spreads evenly, `node:2` allows two per node.
     #[must_use]
     pub fn spread(mut self, over: &str) -> Self {

@@ -11,6 +11,9 @@ use mete_model::details::Redirect;
 /// The node label of agents that understand [`Exec`].
 pub const LABEL: &str = "exec-protocol";
 
+/// The value of [`LABEL`] from which agents also understand a [`mete_model::details::NodeGroup`].
+pub const NODE_GROUPS: u32 = 2;
+
 /// The variable with the path for stdout.
 pub const OUTPUT: &str = "METE_OUTPUT";
 

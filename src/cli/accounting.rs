@@ -76,6 +76,7 @@ view! {
         gpu_hours: f64,
         since: Time = Time(report.since_ms),
         until: Time = Time(report.until_ms),
+        idle_gpu_hours: f64,
     }
     struct UsageRetentionView as "UsageRetention" {
         name: String, retention_ms: u64, kept_since: Time, dry_run: bool
@@ -149,6 +150,7 @@ async fn report(client: &Client, flags: Report) -> Outcome {
             format!("{:.3}", row.memory_gib_hours)
         })
         .column("GPU HOURS", |row| format!("{:.3}", row.gpu_hours))
+        .column("IDLE GPU HOURS", |row| format!("{:.3}", row.idle_gpu_hours))
         .footer(footer)
         .finish(None);
     listing.warnings = warnings(&request, &report);

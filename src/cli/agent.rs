@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
+use mete_agent::device::gpu::GpuName;
 use mete_cli::client::{completions, node};
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
@@ -24,6 +25,15 @@ pub enum Command {
     Start(Flags<Agent>),
     /// Check that this host can run an agent
     Check(Flags<Agent>),
+    /// Forget a GPU's past errors on this host, so that it is offered again
+    ClearGpu {
+        /// The GPU's index, UUID or PCI address
+        #[arg(value_name = "GPU")]
+        gpu: GpuName,
+        /// The agent's settings.
+        #[command(flatten)]
+        flags: Flags<Agent>,
+    },
     /// Show an agent's own record of its grants and runs
     Show(AgentShow),
 }

@@ -65,6 +65,8 @@ mete events -f -o jsonl
 mete node list
 mete node list --state unreachable --label rack=r1
 mete node show n7
+mete node gpus
+mete node gpus --idle 30m
 mete node topo n7                   # a node of the cluster
 mete node topo                      # this machine
 mete node topo --sysroot n7.tar     # a machine saved by `node capture`

@@ -488,6 +488,9 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Agent(agent::Command::Check(flags)) => {
             daemon::check::run(&flags, globals, &globals.style()).await
         }
+        Command::Agent(agent::Command::ClearGpu { gpu, flags }) => {
+            daemon::agent::clear_gpu(&gpu, &flags).map(done)
+        }
         Command::Service(service::Command::Start(flags)) => {
             let settings = load(&flags, globals)?.settings;
             daemon::supervised(

@@ -3,6 +3,7 @@
 pub mod capture;
 mod drain;
 pub(crate) mod fit;
+mod gpus;
 pub(crate) mod machine;
 pub(crate) mod show;
 pub(crate) mod topo;
@@ -40,6 +41,8 @@ pub enum Command {
         #[arg(value_name = "NODE", add = completions::nodes())]
         node: String,
     },
+    /// List GPUs with their holders and their present load
+    Gpus(gpus::NodeGpus),
     /// Show a machine's cores, caches, NUMA nodes and devices, and which are granted
     Topo(MachineSource),
     /// Show which cores, memory and devices a task would get on a machine, or why it does not fit
@@ -101,6 +104,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
     match command {
         Command::List(flags) => list(&client()?, flags).await,
         Command::Show { node } => show::show(&client()?, &node).await,
+        Command::Gpus(flags) => gpus::list(&client()?, flags).await,
         Command::Topo(source) => topo::run(globals, &source).await,
         Command::Fit(flags) => fit::run(globals, &flags).await,
         Command::Capture { file, force } => capture::capture(&file, force, globals),

@@ -20,8 +20,9 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 63] = [
+const REACHED: [(&str, &str); 64] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
+    ("AccountingService.ListGpus", "mete node gpus"),
     (
         "AccountingService.SetUsageRetention",
         "mete usage retention 90d",

@@ -12,7 +12,7 @@ use mete_model::quota::CountedName;
 use mete_model::{Bytes, ClassPath, Code, Counters, Counts, Device, DeviceId};
 
 use super::kinds::{
-    ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
+    ATTRIBUTE, BYTES, CLASS, CLASS_RULE, COUNT, COUNT_U32, COUNTER, CPU_SET, DEVICE, DEVICE_PART,
     DIRECTORY, DRAW, GPU, GPUS, KUBELET, KUBELET_NODE, Kind, NODE, PAGES, PLUGINS, PORTS, PRIVATE,
     PROGRAM, SETUID, SHARE, SIZE, SOCKET, TEXT, TIME, ULIMIT, VIEW,
 };
@@ -455,6 +455,21 @@ fn devices() -> Vec<Setting> {
             &["0000:07:00.0"],
             |agent| &mut agent.agent.device_settings.gpus.exclude,
         ),
+        Setting::many(
+            "devices.ignore_xids",
+            "Xid errors that leave a GPU healthy, in addition to those for which NVIDIA's catalog \
+             needs no reset",
+            COUNT,
+            &["109"],
+            |agent| &mut agent.agent.device_settings.gpus.ignored_xids,
+        ),
+        Setting::many(
+            "devices.fatal_xids",
+            "Xid errors that make a GPU unhealthy, whatever the catalog and devices.ignore_xids say",
+            COUNT,
+            &["63", "94"],
+            |agent| &mut agent.agent.device_settings.gpus.fatal_xids,
+        ),
         Setting::one(
             "devices.plugins",
             "Directory where Kubernetes device plugins register, created if missing; off disables \
@@ -485,6 +500,13 @@ fn devices() -> Vec<Setting> {
             DEVICE_NODES,
             &["/dev/fuse", "/dev/kvm"],
             |agent| &mut agent.agent.device_settings.common,
+        ),
+        Setting::many(
+            "devices.with_gpus",
+            "Device nodes that every task with a GPU gets, if they exist; written as in devices.common",
+            DEVICE_NODES,
+            &["/dev/gdrdrv", "/dev/nvidia-caps-imex-channels/channel0"],
+            |agent| &mut agent.agent.device_settings.with_gpus,
         ),
         Setting::many(
             "devices.counters",

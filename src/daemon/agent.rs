@@ -1,17 +1,21 @@
-//! `mete agent start`: runs the node daemon.
+//! `mete agent start`, which runs the node daemon, and `mete agent clear-gpu`.
 
 use std::collections::BTreeMap;
 
+use mete_agent::device::gpu::{self, ClearError, GpuName};
 use mete_agent::driver::AgentState;
 use mete_agent::host::StartError;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::note;
 use mete_cli::signals::stop_signal;
 use mete_client::security::wire::MemberKind;
+use mete_model::Code;
 use tokio::sync::watch;
 
 use super::{address_of, announced, bind, publish, with_published};
 use crate::config::agent::Agent;
+use crate::config::flags::Flags;
+use crate::config::sources::load_local;
 
 /// Runs an agent until SIGINT or SIGTERM. Its tasks keep running.
 ///
@@ -56,6 +60,25 @@ pub async fn start(settings: &Agent) -> Outcome {
         );
     }
     announced(&address, text, running).await
+}
+
+/// Clears a GPU's fault in the state directory of this host's agent.
+///
+/// # Errors
+/// Bad settings, an unknown GPU, or one that stays unhealthy.
+pub fn clear_gpu(name: &GpuName, flags: &Flags<Agent>) -> Outcome {
+    let fault = gpu::clear(&load_local(flags)?.settings.config()?, name).map_err(|error| {
+        let code = match error {
+            ClearError::NoAgent(_) | ClearError::NotFound(_) => Code::NotFound,
+            ClearError::NotSaved(_) | ClearError::Unhealthy(..) => Code::NotReady,
+        };
+        CliError::new(code, error.to_string())
+    })?;
+    note(&match fault {
+        Some(fault) => format!("cleared GPU {name}, which had the fault: {fault}"),
+        None => format!("GPU {name} had no fault"),
+    });
+    Ok(())
 }
 
 /// The environment variables that let a task run this binary against its own cluster.

@@ -34,6 +34,7 @@ mod old_kernels;
 mod operations;
 mod other_users;
 mod partitions;
+mod placement;
 mod policy;
 mod quota_scenarios;
 mod quota_settings;

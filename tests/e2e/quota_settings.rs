@@ -67,6 +67,7 @@ fn export_round_trips() {
         "set team/b.c --guarantee cpu=1.001 --weight 0.125 --tier -2 --grace 1h1m1s --movable",
         "set other --starve-after 20d --limit-delay 0 --reclaim never --max-band system",
         "set / --grace 1m --protect-for 1d1s --usage-half-life 0 --usage-weights gpu=2.5,mem=0.1",
+        "set / --topology leaf,spine --keep-per-gpu cpu=1.5,mem=3GiB --idle-gpu-warn 1h1s --idle-gpu-preempt 5m",
         "set team --defaults reclaim=never,max_band=spill --grace 30s",
         "set other --nodes x,y --pool-nodes 2 --pool site=a|b,!old",
     ] {
@@ -92,6 +93,7 @@ fn export_round_trips() {
         "grace = \"30s\"",
         "cpu = \"12.5%\"",
         "insist = false",
+        "keep_per_gpu = { cpu = 1.5, mem = \"3GiB\" }",
         "\"dev/cpus\" = 1",
     ] {
         assert!(exported.contains(line), "no {line} in {exported}");

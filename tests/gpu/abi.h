@@ -2,7 +2,7 @@
 // and without: both must compile, and to the same machine code.
 #ifndef NVML_API_VERSION
 typedef unsigned nvmlReturn_t, nvmlEnableState_t, nvmlGpuTopologyLevel_t, nvmlBrandType_t,
-    nvmlIntNvLinkDeviceType_t;
+    nvmlIntNvLinkDeviceType_t, nvmlMemoryErrorType_t, nvmlEccCounterType_t, nvmlComputeMode_t;
 typedef struct nvmlDevice_st *nvmlDevice_t;
 typedef struct nvmlEventSet_st *nvmlEventSet_t;
 typedef struct nvmlGpuInstance_st *nvmlGpuInstance_t;
@@ -21,6 +21,16 @@ enum {
 enum { NVML_TOPOLOGY_MULTIPLE = 20, NVML_TOPOLOGY_NODE = 40, NVML_TOPOLOGY_SYSTEM = 50 };
 enum { NVML_NVLINK_DEVICE_TYPE_GPU = 0, NVML_NVLINK_DEVICE_TYPE_SWITCH = 2 };
 enum { NVML_BRAND_NVIDIA = 14, NVML_DEVICE_ARCH_AMPERE = 7, nvmlEventTypeXidCriticalError = 8 };
+enum { NVML_VOLATILE_ECC = 0, NVML_MEMORY_ERROR_TYPE_UNCORRECTED = 1, NVML_COMPUTEMODE_PROHIBITED = 2 };
+enum { NVML_VALUE_TYPE_UNSIGNED_INT = 1, NVML_FI_DEV_GET_GPU_RECOVERY_ACTION = 230 };
+enum { NVML_GPU_FABRIC_STATE_COMPLETED = 3 };
+typedef struct {
+  unsigned fieldId, scopeId;
+  long long timestamp, latencyUsec;
+  unsigned valueType, nvmlReturn;
+  union { unsigned uiVal; unsigned long long ullVal; } value;
+} nvmlFieldValue_t;
+typedef struct { unsigned char clusterUuid[16]; unsigned status, cliqueId; unsigned char state; } nvmlGpuFabricInfo_t;
 typedef struct {
   char busIdLegacy[16];
   unsigned domain, bus, device, pciDeviceId, pciSubSystemId;

@@ -4,10 +4,15 @@
 // Each call reads files in the directory STATE that hold one number each. N is a GPU's index.
 //   init     the error of nvmlInit: 9 = no driver, 18 = version mismatch
 //   hang     calls block while it is 1
+//   crash    1 = the next call aborts its process
+//   fabric   1 = the fabric manager has not started, 2 = it is starting
 //   bridges  1 = NVLink bridges between pairs, instead of NVSwitches
 //   N.mig    its number of 1g.10gb instances    N.lost   1 = it has fallen off the bus
 //   N.xid    each new value is one Xid event    N.remap  1 = row remapping has failed
 //   N.util   utilization in percent             N.used   used memory in MiB
+//   N.gi     the GPU instance of the next Xid   N.ecc    uncorrectable memory errors
+//   N.recovery  1 = needs a reset, 2 = a reboot N.prohibited  1 = its compute mode is prohibited
+//   N.display   1 = it is the display card of a DGX Station
 #include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
@@ -68,6 +73,7 @@ static unsigned visible_below(unsigned end) {
 
 static void hang(void) {
   while (state("hang")) usleep(50000);
+  if (state("crash") && !unlink(STATE "/crash")) abort();
 }
 
 static nvmlReturn_t check(nvmlDevice_t d) {
@@ -117,6 +123,7 @@ nvmlReturn_t nvmlDeviceGetHandleByUUID(const char *uuid, nvmlDevice_t *out) {
 }
 nvmlReturn_t nvmlDeviceGetName(nvmlDevice_t d, char *out, unsigned size) {
   CHECK();
+  if (gpu_state(d->gpu, "display")) TEXT("NVIDIA DGX Display");
   TEXT("NVIDIA A100-SXM4-80GB%s", d->mig ? " MIG 1g.10gb" : "");
 }
 nvmlReturn_t nvmlDeviceGetIndex(nvmlDevice_t d, unsigned *out) {
@@ -231,6 +238,29 @@ nvmlReturn_t nvmlDeviceGetRemappedRows(nvmlDevice_t d, unsigned *correctable, un
   *correctable = *uncorrectable = *pending = 0;
   GIVE(gpu_state(d->gpu, "remap"));
 }
+nvmlReturn_t nvmlDeviceGetTotalEccErrors(nvmlDevice_t d, nvmlMemoryErrorType_t type, nvmlEccCounterType_t counter,
+                                         unsigned long long *out) {
+  WHOLE();
+  GIVE(type == NVML_MEMORY_ERROR_TYPE_UNCORRECTED && counter == NVML_VOLATILE_ECC ? gpu_state(d->gpu, "ecc") : 0);
+}
+nvmlReturn_t nvmlDeviceGetFieldValues(nvmlDevice_t d, int count, nvmlFieldValue_t *out) {
+  CHECK();
+  for (int at = 0; at < count; at++) {
+    out[at].nvmlReturn = out[at].fieldId == NVML_FI_DEV_GET_GPU_RECOVERY_ACTION ? NVML_SUCCESS : NVML_ERROR_NOT_SUPPORTED;
+    out[at].valueType = NVML_VALUE_TYPE_UNSIGNED_INT;
+    out[at].value.uiVal = gpu_state(d->gpu, "recovery");
+  }
+  return NVML_SUCCESS;
+}
+nvmlReturn_t nvmlDeviceGetGpuFabricInfo(nvmlDevice_t d, nvmlGpuFabricInfo_t *out) {
+  WHOLE();
+  unsigned fabric = state("fabric");
+  GIVE((nvmlGpuFabricInfo_t){.state = fabric ? fabric : NVML_GPU_FABRIC_STATE_COMPLETED});
+}
+nvmlReturn_t nvmlDeviceGetComputeMode(nvmlDevice_t d, nvmlComputeMode_t *out) {
+  CHECK();
+  GIVE(gpu_state(d->gpu, "prohibited") ? NVML_COMPUTEMODE_PROHIBITED : 0);
+}
 nvmlReturn_t nvmlDeviceGetSupportedEventTypes(nvmlDevice_t d, unsigned long long *out) {
   WHOLE();
   GIVE(nvmlEventTypeXidCriticalError);
@@ -250,8 +280,9 @@ nvmlReturn_t nvmlEventSetWait_v2(nvmlEventSet_t set, nvmlEventData_t *out, unsig
       unsigned xid = set->watched[gpu] ? gpu_state(gpu, "xid") : 0;
       if (!xid || xid == set->last[gpu]) continue;
       set->last[gpu] = xid;
+      unsigned gi = gpu_state(gpu, "gi");
       GIVE((nvmlEventData_t){.device = handle(gpu, 0), .eventType = nvmlEventTypeXidCriticalError,
-                             .eventData = xid, .gpuInstanceId = ~0u, .computeInstanceId = ~0u});
+                             .eventData = xid, .gpuInstanceId = gi ? gi : ~0u, .computeInstanceId = gi ? 0 : ~0u});
     }
     NEED(timeout_ms >= 50, TIMEOUT);
   }

@@ -16,6 +16,8 @@ use self::zones::{Demand, Memory, Nodes};
 use super::cpuset::{self, MEMS};
 use super::{Controller, IsolateError, Isolation, Limits, TaskCgroup, V1, V2};
 
+const NODE_DIRECTORY: &str = "/sys/devices/system/node";
+
 /// The NUMA nodes of the machine, and the outcome of the last placement.
 #[derive(Debug, Default)]
 pub(super) struct Numa {
@@ -59,6 +61,17 @@ impl Isolation {
         v1.or_else(v2).unwrap_or_default()
     }
 
+    /// These nodes and those without CPUs. On Grace such nodes are the GPUs' memory, which the driver
+    /// allocates with `__GFP_THISNODE` and so only within the cpuset; see `os-interface.c` in
+    /// <https://github.com/NVIDIA/open-gpu-kernel-modules>.
+    fn with_device_nodes(&self, nodes: &Nodes) -> Nodes {
+        let with_cpus = cpuset::read(&*self.files, NODE_DIRECTORY.as_ref(), "has_cpu");
+        if nodes.is_empty() || with_cpus.is_empty() {
+            return nodes.clone();
+        }
+        nodes | &(&self.memory_nodes() - &with_cpus)
+    }
+
     pub(super) fn needs_placement(&self) -> bool {
         let registry = self.registry.lock();
         !registry.numa.capacity.is_empty()
@@ -71,7 +84,7 @@ impl Isolation {
         if limits.mems.is_empty() && self.registry.lock().has_bound_memory() {
             Vec::from_iter(self.memory_nodes())
         } else {
-            limits.mems.clone()
+            Vec::from_iter(self.with_device_nodes(&limits.mems.iter().copied().collect()))
         }
     }
 
@@ -176,7 +189,7 @@ impl Isolation {
         let nodes = if nodes.is_empty() {
             &self.memory_nodes()
         } else {
-            nodes
+            &self.with_device_nodes(nodes)
         };
         let write = |at: &Path| {
             if cpuset::read(files, at, MEMS) == *nodes {

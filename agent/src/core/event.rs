@@ -76,6 +76,13 @@ pub enum Event {
     /// All runs that may allocate beyond the NUMA nodes of their grants, with the nodes they may
     /// use.
     BindingsWidened(BTreeMap<RunKey, String>),
+    /// A warning about a task's idle GPUs begins or ends.
+    GpusIdle {
+        /// The run.
+        key: RunKey,
+        /// How long they have been idle at least; `None` ends the warning.
+        time: Option<Span>,
+    },
     /// SIGKILL did not end the run, or its start hangs. Repeated while that lasts.
     Stuck {
         /// The run.

@@ -1,8 +1,8 @@
-//! Reports the parts of its grant that a running task has lost, in further `Running` statuses.
+//! Reports the parts of its grant that a running task has lost or leaves idle, in further `Running` statuses.
 
 use std::collections::BTreeMap;
 
-use mete_model::{Code, CpuSet, DeviceId, TaskPhase, Timestamp};
+use mete_model::{Code, CpuSet, DeviceId, Span, TaskPhase, Timestamp};
 
 use super::action::Action;
 use super::{AgentCore, RunKey};
@@ -14,6 +14,8 @@ pub(super) struct Health {
     pub(super) lost_cores: CpuSet,
     /// The NUMA nodes that it may allocate from, if they are more than its grant names.
     pub(super) widened_to: Option<String>,
+    /// How long its GPUs had been idle when it was warned.
+    pub(super) idle_gpus: Option<Span>,
 }
 
 impl Health {
@@ -39,7 +41,11 @@ impl Health {
             );
             (Code::NotAligned, text)
         });
-        let faults = [devices, cores, memory].into_iter().flatten();
+        let idle = self.idle_gpus.map(|time| {
+            let text = format!("its GPUs have been idle for more than {time}; use or release them");
+            (Code::GpuIdle, text)
+        });
+        let faults = [devices, cores, idle, memory].into_iter().flatten();
         faults.reduce(|(code, text), (_, more)| (code, format!("{text}; {more}")))
     }
 }
@@ -76,6 +82,27 @@ impl AgentCore {
     ) {
         let update = |health: &mut Health| health.failed_devices = devices;
         self.update_health(key, update, "its devices work again", now, actions);
+    }
+
+    pub(super) fn gpus_idle(
+        &mut self,
+        key: &RunKey,
+        time: Option<Span>,
+        now: Timestamp,
+        actions: &mut Vec<Action>,
+    ) {
+        if let Some(task) = self.tasks.get_mut(key) {
+            // The warning that ends may be an earlier agent's, so every event counts as a change.
+            task.health.idle_gpus = Some(Span::ZERO);
+        }
+        let update = |health: &mut Health| health.idle_gpus = time;
+        self.update_health(
+            key,
+            update,
+            "its GPUs no longer count as idle",
+            now,
+            actions,
+        );
     }
 
     /// Compares the cores of every grant with those that are online.

@@ -148,6 +148,7 @@ impl AgentCore {
                 self.check_cores(now, &mut actions);
             }
             Event::BindingsWidened(widened) => self.bindings_widened(widened, now, &mut actions),
+            Event::GpusIdle { key, time } => self.gpus_idle(&key, time, now, &mut actions),
             Event::Silent(silence) => self.end_silent(silence, now, &mut actions),
             Event::Tick => self.tick(now, &mut actions),
         }

@@ -12,7 +12,7 @@ use crate::device::access::gpu_nodes::NVIDIA_CONTROL;
 use crate::device::access::nvidia_plugin::MARKERS;
 use crate::device::access::{DELEGATED_GPUS, driver_files};
 use crate::runtime::edits::RDMA_DEVICES;
-use crate::runtime::gpu_access::{NO_GPUS, NVIDIA_VISIBLE_DEVICES, required_group};
+use crate::runtime::gpu_access::{NO_GPUS, NVIDIA_VISIBLE_DEVICES, has_prefix, required_group};
 use crate::runtime::identity::ProcessStat;
 
 /// Completes a configuration that already has all of its devices, mounts and variables.
@@ -23,7 +23,7 @@ pub(super) async fn complete(run: &mut Run, wanted: &mut ContainerConfig) -> Res
     let groups = nodes().filter_map(|it| required_group(it.host_path.as_ref()));
     security.supplemental_groups.extend(groups.map(i64::from));
     let has_nvidia = nodes().any(|it| it.container_path == NVIDIA_CONTROL);
-    let has_rdma = nodes().any(|it| it.host_path.starts_with(RDMA_DEVICES));
+    let has_rdma = nodes().any(|it| has_prefix(it.host_path.as_ref(), RDMA_DEVICES));
 
     // Device plugins and metrics exporters need all GPUs, and are granted none.
     let is_kubelets = |it: &Mount| Path::new(&it.container_path).starts_with("/var/lib/kubelet");

@@ -75,6 +75,8 @@ pub struct Settings {
     pub gpus: gpu::Selection,
     /// Device nodes that tasks get without a grant.
     pub common: Vec<PathBuf>,
+    /// Device nodes that tasks get with any GPU.
+    pub with_gpus: Vec<PathBuf>,
     /// Explicit classes of plugin resources.
     pub classes: Classes,
     /// Configured device attributes.
@@ -109,6 +111,7 @@ impl Default for Settings {
             ]
             .map(PathBuf::from)
             .into(),
+            with_gpus: vec!["/dev/gdrdrv".into(), "/dev/nvidia-fs*".into()],
             classes: Classes::default(),
             attributes: Vec::new(),
             rules: Vec::new(),

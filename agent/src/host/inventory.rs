@@ -149,7 +149,10 @@ pub(super) fn describe(
     }
     let topology = topology::topology(&config.part, machine, listed, &cores);
     let mut labels = config.labels.clone();
-    labels.insert(mete_proto::exec::LABEL.to_owned(), "1".to_owned());
+    labels.insert(
+        mete_proto::exec::LABEL.to_owned(),
+        mete_proto::exec::NODE_GROUPS.to_string(),
+    );
     Inventory {
         total: Resources {
             cpu: MilliCpu(cpu),

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::admission::{Policy, RunAs};
 use super::instance;
+use super::node_groups::{Membership, NodeGroups};
 use super::store::SharedStore;
 use crate::api::{podlogs, podresources};
 use crate::checkpoint::Entry;
@@ -31,6 +32,7 @@ use crate::device::{self, Devices, Edits, Listed, NotReady, Plugins};
 use crate::discover::part::Part;
 use crate::driver::Query;
 use crate::kubelet::{Pairing, Share};
+use crate::link::GpuChannel;
 use crate::runtime::user;
 
 const QUEUE: usize = 64;
@@ -56,6 +58,8 @@ pub(super) struct RunDevices {
     policy: Option<Arc<Policy>>,
     /// The devices of live runs.
     held: BTreeMap<RunKey, Arc<Hold>>,
+    groups: NodeGroups,
+    pub(super) gpu_channel: GpuChannel,
     /// The runs that end when any of their devices fails.
     end_with_device: BTreeSet<RunKey>,
     /// The failed devices that were reported to the core.
@@ -75,7 +79,7 @@ impl RunDevices {
     pub(super) fn new(
         devices: Devices,
         store: SharedStore,
-        found: &[Found],
+        (home, found): (&Path, &[Found]),
         policy: Option<Policy>,
     ) -> Self {
         let (to_loop, updates) = mpsc::channel(QUEUE);
@@ -84,6 +88,8 @@ impl RunDevices {
             store,
             policy: policy.map(Arc::new),
             held: BTreeMap::new(),
+            groups: NodeGroups::recover(home, found),
+            gpu_channel: GpuChannel::default(),
             end_with_device: BTreeSet::new(),
             failed: BTreeMap::new(),
             allocating: BTreeMap::new(),
@@ -127,12 +133,18 @@ impl RunDevices {
         let (devices, store) = (self.devices.clone(), self.store.clone());
         let home = home.to_owned();
         let reporting = report_changes(devices.clone(), store, self.to_loop.clone());
+        let idle = report_idle_gpus(
+            devices.clone(),
+            self.gpu_channel.clone(),
+            self.to_loop.clone(),
+        );
         Box::pin(async move {
             // Also without a plugin directory, so that runs waiting for a driver get an error.
             let drivers = devices.drivers().serve();
             let always = async {
                 tokio::join!(
                     reporting,
+                    idle,
                     drivers,
                     devices.watch_parts(),
                     devices.watch_gpus()
@@ -199,7 +211,11 @@ impl RunDevices {
     /// once, unless the cluster is secure.
     pub(super) fn allocate(&mut self, start: StartTask) -> Option<StartTask> {
         self.note_pod(&start);
-        if start.resources.devices.is_empty() && start.spec.user.is_empty() && self.policy.is_none()
+        let membership = self.groups.join(&start);
+        if membership.is_none()
+            && start.resources.devices.is_empty()
+            && start.spec.user.is_empty()
+            && self.policy.is_none()
         {
             return Some(start);
         }
@@ -214,14 +230,17 @@ impl RunDevices {
         let task = tokio::spawn(async move {
             let limit = start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT);
             let until = Instant::now() + Duration::from(limit);
-            let allocated = match find_user(start.clone(), policy, until).await {
-                Ok(user) => {
-                    let edits =
-                        allocate_devices(&devices, hold, cleaned, &store, &start, until).await;
-                    edits.map(|edits| (user, edits))
+            let allocated = async {
+                let user = find_user(start.clone(), policy, until).await?;
+                if let Some(hold) = hold {
+                    acquire(&devices, &hold, cleaned, until).await?;
                 }
-                Err(ending) => Err(ending),
-            };
+                Ok((
+                    user,
+                    allocate_devices(&devices, membership, &store, &start, until).await?,
+                ))
+            }
+            .await;
             let update = DeviceEvent::Allocated(Box::new(start), allocated);
             // The agent is shutting down.
             let _gone = to_loop.send(update).await;
@@ -241,6 +260,7 @@ impl RunDevices {
         };
         task.abort();
         self.held.remove(key);
+        self.leave_group(key, None);
         true
     }
 
@@ -274,8 +294,25 @@ impl RunDevices {
             .usage()
     }
 
-    /// Returns a run's end event, or defers it until its devices are cleaned up.
+    /// Returns a run's end event, or defers it until its group has ended and its devices are cleaned up.
     pub(super) fn ended(&mut self, key: RunKey, end: RunEnd) -> Option<Event> {
+        if !self.groups.contains(&key) {
+            return self.release(key, end);
+        }
+        self.leave_group(&key, Some(end));
+        None
+    }
+
+    fn leave_group(&mut self, key: &RunKey, end: Option<RunEnd>) {
+        let (kills, ends) = self.groups.leave(key, end);
+        self.pending.extend(kills.into_iter().map(Event::Kill));
+        for (key, end) in ends {
+            let ended = self.release(key, end);
+            self.pending.extend(ended);
+        }
+    }
+
+    fn release(&mut self, key: RunKey, end: RunEnd) -> Option<Event> {
         // A run that never got its devices must not clean them up under another run.
         let Some(hold) = self
             .held
@@ -323,6 +360,7 @@ impl RunDevices {
     }
 
     pub(super) fn forget(&mut self, key: &RunKey) {
+        self.leave_group(key, None);
         self.end_with_device.remove(key);
         self.held.remove(key);
     }
@@ -399,19 +437,14 @@ async fn find_user(
         })
 }
 
-/// Allocates a run's devices. Plugin replies are checkpointed before they are used.
-async fn allocate_devices(
+/// Waits until a run may use its devices.
+async fn acquire(
     devices: &Devices,
-    hold: Option<Arc<Hold>>,
+    hold: &Arc<Hold>,
     mut cleaned: watch::Receiver<BTreeSet<DeviceId>>,
-    store: &SharedStore,
-    start: &StartTask,
     until: Instant,
-) -> Result<Edits, Ending> {
-    let shares = &start.resources.devices;
-    let Some(hold) = hold else {
-        return Ok(Edits::default());
-    };
+) -> Result<(), Ending> {
+    let shares = &hold.shares;
     let are_clean =
         cleaned.wait_for(|cleaned| !shares.iter().any(|share| cleaned.contains(&share.id)));
     if timeout_at(until, are_clean).await.is_err() {
@@ -419,22 +452,40 @@ async fn allocate_devices(
         return Err(Ending::LaunchTimeout(stage.to_owned()));
     }
     match devices.sharing() {
-        Some(sharing) => sharing.acquire(&hold, until).await,
-        None => devices.acquire(&hold, until).await,
+        Some(sharing) => sharing.acquire(hold, until).await,
+        None => devices.acquire(hold, until).await,
     }
-    .map_err(|why| Ending::PrepareFailed(why.to_string()))?;
-    if hold.pod.get().is_some() {
-        // The kubelet asks for a pod's devices itself.
-        return Ok(Edits::default());
-    }
-    let Some(group) = &start.spec.containers else {
-        return edits_of(devices, store, (&start.key, shares), until).await;
-    };
+    .map_err(|why| Ending::PrepareFailed(why.to_string()))
+}
+
+/// Allocates a run's devices and its group's GPUs. Plugin replies are checkpointed before they are used.
+async fn allocate_devices(
+    devices: &Devices,
+    membership: Option<Membership>,
+    store: &SharedStore,
+    start: &StartTask,
+    until: Instant,
+) -> Result<Edits, Ending> {
     let mut edits = Edits::default();
-    for (name, shares) in group.divide_devices(shares) {
-        let own = edits_of(devices, store, (&start.key, &shares), until).await?;
-        edits.containers.insert(name.to_owned(), own);
+    if PodRun::of(start).is_some() {
+        // The kubelet asks for a pod's devices itself.
+        return Ok(edits);
     }
+    let (shares, shared_memory) = match membership {
+        Some(membership) => membership.assemble(start, until).await?,
+        None => (start.resources.devices.clone(), None),
+    };
+    match &start.spec.containers {
+        _ if shares.is_empty() => {}
+        None => edits = edits_of(devices, store, (&start.key, &shares), until).await?,
+        Some(group) => {
+            for (name, shares) in group.divide_devices(&shares) {
+                let own = edits_of(devices, store, (&start.key, &shares), until).await?;
+                edits.containers.insert(name.to_owned(), own);
+            }
+        }
+    }
+    edits.shared_memory = shared_memory;
     Ok(edits)
 }
 
@@ -500,7 +551,7 @@ pub(super) fn devices(config: &Config, folded: &Folded, pairing: Pairing) -> Dev
         settings,
         fixed,
         &known.unwrap_or_default(),
-        config.discover_gpus(locks),
+        device::gpu::Discovery::start(config, locks, true),
     );
     devices.set_pairing(pairing);
     if config.kubelet.share == crate::kubelet::Share::On {
@@ -521,6 +572,18 @@ pub(super) fn directory(config: &Config) -> Option<PathBuf> {
             // Where a kubelet has given out devices its pods may have them still.
             let is_a_kubelets = default.join("kubelet_internal_checkpoint").exists();
             (is_ours && default.is_dir() && !is_a_kubelets).then(|| default.to_owned())
+        }
+    }
+}
+
+async fn report_idle_gpus(
+    devices: Devices,
+    channel: GpuChannel,
+    to_loop: mpsc::Sender<DeviceEvent>,
+) {
+    loop {
+        for event in devices.next_idle_warnings(&channel).await {
+            let _gone = to_loop.send(DeviceEvent::Core(event)).await;
         }
     }
 }
@@ -589,7 +652,7 @@ mod tests {
             nodes: Vec::new(),
         };
         let devices = Devices::new(settings, Vec::new(), &[known]);
-        RunDevices::new(devices, SharedStore::new(store), &[], None)
+        RunDevices::new(devices, SharedStore::new(store), (home.path(), &[]), None)
     }
 
     fn start(launch_timeout: Span) -> StartTask {

@@ -307,7 +307,7 @@ async fn run_until(
         Arc::clone(&isolation),
         devices.clone(),
     );
-    let run_devices = RunDevices::new(devices, store, &found, policy);
+    let run_devices = RunDevices::new(devices, store, (&home, &found), policy);
     let (query_sender, queries) = mpsc::channel(QUEUE);
     let (plugins, containers) = (run_devices::directory(&config), runtimes.containers.clone());
     let devices = run_devices.serve(plugins, &home, query_sender.clone(), containers.clone());
@@ -354,6 +354,7 @@ async fn run_until(
     let masters = LinkSettings::new(config.masters.clone(), Arc::clone(&config.dial))
         .with_credentials(config.credentials.clone())
         .with_deactivation(host.hooks.failure())
+        .with_gpus(host.run_devices.gpu_channel.clone())
         .with_problems(health.subscribe());
     let mut linking = Box::pin(async {
         health.first_result().await;

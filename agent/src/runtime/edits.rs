@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use super::gpu_access::GpuAccess;
 use crate::cgroup::cache_slice::Slice;
 
-/// The directory of the RDMA device nodes. Their users need locked memory.
-pub(crate) const RDMA_DEVICES: &str = "/dev/infiniband";
+/// The prefixes of the device nodes of InfiniBand, Slingshot and Omni-Path, which need locked memory.
+pub(crate) const RDMA_DEVICES: &[&str] = &["/dev/infiniband/", "/dev/cxi", "/dev/hfi1"];
 
 /// A device node that a task may open.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,6 +52,8 @@ pub struct Edits {
     /// Nodes that a process gets without a grant. They keep the host's owner and mode.
     pub(crate) common: Vec<NodeEdit>,
     pub(crate) gpus: GpuAccess,
+    /// What the task shares with the other members of its group.
+    pub(crate) shared_memory: Option<super::view::shared_memory::SharedMemory>,
     /// Mounts, in order.
     pub mounts: Vec<MountEdit>,
     /// Exclusive cache and memory bandwidth allocations.

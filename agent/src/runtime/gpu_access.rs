@@ -7,13 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+
 /// Tells NVIDIA's container runtime which GPUs to add to a container.
 pub(crate) const NVIDIA_VISIBLE_DEVICES: &str = "NVIDIA_VISIBLE_DEVICES";
 /// The value with which that runtime adds nothing.
 pub(crate) const NO_GPUS: &str = "void";
 
 /// A GPU vendor.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Vendor {
     /// NVIDIA.
     #[default]

@@ -15,6 +15,7 @@ use mete_proto::exec::{CONTAINERS, STEPS};
 use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser, ShimView};
 
 use super::edits::RDMA_DEVICES;
+use super::gpu_access::has_prefix;
 use super::gpu_access::{GpuIsolation, required_group};
 use super::leftovers::RUN_VARIABLE;
 use super::mailbox::Mailbox;
@@ -242,11 +243,13 @@ fn namespaces(
         };
     }
     let settings = &context.view;
-    let private = if is_slurm {
+    let mut private = if is_slurm {
         settings.slurm_private
     } else {
         settings.private
     };
+    // CUDA's IPC handles need one PID namespace. The node's is allowed where Slurm jobs get it too.
+    private.pids &= launch.edits.shared_memory.is_none() || settings.slurm_private.pids;
     if private == view::Private::default()
         && !view::has_devices(launch)
         && enforces_devices(isolation)
@@ -448,7 +451,7 @@ fn limits(launch: &Launch) -> Vec<ShimLimit> {
         .collect();
     // Huge pages and RDMA need locked memory.
     let mut nodes = launch.edits.nodes.iter().chain(&launch.edits.common);
-    if !launch.limits.pages.is_empty() || nodes.any(|node| node.host.starts_with(RDMA_DEVICES)) {
+    if !launch.limits.pages.is_empty() || nodes.any(|node| has_prefix(&node.host, RDMA_DEVICES)) {
         limits.insert("memlock", (u64::MAX, u64::MAX));
     }
     if let Some(disk) = &launch.limits.disk {

@@ -21,6 +21,7 @@ use crate::removal;
 pub(crate) mod pids;
 pub(crate) mod scratch;
 mod settings;
+pub(crate) mod shared_memory;
 
 /// What tasks of an agent see.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -88,6 +89,11 @@ pub(crate) fn own(launch: &Launch, private: Private, tmp_output: bool) -> io::Re
         private.shm || !Path::new(SHM).is_dir(),
         tmp_output,
     );
+    // The other members could replace a mount point in a shared /dev/shm, so a group that needs some of the
+    // node's entries gets the node's directory.
+    let shared = launch.edits.shared_memory.as_ref().filter(|_| private.shm);
+    let in_shm = in_shm.filter(|it| it.is_empty() || shared.is_none());
+    let shared_shm = in_shm.as_ref().and(shared).map(|it| it.shm());
     let tmp = launch.tmp.as_deref().filter(|_| in_tmp.is_some());
     if let Some(tmp) = tmp {
         make_tmp(tmp)?;
@@ -104,12 +110,15 @@ pub(crate) fn own(launch: &Launch, private: Private, tmp_output: bool) -> io::Re
     let common = common
         .filter(|it| !launch.edits.has_node(&it.task))
         .map(node);
-    let named = launch.edits.mounts.iter().map(|mount| ShimMount {
-        host: text(&mount.host),
-        task: text(&mount.task),
-        read_only: mount.read_only,
-        no_follow: false,
-    });
+    let named = shared_shm
+        .iter()
+        .chain(&launch.edits.mounts)
+        .map(|mount| ShimMount {
+            host: text(&mount.host),
+            task: text(&mount.task),
+            read_only: mount.read_only,
+            no_follow: false,
+        });
     let visible = in_tmp
         .into_iter()
         .flatten()
@@ -124,7 +133,8 @@ pub(crate) fn own(launch: &Launch, private: Private, tmp_output: bool) -> io::Re
     let own_pids = private.pids && Path::new(pids::LAST_PID).exists();
     Ok(ShimView {
         host_pids: !own_pids,
-        host_ipc: !private.shm,
+        host_ipc: !private.shm || shared.is_some(),
+        shared_ipc: shared.map(|it| text(&it.ipc())).unwrap_or_default(),
         pid_offset: own_pids.then(|| pids::reserve(launch.pid_offset)),
         tmp: tmp.map(text).unwrap_or_default(),
         nodes: nodes.collect(),

@@ -207,6 +207,7 @@ impl LeaderState {
             Some(agent_message::Message::Beacon(beacon)) => {
                 self.send(message(master_message::Message::Beacon(
                     wire::MasterBeacon {
+                        idle_gpu_warn_ms: None,
                         term: 1,
                         heard: Some(beacon.progress),
                     },
@@ -216,6 +217,7 @@ impl LeaderState {
             Some(
                 agent_message::Message::HeldRuns(_)
                 | agent_message::Message::Health(_)
+                | agent_message::Message::GpuLoads(_)
                 | agent_message::Message::Goodbye(_),
             )
             | None => {}

@@ -40,6 +40,8 @@ pub enum Withheld {
     Short(Short),
     /// Other roles are entitled to it, or the claim's terms forbid borrowing.
     Due,
+    /// The node keeps it for its free GPUs.
+    ForGpus,
     /// This claim has a backfill reservation on it.
     For(FrameworkId, ClaimId),
 }
@@ -89,6 +91,15 @@ impl Direct {
     pub fn take(&mut self, view: &View, taking: DirectRequest<'_>) -> Result<Pass, Withheld> {
         if let Some(short) = self.counted_shortage(view, taking.charge) {
             return Err(Withheld::Short(short));
+        }
+        let yields = taking
+            .claim
+            .is_some_and(|(_, terms)| crate::gpu_room::yields(terms));
+        if view
+            .gpu_room(taking.agent, yields)
+            .is_some_and(|it| !it.admits(taking.charge, taking.left))
+        {
+            return Err(Withheld::ForGpus);
         }
         let task: Vec<_> = view.pairs(taking.charge).collect();
         let number = view.role_entries.find(taking.role);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, Miss, fit_on};
 
 use crate::place::{min_tasks, starts_when_empty};
-use crate::reasons::{infeasible, short, short_of};
+use crate::reasons::{infeasible, kept_for_gpus, short, short_of};
 use crate::round::Short;
 use crate::scratch::Scratch;
 use crate::unavailable::tasks_when_empty;
@@ -29,6 +29,8 @@ pub struct Explanation {
     /// Every agent is counted in exactly one of them. Those that fit come first, then the most
     /// frequent; groups without agents are left out.
     pub groups: Vec<NodeGroup>,
+    /// The number of agents whose free GPUs would serve a task, if they had the CPU and memory.
+    pub stranded: usize,
 }
 
 /// Agents with the same verdict.
@@ -57,14 +59,21 @@ pub fn explain(view: &View, framework: FrameworkId, claim: &ClaimId) -> Option<E
             reason: Code::NothingWaits,
             short: None,
             groups: Vec::new(),
+            stranded: 0,
         });
     }
     let mut groups: BTreeMap<(Option<Code>, Option<String>), NodeGroup> = BTreeMap::new();
+    let mut stranded: usize = 0;
     for (id, agent) in view.agents() {
         let (code, short, constraint) = match ruled_out(view, claim, (id, agent)) {
             Some((code, constraint)) => (Some(code), None, Some(constraint)),
             None => {
                 let (code, short) = classify(view, framework, claim, (id, agent));
+                if matches!(code, Some(Code::CpuShort | Code::MemoryShort))
+                    && has_gpus_for(view, claim, (id, agent))
+                {
+                    stranded = stranded.saturating_add(1);
+                }
                 (code, short, None)
             }
         };
@@ -96,6 +105,7 @@ pub fn explain(view: &View, framework: FrameworkId, claim: &ClaimId) -> Option<E
         reason,
         short,
         groups,
+        stranded,
     })
 }
 
@@ -164,6 +174,15 @@ fn ruled_out(
     None
 }
 
+fn has_gpus_for(view: &View, claim: &ClaimView, (id, agent): (AgentId, &AgentView)) -> bool {
+    let devices = mete_model::Shape {
+        devices: claim.shape.devices.clone(),
+        ..Default::default()
+    };
+    let free = view.suitable(&claim.terms, id, Cow::Borrowed(&agent.free));
+    crate::gpu_room::wanted_gpus(&devices) > 0 && fit_on(&devices, &free, None).is_ok()
+}
+
 /// The group of one agent, and what it lacks.
 fn classify(
     view: &View,
@@ -194,7 +213,12 @@ fn classify(
         {
             (Some(Code::NodeDeclined), None)
         }
-        Ok(_) => (None, None),
+        Ok(_) => {
+            let kept = view
+                .want(claim)
+                .and_then(|(want, _)| kept_for_gpus(view, want, id, &agent.free));
+            (kept.as_ref().map(|_| Code::KeptForGpus), kept)
+        }
     }
 }
 

@@ -22,7 +22,7 @@
 //! - **P2** A round never places more on an agent than is free there, by amount and by name. Each
 //!   placement holds exactly the tasks that it states, and no claim gets more tasks than remain.
 //! - **P3** Work conservation: after a full round, no examined claim waits that fits an agent open
-//!   to it, unless the offer cap, a limit, a reserve or the claim's terms prevent it.
+//!   to it, unless the offer cap, a limit, a reserve, [`gpu_room`] or the claim's terms prevent it.
 //! - **P4** Every claim that a full round leaves waiting has exactly one reason, which a search
 //!   over all agents confirms.
 //! - **P5** A framework's outstanding offers are at most a quarter of the cluster, halved as often
@@ -64,6 +64,7 @@ mod direct;
 mod exhausted;
 pub mod explain;
 mod fill;
+pub mod gpu_room;
 mod nearest;
 mod order;
 mod place;
@@ -91,6 +92,6 @@ pub use preview::{Preview, preview};
 pub use quota::{RoleTargets, Targets, targets};
 pub use round::{Bound, Dirty, Limits, Pass, Placement, Round, Short, Waiting};
 pub use view::{
-    AgentView, Change, ClaimView, CountedView, FrameworkView, Promised, QueueRank, RefusalView,
-    Reservation, ReservedSlots, RoleView, Site, Tenancy, View,
+    AgentView, Change, ClaimView, CountedView, FrameworkView, PlacementSettings, Promised,
+    QueueRank, RefusalView, Reservation, ReservedSlots, RoleView, Site, Tenancy, View,
 };

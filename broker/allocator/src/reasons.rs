@@ -5,7 +5,7 @@ mod blockers;
 use std::ops::ControlFlow;
 
 use mete_model::quota::Kind;
-use mete_model::{Code, Miss, Resources, fit_on};
+use mete_model::{AgentId, Code, Miss, Resources, fit_on};
 
 use self::blockers::Blockers;
 use crate::fill::{ExaminedClaim, Fill};
@@ -14,7 +14,7 @@ use crate::place;
 use crate::quota::Budget;
 use crate::round::{Pass, Short, Waiting};
 use crate::scratch::{Exclusions, Refused, Scratch, ShapeState};
-use crate::view::{View, fits, runs_when_empty};
+use crate::view::{View, Want, fits, runs_when_empty};
 
 /// Findings about a shape that hold for all its claims. They are computed once.
 #[derive(Clone, Debug, Default)]
@@ -448,7 +448,13 @@ pub(crate) fn infeasible(view: &View, shape: &ShapeState<'_>) -> Option<Short> {
     let total = closest.map_or(&empty, |(_, agent)| &agent.total);
     let topology = closest.and_then(|(id, _)| view.topology(id));
     let miss = fit_on(shape.shape, total, topology).err();
-    Some(miss.map_or_else(no_eligible_node, |miss| short_of(&miss)))
+    let kept = || kept_for_gpus(view, shape.want, closest?.0, total);
+    Some(
+        miss.as_ref()
+            .map(short_of)
+            .or_else(kept)
+            .unwrap_or_else(no_eligible_node),
+    )
 }
 
 /// The shortage, if a gang's minimum would not fit even in an empty cluster.
@@ -458,6 +464,21 @@ fn gang_infeasible(view: &View, shape: &ShapeState<'_>) -> Option<Short> {
     }
     let shortfall = place::starts_when_empty(view, shape).err()?;
     Some(shortfall.short())
+}
+
+/// What a task that fits an agent lacks beside the room that is kept for GPUs.
+pub(crate) fn kept_for_gpus(
+    view: &View,
+    want: &Want,
+    agent: AgentId,
+    free: &Resources,
+) -> Option<Short> {
+    let free = view
+        .gpu_room(agent, want.yields)?
+        .limit(&want.shape, std::borrow::Cow::Borrowed(free));
+    Some(short_of(
+        &fit_on(&want.shape, &free, view.topology(agent)).err()?,
+    ))
 }
 
 /// Every node that is large enough is ruled out by a constraint.
@@ -483,7 +504,12 @@ pub(crate) fn short(
     let closest = scratch.nearest(shape)?;
     let free = scratch.resources(&closest)?;
     let miss = fit_on(shape.shape, &free, view.topology(closest.agent)).err();
-    let short = miss.map_or_else(no_eligible_node, |miss| short_of(&miss));
+    let kept = || kept_for_gpus(view, shape.want, closest.agent, &free);
+    let short = miss
+        .as_ref()
+        .map(short_of)
+        .or_else(kept)
+        .unwrap_or_else(no_eligible_node);
     Some((Code::NoShape, short))
 }
 

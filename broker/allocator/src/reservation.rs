@@ -628,10 +628,10 @@ impl<'a> Reserver<'a> {
             }
         }
         for other in before {
-            view.subtract_reserved(other, agent, &mut free);
+            view.subtract_reserved(other, (agent, &mut free), false);
         }
         let free = std::borrow::Cow::Owned(free);
-        let free = view.suitable(&head.claim.terms, agent, free);
+        let free = view.usable(head.shape.want, agent, free);
         let topology = view.topology_to_count(&head.claim.shape, agent);
         let mut budget = self.budget(view, head, agent, &free);
         let (_, tasks) = budget.carve(&head.claim.shape, (&free, topology), head.min_tasks);
@@ -681,6 +681,8 @@ fn place_on(
         min_tasks: head.min_tasks,
         max_tasks: head.min_tasks,
         goal: None,
+        near: &[],
+        max_switches: view.max_switches(head.claim),
     };
     place::choose_by_capacity(view, &request, capacities)
 }

@@ -15,6 +15,7 @@ use crate::slot_map::SlotMap;
 use crate::view::agent_tree::{Entry, Key, Tree};
 use crate::view::free::Free;
 use crate::view::kinds::Sums;
+use crate::view::scarcity::{MIG, Scarcity};
 use crate::view::{AgentEntry, RefusalView, Requester, ShapeEntry, View, Want, has_classes};
 
 /// Thousandths of a device in a tenth of one.
@@ -58,11 +59,13 @@ pub(crate) struct ShapeState<'a> {
     pub(crate) entry: &'a ShapeEntry,
     /// Groups with devices of every wanted class; all groups when none is wanted.
     pub(crate) groups: Rc<[usize]>,
+    /// See [`Scarcity::steps`].
+    pub(crate) steps: Vec<u8>,
     /// Fits nowhere any more.
     pub(crate) dead: bool,
     /// Fits on none of the dirty agents any more.
     pub(crate) dead_dirty: bool,
-    /// The fit depends on the topology, on ports or on the counters of devices.
+    /// The fit depends on the topology, on ports, on the counters of devices or on the GPUs' room.
     needs_exact_fit: bool,
 }
 
@@ -120,9 +123,12 @@ pub(crate) struct Found {
     pub(crate) group: usize,
 }
 
-/// Lower is better. In order: tenths of devices stranded without CPU (negative if stranded ones are
-/// taken), thousandths of devices left unused, and leftover CPU, memory and disk.
-pub(crate) type Score = (i64, u64, u64);
+/// Lower is better: the scarcity of the task's GPUs, then how well it packs.
+pub(crate) type Score = (u8, Packing);
+
+/// In order: tenths of devices stranded without CPU (negative if stranded ones are taken),
+/// thousandths of devices left unused, and leftover CPU, memory and disk.
+type Packing = (i64, u64, u64);
 
 /// A booking that is not yet applied to the agent's tree.
 #[derive(Clone, Debug)]
@@ -137,6 +143,7 @@ struct Move {
 pub(crate) struct Scratch<'a> {
     pub(crate) view: &'a View,
     pub(crate) groups: Vec<(&'a [ClassPath], Cow<'a, Tree>)>,
+    pub(crate) scarcity: Scarcity<'a>,
     /// Agents that are in no tree any more.
     pub(crate) exhausted: Exhausted,
     touched: Vec<Touched>,
@@ -177,6 +184,7 @@ impl<'a> Scratch<'a> {
         Self {
             view,
             groups,
+            scarcity: view.scarcity(),
             exhausted: Exhausted::default(),
             touched: Vec::new(),
             moves: Vec::new(),
@@ -208,11 +216,15 @@ impl<'a> Scratch<'a> {
             want,
             entry,
             groups,
+            steps: self
+                .scarcity
+                .steps(shape, self.groups.iter().flat_map(|it| it.0)),
             dead: false,
             dead_dirty: false,
             needs_exact_fit: !shape.is_anywhere()
                 || !shape.ports().is_empty()
                 || self.view.has_isolated()
+                || self.view.keeps_room_from(want.yields)
                 || self.view.depends_on_counters(shape),
         }
     }
@@ -237,6 +249,51 @@ impl<'a> Scratch<'a> {
         (shape, classes): (&ShapeState<'_>, &[ClassPath]),
         entry: &Entry,
     ) -> Option<Score> {
+        let packing = self.packing((shape, classes), entry)?;
+        let step = match classes {
+            _ if shape.steps.is_empty() => 0,
+            [class] => self.scarcity.of(class),
+            _ => self.lowest_step(shape, entry, 1..=1, None).0,
+        };
+        Some((step, packing))
+    }
+
+    /// The lowest step of scarcity at which an agent holds some number of `tasks`, and that number.
+    pub(crate) fn lowest_step(
+        &self,
+        shape: &ShapeState<'_>,
+        entry: &Entry,
+        tasks: std::ops::RangeInclusive<u32>,
+        budget: Option<&Budget>,
+    ) -> (u8, u32) {
+        let found = shape.steps.iter().find_map(|&step| {
+            let free = self.suitable(shape, entry)?;
+            let topology = self.view.topology_to_count(shape.shape, entry.agent);
+            let (mut budget, free) = (
+                budget.cloned().unwrap_or_default(),
+                self.scarcity.up_to(step, &free),
+            );
+            let (_, count) = budget.carve(shape.shape, (&free, topology), *tasks.end());
+            tasks.contains(&count).then_some((step, count))
+        });
+        found.unwrap_or((MIG, *tasks.end()))
+    }
+
+    /// Whether some agents have GPUs of different scarcity for the shape, so that they are not filled
+    /// at once.
+    pub(crate) fn has_mixed_agents(&self, shape: &ShapeState<'_>) -> bool {
+        !shape.steps.is_empty() && self.trees_of(shape).any(|it| self.is_mixed(shape, it.1))
+    }
+
+    pub(crate) fn is_mixed(&self, shape: &ShapeState<'_>, classes: &[ClassPath]) -> bool {
+        classes.len() > 1 && !self.scarcity.steps(shape.shape, classes.iter()).is_empty()
+    }
+
+    fn packing(
+        &self,
+        (shape, classes): (&ShapeState<'_>, &[ClassPath]),
+        entry: &Entry,
+    ) -> Option<Packing> {
         let free = &entry.free;
         let need = &shape.entry.need;
         // Normalize by the average agent, so that the kinds can be added.
@@ -346,9 +403,8 @@ impl<'a> Scratch<'a> {
         let Some(current) = self.resources(entry) else {
             return 0;
         };
-        let terms = &shape.want.terms;
         let free = Cow::Borrowed(&*current);
-        let free = self.view.suitable(terms, entry.agent, free);
+        let free = self.view.usable(shape.want, entry.agent, free);
         let topology = self.view.topology(entry.agent);
         let carve = |tasks| {
             let mut budget = exclusions.budget.cloned().unwrap_or_default();
@@ -388,7 +444,7 @@ impl<'a> Scratch<'a> {
         entry: &Entry,
     ) -> Option<Cow<'_, Resources>> {
         let current = self.resources(entry)?;
-        Some(self.view.suitable(&shape.want.terms, entry.agent, current))
+        Some(self.view.usable(shape.want, entry.agent, current))
     }
 
     /// The free-resource trees in which a shape may fit, with their device classes.
@@ -476,11 +532,12 @@ impl<'a> Scratch<'a> {
         let Some(current) = self.resources(&found.entry) else {
             return (0, None);
         };
-        let suitable = self.view.suitable(
-            &shape.want.terms,
-            found.entry.agent,
-            Cow::Borrowed(&*current),
-        );
+        let suitable = self
+            .view
+            .usable(shape.want, found.entry.agent, Cow::Borrowed(&*current));
+        let (step, _) =
+            self.lowest_step(shape, &found.entry, max_tasks..=max_tasks, budget.as_ref());
+        let suitable = self.scarcity.up_to(step, &suitable);
         let topology = self.view.topology(found.entry.agent);
         let mut budget = budget.unwrap_or_default();
         let (sum, count) = match classes {

@@ -111,8 +111,7 @@ impl Search {
         at: usize,
         (shape, exclusions): (&ShapeState<'_>, Exclusions<'_>),
     ) -> usize {
-        let without_devices = shape.shape.devices.is_empty();
-        let (max_candidates, is_open) = (compared(without_devices), self.is_open);
+        let is_open = self.is_open;
         let is_numbers = shape.is_numbers();
         let Some(scan) = self.scans.get_mut(at) else {
             return 0;
@@ -120,6 +119,7 @@ impl Search {
         let Some((classes, tree)) = scratch.groups.get(scan.group) else {
             return 0;
         };
+        let max_candidates = compared(scratch, shape, classes);
         if scan.is_finished || scan.fits.len() >= max_candidates {
             return 0;
         }
@@ -188,7 +188,7 @@ impl Scratch<'_> {
                 let score = self.score((shape, classes), &found.entry, exclusions)?;
                 Some((score, *found))
             });
-            for (score, found) in scored.take(compared(without_devices)) {
+            for (score, found) in scored.take(compared(self, shape, classes)) {
                 if best.is_none_or(|(before, _)| score < before) {
                     best = Some((score, found));
                 }
@@ -201,9 +201,16 @@ impl Scratch<'_> {
     }
 }
 
-fn compared(without_devices: bool) -> usize {
-    if without_devices {
+fn compared(
+    scratch: &Scratch<'_>,
+    shape: &ShapeState<'_>,
+    classes: &[mete_model::ClassPath],
+) -> usize {
+    if shape.shape.devices.is_empty() {
         COMPARED
+    } else if scratch.is_mixed(shape, classes) {
+        // The tree's order does not tell which models an agent has left.
+        usize::MAX
     } else {
         COMPARED_DEVICES
     }

@@ -103,7 +103,9 @@ pub fn tasks_when_empty(view: &View, shape: &Shape, terms: &ClaimTerms, id: Agen
     let Some(agent) = view.agent(id).filter(|_| view.admits(terms, id)) else {
         return 0;
     };
-    let total = view.suitable(terms, id, Cow::Borrowed(&agent.total));
+    let yields = crate::gpu_room::yields(terms);
+    let total = view.unkept((shape, yields), id, Cow::Borrowed(&agent.total));
+    let total = view.suitable(terms, id, total);
     carve_on(
         shape,
         &total,

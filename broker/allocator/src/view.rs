@@ -17,6 +17,8 @@ pub(crate) mod priorities;
 mod queues;
 mod reservations;
 mod roles;
+pub(crate) mod scarcity;
+mod settings;
 mod site;
 mod store;
 mod taints;
@@ -33,6 +35,7 @@ pub(crate) use reservations::{
 };
 pub use reservations::{Reservation, ReservedSlots};
 pub(crate) use roles::{RoleEntry, tier};
+pub use settings::{Location, PlacementSettings};
 pub use site::Site;
 pub(crate) use site::Want;
 pub(crate) use store::AgentEntry;
@@ -184,6 +187,10 @@ pub enum Change {
     Framework(FrameworkId, Option<FrameworkView>),
     /// The cluster-wide counted resources.
     Counted(CountedView),
+    /// The placement settings.
+    Settings(PlacementSettings),
+    /// What the tasks that [yield](crate::gpu_room::yields) hold on an agent.
+    Lent(AgentId, crate::gpu_room::Room),
     /// Sets or removes a role.
     Role(RolePath, Option<RoleView>),
     /// Sets or removes a claim.

@@ -265,6 +265,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         | Command::RaiseLevel { .. }
         | Command::MoveClock { .. }
         | Command::SetAgentTimeout(_)
+        | Command::ChargeIdleGpus(_)
         | Command::Tick => Vec::new(),
     }
 }

@@ -15,6 +15,7 @@ pub mod feed;
 pub mod filter;
 pub mod find;
 mod freshness;
+pub(crate) mod gpus;
 pub mod leader_state;
 pub mod list;
 mod numbers;

@@ -66,6 +66,9 @@ fn placement_text(code: Code, short: &Short) -> Option<String> {
         return Some(format!("cannot be aligned on the closest node: {unknown}"));
     }
     match short.kind.as_str() {
+        "switches" => Some(format!(
+            "it would span {have} switches, and waits for a placement within {want}"
+        )),
         "sets" => Some(format!(
             "{want} sets of its super-gang must start together, but only {have} are declared and fit"
         )),

@@ -40,16 +40,18 @@ pub async fn report(
         ReadError::refused(Code::Unsupported, detail)
     })?;
 
-    let mut groups = BTreeMap::<_, Amounts>::new();
-    let mut total = Amounts::default();
+    let mut groups = BTreeMap::<_, (Amounts, u64)>::new();
+    let mut total = (Amounts::default(), 0);
     for (account, used) in report.accounts {
         let (user, role) = (&*account.user, account.role.as_str());
         if request.user.as_ref().is_none_or(|it| it == user) && is_at_or_below(role, &request.role)
         {
             let user = if request.by_user { user } else { "" };
             let role = if request.by_role { role } else { "" };
-            groups.entry((user, role)).or_default().add_scaled(used, 1);
-            total.add_scaled(used, 1);
+            for (sum, idle_ms) in [groups.entry((user, role)).or_default(), &mut total] {
+                sum.add_scaled(used, 1);
+                *idle_ms += report.idle_gpu_ms.get(account).unwrap_or(&0);
+            }
         }
     }
     let (period, window) = (report.period, report.window);
@@ -73,7 +75,7 @@ pub async fn report(
     })
 }
 
-fn row((user, role): (&str, &str), used: Amounts) -> wire::UsageRow {
+fn row((user, role): (&str, &str), (used, idle_ms): (Amounts, u64)) -> wire::UsageRow {
     let [cpu, memory, gpu] = used.0.map(|amount| amount as f64 / HOUR_MS);
     wire::UsageRow {
         user: user.to_owned(),
@@ -81,5 +83,7 @@ fn row((user, role): (&str, &str), used: Amounts) -> wire::UsageRow {
         cpu_hours: cpu / 1000.0,
         memory_gib_hours: memory / GIB,
         gpu_hours: gpu / 1000.0,
+        // Idle time is recorded a little late, perhaps in the next period.
+        idle_gpu_hours: (idle_ms as f64 / HOUR_MS).min(gpu / 1000.0),
     }
 }

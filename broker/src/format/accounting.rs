@@ -31,6 +31,7 @@ pub(super) fn put_usage(record: &UsageRecord) -> stored::SnapshotUsage {
         role: record.account.role.to_string(),
         net: bytes(record.changes.net),
         weighted: bytes(record.changes.weighted),
+        idle_gpu_ms: record.changes.idle_gpu_ms,
     }
 }
 
@@ -48,8 +49,37 @@ pub(super) fn read_usage(
         changes: Changes {
             net: read_amounts(&record.net, at.field("net"), faults)?,
             weighted: read_amounts(&record.weighted, at.field("weighted"), faults)?,
+            idle_gpu_ms: record.idle_gpu_ms,
         },
     })
+}
+
+pub(super) fn put_idle_gpus(times: &[(Account, Span)]) -> stored::StoredChargeIdleGpus {
+    let accounts = times.iter().map(|(account, time)| stored::StoredIdleGpus {
+        user: account.user.to_string(),
+        role: account.role.to_string(),
+        gpu_ms: time.0,
+    });
+    stored::StoredChargeIdleGpus {
+        accounts: accounts.collect(),
+    }
+}
+
+pub(super) fn read_idle_gpus(
+    command: stored::StoredChargeIdleGpus,
+    faults: &mut Faults,
+) -> Option<Vec<(Account, Span)>> {
+    let times = command.accounts.into_iter().map(|it| {
+        let role = read_role(&it.role, At::root("role"), faults)?;
+        Some((
+            Account {
+                user: it.user.into(),
+                role,
+            },
+            Span(it.gpu_ms),
+        ))
+    });
+    times.collect()
 }
 
 fn read_amounts(bytes: &[u8], at: At<'_>, faults: &mut Faults) -> Option<Amounts> {

@@ -19,6 +19,7 @@ use mete_state::{Caller, ChangeRoles, Command, Stamped};
 use prost::Message;
 use prost::bytes::Bytes;
 
+use super::accounting::{put_idle_gpus, read_idle_gpus};
 use super::launch::{put_launch, put_together, read_launch, read_together};
 use super::read::{
     Positions, agent, at_position, caller, claims, condition, each, framework, membership,
@@ -324,6 +325,7 @@ fn put(command: &Command) -> Stored {
             actor: actor.clone(),
         }),
         Command::SetAgentTimeout(timeout) => Stored::SetAgentTimeoutMs(timeout.0),
+        Command::ChargeIdleGpus(times) => Stored::ChargeIdleGpus(put_idle_gpus(times)),
         Command::Tick => Stored::Tick(stored::StoredTick {}),
     }
 }
@@ -620,6 +622,7 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
             actor: it.actor,
         },
         Stored::SetAgentTimeoutMs(timeout) => Command::SetAgentTimeout(Span(timeout)),
+        Stored::ChargeIdleGpus(it) => Command::ChargeIdleGpus(read_idle_gpus(it, faults)?),
         Stored::Tick(stored::StoredTick {}) => Command::Tick,
     })
 }

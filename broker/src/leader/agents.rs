@@ -417,7 +417,7 @@ impl Agents {
         }
     }
 
-    pub(crate) fn send_heartbeats(&mut self, now: Now) {
+    pub(crate) fn send_heartbeats(&mut self, state: &State, now: Now) {
         let next = now.monotonic.after(self.timing.beacon.0);
         while let Some((due, link)) = self.beacons.front().copied()
             && due <= now.monotonic
@@ -429,6 +429,7 @@ impl Agents {
                 let beacon = MasterBeacon {
                     term: self.term,
                     heard: Some(entry.confirmed_progress),
+                    idle_gpu_warn_ms: Some(state.idle_gpu_warning().unwrap_or_default().0),
                 };
                 entry
                     .outbox

@@ -31,6 +31,7 @@ mod counters;
 pub mod dispatch;
 pub mod dry_run;
 pub mod frameworks;
+pub(crate) mod gpu_loads;
 pub(crate) mod guarantees;
 mod losses;
 pub mod numbers;

@@ -6,6 +6,7 @@
 
 mod audit;
 mod candidates;
+mod compact;
 mod cycles;
 mod displacement;
 mod domains;
@@ -13,6 +14,7 @@ mod excess;
 mod exemptions;
 mod fair_share;
 mod history;
+mod idle_gpus;
 mod lapses;
 mod lookahead;
 mod overcommit;
@@ -72,6 +74,7 @@ pub(crate) struct Preemption {
     lacking: BelowTarget,
     /// Recent preemptions.
     past: History,
+    pub(crate) idle_gpus: idle_gpus::IdleGpus,
     /// Set in a simulated master that skips idle time.
     forecast: Option<Forecast>,
     /// The round's plan waits for cancellations to apply.
@@ -276,8 +279,7 @@ impl Preemption {
                 .or_insert_with(|| old.remove(&it.class).unwrap_or_default());
             verdict.keep(it.is_owned, it.outranks, it.rules != Rules::Guarantee);
         }
-        candidates
-            .retain(|it| it.is_owned || it.outranks || is_fair_round || self.forecast.is_some());
+        candidates.retain(|it| it.is_urgent() || is_fair_round || self.forecast.is_some());
         let turns = candidates.iter().map(|it| {
             let head_start = if it.is_owned { OWNER_HEAD_START } else { 0 };
             (

@@ -23,6 +23,7 @@ use crate::leader::clock::Now;
 use crate::leader::counters::Counters;
 use crate::leader::frameworks::Frameworks;
 use crate::leader::frameworks::call_orders::CallOrders;
+use crate::leader::gpu_loads::GpuLoads;
 use crate::leader::losses::Losses;
 use crate::leader::offers::book::OfferBook;
 use crate::leader::offers::declines::Declines;
@@ -57,6 +58,7 @@ pub struct LeaderTerm {
     offers: Offers,
     preemption: Preemption,
     losses: Losses,
+    gpu_loads: GpuLoads,
     pending: Pending,
     counters: Counters,
 
@@ -90,6 +92,7 @@ impl LeaderTerm {
             orders: CallOrders::default(),
             offers: Offers::begin(term, timing, state),
             preemption: Preemption::default(),
+            gpu_loads: GpuLoads::default(),
             losses: Losses::begin(now),
             pending: Pending::new(term),
             counters: Counters::default(),
@@ -124,6 +127,11 @@ impl LeaderTerm {
             } => {
                 self.set_agent_problems(link, problems, now);
                 self.agents.request_deactivation(link, deactivation);
+            }
+            Event::AgentGpuLoads { link, loads } => {
+                if let Some(agent) = self.agents.presence().agent(link) {
+                    self.gpu_loads.receive(agent, loads, state, now.monotonic);
+                }
             }
             Event::AgentStatuses { link, statuses } => {
                 self.agents.buffer_statuses(link, statuses, now)
@@ -172,12 +180,13 @@ impl LeaderTerm {
         if self.agents.is_lease_round_due(now) {
             self.start_lease_round();
         }
-        self.agents.send_heartbeats(now);
+        self.agents.send_heartbeats(state, now);
         self.frameworks
             .send_heartbeats(self.timing.heartbeat, &self.advertised, state, now);
         if now.monotonic >= self.next_liveness_check {
             self.next_liveness_check = now.monotonic.after(self.timing.slow_turn.0);
             self.find_losses(state, now);
+            self.check_gpu_loads(state, now);
             let commands = self.agents.next_deactivations(state, now);
             if self.pending.in_flight().own == 0 {
                 for command in commands {
@@ -448,6 +457,7 @@ pub(crate) fn refuse_event(event: Event, why: &Refusal) -> Option<Output> {
         | Event::AgentBeacon { .. }
         | Event::AgentInventory { .. }
         | Event::AgentHealth { .. }
+        | Event::AgentGpuLoads { .. }
         | Event::AgentDrained { .. }
         | Event::AgentClosed { .. }
         | Event::StreamDrained { .. }

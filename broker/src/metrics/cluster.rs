@@ -102,6 +102,7 @@ struct LeaderView {
     /// Nodes whose state only the leader's memory has.
     not_ready: BTreeMap<AgentId, &'static str>,
     failing: BTreeSet<AgentId>,
+    gpu_loads: crate::leader::gpu_loads::Reports,
     waiting: Vec<(FrameworkId, ClaimId, Code)>,
 }
 
@@ -120,6 +121,7 @@ impl LeaderView {
             offered,
             not_ready: master.read_state(|state| not_ready(master, state.agents().map(|it| it.id))),
             failing: leader.failing_agents().keys().copied().collect(),
+            gpu_loads: leader.gpu_loads().clone(),
             waiting: leader
                 .reasons()
                 .iter()
@@ -139,6 +141,8 @@ impl LeaderView {
                 other => other,
             };
             *nodes.entry(word).or_default() += 1.0;
+            let gpus = crate::admin::gpus::of_node(state, agent, &self.gpu_loads, word == "ready");
+            super::gpus::add(&gpus, samples);
             if agent.condition == AgentCondition::Ready {
                 total.add(&Charge::of(&agent.inventory.total));
                 let all = [

@@ -1,4 +1,4 @@
-//! The accounting service: usage reports and their retention.
+//! The accounting service: usage reports, their retention, and the present use of GPUs.
 
 use mete_model::Span;
 use mete_proto::admin::v1 as wire;
@@ -8,7 +8,7 @@ use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use super::admin_service::{Admin, with_actor};
-use crate::admin::{ReadError, usage};
+use crate::admin::{ReadError, gpus, usage};
 use crate::handle::Handle;
 
 #[derive(Clone, Debug)]
@@ -32,6 +32,15 @@ impl AccountingService for Accounting {
             return Err(ReadError::refused(mete_model::Code::Invalid, detail).into());
         }
         Ok(Response::new(report))
+    }
+
+    async fn list_gpus(
+        &self,
+        request: Request<wire::ListGpusRequest>,
+    ) -> Result<Response<wire::ListGpusResponse>, Status> {
+        Ok(Response::new(
+            gpus::page(&self.handle, &request.get_ref().page_token).await?,
+        ))
     }
 
     async fn set_usage_retention(

@@ -33,6 +33,9 @@ use crate::session::outbox::{Outbox, Reader};
 /// Statuses in one message.
 const MAX_STATUSES: usize = 20_000;
 
+/// Further loads in one report are ignored.
+const MAX_GPU_LOADS: usize = 1_024;
+
 /// Runs of one agent.
 const MAX_RUNS: usize = 100_000;
 
@@ -139,6 +142,7 @@ async fn receive_hello(
                 | Message::Beacon(_)
                 | Message::Inventory(_)
                 | Message::Health(_)
+                | Message::GpuLoads(_)
                 | Message::Goodbye(_),
             )
             | None => {
@@ -184,6 +188,10 @@ fn read_message(
     let invalid = |faults: Faults| status::invalid(&faults);
     Ok(Some(match message {
         Message::Goodbye(_) => return Ok(None),
+        Message::GpuLoads(wire::GpuLoads { loads }) => Event::AgentGpuLoads {
+            link,
+            loads: loads.into_iter().take(MAX_GPU_LOADS).collect(),
+        },
         Message::Health(health) => Event::AgentHealth {
             link,
             problems: read_problems(&health.problems),

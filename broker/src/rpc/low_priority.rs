@@ -16,8 +16,9 @@ use tonic::server::NamedService;
 use super::status::refuse;
 
 /// Calls that walk over much of the state. Each answers with one message.
-const LONG_READS: [&str; 7] = [
+const LONG_READS: [&str; 8] = [
     "/mete.admin.v1.AccountingService/GetUsage",
+    "/mete.admin.v1.AccountingService/ListGpus",
     "/mete.admin.v1.AdminService/List",
     "/mete.admin.v1.AdminService/GetStatus",
     "/mete.admin.v1.PolicyService/GetPolicyHistory",

@@ -153,6 +153,7 @@ mod tests {
         let mut queue = AgentQueue::new(100);
         assert!(queue.push(kills(50)));
         assert!(!queue.push(Message::Beacon(MasterBeacon {
+            idle_gpu_warn_ms: None,
             term: 3,
             heard: None
         })));

@@ -18,7 +18,8 @@ pub struct Account {
 
 impl Account {
     /// Reads only fields that never change, so a run's launch and end meet in one account.
-    pub(crate) fn of(run: &Run) -> Self {
+    #[must_use]
+    pub fn of(run: &Run) -> Self {
         let user = match legacy::task::accounting_user(&run.spec) {
             Some(user) if run.spec.user.is_empty() => user,
             Some(_) | None => &run.spec.user,

@@ -28,6 +28,8 @@ pub struct Changes {
     pub net: Amounts,
     /// The sum of each multiplied by its timestamp.
     pub weighted: Amounts,
+    /// The time in which granted GPUs were idle.
+    pub idle_gpu_ms: u64,
 }
 
 /// Which time the records cover, and how finely.
@@ -75,6 +77,8 @@ pub struct UsageReport<'a> {
     pub period: Range<Timestamp>,
     /// Amounts multiplied by milliseconds. Accounts that held nothing are left out.
     pub accounts: BTreeMap<&'a Account, Amounts>,
+    /// The time in which granted GPUs were idle.
+    pub idle_gpu_ms: BTreeMap<&'a Account, u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -162,6 +166,7 @@ impl Accounting {
         buckets.change((window.bucket(at), account), |sum| {
             sum.net.add_scaled(changes.net, 1);
             sum.weighted.add_scaled(changes.weighted, 1);
+            sum.idle_gpu_ms = sum.idle_gpu_ms.saturating_add(changes.idle_gpu_ms);
         });
     }
 
@@ -222,6 +227,7 @@ impl Accounting {
         let limit = |at: Timestamp| at.min(now).max(window.since);
         let period = limit(first)..limit(end.max(first));
         let mut accounts = BTreeMap::<_, Amounts>::new();
+        let mut idle_gpu_ms = BTreeMap::<_, u64>::new();
         let entries = self.entries();
         for (bucket, account, changes) in entries.take_while(|(at, ..)| *at < Some(end)) {
             let sum = accounts.entry(account).or_default();
@@ -230,6 +236,10 @@ impl Accounting {
             } else {
                 sum.add_scaled(changes.net, period.end.0.into());
                 sum.add_scaled(changes.weighted, -1);
+                if changes.idle_gpu_ms > 0 {
+                    let idle = idle_gpu_ms.entry(account).or_default();
+                    *idle = idle.saturating_add(changes.idle_gpu_ms);
+                }
             }
         }
         accounts.retain(|_, sum| *sum != Amounts::default());
@@ -237,15 +247,24 @@ impl Accounting {
             window,
             period,
             accounts,
+            idle_gpu_ms,
         })
     }
 
     /// Oldest first.
     fn entries(&self) -> impl Iterator<Item = (Option<Timestamp>, &Account, Changes)> {
-        let weighted = Amounts::default();
         let buckets = self.days.iter().chain(self.hours.iter());
         (self.opening.iter())
-            .map(move |(account, &net)| (None, account, Changes { net, weighted }))
+            .map(move |(account, &net)| {
+                (
+                    None,
+                    account,
+                    Changes {
+                        net,
+                        ..Changes::default()
+                    },
+                )
+            })
             .chain(buckets.map(|((at, account), changes)| (Some(*at), account, *changes)))
     }
 

@@ -327,6 +327,8 @@ pub enum Command {
     },
     /// Records how long after its last contact the leader marks an agent unreachable.
     SetAgentTimeout(Span),
+    /// Adds the time in which each account's GPUs were idle to the usage records.
+    ChargeIdleGpus(Vec<(crate::accounting::Account, Span)>),
     /// Records the time. Expires history, tombstones and temporary deactivations.
     Tick,
 }
@@ -517,6 +519,7 @@ impl Command {
             | Self::RaiseLevel { .. }
             | Self::WriteAccess(_)
             | Self::SetAgentTimeout(_)
+            | Self::ChargeIdleGpus(_)
             | Self::Tick => Origin::Leader,
         }
     }

@@ -65,7 +65,10 @@ mod user_usage;
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
 /// A role setting that declares a higher level raises it.
-pub const LEVEL: u32 = mete_model::quota::settings::max_level(STEPS_LEVEL);
+pub const LEVEL: u32 = mete_model::quota::settings::max_level(GPU_LEVEL);
+
+/// The feature level of topology settings, switch limits, idle GPUs and ranks that share a node.
+pub const GPU_LEVEL: u32 = 11;
 
 /// The feature level from which statuses keep the records of job steps.
 pub const STEPS_LEVEL: u32 = 10;

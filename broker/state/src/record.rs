@@ -298,6 +298,13 @@ impl Run {
         self.spec.details.preemption_cost.as_ref()
     }
 
+    /// When it was warned of idle GPUs, if that warning stands.
+    #[must_use]
+    pub fn idle_gpu_warning(&self) -> Option<Timestamp> {
+        let last = self.statuses.last()?;
+        (last.reason == Some(Code::GpuIdle)).then_some(last.at)
+    }
+
     /// Statuses that the framework has not acknowledged, in order.
     pub fn unacknowledged(&self) -> impl Iterator<Item = &ExtendedStatus> {
         self.statuses

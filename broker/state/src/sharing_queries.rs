@@ -1,6 +1,6 @@
-//! Reads the root's fair-share settings, the owners of nodes and the roles' recent usage.
+//! Reads the root's settings, the owners of nodes and the roles' recent usage.
 
-use mete_model::quota::sharing::DEFAULT_USAGE_HALF_LIFE;
+use mete_model::quota::sharing::{DEFAULT_USAGE_HALF_LIFE, Sharing};
 use mete_model::quota::{Amounts, Kind};
 use mete_model::{AgentId, RolePath, Span, Timestamp};
 
@@ -9,6 +9,19 @@ use crate::record::{Agent, Role, Run};
 use crate::state::State;
 
 impl State {
+    /// The root's settings, as they are stored.
+    #[must_use]
+    pub fn root_sharing(&self) -> &Sharing {
+        &self.meta.root_extras.sharing
+    }
+
+    /// The idle time after which the holder of GPUs is warned; `None` = never.
+    #[must_use]
+    pub fn idle_gpu_warning(&self) -> Option<Span> {
+        let settings = self.root_sharing();
+        settings.idle_gpu_warn.or(settings.idle_gpu_preempt)
+    }
+
     /// The age up to which fair share spares protected tasks; `None` = always.
     #[must_use]
     pub fn protect_for(&self) -> Option<Span> {

@@ -276,6 +276,12 @@ impl Ticket {
         self.cause == Cause::Limit && self.role.is_none()
     }
 
+    /// Whether it gives a claim the GPUs of tasks that have exceeded the limit on idle time.
+    #[must_use]
+    pub fn is_for_idle_gpus(&self) -> bool {
+        self.cause == Cause::Limit && self.claimant.is_some()
+    }
+
     /// Runs that ended because of it.
     #[must_use]
     pub fn reclaimed(&self) -> usize {

@@ -4,6 +4,7 @@ use mete_proto::batch::v1 as wire;
 use mete_proto::convert::{
     At, Faults, read_band, read_claim, read_shape, read_terms, whole, write_band,
 };
+use mete_proto::exec::{LABEL, NODE_GROUPS};
 use mete_proto::types::v1 as types;
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::policy::JobRules;
@@ -58,7 +59,7 @@ pub(crate) fn checked(
     if has_old_agents && needs_exec(&job.spec) {
         let terms = claim.terms.get_or_insert_default();
         let constraints = terms.constraints.get_or_insert_default();
-        constraints.nodes.push(mete_proto::exec::LABEL.to_owned());
+        constraints.nodes.push(LABEL.to_owned());
     }
     whole(|faults| read_claim(claim, At::root("claim"), faults))
 }
@@ -112,6 +113,8 @@ fn terms(job: &Job, target: &Target) -> types::ClaimTerms {
     let mut terms = types::ClaimTerms {
         band: job.spec.band,
         no_reclaim: job.spec.no_reclaim,
+        max_switches: job.spec.max_switches,
+        switch_wait_ms: job.spec.switch_wait_ms,
         job: Some(Box::new(job.terms(target))),
         ..types::ClaimTerms::default()
     };
@@ -137,6 +140,10 @@ fn terms(job: &Job, target: &Target) -> types::ClaimTerms {
     if job.spec.containers.is_some() {
         let constraints = terms.constraints.get_or_insert_default();
         constraints.nodes.push(RUNTIME.to_owned());
+    }
+    if job.spec.share_node {
+        let constraints = terms.constraints.get_or_insert_default();
+        constraints.nodes.push(format!("{LABEL}>={NODE_GROUPS}"));
     }
     if let Some(rules) = job.claim_rules(target) {
         add_rules(&mut terms, &rules);

@@ -303,11 +303,12 @@ fn size_line(spec: &JobSpec) -> (&'static str, String) {
 /// The job's settings and progress, as names and values.
 pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
     let (row, spec, elements) = (&job.row, &job.spec, &job.elements);
-    let stuck = elements
+    let marks = [Code::TaskStuck, Code::GpuIdle].map(Code::as_str);
+    let marked = elements
         .iter()
-        .find(|it| it.reason == Code::TaskStuck.as_str());
+        .find(|it| marks.contains(&it.reason.as_str()));
     let warning = unreachable::summary_with_limit(elements, spec.time_limit_ms)
-        .or_else(|| stuck.map(|it| it.message.clone()));
+        .or_else(|| marked.map(|it| it.message.clone()));
     let counts = format!(
         "{} pending, {} running, {} completed, {} failed, {} cancelled",
         row.pending, row.running, row.completed, row.failed, row.cancelled

@@ -10,6 +10,7 @@ pub mod confirm;
 pub mod error;
 pub mod explain;
 pub mod globals;
+pub mod gpus;
 pub mod health;
 pub mod jobs;
 pub mod logs;

@@ -20,6 +20,9 @@ pub fn rule(ticket: &Ticket) -> String {
     if ticket.cause == Cause::Limit.as_str() && ticket.role.is_empty() {
         return format!("overcommitted node ({})", ticket.cause);
     }
+    if ticket.cause == Cause::Limit.as_str() && !ticket.claim.is_empty() {
+        return format!("idle GPUs ({})", ticket.cause);
+    }
     let cause = ticket.cause.parse();
     cause.map_or_else(|_| ticket.cause.clone(), Cause::label)
 }

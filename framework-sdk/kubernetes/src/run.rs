@@ -142,6 +142,11 @@ async fn handle_events(backend: &dyn Backend, mut events: Events) -> Result<(), 
                 if update.is_terminal() {
                     backend.on_run_ended();
                 }
+                if update.reason == Some(mete_sdk::Code::GpuIdle)
+                    && let Some(pod) = shared.pods.get(&uid)
+                {
+                    shared.publish_event(&pod, ("GPUIdle", &update.message), true);
+                }
                 shared.runs.report(update);
                 shared.queue.add(uid);
             }

@@ -90,6 +90,13 @@ CASES = [
         {"mail_on": ["all", "time-limit-90", "array-tasks"], "mail_to": "u1"},
     ),
     ("--end-with-device", "ends.end_with_device = true", {"end_with_device": True}),
+    ("--switches 2@1h", "places.switches = '2@1h'", {"switches": "2@1h"}),
+    ("--switches 1", "places.switches = 1", {"switches": 1}),
+    (
+        "--gang 2 --share-node",
+        "task = {count = 2, gang = true}\nplaces.share_node = true",
+        {"gang": 2, "share_node": True},
+    ),
     ("-it", "run = {stdin = true, tty = true}", {"stdin": True, "tty": True}),
     ("--slurm-names", "run.slurm_names = true", {"slurm_names": True}),
     ("--gang 2 --launcher", "task = {count = 2, gang = true, launcher = true}", {"gang": 2, "launcher": True}),

@@ -59,6 +59,7 @@ def setting_of(field):
 
 ROLE_SHARING = {"defaults", "inherit", "nodes", "pool_nodes", "pool"}
 ROOT_SHARING = {"defaults", "protect_for", "usage_half_life", "usage_weights"}
+ROOT_SHARING |= {"topology", "keep_per_gpu", "idle_gpu_warn", "idle_gpu_preempt"}
 ROLE = ({setting_of(it) for it in types_pb2.RoleQuota.DESCRIPTOR.fields} - {"sharing"}) | ROLE_SHARING
 ROOT = ({setting_of(it) for it in types_pb2.RootQuota.DESCRIPTOR.fields} - {"sharing"}) | ROOT_SHARING
 
@@ -131,6 +132,19 @@ def test_sets_and_resets_sharing(admin):
     assert (admin.quota("owner").grace_ms, admin.role("owner").missing_nodes) == (60_000, 0)
     admin.remove_role("owner")
     admin.set_quota("/", defaults={"grace": None}, protect_for="none", usage_half_life="none", usage_weights={})
+    assert admin.role("/").root == before
+
+
+def test_sets_placement(admin):
+    before = admin.role("/").root
+    admin.set_quota("/", topology=["leaf", "spine"], keep_per_gpu={"cpu": 4}, idle_gpu_warn="1m", idle_gpu_preempt=5)
+    assert admin.role("/").root.sharing == types_pb2.SharingSettings(
+        topology=["leaf", "spine"],
+        keep_per_gpu=[{"kind": "cpu", "amount": 4000}],
+        idle_gpu_warn_ms=60_000,
+        idle_gpu_preempt_ms=5000,
+    )
+    admin.set_quota("/", topology=[], keep_per_gpu="none", idle_gpu_warn="none", idle_gpu_preempt="none")
     assert admin.role("/").root == before
 
 

@@ -6,7 +6,7 @@ use std::mem::discriminant;
 use clap::{Args, ValueEnum};
 use mete_batch::submit::flags::JobFlags;
 use mete_batch::submit::mail::Event;
-use mete_batch::submit::rules::SignalAhead;
+use mete_batch::submit::rules::{SignalAhead, Switches};
 use mete_batch::submit::values::exact_size;
 use mete_common::values::{self, DeviceCount, some_text};
 use mete_sdk::model::quantity::LARGEST;
@@ -31,6 +31,7 @@ pub(crate) enum JobOption {
     Time(Span),
     TimeMin(Span),
     Signal(SignalAhead),
+    Switches(Switches),
     MailOn(Vec<Event>),
     MailTo(String),
     OneCpu,
@@ -81,6 +82,12 @@ impl JobOption {
             Self::Time(span) => ("time", exact_time(*span)),
             Self::TimeMin(span) => ("time-min", exact_time(*span)),
             Self::Signal(it) => ("signal", format!("{}@{}s", it.signal, it.before.0 / 1000)),
+            Self::Switches(Switches { max, wait }) => {
+                let wait = wait
+                    .map(|it| format!("@{}s", it.0 / 1000))
+                    .unwrap_or_default();
+                ("switches", format!("{max}{wait}"))
+            }
             Self::MailOn(events) => {
                 let words = events.iter().filter_map(ValueEnum::to_possible_value);
                 let words: Vec<String> = words.map(|it| it.get_name().to_owned()).collect();
@@ -145,6 +152,7 @@ impl JobOption {
             Self::Time(span) => job.time = Some(*span),
             Self::TimeMin(span) => job.time_min = Some(*span),
             Self::Signal(ahead) => job.ends.signal = Some(*ahead),
+            Self::Switches(it) => job.places.switches = Some(*it),
             Self::MailOn(events) => job.mail.on.clone_from(events),
             Self::MailTo(text) => job.mail.to = Some(text.clone()),
             Self::OneCpu => job.needs.cpus = Some(MilliCpu(1000)),

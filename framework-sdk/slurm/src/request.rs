@@ -77,6 +77,13 @@ impl Request {
         }
     }
 
+    pub(super) fn switches(&mut self, text: &str) -> Parsed {
+        let time = |text: &str| values::seconds(text).map(Span::seconds);
+        self.set(JobOption::Switches(
+            mete_batch::submit::rules::Switches::parse(text, time)?,
+        ))
+    }
+
     pub(super) fn dependency(&mut self, text: &str) -> Parsed {
         match values::dependency(text) {
             none if none.is_empty() => Ok(()),

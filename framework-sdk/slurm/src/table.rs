@@ -217,7 +217,7 @@ pub(super) const TABLE: &[(Opt, Commands, Rule)] = &[
     (flag("spread-job", ' '), ALL, Job(|it, _| { it.slurm.spread = true; Ok(()) })),
     (flag("spread-segments", ' '), ALL, Noted(TOGETHER)),
     (flag("stepmgr", ' '), ALL, Implied),
-    (value("switches", ' '), ALL, Noted(TOGETHER)),
+    (value("switches", ' '), ALL, Job(Request::switches)),
     (value("task-epilog", ' '), SRUN, Own),
     (value("task-prolog", ' '), SRUN, Own),
     (value("tasks-per-node", ' '), ALL, Alias("ntasks-per-node")),

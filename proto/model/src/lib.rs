@@ -65,7 +65,7 @@ pub use reason::Code;
 pub use resources::{Enforcement, Inventory, Resources};
 pub use size::{ContainerSize, GroupSize, Size};
 pub use task::{Exit, Status, StatusSource, TaskPhase, TaskSpec, Usage};
-pub use terms::{ClaimTerms, JobTerms, Sets, Terms};
+pub use terms::{ClaimTerms, JobTerms, Sets, Switches, Terms};
 pub use time::{Span, Timestamp};
 pub use topology::{Align, Layout, Level, Local, NodeMemory, Pages, Topology};
 

@@ -343,6 +343,12 @@ codes! {
         /// The job has left the queue, and the history database cannot be read.
         HistoryUnavailable "HISTORY_UNAVAILABLE";
     }
+    Node {
+        /// The node keeps its remaining CPU or memory for its free GPUs.
+        KeptForGpus "KEPT_FOR_GPUS";
+        /// The task's GPUs have been idle for longer than the site allows.
+        GpuIdle "GPU_IDLE";
+    }
 }
 
 impl Code {

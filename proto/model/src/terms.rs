@@ -164,6 +164,30 @@ pub struct ClaimDetails {
     /// The job behind the claim. Without it, only the caps of the claim's role apply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<JobTerms>,
+    /// The bound on the network domains of a gang.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub switches: Option<Switches>,
+}
+
+/// Lets a gang wait for a placement in few domains of the narrowest topology level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Switches {
+    /// The maximum number of domains.
+    pub max: u32,
+    /// This long after the claim's declaration, any placement will do.
+    pub wait: Span,
+}
+
+impl Switches {
+    /// Slurm's default for [`max_switch_wait`](https://slurm.schedmd.com/slurm.conf.html#OPT_max_switch_wait=#).
+    pub const DEFAULT_WAIT: Span = Span::minutes(5);
+
+    /// `None` if `max` is 0, which means no bound.
+    #[must_use]
+    pub fn new(max: u32, wait: Span) -> Option<Self> {
+        (max > 0).then_some(Self { max, wait })
+    }
 }
 
 /// Whose job a claim is for, which decides its caps and its place in the role's queue.
@@ -232,10 +256,26 @@ impl Terms {
         if self.job() == job.as_ref() {
             return self.clone();
         }
-        Self::new(Extended {
-            base: self.extended().base.clone(),
-            details: ClaimDetails { job },
-        })
+        let mut terms = self.extended().clone();
+        terms.details.job = job;
+        Self::new(terms)
+    }
+
+    /// The bound on the network domains of a gang.
+    #[must_use]
+    pub fn switches(&self) -> Option<Switches> {
+        self.0.as_ref()?.details.switches
+    }
+
+    /// The same terms with another bound, or with none.
+    #[must_use]
+    pub fn with_switches(&self, switches: Option<Switches>) -> Self {
+        if self.switches() == switches {
+            return self.clone();
+        }
+        let mut terms = self.extended().clone();
+        terms.details.switches = switches;
+        Self::new(terms)
     }
 
     /// Whether all terms have their defaults.

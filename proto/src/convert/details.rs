@@ -2,7 +2,8 @@
 //! so stored digests stay the same.
 
 use mete_model::details::{
-    ClaimedDevice, DnsPolicy, Exec, ExecFailure, GpuUsage, PodDetails, Redirect, TaskFile, Trust,
+    ClaimedDevice, DnsPolicy, Exec, ExecFailure, GpuUsage, NodeGroup, PodDetails, Redirect,
+    TaskFile, Trust,
 };
 use mete_model::{ExtendedSpec, ExtendedStatus, FrameworkId, StatusDetails, TaskDetails, legacy};
 
@@ -98,6 +99,16 @@ fn read_task_details(
     read.trust = value_in(&TRUSTS, details.trust);
     read.pod = read_pod(details.pod.unwrap_or_default(), at.field("pod"), faults)?;
     read.preemption_cost = read_cost(details.preemption_cost, at.field("preemption_cost"), faults)?;
+    if let Some(group) = details.node_group {
+        if !mete_model::text::is_word(&group.name, 63) || group.size == 0 {
+            faults.add(
+                at.field("node_group"),
+                "needs a size, and a name that is a word of at most 63 bytes",
+            );
+            return None;
+        }
+        read.node_group = Some(NodeGroup::new(group.name, group.size));
+    }
     Some(read)
 }
 
@@ -112,6 +123,10 @@ fn write_task_details(details: TaskDetails) -> wire::TaskDetails {
         trust: number_in(&TRUSTS, details.trust),
         pod: (details.pod != PodDetails::default()).then(|| write_pod(details.pod)),
         preemption_cost: details.preemption_cost.as_ref().map(write_cost),
+        node_group: details.node_group.map(|it| wire::NodeGroup {
+            name: it.name,
+            size: it.size,
+        }),
     }
 }
 

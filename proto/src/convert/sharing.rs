@@ -19,10 +19,15 @@ pub fn read_sharing(
         return Some(Sharing::default());
     };
     let at = at.field("sharing");
-    let weights = read_amounts(it.usage_weights.clone(), at.field("usage_weights"), faults)?;
-    let weights = weights
-        .into_iter()
-        .map(|(kind, weight)| (kind, weight.unwrap_or(0)));
+    let mut amounts = |list: &[wire::Amount], field| {
+        let read = read_amounts(list.to_vec(), at.field(field), faults)?.into_iter();
+        Some(
+            read.map(|(kind, amount)| (kind, amount.unwrap_or(0)))
+                .collect(),
+        )
+    };
+    let usage_weights = amounts(&it.usage_weights, "usage_weights")?;
+    let keep_per_gpu = amounts(&it.keep_per_gpu, "keep_per_gpu")?;
     let predicate = |text: &str| text.parse::<Predicate>().ok();
     Some(Sharing {
         default_reclaim: read_reclaim(it.default_reclaim, at.field("default_reclaim"), faults)?,
@@ -37,7 +42,15 @@ pub fn read_sharing(
             at.field("usage_half_life_ms"),
             faults,
         )?,
-        usage_weights: weights.collect(),
+        usage_weights,
+        topology: it.topology.clone(),
+        keep_per_gpu,
+        idle_gpu_warn: read_time(it.idle_gpu_warn_ms, at.field("idle_gpu_warn_ms"), faults)?,
+        idle_gpu_preempt: read_time(
+            it.idle_gpu_preempt_ms,
+            at.field("idle_gpu_preempt_ms"),
+            faults,
+        )?,
         explicit: read_list(
             &it.explicit,
             Inheritable::named,
@@ -123,6 +136,10 @@ fn message(sharing: &Sharing) -> wire::SharingSettings {
         protect_for_ms: sharing.protect_for.map(|span| span.0),
         usage_half_life_ms: sharing.usage_half_life.map(|span| span.0),
         usage_weights: write_amounts(&set(&sharing.usage_weights)),
+        topology: sharing.topology.clone(),
+        keep_per_gpu: write_amounts(&set(&sharing.keep_per_gpu)),
+        idle_gpu_warn_ms: sharing.idle_gpu_warn.map(|span| span.0),
+        idle_gpu_preempt_ms: sharing.idle_gpu_preempt.map(|span| span.0),
         explicit: sharing.explicit.iter().map(name).collect(),
         inherit: sharing.inherited.iter().map(name).collect(),
         unset: Vec::new(),

@@ -5,7 +5,9 @@ use std::str::FromStr;
 
 use mete_model::constraints::MOST_CONSTRAINTS;
 use mete_model::text::BadText;
-use mete_model::{ClaimDetails, ClaimTerms, Constraints, Extended, JobTerms, Sets, Span, Terms};
+use mete_model::{
+    ClaimDetails, ClaimTerms, Constraints, Extended, JobTerms, Sets, Span, Switches, Terms,
+};
 
 use super::faults::{At, Faults};
 use super::ids::read_claim_id;
@@ -56,6 +58,7 @@ pub fn read_terms(
         barrier: terms.barrier,
     };
     let mut details = ClaimDetails::default();
+    details.switches = Switches::new(terms.max_switches, Span(terms.switch_wait_ms));
     if let Some(job) = terms.job {
         details.job = Some(read_job(*job, at.field("job"), faults)?);
     }
@@ -82,6 +85,8 @@ pub fn write_terms(terms: &Terms) -> Option<wire::ClaimTerms> {
         sets_needed: sets.map_or(0, |sets| sets.needed),
         shortest_ms: terms.shortest.map(|span| span.0),
         barrier: terms.barrier,
+        max_switches: terms.switches().map_or(0, |it| it.max),
+        switch_wait_ms: terms.switches().map_or(0, |it| it.wait.0),
         job: terms.job().map(|job| {
             Box::new(wire::JobTerms {
                 user: job.user.clone(),

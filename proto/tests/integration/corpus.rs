@@ -179,6 +179,8 @@ fn enrolment() -> Vec<Sample> {
 fn gangs() -> Vec<Sample> {
     let rng = &mut Generator::new(6);
     let terms = types::v1::ClaimTerms {
+        max_switches: 0,
+        switch_wait_ms: 0,
         job: None,
         min: 4,
         band: types::v1::Band::Production.into(),
@@ -282,6 +284,7 @@ fn partition_policy() -> Vec<Sample> {
         event: Some(framework::v1::event::Event::Snapshot(snapshot)),
     };
     let beacon = agent::v1::MasterBeacon {
+        idle_gpu_warn_ms: None,
         term: 4,
         heard: Some(17),
     };

@@ -76,7 +76,8 @@ pub fn add_flags(change: &mut Change, path: &str, flags: &RoleFlags) -> Outcome 
     root.default_max_band = patch.max_band.take().or(root.default_max_band);
     if role != RoleChange::default() {
         let message = "the root accepts only --overcommit, --count, --insist, --defaults, \
-                       --protect-for, --usage-half-life and --usage-weights; other flags need a role";
+                       --protect-for, --usage-half-life, --usage-weights, --topology, --keep-per-gpu, \
+                       --idle-gpu-warn and --idle-gpu-preempt; other flags need a role";
         return Err(CliError::new(Code::Usage, message));
     }
     change.root.overcommit = flags.overcommit.or(change.root.overcommit);

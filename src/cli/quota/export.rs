@@ -113,7 +113,16 @@ fn sharing_lines(settings: &Sharing) -> String {
             SharingKey::DefaultGrace => time(settings.default_grace)?,
             SharingKey::ProtectFor => time(settings.protect_for)?,
             SharingKey::UsageHalfLife => time(settings.usage_half_life)?,
-            SharingKey::Nodes | SharingKey::Pool => text.split(',').collect::<Value>().to_string(),
+            SharingKey::IdleGpuWarn => time(settings.idle_gpu_warn)?,
+            SharingKey::IdleGpuPreempt => time(settings.idle_gpu_preempt)?,
+            SharingKey::KeepPerGpu => {
+                let kept = settings.keep_per_gpu.iter();
+                let kept = kept.map(|(kind, it)| format!("{kind} = {}", amount(kind, *it)));
+                return Some(inline_table(setting.name(), kept.collect()));
+            }
+            SharingKey::Nodes | SharingKey::Pool | SharingKey::Topology => {
+                text.split(',').collect::<Value>().to_string()
+            }
             SharingKey::PoolNodes => text,
             SharingKey::UsageWeights => {
                 let weights = settings.usage_weights.iter().map(|(kind, milli)| {
@@ -127,7 +136,7 @@ fn sharing_lines(settings: &Sharing) -> String {
     lines.collect()
 }
 
-fn amount(kind: &Kind, amount: u64) -> String {
+pub(super) fn amount(kind: &Kind, amount: u64) -> String {
     match kind {
         Kind::Cpu | Kind::Device(_) => MilliCpu(amount).to_string(),
         Kind::Memory | Kind::Disk => with_unit(amount, &SIZE_UNITS),

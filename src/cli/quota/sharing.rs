@@ -36,6 +36,19 @@ pub struct SharingFlags {
     /// Root only: the weight of one CPU, GiB or device in usage; by default the dominant share
     #[arg(long, value_name = "KIND=WEIGHT")]
     usage_weights: Vec<String>,
+    /// Root only: the node labels that name the levels of the network, narrowest first; by default
+    /// rack,zone
+    #[arg(long, value_name = "LABELS")]
+    topology: Vec<String>,
+    /// Root only: the cpu and mem that a node keeps for each free GPU, and lends to the spill band
+    #[arg(long, value_name = "KIND=AMOUNT")]
+    keep_per_gpu: Vec<String>,
+    /// Root only: warn a task once all its GPUs have been idle for this long
+    #[arg(long, value_name = "TIME")]
+    idle_gpu_warn: Option<String>,
+    /// Root only: this long after the warning, any job that waits for GPUs may preempt the task
+    #[arg(long, value_name = "TIME")]
+    idle_gpu_preempt: Option<String>,
 }
 
 impl SharingFlags {
@@ -53,6 +66,10 @@ impl SharingFlags {
             ("protect_for", self.protect_for.as_slice()),
             ("usage_half_life", self.usage_half_life.as_slice()),
             ("usage_weights", self.usage_weights.as_slice()),
+            ("topology", self.topology.as_slice()),
+            ("keep_per_gpu", self.keep_per_gpu.as_slice()),
+            ("idle_gpu_warn", self.idle_gpu_warn.as_slice()),
+            ("idle_gpu_preempt", self.idle_gpu_preempt.as_slice()),
         ] {
             if !values.is_empty() {
                 mete_client::quota::sharing::set(patch, key, &values.join(",")).map_err(|bad| {
@@ -81,6 +98,17 @@ pub(super) fn text(sharing: &Sharing, key: SharingKey) -> Option<String> {
         SharingKey::Pool => sharing.pool.iter().map(ToString::to_string).collect(),
         SharingKey::ProtectFor => vec![time(sharing.protect_for)?],
         SharingKey::UsageHalfLife => vec![time(sharing.usage_half_life)?],
+        SharingKey::Topology => sharing.topology.clone(),
+        SharingKey::KeepPerGpu => (sharing.keep_per_gpu.iter())
+            .map(|(kind, it)| {
+                format!(
+                    "{kind}={}",
+                    super::export::amount(kind, *it).trim_matches('"')
+                )
+            })
+            .collect(),
+        SharingKey::IdleGpuWarn => vec![time(sharing.idle_gpu_warn)?],
+        SharingKey::IdleGpuPreempt => vec![time(sharing.idle_gpu_preempt)?],
         SharingKey::UsageWeights => (sharing.usage_weights.iter())
             .map(|(kind, milli)| format!("{kind}={}", MilliCpu(*milli)))
             .collect(),
@@ -109,5 +137,10 @@ view! {
         usage_half_life_ms: Option<u64> = sharing.usage_half_life.map(|span| span.0),
         usage_weights_milli: Counts =
             sharing.usage_weights.iter().map(|(kind, it)| (kind.to_string(), *it)).collect(),
+        topology: Vec<String> = sharing.topology.clone(),
+        keep_per_gpu: Counts =
+            sharing.keep_per_gpu.iter().map(|(kind, it)| (kind.to_string(), *it)).collect(),
+        idle_gpu_warn_ms: Option<u64> = sharing.idle_gpu_warn.map(|span| span.0),
+        idle_gpu_preempt_ms: Option<u64> = sharing.idle_gpu_preempt.map(|span| span.0),
     }
 }

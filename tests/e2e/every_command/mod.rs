@@ -29,6 +29,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("ui", "runs until it is stopped"),
     ("master start", "runs until it is stopped"),
     ("agent start", "runs until it is stopped"),
+    ("agent clear gpu", "needs a GPU; tested in gpu_discovery"),
     ("batch start", "runs until it is stopped"),
     ("service start", "runs until it is stopped"),
     ("login start", "runs until it is stopped"),

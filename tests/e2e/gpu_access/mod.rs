@@ -2,6 +2,7 @@
 
 mod fixture;
 mod nvidia;
+mod ranks;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -177,10 +178,6 @@ fn unusable_gpu_fails_launch() {
 
     fixture.node.sh("mount --bind /dev/null /etc/ld.so.cache");
     fixture.assert_launch_fails(KINDS[1], "libcuda.so.1 is not in");
-    fixture.node.sh("rm /dev/nvidia-uvm");
-    for kind in KINDS {
-        fixture.assert_launch_fails(kind, "/dev/nvidia-uvm: No such file");
-    }
 }
 
 #[test]
@@ -265,6 +262,24 @@ fn unmanaged_common_devices_need_no_grant() {
             format!("{limit}\n660")
         );
     }
+}
+
+#[test]
+fn gpu_tasks_get_auxiliary_nodes() {
+    let Some(mut fixture) = Fixture::new(None) else {
+        return;
+    };
+    let imex = "/dev/nvidia-caps-imex-channels";
+    let nodes = format!("/dev/nvidia-fs0 {imex}/channel0 {imex}/channel1 /dev/hfi1_0");
+    fixture.node.sh(&format!(
+        "mkdir {imex}; for at in {nodes}; do mknod -m 666 $at c 508 $((n += 1)); done"
+    ));
+    fixture.start(&format!(
+        "devices.with_gpus = ['/dev/nvidia-fs*', '{imex}/channel0']\ndevices.common = ['/dev/hfi1*']"
+    ));
+    assert_eq!(fixture.opens(PROCESS, "", &nodes), "/dev/hfi1_0");
+    let expected = nodes.replace(&format!("{imex}/channel1 "), "");
+    assert_eq!(fixture.opens(PROCESS, "--gpus=1", &nodes), expected);
 }
 
 #[test]

@@ -8,13 +8,18 @@ const MIB: u64 = 1 << 20;
 
 /// An agent on a machine with two nodes of 100 MiB.
 pub(super) fn two_nodes(version: u32) -> (Arc<Fake>, Isolation) {
+    with_nodes(version, "0-1")
+}
+
+/// The same, where the kernel knows these nodes.
+fn with_nodes(version: u32, all: &str) -> (Arc<Fake>, Isolation) {
     let (fake, found) = match version {
         1 => Fake::new(&["cpuset", "memory"], None),
         _ => Fake::new(&[], Some("cpuset memory")),
     };
-    fake.put(Path::new("/cg/cpuset/cpuset.mems"), "0-1");
+    fake.put(Path::new("/cg/cpuset/cpuset.mems"), all);
     let isolation = Isolation::open(fake.clone(), found, "a", PartLimits::default());
-    fake.put(Path::new("/cg/unified/mete/a/cpuset.mems.effective"), "0-1");
+    fake.put(Path::new("/cg/unified/mete/a/cpuset.mems.effective"), all);
     let mut inventory = Inventory::default();
     let nodes = [0, 1].map(|node| (NodeMemory::ordinary(node), 100 * MIB));
     inventory.total.local = nodes.into_iter().collect();
@@ -57,6 +62,21 @@ fn other_tasks_vacate_granted_node() {
         isolation.remove(&aligned).expect("empty");
         isolation.reconcile();
         assert_eq!([&before, &large].map(|it| mems(&fake, it)), ["0-1", "0-1"]);
+    }
+}
+
+#[test]
+fn device_memory_stays_allowed() {
+    for version in [1, 2] {
+        let (fake, isolation) = with_nodes(version, "0-2");
+        fake.put(Path::new("/sys/devices/system/node/has_cpu"), "0-1");
+        let create = |name, limits| isolation.create(single_run(name), &limits).expect("room");
+        let tasks = [
+            create("any", memory(50, &[])),
+            create("aligned", memory(60, &[0])),
+        ];
+        assert_eq!(tasks.map(|it| mems(&fake, &it)), ["1-2", "0,2"]);
+        assert_eq!(isolation.faults().expect("idle"), Faults::default());
     }
 }
 

@@ -8,9 +8,32 @@ use rustix::fs::{Access, access};
 use crate::device::gpu::Gpu;
 use crate::device::{NodeEdit, Part, Settings, cdi};
 
-/// The configured common nodes that exist now, except those of GPUs, static devices and SR-IOV
-/// functions.
-pub(super) fn nodes(settings: &Settings, gpus: &[Gpu]) -> Vec<NodeEdit> {
+/// The nodes of interconnects that tasks get only by a setting, with that setting.
+const INTERCONNECTS: [(&str, &str); 3] = [
+    ("/dev/cxi*", "devices.common"),
+    ("/dev/hfi1*", "devices.common"),
+    ("/dev/nvidia-caps-imex-channels", "devices.with_gpus"),
+];
+
+/// The first node of each interconnect of which no task can get any, and the setting to change.
+pub(crate) fn hidden_interconnects(settings: &Settings) -> Vec<(PathBuf, &'static str)> {
+    let patterns = settings.common.iter().chain(&settings.with_gpus);
+    let mut given = Vec::from_iter(patterns.flat_map(|it| expand(it)));
+    for part in settings.parts.values().flatten() {
+        if let Part::Path { path, .. } = part {
+            given.extend(expand(path));
+        }
+    }
+    let hidden = INTERCONNECTS.into_iter().filter_map(|(pattern, setting)| {
+        let nodes = expand(pattern.as_ref());
+        let is_hidden = !nodes.iter().any(|it| given.contains(it));
+        Some((nodes.into_iter().min()?, setting)).filter(|_| is_hidden)
+    });
+    hidden.collect()
+}
+
+/// The nodes that `patterns` name now, except those of GPUs, static devices and SR-IOV functions.
+pub(super) fn nodes(patterns: &[PathBuf], settings: &Settings, gpus: &[Gpu]) -> Vec<NodeEdit> {
     let parts = settings.parts.values().flatten();
     let parts = parts.flat_map(|part| match part {
         Part::Path { path, .. } => vec![path.clone()],
@@ -23,10 +46,10 @@ pub(super) fn nodes(settings: &Settings, gpus: &[Gpu]) -> Vec<NodeEdit> {
     });
     let managed = parts.chain(gpus.iter().flat_map(|gpu| gpu.nodes.clone()));
     let managed: Vec<_> = managed.filter_map(|path| identity(&path)).collect();
-    let paths = settings.common.iter().flat_map(|pattern| expand(pattern));
+    let paths = patterns.iter().flat_map(|pattern| expand(pattern));
     paths
         .filter(|path| identity(path).is_some_and(|it| !managed.contains(&it)))
-        .filter(|path| settings.common.contains(path) || !is_virtual_function(path))
+        .filter(|path| patterns.contains(path) || !is_virtual_function(path))
         // This also checks the agent's own device cgroup, which a task's cannot exceed.
         .filter(|path| access(path, Access::READ_OK | Access::WRITE_OK).is_ok())
         .map(NodeEdit::read_write)

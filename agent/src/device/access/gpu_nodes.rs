@@ -13,6 +13,7 @@ use crate::runtime::gpu_access::{GrantedGpu, has_prefix};
 /// Every user of NVIDIA's driver opens this node.
 pub(crate) const NVIDIA_CONTROL: &str = "/dev/nvidiactl";
 const NVIDIA_UVM: &str = "/dev/nvidia-uvm";
+const UVM_FLAGS: [&str; 2] = ["-u", "-c=0"];
 
 fn shared_nodes(vendor: Vendor) -> &'static [&'static str] {
     match vendor {
@@ -70,6 +71,43 @@ pub(crate) fn add(edits: &mut Edits, mut granted: Vec<Gpu>, machine: &[Gpu]) -> 
     Ok(())
 }
 
+/// Creates the nodes that these NVIDIA GPUs lack, and marks the GPUs for which that fails. CUDA would
+/// create them on first use, which is too late for a task's device rules.
+pub(crate) fn create_missing(gpus: &mut [Gpu]) {
+    if gpus.is_empty() {
+        return;
+    }
+    let uvm = create(NVIDIA_UVM.as_ref(), &UVM_FLAGS);
+    for gpu in gpus {
+        if let Err(why) = uvm.clone().and_then(|()| create_capabilities(gpu)) {
+            gpu.obstacle.get_or_insert(why);
+        }
+    }
+}
+
+fn create_capabilities(gpu: &Gpu) -> Result<(), String> {
+    let (Some((gi, ci)), [whole, gi_node, ci_node]) = (gpu.instance, &gpu.nodes[..]) else {
+        return Ok(());
+    };
+    let minor = whole.to_string_lossy().replace("/dev/nvidia", "");
+    let directory = format!("/proc/driver/nvidia/capabilities/gpu{minor}/mig/gi{gi}");
+    create(gi_node, &["-f", &format!("{directory}/access")])?;
+    create(ci_node, &["-f", &format!("{directory}/ci{ci}/access")])
+}
+
+/// Has NVIDIA's set-uid helper create a missing node: <https://github.com/NVIDIA/nvidia-modprobe>.
+fn create(node: &Path, flags: &[&str]) -> Result<(), String> {
+    if node.exists() {
+        return Ok(());
+    }
+    let cause = match crate::tool::output(Command::new("nvidia-modprobe").args(flags)) {
+        _ if node.exists() => return Ok(()),
+        Ok(_) => format!("`nvidia-modprobe {}` did not create it", flags.join(" ")),
+        Err(error) => format!("nvidia-modprobe, which creates it, cannot be run: {error}"),
+    };
+    Err(format!("{} is missing, and {cause}", node.display()))
+}
+
 /// Recognizes NVIDIA GPUs by their nodes where NVML is unavailable.
 fn add_undiscovered(edits: &mut Edits, needs_name: bool) {
     let paths = edits.nodes.iter().filter_map(|node| node.task.to_str());
@@ -93,10 +131,8 @@ fn add_node(edits: &mut Edits, path: &Path) -> Result<(), String> {
     if edits.has_node(path) {
         return Ok(());
     }
-    if path == Path::new(NVIDIA_UVM) && !path.exists() {
-        // CUDA loads this module on first use, which is too late for the task's device rules.
-        let _checked_below =
-            crate::tool::output(Command::new("nvidia-modprobe").args(["-u", "-c=0"]));
+    if path == Path::new(NVIDIA_UVM) {
+        create(path, &UVM_FLAGS)?;
     }
     let mut needed = Access::READ_OK;
     needed.set(Access::WRITE_OK, !path.starts_with("/dev/nvidia-caps"));

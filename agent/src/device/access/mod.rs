@@ -8,7 +8,8 @@ pub(crate) mod nvidia_plugin;
 use mete_model::DeviceShare;
 use mete_model::container::GroupEnd;
 
-use super::Devices;
+pub(crate) use self::common::hidden_interconnects;
+use super::{Devices, Edits};
 use crate::runtime::Launch;
 use crate::runtime::gpu_access::GpuIsolation;
 
@@ -27,7 +28,14 @@ impl Devices {
         launch: &mut Launch,
     ) -> Result<(), String> {
         let gpus = self.gpus();
-        let common = common::nodes(&self.0.settings, &gpus);
+        let settings = &self.0.settings;
+        let common = common::nodes(&settings.common, settings, &gpus);
+        let add_auxiliary = |edits: &mut Edits| {
+            if !edits.gpus.granted.is_empty() {
+                let nodes = common::nodes(&settings.with_gpus, settings, &gpus);
+                nodes.into_iter().for_each(|node| edits.add_node(node));
+            }
+        };
         let Some(group) = &launch.containers else {
             let edits = &mut launch.edits;
             if let Some(list) = nvidia_plugin::unresolved(edits)
@@ -39,6 +47,7 @@ impl Devices {
                 .mounts
                 .retain(|it| !it.task.starts_with(nvidia_plugin::MARKERS));
             edits.common = common;
+            add_auxiliary(edits);
             driver_files::add_soname_mounts(&mut edits.mounts);
             // A device that the agent knows only by name may be any of the GPUs.
             let is_gpu = |it: &DeviceShare| it.class.as_str().split('/').next() == Some("gpu");
@@ -60,6 +69,11 @@ impl Devices {
                     return Err(nvidia_plugin::not_found(&list));
                 }
             }
+            add_auxiliary(edits);
+            // A device plugin's own /dev/shm is shared as well.
+            let shm = launch.edits.shared_memory.as_ref().map(|it| it.shm());
+            let shm = shm.filter(|shm| edits.mounts.iter().all(|it| it.task != shm.task));
+            edits.mounts.extend(shm);
             let isolation = if container.security.privileged {
                 GpuIsolation::None
             } else {

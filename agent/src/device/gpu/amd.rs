@@ -121,11 +121,15 @@ fn describe(sysfs: &Path, node: &Entry, index: u32) -> Gpu {
         .canonicalize()
         .ok()
         .and_then(|it| Some(it.file_name()?.to_str()?.to_owned()));
-    // Every partition but the first is a platform device, with its number as the PCI function.
+    // Every partition but the first is a platform device. Its number is in bits 28 to 31, or else it is
+    // the PCI function; see `rsmi_dev_partition_id_get` in <https://github.com/ROCm/amdsmi>.
     let location = node.get("location_id");
-    let (function, partition) = match &alias {
-        Some(name) if name.starts_with("amdgpu_xcp") => (0, location & 7),
-        Some(_) | None => (location & 7, 0),
+    let is_platform = alias
+        .as_ref()
+        .is_some_and(|it| it.starts_with("amdgpu_xcp"));
+    let (function, partition) = match (location >> 28) & 0xf {
+        0 if is_platform => (0, location & 7),
+        partition => (location & 7, partition),
     };
     let pci = format!(
         "{:04x}:{:02x}:{:02x}.{function}",
@@ -162,6 +166,9 @@ fn describe(sysfs: &Path, node: &Entry, index: u32) -> Gpu {
             .map(|it| it.get("size_in_bytes"))
             .fold(0, u64::saturating_add),
         numa_node: read_value(directory.join("numa_node")),
+        used_bytes: read_value(directory.join("mem_info_vram_used"))
+            .filter(|_| partition_mode(&directory).is_none())
+            .unwrap_or(0),
         fault: memory_fault(&directory),
         uuid,
         index,
@@ -209,8 +216,10 @@ fn partition_mode(directory: &Path) -> Option<String> {
     matches!(mode.as_str(), "DPX" | "TPX" | "QPX" | "CPX").then(|| mode.to_lowercase())
 }
 
+/// amdsmi reads the same two files, in `amd_smi_utils.cc`.
 fn memory_fault(directory: &Path) -> Option<String> {
-    let counts: String = read_value(directory.join("ras/umc_err_count"))?;
+    let files = ["ras/umc_err_count", "ras/aca_umc"];
+    let counts: String = files.iter().find_map(|it| read_value(directory.join(it)))?;
     let count = counts.lines().find_map(|line| line.strip_prefix("ue: "))?;
     (count != "0").then(|| "uncorrectable memory errors".to_owned())
 }

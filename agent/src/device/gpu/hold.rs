@@ -5,13 +5,14 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use mete_model::details::GpuUsage;
-use mete_model::{DeviceId, DeviceShare};
+use mete_model::{DeviceId, DeviceShare, Span};
 use mete_proto::node::v1::DeviceLoad;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Gpu;
 use super::claim::Source;
+use super::idle::IdleTimes;
 use super::monitor::{POLL_INTERVAL, Sample};
 use crate::core::RunKey;
 use crate::device::sharing::PodRun;
@@ -27,6 +28,7 @@ const SAVE_EVERY: u64 = 10;
 /// The devices of one run. Dropping it releases them.
 #[derive(Debug)]
 pub(crate) struct Hold {
+    pub(super) run: RunKey,
     pub(crate) shares: Vec<DeviceShare>,
     /// Set if the run stands for a kubelet's pod.
     pub(crate) pod: OnceLock<PodRun>,
@@ -37,11 +39,16 @@ pub(crate) struct Hold {
 
 /// Sums and maxima over samples. Utilization is the mean of the run's GPUs, and memory is that of
 /// the fullest one.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Totals {
     percent: Series,
     memory_mib: Series,
     capacity_mib: u64,
+    #[serde(default)]
+    idle: IdleTimes,
+    /// The warning has changed, so the next sample saves them.
+    #[serde(skip)]
+    is_unsaved: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -83,7 +90,15 @@ impl Hold {
         ))
     }
 
-    fn record(&self, gpus: &[Gpu], (at, loads): &Sample) {
+    /// See [`IdleTimes::update_warning`].
+    pub(super) fn update_warning(&self, limit: Span) -> Option<bool> {
+        let mut totals = self.totals.lock();
+        let is_warned = totals.idle.update_warning(limit)?;
+        totals.is_unsaved = true;
+        Some(is_warned)
+    }
+
+    fn record(&self, gpus: &[Gpu], sample @ (at, loads): &Sample) {
         let loads = gpus
             .iter()
             .filter_map(|gpu| Some((gpu, loads.get(&gpu.uuid)?)));
@@ -96,15 +111,18 @@ impl Hold {
         loads
             .filter_map(|(_, load)| load.percent)
             .for_each(|it| percent.add(it));
-        let mut totals = *self.totals.lock();
+        let mut totals = self.totals.lock();
+        totals.idle.record(gpus, sample);
         if let Some((_, mean)) = percent.peak_and_mean() {
             totals.percent.add(mean);
         }
         totals.memory_mib.add(load.memory_bytes >> 20);
         totals.capacity_mib = totals.capacity_mib.max(gpu.memory_bytes >> 20);
-        *self.totals.lock() = totals;
-        if totals.memory_mib.count % SAVE_EVERY == 1
-            && let Ok(bytes) = serde_json::to_vec(&totals)
+        let is_due =
+            std::mem::take(&mut totals.is_unsaved) || totals.memory_mib.count % SAVE_EVERY == 1;
+        let bytes = is_due.then(|| serde_json::to_vec(&*totals));
+        drop(totals);
+        if let Some(Ok(bytes)) = bytes
             && let Err(error) = crate::private_dir::write(&self.file, &bytes)
         {
             tracing::debug!(%error, "cannot save a task's GPU usage");
@@ -116,6 +134,7 @@ impl Devices {
     /// A hold that takes effect with [`Self::acquire`] or [`Self::adopt`].
     pub(crate) fn new_hold(&self, run: &RunKey, shares: Vec<DeviceShare>) -> Arc<Hold> {
         Arc::new(Hold {
+            run: run.clone(),
             shares,
             pod: OnceLock::new(),
             file: task_directory(&self.0.discovery.state_directory, &run_name(run))
@@ -168,7 +187,7 @@ impl Devices {
                 .find(|it| it.conflicts_with(&claim));
             let fault = match (claim.source, claim.gpus.first()) {
                 _ if self.is_unreported(&claim) => Some("the driver does not report it".to_owned()),
-                (Source::Discovered, Some(gpu)) => gpu.fault.clone(),
+                (Source::Discovered, Some(gpu)) => gpu.problem(),
                 _ => None,
             };
             let conflicting = conflicting.map(|it| format!("another task holds it as {}", it.id));
@@ -228,7 +247,15 @@ impl Devices {
                 percent.add(busy);
             }
         }
+        let holds = self.live_holds();
+        let idle_ms = |gpu| {
+            holds
+                .iter()
+                .filter_map(|it| it.totals.lock().idle.of(gpu))
+                .max()
+        };
         (!gpus.is_empty()).then(|| DeviceLoad {
+            idle_ms: gpus.iter().map(idle_ms).min().flatten().unwrap_or(0),
             id: id.to_string(),
             busy_percent: percent
                 .peak_and_mean()

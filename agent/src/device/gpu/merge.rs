@@ -94,7 +94,13 @@ impl Devices {
             };
             match reason {
                 Some(reason) => *merged.withheld.entry(reason).or_default() += 1,
-                None => merged.listed.push(self.annotate(listed.clone(), claim)),
+                None => {
+                    let mut listed = self.annotate(listed.clone(), claim);
+                    if held.iter().all(|it| it.uuids.is_disjoint(&claim.uuids)) {
+                        self.show_outside_use(&mut listed.device, claim);
+                    }
+                    merged.listed.push(listed);
+                }
             }
         }
         merged
@@ -113,6 +119,9 @@ impl Devices {
                 .any(|it| it.covers(gpu, all))
             {
                 return Some("listed in devices.exclude_gpus".to_owned());
+            }
+            if gpu.is_prohibited {
+                return Some("their compute mode is prohibited".to_owned());
             }
             if self.0.drivers.is_active(driver) {
                 return Some(format!("managed by the DRA driver {driver}"));
@@ -160,11 +169,7 @@ impl Devices {
                 device.attributes.entry(name).or_insert(value);
             }
         }
-        let fault = |gpu: &&Gpu| {
-            gpu.fault
-                .clone()
-                .or_else(|| self.0.discovery.monitor.hang())
-        };
+        let fault = |gpu: &&Gpu| gpu.problem().or_else(|| self.0.discovery.monitor.hang());
         if claim.source != Source::Plugin
             && let Some(fault) = claim.gpus.iter().find_map(fault)
         {
@@ -174,20 +179,24 @@ impl Devices {
         listed
     }
 
+    /// Shows the memory that processes outside mete hold on a free GPU. Above half, it is not offered.
+    fn show_outside_use(&self, device: &mut Device, claim: &Claim<'_>) {
+        let ([gpu], false) = (&claim.gpus[..], claim.source == Source::Plugin) else {
+            return;
+        };
+        let bytes = self.0.discovery.monitor.outside_bytes(gpu);
+        if bytes >> 30 > 0 {
+            let attribute = ("outside_gib".to_owned(), (bytes >> 30).to_string());
+            device.attributes.extend([attribute]);
+            device.healthy &= bytes <= gpu.memory_bytes / 2;
+        }
+    }
+
     fn gpu_problems(&self, all: &[Gpu]) -> Vec<String> {
         let mut problems = self.0.discovery.monitor.problems();
-        for Gpu {
-            uuid,
-            fault,
-            is_split,
-            ..
-        } in all
-        {
-            problems.extend(
-                fault
-                    .iter()
-                    .map(|fault| format!("{uuid} is unhealthy: {fault}")),
-            );
+        for gpu @ Gpu { uuid, is_split, .. } in all {
+            let problem = gpu.problem().filter(|it| !problems.contains(it));
+            problems.extend(problem.map(|it| format!("{uuid} is unhealthy: {it}")));
             if *is_split && all.iter().all(|it| it.parent.as_ref() != Some(uuid)) {
                 problems.push(format!("{uuid} is in MIG mode but has no instances"));
             }

@@ -1,32 +1,45 @@
 //! GPU discovery: NVIDIA through NVML, AMD through the kernel's KFD topology in sysfs.
 //!
-//! `monitor` polls the drivers, `claim` finds the GPUs behind a device id, `merge` decides under
+//! `monitor` polls the drivers, NVML through the child process in `probe`. `faults` remembers errors,
+//! `claim` finds the GPUs behind a device id, `merge` decides under
 //! which id each GPU is offered, and `hold` tracks and measures the GPUs of live runs.
 //!
 //! Promise: a GPU is never given to two runs under ids from different sources.
 
 mod amd;
 mod claim;
+mod clear;
+mod faults;
 mod hold;
+mod idle;
+mod last_scan;
 mod locks;
 mod merge;
 mod model;
 mod monitor;
 mod nvidia;
+mod nvidia_health;
+mod nvml_calls;
+pub(crate) mod probe;
 mod selection;
+mod xid;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Weak;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 pub(super) use self::claim::vendor_of;
+pub use self::clear::{ClearError, clear};
+use self::faults::Faults;
 pub(crate) use self::hold::Hold;
 pub(crate) use self::locks::Locks;
 use self::monitor::Monitor;
+use self::probe::Supervisor;
 pub use self::selection::{GpuName, Selection, Selector};
-use crate::discover::Roots;
+use crate::config::Config;
 use crate::discover::part::Part;
 pub use crate::runtime::gpu_access::Vendor;
 
@@ -47,7 +60,8 @@ impl Vendor {
 }
 
 /// A GPU, a MIG instance or a partition of an AMD GPU.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Gpu {
     /// `GPU-…` or `MIG-…`. For AMD it is not always a name that ROCm knows.
     pub uuid: String,
@@ -75,11 +89,26 @@ pub struct Gpu {
     pub links: Vec<String>,
     /// Whether MIG is enabled, so that only its instances are usable.
     pub is_split: bool,
-    /// Why it is unhealthy.
+    /// The ids of a MIG instance's GPU instance and compute instance.
+    pub instance: Option<(u32, u32)>,
+    /// The memory in use at the last scan.
+    pub used_bytes: u64,
+    /// NVIDIA's count of uncorrectable memory errors since the driver was loaded or the GPU reset.
+    pub memory_errors: u64,
+    /// Whether its compute mode forbids all use.
+    pub is_prohibited: bool,
+    /// Why it has failed.
     pub fault: Option<String>,
+    /// Why a new task could not use it, although a running one may go on.
+    pub obstacle: Option<String>,
 }
 
 impl Gpu {
+    /// Why it is unhealthy.
+    fn problem(&self) -> Option<String> {
+        self.fault.as_ref().or(self.obstacle.as_ref()).cloned()
+    }
+
     /// Whether `name` is its UUID, index, alias or PCI address. A replica suffix is ignored.
     #[must_use]
     pub fn is_named(&self, name: &str) -> bool {
@@ -121,7 +150,7 @@ impl Gpu {
 }
 
 /// One sample of a GPU's activity.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Load {
     /// MIG instances report none.
     percent: Option<u64>,
@@ -140,20 +169,31 @@ pub(crate) struct Discovery {
 
 impl Discovery {
     /// Starts polling the drivers, and blocks for a few seconds at most until the first result.
-    pub(crate) fn start(
-        roots: &Roots,
-        part: &Part,
-        state_directory: &Path,
-        locks: Option<Locks>,
-    ) -> Self {
+    /// Only the agent itself `saves` faults.
+    pub(crate) fn start(config: &Config, locks: Option<Locks>, saves: bool) -> Self {
+        if config.device_settings.gpus.is_off() || !config.roots.live() {
+            return Self::default();
+        }
         Self {
-            monitor: Monitor::start(roots.clone()),
-            has_whole_machine: *part == Part::Whole,
-            state_directory: state_directory.to_owned(),
+            monitor: Monitor::start(config.roots.clone(), supervisor(config, saves)),
+            has_whole_machine: config.part == Part::Whole,
+            state_directory: config.state_directory.clone(),
             locks,
             holds: Mutex::default(),
         }
     }
+}
+
+fn supervisor(config: &Config, saves: bool) -> Supervisor {
+    let own = || ("/proc/self/exe".into(), vec!["__shim".into()]);
+    let boot_id: Option<String> = read_value(config.roots.procfs.join("sys/kernel/random/boot_id"));
+    let faults = Faults::load(
+        config.device_settings.gpus.clone(),
+        &config.state_directory,
+        &boot_id.unwrap_or_default(),
+        saves,
+    );
+    Supervisor::new(config.shim.clone().unwrap_or_else(own), faults)
 }
 
 /// Whether a discovered GPU could have this id.

@@ -1,25 +1,21 @@
 //! Polls the GPU drivers on a thread of its own, so that a driver that hangs blocks nothing else.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::{Duration, Instant};
 
-use mete_common::Backoff;
-use nvml_wrapper::Nvml;
-use nvml_wrapper::error::NvmlError;
 use parking_lot::Mutex;
 
-use super::nvidia::Session;
+use super::probe::{HANG_TIMEOUT, Supervisor};
 use super::{Gpu, Load, Vendor, amd};
 use crate::discover::Roots;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_SAMPLE_AGE: Duration = Duration::from_secs(5);
-const HANG_TIMEOUT: Duration = Duration::from_secs(30);
-/// A failed initialization of NVML may run modprobe, so it is retried with a backoff.
-const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const MAX_SAMPLE_AGE: Duration = Duration::from_secs(5);
+/// A scan may show a task's memory for this long after the task has ended.
+const RELEASE_LAG: Duration = Duration::from_secs(15);
 
 /// The loads by UUID, and when reading them began.
 pub(super) type Sample = (Instant, BTreeMap<String, Load>);
@@ -37,18 +33,21 @@ struct Results {
     last_poll: Option<Instant>,
     /// The GPUs of live runs. Sampling others would keep them from powering down.
     in_use: Vec<Gpu>,
+    /// By UUID, when a run last had the GPU.
+    last_use: BTreeMap<String, Instant>,
     sample: Option<Sample>,
     /// Whether [`Monitor::sample`] has yet to return `sample`.
     is_new: bool,
 }
 
 impl Monitor {
-    pub(super) fn start(roots: Roots) -> Self {
+    pub(super) fn start(roots: Roots, nvidia: Supervisor) -> Self {
         let (monitor, (sender, scanned)) = (Self::default(), mpsc::sync_channel(0));
         monitor.0.lock().first_scan = Some(sender);
         let poller = Poller {
             results: Arc::downgrade(&monitor.0),
             roots,
+            nvidia,
         };
         match std::thread::Builder::new()
             .name("mete-gpus".to_owned())
@@ -87,9 +86,20 @@ impl Monitor {
     /// Takes the newest sample, and sets the GPUs of the next ones.
     pub(super) fn sample(&self, in_use: Vec<Gpu>) -> Option<Sample> {
         let mut results = self.0.lock();
+        let uses = in_use.iter().map(|it| (it.uuid.clone(), Instant::now()));
+        results.last_use.extend(uses);
+        results.last_use.retain(|_, at| at.elapsed() < RELEASE_LAG);
         results.in_use = in_use;
         let is_new = std::mem::take(&mut results.is_new);
         results.sample.clone().filter(|_| is_new)
+    }
+
+    /// The memory in use on a GPU that no run has had lately.
+    pub(super) fn outside_bytes(&self, gpu: &Gpu) -> u64 {
+        match self.0.lock().last_use.contains_key(&gpu.uuid) {
+            true => 0,
+            false => gpu.used_bytes,
+        }
     }
 
     /// The load of a GPU in the newest sample, unless that is stale.
@@ -107,45 +117,47 @@ impl Monitor {
 struct Poller {
     results: Weak<Mutex<Results>>,
     roots: Roots,
+    nvidia: Supervisor,
 }
 
 impl Poller {
-    fn run(&self) -> Option<()> {
-        let mut backoff = Backoff::new(POLL_INTERVAL, MAX_RETRY_INTERVAL);
+    fn run(mut self) -> Option<()> {
+        let mut next_scan = Instant::now();
         loop {
-            let error = match Nvml::init() {
-                Ok(nvml) => self.follow(Session::new(&nvml, &self.roots))?,
-                Err(error) => error,
-            };
-            let is_installed = !matches!(error, NvmlError::LibloadingError(_))
-                || self.roots.procfs.join("driver/nvidia").exists();
-            let problem = is_installed.then(|| format!("cannot use NVML: {error}"));
-            let retry = Instant::now() + backoff.next_delay();
-            loop {
-                self.publish(Vec::new(), problem.iter().cloned().collect())?;
-                self.poll(None)?;
-                if Instant::now() >= retry {
-                    break;
-                }
+            let in_use = self.results.upgrade()?.lock().in_use.clone();
+            let (amd, nvidia): (Vec<_>, Vec<_>) =
+                in_use.into_iter().partition(|it| it.vendor == Vendor::Amd);
+            let at = Instant::now();
+            let sample = nvidia.into_iter().map(|it| it.uuid).collect();
+            let (is_new, mut loads) = self.nvidia.poll(at >= next_scan, sample);
+            // Stale results are what shows a hang.
+            if (is_new || at >= next_scan) && !self.nvidia.is_hung() {
+                self.publish()?;
+                next_scan = at + SCAN_INTERVAL;
             }
-        }
-    }
-
-    /// Scans and polls until NVML fails.
-    fn follow(&self, mut session: Session<'_>) -> Option<NvmlError> {
-        loop {
-            let mut problems = Vec::new();
-            match session.scan(&mut problems) {
-                Ok(gpus) => self.publish(gpus, problems)?,
-                Err(error) => return Some(error),
+            for gpu in amd {
+                loads.extend(amd::load(&self.roots.sysfs, &gpu).map(|it| (gpu.uuid, it)));
             }
-            self.poll(Some(&mut session))?;
+            {
+                let results = self.results.upgrade()?;
+                let mut results = results.lock();
+                results.sample = Some((at, loads));
+                results.is_new = true;
+            }
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Adds the AMD GPUs, and keeps GPUs that have disappeared as unhealthy.
-    fn publish(&self, mut gpus: Vec<Gpu>, problems: Vec<String>) -> Option<()> {
+    fn publish(&self) -> Option<()> {
+        let (mut gpus, mut problems) = self.nvidia.state();
         gpus.extend(amd::scan(&self.roots.sysfs));
+        let mut seen = BTreeSet::new();
+        for Gpu { uuid, index, .. } in gpus.extract_if(.., |it| !seen.insert(it.uuid.clone())) {
+            problems.push(format!(
+                "GPU {index} is left out: another one has its id {uuid}"
+            ));
+        }
         let results = self.results.upgrade()?;
         let mut results = results.lock();
         let is_lost = |old: &&Gpu| {
@@ -164,30 +176,6 @@ impl Poller {
         results.problems = problems;
         results.last_poll = Some(Instant::now());
         results.first_scan = None;
-        Some(())
-    }
-
-    /// Samples loads until the next scan is due or a GPU fails.
-    fn poll(&self, mut session: Option<&mut Session<'_>>) -> Option<()> {
-        let started_at = Instant::now();
-        while started_at.elapsed() < SCAN_INTERVAL
-            && !session.as_mut().is_some_and(|it| it.read_events())
-        {
-            std::thread::sleep(POLL_INTERVAL);
-            let (results, at) = (self.results.upgrade()?, Instant::now());
-            let in_use = results.lock().in_use.clone();
-            let loads = in_use.into_iter().filter_map(|gpu| {
-                let load = match gpu.vendor {
-                    Vendor::Nvidia => session.as_ref()?.load(&gpu),
-                    Vendor::Amd => amd::load(&self.roots.sysfs, &gpu),
-                };
-                Some((gpu.uuid, load?))
-            });
-            let sample = (at, loads.collect());
-            let mut results = results.lock();
-            results.sample = Some(sample);
-            results.is_new = true;
-        }
         Some(())
     }
 }

@@ -1,30 +1,29 @@
 //! Queries NVIDIA GPUs through NVML. Any call may block for as long as the driver does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use nvml_wrapper::bitmasks::event::EventTypes;
 use nvml_wrapper::enum_wrappers::device::TopologyLevel;
-use nvml_wrapper::enums::event::XidError;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
-use super::{Gpu, Load, model, pci_address, pci_directory, read_value};
+use super::xid::Xid;
+use super::{Gpu, Load, model, nvidia_health, nvml_calls, pci_address, pci_directory, read_value};
 use crate::discover::Roots;
 
-/// Xid errors that an application causes. NVIDIA's device plugin ignores the same ones.
-const APPLICATION_XIDS: [u64; 6] = [13, 31, 43, 45, 68, 109];
+/// The display card of a DGX Station, which NVIDIA's go-nvlib skips too, in `pkg/nvlib/device/api.go`.
+const DISPLAY_CARDS: [&str; 2] = ["DGX Display", "NVIDIA DGX Display"];
 const MAX_NVLINKS: u32 = 36;
 /// Bounds the events read per GPU and poll, since an application can produce them endlessly.
 const MAX_EVENTS: usize = 256;
 
-/// An initialized NVML library, and the errors that its GPUs have raised since.
+/// An initialized NVML library, and its subscriptions to Xid errors.
 pub(super) struct Session<'a> {
     nvml: &'a Nvml,
     roots: &'a Roots,
     /// One set per GPU, because a failed registration destroys the set.
     events: BTreeMap<String, EventSet<'a>>,
-    faults: BTreeMap<String, String>,
 }
 
 impl<'a> Session<'a> {
@@ -33,7 +32,6 @@ impl<'a> Session<'a> {
             nvml,
             roots,
             events: BTreeMap::new(),
-            faults: BTreeMap::new(),
         }
     }
 
@@ -48,6 +46,7 @@ impl<'a> Session<'a> {
                 Ok((device, gpu))
             });
             match read {
+                Ok((_, gpu)) if DISPLAY_CARDS.contains(&gpu.product.as_str()) => {}
                 Ok((device, gpu)) => {
                     self.subscribe(&device, &gpu.uuid);
                     devices.push(device);
@@ -79,30 +78,30 @@ impl<'a> Session<'a> {
     fn describe(&self, device: &Device<'_>, index: u32) -> Result<Gpu, NvmlError> {
         let (uuid, product) = (device.uuid()?, device.name()?);
         let pci = pci_address(&device.pci_info()?.bus_id).unwrap_or_default();
-        let memory_bytes = match device.memory_info() {
+        let (memory_bytes, used_bytes) = match device.memory_info() {
             // Unified memory, or a GPU in MIG mode and an agent that is not root.
-            Err(NvmlError::NotSupported | NvmlError::NoPermission) => 0,
-            memory => memory?.total,
+            Err(NvmlError::NotSupported | NvmlError::NoPermission) => (0, 0),
+            memory => memory.map(|it| (it.total, it.used))?,
         };
         let is_split = match device.mig_mode() {
             Err(NvmlError::NotSupported) => false,
             mode => mode?.current == 1,
         };
-        let remapping =
-            raw::row_remapping_failed(device).then(|| "memory row remapping failed".to_owned());
-        Ok(Gpu {
+        let mut gpu = Gpu {
             index,
             nodes: vec![format!("/dev/nvidia{}", device.minor_number()?).into()],
             model: model::short_name(&product),
             numa_node: read_value(pci_directory(&self.roots.sysfs, &pci).join("numa_node")),
-            fault: self.faults.get(&uuid).cloned().or(remapping),
             memory_bytes,
+            used_bytes,
             is_split,
             uuid,
             product,
             pci,
             ..Gpu::default()
-        })
+        };
+        nvidia_health::read(device, &mut gpu);
+        Ok(gpu)
     }
 
     fn instances(&self, device: &Device<'_>, parent: &Gpu) -> Result<Vec<Gpu>, NvmlError> {
@@ -117,10 +116,10 @@ impl<'a> Session<'a> {
                 Err(NvmlError::NotFound) => continue,
                 instance => instance?,
             };
-            let (mut product, memory_bytes) = (instance.name()?, instance.memory_info()?.total);
+            let (mut product, memory) = (instance.name()?, instance.memory_info()?);
             if !product.contains(" MIG ") {
                 let slices = instance.attributes()?.gpu_instance_slice_count;
-                product += &format!(" MIG {slices}g.{}gb", memory_bytes.div_ceil(1 << 30));
+                product += &format!(" MIG {slices}g.{}gb", memory.total.div_ceil(1 << 30));
             }
             let mut gpu = Gpu {
                 uuid: instance.uuid()?,
@@ -128,14 +127,17 @@ impl<'a> Session<'a> {
                 alias: Some(format!("{}:{slot}", parent.index)),
                 model: model::short_name(&product),
                 product,
-                memory_bytes,
+                memory_bytes: memory.total,
+                used_bytes: memory.used,
+                memory_errors: 0,
+                instance: nvml_calls::instance_ids(&instance),
                 is_split: false,
                 ..parent.clone()
             };
-            match self.capabilities(&instance, device.minor_number()?) {
+            match self.capabilities(&gpu, device.minor_number()?) {
                 Some(nodes) => gpu.nodes.extend(nodes),
                 None => {
-                    gpu.fault =
+                    gpu.obstacle =
                         Some("it is missing from /proc/driver/nvidia-caps/mig-minors".to_owned())
                 }
             }
@@ -145,8 +147,8 @@ impl<'a> Session<'a> {
     }
 
     /// The device nodes that give access to a MIG device's GPU instance and compute instance.
-    fn capabilities(&self, instance: &Device<'_>, minor: u32) -> Option<[PathBuf; 2]> {
-        let (gi, ci) = raw::instance_ids(instance)?;
+    fn capabilities(&self, gpu: &Gpu, minor: u32) -> Option<[PathBuf; 2]> {
+        let (gi, ci) = gpu.instance?;
         let table: String = read_value(self.roots.procfs.join("driver/nvidia-caps/mig-minors"))?;
         let node = |name: String| {
             let number = table.lines().find_map(|line| line.strip_prefix(&name))?;
@@ -183,26 +185,21 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Reads pending Xid errors. Returns whether another GPU has failed.
-    pub(super) fn read_events(&mut self) -> bool {
-        let before = self.faults.len();
-        for (uuid, set) in &self.events {
-            for event in std::iter::from_fn(|| set.wait(1).ok()).take(MAX_EVENTS) {
-                let fault = match event.event_data {
-                    Some(XidError::Value(xid)) if !APPLICATION_XIDS.contains(&xid) => {
-                        format!("Xid {xid}")
-                    }
-                    Some(XidError::Unknown) => "an unknown Xid error".to_owned(),
-                    Some(XidError::Value(_)) | None => continue,
-                };
-                self.faults.entry(uuid.clone()).or_insert(fault);
-            }
-        }
-        self.faults.len() > before
+    /// Takes the pending Xid errors.
+    pub(super) fn read_events(&self) -> BTreeSet<Xid> {
+        let all = self.events.iter().flat_map(|(uuid, set)| {
+            let events = std::iter::from_fn(|| nvml_calls::next_xid(set));
+            events.take(MAX_EVENTS).map(|(code, instance)| Xid {
+                gpu: uuid.clone(),
+                code,
+                instance,
+            })
+        });
+        all.collect()
     }
 
-    pub(super) fn load(&self, gpu: &Gpu) -> Option<Load> {
-        let device = self.nvml.device_by_uuid(gpu.uuid.as_str()).ok()?;
+    pub(super) fn load(&self, uuid: &str) -> Option<Load> {
+        let device = self.nvml.device_by_uuid(uuid).ok()?;
         Some(Load {
             percent: device.utilization_rates().ok().map(|it| it.gpu.into()),
             memory_bytes: device.memory_info().ok()?.used,
@@ -226,7 +223,7 @@ impl NvLinks {
             if !link.is_active().unwrap_or(false) {
                 continue;
             }
-            if raw::ends_at_switch(device, number) {
+            if nvml_calls::ends_at_switch(device, number) {
                 links.to_switches += 1;
             } else if let Ok(remote) = link.remote_pci_info() {
                 links.direct.extend(pci_address(&remote.bus_id));
@@ -237,50 +234,5 @@ impl NvLinks {
 
     fn count_to(&self, pci: &str, peer: &Self) -> usize {
         self.direct.iter().filter(|it| *it == pci).count() + self.to_switches.min(peer.to_switches)
-    }
-}
-
-#[expect(
-    unsafe_code,
-    reason = "nvml-wrapper lacks these calls, and its remote_device_type discards the result"
-)]
-mod raw {
-    use nvml_wrapper::Device;
-
-    const SUCCESS: u32 = 0;
-    const NVLINK_DEVICE_TYPE_SWITCH: u32 = 2;
-
-    pub(super) fn instance_ids(device: &Device<'_>) -> Option<(u32, u32)> {
-        let library = device.nvml().lib();
-        let [gi, ci] = [
-            &library.nvmlDeviceGetGpuInstanceId,
-            &library.nvmlDeviceGetComputeInstanceId,
-        ]
-        .map(|call| {
-            let (call, mut id) = (call.as_ref().ok()?, 0);
-            // SAFETY: `device` keeps the library and handle valid, and `id` outlives the call.
-            (unsafe { call(device.handle(), &raw mut id) } == SUCCESS).then_some(id)
-        });
-        gi.zip(ci)
-    }
-
-    pub(super) fn ends_at_switch(device: &Device<'_>, link: u32) -> bool {
-        let Ok(call) = &device.nvml().lib().nvmlDeviceGetNvLinkRemoteDeviceType else {
-            return false;
-        };
-        let mut kind = 0;
-        // SAFETY: as in `instance_ids`.
-        let result = unsafe { call(device.handle(), link, &raw mut kind) };
-        result == SUCCESS && kind == NVLINK_DEVICE_TYPE_SWITCH
-    }
-
-    pub(super) fn row_remapping_failed(device: &Device<'_>) -> bool {
-        let Ok(call) = &device.nvml().lib().nvmlDeviceGetRemappedRows else {
-            return false;
-        };
-        let [correctable, uncorrectable, pending, failed] = &mut [0; 4];
-        // SAFETY: as in `instance_ids`.
-        let result = unsafe { call(device.handle(), correctable, uncorrectable, pending, failed) };
-        result == SUCCESS && *failed != 0
     }
 }

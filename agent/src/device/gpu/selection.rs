@@ -97,6 +97,10 @@ pub struct Selection {
     pub offer: Selector,
     /// GPUs that are not offered, from any source.
     pub exclude: Vec<GpuName>,
+    /// Xid errors that leave a GPU healthy, beyond those of NVIDIA's catalog.
+    pub ignored_xids: Vec<u64>,
+    /// Xid errors that make a GPU unhealthy in any case.
+    pub fatal_xids: Vec<u64>,
 }
 
 impl Selection {

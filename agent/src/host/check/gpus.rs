@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{Outcome, Row};
 use crate::config::Config;
+use crate::device::access::hidden_interconnects;
+use crate::device::gpu::Discovery;
 use crate::device::{Devices, with_numa_nodes};
 
 const NAME: &str = "gpus";
@@ -11,7 +13,8 @@ const NAME: &str = "gpus";
 pub(super) fn rows(config: &Config) -> Vec<Row> {
     let settings = &config.device_settings;
     let fixed = with_numa_nodes(&config.devices, &settings.parts, &config.roots.sysfs);
-    let devices = Devices::with_gpus(settings.clone(), fixed, &[], config.discover_gpus(None));
+    let discovery = Discovery::start(config, None, false);
+    let devices = Devices::with_gpus(settings.clone(), fixed, &[], discovery);
     let mut counts = BTreeMap::<String, usize>::new();
     for gpu in devices.gpus().iter().filter(|it| !it.is_split) {
         let kind = format!(
@@ -49,5 +52,11 @@ pub(super) fn rows(config: &Config) -> Vec<Row> {
         };
         rows.push(Row::new(NAME, Outcome::Ok, fact, ""));
     }
+    let hidden = hidden_interconnects(settings);
+    rows.extend(hidden.iter().map(|(path, setting)| {
+        let fact = format!("tasks cannot open {}", path.display());
+        let fix = format!("if MPI or NCCL needs it, add it to {setting}");
+        Row::new(NAME, Outcome::Warn, fact, &fix)
+    }));
     rows
 }

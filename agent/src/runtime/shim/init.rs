@@ -52,12 +52,15 @@ pub(super) struct Namespaces<Fd = File> {
 }
 
 impl Namespaces {
-    fn open(pid: u32) -> io::Result<Self> {
+    fn open(pid: u32, view: &ShimView) -> io::Result<Self> {
         let open = |name: &str| File::open(format!("/proc/{pid}/ns/{name}"));
         Ok(Self {
             pid: open("pid")?,
             mount: open("mnt")?,
-            ipc: open("ipc")?,
+            ipc: match view.shared_ipc.as_str() {
+                "" => open("ipc")?,
+                shared => File::open(shared)?,
+            },
         })
     }
 
@@ -111,7 +114,7 @@ impl NamespaceInit {
             spawn::exit_now(1);
         };
         let namespaces = match text.get(..length).unwrap_or_default() {
-            [READY] => Namespaces::open(pid),
+            [READY] => Namespaces::open(pid, view),
             text => Err(io::Error::other(String::from_utf8_lossy(text))),
         };
         let namespaces = namespaces.inspect_err(|_| process.kill_and_reap())?;

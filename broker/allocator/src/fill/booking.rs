@@ -78,8 +78,12 @@ impl Fill<'_> {
         let everywhere = examined.domain == Domain::All || self.role_table.is_some();
         // Reservations and budgets are checked again for each task.
         let has_budget = self.budget(head).is_some();
-        let is_simple =
-            everywhere && exclusions.requester.is_none() && !has_budget && !is_restricted;
+        let is_mixed = self.scratch.has_mixed_agents(&shape);
+        let is_simple = everywhere
+            && !is_mixed
+            && exclusions.requester.is_none()
+            && !has_budget
+            && !is_restricted;
         let mut search = std::mem::take(&mut self.search);
         search.begin(&self.scratch, (&shape, exclusions));
         let mut is_full = false;
@@ -99,6 +103,11 @@ impl Fill<'_> {
             } else {
                 self.search_from_start(&shape, (exclusions, everywhere))
             };
+            if let Some(found) = found.filter(|_| is_mixed) {
+                (_, left) =
+                    self.scratch
+                        .lowest_step(&shape, &found.entry, 1..=left, exclusions.budget);
+            }
             let booked = found.map_or(0, |found| {
                 self.book((index, head), (found, exclusions), left)
             });
@@ -314,6 +323,23 @@ impl Fill<'_> {
             return;
         };
         examined.shortfall = Some(shortfall);
+        if let Some(max) = request.max_switches
+            && let Ok(chosen) = place::choose(
+                &mut self.scratch,
+                &PlacementRequest {
+                    max_switches: None,
+                    ..request
+                },
+            )
+            && let Some(&needed) = self
+                .view
+                .span(chosen.iter().map(|it| it.0.entry.agent))
+                .last()
+            && needed > max
+        {
+            examined.shortfall = Some(GangShortfall::switches(max, needed));
+            return;
+        }
         examined.is_kept_off = is_restricted && place::choose(&mut self.scratch, &request).is_ok();
         if examined.is_kept_off {
             return;
@@ -337,6 +363,7 @@ impl Fill<'_> {
             return;
         };
         let (budget, grown) = (self.budget(head), self.members_with_drafts(head));
+        let near = self.agents_of_sets(head);
         let within_limits = self.tasks_within_limits(index, head).unwrap_or(u32::MAX);
         // A later pass may open more agents or models to it.
         let is_final = self.pass == Pass::Spill
@@ -365,6 +392,8 @@ impl Fill<'_> {
             min_tasks,
             max_tasks: remaining.min(max_tasks).min(permitted_tasks),
             goal: has_goal.then(|| examined.room_in_bundle().min(within_limits)),
+            near: &near,
+            max_switches: view.max_switches(examined.claim),
         };
         let chosen = match self.choose_in_steps((index, head), &request) {
             Ok(chosen) => chosen,

@@ -1,11 +1,14 @@
 //! Places super-gangs: enough of their sets get their minimum in one turn, or all are rolled back.
 
+use mete_model::AgentId;
+
 use super::Fill;
 use super::booking::Part;
 use crate::contend::Domain;
-use crate::place::GangShortfall;
+use crate::gpu_room::wanted_gpus;
+use crate::place::{self, GangShortfall, PlacementRequest};
 use crate::round::Pass;
-use crate::view::QueueKey;
+use crate::view::{ClaimView, QueueKey};
 
 impl Fill<'_> {
     /// Places a gang together with the other sets that it needs to start.
@@ -71,6 +74,68 @@ impl Fill<'_> {
             self.examined.get_mut(head)?.shortfall = Some(GangShortfall::sets(missing, have));
         }
         None
+    }
+
+    /// The agents that a set of a super-gang should be close to: those of the sets that have a place,
+    /// or else some that could hold all sets.
+    pub(super) fn agents_of_sets(&mut self, head: usize) -> Vec<AgentId> {
+        let own = self.examined.get(head);
+        let Some((framework, sets)) =
+            own.and_then(|it| Some((it.framework, it.claim.terms.sets.as_ref()?)))
+        else {
+            return Vec::new();
+        };
+        let running = sets
+            .claims
+            .iter()
+            .filter_map(|id| self.view.members(framework, id));
+        let booked = self.scratch.drafts.iter().filter(|draft| {
+            let claim = self.examined.get(draft.to);
+            claim.is_some_and(|it| it.framework == framework && sets.claims.contains(it.id))
+        });
+        let agents: Vec<_> = running
+            .flat_map(|it| it.keys().copied())
+            .chain(booked.map(|it| it.agent))
+            .collect();
+        if agents.is_empty() {
+            self.room_for_sets(head).unwrap_or_default()
+        } else {
+            agents
+        }
+    }
+
+    /// Where the waiting sets would go if all their tasks were counted in those of the largest set.
+    fn room_for_sets(&mut self, head: usize) -> Option<Vec<AgentId>> {
+        let (view, own) = (self.view, self.examined.get(head)?);
+        let sets = || view.waiting_sets(own.framework, own.id).map(|it| it.1);
+        let has_gpus = sets().any(|it| wanted_gpus(&it.shape) > 0);
+        let task = |it: &ClaimView| {
+            if has_gpus {
+                wanted_gpus(&it.shape)
+            } else {
+                it.shape.cpu_in_all().0
+            }
+        };
+        let size = |it: &ClaimView| task(it).saturating_mul(it.terms.min.into());
+        let largest = sets().max_by_key(|it| size(it))?;
+        let tasks = sets()
+            .map(size)
+            .fold(0, u64::saturating_add)
+            .div_ceil(task(largest).max(1));
+        let (want, entry) = view.want(largest)?;
+        let tasks = u32::try_from(tasks).ok()?;
+        let request = PlacementRequest {
+            shape: &self.scratch.shape(want, entry),
+            exclusions: own.exclusions(view, self.stage.precedence(self.pass)),
+            members: None,
+            min_tasks: largest.terms.min,
+            max_tasks: tasks,
+            goal: Some(tasks),
+            near: &[],
+            max_switches: view.max_switches(largest),
+        };
+        let chosen = place::choose(&mut self.scratch, &request).ok()?;
+        Some(chosen.iter().map(|it| it.0.entry.agent).collect())
     }
 
     /// The indexes among the examined claims of this set and all that wait with it.

@@ -1,10 +1,12 @@
 //! Topology-aware placement for gangs and claims with affinity or spread constraints.
 //!
-//! A domain is the set of agents that share a label's value. Levels are tried from narrowest to
-//! widest, and within a level the tightest domain that fits wins, which preserves the largest free
-//! one. The chosen agents are sorted by zone, rack and node, so consecutive ranks are neighbours.
+//! A domain is the set of agents that share a label's value. A claim's own affinity levels are tried
+//! from narrowest to widest, and within a level the tightest domain that fits wins, which preserves the
+//! largest free one. [`compact`] then applies the cluster's levels. The chosen agents are sorted by
+//! location, so consecutive ranks are neighbours.
 
 mod budgeted;
+mod compact;
 mod pack;
 
 use std::collections::BTreeMap;
@@ -18,15 +20,13 @@ use crate::round::Short;
 use crate::scratch::{Exclusions, Found, Scratch, ShapeState};
 use crate::view::agent_tree::{Entry, Tree};
 use crate::view::free::Free;
+use crate::view::scarcity::MIG;
 use crate::view::{ClaimView, View};
 
-/// The default affinity of a gang: the narrowest domain in which it fits.
-static DEFAULT_LEVELS: LazyLock<Vec<Together>> = LazyLock::new(|| {
-    let level = |label: &str| Together {
-        label: label.to_owned(),
-        required: false,
-    };
-    [NODE, "rack", "zone"].map(level).to_vec()
+/// The default affinity of a gang: one node, if it fits.
+static ONE_NODE: LazyLock<Together> = LazyLock::new(|| Together {
+    label: NODE.to_owned(),
+    required: false,
 });
 
 pub(crate) struct PlacementRequest<'a> {
@@ -40,6 +40,10 @@ pub(crate) struct PlacementRequest<'a> {
     /// For an elastic gang: the size that it may grow to in this round. More tasks then count for
     /// more than a preferred affinity.
     pub(crate) goal: Option<u32>,
+    /// The agents of the other sets of its super-gang.
+    pub(crate) near: &'a [AgentId],
+    /// The most domains of the narrowest level that it may span.
+    pub(crate) max_switches: Option<usize>,
 }
 
 impl PlacementRequest<'_> {
@@ -52,7 +56,7 @@ impl PlacementRequest<'_> {
 /// How many tasks or sets must start together, and how many fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GangShortfall {
-    /// The unit: "tasks" or "sets".
+    /// The unit: "tasks", "sets" or "switches".
     unit: &'static str,
     want: u32,
     have: u32,
@@ -76,6 +80,14 @@ impl GangShortfall {
             unit: "sets",
             want,
             have,
+        }
+    }
+
+    /// The gang accepts `want` switches, and would need `have`.
+    pub(crate) fn switches(want: usize, have: usize) -> Self {
+        Self {
+            unit: "switches",
+            ..Self::sets(want, have)
         }
     }
 
@@ -107,6 +119,28 @@ pub(crate) fn choose(
     scratch: &mut Scratch<'_>,
     request: &PlacementRequest<'_>,
 ) -> Result<Vec<(Found, u32)>, GangShortfall> {
+    // A scarcer GPU model is worth more tasks or fewer domains. MIG instances are a last resort.
+    let (view, steps) = (scratch.view, request.shape.steps.iter());
+    let choices = steps
+        .filter(|step| **step < MIG)
+        .filter_map(|step| choose_up_to(scratch, request, *step).ok());
+    let best = choices.min_by_key(|chosen| {
+        let agents = chosen
+            .iter()
+            .map(|it| it.0.entry.agent)
+            .chain(request.near.iter().copied());
+        let tasks: u32 = chosen.iter().map(|it| it.1).sum();
+        (std::cmp::Reverse(tasks), view.span(agents))
+    });
+    best.map_or_else(|| choose_up_to(scratch, request, MIG), Ok)
+}
+
+/// The same with the GPUs up to a step of scarcity.
+fn choose_up_to(
+    scratch: &mut Scratch<'_>,
+    request: &PlacementRequest<'_>,
+    step: u8,
+) -> Result<Vec<(Found, u32)>, GangShortfall> {
     let mut shortfall = GangShortfall::tasks(request.min_tasks, 0);
     if request.max_tasks < request.min_tasks {
         shortfall.have = request.max_tasks;
@@ -129,7 +163,7 @@ pub(crate) fn choose(
                 let free = scratch.suitable(shape, entry)?;
                 fit::carve_on(
                     shape.shape,
-                    &free,
+                    &scratch.scarcity.up_to(step, &free),
                     scratch.view.topology_to_count(shape.shape, entry.agent),
                     request.wanted(),
                 )
@@ -223,6 +257,8 @@ pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(
         min_tasks,
         max_tasks: min_tasks,
         goal: None,
+        near: &[],
+        max_switches: None,
     };
     let tasks = |entry: &Entry| {
         let agent = view.agent(entry.agent)?;
@@ -230,7 +266,7 @@ pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(
             return None;
         }
         let total = std::borrow::Cow::Borrowed(&agent.total);
-        let total = view.suitable(&shape.want.terms, entry.agent, total);
+        let total = view.usable(shape.want, entry.agent, total);
         let topology = view.topology_to_count(shape.shape, entry.agent);
         Some(fit::carve_on(shape.shape, &total, topology, min_tasks).1)
     };
@@ -274,11 +310,10 @@ fn choose_among(
     candidates: &[Candidate],
 ) -> Result<Vec<(Found, u32)>, u32> {
     let constraints = &request.shape.want.terms.constraints;
-    let has_affinity = constraints.mind_others();
-    let levels = if has_affinity {
-        &constraints.together
+    let levels = if constraints.mind_others() || !request.near.is_empty() {
+        constraints.together.as_slice()
     } else {
-        &*DEFAULT_LEVELS
+        std::slice::from_ref(&*ONE_NODE)
     };
     let whole = PlacementRequest {
         max_tasks: request.wanted(),
@@ -356,12 +391,11 @@ fn domains<'a>(
     domains.into_iter().map(|(_, domain)| domain).collect()
 }
 
-/// Sorts agents by zone, rack and node.
+/// Sorts agents by domain, from the widest level to the node.
 fn sort_by_location(view: &View, mut chosen: Vec<(Found, u32)>) -> Vec<(Found, u32)> {
     chosen.sort_by_cached_key(|(found, _)| {
         let agent = found.entry.agent;
-        let location = ["zone", "rack", NODE].map(|label| view.label(agent, label));
-        (location.map(|value| value.map(str::to_owned)), agent)
+        (view.location(agent, 0), view.label(agent, NODE), agent)
     });
     chosen
 }

@@ -16,6 +16,7 @@ pub(super) fn pack(
     request: &PlacementRequest<'_>,
     domain: &[&Candidate],
 ) -> Result<Vec<(Found, u32)>, u32> {
+    let domain = &super::compact::compact(view, request, domain);
     let chosen = match &request.shape.want.terms.constraints.spread {
         Some(spread) => spread_out(view, request, domain, spread),
         None => onto_few(request.max_tasks, domain),

@@ -97,13 +97,10 @@ impl Classes {
     ) -> Option<Resources> {
         // The sort is stable, so ties stay in name order.
         self.narrow.sort_by_key(|narrow| Reverse(narrow.headroom));
-        let mut wants = shape.devices.iter();
-        let needs_links = wants.any(|it| it.class == self.want && it.count > 1);
         let mut only = |class: &ClassPath| {
             let mut part = free.clone();
             part.devices.retain(|device| {
-                !device.class.is_within(&self.want)
-                    || device.class.is_within(class) && !(needs_links && device.is_mig_instance())
+                !device.class.is_within(&self.want) || device.class.is_within(class)
             });
             budget.fit(shape, &part, topology)
         };

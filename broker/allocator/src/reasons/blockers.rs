@@ -43,7 +43,7 @@ impl<'a> Blockers<'a> {
                 found.entry.agent,
                 scratch.resources(&found.entry)?.into_owned(),
             );
-            let suitable = view.suitable(&shape.want.terms, agent, Cow::Borrowed(&left));
+            let suitable = view.usable(shape.want, agent, Cow::Borrowed(&left));
             let task = fit_on(shape.shape, &suitable, view.topology(agent)).ok()?;
             left.saturating_subtract(&task);
             Some(Fit {

@@ -94,6 +94,16 @@ pub struct Cost {
 }
 
 impl Cost {
+    /// Whether a tighter placement justifies these victims instead of the `cheapest`: they are no larger
+    /// and no more important, and lose at most twice the work.
+    #[must_use]
+    pub fn is_close_to(&self, cheapest: &Self) -> bool {
+        let order = |it: &Self| (it.is_off_own_nodes, it.severity.clone(), it.has_outsider);
+        order(self) <= order(cheapest)
+            && self.size <= cheapest.size
+            && self.loss / 2 <= cheapest.loss
+    }
+
     /// The cost of one of the tasks that the victims make room for on an agent.
     pub(super) fn per_task(self, tasks: u32, is_off_own_nodes: bool) -> Self {
         Self {

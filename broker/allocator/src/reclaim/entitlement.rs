@@ -54,7 +54,10 @@ impl Judge<'_> {
     /// Whether so many tasks may preempt. No choice of victims changes the answer.
     pub(super) fn may_ask(&self, contest: &Contest, tasks: u32) -> Result<(), Refusal> {
         let (rule, tasks) = (contest.rule, tasks.max(self.claim.min_tasks()));
-        for kind in contest.short_kinds().filter(|_| rule != Cause::R0) {
+        for kind in contest
+            .short_kinds()
+            .filter(|_| !matches!(rule, Cause::R0 | super::IDLE_GPUS))
+        {
             if let Some(level) = (0..=self.level()).find(|level| self.room_at(*level, kind) < tasks)
             {
                 let role = self.path[level];

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::fit::{Miss, fit_on};
-use mete_model::quota::{Charge, Kind};
+use mete_model::quota::{Band, Charge, Kind};
 use mete_model::{DeviceShare, Resources, Shape};
 
 use super::outcome::{IndivisibleLoss, NoPlan};
@@ -18,6 +18,7 @@ use super::problem::{Claimant, Role};
 use super::scope::Scope;
 use super::subclasses::SubclassBound;
 use super::trial::Trial;
+use crate::gpu_room::{GpuRoom, Room};
 use crate::quota::Budget;
 use crate::quota::reserves::after_reserves;
 
@@ -401,8 +402,40 @@ impl<'a> Judge<'a> {
             || !self.admitted(unit.agent, &unit.resources).devices.is_empty()
     }
 
+    /// Resources of an agent without the room for its GPUs, once the `taken` units have left.
+    pub(super) fn unkept<'r>(
+        &self,
+        agent: usize,
+        free: &'r Resources,
+        taken: &BTreeSet<usize>,
+    ) -> Cow<'r, Resources> {
+        let (free, per_gpu) = (Cow::Borrowed(free), self.claim.keep_per_gpu);
+        let Some(total) = self
+            .planner
+            .cluster()
+            .totals
+            .get(agent)
+            .filter(|_| !per_gpu.is_zero())
+        else {
+            return free;
+        };
+        let units = self.planner.on_agent[agent]
+            .iter()
+            .filter(|it| !taken.contains(it))
+            .map(|it| self.planner.unit(*it));
+        let yielding = units.filter(|it| it.band == Band::Spill && !it.no_reclaim && !it.leaving);
+        let lent = Room::sum(yielding.map(|it| &*it.resources));
+        GpuRoom {
+            per_gpu,
+            total,
+            lent,
+        }
+        .limit(&self.claim.shape, free)
+    }
+
     fn admitted<'r>(&self, agent: usize, free: &'r Resources) -> Cow<'r, Resources> {
-        let mut free = Cow::Borrowed(free);
+        // This overestimates the room if victims yield, which `Trial::has_room` corrects.
+        let mut free = self.unkept(agent, free, &BTreeSet::new());
         let unsuitable = self.claim.unsuitable.get(&agent);
         let suits = |it: &DeviceShare| {
             self.covers_device(agent, it) && unsuitable.is_none_or(|ids| !ids.contains(&it.id))

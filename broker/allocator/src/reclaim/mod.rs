@@ -9,6 +9,7 @@
 //! - `R0`: a claim preempts lower bands, only up to a gang's minimum.
 //! - `R2`: a role within its target preempts borrowed units, if the worst off ends up better. `R2L`
 //!   also lets a large claim exceed its target. Both are limited by [`Pace`] and [`Credit`].
+//! - [`IDLE_GPUS`]: any claim preempts units whose GPUs have stayed idle, even owned ones.
 //!
 //! `agent_search` chooses agents, `victim_search` chooses victims and `cost` ranks them. `scope`,
 //! `entitlement` and `victim_rules` hold the rules, which are checked as a victim set grows and again
@@ -49,6 +50,9 @@ pub use planner::Planner;
 pub use problem::{Agent, Claimant, Cluster, Credit, Ending, Pace, Role, Rules, Spread, Unit};
 pub use schedule::{Booking, Schedule};
 pub use surplus::Surplus;
+
+/// The rule for idle GPUs: their holders have exceeded the limit on idle time.
+pub const IDLE_GPUS: mete_model::quota::Cause = mete_model::quota::Cause::Limit;
 
 /// The most tasks that one plan places. The rest of a larger claim is planned next time.
 pub const MAX_TASKS: u32 = 1024;

@@ -30,6 +30,8 @@ pub struct Cluster<'a> {
     pub settling: BTreeSet<usize>,
     /// Indexes of units that no claim may preempt.
     pub non_preemptible: BTreeSet<usize>,
+    /// Indexes of units whose GPUs have stayed idle after a warning.
+    pub idle_gpus: BTreeSet<usize>,
     /// How much may be taken for the sake of fairness alone at this moment; `None`: any amount.
     pub pace: Option<Pace>,
     /// Pairs of (claimant, victim) roles that preempted each other in turn. Fair-share preemption
@@ -200,6 +202,8 @@ pub struct Claimant {
     pub shortens_notices: bool,
     /// What the role's other waiting claims could gain from an indivisible victim.
     pub other_demand: Charge,
+    /// What its tasks must leave for each free GPU.
+    pub keep_per_gpu: crate::gpu_room::Room,
 }
 
 /// A bound on the tasks in each of some domains.

@@ -76,7 +76,7 @@ impl Planner<'_> {
         Err(reason.unwrap_or(NoPlan::NotEntitled))
     }
 
-    /// Plans by band or fair share.
+    /// Plans by band, fair share or idle GPUs.
     ///
     /// # Errors
     /// Why there is no plan.
@@ -87,7 +87,7 @@ impl Planner<'_> {
         let mut reason = judge.limit_in_the_way().unwrap_or(NoPlan::NotEntitled);
         for &rule in causes
             .iter()
-            .filter(|it| it.is_fair() || self.runs_below(claim.band))
+            .filter(|it| **it != Cause::R0 || self.runs_below(claim.band))
         {
             idle.contest.rule = rule;
             let failure = match judge

@@ -163,7 +163,16 @@ impl Trial {
 
     pub(super) fn has_room(&self, judge: &Judge<'_>, agent: usize) -> bool {
         let tasks = self.tasks_on(agent);
-        tasks == 0 || judge.count(agent, &self.free(judge, agent), tasks) >= tasks
+        if tasks == 0 {
+            return true;
+        }
+        let free = self.free(judge, agent);
+        let unkept = judge.unkept(agent, &free, &self.taken);
+        let shape = &judge.claim.shape;
+        let holds = |have: u64, need: u64| have >= need.saturating_mul(tasks.into());
+        holds(unkept.cpu.0, shape.cpu_in_all().0)
+            && holds(unkept.memory.0, shape.memory.0)
+            && judge.count(agent, &free, tasks) >= tasks
     }
 
     /// The unit, or all that is left of its gang if that would fall below its minimum.

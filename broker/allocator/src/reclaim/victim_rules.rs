@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use mete_model::fraction::Fraction;
 use mete_model::quota::{Cause, Charge};
 
+use super::IDLE_GPUS;
 use super::entitlement::Contest;
 use super::judge::{Judge, Loss, Refusal};
 use super::planner::Tenure;
@@ -27,7 +28,7 @@ impl Judge<'_> {
 
     /// Whether the rule reaches the units of a role.
     pub(super) fn reaches(&self, role: usize, contest: &Contest) -> bool {
-        contest.rule == Cause::R0 || self.meets[role] > self.level()
+        matches!(contest.rule, Cause::R0 | IDLE_GPUS) || self.meets[role] > self.level()
     }
 
     /// Whether the rule may preempt a unit in some set of victims.
@@ -64,6 +65,9 @@ impl Judge<'_> {
             || planner.cluster().non_preemptible.contains(&index)
         {
             return false;
+        }
+        if rule == IDLE_GPUS {
+            return planner.cluster().idle_gpus.contains(&index);
         }
         let borrows = |role| {
             self.leads(role, planner.charge(index))
@@ -229,6 +233,9 @@ impl Judge<'_> {
     /// Whether the victims' roles may lose what a trial takes. More victims never cure a refusal.
     pub(super) fn may_be_taken(&self, trial: &Trial) -> Result<(), Refusal> {
         let Contest { rule, owns, .. } = &trial.contest;
+        if *rule == IDLE_GPUS {
+            return Ok(());
+        }
         let (losses, strict) = self.losses(trial);
         for (&(role, kind), &lost) in &losses {
             if *rule != Cause::R1L || !owns[kind] || !self.is_indivisible(trial, (role, kind), lost)

@@ -11,10 +11,14 @@ use super::{View, Want};
 /// Whether a task fits an agent whose amounts already cover it. Only some shapes need an exact
 /// check.
 pub(crate) fn fits(view: &View, want: &Want, agent: AgentId, free: &Resources) -> bool {
-    let Want { shape, terms } = want;
-    let named = || view.suitable(terms, agent, Cow::Borrowed(free));
+    let Want {
+        shape,
+        terms,
+        yields,
+    } = want;
+    let named = || view.usable(want, agent, Cow::Borrowed(free));
     view.admits(terms, agent)
-        && (shape.is_numbers() && !view.has_isolated()
+        && (shape.is_numbers() && !view.has_isolated() && !view.keeps_room_from(*yields)
             || fit_on(shape, &named(), view.topology(agent)).is_ok())
 }
 

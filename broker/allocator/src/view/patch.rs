@@ -24,6 +24,9 @@ impl View {
             Change::Tenancy(id, tenancy) => self.patch_tenancy(id, tenancy),
             Change::Framework(id, framework) => self.patch_framework(id, framework),
             Change::Counted(counted) => self.patch_counted(counted),
+            Change::Settings(settings) => self.settings = settings,
+            Change::Lent(id, lent) if lent.is_zero() => _ = self.lent.remove(&id),
+            Change::Lent(id, lent) => _ = self.lent.insert(id, lent),
             Change::Role(path, role) => self.patch_role(path, role),
             Change::Claim(framework, id, claim) => self.patch_claim(framework, id, claim),
             Change::Refusal(framework, role, agent, refusal) => {
@@ -97,6 +100,7 @@ impl View {
         let mut total = Charge::of(&agent.total);
         total.add(&agent.overhead);
         let total = self.kinds.pairs(&total);
+        self.demand.count(&agent.total, is_added);
         let classes = classes_of(&agent.total);
         let group = self.groups.entry(classes.clone()).or_default();
         let entry = |free: Free| Entry {

@@ -14,6 +14,7 @@ use mete_model::{
 
 use super::kinds::{Amounts, add, amount, set};
 use super::{ClaimView, View, urgency};
+use crate::gpu_room;
 use crate::round::Pass;
 
 /// A claim's backfill reservation: the agents and time at which its next tasks will start.
@@ -627,7 +628,11 @@ impl View {
         (agent, rest): (AgentId, &mut Resources),
     ) -> bool {
         let before = rest.clone();
-        if self.subtract_reserved(key, agent, rest) {
+        // What a task borrows from the GPUs' room, the reserving claim could not have used.
+        let yields = requester
+            .claim
+            .is_some_and(|(_, own)| gpu_room::yields(&own.terms));
+        if self.subtract_reserved(key, (agent, rest), yields) {
             return true;
         }
         let reservation = self.reservations.by_claim.get(key);
@@ -659,8 +664,8 @@ impl View {
     pub(crate) fn subtract_reserved(
         &self,
         key: &(FrameworkId, ClaimId),
-        agent: AgentId,
-        rest: &mut Resources,
+        (agent, rest): (AgentId, &mut Resources),
+        ignores_gpu_room: bool,
     ) -> bool {
         let reservation = self.reservations.by_claim.get(key);
         let reserved = reservation.and_then(|reservation| reservation.places.get(&agent));
@@ -669,6 +674,8 @@ impl View {
         };
         let wanted = reserved.tasks.min(claim.remaining);
         let free = std::borrow::Cow::Borrowed(&*rest);
+        let yields = ignores_gpu_room || gpu_room::yields(&claim.terms);
+        let free = self.unkept((&claim.shape, yields), agent, free);
         let suitable = self.suitable(&claim.terms, agent, free);
         let (part, tasks) = carve_on(&claim.shape, &suitable, self.topology(agent), wanted);
         rest.saturating_subtract(&part);

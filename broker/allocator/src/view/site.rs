@@ -82,6 +82,8 @@ pub(crate) struct Want {
     pub(crate) shape: Shape,
     /// The default terms for unconstrained claims of independent tasks.
     pub(crate) terms: Terms,
+    /// It may borrow the room that is kept for GPUs.
+    pub(crate) yields: bool,
 }
 
 impl Want {
@@ -91,6 +93,7 @@ impl Want {
             !terms.are_usual() && (terms.mind_others() || !terms.constraints.is_empty());
         Self {
             shape: claim.shape.clone(),
+            yields: crate::gpu_room::yields(terms),
             terms: if is_constrained {
                 terms.clone()
             } else {

@@ -37,6 +37,9 @@ pub struct View {
     pub(crate) waits: super::waits::Waits,
     pub(crate) priorities: BTreeMap<RolePath, super::priorities::UsagePriority>,
     pub(super) counted: CountedView,
+    pub(super) settings: super::PlacementSettings,
+    pub(super) lent: BTreeMap<AgentId, crate::gpu_room::Room>,
+    pub(super) demand: super::scarcity::ModelDemand,
     pub(crate) promised: super::Promised,
     /// The time of the last clock patch.
     pub(crate) now: Timestamp,
@@ -307,6 +310,7 @@ impl View {
             self.takers,
         );
         let _ = writeln!(text, "promised {:?}", self.promised);
+        let _ = writeln!(text, "{:?} lent {:?}", self.settings, self.lent);
         text += &(self.audit_of_sites() + &self.audit_of_reservations());
         let _ = writeln!(text, "{:?}", self.tenancies);
         for (id, entry) in &self.frameworks {

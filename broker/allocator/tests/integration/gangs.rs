@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 
 use mete_allocator::{Change, ClaimView, RoleView, Round, Site, View, reference};
-use mete_model::{AgentId, ClaimId, ClaimTerms, Constraints, FrameworkId, RolePath, Terms};
+use mete_model::{
+    AgentId, ClaimId, ClaimTerms, Constraints, FrameworkId, RolePath, Sets, Span, Switches, Terms,
+    Timestamp,
+};
 use proptest::prelude::*;
 
 use crate::support::{
@@ -178,4 +181,100 @@ proptest! {
             prop_assert!(cpu <= view.agent(agent).expect("an agent").free.cpu.0);
         }
     }
+}
+
+/// The fewest racks that hold the tasks, by trying every subset.
+fn fewest_racks(agents: &Agents, tasks: u32, per_node: u64) -> Option<usize> {
+    let holds = |subset: &u32| {
+        let inside = agents.iter().filter(|(_, rack)| subset >> rack & 1 == 1);
+        inside.map(|(cpus, _)| per_node.min(*cpus)).sum::<u64>() >= tasks.into()
+    };
+    (0..64)
+        .filter(holds)
+        .map(|it| it.count_ones() as usize)
+        .min()
+}
+
+fn labels_used(view: &View, label: &str) -> std::collections::BTreeSet<String> {
+    let placements = full_round(view).placements.into_iter();
+    placements
+        .map(|it| view.label(it.agent, label).unwrap().to_owned())
+        .collect()
+}
+
+proptest! {
+    #![proptest_config(cases(2_000))]
+
+    #[test]
+    fn racks_match_brute_force(
+        agents in prop::collection::vec((0..6_u64, 0..6_u8), 1..18),
+        tasks in 2..20_u32,
+        per_node in prop::option::of(1..3_u64),
+        prefers_rack: bool,
+        switches in 0..4_u32,
+    ) {
+        let mut view = view(&agents);
+        let mut constraints = if prefers_rack { together("rack?") } else { Constraints::default() };
+        constraints.spread = per_node.map(|it| format!("node:{it}").parse().unwrap());
+        let mut claim = gang(tasks, tasks, constraints);
+        claim.terms = claim.terms.with_switches(Switches::new(switches, Span(10)));
+        view.patch(Change::Claim(framework(), claim_id(0), Some(claim)));
+        let fewest = fewest_racks(&agents, tasks, per_node.unwrap_or(u64::MAX));
+
+        let accepted = fewest.filter(|it| switches == 0 || *it <= switches as usize);
+        prop_assert_eq!(labels_used(&view, "rack").len(), accepted.unwrap_or(0));
+        view.patch(Change::Clock(Timestamp(10)));
+        prop_assert_eq!(labels_used(&view, "rack").len(), fewest.unwrap_or(0));
+    }
+}
+
+#[test]
+fn widest_level_counts_first() {
+    // Racks 0 to 2 are below one spine, and racks 3 to 5 below another.
+    let mut view = view(&vec![
+        (2, 0),
+        (2, 1),
+        (2, 2),
+        (4, 3),
+        (3, 4),
+        (2, 5),
+        (5, 6),
+    ]);
+    for number in 0..7 {
+        let id = reference::agent_id(number);
+        let mut site = view.site(id).unwrap().clone();
+        site.labels
+            .insert("spine".to_owned(), (number / 3).to_string());
+        view.patch(Change::Site(id, Some(site)));
+    }
+    view.patch(Change::Claim(
+        framework(),
+        claim_id(0),
+        Some(gang(6, 6, Constraints::default())),
+    ));
+    assert_eq!(Vec::from_iter(labels_used(&view, "rack")), ["r0", "r6"]);
+
+    let mut settings = view.placement().clone();
+    settings.levels = vec!["rack".to_owned(), "spine".to_owned()];
+    view.patch(Change::Settings(settings));
+    assert_eq!(Vec::from_iter(labels_used(&view, "rack")), ["r3", "r5"]);
+}
+
+#[test]
+fn sets_share_a_rack() {
+    let mut view = view(&vec![(1, 0), (2, 1), (2, 1), (2, 2), (2, 2), (2, 2)]);
+    for (number, tasks) in [(0, 1), (1, 4)] {
+        let mut claim = gang(tasks, tasks, Constraints::default());
+        let sets = Some(Sets {
+            claims: [0, 1].map(claim_id).into(),
+            needed: 2,
+        });
+        claim.terms = ClaimTerms {
+            sets,
+            ..ClaimTerms::clone(&claim.terms)
+        }
+        .into();
+        view.patch(Change::Claim(framework(), claim_id(number), Some(claim)));
+    }
+    assert_eq!(Vec::from_iter(labels_used(&view, "rack")), ["r2"]);
 }

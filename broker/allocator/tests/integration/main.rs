@@ -3,6 +3,7 @@
 mod support;
 
 mod gangs;
+mod gpus;
 mod layout;
 mod properties;
 mod reclaim;

@@ -1,6 +1,7 @@
 //! Explains why a claim or a job waits. A job is the set of claims with the same `job` label.
 
 use mete_allocator::explain::{Explanation, ahead, explain};
+use mete_allocator::gpu_room::wanted_gpus;
 use mete_allocator::usage::role_ahead;
 use mete_allocator::{Reservation, Short};
 use mete_common::shell::quote;
@@ -42,6 +43,8 @@ struct ClaimDetails {
     earlier: Vec<Record>,
     offered: u32,
     explanation: Option<Explanation>,
+    /// How free GPUs and the room for them bear on the claim.
+    gpu_room: Option<String>,
     connected: bool,
     /// Why the leader has stopped all offers, if it has.
     stop_reason: Option<String>,
@@ -90,7 +93,14 @@ async fn details(
         let leader = master.leader()?;
         let record = leader.reasons().get(framework, &claim).cloned();
         // This scans every agent, so do it only on request or if the record is insufficient.
+        let concerns_gpus = !leader.view().placement().keep_per_gpu.is_zero()
+            || leader
+                .view()
+                .claim(framework, &claim)
+                .is_some_and(|it| wanted_gpus(&it.shape) > 0);
         let needs_nodes = |it: &Record| constraints::may_cause(it.reason, it.short.as_ref());
+        let gpu_room = concerns_gpus
+            .then(|| constraints::gpu_room(&explain(leader.view(), framework, &claim)?));
         let explanation = (nodes || record.as_ref().is_none_or(needs_nodes))
             .then(|| explain(leader.view(), framework, &claim))
             .flatten();
@@ -108,6 +118,7 @@ async fn details(
             .as_ref()
             .is_some_and(|it| view.reservation(framework, it).is_none());
         Some(ClaimDetails {
+            gpu_room: gpu_room.flatten(),
             unavailable: if code == Code::NoAgents || explanation.is_some() {
                 master
                     .read_state(|state| {
@@ -244,6 +255,13 @@ fn build_response(
         first.detail = constraints::named(first.detail, &record.claim, explanation);
     }
     first.detail = overhead::named(first.detail, code, &record.claim, state);
+    if let Some(text) = details
+        .gpu_room
+        .as_ref()
+        .filter(|_| waits_for_capacity(code) || code == Code::Infeasible)
+    {
+        first.detail += &format!("; {text}");
+    }
     let bound = details.record.as_ref().and_then(|it| it.bound.as_ref());
     if bound.is_some()
         && code != Code::QuotaLimit

@@ -43,3 +43,19 @@ pub(super) fn named(message: String, claim: &Claim, explanation: &Explanation) -
     let parts = excluded.take(MAX_NAMED).chain(together).chain(spread);
     parts.fold(message, |text, part| format!("{text}; {part}"))
 }
+
+/// Says where CPU or memory is kept for GPUs, or is missing beside free GPUs.
+pub(super) fn gpu_room(explanation: &Explanation) -> Option<String> {
+    let nodes = |count: usize| format!("{count} node{}", if count == 1 { "" } else { "s" });
+    let mut groups = explanation.groups.iter();
+    if let Some(kept) = groups.find(|it| it.code == Some(Code::KeptForGpus)) {
+        return Some(format!(
+            "on {}, the CPU or memory that it needs is kept for free GPUs; only the spill band may borrow it",
+            nodes(kept.count)
+        ));
+    }
+    (explanation.stranded > 0).then(|| format!(
+        "enough GPUs are free on {}, but other tasks hold the CPU or memory there; an administrator can set --keep-per-gpu",
+        nodes(explanation.stranded)
+    ))
+}

@@ -533,6 +533,10 @@ fn quota_refusal(role: &RolePath, withheld: Withheld) -> LaunchVerdict {
                 "the launch wants {want} of {kind}, but only {have} are neither in use nor offered"
             ),
         ),
+Withheld::ForGpus => (
+    Code::QuotaBorrowExhausted,
+    "the node keeps these resources for its free GPUs; declare a claim to get an offer elsewhere".to_owned(),
+),
         Withheld::Due => (
             Code::QuotaBorrowExhausted,
             format!(

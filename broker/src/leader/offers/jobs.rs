@@ -174,6 +174,6 @@ impl JobOrder {
         if is_alternative {
             base.reserve_after = Some(Span::days(36_500));
         }
-        base.into()
+        Terms::from(base).with_switches(terms.switches())
     }
 }

@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_allocator::gpu_room::{self, Room};
 use mete_allocator::quota::Targets;
 use mete_allocator::{
-    AgentView, Change as Patch, ClaimView, CountedView, Dirty, FrameworkView, RefusalView,
-    RoleView, Site, Tenancy, View, reservation,
+    AgentView, Change as Patch, ClaimView, CountedView, Dirty, FrameworkView, PlacementSettings,
+    RefusalView, RoleView, Site, Tenancy, View, reservation,
 };
 use mete_model::quota::{Band, Charge, TicketId};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, RunId, Timestamp};
@@ -154,6 +155,13 @@ impl ViewCache {
         for patch in all_patches(sources) {
             view.patch(patch);
         }
+        let waiting = view
+            .claims()
+            .map(|it| it.2)
+            .filter(|it| !it.shape.devices.is_empty());
+        for claim in waiting.cloned().collect::<Vec<_>>() {
+            view.record_demand(&claim);
+        }
         let agents = sources.state.agents().map(|agent| agent.id);
         Self {
             overcommitted: agents
@@ -205,6 +213,7 @@ impl ViewCache {
             let value = framework_view(sources, framework);
             self.view.patch(Patch::Framework(framework, value));
         }
+        self.settle_settings(sources);
         better.claims.extend(self.settle_counted(sources));
         better.frameworks.extend(stale.relieved);
         let is_removed = |agent| sources.state.agent(agent).is_none();
@@ -218,6 +227,7 @@ impl ViewCache {
             self.view
                 .patch(Patch::Tenancy(agent, tenancy(sources, agent)));
             self.settle_site(agent, sources);
+            self.view.patch(lent(sources, agent));
             if overcommit::needs_planning(sources.state, agent) {
                 self.overcommitted.insert(agent);
             } else {
@@ -241,6 +251,11 @@ impl ViewCache {
                 let members = Patch::Members(framework, claim.clone(), members);
                 self.view.patch(members);
             }
+            if let Some(new) = &value
+                && self.view.claim(framework, &claim).is_none()
+            {
+                self.view.record_demand(new);
+            }
             self.view.patch(Patch::Claim(framework, claim, value));
         }
         for key in stale.declines {
@@ -250,6 +265,18 @@ impl ViewCache {
             self.view.patch(Patch::Refusal(key.0, key.1, key.2, value));
         }
         better
+    }
+
+    /// Commands do not report the root as a changed object, so its settings are compared.
+    fn settle_settings(&mut self, sources: ViewSources<'_>) {
+        let settings = PlacementSettings::of(sources.state.root_sharing());
+        if settings != *self.view.placement() {
+            self.view.patch(Patch::Settings(settings));
+            for agent in sources.state.agents() {
+                self.view.patch(lent(sources, agent.id));
+            }
+            self.dirty.all = true;
+        }
     }
 
     /// Updates the cluster-wide counted resources. If more is free, returns the claims that want
@@ -373,6 +400,7 @@ fn has_more(before: Option<&AgentView>, now: Option<&AgentView>) -> bool {
 pub fn all_patches(sources: ViewSources<'_>) -> Vec<Patch> {
     let mut patches = vec![
         Patch::Counted(counted_view(sources)),
+        Patch::Settings(PlacementSettings::of(sources.state.root_sharing())),
         Patch::Promised(promised(sources.state)),
     ];
     for role in sources.state.roles() {
@@ -402,6 +430,7 @@ pub fn all_patches(sources: ViewSources<'_>) -> Vec<Patch> {
             patches.push(Patch::Agent(agent.id, value));
             let site = Site::of(&agent.node_name, &agent.inventory);
             patches.push(Patch::Site(agent.id, Some(site)));
+            patches.push(lent(sources, agent.id));
             patches.extend(tenancy(sources, agent.id).map(|it| Patch::Tenancy(agent.id, Some(it))));
         }
     }
@@ -459,6 +488,17 @@ fn agent_view(sources: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
         schedulable: is_active && (sources.agent_is_connected)(id),
         active: is_active,
     })
+}
+
+/// What the tasks that yield hold on an agent, if room is kept for GPUs.
+fn lent(ViewSources { state, .. }: ViewSources<'_>, id: AgentId) -> Patch {
+    if state.root_sharing().keep_per_gpu.is_empty() {
+        return Patch::Lent(id, Room::default());
+    }
+    let yielding = state
+        .runs_on(id)
+        .filter(|it| gpu_room::yields(&it.terms) && !it.is_overhead());
+    Patch::Lent(id, Room::sum(yielding.map(|it| &it.resources)))
 }
 
 /// `None` unless the agent is owned or unreachable.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_allocator::reclaim::{Booking, Claimant};
+use mete_allocator::reclaim::{Booking, Claimant, IDLE_GPUS};
 use mete_model::quota::{Cause, Charge};
 
 use super::planning::{Planning, is_for_guarantee};
@@ -97,7 +97,10 @@ impl Planning<'_> {
             &self.snapshot.runs,
             self.drafts.get(&index)?,
         );
-        let Some(record) = draft.record.filter(|_| draft.cause != Cause::Move) else {
+        let Some(record) = draft
+            .record
+            .filter(|_| !matches!(draft.cause, Cause::Move | IDLE_GPUS))
+        else {
             return Some(draft.cause);
         };
         let tasks = u32::try_from(booking.slots.len()).ok()?;

@@ -29,6 +29,7 @@ impl Class {
         let (framework, claim, terms) = (record.framework, &record.claim, &record.claim.terms);
         // Tasks that have a place restrict where the others may go.
         let is_tied = terms.sets.is_some()
+            || terms.switches().is_some()
             || terms.mind_others()
                 && (state.members(framework, &claim.id) > 0
                     || state
@@ -70,11 +71,18 @@ pub(super) struct Candidate<'a> {
     pub(super) is_owned: bool,
     /// Some task runs, or is about to start, in a lower band.
     pub(super) outranks: bool,
+    /// It may preempt the holders of idle GPUs.
+    pub(super) takes_idle: bool,
     /// It is a set of a super-gang that has not started.
     pub(super) is_set: bool,
 }
 
 impl Candidate<'_> {
+    /// Whether it has a rule that need not wait for a fair-share round.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.is_owned || self.outranks || self.takes_idle
+    }
+
     pub(super) fn tasks(&self) -> u32 {
         self.claims
             .iter()
@@ -83,6 +91,7 @@ impl Candidate<'_> {
 
     fn can_join(&self, other: &Self) -> bool {
         (self.class, self.rules, self.band) == (other.class, other.rules, other.band)
+            && self.takes_idle == other.takes_idle
             && !self.record.claim.terms.mind_others()
     }
 }
@@ -161,7 +170,9 @@ impl Preemption {
             let is_below = entitlement.is_due || starves && entitlement.is_below;
             let lacks = quota.reclaim == ReclaimPolicy::Fair && is_below && pause.is_none();
             let band = state.terms_of(record.framework, claim).band;
-            if !(entitlement.is_owned || lacks || outranks(band))
+            let takes_idle = self.idle_gpus.are_open_to(record, state);
+            if !(entitlement.is_owned || lacks || outranks(band) || takes_idle)
+                || self.idle_gpus.pauses(record)
                 || pause == Some(Pause::All)
                 || quota.reclaim == ReclaimPolicy::Never
                 || waiting.reason == Code::QuotaLimit && state.level() < QuotaKinds::LEVEL
@@ -203,12 +214,13 @@ impl Preemption {
                 band,
                 is_owned: entitlement.is_owned,
                 outranks: outranks(band),
+                takes_idle: takes_idle && may_borrow,
                 is_set: state.missing_sets(record) > 1,
             });
         }
         self.lacking
             .note(lacking.into_iter().collect(), targets, (self.rounds, now));
-        candidates.retain(|it| it.is_owned || it.outranks || it.rules != Rules::Guarantee);
+        candidates.retain(|it| it.is_urgent() || it.rules != Rules::Guarantee);
         candidates.sort_by_key(|it| {
             let claim = &it.record.claim;
             let rank = offers.jobs().ranks.get(it.record.framework, &claim.id);

@@ -1,9 +1,9 @@
-//! The order of planning: owners, then bands, then fair share, then moves. Each pass takes the claims
+//! The order of planning: idle GPUs, owners, bands, fair share, moves. Each pass takes the claims
 //! in queue order, and each claim uses what earlier victims leave over before it takes a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_allocator::reclaim::{NoPlan, Rules};
+use mete_allocator::reclaim::{IDLE_GPUS, NoPlan, Rules};
 use mete_model::fraction::Fraction;
 use mete_model::quota::{Cause, Charge};
 use mete_model::{RolePath, Span};
@@ -73,6 +73,7 @@ impl<'a> Passes<'a> {
             }
             // A super-gang is planned whole.
             self.searches_left += queue.iter().filter(|it| it.is_set).count() * SEARCHES_PER_CLASS;
+            self.take_idle_gpus(&mut queue);
             self.serve_guarantees(&mut queue);
             self.displace(&mut queue, Displaced::Borrowed(OwnerReach::Own));
             self.displace(&mut queue, Displaced::Borrowed(OwnerReach::All));
@@ -149,6 +150,26 @@ impl<'a> Passes<'a> {
             }
         }
         None
+    }
+
+    /// Owners choose first. A claim that needs no idle victim is left to the other rules.
+    fn take_idle_gpus(&mut self, queue: &mut [Candidate<'a>]) {
+        let mut queue: Vec<_> = queue.iter_mut().filter(|it| it.takes_idle).collect();
+        queue.sort_by_key(|it| !it.is_owned);
+        let mut failed = BTreeSet::new();
+        for candidate in queue {
+            while candidate.tasks() > 0 && !failed.contains(&candidate.class) {
+                match self
+                    .planning
+                    .search(candidate, |planner, it| planner.plan_by(it, &[IDLE_GPUS]))
+                {
+                    Ok(planned) if planned.1.rule.is_some() => {
+                        _ = self.planning.book(candidate, planned, None)
+                    }
+                    Ok(_) | Err(_) => _ = failed.insert(candidate.class),
+                }
+            }
+        }
     }
 
     pub(super) fn serve_guarantees(&mut self, queue: &mut [Candidate<'a>]) {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_allocator::gpu_room;
 use mete_allocator::reclaim::{self, Booking, NoPlan, Plan, Planner, Schedule, over_limit};
 use mete_model::quota::{Cause, Charge, TicketId};
 use mete_model::{AgentId, Resources, RolePath, Span};
@@ -135,6 +136,11 @@ impl<'a> Planning<'a> {
             spread: group.spread,
             unsuitable: group.unsuitable,
             insists: state.insists(&claim.role),
+            keep_per_gpu: if gpu_room::yields(&state.terms_of(record.framework, claim)) {
+                gpu_room::Room::default()
+            } else {
+                offers.view().placement().keep_per_gpu
+            },
             // What a parent owns, a sibling could take back.
             levels: claim
                 .terms
@@ -170,9 +176,10 @@ impl<'a> Planning<'a> {
                     .0,
                 ..claimant
             };
-            match plan(self.planner(), &mut claimant) {
-                Ok(plan) if plan.victims.is_empty() => return Ok((claimant, plan)),
-                Ok(plan) => {
+            let cheapest = plan(self.planner(), &mut claimant);
+            match cheapest.and_then(|it| self.compact(candidate.record, (claimant, it), &plan)) {
+                Ok((claimant, plan)) if plan.victims.is_empty() => return Ok((claimant, plan)),
+                Ok((claimant, plan)) => {
                     best = best
                         .filter(|(_, best)| best.cost <= plan.cost)
                         .or(Some((claimant, plan)))

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use mete_allocator::reclaim::{Booking, Surplus};
+use mete_allocator::reclaim::{Booking, IDLE_GPUS, Surplus};
 use mete_model::RolePath;
 use mete_model::quota::{Cause, TicketId};
 use mete_state::VictimEnd;
@@ -189,7 +189,7 @@ impl Planning<'_> {
     fn may_take_by(&mut self, index: usize, victims: &[usize], rule: Option<Cause>) -> bool {
         let purpose = self
             .purpose(index)
-            .filter(|it| !victims.is_empty() && it.cause != Cause::Move);
+            .filter(|it| !victims.is_empty() && !matches!(it.cause, Cause::Move | IDLE_GPUS));
         let Some(Draft {
             cause,
             record: Some(record),

@@ -91,6 +91,7 @@ impl<'a> Planning<'a> {
         // Two bookings of one spread could move to the same domain.
         let is_independent = |record: &ClaimRecord| {
             state.missing_sets(record) <= 1
+                && self.max_switches(record).is_none()
                 && (!record.claim.terms.constraints.mind_others()
                     || all.values().filter(|it| std::ptr::eq(it.0, record)).count() == 1)
         };

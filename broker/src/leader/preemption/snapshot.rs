@@ -78,6 +78,7 @@ impl<'a> Snapshot<'a> {
             }
         }
         snapshot.add_groups(&mut cluster);
+        preemption.idle_gpus.mark(&mut cluster, &snapshot.runs);
         snapshot.add_assumed(sources, &mut cluster);
         restrict_fair_share(
             &mut cluster,

@@ -178,6 +178,26 @@ impl LeaderTerm {
         }
     }
 
+    pub(crate) fn gpu_loads(&self) -> &crate::leader::gpu_loads::Reports {
+        &self.gpu_loads.reports
+    }
+
+    /// Applies the policy for idle GPUs, and charges their idle time.
+    pub(super) fn check_gpu_loads(&mut self, state: &State, now: Now) {
+        let (loads, heartbeat) = (&mut self.gpu_loads, self.timing.beacon);
+        loads.expire(heartbeat, now.monotonic);
+        let mut commands = self
+            .preemption
+            .idle_gpus
+            .update(&loads.reports, state, now.at);
+        if self.pending.in_flight().own == 0 {
+            commands.extend(loads.charge(heartbeat, now.monotonic));
+            for command in commands {
+                self.log_if_change(command, Waiting::Own, state, now);
+            }
+        }
+    }
+
     /// Marks agents unreachable whose heartbeats have timed out.
     pub(super) fn declare_unreachable(&mut self, state: &State, now: Now) {
         for agent in self.agents.presence().overdue(now.monotonic) {

@@ -138,7 +138,12 @@ fn next_threshold(view: &View, state: &State, now: Timestamp) -> Timestamp {
 
     // A claim that a cap holds back has no tasks in the view, but can become overdue.
     for (.., claim) in view.claims() {
-        for wait in waits.iter().chain(&claim.terms.reserve_after) {
+        let switch_wait = claim.terms.switches().map(|it| it.wait);
+        for wait in waits
+            .iter()
+            .chain(&claim.terms.reserve_after)
+            .chain(&switch_wait)
+        {
             add(Timestamp(claim.submitted).after(*wait));
         }
         // A backfill window becomes too short.

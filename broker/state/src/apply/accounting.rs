@@ -1,11 +1,11 @@
-//! Starts usage recording, and sets and enforces the retention of its records.
+//! Starts usage recording, charges idle GPUs, and sets and enforces the retention of its records.
 
 use mete_model::{Span, Timestamp};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, masters};
 use crate::ACCOUNTING_LEVEL;
-use crate::accounting::UsageWindow;
+use crate::accounting::{Account, Changes, UsageWindow};
 use crate::cow_map::CowMap;
 use crate::effect::Verdict;
 use crate::limits::{DEFAULT_USAGE_RETENTION, USAGE_RETENTION_DAYS};
@@ -42,6 +42,34 @@ impl Plan for SetRetention {
             window.retention = self.0;
         }
         state.timeline.skipped = Span::ZERO;
+        Verdict::Done
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct ChargeIdleGpus<'a>(&'a [(Account, Span)]);
+
+pub(crate) fn charge_idle_gpus<'a>(
+    state: &State,
+    times: &'a [(Account, Span)],
+) -> Result<ChargeIdleGpus<'a>, Rejection> {
+    masters::require_level(state, crate::GPU_LEVEL, "idle GPU time")?;
+    Ok(ChargeIdleGpus(times))
+}
+
+impl Plan for ChargeIdleGpus<'_> {
+    fn preview(&self) -> Preview {
+        Preview::Change
+    }
+
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
+        for (account, time) in self.0 {
+            let changes = Changes {
+                idle_gpu_ms: time.0,
+                ..Changes::default()
+            };
+            state.accounting.add(Some(ctx.at), account.clone(), changes);
+        }
         Verdict::Done
     }
 }

@@ -164,6 +164,9 @@ fn normalize(state: &State, claim: &Claim) -> Claim {
     if state.level() < crate::POLICY_LEVEL {
         claim.terms = claim.terms.with_job(None);
     }
+    if state.level() < crate::GPU_LEVEL {
+        claim.terms = claim.terms.with_switches(None);
+    }
     claim.shape.devices.sort();
     claim
 }

@@ -95,6 +95,7 @@ macro_rules! plan {
             Command::MoveClock { by, outage, actor } =>
                 super::clock::move_by($state, *by, *outage, actor)?,
             Command::SetAgentTimeout(timeout) => super::unreachable::set_timeout($state, *timeout)?,
+            Command::ChargeIdleGpus(times) => accounting::charge_idle_gpus($state, times)?,
             Command::Tick => tick::tick($state, $at),
         )
     };

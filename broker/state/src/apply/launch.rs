@@ -656,6 +656,9 @@ impl State {
         if self.level() < crate::SHARING_LEVEL && run.preemption_cost().is_some() {
             Arc::make_mut(&mut run.spec).details.preemption_cost = None;
         }
+        if self.level() < crate::GPU_LEVEL && run.spec.details.node_group.is_some() {
+            Arc::make_mut(&mut run.spec).details.node_group = None;
+        }
         run.spec = self.specs.share(&run.spec);
         let framework = self.frameworks.get(&run.framework);
         let roles = framework.map(|framework| &framework.settings.roles);

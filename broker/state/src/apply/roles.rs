@@ -6,13 +6,13 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::constraints::MOST_CONSTRAINTS;
+use mete_model::constraints::{MOST_CONSTRAINTS, NODE, Predicate};
 use mete_model::quota::settings::{
     QUOTAS, SETTINGS, SettingValue, SettingsPatch, required_feature,
 };
 use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey, SharingPatch};
 use mete_model::quota::{
-    HUNDRED_PERCENT, Percentages, RoleExtras, RolePatch, RoleQuota, RootQuota,
+    HUNDRED_PERCENT, Kind, Percentages, RoleExtras, RolePatch, RoleQuota, RootQuota,
 };
 use mete_model::text::check_node_name;
 use mete_model::{Code, RolePath, Span};
@@ -231,11 +231,14 @@ fn check_sharing(
         (SharingKey::DefaultGrace, set.default_grace),
         (SharingKey::ProtectFor, set.protect_for),
         (SharingKey::UsageHalfLife, set.usage_half_life),
+        (SharingKey::IdleGpuWarn, set.idle_gpu_warn),
+        (SharingKey::IdleGpuPreempt, set.idle_gpu_preempt),
     ] {
         if span > Some(MAX_QUOTA_SPAN) {
             faults.add(field(key), format!("must be at most {MAX_QUOTA_SPAN}"));
         }
     }
+    check_placement(set, field, faults);
     faults.list(&field(SharingKey::Nodes), set.nodes.len(), NAMED_NODES);
     for bad in set.nodes.iter().filter_map(|it| check_node_name(it).err()) {
         faults.add(field(SharingKey::Nodes), bad.to_string());
@@ -251,6 +254,43 @@ fn check_sharing(
     {
         let max = LARGEST_WEIGHT_MILLI / 1000;
         faults.add(name, format!("must be at most {max}, and not all 0"));
+    }
+}
+
+/// Checks the settings for topology and GPUs.
+fn check_placement(set: &Sharing, field: impl Fn(SharingKey) -> String, faults: &mut Faults) {
+    const MAX_LEVELS: usize = 10;
+    let name = field(SharingKey::Topology);
+    faults.list(&name, set.topology.len(), MAX_LEVELS);
+    let mut seen = std::collections::BTreeSet::new();
+    for label in set.topology.iter().take(MAX_LEVELS) {
+        if label == NODE
+            || !label
+                .parse::<Predicate>()
+                .is_ok_and(|it| it.label == *label)
+        {
+            faults.add(
+                name.clone(),
+                format!("'{label:.80}' is not a label that nodes share, such as rack"),
+            );
+        } else if !seen.insert(label) {
+            faults.add(name.clone(), format!("'{label}' is given twice"));
+        }
+    }
+    if set
+        .keep_per_gpu
+        .keys()
+        .any(|it| !matches!(it, Kind::Cpu | Kind::Memory))
+    {
+        faults.add(field(SharingKey::KeepPerGpu), "takes only cpu and mem");
+    }
+    for (key, span) in [
+        (SharingKey::IdleGpuWarn, set.idle_gpu_warn),
+        (SharingKey::IdleGpuPreempt, set.idle_gpu_preempt),
+    ] {
+        if span.is_some_and(|it| it < Span::seconds(1)) {
+            faults.add(field(key), "must be at least 1s");
+        }
     }
 }
 

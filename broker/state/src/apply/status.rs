@@ -88,11 +88,13 @@ impl Plan for Record<'_> {
             match classify(state, agent, framework, status) {
                 StatusKind::New => {
                     let mut status = status.clone();
-                    if state.level() < crate::RECOVERY_LEVEL
-                        && status.reason == Some(Code::TaskStuck)
-                    {
+                    let is_new = |code: &Code| {
+                        *code == Code::TaskStuck && state.level() < crate::RECOVERY_LEVEL
+                            || *code == Code::GpuIdle && state.level() < crate::GPU_LEVEL
+                    };
+                    if let Some(code) = status.reason.filter(is_new) {
                         // Older masters store an unknown code this way.
-                        status.message = format!("[{}] {}", Code::TaskStuck, status.message);
+                        status.message = format!("[{code}] {}", status.message);
                         status.reason = None;
                     }
                     truncate(&mut status.message);

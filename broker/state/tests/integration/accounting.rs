@@ -208,6 +208,7 @@ fn size_limit_merges_before_deleting() {
                     role: role("a"),
                 },
                 changes: Changes {
+                    idle_gpu_ms: 0,
                     net: Amounts::default(),
                     weighted: Amounts([-60_000; 3]),
                 },

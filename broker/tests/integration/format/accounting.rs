@@ -25,6 +25,7 @@ pub(super) fn records() -> [Part; 2] {
             role: "r".parse().unwrap(),
         },
         changes: Changes {
+            idle_gpu_ms: 7,
             net: Amounts([7, 0, 0]),
             weighted: Amounts([-1; 3]),
         },

@@ -4,7 +4,11 @@ use mete_state::timeline::Timeline;
 
 use super::*;
 
-pub(super) fn samples() -> [(&'static str, Stamped); 2] {
+pub(super) fn samples() -> [(&'static str, Stamped); 3] {
+    let account = mete_state::accounting::Account {
+        user: "u1".into(),
+        role: "ml".parse().unwrap(),
+    };
     let at = Timestamp(9);
     let step = Command::MoveClock {
         by: -5,
@@ -14,6 +18,10 @@ pub(super) fn samples() -> [(&'static str, Stamped); 2] {
     [
         ("move-clock", step),
         ("agent-timeout", Command::SetAgentTimeout(Span(3))),
+        (
+            "idle-gpus",
+            Command::ChargeIdleGpus(vec![(account, Span(4))]),
+        ),
     ]
     .map(|(name, command)| (name, Stamped { at, command }))
 }

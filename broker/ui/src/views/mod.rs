@@ -1,6 +1,7 @@
 //! One module per view, and the parts that they share.
 
 mod explanation;
+mod gpus;
 mod job;
 mod job_log;
 mod job_usage;
@@ -21,10 +22,11 @@ use super::query::Query;
 use super::reader::{Loaded, Reader};
 
 /// The paths and names in the navigation.
-pub(super) const SECTIONS: [(&str, &str); 5] = [
+pub(super) const SECTIONS: [(&str, &str); 6] = [
     ("", "Overview"),
     ("quota", "Quota"),
     ("nodes", "Nodes"),
+    ("gpus", "GPUs"),
     ("jobs", "Jobs"),
     ("system", "System"),
 ];
@@ -43,6 +45,7 @@ pub(super) async fn render(reader: &Reader<'_>, path: &str, query: &Query) -> Op
         "quota" => ("quota", "Quota", quota::render(reader, query).await),
         "nodes" => ("nodes", "Nodes", nodes::render(reader, query).await),
         "node" => ("nodes", "Node", node::render(reader, query).await),
+        "gpus" => ("gpus", "GPUs", gpus::render(reader, query).await),
         "jobs" => ("jobs", "Jobs", jobs::render(reader, query).await),
         "job" => ("jobs", "Job", job::render(reader, query).await),
         "system" => ("system", "System", system::render(reader).await),

@@ -10,8 +10,9 @@ use mete_client::admin::Cluster;
 use mete_client::security::Credentials;
 use mete_proto::admin::v1::object::Object;
 use mete_proto::admin::v1::{self as admin, Filter, Kind};
-use mete_proto::convert::{At, read_device, read_resources, whole};
+use mete_proto::convert::{At, read_device, read_resources, read_sharing, whole};
 use mete_sdk::model::constraints::NODE;
+use mete_sdk::model::quota::sharing::Sharing;
 use mete_sdk::model::{Device, Resources};
 use mete_sdk::{Code, Connection, FreeAgent, Session, Slot};
 use parking_lot::Mutex;
@@ -37,10 +38,12 @@ pub(crate) struct Node {
     /// Includes what is offered, so that a job's own offers do not change its layout.
     pub free: Resources,
     pub is_ready: bool,
+    /// The root's settings, for the topology and the room that is kept for GPUs.
+    pub settings: Arc<Sharing>,
 }
 
 impl Node {
-    fn read(mut row: admin::Node) -> Option<Self> {
+    fn read(mut row: admin::Node, settings: &Arc<Sharing>) -> Option<Self> {
         let at = At::root("node");
         let resources = |it| whole(|faults| read_resources(it, at, faults)).ok();
         let device = |it| whole(|faults| read_device(it, at, faults)).ok();
@@ -57,6 +60,7 @@ impl Node {
             total,
             free,
             is_ready: row.state == "ready" && row.connected != Some(false),
+            settings: Arc::clone(settings),
         })
     }
 }
@@ -75,6 +79,14 @@ impl From<&FreeAgent> for Node {
             ..Self::default()
         }
     }
+}
+
+fn settings_of(root: admin::Object) -> Option<Sharing> {
+    let Object::Role(root) = root.object? else {
+        return None;
+    };
+    let settings = root.root?.sharing;
+    whole(|faults| read_sharing(settings.as_deref(), At::root("root"), faults)).ok()
 }
 
 /// Nodes sorted by name.
@@ -127,13 +139,16 @@ impl Inventory {
             .ok_or_else(|| failed("not connected to a master"))?;
         let listed = Box::pin(cluster.list(Kind::Node, Filter::default())).await;
         let (_, rows) = listed.map_err(|error| failed(&error.to_string()))?;
+        let root = Box::pin(cluster.get(Kind::Role, "/")).await;
+        let (_, root) = root.map_err(|error| failed(&error.to_string()))?;
+        let settings = Arc::new(settings_of(root).unwrap_or_default());
         let nodes = rows.into_iter().filter_map(|row| {
             let Object::Node(row) = row.object? else {
                 return None;
             };
             Some(row)
                 .filter(|it| it.state != "gone")
-                .and_then(Node::read)
+                .and_then(|it| Node::read(it, &settings))
         });
         let mut nodes: Vec<Node> = nodes.collect();
         nodes.sort_by(|a, b| {

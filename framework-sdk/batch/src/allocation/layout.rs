@@ -4,6 +4,8 @@
 //! A layout is a proposal, and the broker still decides when and where it starts. Nodes that get the
 //! same shape form a group, which becomes one claim.
 
+mod site_rules;
+
 use std::cmp::Reverse;
 
 use mete_proto::convert::{At, read_shape, whole, write_shape};
@@ -133,6 +135,7 @@ impl Divided {
 }
 
 /// A node that the request may use, with the number of tasks and GPUs that fit on it.
+#[derive(Clone, Copy)]
 struct Candidate<'a> {
     node: &'a Node,
     total: Size,
@@ -187,6 +190,14 @@ fn candidates<'a>(
             available.is_some_and(|it| it.holds(need) && it.holds(taken))
                 && request.max_each.holds(taken)
                 && taken.holds(request.min_each)
+                && match basis {
+                    Basis::Immediate | Basis::Free => {
+                        site_rules::leaves_gpu_room(node, &node.free, taken)
+                    }
+                    Basis::Ready => site_rules::leaves_gpu_room(node, &node.total, taken),
+                    // The setting refuses no job, since some may borrow the room.
+                    Basis::All => true,
+                }
         };
         let fits_min = u32::from(fits(min));
         Some(Candidate {
@@ -261,10 +272,14 @@ impl Layout {
             return None;
         }
         let prefers_more = basis == Basis::Immediate && request.prefers_more_nodes();
-        let count = count_nodes(request, &candidates, divided, prefers_more).or_else(|| {
+        let mut count = count_nodes(request, &candidates, divided, prefers_more).or_else(|| {
             candidates.sort_by_key(|it| (!it.is_required, Reverse(it.tasks)));
             count_nodes(request, &candidates, divided, prefers_more)
         })?;
+        if count > 1 && !prefers_more && basis != Basis::All {
+            let near = site_rules::gather(request, &mut candidates, divided);
+            count = count_nodes(request, &candidates[..near], divided, false)?;
+        }
         let can_pin = candidates
             .iter()
             .all(|it| u64::from(it.node.total.cores.len()) * 1000 >= it.total.cpu_milli);

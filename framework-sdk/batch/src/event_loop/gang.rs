@@ -2,7 +2,9 @@
 //! others).
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
+use mete_sdk::model::details::NodeGroup;
 use mete_sdk::{Offers, RunId};
 
 use super::{EventLoop, attempt_in};
@@ -25,6 +27,8 @@ struct RankMap {
     size: usize,
     /// The local rank of each rank: how many lower ranks share its node.
     local: BTreeMap<usize, u32>,
+    /// The name of the ranks' group on each node, if they share nodes.
+    node_group: Option<String>,
 }
 
 /// Picks a port below the ephemeral range, without reserving it. Ranks of one job never collide,
@@ -77,9 +81,13 @@ impl RankMap {
         let nodes: Vec<&str> = ranks.iter().map(|(_, node, _)| node.as_str()).collect();
         let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
 
+        let generation = elements.map(Element::attempt).max().unwrap_or(1);
         Self {
             job: name.to_owned(),
-            generation: elements.map(Element::attempt).max().unwrap_or(1),
+            generation,
+            node_group: job
+                .filter(|it| it.spec.share_node)
+                .map(|_| format!("{number}-{generation}")),
             nodes: nodes.join(","),
             ports: ports.join(","),
             first,
@@ -139,6 +147,10 @@ impl EventLoop {
         let slurm = slurm
             .iter()
             .filter_map(|(name, value)| Some((*name, value.clone()?)));
+        let mut on_node: HashMap<String, u32> = HashMap::new();
+        for slot in slots.iter().take(starts.len()) {
+            *on_node.entry(slot.node.clone()).or_default() += 1;
+        }
         let mut starts = starts.iter();
         for slot in slots {
             let Some(start) = starts.next() else {
@@ -150,6 +162,9 @@ impl EventLoop {
             let variables = variables.map(|(variable, value)| (variable.to_owned(), value));
             launch.environment.extend(variables);
             plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
+            if let Some((name, size)) = map.node_group.clone().zip(on_node.get(&slot.node)) {
+                Arc::make_mut(&mut launch.details).node_group = Some(NodeGroup::new(name, *size));
+            }
             offers.launch_extended(slot, launch);
         }
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();

@@ -55,6 +55,7 @@ fn title(event: MailEvent) -> &'static str {
         MailEvent::TimeLimit90 => "Reached 90% of time limit",
         MailEvent::TimeLimit80 => "Reached 80% of time limit",
         MailEvent::TimeLimit50 => "Reached 50% of time limit",
+        MailEvent::GpuIdle => "Holds idle GPUs",
     }
 }
 
@@ -133,7 +134,10 @@ impl Message {
         variables.retain(|it| !it.1.is_empty());
         let variables = variables.into_iter();
         Some(Self {
-            recipients: job.spec.mail.as_ref()?.recipients.clone(),
+            recipients: match &job.spec.mail {
+                Some(mail) => mail.recipients.clone(),
+                None => Some(job.spec.user.clone()).filter(|it| super::is_address(it))?,
+            },
             subject,
             variables: variables
                 .map(|(name, value)| (name, plain(&value, MAX_VALUE)))

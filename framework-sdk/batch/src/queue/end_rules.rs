@@ -115,6 +115,23 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
             return bad("spec.ends.success_codes", detail);
         }
     }
+    if spec.share_node && (!spec.gang || spec.launcher || job.min_size() < job.elements.len()) {
+        return bad(
+            "spec.share_node",
+            "--share-node needs a --gang of a fixed size, without --launcher".to_owned(),
+        );
+    }
+    if spec.share_node
+        && spec
+            .ends
+            .as_ref()
+            .is_some_and(|it| !it.success_codes.is_empty())
+    {
+        return bad(
+            "spec.share_node",
+            "--share-node cannot be combined with --success-codes".to_owned(),
+        );
+    }
     if let Some(warning) = spec.warning.filter(|it| !(1..=64).contains(&it.signal)) {
         let detail = format!("{} is not a valid signal", warning.signal);
         return bad("spec.warning.signal", detail);

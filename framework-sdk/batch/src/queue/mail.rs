@@ -39,7 +39,8 @@ pub(super) struct Mails {
 }
 
 fn wants(job: &Job, event: MailEvent) -> bool {
-    (job.spec.mail.as_ref()).is_some_and(|it| it.events.contains(&i32::from(event)))
+    event == MailEvent::GpuIdle
+        || (job.spec.mail.as_ref()).is_some_and(|it| it.events.contains(&i32::from(event)))
 }
 
 /// Whether one mail stands for all the elements of an array or a gang.
@@ -96,7 +97,8 @@ impl Queue {
             return;
         };
         // A dependency belongs to the whole job, and is evaluated again after a restart.
-        let is_whole = is_summarized(job) || event == MailEvent::InvalidDepend;
+        let is_whole =
+            is_summarized(job) || matches!(event, MailEvent::InvalidDepend | MailEvent::GpuIdle);
         if is_whole && !matches!(event, MailEvent::End | MailEvent::Fail) {
             if job.mailed.contains(&i32::from(event)) {
                 return;

@@ -101,6 +101,57 @@ pub struct Places {
     /// Allow nodes with this taint; may be repeated
     #[arg(long, value_name = "TAINT", value_parser = values::some_text)]
     pub tolerate: Vec<String>,
+    /// Let a gang wait for a placement within this many racks, or domains of the cluster's narrowest
+    /// topology level; 1@30m waits at most 30 minutes, and 1 five
+    #[arg(long, value_name = "COUNT[@SPAN]")]
+    #[schemars(with = "String")]
+    pub switches: Option<Switches>,
+    /// Let the ranks of a gang on one node share /dev/shm, IPC and their GPUs, as NCCL needs
+    #[arg(long)]
+    pub share_node: bool,
+}
+
+/// A bound on the switches of a job, and how long it waits for that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "toml::Value")]
+pub struct Switches {
+    /// 0 = any number.
+    pub max: u32,
+    /// `None` = the default.
+    pub wait: Option<Span>,
+}
+
+impl TryFrom<toml::Value> for Switches {
+    type Error = String;
+
+    fn try_from(value: toml::Value) -> Result<Self, String> {
+        let count = value.as_integer().map(|it| it.to_string());
+        count
+            .as_deref()
+            .or(value.as_str())
+            .unwrap_or_default()
+            .parse()
+    }
+}
+
+impl std::str::FromStr for Switches {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Self::parse(text, |it| it.parse::<Span>().map_err(|bad| bad.to_string()))
+    }
+}
+
+impl Switches {
+    /// Parses `COUNT[@TIME]`, given the syntax of times.
+    pub fn parse(text: &str, time: impl Fn(&str) -> Result<Span, String>) -> Result<Self, String> {
+        let (max, wait) = text.split_once('@').unzip();
+        let max = max.unwrap_or(text).trim().parse::<u32>();
+        Ok(Self {
+            max: max.map_err(|_| "expected a number of switches, optionally with @ and a time")?,
+            wait: wait.map(time).transpose()?,
+        })
+    }
 }
 
 /// A dependency in Slurm's syntax, converted from `JOB:HOW`.
@@ -219,6 +270,11 @@ fn apply_places(places: &Places, spec: &mut JobSpec) {
     all.together.extend(places.together.iter().cloned());
     all.tolerates.extend(places.tolerate.iter().cloned());
     all.spread = places.spread.clone().unwrap_or(all.spread);
+    spec.share_node |= places.share_node;
+    if let Some(Switches { max, wait }) = places.switches {
+        let wait = wait.unwrap_or(mete_sdk::model::Switches::DEFAULT_WAIT);
+        (spec.max_switches, spec.switch_wait_ms) = (max, wait.0);
+    }
     spec.constraints = (all != Constraints::default()).then_some(all);
 }
 

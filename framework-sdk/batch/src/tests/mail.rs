@@ -158,3 +158,20 @@ fn only_addresses_remain() {
     (spec.user, spec.mail.get_or_insert_default().recipients) = ("|x".to_owned(), String::new());
     assert!(admit(&mut spec).is_some() && spec.mail.is_none());
 }
+
+#[test]
+fn idle_gpus_mail_once() {
+    for (user, count) in [("u1", 1), ("-f/etc/passwd", 0)] {
+        let (mut queue, name) = mailing_queue(wire::JobSpec {
+            user: user.to_owned(),
+            ..spec("", 0)
+        });
+        let mut warning = began(&begin(&mut queue, &name));
+        warning.reason = Some(mete_sdk::Code::GpuIdle);
+        queue.update(&warning, NOW);
+        queue.update(&warning, NOW);
+        let subjects = subjects(&mut queue);
+        assert_eq!(subjects.len(), count);
+        assert!(subjects.iter().all(|it| it.contains("Holds idle GPUs")));
+    }
+}

@@ -37,8 +37,15 @@ pub(super) struct Nodes {
     sets: BTreeMap<String, BTreeSet<String>>,
 }
 
+fn level_label(kind: &str, level: usize) -> String {
+    match level {
+        1 => kind.to_owned(),
+        _ => format!("{kind}{level}"),
+    }
+}
+
 impl Nodes {
-    pub(super) fn read(site: &Site<'_>) -> Self {
+    pub(super) fn read(site: &mut Site<'_>) -> Self {
         let mut nodes = Self::default();
         site.of(Section::Node).for_each(|it| nodes.read_node(it));
         site.of(Section::NodeSet).for_each(|it| nodes.read_set(it));
@@ -47,7 +54,7 @@ impl Nodes {
             record.on_head(|it| it.not_carried(reason));
         }
         nodes.read_switches(site);
-        Self::note_plugin(site);
+        site.quota.topology = nodes.levels(site);
         nodes
     }
 
@@ -131,10 +138,7 @@ impl Nodes {
             let chain = std::iter::successors(Some(record.name()), |it| parents.get(*it).copied());
             let labels = chain
                 .zip(1..=MAX_SWITCH_LEVELS)
-                .map(|(name, level)| match level {
-                    1 => (kind.to_owned(), name.to_owned()),
-                    _ => (format!("{kind}{level}"), name.to_owned()),
-                });
+                .map(|(name, level)| (level_label(kind, level), name.to_owned()));
             let labels: Labels = labels.collect();
             let Some(setting) = record.take("Nodes") else {
                 continue;
@@ -150,18 +154,22 @@ impl Nodes {
         }
     }
 
-    fn note_plugin(site: &Site<'_>) {
-        if let Some(plugin) = site.conf.peek("TopologyPlugin")
-            && (plugin.is("topology/tree") || plugin.is("topology/block"))
-        {
-            plugin.not_carried(match site.of(Section::Switch).next() {
-                Some(_) => {
-                    "switches and blocks become node labels, but placement does not yet \
-                            prefer a single one"
-                }
-                None => "no switches were found; give topology.conf with --topology",
-            });
+    /// The labels that the topology plugin places jobs by, narrowest first.
+    fn levels(&self, site: &Site<'_>) -> Vec<String> {
+        let (plugin, kind) = match site.conf.peek("TopologyPlugin") {
+            Some(plugin) if plugin.is("topology/tree") => (plugin, "switch"),
+            Some(plugin) if plugin.is("topology/block") => (plugin, "block"),
+            _ => return Vec::new(),
+        };
+        site.conf.take("TopologyPlugin");
+        let mut labels: Vec<_> = (1..=MAX_SWITCH_LEVELS)
+            .map(|it| level_label(kind, it))
+            .collect();
+        labels.retain(|label| self.nodes.values().any(|it| it.labels.contains_key(label)));
+        if labels.is_empty() {
+            plugin.not_carried("no switches were found; give topology.conf with --topology");
         }
+        labels
     }
 
     /// Selects the nodes of a partition by a label if they are too many to list.

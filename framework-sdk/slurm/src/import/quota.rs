@@ -20,6 +20,7 @@ pub(super) struct Quota {
     pub(super) half_life: Option<Span>,
     pub(super) usage_weights: BTreeMap<Measure, u64>,
     pub(super) licences: BTreeMap<String, u64>,
+    pub(super) topology: Vec<String>,
 }
 
 impl Quota {
@@ -36,6 +37,9 @@ impl Quota {
         }
         if let Some(half_life) = self.half_life {
             text += &format!("usage_half_life = {}\n", time(half_life));
+        }
+        if !self.topology.is_empty() {
+            text += &format!("topology = {:?}\n", self.topology);
         }
         let weights = self.usage_weights.iter();
         let weights = weights.map(|(kind, it)| (measure_name(kind), MilliCpu(*it).to_string()));

@@ -285,14 +285,16 @@ mod report {
         let it = try_files(&[
             (
                 "slurm.conf",
-                b"NodeName=n[1-3] Features=ib,cpu=zen\nNodeName=m",
+                b"NodeName=n[1-3] Features=ib,cpu=zen\nNodeName=m\nTopologyPlugin=topology/tree",
             ),
             (
                 "topology.conf",
                 b"SwitchName=s1 Nodes=n[1-2]\nSwitchName=top Switches=s1",
             ),
         ]);
-        let report = it.expect("an import").report;
+        let it = it.expect("an import");
+        it.assert_has("quota.root", "topology = ['switch', 'switch2']");
+        let report = it.report;
         let labels =
             "n[1-2]: labels = { cpu = \"zen\", ib = \"true\", switch = \"s1\", switch2 = \"top\" }";
         assert!(report.contains(labels), "{report}");

@@ -59,6 +59,9 @@ fn add(spec: &mut JobSpec, mut part: JobSpec) {
     }
     spec.time_limit_ms = lower(spec.time_limit_ms, part.time_limit_ms);
     spec.priority = spec.priority.min(part.priority);
+    // The bound applies to all components together.
+    spec.max_switches = spec.max_switches.max(part.max_switches);
+    spec.switch_wait_ms = spec.switch_wait_ms.max(part.switch_wait_ms);
     spec.mail = spec.mail.take().or(part.mail);
     spec.warning = spec.warning.or(part.warning);
     spec.ends = spec.ends.take().or(part.ends);

@@ -66,6 +66,8 @@ pub const JOB: &[Field<Row>] = &[
     field("%l TimeLimit", "TIME_LIMIT", "Timelimit%10", |it| limit(it, Span)),
     field("%L TimeLeft", "TIME_LEFT", "", time_left),
     field("MinTime", "TIME_MIN", "", |it| non_zero(it.job.spec.time_min_ms, Span)),
+    field("ReqSwitch", "REQ_SWITCH", "", |it| number(it.job.spec.max_switches)),
+    field("Wait4Switch", "WAIT4SWITCH", "", |it| Span(it.job.spec.switch_wait_ms)),
 
     field("%N NodeList", "NODELIST", "", nodes),
     field("%B BatchHost", "EXEC_HOST", "", |it| text(it.allocation.nodes.first().map_or("n/a", String::as_str))),
@@ -120,7 +122,6 @@ pub const JOB: &[Field<Row>] = &[
     absent("Prefer", "PREFER", "", "(null)"),
     absent("Profile", "PROFILE", "", "NotSet"),
     absent("Reboot", "REBOOT", "", "0"),
-    absent("ReqSwitch", "REQ_SWITCH", "", "0"),
     absent("ResizeTime", "RESIZE_TIME", "", "N/A"),
     absent("%z SCT", "S:C:T", "", "*:*:*"),
     absent("%s SelectJobInfo", "", "", ""),
@@ -136,7 +137,6 @@ pub const JOB: &[Field<Row>] = &[
     absent("tres-bind", "TRES_BIND", "", "N/A"),
     absent("tres-freq", "TRES_FREQ", "", "N/A"),
     absent("tres-per-socket", "TRES_PER_SOCKET", "", "N/A"),
-    absent("Wait4Switch", "WAIT4SWITCH", "", "0:00"),
 
     // Only for `JOB_RECORD`.
     field("Leader", "", "", |it| it.component().map_or(Missing, |_| number(it.job.number))),

@@ -166,8 +166,8 @@ const SCRIPTS: [Case; 40] = [
     ),
     (
         "#SBATCH --switches=1\n#SBATCH --contiguous\n#SBATCH -N 8\nmpirun ./a",
-        "--cpus 1 --gang 8 --launcher --spread node:1",
-        &[2, 3],
+        "--switches=1 --cpus 1 --gang 8 --launcher --spread node:1",
+        &[3],
         &[],
     ),
     (

@@ -109,8 +109,9 @@ fn read_setting(
 /// The first error in the table.
 pub fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
     let form = "expected keys such as overcommit = true, insist = true, count = { licence = 10 }, \
-                defaults = { reclaim = \"never\" }, protect_for = \"1d\", usage_half_life = \"7d\" \
-                or usage_weights = { gpu = 1 }";
+                defaults = { reclaim = \"never\" }, protect_for = \"1d\", usage_half_life = \"7d\", \
+                usage_weights = { gpu = 1 }, topology = [\"rack\"], keep_per_gpu = { cpu = 4 }, \
+                idle_gpu_warn = \"30m\" or idle_gpu_preempt = \"30m\"";
     let root = &mut change.root;
     for (key, value) in value.get_ref().as_table().ok_or(form)? {
         let key: &str = key.get_ref().as_ref();

@@ -10,11 +10,15 @@ use mete_model::text::check_node_name;
 pub const ROLE_KEYS: [&str; 5] = ["defaults", "inherit", "nodes", "pool_nodes", "pool"];
 
 /// The keys of the root's table.
-pub const ROOT_KEYS: [&str; 4] = [
+pub const ROOT_KEYS: [&str; 8] = [
     "defaults",
     "protect_for",
     "usage_half_life",
     "usage_weights",
+    "topology",
+    "keep_per_gpu",
+    "idle_gpu_warn",
+    "idle_gpu_preempt",
 ];
 
 /// Adds one key to `patch`. Lists and tables are comma-separated, and `none` unsets a setting.
@@ -70,6 +74,18 @@ fn parse(key: SharingKey, text: &str) -> Result<Sharing, String> {
         SharingKey::DefaultMaxBand => it.default_max_band = Some(values::band(text)?),
         SharingKey::ProtectFor => it.protect_for = Some(time()?),
         SharingKey::UsageHalfLife => it.usage_half_life = Some(time()?),
+        SharingKey::IdleGpuWarn => it.idle_gpu_warn = Some(values::some_time(text)?),
+        SharingKey::IdleGpuPreempt => it.idle_gpu_preempt = Some(values::some_time(text)?),
+        SharingKey::Topology => {
+            it.topology = text.split(',').map(|it| it.trim().to_owned()).collect()
+        }
+        SharingKey::KeepPerGpu => {
+            for entry in text.split(',') {
+                let (kind, amount) = values::quota_amount(entry.trim())?;
+                it.keep_per_gpu
+                    .extend(amount.filter(|it| *it > 0).map(|it| (kind, it)));
+            }
+        }
         SharingKey::PoolNodes => {
             it.pool_nodes = text.parse::<u32>().map_err(|_| "expected a whole number")?;
         }

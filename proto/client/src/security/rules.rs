@@ -84,7 +84,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
 
         (ADMIN, "GetStatus" | "List" | "Get" | "Watch" | "GetRoleHistory" | "WatchRoles")
         | (ADMIN, "GetUtilization")
-        | (ACCOUNTING, "GetUsage")
+        | (ACCOUNTING, "GetUsage" | "ListGpus")
         | (POLICY, "GetPolicy" | "GetPolicyHistory" | "GetShares" | "GetQueueOrder")
         | ("mete.events.v1.EventService", "Watch")
         | ("mete.explain.v1.ExplainService", "Explain" | "Preview" | "CheckClaim")

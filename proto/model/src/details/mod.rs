@@ -13,7 +13,7 @@ pub use self::cost::PreemptionCost;
 pub use self::status::{ExecFailure, GpuUsage, StatusDetails};
 pub use self::steps::{StepRecord, StepState, Steps};
 pub use self::task::{
-    ClaimedDevice, DnsPolicy, Exec, PodDetails, Redirect, TaskDetails, TaskFile, Trust,
+    ClaimedDevice, DnsPolicy, Exec, NodeGroup, PodDetails, Redirect, TaskDetails, TaskFile, Trust,
 };
 pub use crate::extended::Extended;
 use crate::task::{Status, TaskSpec};

@@ -27,6 +27,29 @@ pub struct TaskDetails {
     pub pod: PodDetails,
     /// What preempting the run would cost; `None` = not stated. Only the masters read it.
     pub preemption_cost: Option<PreemptionCost>,
+    /// The runs with which it shares `/dev/shm`, IPC objects and GPUs.
+    pub node_group: Option<NodeGroup>,
+}
+
+/// Runs of one framework and user on one node that share `/dev/shm`, IPC objects and their GPUs.
+///
+/// None starts before all have arrived. If one fails, the agent kills the others, and it reports their
+/// ends together. The node needs the label `exec-protocol>=2`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct NodeGroup {
+    /// A word of at most 63 bytes, which differs between attempts.
+    pub name: String,
+    /// The number of runs.
+    pub size: u32,
+}
+
+impl NodeGroup {
+    /// Sets the fields of these names.
+    #[must_use]
+    pub fn new(name: String, size: u32) -> Self {
+        Self { name, size }
+    }
 }
 
 /// What the masters allow a run to do on its node.

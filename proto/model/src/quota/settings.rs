@@ -33,6 +33,11 @@ const SHARING: Feature = Feature {
     name: "defaults, owned nodes and fair-share settings",
 };
 
+const PLACEMENT: Feature = Feature {
+    level: 11,
+    name: "topology and GPU settings",
+};
+
 /// A row with a single value: key, [`ValueType`], field of [`SettingsPatch`] and feature.
 macro_rules! scalar {
     ($key:literal, $type:ident, $part:ident.$field:ident, $feature:expr) => {
@@ -302,6 +307,11 @@ pub fn required_feature(change: &ExtrasChange, root: &SharingPatch) -> Option<Fe
     features
         .chain((!change.is_empty()).then_some(INSIST_AND_PERCENTAGES))
         .chain(has_sharing.then_some(SHARING))
+        .chain(
+            root.keys()
+                .any(|it| it >= super::sharing::SharingKey::Topology)
+                .then_some(PLACEMENT),
+        )
         .max()
 }
 

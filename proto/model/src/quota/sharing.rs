@@ -1,4 +1,4 @@
-//! The settings for subtree defaults, owned nodes and fair share over time.
+//! The settings for subtree defaults, owned nodes, fair share over time, topology and GPUs.
 //!
 //! Unlike those in [`SETTINGS`](super::settings::SETTINGS), they can be unset, and the root has some.
 
@@ -10,6 +10,9 @@ use crate::time::Span;
 
 /// The half-life of usage if the root sets none.
 pub const DEFAULT_USAGE_HALF_LIFE: Span = Span::days(7);
+
+/// The levels of the network if the root sets none.
+pub const DEFAULT_TOPOLOGY: [&str; 2] = ["rack", "zone"];
 
 /// A role setting that a `defaults` table can supply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -134,6 +137,14 @@ sharing_settings! {
     UsageHalfLife "usage_half_life" usage_half_life: Option<Span>,
     /// The weight of one CPU, GiB, device or licence, in thousandths; unset = dominant share.
     UsageWeights "usage_weights" usage_weights: Amounts,
+    /// The node labels that name the levels of the network, narrowest first.
+    Topology "topology" topology: Vec<String>,
+    /// The CPU and memory that a node keeps for each of its free GPUs.
+    KeepPerGpu "keep_per_gpu" keep_per_gpu: Amounts,
+    /// A task is warned once all its GPUs have been idle for this long.
+    IdleGpuWarn "idle_gpu_warn" idle_gpu_warn: Option<Span>,
+    /// This long after the warning, any claim for GPUs may preempt the task.
+    IdleGpuPreempt "idle_gpu_preempt" idle_gpu_preempt: Option<Span>,
 }
 
 impl SharingKey {
@@ -149,9 +160,13 @@ impl SharingKey {
         match self {
             Self::DefaultReclaim | Self::DefaultGrace | Self::DefaultMaxBand => None,
             Self::Nodes | Self::PoolNodes | Self::Pool => is_root.then_some("needs a role"),
-            Self::ProtectFor | Self::UsageHalfLife | Self::UsageWeights => {
-                (!is_root).then_some("applies only to the root, '/'")
-            }
+            Self::ProtectFor
+            | Self::UsageHalfLife
+            | Self::UsageWeights
+            | Self::Topology
+            | Self::KeepPerGpu
+            | Self::IdleGpuWarn
+            | Self::IdleGpuPreempt => (!is_root).then_some("applies only to the root, '/'"),
         }
     }
 }
@@ -174,6 +189,15 @@ impl Sharing {
             max_band: self.default_max_band,
             ..RolePatch::default()
         }
+    }
+
+    /// The levels of the network, narrowest first.
+    #[must_use]
+    pub fn levels(&self) -> Vec<&str> {
+        if self.topology.is_empty() {
+            return DEFAULT_TOPOLOGY.to_vec();
+        }
+        self.topology.iter().map(String::as_str).collect()
     }
 
     /// Whether the role is to own any node.

@@ -255,6 +255,8 @@ impl Model {
             | Change::Tenancy(..)
             | Change::Members(..)
             | Change::Clock(_)
+            | Change::Settings(_)
+            | Change::Lent(..)
             | Change::Promised(_)
             | Change::Reservation(..) => {}
         }

@@ -53,6 +53,8 @@ fn dirtied(change: &Change) -> Dirty {
             dirty.frameworks.push(*framework);
         }
         Change::Counted(_)
+        | Change::Settings(_)
+        | Change::Lent(..)
         | Change::Role(..)
         | Change::Site(..)
         | Change::Tenancy(..)

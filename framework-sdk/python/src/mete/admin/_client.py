@@ -36,6 +36,7 @@ WATCHED = ("node", "framework", "role", "claim", "task", "ticket")
 
 QUOTA_LEVELS = {"insist": 2, "guarantee_percent": 2, "reserve_percent": 2, "limit_percent": 2, "sharing": 7}
 """The feature level of each quota field that an older leader would silently ignore."""
+QUOTA_LEVELS |= dict.fromkeys(("topology", "keep_per_gpu", "idle_gpu_warn", "idle_gpu_preempt"), 11)
 
 
 class Filter(TypedDict, total=False):
@@ -294,12 +295,16 @@ class Admin:
         protect_for: Duration | None = None,
         usage_half_life: Duration | None = None,
         usage_weights: Mapping[str, float] | Literal["none"] | None = None,
+        topology: str | Iterable[str] | None = None,
+        keep_per_gpu: Amounts | Literal["none"] | None = None,
+        idle_gpu_warn: Duration | None = None,
+        idle_gpu_preempt: Duration | None = None,
         dry_run: bool = False,
     ) -> pb.ChangeRolesResponse:
         """Creates a role or changes the given settings: `limit={"cpu": 8, "memory": "50%", "gpu": None}`.
 
-        The root, `"/"`, takes only `overcommit`, `count`, `insist`, `defaults`, `protect_for` and
-        `usage_*`. `"none"` unsets a default, `nodes`, `pool`, `protect_for` or `usage_*`. Raises
+        The root, `"/"`, takes only `overcommit`, `count`, `insist`, `defaults`, and the settings from
+        `protect_for` on. `"none"` unsets those, a default, `nodes` or `pool`. Raises
         `UNSUPPORTED` if a master is too old for a setting.
         """
         quota = types_pb2.RoleQuota(
@@ -319,6 +324,12 @@ class Admin:
         for setting, amounts in (("guarantee", guarantee), ("reserve", reserve), ("limit", limit)):
             add_amounts(quota, setting, amounts)
         root = types_pb2.RootQuota(overcommit=switch(overcommit, "overcommit"), counted=counted(count))
+        placement = {
+            "topology": topology,
+            "keep_per_gpu": keep_per_gpu,
+            "idle_gpu_warn": idle_gpu_warn,
+            "idle_gpu_preempt": idle_gpu_preempt,
+        }
         sharing = sharing_settings(
             defaults,
             inherit,
@@ -328,11 +339,13 @@ class Admin:
             protect_for=protect_for,
             usage_half_life=usage_half_life,
             usage_weights=usage_weights,
+            **placement,
         )
         if sharing is not None:
             (root.sharing if role == "/" else quota.sharing).CopyFrom(sharing)
         request = change_request(role, quota, root, dry_run)
         if gated := [it.name for it, _ in (*quota.ListFields(), *root.ListFields()) if it.name in QUOTA_LEVELS]:
+            gated += [name for name, value in placement.items() if value is not None]
             level = self.call(pb.GetRaftRequest(), pb.GetRaftResponse).level
             if names := ", ".join(it for it in gated if QUOTA_LEVELS[it] > level):
                 raise error("UNSUPPORTED", f"setting {names} needs a newer release on every master; upgrade them first")

@@ -5,7 +5,7 @@ from typing import Any
 
 from mete._errors import invalid
 from mete._units import enum_value, milli, milliseconds, strings, whole
-from mete.admin._quota import kind_of
+from mete.admin._quota import add_amounts, kind_of
 from mete.types.v1 import types_pb2
 
 INHERITABLE = ("reclaim", "grace", "max_band")
@@ -36,12 +36,18 @@ def fields_of(key: str, value: Any) -> dict[str, Any]:
     field = key.replace("defaults.", "default_")
     if key in ("defaults.reclaim", "defaults.max_band"):
         return {field: enum_value(types_pb2.ReclaimPolicy if key == "defaults.reclaim" else types_pb2.Band, value, key)}
-    if key in ("nodes", "pool"):
+    if key in ("nodes", "pool", "topology"):
         if not isinstance(value, Iterable) or isinstance(value, Mapping):
             raise invalid(key, f"expected a list of strings, not {value!r}")
         return {field: [item for text in strings(value) for item in text.split(",")]}
     if key == "pool_nodes":
         return {field: whole(value, key)}
+    if key == "keep_per_gpu":
+        quota = types_pb2.RoleQuota()
+        add_amounts(quota, "reserve", value)
+        if quota.reserve_percent:
+            raise invalid(key, "expected amounts, not percentages")
+        return {field: [it for it in quota.reserve if it.amount]}
     if key == "usage_weights":
         return {field: [types_pb2.Amount(kind=kind_of(name), amount=milli(it, key)) for name, it in value.items()]}
     return {f"{field}_ms": milliseconds(value, key)}

@@ -96,6 +96,8 @@ class JobOptions(WorkerOptions, ContainerOptions, total=False):
     launcher: bool
     together: str | Sequence[str]
     spread: str
+    switches: int | str
+    share_node: bool
     after: Job | str | Iterable[Job | str]
     dependency: str
     keep_unmet: bool
@@ -254,6 +256,13 @@ def add_elements(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
     for field in ("throttle", "reuse", "gang_min", "retries"):
         setattr(spec, field, whole(options.get(field, 0), field))
     spec.launcher = options.get("launcher", False)
+    spec.share_node = options.get("share_node", False)
+    if "switches" in options:
+        count, has_wait, wait = str(options["switches"]).partition("@")
+        if not count.isdecimal():
+            raise invalid("switches", "expected a number, optionally with @ and a time")
+        spec.max_switches = whole(int(count), "switches")
+        spec.switch_wait_ms = milliseconds(wait if has_wait else "5m", "switches")
     if "gang" in options:
         if "array" in options:
             raise invalid("gang", "cannot be combined with array")

@@ -1,5 +1,8 @@
 //! GPU discovery end to end: real agents on a simulated node.
 
+mod health;
+mod idle;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_agent::kubelet::deviceplugin::DevicePluginOptions;
@@ -185,10 +188,10 @@ fn mig_instances_replace_their_gpu() {
             .done()
     };
     assert!(!devices(1).contains("MIG"));
-    // Requests for any GPU avoid a model that others are guaranteed, unless they need links.
+    // Not even if the whole GPUs must be borrowed.
     site.cli("quota set vision --guarantee gpu/a100=7").done();
     assert!(!devices(2).contains("MIG"));
-    assert!(devices(1).contains("MIG"));
+    assert!(!devices(1).contains("MIG"));
     node.set("0.mig", 0);
     assert_eq!(offers(&site, "n1", (0..8).map(uuid)).len(), 8);
 }
@@ -440,7 +443,11 @@ fn web_page_shows_gpu_load() {
     };
     get(&link);
     let (base, _) = link.split_once('?').expect("a query");
-    for (view, name, gpus) in [("node", site.node("n1"), 3), ("job", job, 2)] {
+    for (view, name, gpus) in [
+        ("node", site.node("n1"), 3),
+        ("job", job, 2),
+        ("gpus", String::new(), 3),
+    ] {
         until("the load of the GPUs", || {
             let page = get(&format!("{base}{view}?name={name}"));
             let is_shown = page.contains("90% busy") && page.contains("70% busy, 2");
@@ -503,7 +510,7 @@ fn amd_is_discovered_through_sysfs() {
     let expected = json!({
         "vendor": "amd", "model": "mi250x", "product": "AMD Instinct MI250X",
         "memory_mib": "65520", "index": "1", "pci": "0000:c1:00.0", "numa_node": "1",
-        "links": "SYS X XGMI4+PHB SYS SYS",
+        "links": "SYS X XGMI4+PHB SYS SYS", "outside_gib": "1",
     });
     assert_eq!(all[&ids[0]]["attributes"], expected);
     assert_eq!(all[&ids[3]]["class"], "gpu/mi300x-cpx");
@@ -514,4 +521,12 @@ fn amd_is_discovered_through_sysfs() {
     let errors = site.path("sysfs/bus/pci/devices/0000:05:00.0/ras/umc_err_count");
     std::fs::write(errors, "ue: 1\nce: 3\n").expect("a file");
     offers(&site, "n1", ids[..2].to_vec());
+
+    // Newer drivers number partitions in the high bits, and have another file for memory errors.
+    node.sh(&format!(
+        "cd {sysfs}; sed -i 's/^location_id .*/location_id {}/' class/kfd/kfd/topology/nodes/12/properties
+         cd bus/pci/devices; rm 0000:05:00.0/ras/* 0000:c6:00.0/ras/*; echo 'ue: 4' >0000:c6:00.0/ras/aca_umc",
+        0x1000_0500
+    ));
+    offers(&site, "n1", [0, 2, 3].map(|it| ids[it].clone()));
 }

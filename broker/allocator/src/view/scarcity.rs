@@ -1,0 +1,178 @@
+//! Rates GPU models by the recent demand for them, so that a task with a choice leaves the scarce
+//! ones to tasks without one.
+//!
+//! A model's scarcity is its share of recent requests, counting those that rule out some other model,
+//! over its share of the free GPUs. Like usage ranks, the demand is no part of [`View::audit`].
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_model::quota::Kind;
+use mete_model::{ClassPath, Resources, Shape};
+
+use super::{ClaimView, View};
+use crate::gpu_room::{is_gpu, scale, wanted_gpus};
+
+/// Steps are coarse, so that packing decides between models of similar scarcity.
+const STEPS_PER_UNIT: u64 = 2;
+const MAX_STEP: u8 = 8;
+/// The step of MIG instances, which come after every whole GPU.
+pub(crate) const MIG: u8 = u8::MAX;
+/// The demand is halved whenever it exceeds the cluster's GPUs this many times.
+const MEMORY: u64 = 4;
+/// The agents of each group on which a claim's constraints are tested.
+const SAMPLED_AGENTS: usize = 8;
+
+/// Recent requests, in thousandths of GPUs.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ModelDemand {
+    all: u64,
+    by_model: BTreeMap<ClassPath, u64>,
+    /// The number of MIG instances of each class.
+    instances: BTreeMap<ClassPath, usize>,
+}
+
+impl ModelDemand {
+    /// Adds or removes an agent's devices.
+    pub(super) fn count(&mut self, total: &Resources, is_added: bool) {
+        for device in total.devices.iter().filter(|it| it.is_mig_instance()) {
+            let count = self.instances.entry(device.class.clone()).or_default();
+            *count = count.saturating_add_signed(if is_added { 1 } else { -1 });
+            if *count == 0 {
+                self.instances.remove(&device.class);
+            }
+        }
+    }
+}
+
+/// The step of each model for one round. A model without an entry has step 0.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Scarcity<'a>(BTreeMap<&'a ClassPath, u8>);
+
+impl Scarcity<'_> {
+    pub(crate) fn of(&self, class: &ClassPath) -> u8 {
+        self.0.get(class).copied().unwrap_or(0)
+    }
+
+    /// The steps among which a shape can choose, ascending; empty if it has no choice.
+    pub(crate) fn steps<'c>(
+        &self,
+        shape: &Shape,
+        classes: impl Iterator<Item = &'c ClassPath>,
+    ) -> Vec<u8> {
+        if self.0.is_empty() || shape.devices.is_empty() {
+            return Vec::new();
+        }
+        let steps: BTreeSet<u8> = classes
+            .filter(|it| accepts(shape, it))
+            .map(|it| self.of(it))
+            .collect();
+        if steps.len() > 1 {
+            steps.into_iter().collect()
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Resources without the devices above a step.
+    pub(crate) fn up_to<'r>(&self, step: u8, resources: &'r Resources) -> Cow<'r, Resources> {
+        let mut part = Cow::Borrowed(resources);
+        if resources.devices.iter().any(|it| self.of(&it.class) > step) {
+            part.to_mut()
+                .devices
+                .retain(|it| self.of(&it.class) <= step);
+        }
+        part
+    }
+}
+
+fn accepts(shape: &Shape, class: &ClassPath) -> bool {
+    is_gpu(class) && shape.devices.iter().any(|it| class.is_within(&it.class))
+}
+
+impl View {
+    /// Adds a newly declared claim to the demand.
+    pub fn record_demand(&mut self, claim: &ClaimView) {
+        let wanted = wanted_gpus(&claim.shape).saturating_mul(claim.remaining.into());
+        if wanted == 0 {
+            return;
+        }
+        let (models, accepted) = (self.models(), self.accepted_models(claim));
+        let capacity = |class: &&ClassPath| self.amount_of(class, &self.capacity);
+        let [all, part] = [&models, &accepted].map(|it| it.iter().map(capacity).sum::<u64>());
+        let wanted = wanted.min(part);
+        let named = accepted.iter().filter(|_| accepted != models);
+        let named: Vec<_> = named
+            .map(|it| ((*it).clone(), scale(wanted, capacity(it), part.max(1))))
+            .collect();
+        let demand = &mut self.demand;
+        demand.all = demand.all.saturating_add(wanted);
+        for (class, amount) in named {
+            let sum = demand.by_model.entry(class).or_default();
+            *sum = sum.saturating_add(amount);
+        }
+        if demand.all > all.saturating_mul(MEMORY) {
+            demand.all /= 2;
+            demand.by_model.values_mut().for_each(|it| *it /= 2);
+            demand.by_model.retain(|_, it| *it > 0);
+        }
+    }
+
+    pub(crate) fn scarcity(&self) -> Scarcity<'_> {
+        let (demand, mut steps) = (&self.demand, BTreeMap::new());
+        if !demand.by_model.is_empty() {
+            let free = |class: &ClassPath| self.amount_of(class, &self.free);
+            let all_free: u64 = self.models().into_iter().map(free).sum();
+            steps.extend(demand.by_model.iter().map(|(class, named)| {
+                let expected = scale(all_free.saturating_mul(STEPS_PER_UNIT), *named, demand.all);
+                let step = u8::try_from(expected.div_ceil(free(class).max(1)));
+                (class, step.unwrap_or(MAX_STEP).min(MAX_STEP))
+            }));
+        }
+        steps.extend(demand.instances.keys().map(|class| (class, MIG)));
+        Scarcity(steps)
+    }
+
+    fn models(&self) -> BTreeSet<&ClassPath> {
+        self.groups
+            .keys()
+            .flatten()
+            .filter(|it| is_gpu(it))
+            .collect()
+    }
+
+    /// The models that a claim's shape, device constraints and node constraints leave it.
+    fn accepted_models(&self, claim: &ClaimView) -> BTreeSet<&ClassPath> {
+        let mut models = self.models();
+        models.retain(|it| accepts(&claim.shape, it));
+        let constraints = &claim.terms.constraints;
+        if models.len() > 1 && !(constraints.nodes.is_empty() && constraints.devices.is_empty()) {
+            let sample = self
+                .groups
+                .values()
+                .flat_map(|it| it.total.iter().take(SAMPLED_AGENTS));
+            let totals: Vec<_> = sample
+                .filter(|it| self.admits(&claim.terms, it.agent))
+                .filter_map(|it| {
+                    Some(self.suitable(
+                        &claim.terms,
+                        it.agent,
+                        Cow::Borrowed(&self.agent(it.agent)?.total),
+                    ))
+                })
+                .collect();
+            models.retain(|class| {
+                totals
+                    .iter()
+                    .flat_map(|it| &it.devices)
+                    .any(|it| it.class == **class)
+            });
+        }
+        models
+    }
+
+    fn amount_of(&self, class: &ClassPath, sums: &super::kinds::Sums) -> u64 {
+        self.number(&Kind::Device(class.clone()))
+            .map_or(0, |it| sums.get(it))
+    }
+}

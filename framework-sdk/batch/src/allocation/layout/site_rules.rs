@@ -1,0 +1,81 @@
+//! Applies the cluster's placement settings to a layout, because the broker can only choose among the
+//! shapes and nodes that the layout names.
+
+use std::collections::BTreeMap;
+
+use mete_sdk::model::Resources;
+use mete_sdk::model::quota::Kind;
+
+use super::{Candidate, Divided, Node, Request, Size, count_nodes};
+
+/// Whether taking so much of a node's `available` resources leaves its other GPUs their room.
+pub(super) fn leaves_gpu_room(node: &Node, available: &Resources, taken: Size) -> bool {
+    let gpus = |it: &Resources| {
+        let gpus = it
+            .devices
+            .iter()
+            .filter(|it| it.class.as_str().split('/').next() == Some("gpu"));
+        gpus.count() as u64
+    };
+    node.settings.keep_per_gpu.iter().all(|(kind, per_gpu)| {
+        let (need, have, total) = if *kind == Kind::Cpu {
+            (taken.cpu_milli, available.cpu.0, node.total.cpu.0)
+        } else {
+            (taken.memory, available.memory.0, node.total.memory.0)
+        };
+        let per_gpu = (total / gpus(&node.total).max(1)).min(*per_gpu);
+        need <= per_gpu * u64::from(taken.gpus) + have.saturating_sub(per_gpu * gpus(available))
+    })
+}
+
+/// Moves the nodes of the fewest network domains that hold the request to the front, in their order.
+/// Returns how many nodes that is.
+pub(super) fn gather(
+    request: &Request,
+    candidates: &mut [Candidate<'_>],
+    divided: [Divided; 2],
+) -> usize {
+    let holds = |nodes: &[Candidate<'_>]| count_nodes(request, nodes, divided, false).is_some();
+    let levels = candidates.first().map(|it| it.node.settings.levels());
+    let mut count = candidates.len();
+    for level in levels.into_iter().flatten().rev() {
+        let mut domains = BTreeMap::<_, Vec<Candidate<'_>>>::new();
+        for candidate in candidates[..count].iter().filter(|it| it.tasks > 0) {
+            domains
+                .entry(candidate.node.labels.get(level))
+                .or_default()
+                .push(*candidate);
+        }
+        // The tightest domain that holds it all, or else the largest ones.
+        let mut domains: Vec<_> = domains.into_iter().collect();
+        domains.sort_by_cached_key(|(_, nodes)| {
+            let size: i64 = nodes
+                .iter()
+                .map(|it| i64::from(it.tasks.max(it.gpus)))
+                .sum();
+            let is_short = !holds(nodes);
+            (
+                !nodes[0].is_required,
+                is_short,
+                if is_short { -size } else { size },
+            )
+        });
+        let required = domains.partition_point(|it| it.1[0].is_required);
+        let mut splits = (required.max(1)..domains.len()).map(|end| {
+            let is_inside = |it: &Candidate<'_>| {
+                domains[..end]
+                    .iter()
+                    .any(|(name, _)| *name == it.node.labels.get(level))
+            };
+            candidates[..count]
+                .iter()
+                .copied()
+                .partition::<Vec<_>, _>(is_inside)
+        });
+        if let Some((inside, outside)) = splits.find(|(inside, _)| holds(inside)) {
+            candidates[..count].copy_from_slice(&[inside.as_slice(), &outside].concat());
+            count = inside.len();
+        }
+    }
+    count
+}

@@ -1,0 +1,37 @@
+//! Marks the attempts whose tasks are stuck or leave their GPUs idle. The mark is not stored, because
+//! the masters keep it.
+
+use mete_proto::batch::v1::MailEvent;
+use mete_sdk::model::Timestamp;
+use mete_sdk::{Code, ExtendedUpdate};
+
+use super::Queue;
+use crate::allocation::split_run;
+
+const MARKS: [Code; 2] = [Code::TaskStuck, Code::GpuIdle];
+
+impl Queue {
+    /// Sets or clears the mark according to a status of any of an attempt's runs.
+    pub(super) fn update_mark(&mut self, update: &ExtendedUpdate, now: Timestamp) -> Option<()> {
+        let (run, _rank) = split_run(&update.run());
+        self.live_attempt(&run)?;
+        let (number, at) = self.jobs.locate(&run)?;
+        let current = self
+            .jobs
+            .get_mut(&number)?
+            .elements
+            .get_mut(at)?
+            .current
+            .as_mut()?;
+        (current.reason, current.message) = match update.reason {
+            Some(code) if MARKS.contains(&code) => (code.to_string(), update.message.clone()),
+            _ if MARKS.iter().any(|it| current.reason == it.as_str()) => Default::default(),
+            _ => return None,
+        };
+        if update.reason == Some(Code::GpuIdle) {
+            self.mail((number, at), MailEvent::GpuIdle, now);
+        }
+        self.outbox.bump_revision();
+        Some(())
+    }
+}
