@@ -183,7 +183,10 @@ fn pods_avoid_pinned_task_without_nri() {
     bed.site.cli(&format!("batch cancel {job}")).done();
     until_cpus(&bed, "unseen", &all);
 
-    bed.apply(pinned_pod());
+    // Without the annotation, it would run on shared CPUs.
+    let mut pinned = pinned_pod();
+    pinned["metadata"]["annotations"]["mete/exclusive-cores"] = "main".into();
+    bed.apply(pinned);
     bed.until("pod/pinned", "to be refused", |it| {
         condition(it, "PodScheduled")
             .to_string()
