@@ -47,6 +47,10 @@ const MAX_WRITES: usize = 50;
 
 const MAX_CONCURRENT: usize = 8;
 
+/// How long a bind lets another scheduler go first. Freed room wakes both at the same moment, and the
+/// kubelet would reject the later pod.
+const RIVAL_WAIT: Duration = Duration::from_secs(2);
+
 /// The results of the last pass, by Node name.
 #[derive(Debug, Default)]
 struct Published {
@@ -103,6 +107,7 @@ pub(super) async fn until_room(
     pod: &Pod,
 ) -> Result<(), Refusal> {
     let requests = admission::requests(pod);
+    let mut fits_since = None;
     loop {
         let node = backend.shared.watched.get().and_then(|it| it.node(name));
         let room = node.map(|node| {
@@ -114,22 +119,33 @@ pub(super) async fn until_room(
             short.map_or_else(|| Ok(room(&node, &usage)), |it| Err(insufficient(it)))
         });
         let room = room.transpose()?;
-        let fits = |published: &Published| {
-            let counted = published.counted.get(name).zip(room);
-            counted.is_none_or(|(counted, room)| counted.fits(room))
-        };
-        if backend
-            .placeholders
-            .published
-            .lock()
-            .as_ref()
-            .is_some_and(fits)
-        {
-            return Ok(());
+        let published = (backend.placeholders.published.lock().as_ref())
+            .map(|it| it.counted.get(name).copied().zip(room));
+        match published {
+            Some(None) => return Ok(()),
+            Some(Some((counted, room))) if counted.fits(room) => {
+                let left = room.with(counted, u64::saturating_sub);
+                if fits_since.get_or_insert_with(Instant::now).elapsed() >= RIVAL_WAIT
+                    || !has_rival(&backend.shared, requests.clone().into(), left)
+                {
+                    return Ok(());
+                }
+            }
+            Some(Some(_)) | None => fits_since = None,
         }
         backend.placeholders.wake();
         sleep(INTERVAL.0).await;
     }
+}
+
+/// Whether a pod of another scheduler waits for the room that a bind of this size takes.
+fn has_rival(shared: &Shared, own: Size, left: Size) -> bool {
+    let pods = shared.pods.lock();
+    let mut others = pods
+        .pods()
+        .values()
+        .filter(|it| is_waiting(it) && !shared.is_ours(it));
+    others.any(|it| plan::desired(it).competes_with(own, left))
 }
 
 pub(super) async fn run(backend: &KubeletBackend) {

@@ -38,6 +38,11 @@ impl Size {
         }
     }
 
+    /// Whether it fits a node only without `other`, which leaves `left`.
+    pub(super) fn competes_with(self, other: Self, left: Self) -> bool {
+        !self.fits(left) && self.fits(left.with(other, u64::saturating_add))
+    }
+
     pub(super) fn fits(self, room: Self) -> bool {
         self.with(room, u64::min) == self
     }
@@ -81,6 +86,13 @@ impl Peak {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rivals_fit_only_alone() {
+        let size = |cpu| Size { cpu, memory: 0 };
+        let competes = [200, 300, 800, 900].map(|it| size(it).competes_with(size(600), size(200)));
+        assert_eq!(competes, [false, true, true, false]);
+    }
 
     #[test]
     fn grows_at_once_and_shrinks_late() {
