@@ -161,6 +161,18 @@ pub struct Config {
 }
 
 impl Config {
+    /// The settings of GPU discovery.
+    #[must_use]
+    pub fn gpu_setup(&self) -> device::gpu::Setup<'_> {
+        device::gpu::Setup {
+            selection: &self.device_settings.gpus,
+            roots: &self.roots,
+            state_directory: &self.state_directory,
+            shim: self.shim.as_ref(),
+            has_whole_machine: self.part == Part::Whole,
+        }
+    }
+
     /// The default configuration.
     #[must_use]
     pub fn new(masters: Vec<String>, dial: SharedDial, state_directory: PathBuf) -> Self {

@@ -39,6 +39,7 @@ mete access export credentials
 mete admin prepare-secure --dry-run
 mete agent start --master 127.0.0.1:7443 --label rack=r1
 mete agent check --master 127.0.0.1:7443
+mete agent clear-gpu 3
 mete agent show n7
 mete service start --name web --count 3 --cpus 1 --memory 512MiB -- ./server
 mete kube start --kubeconfig /etc/mete/kubeconfig

@@ -3,7 +3,7 @@
 pub mod capture;
 mod drain;
 pub(crate) mod fit;
-mod gpus;
+pub(crate) mod gpus;
 pub(crate) mod machine;
 pub(crate) mod show;
 pub(crate) mod topo;

@@ -77,7 +77,9 @@ fn other<S: Daemon>(setting: &Setting<S>) -> Vec<String> {
             };
             one(tries.iter().find(taken).expect(setting.key))
         }
-        (Some(_), Form::Many) if setting.key == "devices.common" => one("/dev/other"),
+        (Some(_), Form::Many) if matches!(setting.key, "devices.common" | "devices.with_gpus") => {
+            one("/dev/other")
+        }
         (Some(_), Form::Many | Form::Pairs) => one("other"),
         (None, _) => setting.example.clone(),
     }

@@ -67,7 +67,8 @@ pub async fn start(settings: &Agent) -> Outcome {
 /// # Errors
 /// Bad settings, an unknown GPU, or one that stays unhealthy.
 pub fn clear_gpu(name: &GpuName, flags: &Flags<Agent>) -> Outcome {
-    let fault = gpu::clear(&load_local(flags)?.settings.config()?, name).map_err(|error| {
+    let config = load_local(flags)?.settings.config()?;
+    let fault = gpu::clear(config.gpu_setup(), name).map_err(|error| {
         let code = match error {
             ClearError::NoAgent(_) | ClearError::NotFound(_) => Code::NotFound,
             ClearError::NotSaved(_) | ClearError::Unhealthy(..) => Code::NotReady,

@@ -36,7 +36,10 @@ fn span(site: &Site, name: &str, tasks: usize) -> usize {
             .iter()
             .filter(|it| it["task"].as_str().is_some_and(|it| it.starts_with(name)));
         let racks = own.map(|it| {
-            nodes.find("name", it["node"].as_str().unwrap()).unwrap()["labels"]["rack"].to_string()
+            nodes
+                .find("name", it["node"].as_str().expect("a name"))
+                .expect("a node")["labels"]["rack"]
+                .to_string()
         });
         let racks = Vec::from_iter(racks);
         holds(racks.len() == tasks, || format!("{:?}", list.items()))?;
@@ -93,6 +96,20 @@ fn preempting_gang_takes_one_rack() {
     assert_eq!(span(&site, &job, 3), 1);
 }
 
+#[test]
+fn switches_preempt_despite_room() {
+    let site = racks();
+    for rack in 1..=3 {
+        start(
+            &site,
+            &format!("--cpus=2 --band=spill --constraint=rack=r{rack}"),
+            1,
+        );
+    }
+    let job = submit(&site, "--name=gang --gang=3 --cpus=2 --switches=1@1h");
+    assert_eq!(span(&site, &job, 3), 1);
+}
+
 fn gpu_node() -> Site {
     cluster("--fake=1 --fake-size=cpu=8,mem=64GiB,gpu/t4=2")
 }
@@ -123,6 +140,31 @@ fn kept_cpus_are_lent() {
 }
 
 #[test]
+fn large_requests_leave_room() {
+    let site = gpu_node();
+    site.cli("quota set / --keep-per-gpu cpu=2,mem=8GiB").done();
+    let advice = site
+        .cli("submit --dry-run --gpus=1 --cpus=7 -- true")
+        .stdout;
+    assert!(
+        advice.contains("kept for free GPUs") && advice.contains("at most 6 cpu"),
+        "{advice}"
+    );
+    site.mete(&[
+        "slurm",
+        "sbatch",
+        "-Jall",
+        "--mem=0",
+        "-G1",
+        "--wrap",
+        "sleep 1000",
+    ])
+    .done();
+    span(&site, "all", 1);
+    start(&site, "--gpus=1 --memory=8GiB", 1);
+}
+
+#[test]
 fn owners_leave_kept_cpus() {
     let site = gpu_node();
     site.cli("quota set / --keep-per-gpu cpu=2").done();
@@ -135,11 +177,13 @@ fn owners_leave_kept_cpus() {
 }
 
 #[test]
-fn bad_settings_are_refused() {
+fn bad_settings_are_reported() {
     let site = Site::with_master();
     for (flags, error) in [
         ("/ --topology=rack,rack", "given twice"),
         ("/ --topology=rack=a", "not a label"),
+        ("/ --topology=rakc", "no node has the label"),
+        ("/ --keep-per-gpu=mem=32", "needs a unit"),
         ("/ --keep-per-gpu=disk=1GiB", "only cpu and mem"),
         ("/ --idle-gpu-warn=31d", "at most"),
         ("batch --idle-gpu-preempt=1h", "only to the root"),

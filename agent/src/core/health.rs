@@ -42,7 +42,7 @@ impl Health {
             (Code::NotAligned, text)
         });
         let idle = self.idle_gpus.map(|time| {
-            let text = format!("its GPUs have been idle for more than {time}; use or release them");
+            let text = format!("its GPUs have been idle for more than {time}; use or release them, or it may be preempted");
             (Code::GpuIdle, text)
         });
         let faults = [devices, cores, idle, memory].into_iter().flatten();

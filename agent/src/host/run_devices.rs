@@ -551,7 +551,7 @@ pub(super) fn devices(config: &Config, folded: &Folded, pairing: Pairing) -> Dev
         settings,
         fixed,
         &known.unwrap_or_default(),
-        device::gpu::Discovery::start(config, locks, true),
+        device::gpu::Discovery::start(config.gpu_setup(), locks, true),
     );
     devices.set_pairing(pairing);
     if config.kubelet.share == crate::kubelet::Share::On {

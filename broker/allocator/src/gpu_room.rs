@@ -1,6 +1,6 @@
 //! The CPU and memory that a node keeps for its free GPUs.
 //!
-//! A task may take what is kept for the GPUs that it takes, and whatever is kept for none. Tasks that
+//! A task may take what is kept for the GPUs that it takes, and whatever is not kept. Tasks that
 //! yield may take anything, and what they hold still counts as available to the GPUs.
 
 use std::borrow::Cow;
@@ -116,7 +116,7 @@ impl GpuRoom<'_> {
     pub(crate) fn admits(&self, task: &Charge, left: &Resources) -> bool {
         let gpus = task
             .iter()
-            .find(|it| crate::quota::ownership::is_gpu(it.0))
+            .find(|it| matches!(it.0, Kind::Device(class) if class.as_str() == "gpu"))
             .map_or(0, |it| it.1);
         let need = Room {
             cpu: task.get(&Kind::Cpu),
@@ -139,7 +139,8 @@ impl GpuRoom<'_> {
             let spare = available.saturating_sub(kept(free_gpus));
             // Each task uses up the spare room by its excess over what its own GPUs release.
             let excess = kind(need).saturating_sub(kept(wanted_gpus));
-            kind(have).min(scale(spare, kind(need), excess))
+            let for_one = spare.saturating_add(kept(wanted_gpus));
+            kind(have).min(scale(spare, kind(need), excess).max(for_one))
         };
         if free_gpus == 0 {
             return have;

@@ -59,6 +59,7 @@ pub(crate) fn of_node(
             node: agent.node_name.clone(),
             id: device.id.to_string(),
             class: device.class.to_string(),
+            fault: device.attributes.get("fault").cloned().unwrap_or_default(),
             index: device.attributes.get("index").cloned().unwrap_or_default(),
             state: if device.healthy { word } else { "unhealthy" }.to_owned(),
             ..GpuRow::default()

@@ -188,6 +188,9 @@ fn smaller_request_help(short: &Short) -> String {
     if let Some(level) = short.kind.strip_prefix("topology/") {
         return format!("make the alignment a preference with --align '{level}?'");
     }
+    if short.have == 0 && matches!(&*short.kind, "cpu" | "mem") {
+        return format!("no node has {} to spare for it", short.kind);
+    }
     if short.have == 0 {
         let none = short.kind.strip_prefix("dev/").unwrap_or(&short.kind);
         let discovered = none.to_lowercase().replace('.', "-");

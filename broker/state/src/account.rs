@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use mete_model::{Resources, RolePath, legacy};
-
-use crate::limits::MAX_NAME_LEN;
-use crate::record::Run;
+use mete_model::{Resources, RolePath};
 
 /// The user and role that are charged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,23 +11,6 @@ pub struct Account {
     pub user: Arc<str>,
     /// The role, which may have been removed since.
     pub role: RolePath,
-}
-
-impl Account {
-    /// Reads only fields that never change, so a run's launch and end meet in one account.
-    #[must_use]
-    pub fn of(run: &Run) -> Self {
-        let user = match legacy::task::accounting_user(&run.spec) {
-            Some(user) if run.spec.user.is_empty() => user,
-            Some(_) | None => &run.spec.user,
-        };
-        let ends = 0..=user.len().min(MAX_NAME_LEN);
-        let user = ends.rev().find_map(|end| user.get(..end));
-        Self {
-            user: user.unwrap_or_default().into(),
-            role: run.role.clone(),
-        }
-    }
 }
 
 /// Milli-CPU, bytes of memory and milli-GPU, or their products with milliseconds.

@@ -10,16 +10,33 @@ mod corrections;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use mete_model::{Code, ExtendedStatus, Span, TaskPhase, Timestamp};
+use mete_model::{Code, ExtendedStatus, Span, TaskPhase, Timestamp, legacy};
 
 pub use crate::account::{Account, Amounts};
 use crate::cow_map::CowMap;
-use crate::limits::USAGE_BUCKETS;
+use crate::limits::{MAX_NAME_LEN, USAGE_BUCKETS};
 use crate::recent_usage::RecentUsage;
 use crate::record::{Restored, Run};
 
 const HOUR: Span = Span::minutes(60);
 const DAY: Span = Span::days(1);
+
+impl Account {
+    /// Reads only fields that never change, so a run's launch and end meet in one account.
+    #[must_use]
+    pub fn of(run: &Run) -> Self {
+        let user = match legacy::task::accounting_user(&run.spec) {
+            Some(user) if run.spec.user.is_empty() => user,
+            Some(_) | None => &run.spec.user,
+        };
+        let ends = 0..=user.len().min(MAX_NAME_LEN);
+        let user = ends.rev().find_map(|end| user.get(..end));
+        Self {
+            user: user.unwrap_or_default().into(),
+            role: run.role.clone(),
+        }
+    }
+}
 
 /// The changes of one account's grants within one bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

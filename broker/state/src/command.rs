@@ -328,7 +328,7 @@ pub enum Command {
     /// Records how long after its last contact the leader marks an agent unreachable.
     SetAgentTimeout(Span),
     /// Adds the time in which each account's GPUs were idle to the usage records.
-    ChargeIdleGpus(Vec<(crate::accounting::Account, Span)>),
+    ChargeIdleGpus(Vec<(crate::account::Account, Span)>),
     /// Records the time. Expires history, tombstones and temporary deactivations.
     Tick,
 }

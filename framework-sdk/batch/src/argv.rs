@@ -51,7 +51,12 @@ pub(crate) fn command(job: &Job, spec: &JobSpec) -> (Exec, Vec<String>) {
 pub(crate) fn needs_exec(spec: &JobSpec) -> bool {
     let files = spec.files.as_ref();
     let has_files = files.is_some_and(|it| !it.output.is_empty() || !it.error.is_empty());
-    has_files || spec.script_is_file || spec.launcher || spec.session.is_some() || has_steps(spec)
+    has_files
+        || spec.share_node
+        || spec.script_is_file
+        || spec.launcher
+        || spec.session.is_some()
+        || has_steps(spec)
 }
 
 /// Whether the job gets Slurm's commands and can run steps.

@@ -143,7 +143,10 @@ fn terms(job: &Job, target: &Target) -> types::ClaimTerms {
     }
     if job.spec.share_node {
         let constraints = terms.constraints.get_or_insert_default();
-        constraints.nodes.push(format!("{LABEL}>={NODE_GROUPS}"));
+        // Simulated nodes have no label. Agents without one are excluded once they are seen.
+        constraints
+            .nodes
+            .push(format!("{LABEL}!={}", NODE_GROUPS - 1));
     }
     if let Some(rules) = job.claim_rules(target) {
         add_rules(&mut terms, &rules);

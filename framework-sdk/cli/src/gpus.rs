@@ -1,8 +1,7 @@
 //! Reads the cluster's GPUs with their holders and their load.
 
 use mete_model::Code;
-use mete_proto::admin::v1::accounting_service_client::AccountingServiceClient;
-use mete_proto::admin::v1::{GpuRow, ListGpusRequest};
+use mete_proto::admin::v1::GpuRow;
 
 use crate::command::Client;
 use crate::error::{CliError, Outcome};
@@ -13,32 +12,20 @@ use crate::output::display;
 /// # Errors
 /// A call fails or is refused.
 pub async fn list(client: &Client) -> Outcome<Vec<GpuRow>> {
-    let (mut all, mut request) = (Vec::new(), ListGpusRequest::default());
-    loop {
-        let call = |channel| async {
-            AccountingServiceClient::new(channel)
-                .list_gpus(request.clone())
-                .await
-        };
-        let page =
-            client
-                .cluster
-                .read(call)
-                .await
-                .map_err(|error| match error.is(Code::Unsupported) {
-                    true => CliError::new(
-                        Code::Unsupported,
-                        "the leader's release cannot list GPUs; upgrade the masters",
-                    ),
-                    false => error,
-                })?;
-        all.extend(page.gpus);
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() {
-            all.sort_by_cached_key(|it| (display::natural(&it.node), display::natural(number(it))));
-            return Ok(all);
-        }
-    }
+    let mut all = client
+        .cluster
+        .gpus()
+        .await
+        .map_err(CliError::from)
+        .map_err(|error| match error.is(Code::Unsupported) {
+            true => CliError::new(
+                Code::Unsupported,
+                "the leader's release cannot list GPUs; upgrade the masters",
+            ),
+            false => error,
+        })?;
+    all.sort_by_cached_key(|it| (display::natural(&it.node), display::natural(number(it))));
+    Ok(all)
 }
 
 /// A GPU's number on its node, or else its id.

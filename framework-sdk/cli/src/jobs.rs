@@ -349,6 +349,13 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
             ("runs in", row.in_session.clone())
         },
         ("at most", limits(spec)),
+        (
+            "switches",
+            match spec.max_switches {
+                0 => String::new(),
+                max => format!("{max}@{}", display::span(spec.switch_wait_ms)),
+            },
+        ),
         size_line(spec),
         ("elements", if row.array { counts } else { String::new() }),
         ("waited", display::elapsed(row.submitted_ms, row.started_ms)),

@@ -26,12 +26,13 @@ pub struct NodeGpus {
 }
 
 view! {
-    struct GpuView(gpu: &GpuRow) as "Gpu" {
+    struct GpuView(gpu: &GpuRow) as "GpuList" {
         name: String = gpu.id.clone(),
         node: String,
         index: Option<String>,
         class: String,
         state: String,
+        fault: Option<String>,
         holder: Option<String>,
         user: Option<String>,
         role: Option<String>,
@@ -60,7 +61,7 @@ pub(super) async fn list(client: &Client, flags: NodeGpus) -> Outcome {
         gpus::idle_ms(it).map(Span) >= flags.idle
             && flags.user.as_ref().is_none_or(|user| *user == it.user)
     });
-    Table::new("Gpu", &rows, GpuView::new)
+    Table::new("GpuList", &rows, GpuView::new)
         .column("NODE", |it| &it.node)
         .column("GPU", gpus::number)
         .column("CLASS", |it| &it.class)
@@ -83,6 +84,7 @@ pub(super) async fn list(client: &Client, flags: NodeGpus) -> Outcome {
         .column("ROLE", |it| &it.role)
         .column("TASK", |it| &it.task)
         .column("ID", |it| &it.id)
+        .column("FAULT", |it| &it.fault)
         .problem(|it| {
             if it.warned || it.state == "unhealthy" {
                 format!("is {}", it.state)

@@ -119,6 +119,7 @@ pub async fn request(
         let text = |kind: String| format!("the usage weights name {kind}, which the cluster lacks");
         warnings::print(unknown.map(text).collect());
     }
+    warnings::print(Box::pin(super::sharing::warnings(client, &root_sharing.set)).await?);
     Ok((changes, Some(written_root)))
 }
 

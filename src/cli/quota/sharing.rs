@@ -1,11 +1,14 @@
 //! Flags, text and JSON of the settings for defaults, owned nodes and usage.
 
 use clap::Args;
+use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::view;
 use mete_cli::output::view::Counts;
+use mete_model::quota::Kind;
 use mete_model::quota::sharing::{Sharing, SharingKey, SharingPatch};
 use mete_model::{Code, MilliCpu, Span};
+use mete_proto::admin::v1 as admin;
 use mete_proto::convert::{At, Faults, read_sharing};
 use mete_proto::types::v1::SharingSettings;
 
@@ -79,6 +82,44 @@ impl SharingFlags {
         }
         Ok(())
     }
+}
+
+/// Warns of new placement settings that do not suit the cluster's nodes.
+pub(super) async fn warnings(client: &Client, set: &Sharing) -> Outcome<Vec<String>> {
+    if set.topology.is_empty() && set.keep_per_gpu.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (_, rows) = client
+        .cluster
+        .list(admin::Kind::Node, admin::Filter::default())
+        .await?;
+    let nodes = Vec::from_iter(rows.into_iter().filter_map(mete_cli::nodes::of));
+    let unknown = set
+        .topology
+        .iter()
+        .filter(|label| nodes.iter().all(|it| !it.labels.contains_key(*label)));
+    let unknown = unknown.map(|label| format!("no node has the label '{label}'"));
+    let too_large = set.keep_per_gpu.iter().filter_map(|(kind, per_gpu)| {
+        let node = nodes.iter().find(|node| {
+            node.total.as_ref().is_some_and(|it| {
+                let gpus = it
+                    .devices
+                    .iter()
+                    .filter(|it| it.class.split('/').next() == Some("gpu"));
+                let total = if *kind == Kind::Cpu {
+                    it.cpu_milli
+                } else {
+                    it.memory_bytes
+                };
+                per_gpu.saturating_mul(gpus.count() as u64) >= total.max(1)
+            })
+        })?;
+        Some(format!(
+            "nodes such as {} keep all their {kind} for GPUs",
+            node.name
+        ))
+    });
+    Ok(unknown.chain(too_large).collect())
 }
 
 /// The settings in a response. They read as unset if only a later release understands them.

@@ -43,7 +43,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     ]),
     (QUERY | WATCH | CHECK | ROWS, &[
         "ps", "batch list", "batch history", "batch show", "batch session list",
-        "admin upgrade check",
+        "admin upgrade check", "node gpus",
     ]),
     (QUERY | WATCH | CHECK, &["why", "node fit", "agent show"]),
     (QUERY | WATCH | ROWS, &[
@@ -78,7 +78,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (CLIENT | OUTPUT, &["batch exec", "task exec", "task attach", "task port-forward", "task cp"]),
     (CLIENT, &["batch remote", "batch executor", "slurm", "ui"]),
     (MASTER | CONTEXT | OUTPUT | ROWS | READ_ONLY, &["agent check"]),
-    (MASTER | CONTEXT, &["agent start", "batch start", "service start", "kube start"]),
+    (MASTER | CONTEXT, &["agent start", "agent clear-gpu", "batch start", "service start", "kube start"]),
     (MASTER | OUTPUT | DRY_RUN, &["context set"]),
     (OUTPUT | DRY_RUN, &["context use", "context rm"]),
     (OUTPUT | ROWS | READ_ONLY, &["context list", "quota simulate", "help"]),

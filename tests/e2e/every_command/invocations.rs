@@ -198,7 +198,7 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
             Kind("NodeReactivated"),
         ),
         ("node rm", vec!["f00003", "--yes"], 0, Kind("NodeRemoved")),
-        ("node gpus", vec![], 0, Kind("Gpu")),
+        ("node gpus", vec![], 0, Kind("GpuList")),
         ("node topo", vec!["n1"], 0, Kind("NodeTopology")),
         ("node fit", vec!["--cpus=1", "--pinned"], 0, Kind("NodeFit")),
         (

@@ -46,7 +46,11 @@ fn share_node(containers: Option<Release>, kind: &str) {
     site.mete(&["batch", "cancel", &jobs[1]]).done();
     until("the shared memory to be freed", || {
         holds(
-            site.path("n1/groups").read_dir().unwrap().count() == 0,
+            site.path("n1/groups")
+                .read_dir()
+                .expect("a directory")
+                .count()
+                == 0,
             String::new,
         )
     });

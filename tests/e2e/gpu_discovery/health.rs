@@ -135,3 +135,23 @@ fn skips_gpus_that_are_not_ours() {
     node.set("0.used", 0);
     offers(&site, "n1", all_but(&[1, 2]));
 }
+
+#[test]
+fn lost_gpu_outlasts_restart() {
+    let Some((mut site, node)) = cluster() else {
+        return;
+    };
+    site.start_agent("n1", &[]);
+    offers(&site, "n1", all_but(&[]));
+    site.kill("n1");
+    node.set("0.lost", 1);
+    restart(&mut site);
+    offers(&site, "n1", all_but(&[0]));
+    let gpus = site.json(&["node", "gpus"]);
+    assert_eq!(
+        gpus.find("name", &uuid(0)).expect("the GPU")["fault"],
+        "the driver has lost it"
+    );
+    node.set("0.lost", 0);
+    offers(&site, "n1", all_but(&[]));
+}

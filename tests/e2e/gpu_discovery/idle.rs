@@ -39,6 +39,8 @@ fn idle_gpus_are_reported() {
         &format!("batch show {idle}"),
         "idle for more than 2s",
     );
+    site.restart("batch");
+    shows(&site, &format!("batch show {idle}"), "its GPUs are idle");
     let (state, listen) = (site.arg("master"), site.address().to_owned());
     let metrics = format!("127.0.0.1:{}", crate::support::free_port());
     site.kill("master");
@@ -68,7 +70,7 @@ fn idle_gpus_are_reported() {
     let page = std::process::Command::new("curl")
         .args(["-s", "--noproxy", "*", &url])
         .output();
-    let page = String::from_utf8(page.unwrap().stdout).unwrap();
+    let page = String::from_utf8(page.expect("a page").stdout).expect("UTF-8");
     for parts in [
         ["mete_gpu_busy_ratio", &uuid(0), " 0.9"],
         ["mete_gpu_granted_ratio", &uuid(1), &idle],
@@ -82,7 +84,7 @@ fn idle_gpus_are_reported() {
     until("ten idle seconds", || {
         let report = site.json(&["usage", "report", "--by=user"]);
         let [idle, all] =
-            ["idle_gpu_hours", "gpu_hours"].map(|it| report.one()[it].as_f64().unwrap());
+            ["idle_gpu_hours", "gpu_hours"].map(|it| report.one()[it].as_f64().expect("a number"));
         assert!(idle <= all / 2.0, "{idle} of {all}");
         holds(idle * 3600.0 > 10.0, || idle.to_string())
     });

@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{Gpu, GpuName, last_scan, supervisor};
-use crate::config::Config;
+use super::{Gpu, GpuName, Setup, last_scan, supervisor};
 
 /// Why [`clear`] has not made a GPU healthy.
 #[derive(Debug, thiserror::Error)]
@@ -26,10 +25,10 @@ pub enum ClearError {
 ///
 /// # Errors
 /// See [`ClearError`].
-pub fn clear(config: &Config, name: &GpuName) -> Result<Option<String>, ClearError> {
-    let directory = &config.state_directory;
+pub fn clear(config: Setup<'_>, name: &GpuName) -> Result<Option<String>, ClearError> {
+    let directory = config.state_directory;
     if !directory.join(last_scan::FILE).exists() {
-        return Err(ClearError::NoAgent(directory.clone()));
+        return Err(ClearError::NoAgent(directory.to_owned()));
     }
     let mut nvidia = supervisor(config, false);
     nvidia.poll(true, Vec::new());
@@ -43,7 +42,7 @@ pub fn clear(config: &Config, name: &GpuName) -> Result<Option<String>, ClearErr
         return Err(ClearError::NotFound(name.clone()));
     }
     if !nvidia.faults.clear(is_named) {
-        return Err(ClearError::NotSaved(directory.clone()));
+        return Err(ClearError::NotSaved(directory.to_owned()));
     }
     let mut after = nvidia.faults.gpus().iter().filter(|it| is_named(it));
     match after.find_map(Gpu::problem) {

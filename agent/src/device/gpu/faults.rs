@@ -126,7 +126,7 @@ impl Faults {
 
     fn record(&mut self, xid: &Xid) {
         let (gpus, is_fatal) = (self.scan.gpus(), is_fatal(xid.code, &self.settings));
-        tracing::info!(
+        tracing::warn!(
             gpu = xid.gpu,
             xid = xid.code,
             is_fatal,

@@ -45,7 +45,13 @@ impl LastScan {
         &self.gpus
     }
 
-    pub(super) fn set(&mut self, gpus: Vec<Gpu>, saves: bool) {
+    /// A GPU that has left the bus stays in the list, as unhealthy, until the next boot.
+    pub(super) fn set(&mut self, mut gpus: Vec<Gpu>, saves: bool) {
+        let mut lost = std::mem::take(&mut self.gpus);
+        lost.retain(|old| {
+            self.saved.boot_id == self.boot_id && gpus.iter().all(|it| it.pci != old.pci)
+        });
+        gpus.extend(lost.into_iter().map(Gpu::into_lost));
         let steady = gpus.iter().map(|it| Gpu {
             used_bytes: 0,
             ..it.clone()

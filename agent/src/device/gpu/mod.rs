@@ -25,6 +25,7 @@ mod selection;
 mod xid;
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Weak;
 
@@ -39,8 +40,7 @@ pub(crate) use self::locks::Locks;
 use self::monitor::Monitor;
 use self::probe::Supervisor;
 pub use self::selection::{GpuName, Selection, Selector};
-use crate::config::Config;
-use crate::discover::part::Part;
+use crate::discover::Roots;
 pub use crate::runtime::gpu_access::Vendor;
 
 impl Vendor {
@@ -104,6 +104,14 @@ pub struct Gpu {
 }
 
 impl Gpu {
+    /// The same GPU after it has disappeared from a scan.
+    fn into_lost(mut self) -> Self {
+        self.fault
+            .get_or_insert_with(|| "the driver has lost it".to_owned());
+        self.links.clear();
+        self
+    }
+
     /// Why it is unhealthy.
     fn problem(&self) -> Option<String> {
         self.fault.as_ref().or(self.obstacle.as_ref()).cloned()
@@ -157,6 +165,16 @@ struct Load {
     memory_bytes: u64,
 }
 
+/// The part of the agent's configuration that discovery needs.
+#[derive(Clone, Copy, Debug)]
+pub struct Setup<'a> {
+    pub(crate) selection: &'a Selection,
+    pub(crate) roots: &'a Roots,
+    pub(crate) state_directory: &'a Path,
+    pub(crate) shim: Option<&'a (PathBuf, Vec<OsString>)>,
+    pub(crate) has_whole_machine: bool,
+}
+
 /// The device manager's GPU state. The default discovers nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Discovery {
@@ -170,30 +188,30 @@ pub(crate) struct Discovery {
 impl Discovery {
     /// Starts polling the drivers, and blocks for a few seconds at most until the first result.
     /// Only the agent itself `saves` faults.
-    pub(crate) fn start(config: &Config, locks: Option<Locks>, saves: bool) -> Self {
-        if config.device_settings.gpus.is_off() || !config.roots.live() {
+    pub(crate) fn start(config: Setup<'_>, locks: Option<Locks>, saves: bool) -> Self {
+        if config.selection.is_off() || !config.roots.live() {
             return Self::default();
         }
         Self {
             monitor: Monitor::start(config.roots.clone(), supervisor(config, saves)),
-            has_whole_machine: config.part == Part::Whole,
-            state_directory: config.state_directory.clone(),
+            has_whole_machine: config.has_whole_machine,
+            state_directory: config.state_directory.to_owned(),
             locks,
             holds: Mutex::default(),
         }
     }
 }
 
-fn supervisor(config: &Config, saves: bool) -> Supervisor {
+fn supervisor(config: Setup<'_>, saves: bool) -> Supervisor {
     let own = || ("/proc/self/exe".into(), vec!["__shim".into()]);
     let boot_id: Option<String> = read_value(config.roots.procfs.join("sys/kernel/random/boot_id"));
     let faults = Faults::load(
-        config.device_settings.gpus.clone(),
-        &config.state_directory,
+        config.selection.clone(),
+        config.state_directory,
         &boot_id.unwrap_or_default(),
         saves,
     );
-    Supervisor::new(config.shim.clone().unwrap_or_else(own), faults)
+    Supervisor::new(config.shim.cloned().unwrap_or_else(own), faults)
 }
 
 /// Whether a discovered GPU could have this id.

@@ -166,12 +166,7 @@ impl Poller {
             !is_in(&gpus) && (!is_repartitioned || is_in(&results.in_use))
         };
         let lost: Vec<Gpu> = results.gpus.iter().filter(is_lost).cloned().collect();
-        for mut gpu in lost {
-            gpu.fault
-                .get_or_insert_with(|| "the driver has lost it".to_owned());
-            gpu.links.clear();
-            gpus.push(gpu);
-        }
+        gpus.extend(lost.into_iter().map(Gpu::into_lost));
         results.gpus = Arc::new(gpus);
         results.problems = problems;
         results.last_poll = Some(Instant::now());

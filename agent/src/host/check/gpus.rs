@@ -13,7 +13,7 @@ const NAME: &str = "gpus";
 pub(super) fn rows(config: &Config) -> Vec<Row> {
     let settings = &config.device_settings;
     let fixed = with_numa_nodes(&config.devices, &settings.parts, &config.roots.sysfs);
-    let discovery = Discovery::start(config, None, false);
+    let discovery = Discovery::start(config.gpu_setup(), None, false);
     let devices = Devices::with_gpus(settings.clone(), fixed, &[], discovery);
     let mut counts = BTreeMap::<String, usize>::new();
     for gpu in devices.gpus().iter().filter(|it| !it.is_split) {

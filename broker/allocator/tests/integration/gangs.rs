@@ -198,7 +198,7 @@ fn fewest_racks(agents: &Agents, tasks: u32, per_node: u64) -> Option<usize> {
 fn labels_used(view: &View, label: &str) -> std::collections::BTreeSet<String> {
     let placements = full_round(view).placements.into_iter();
     placements
-        .map(|it| view.label(it.agent, label).unwrap().to_owned())
+        .map(|it| view.label(it.agent, label).expect("a label").to_owned())
         .collect()
 }
 
@@ -215,7 +215,7 @@ proptest! {
     ) {
         let mut view = view(&agents);
         let mut constraints = if prefers_rack { together("rack?") } else { Constraints::default() };
-        constraints.spread = per_node.map(|it| format!("node:{it}").parse().unwrap());
+        constraints.spread = per_node.map(|it| format!("node:{it}").parse().expect("a spread"));
         let mut claim = gang(tasks, tasks, constraints);
         claim.terms = claim.terms.with_switches(Switches::new(switches, Span(10)));
         view.patch(Change::Claim(framework(), claim_id(0), Some(claim)));
@@ -242,7 +242,7 @@ fn widest_level_counts_first() {
     ]);
     for number in 0..7 {
         let id = reference::agent_id(number);
-        let mut site = view.site(id).unwrap().clone();
+        let mut site = view.site(id).expect("a site").clone();
         site.labels
             .insert("spine".to_owned(), (number / 3).to_string());
         view.patch(Change::Site(id, Some(site)));

@@ -9,7 +9,7 @@ use mete_model::{ClaimTerms, DeviceShare, DeviceWant, Resources, RolePath};
 use crate::support::{claim_view, cpu, cpu_shape, framework_in, full_round, gang_of, idle_agent};
 
 fn role() -> RolePath {
-    RolePath::new("a").unwrap()
+    RolePath::new("a").expect("a role")
 }
 
 /// Nodes with 16 CPUs and these models of GPUs.
@@ -17,16 +17,17 @@ fn cluster(nodes: &[&str]) -> View {
     let mut view = View::new();
     for (number, models) in (0..).zip(nodes) {
         let mut total = cpu(16_000);
-        total.devices.extend(
-            models
-                .split(' ')
-                .enumerate()
-                .map(|(index, model)| DeviceShare {
-                    id: format!("{}-{index}", model.to_uppercase()).parse().unwrap(),
-                    class: format!("gpu/{model}").parse().unwrap(),
+        total
+            .devices
+            .extend(models.split(' ').enumerate().map(|(index, model)| {
+                DeviceShare {
+                    id: format!("{}-{index}", model.to_uppercase())
+                        .parse()
+                        .expect("an id"),
+                    class: format!("gpu/{model}").parse().expect("a class"),
                     milli: 1000,
-                }),
-        );
+                }
+            }));
         total.devices.sort();
         view.patch(Change::Agent(agent_id(number), Some(idle_agent(total))));
     }
@@ -40,7 +41,7 @@ fn cluster(nodes: &[&str]) -> View {
 fn claim(tasks: u32, cpus: u64, class: Option<&str>) -> ClaimView {
     let mut shape = cpu_shape(cpus * 1000);
     shape.devices.extend(class.map(|it| DeviceWant {
-        class: it.parse().unwrap(),
+        class: it.parse().expect("a class"),
         count: 1,
         milli: 1000,
     }));
@@ -52,7 +53,7 @@ fn grant(view: &mut View, claim: ClaimView) -> Vec<Resources> {
     view.record_demand(&claim);
     view.patch(Change::Claim(
         framework_id(1),
-        "c".parse().unwrap(),
+        "c".parse().expect("an id"),
         Some(claim),
     ));
     let mut all = Vec::new();
@@ -154,7 +155,7 @@ fn spill_borrows_kept_cpus() {
 fn direct_grants_leave_room() {
     let view = keeping(3);
     for (milli, refusal) in [(10_000, None), (10_001, Some(Withheld::ForGpus))] {
-        let mut left = view.agent(agent_id(0)).unwrap().free.clone();
+        let mut left = view.agent(agent_id(0)).expect("an agent").free.clone();
         left.saturating_subtract(&cpu(milli));
         let request = DirectRequest {
             framework: framework_id(1),

@@ -255,10 +255,18 @@ fn build_response(
         first.detail = constraints::named(first.detail, &record.claim, explanation);
     }
     first.detail = overhead::named(first.detail, code, &record.claim, state);
+    if let Some(switches) = record.claim.terms.switches()
+        && short.as_ref().is_some_and(|it| it.kind == "switches")
+    {
+        first.detail += &format!(
+            " for another {}",
+            record.submitted.after(switches.wait).since(now)
+        );
+    }
     if let Some(text) = details
         .gpu_room
         .as_ref()
-        .filter(|_| waits_for_capacity(code) || code == Code::Infeasible)
+        .filter(|_| waits_for_capacity(code) && !constraints::may_cause(code, short.as_ref()))
     {
         first.detail += &format!("; {text}");
     }

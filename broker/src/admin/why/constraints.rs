@@ -40,7 +40,11 @@ pub(super) fn named(message: String, claim: &Claim, explanation: &Explanation) -
     let together = together.map(|it| format!("it asks for `together {it}`"));
     let spread = constraints.spread.iter();
     let spread = spread.map(|it| format!("it asks for `spread {it}`"));
-    let parts = excluded.take(MAX_NAMED).chain(together).chain(spread);
+    let parts = excluded
+        .take(MAX_NAMED)
+        .chain(together)
+        .chain(spread)
+        .chain(gpu_room(explanation));
     parts.fold(message, |text, part| format!("{text}; {part}"))
 }
 

@@ -45,8 +45,7 @@ impl Planning<'_> {
         let is_cheap = |plan: &Plan| {
             plan.cost.is_close_to(&cheapest.cost) && top_priority(plan) <= top_priority(&cheapest)
         };
-        // Waiting for switches is no reason to preempt.
-        let is_forced = !is_accepted(&cheapest) && !cheapest.victims.is_empty();
+        let is_forced = !is_accepted(&cheapest);
         let split_levels = span(&cheapest).iter().filter(|it| **it > 1).count();
         for level in 0..split_levels {
             let plans = self

@@ -25,7 +25,7 @@ pub(super) fn records() -> [Part; 2] {
             role: "r".parse().unwrap(),
         },
         changes: Changes {
-            idle_gpu_ms: 7,
+            idle_gpu_ms: 0,
             net: Amounts([7, 0, 0]),
             weighted: Amounts([-1; 3]),
         },
@@ -58,4 +58,14 @@ fn snapshot_encoding_is_stable() {
     .concat();
     assert_eq!(written(&records()), bytes);
     assert_eq!(read(&bytes).unwrap(), records());
+}
+
+#[test]
+fn idle_time_round_trips() {
+    let mut records = records();
+    let Part::Usage(usage) = &mut records[1] else {
+        unreachable!()
+    };
+    usage.changes.idle_gpu_ms = 7;
+    assert_eq!(read(&written(&records)).unwrap(), records);
 }

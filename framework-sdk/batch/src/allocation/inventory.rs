@@ -111,7 +111,7 @@ impl Inventory {
     }
 
     /// A client of the master that the session last used, which may not be a configured one.
-    fn client(&self) -> Option<Cluster> {
+    pub(crate) fn client(&self) -> Option<Cluster> {
         let mut cluster = self.cluster.lock();
         if let Connection::Connected { address } = &*self.session.connection().borrow()
             && cluster

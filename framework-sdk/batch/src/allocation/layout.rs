@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use mete_proto::convert::{At, read_shape, whole, write_shape};
 use mete_sdk::model::{Resources, Shape, fit_on};
 
+use self::site_rules::{gather, unkept};
 use super::inventory::Node;
 use super::request::{self, Request, Size};
 
@@ -177,7 +178,14 @@ fn candidates<'a>(
     let min = request.need(tasks.min_each, gpus.min_each);
     let admitted = nodes.iter().filter(|node| request.admits(node));
     let candidates = admitted.filter_map(|node| {
-        let total = usable_size(request, node, &node.total).filter(|it| it.holds(min))?;
+        let mut total = usable_size(request, node, &node.total).filter(|it| it.holds(min))?;
+        // A request for all memory leaves the other GPUs theirs.
+        let whole = request.take(min, total);
+        if whole.memory > min.memory {
+            total.memory = total
+                .memory
+                .min(unkept(node, &node.total, whole.gpus).memory.max(1));
+        }
         let available = match basis {
             Basis::Immediate | Basis::Free => {
                 usable_size(request, node, &node.free).filter(|_| node.is_ready)
@@ -192,9 +200,9 @@ fn candidates<'a>(
                 && taken.holds(request.min_each)
                 && match basis {
                     Basis::Immediate | Basis::Free => {
-                        site_rules::leaves_gpu_room(node, &node.free, taken)
+                        unkept(node, &node.free, taken.gpus).holds(taken)
                     }
-                    Basis::Ready => site_rules::leaves_gpu_room(node, &node.total, taken),
+                    Basis::Ready => unkept(node, &node.total, taken.gpus).holds(taken),
                     // The setting refuses no job, since some may borrow the room.
                     Basis::All => true,
                 }
@@ -277,7 +285,7 @@ impl Layout {
             count_nodes(request, &candidates, divided, prefers_more)
         })?;
         if count > 1 && !prefers_more && basis != Basis::All {
-            let near = site_rules::gather(request, &mut candidates, divided);
+            let near = gather(request, &mut candidates, divided);
             count = count_nodes(request, &candidates[..near], divided, false)?;
         }
         let can_pin = candidates

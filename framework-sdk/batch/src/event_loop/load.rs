@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_sdk::{Connected, Error, Result};
+use mete_sdk::{Code, Connected, Error, Result, RunInfo};
 
 use super::{ANSWER_TIMEOUT, EventLoop, Iteration, blocked_owners};
 use crate::queue::Queue;
@@ -74,6 +74,7 @@ impl EventLoop {
         });
         self.adopt_claims();
         self.load_restore().await?;
+        Box::pin(self.load_idle_warnings(&runs)).await;
         // The policy may have changed, and nothing would end an earlier process's exclusions.
         self.shared.change(Queue::resend_all_claims);
         self.shared.ready(framework);
@@ -84,6 +85,26 @@ impl EventLoop {
             "loaded the job queue from the store"
         );
         Ok(())
+    }
+
+    /// Marks the runs whose warnings of idle GPUs an earlier process has acknowledged.
+    async fn load_idle_warnings(&self, runs: &[RunInfo]) -> Option<()> {
+        let runs = Vec::from_iter(runs.iter().filter(|it| !it.resources.devices.is_empty()));
+        let cluster = runs.first().and(self.shared.inventory.client())?;
+        let (mark, now) = (
+            (Some(Code::GpuIdle), "its GPUs are idle"),
+            self.shared.now(),
+        );
+        for gpu in cluster.gpus().await.ok()?.iter().filter(|it| it.warned) {
+            for it in runs
+                .iter()
+                .filter(|it| it.run.task.as_str() == gpu.task && it.node == gpu.node)
+            {
+                self.shared
+                    .change(|queue| queue.update_mark(&it.run, mark, now));
+            }
+        }
+        Some(())
     }
 
     /// Reads the jobs, and has the records that belong to none deleted.

@@ -107,7 +107,7 @@ impl Queue {
     pub(crate) fn update(&mut self, update: &ExtendedUpdate, now: Timestamp) {
         let update = &*self.distrust_recalled(update);
         let update = &*unreachable::as_node_loss(update);
-        self.update_mark(update, now);
+        self.update_mark(&update.run(), (update.reason, &update.message), now);
         if !self.collect_end(update, now) {
             self.apply(update, now);
         }

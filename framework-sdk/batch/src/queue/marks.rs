@@ -3,7 +3,7 @@
 
 use mete_proto::batch::v1::MailEvent;
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, ExtendedUpdate};
+use mete_sdk::{Code, RunId};
 
 use super::Queue;
 use crate::allocation::split_run;
@@ -12,8 +12,13 @@ const MARKS: [Code; 2] = [Code::TaskStuck, Code::GpuIdle];
 
 impl Queue {
     /// Sets or clears the mark according to a status of any of an attempt's runs.
-    pub(super) fn update_mark(&mut self, update: &ExtendedUpdate, now: Timestamp) -> Option<()> {
-        let (run, _rank) = split_run(&update.run());
+    pub(crate) fn update_mark(
+        &mut self,
+        run: &RunId,
+        (reason, message): (Option<Code>, &str),
+        now: Timestamp,
+    ) -> Option<()> {
+        let (run, _rank) = split_run(run);
         self.live_attempt(&run)?;
         let (number, at) = self.jobs.locate(&run)?;
         let current = self
@@ -23,12 +28,12 @@ impl Queue {
             .get_mut(at)?
             .current
             .as_mut()?;
-        (current.reason, current.message) = match update.reason {
-            Some(code) if MARKS.contains(&code) => (code.to_string(), update.message.clone()),
+        (current.reason, current.message) = match reason {
+            Some(code) if MARKS.contains(&code) => (code.to_string(), message.to_owned()),
             _ if MARKS.iter().any(|it| current.reason == it.as_str()) => Default::default(),
             _ => return None,
         };
-        if update.reason == Some(Code::GpuIdle) {
+        if reason == Some(Code::GpuIdle) {
             self.mail((number, at), MailEvent::GpuIdle, now);
         }
         self.outbox.bump_revision();

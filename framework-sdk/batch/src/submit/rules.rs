@@ -102,7 +102,7 @@ pub struct Places {
     #[arg(long, value_name = "TAINT", value_parser = values::some_text)]
     pub tolerate: Vec<String>,
     /// Let a gang wait for a placement within this many racks, or domains of the cluster's narrowest
-    /// topology level; 1@30m waits at most 30 minutes, and 1 five
+    /// topology level, such as 1@30m. The wait ends after the span, by default 5m
     #[arg(long, value_name = "COUNT[@SPAN]")]
     #[schemars(with = "String")]
     pub switches: Option<Switches>,
@@ -138,7 +138,9 @@ impl std::str::FromStr for Switches {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        Self::parse(text, |it| it.parse::<Span>().map_err(|bad| bad.to_string()))
+        Self::parse(text, |it| {
+            it.parse::<Span>().or_else(|_| values::some_time(it))
+        })
     }
 }
 

@@ -153,6 +153,7 @@ pub const JOB: &[Field<Row>] = &[
     field("Required", "", "", |it| optional(hostlist::compress(&it.job.request.required_nodes))),
     field("Excluded", "", "", |it| optional(excluded_nodes(it))),
     field("Host", "", "", |it| it.allocation.nodes.first().map_or(Missing, text)),
+    field("Switches", "", "", switches),
     field("NodeMemory", "", "", |it| if it.job.request.memory_per_cpu_bytes == 0 { min_memory(it) } else { Missing }),
     field("CpuMemory", "", "", |it| if it.job.request.memory_per_cpu_bytes > 0 { min_memory(it) } else { Missing }),
     field("NodeGpus", "", "", |it| gpus_per_node(it).map_or(Missing, text)),
@@ -200,6 +201,7 @@ pub const JOB_RECORD: &str = "
     StdErr=?StdErr
     StdIn=$StdIn
     StdOut=?StdOut
+    Switches=?Switches
     Power=
     CpusPerTres=?GpuCpus
     MemPerTres=?GpuMemory
@@ -522,6 +524,18 @@ pub(super) fn min_cpus(row: &Row) -> u64 {
     let request = &row.job.request;
     let for_tasks = cpus_per_task(row) * u64::from(request.tasks_per_node.max(1));
     for_tasks.max(request.min_cpus_per_node.into())
+}
+
+fn switches(row: &Row) -> Value {
+    let (max, seconds) = (
+        row.job.spec.max_switches,
+        row.job.spec.switch_wait_ms / 1000,
+    );
+    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+    match max {
+        0 => Missing,
+        _ => text(format!("{max}@{hours:02}:{minutes:02}:{:02}", seconds % 60)),
+    }
 }
 
 fn min_memory(row: &Row) -> Value {

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use mete_proto::access::v1::MemberKind;
 use mete_proto::access::v1::access_service_client::AccessServiceClient;
+use mete_proto::admin::v1::accounting_service_client::AccountingServiceClient;
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{
     Filter, Framework, GetRaftRequest, GetRaftResponse, GetRequest, GetStatusRequest,
-    GetStatusResponse, Kind, ListRequest, Object,
+    GetStatusResponse, GpuRow, Kind, ListGpusRequest, ListRequest, Object,
 };
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
 use mete_proto::events::v1::event_service_client::EventServiceClient;
@@ -214,6 +215,27 @@ impl Cluster {
     pub async fn raft(&self) -> Result<GetRaftResponse, Error> {
         self.read(|channel| async move { admin(channel).get_raft(GetRaftRequest {}).await })
             .await
+    }
+
+    /// All GPUs with their holders and their load.
+    ///
+    /// # Errors
+    /// As [`Cluster::call`].
+    pub async fn gpus(&self) -> Result<Vec<GpuRow>, Error> {
+        let (mut all, mut request) = (Vec::new(), ListGpusRequest::default());
+        loop {
+            let call = |channel| async {
+                AccountingServiceClient::new(channel)
+                    .list_gpus(request.clone())
+                    .await
+            };
+            let page = self.read(call).await?;
+            all.extend(page.gpus);
+            request.page_token = page.next_page_token;
+            if request.page_token.is_empty() {
+                return Ok(all);
+            }
+        }
     }
 
     /// Rows of a kind, all pages, and the first page's revision: a watch from it misses nothing.

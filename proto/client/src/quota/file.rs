@@ -130,7 +130,7 @@ pub fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
                 sharing::set(&mut change.root_sharing, key, &flag_text(value)?)
                     .map_err(|error| format!("{key}: {error}"))?;
             }
-            _ => return Err(form.to_owned()),
+            _ => return Err(format!("unknown key '{key:.80}'; {form}")),
         }
     }
     Ok(())

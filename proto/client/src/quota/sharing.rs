@@ -3,6 +3,7 @@
 use mete_common::values;
 use mete_model::Span;
 use mete_model::constraints::Predicate;
+use mete_model::quota::Kind;
 use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey, SharingPatch};
 use mete_model::text::check_node_name;
 
@@ -68,20 +69,25 @@ fn parse(key: SharingKey, text: &str) -> Result<Sharing, String> {
         return Ok(it);
     }
     let time = || text.parse::<Span>().map_err(|bad| bad.to_string());
+    let idle_time = || values::some_time(text).map_err(|bad| format!("{bad}; none turns it off"));
     match key {
         SharingKey::DefaultReclaim => it.default_reclaim = Some(values::reclaim_policy(text)?),
         SharingKey::DefaultGrace => it.default_grace = Some(time()?),
         SharingKey::DefaultMaxBand => it.default_max_band = Some(values::band(text)?),
         SharingKey::ProtectFor => it.protect_for = Some(time()?),
         SharingKey::UsageHalfLife => it.usage_half_life = Some(time()?),
-        SharingKey::IdleGpuWarn => it.idle_gpu_warn = Some(values::some_time(text)?),
-        SharingKey::IdleGpuPreempt => it.idle_gpu_preempt = Some(values::some_time(text)?),
+        SharingKey::IdleGpuWarn => it.idle_gpu_warn = Some(idle_time()?),
+        SharingKey::IdleGpuPreempt => it.idle_gpu_preempt = Some(idle_time()?),
         SharingKey::Topology => {
             it.topology = text.split(',').map(|it| it.trim().to_owned()).collect()
         }
         SharingKey::KeepPerGpu => {
             for entry in text.split(',') {
-                let (kind, amount) = values::quota_amount(entry.trim())?;
+                let form = "expected amounts such as cpu=4,mem=32GiB, or none";
+                let (kind, amount) = values::quota_amount(entry.trim()).map_err(|_| form)?;
+                if kind == Kind::Memory && amount.is_some_and(|it| (1..1 << 20).contains(&it)) {
+                    return Err("mem needs a unit, such as 32GiB".to_owned());
+                }
                 it.keep_per_gpu
                     .extend(amount.filter(|it| *it > 0).map(|it| (kind, it)));
             }

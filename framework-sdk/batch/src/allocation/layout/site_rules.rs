@@ -8,8 +8,8 @@ use mete_sdk::model::quota::Kind;
 
 use super::{Candidate, Divided, Node, Request, Size, count_nodes};
 
-/// Whether taking so much of a node's `available` resources leaves its other GPUs their room.
-pub(super) fn leaves_gpu_room(node: &Node, available: &Resources, taken: Size) -> bool {
+/// The most of a node's `available` resources that a job may take with so many of its GPUs.
+pub(super) fn unkept(node: &Node, available: &Resources, taken_gpus: u32) -> Size {
     let gpus = |it: &Resources| {
         let gpus = it
             .devices
@@ -17,15 +17,20 @@ pub(super) fn leaves_gpu_room(node: &Node, available: &Resources, taken: Size) -
             .filter(|it| it.class.as_str().split('/').next() == Some("gpu"));
         gpus.count() as u64
     };
-    node.settings.keep_per_gpu.iter().all(|(kind, per_gpu)| {
-        let (need, have, total) = if *kind == Kind::Cpu {
-            (taken.cpu_milli, available.cpu.0, node.total.cpu.0)
-        } else {
-            (taken.memory, available.memory.0, node.total.memory.0)
+    let max = |kind: Kind, have: u64, total: u64| {
+        let Some(per_gpu) = node.settings.keep_per_gpu.get(&kind) else {
+            return have;
         };
         let per_gpu = (total / gpus(&node.total).max(1)).min(*per_gpu);
-        need <= per_gpu * u64::from(taken.gpus) + have.saturating_sub(per_gpu * gpus(available))
-    })
+        per_gpu
+            .saturating_mul(taken_gpus.into())
+            .saturating_add(have.saturating_sub(per_gpu * gpus(available)))
+    };
+    Size {
+        gpus: taken_gpus,
+        cpu_milli: max(Kind::Cpu, available.cpu.0, node.total.cpu.0),
+        memory: max(Kind::Memory, available.memory.0, node.total.memory.0),
+    }
 }
 
 /// Moves the nodes of the fewest network domains that hold the request to the front, in their order.
