@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use mete_sdk::Code;
 
-use crate::dependency::{Condition, Dependency};
 use crate::history::{self, History};
 use crate::job::Job;
 use crate::queue::Queue;
@@ -87,18 +86,11 @@ impl Shared {
         completing.await.ok().map(|()| job)
     }
 
-    /// The jobs that a dependency names and only the database has. The queue reports any fault.
-    pub(crate) async fn archived_parents(&self, dependency: &str) -> Result<Jobs, Refused> {
-        let dependency: Dependency = dependency.parse().unwrap_or_default();
-        let mut ids = BTreeSet::new();
-        self.read(|queue| {
-            for condition in &dependency.conditions {
-                if let Condition::Job { job, .. } = condition
-                    && queue.table().named(job).is_err()
-                {
-                    ids.extend(numbers_in(job).take(1));
-                }
-            }
+    /// Those of the named jobs that only the database has. The queue reports any fault.
+    pub(crate) async fn archived_parents(&self, names: &[String]) -> Result<Jobs, Refused> {
+        let ids: BTreeSet<u64> = self.read(|queue| {
+            let absent = names.iter().filter(|it| queue.table().named(it).is_err());
+            absent.filter_map(|it| numbers_in(it).next()).collect()
         });
         self.archived_jobs(ids).await
     }

@@ -190,17 +190,19 @@ impl Api {
     }
 
     /// Brings the jobs that a dependency names back from the history database.
-    async fn recall_parents(&self, dependency: &str) -> Result<(), Status> {
+    /// They stay in the queue until the result is dropped.
+    async fn recall_parents(&self, dependency: &str) -> Result<Arc<[String]>, Status> {
         if dependency.is_empty() {
-            return Ok(());
+            return Ok(Arc::default());
         }
-        let parents = self.shared.archived_parents(dependency).await?;
-        if parents.is_empty() {
-            return Ok(());
+        let pinned = self.shared.change(|queue| queue.pin_parents(dependency));
+        let parents = self.shared.archived_parents(&pinned).await?;
+        if !parents.is_empty() {
+            let (reply, answer) = oneshot::channel();
+            self.send_command(Command::Recall(parents, reply), answer)
+                .await?;
         }
-        let (reply, answer) = oneshot::channel();
-        self.send_command(Command::Recall(parents, reply), answer)
-            .await
+        Ok(pinned)
     }
 
     /// Sends a change to the event loop and returns one verdict per job.
@@ -231,9 +233,11 @@ impl Api {
             reviewed.extend(review.is_ok().then_some(job));
             reviews.push(review);
         }
-        if let Alteration::Change(changes) = &what {
-            Box::pin(self.recall_parents(changes.dependency())).await?;
-        }
+        let _pinned = if let Alteration::Change(changes) = &what {
+            Box::pin(self.recall_parents(changes.dependency())).await?
+        } else {
+            Arc::default()
+        };
         let (reply, answer) = oneshot::channel();
         let command = Command::Alter {
             requester: Box::pin(self.requester(&caller, &reviewed, &what)).await?,
@@ -307,15 +311,17 @@ impl BatchService for Api {
         describe(&caller, request.dry_run, || spec.name.clone());
         let is_repeat = |queue: &Queue| queue.by_key(&spec.user, &request.key).is_some();
         let mut notes = Vec::new();
-        if !request.dry_run && self.shared.read(is_repeat) {
+        let _pinned = if !request.dry_run && self.shared.read(is_repeat) {
             // It is not admitted again, so it must not pass as a new job if the first is gone.
             spec.name.clear();
+            Arc::default()
         } else {
             notes = Box::pin(self.admit(&caller, &request, &mut spec, &input)).await?;
             let dependency = spec.conditions.as_ref().map_or("", |it| &it.dependency);
-            Box::pin(self.recall_parents(dependency)).await?;
+            let pinned = Box::pin(self.recall_parents(dependency)).await?;
             notes.extend(self.shared.read(|it| drop_unknown(it.table(), &mut spec)));
-        }
+            pinned
+        };
         let sends_mail = self.shared.settings.mail.program.is_some();
         if request.dry_run {
             let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;

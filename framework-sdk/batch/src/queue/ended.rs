@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::Weak;
 
 use mete_sdk::model::Timestamp;
 
@@ -26,6 +27,8 @@ enum Progress {
 pub(super) struct EndedJobs {
     /// Without one, every job counts as archived.
     pub(super) has_database: bool,
+    /// The jobs that requests in progress depend on, as they name them.
+    pub(super) pinned: Vec<Weak<[String]>>,
     jobs: BTreeMap<u64, (Timestamp, Progress)>,
     by_age: BTreeSet<(Timestamp, u64)>,
     unarchived: BTreeSet<(Timestamp, u64)>,

@@ -2,11 +2,13 @@
 //! back those that a new job depends on.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
 
 use mete_sdk::model::{Span, Timestamp};
 
 use super::Queue;
 use crate::archived::Batch;
+use crate::dependency::{Condition, Dependency};
 use crate::job::Job;
 
 /// How long an ended job stays in the store.
@@ -78,7 +80,27 @@ impl Queue {
         self.forget_while(self.ended_jobs.len().div_ceil(4), |_, _| true);
     }
 
+    /// Returns the jobs that a dependency names. They are not removed until the result is dropped.
+    pub(crate) fn pin_parents(&mut self, dependency: &str) -> Arc<[String]> {
+        let dependency: Dependency = dependency.parse().unwrap_or_default();
+        let mut names = Vec::new();
+        for condition in dependency.conditions {
+            if let Condition::Job { job, .. } = condition {
+                names.push(job);
+            }
+        }
+        let names = Arc::from(names);
+        self.ended_jobs.pinned.retain(|it| it.strong_count() > 0);
+        self.ended_jobs.pinned.push(Arc::downgrade(&names));
+        names
+    }
+
     fn forget_while(&mut self, max: usize, is_due: impl Fn(&Self, Timestamp) -> bool) -> usize {
+        let mut pinned = BTreeSet::new();
+        for names in self.ended_jobs.pinned.iter().filter_map(Weak::upgrade) {
+            let jobs = names.iter().filter_map(|it| self.jobs.find(it).ok());
+            pinned.extend(jobs.map(|it| it.number));
+        }
         let (mut last, mut count) = (None, 0);
         while count < max
             && let Some((since, number)) = self.ended_jobs.next(last)
@@ -87,6 +109,7 @@ impl Queue {
             last = Some((since, number));
             if self.ended_jobs.is_archived(number)
                 && !self.conditions.is_awaited(number)
+                && !pinned.contains(&number)
                 && let Some(job) = self.jobs.get(&number)
             {
                 self.ended_jobs.note_removal(job);
@@ -98,8 +121,7 @@ impl Queue {
         count
     }
 
-    /// Takes back a job from the database. It counts as recent, so it stays until its dependent has
-    /// been added.
+    /// Takes back a job from the database. It counts as recent.
     pub(crate) fn recall_job(&mut self, job: Box<Job>, now: Timestamp) {
         let number = job.number;
         if self.jobs.get(&number).is_some() {

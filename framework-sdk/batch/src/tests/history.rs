@@ -177,3 +177,19 @@ async fn recalled_parent_outlasts_restart() {
     let requeued = queue.alter(&parent, &Alteration::Requeue, false, NOW);
     assert_eq!(requeued.map_err(|it| it.code), Err(Code::AlreadyTerminal));
 }
+
+#[tokio::test]
+async fn pinned_parent_is_not_pruned() {
+    for dependency in ["afterok:1", "afterok:1/0"] {
+        let mut site = Site::new();
+        let parent = site.run(spec("0-3", 0));
+        site.archive().await;
+        let pinned = site.queue.pin_parents(dependency);
+        site.queue.prune(NOW);
+        assert!(site.queue.find(&parent).is_ok(), "{dependency}");
+
+        drop(pinned);
+        site.queue.prune(NOW);
+        assert!(site.queue.find(&parent).is_err(), "{dependency}");
+    }
+}
