@@ -3,7 +3,7 @@
 //! It takes the place of the event loop. The caller supplies the time and carries each call to the
 //! master before it makes the next, so nothing is in flight. Nothing is stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_proto::batch::v1::{JobSpec, JobState};
@@ -20,8 +20,7 @@ use crate::element::Attempt;
 use crate::hostlist::sort_key;
 use crate::job::Job;
 use crate::launch::LaunchTemplate;
-use crate::queue::Queue;
-use crate::queue::check_launch;
+use crate::queue::{Limits, Outlook, Queue, check_launch};
 
 /// A job's claims by id, as the master has them, and the launches that count against each.
 type Claims = BTreeMap<String, (Claim, u32)>;
@@ -34,6 +33,7 @@ pub struct SimulatedQueue {
     nodes: Vec<Node>,
     /// By job.
     claims: BTreeMap<String, Claims>,
+    reclaiming: BTreeSet<String>,
 }
 
 /// What the queue needs from the master, and which jobs have ended.
@@ -142,6 +142,25 @@ impl SimulatedQueue {
             }
         }
         changes
+    }
+
+    /// Sets how many waiting jobs have claims.
+    pub fn set_depth(&mut self, depth: usize) {
+        self.queue.set_limits(Limits {
+            depth,
+            ..Limits::default()
+        });
+    }
+
+    /// Sets the jobs for which the master is freeing resources.
+    pub fn set_reclaiming(&mut self, jobs: BTreeSet<String>) {
+        for job in self.reclaiming.difference(&jobs) {
+            self.queue.set_outlook(job, Outlook::Waiting);
+        }
+        for job in &jobs {
+            self.queue.set_outlook(job, Outlook::Reclaiming);
+        }
+        self.reclaiming = jobs;
     }
 
     /// What the framework would send for a forecast of start times.

@@ -2,6 +2,7 @@
 
 pub mod archive;
 mod backoff;
+pub mod claim_window;
 pub mod clock;
 pub mod fs;
 pub mod hostlist;

@@ -140,6 +140,13 @@ impl Framework {
 
     /// Makes the queue's calls. Returns whether there were any.
     fn send(&mut self) -> Outcome<bool> {
+        let reclaiming = self.session.testbed.master().read_state(|state| {
+            let claimants = state.open_tickets().filter_map(|it| it.claimant.as_ref());
+            claimants
+                .map(|it| job_of(it.claim.as_str()).to_owned())
+                .collect()
+        });
+        self.queue.set_reclaiming(reclaiming);
         let changes = self.queue.poll(self.now());
         self.timer = changes.next;
         for (id, state) in &changes.ended {

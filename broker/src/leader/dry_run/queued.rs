@@ -1,11 +1,12 @@
-//! Plays a framework that declares its queued jobs as their conditions are met.
+//! Plays a framework that declares its queued jobs as their conditions are met and its depth allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_common::claim_window::{Outlook, Position, Window};
 use mete_model::{Claim, ClaimId, FrameworkId, Timestamp};
 use mete_proto::convert::{At, Faults, read_claim};
 use mete_proto::explain::v1 as wire;
-use mete_state::State;
+use mete_state::{ClaimRecord, State};
 
 /// The most tasks that one claim asks for at a time.
 const MAX_CLAIMED: u32 = 10_000;
@@ -24,6 +25,10 @@ pub struct QueuedJob {
     claim: Claim,
     /// Its `elements` count down as they are declared.
     terms: wire::QueuedJob,
+    /// When its conditions were first met in the forecast.
+    ready_since: Option<Timestamp>,
+    /// The claims that it lost to other jobs, each with the time of its declaration if it was removed.
+    withdrawn: Vec<(Claim, Option<Timestamp>)>,
 }
 
 impl QueuedJob {
@@ -38,22 +43,71 @@ impl QueuedJob {
             .labels
             .insert("job".to_owned(), job_of(&claim).to_owned());
         claim.count = claim.count.max(1);
-        Some(Self { claim, terms })
+        Some(Self {
+            claim,
+            terms,
+            ready_since: None,
+            withdrawn: Vec::new(),
+        })
+    }
+
+    fn has_undeclared(&self) -> bool {
+        self.terms.elements > 0 || !self.withdrawn.is_empty()
+    }
+
+    fn position(&self, began: Timestamp) -> Position {
+        let delay = self.ready_since.map_or(0, |it| it.since(began).0);
+        self.terms
+            .position
+            .as_ref()
+            .map_or_else(Position::default, |it| Position {
+                role: it.role,
+                group: it.group,
+                kind: it.kind,
+                sizes: it.sizes.first_chunk().copied().unwrap_or_default(),
+                rank: it.rank.saturating_add_unsigned(delay),
+            })
+    }
+
+    fn outlook(&self, tasks: &Tasks<'_>, state: &State) -> Outlook {
+        let mut tickets = tasks
+            .claims
+            .iter()
+            .flat_map(|it| state.tickets_of_claim(it.framework, &it.claim.id));
+        if tickets.next().is_some() {
+            Outlook::Reclaiming
+        } else if self.terms.position.as_ref().is_some_and(|it| it.infeasible) {
+            Outlook::Infeasible
+        } else {
+            Outlook::Waiting
+        }
     }
 }
 
+/// Credits a claim with the time for which its job has waited without it.
+fn aged(mut claim: Claim, since: Option<Timestamp>, now: Timestamp) -> Claim {
+    if let Some((mut job, since)) = claim.terms.job().cloned().zip(since) {
+        job.waited.0 = job.waited.0.saturating_add(now.since(since).0);
+        claim.terms = claim.terms.with_job(Some(job));
+    }
+    claim
+}
+
 /// The tasks of one job.
-#[derive(Clone, Copy, Debug, Default)]
-struct Tasks {
+#[derive(Debug, Default)]
+struct Tasks<'a> {
+    /// Those that ask for more.
+    claims: Vec<&'a ClaimRecord>,
     waiting: u32,
     running: u32,
 }
 
-fn tasks_by_job(state: &State, framework: FrameworkId) -> BTreeMap<&str, Tasks> {
-    let mut jobs: BTreeMap<&str, Tasks> = BTreeMap::new();
+fn tasks_by_job(state: &State, framework: FrameworkId) -> BTreeMap<&str, Tasks<'_>> {
+    let mut jobs: BTreeMap<&str, Tasks<'_>> = BTreeMap::new();
     for record in state.claims(framework).filter(|it| it.remaining() > 0) {
         let tasks = jobs.entry(job_of(&record.claim)).or_default();
         tasks.waiting = tasks.waiting.max(record.remaining());
+        tasks.claims.push(record);
     }
     let live = state.runs(framework).filter(|it| !it.phase.is_terminal());
     for record in live.filter_map(|it| state.claim(framework, it.claim.as_ref()?)) {
@@ -67,6 +121,8 @@ pub(super) struct Queue {
     framework: FrameworkId,
     jobs: Vec<QueuedJob>,
     depth: usize,
+    /// Numbers the jobs by their index.
+    window: Window,
     /// The jobs that have had a running task. A dependency on any other is not met.
     started: BTreeSet<String>,
     began: Timestamp,
@@ -80,7 +136,7 @@ impl Queue {
         now: Timestamp,
     ) -> Self {
         let tasks = tasks_by_job(state, framework);
-        for QueuedJob { claim, terms } in &mut jobs {
+        for QueuedJob { claim, terms, .. } in &mut jobs {
             let declared = tasks
                 .get(job_of(claim))
                 .map_or(0, |it| it.waiting.div_ceil(claim.count));
@@ -95,13 +151,18 @@ impl Queue {
             framework,
             jobs,
             depth,
+            window: Window::default(),
             started: BTreeSet::new(),
             began: now,
         }
     }
 
+    /// The jobs with elements that no claim asks for.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        self.jobs.iter().map(|it| job_of(&it.claim))
+        self.jobs
+            .iter()
+            .filter(|it| it.has_undeclared())
+            .map(|it| job_of(&it.claim))
     }
 
     /// The next begin time of a job.
@@ -113,13 +174,8 @@ impl Queue {
             .min()
     }
 
-    /// Takes the claims to declare now.
-    pub(super) fn take_due(&mut self, state: &State, now: Timestamp) -> Vec<Claim> {
-        self.jobs.retain(|it| it.terms.elements > 0);
-        if self.jobs.is_empty() {
-            return Vec::new();
-        }
-        let tasks = tasks_by_job(state, self.framework);
+    /// Notes the jobs whose conditions are met.
+    fn mark_ready(&mut self, tasks: &BTreeMap<&str, Tasks<'_>>, now: Timestamp) {
         self.started.extend(
             tasks
                 .iter()
@@ -136,47 +192,91 @@ impl Queue {
                 && !tasks.contains_key(job.as_str())
                 && !unfinished.contains(job)
         };
-        let mut places = self
-            .depth
-            .saturating_sub(tasks.values().filter(|it| it.running == 0).count());
-        let mut due = Vec::new();
-        for QueuedJob { claim, terms } in &mut self.jobs {
-            let own = tasks.get(job_of(claim)).copied();
+        for job in self.jobs.iter_mut().filter(|it| it.ready_since.is_none()) {
+            let terms = &job.terms;
             let conditions = terms.after_start.iter().map(|it| self.started.contains(it));
             let mut conditions = conditions
                 .chain(terms.after_end.iter().map(has_ended))
                 .peekable();
-            let was_ready = conditions.peek().is_none() && terms.not_before_ms <= self.began.0;
             let is_met = conditions.peek().is_none()
                 || if terms.after_any {
                     conditions.any(|it| it)
                 } else {
                     conditions.all(|it| it)
                 };
-            if !is_met || terms.not_before_ms > now.0 || own.is_none() && places == 0 {
-                continue;
-            }
-            places -= usize::from(own.is_none());
-            let Some(mut next) = next_claim(claim, terms, own.unwrap_or_default()) else {
-                continue;
-            };
-            if let Some(record) = state.claim(self.framework, &next.id) {
-                next = Claim {
-                    count: record.claim.count.saturating_add(next.count),
-                    ..record.claim.clone()
-                };
-            } else if let Some(mut job) = next.terms.job().cloned().filter(|_| was_ready) {
-                job.waited.0 += now.since(self.began).0;
-                next.terms = next.terms.with_job(Some(job));
-            }
-            due.push(next);
+            job.ready_since = (is_met && terms.not_before_ms <= now.0).then_some(now);
         }
-        due
+    }
+
+    /// The claims to declare now, and those to remove.
+    pub(super) fn take_changes(
+        &mut self,
+        state: &State,
+        now: Timestamp,
+    ) -> (Vec<Claim>, Vec<ClaimId>) {
+        let (mut upsert, mut remove) = (Vec::new(), Vec::new());
+        let (tasks, none) = (tasks_by_job(state, self.framework), Tasks::default());
+        self.mark_ready(&tasks, now);
+        for (number, job) in (0..).zip(&self.jobs) {
+            let own = tasks.get(job_of(&job.claim)).unwrap_or(&none);
+            if own.running == 0
+                && job.ready_since.is_some()
+                && (own.waiting > 0 || job.has_undeclared())
+            {
+                self.window.set(
+                    number,
+                    job.position(self.began),
+                    Some(job.outlook(own, state)),
+                );
+            } else {
+                self.window.remove(number);
+            }
+        }
+        self.window.choose(self.depth);
+        for (number, job) in (0..).zip(&mut self.jobs) {
+            let own = tasks.get(job_of(&job.claim)).unwrap_or(&none);
+            if self.window.is_backlog(number) {
+                for ClaimRecord {
+                    claim,
+                    launched,
+                    submitted,
+                    ..
+                } in &own.claims
+                {
+                    job.withdrawn
+                        .push((claim.clone(), (*launched == 0).then_some(*submitted)));
+                    match *launched {
+                        0 => remove.push(claim.id.clone()),
+                        count => upsert.push(Claim {
+                            count,
+                            ..claim.clone()
+                        }),
+                    }
+                }
+            } else if !job.withdrawn.is_empty() {
+                upsert.extend(
+                    job.withdrawn
+                        .drain(..)
+                        .map(|(claim, since)| aged(claim, since, now)),
+                );
+            } else if job.ready_since.is_some()
+                && let Some(next) = next_claim(&job.claim, &mut job.terms, own)
+            {
+                upsert.push(match state.claim(self.framework, &next.id) {
+                    Some(record) => Claim {
+                        count: record.claim.count.saturating_add(next.count),
+                        ..record.claim.clone()
+                    },
+                    None => aged(next, job.ready_since, now),
+                });
+            }
+        }
+        (upsert, remove)
     }
 }
 
 /// A claim for the further elements that the throttle allows. Each gang needs a claim of its own.
-fn next_claim(claim: &Claim, terms: &mut wire::QueuedJob, tasks: Tasks) -> Option<Claim> {
+fn next_claim(claim: &Claim, terms: &mut wire::QueuedJob, tasks: &Tasks<'_>) -> Option<Claim> {
     let max = if terms.max_running == 0 {
         u32::MAX
     } else {

@@ -109,7 +109,12 @@ impl StartForecast {
             for ((framework, claim), (task, count)) in preempted {
                 run.redeclare(framework, claim, &task, count);
             }
-            for claim in self.queue.take_due(&run.state, run.now.at) {
+            let (upsert, remove) = self.queue.take_changes(&run.state, run.now.at);
+            if !remove.is_empty() {
+                run.declare(self.framework, Vec::new(), remove);
+                run.lead();
+            }
+            for claim in upsert {
                 run.declare(self.framework, vec![claim], Vec::new());
             }
 

@@ -1,7 +1,9 @@
 //! The timers of allocation rounds, for a simulated master that skips idle time.
 
+use std::collections::BTreeMap;
+
 use mete_allocator::reservation::idle;
-use mete_model::{Span, Timestamp};
+use mete_model::{ClaimId, FrameworkId, Span, Timestamp};
 use mete_state::State;
 
 use super::Offers;
@@ -17,6 +19,7 @@ pub(crate) struct RoundMemory {
     starts: super::starts::Starts,
     usage: super::usage::UsageReading,
     ranks: super::users::UserRanks,
+    competes_since: BTreeMap<(FrameworkId, ClaimId), Timestamp>,
     last_full_round: Option<Monotonic>,
 }
 
@@ -27,6 +30,7 @@ impl Offers {
             starts: self.starts.clone(),
             usage: self.usage.clone(),
             ranks: self.jobs.ranks.clone(),
+            competes_since: self.reasons.competes_since.clone(),
             last_full_round: self.last_full_round,
         }
     }
@@ -36,6 +40,7 @@ impl Offers {
         memory.reservations.restore(self.cache.view_mut());
         (self.starts, self.jobs.ranks) = (memory.starts, memory.ranks);
         self.jobs.ranks.copied_at = Some(now.at);
+        self.reasons.competes_since = memory.competes_since;
     }
 
     /// Restores the timers that the first round has reset.

@@ -51,7 +51,7 @@ pub struct Reasons {
     now: BTreeMap<(FrameworkId, ClaimId), Record>,
     ring: VecDeque<Record>,
     /// Since when each claim could have taken an offer.
-    competes_since: BTreeMap<(FrameworkId, ClaimId), Timestamp>,
+    pub(super) competes_since: BTreeMap<(FrameworkId, ClaimId), Timestamp>,
     timers: BTreeMap<(FrameworkId, ClaimId), Instant>,
 }
 

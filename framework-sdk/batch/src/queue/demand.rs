@@ -6,7 +6,7 @@ use mete_sdk::RunId;
 use mete_sdk::model::Timestamp;
 
 use super::Queue;
-use super::window::Outlook;
+use super::window::{Outlook, position};
 use crate::allocation::inventory::Node;
 use crate::job::{Job, Ownership};
 
@@ -88,7 +88,7 @@ impl Queue {
         if waits {
             let since = job.started.map_or(self.now, |_| job.submitted);
             let since = *job.wait.since.get_or_insert(since);
-            self.window.set(job, since, outlook);
+            self.window.set(number, position(job, since), outlook);
             job.wait.is_infeasible =
                 outlook.map_or(job.wait.is_infeasible, |it| it == Outlook::Infeasible);
             return;

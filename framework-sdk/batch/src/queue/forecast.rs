@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use mete_proto::explain::v1::{ForecastStartsRequest, QueuedJob};
+use mete_proto::explain::v1::{ForecastStartsRequest, QueuePosition, QueuedJob};
 use mete_sdk::Code;
 use mete_sdk::model::{Span, Timestamp};
 use prost::Message as _;
 
 use super::Queue;
+use super::window::position;
 use crate::demand::forecast_claim;
 use crate::dependency::{After, Condition};
 use crate::job::{Job, Ownership};
@@ -54,6 +55,9 @@ impl Queue {
                     .or_default();
                 *turn += 1;
                 waiting.push((*turn, job, namesake));
+            } else if job.counts().pending == 0 && self.window.backlog() > 0 {
+                // It takes a place again if it is preempted.
+                waiting.push((usize::MAX, job, None));
             }
         }
         waiting.sort_by_key(|it| it.0);
@@ -78,14 +82,23 @@ impl Queue {
     fn queued_job(&self, job: &Job, namesake: Option<&Job>, now: Timestamp) -> Option<QueuedJob> {
         let counts = job.counts();
         let (tasks, elements) = match job.spec.gang {
-            true if counts.running > 0 => return None,
+            true if counts.running > 0 => (counts.running, 0),
             true => (counts.pending, 1),
             false => (1, counts.pending),
         };
         let mut claim = forecast_claim(job, tasks);
         claim.terms.as_mut()?.job.as_mut()?.waited_ms =
             job.wait.since.map_or(0, |it| now.since(it).0);
+        let at = position(job, job.wait.since.unwrap_or(now));
         let mut queued = QueuedJob {
+            position: Some(QueuePosition {
+                role: at.role,
+                group: at.group,
+                kind: at.kind,
+                sizes: at.sizes.into_iter().collect(),
+                rank: at.rank,
+                infeasible: job.wait.is_infeasible,
+            }),
             claim: Some(claim),
             elements,
             max_running: job.throttle,

@@ -1,16 +1,9 @@
-//! Chooses the waiting jobs that get a claim, so that the masters' work does not grow with the queue.
-//!
-//! The places are divided equally between roles, and a role's between its *groups*: the jobs of one
-//! user with one partition, QOS, booking and band. The masters thus see every queue that they must order. A
-//! group gives half of its places to its first jobs. The others go to the first jobs of each
-//! *lane*, which are jobs of similar size, length and constraints. So a job that could backfill is
-//! not hidden behind many that cannot. If there are more lanes than places, the smallest of each kind
-//! come first, because they fit wherever the others do. The remaining jobs are the *backlog*.
+//! Describes a job to the window that chooses which jobs get a claim.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
-use std::ops::Bound;
 
+use mete_common::claim_window::Position;
+pub(crate) use mete_common::claim_window::{Outlook, Window};
 use mete_sdk::model::Timestamp;
 use prost::Message as _;
 
@@ -19,280 +12,45 @@ use crate::job::Job;
 /// As in the masters' order.
 const PRIORITY_POINT_MS: i64 = 600_000;
 
-/// The places of a group however many there are: one for its first job, and one for another lane.
-const MIN_PLACES: usize = 2;
-
-/// How many jobs may be exempt from the depth.
-const MAX_EXEMPT: usize = 5_000;
-
-/// A job's position in its group, and its number.
-type Rank = (i64, u64);
-
-/// A hash of the constraints, and the bit lengths of the amounts, from the scarcest to the time.
-type Lane = (u64, [u8; 6]);
-
-/// A lane's turn: the number of leading parts that it shares with a smaller lane, and its first job.
-type Head = (usize, Rank, Lane);
-
-/// What the masters say about a waiting job.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) enum Outlook {
-    #[default]
-    Waiting,
-    /// Resources are being freed for it. It takes no place, or the depth would limit how fast a
-    /// guarantee comes back.
-    Reclaiming,
-    /// No node could run it. It has a lane apart, so that it hides no job that can run.
-    Infeasible,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Entry {
-    role: u64,
-    group: u64,
-    lane: Lane,
-    rank: Rank,
-    outlook: Outlook,
-}
-
 fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
 }
 
-impl Entry {
-    fn of(job: &Job, since: Timestamp, outlook: Outlook) -> Self {
-        let (spec, size) = (&job.spec, job.requested());
-        let amounts = [
-            size.gpu_milli,
-            size.nodes.into(),
-            job.min_size() as u64,
-            size.cpu_milli,
-            size.memory_bytes,
-            // 0 means no limit.
-            spec.time_limit_ms.wrapping_sub(1),
-        ];
-        let shape = spec.shape.iter();
-        let devices = shape.clone().flat_map(|it| &it.devices).map(|it| &it.class);
-        let counted = shape.flat_map(|it| &it.counted).map(|it| &it.kind);
-        let nodes = spec.slurm.iter().flat_map(|it| &it.required_nodes);
-        let names: Vec<&String> = devices.chain(counted).chain(nodes).collect();
-        let constraints = spec.constraints.as_ref().map(|it| it.encode_to_vec());
-        let is_container = spec.containers.is_some();
-        let bonus = i64::from(spec.priority) * PRIORITY_POINT_MS;
-        Self {
-            role: hash(&spec.role),
-            group: hash((
-                &spec.user,
-                &spec.partition,
-                &spec.qos,
-                &spec.reservation,
-                spec.band,
-                spec.no_reclaim,
-                spec.priority > 0,
-            )),
-            lane: (
-                hash((names, constraints, is_container, outlook)),
-                amounts.map(|it| u8::try_from(u64::BITS - it.leading_zeros()).unwrap_or(u8::MAX)),
-            ),
-            rank: (since.0.cast_signed().saturating_sub(bonus), job.number),
-            outlook,
-        }
-    }
-}
-
-#[derive(Debug, Default)]
-struct Group {
-    len: usize,
-    feasible: BTreeSet<Rank>,
-    lanes: BTreeMap<Lane, BTreeSet<Rank>>,
-    heads: BTreeSet<Head>,
-}
-
-impl Group {
-    fn head(&self, lane: Lane) -> Option<Head> {
-        let first = *self.lanes.get(&lane)?.first()?;
-        let smaller = self.lanes.range(..lane).next_back().map(|it| it.0);
-        let shared = smaller.filter(|it| it.0 == lane.0).map_or(0, |it| {
-            1 + it.1.iter().zip(&lane.1).take_while(|(a, b)| a == b).count()
-        });
-        Some((shared, first, lane))
-    }
-
-    /// The heads that depend on a lane: its own, and that of the next larger one.
-    fn heads_at(&self, lane: Lane) -> impl Iterator<Item = Head> + use<> {
-        let larger = self
-            .lanes
-            .range((Bound::Excluded(lane), Bound::Unbounded))
-            .next();
-        let larger = larger.and_then(|it| self.head(*it.0));
-        self.head(lane).into_iter().chain(larger)
-    }
-
-    fn set(&mut self, entry: &Entry, is_member: bool) {
-        for head in self.heads_at(entry.lane) {
-            self.heads.remove(&head);
-        }
-        let lane = self.lanes.entry(entry.lane).or_default();
-        if is_member {
-            self.len += 1;
-            lane.insert(entry.rank);
-            self.feasible
-                .extend((entry.outlook == Outlook::Waiting).then_some(entry.rank));
-        } else {
-            self.len -= 1;
-            lane.remove(&entry.rank);
-            self.feasible.remove(&entry.rank);
-        }
-        if lane.is_empty() {
-            self.lanes.remove(&entry.lane);
-        }
-        self.heads.extend(self.heads_at(entry.lane));
-    }
-
-    fn choose(&self, places: usize, chosen: &mut Vec<u64>) {
-        let places = places.min(self.len);
-        let first: Vec<&Rank> = self.feasible.iter().take(places.div_ceil(2)).collect();
-        chosen.extend(first.iter().map(|it| it.1));
-        let mut left = places - first.len();
-        let lanes = self.heads.iter().take(places);
-        let lanes = lanes.filter_map(|it| self.lanes.get(&it.2));
-        let mut lanes: Vec<_> = lanes.map(BTreeSet::iter).collect();
-        // A lane whose first job is chosen already has had its turn.
-        while left > 0 && !lanes.is_empty() {
-            lanes.retain_mut(|lane| {
-                let next = lane.next().filter(|_| left > 0);
-                if let Some(rank) = next.filter(|it| first.binary_search(it).is_err()) {
-                    chosen.push(rank.1);
-                    left -= 1;
-                }
-                next.is_some()
-            });
-        }
-    }
-}
-
-/// The max-min fair share of `places`: each gets this many, or its demand if that is less.
-fn fair_share(demands: impl Iterator<Item = usize>, mut places: usize) -> usize {
-    let mut demands: Vec<usize> = demands.collect();
-    demands.sort_unstable();
-    for (demand, others) in demands.iter().zip((1..=demands.len()).rev()) {
-        if demand.saturating_mul(others) > places {
-            return places / others;
-        }
-        places -= demand;
-    }
-    usize::MAX
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Window {
-    entries: BTreeMap<u64, Entry>,
-    roles: BTreeMap<u64, BTreeMap<u64, Group>>,
-    /// The jobs that have a place.
-    chosen: BTreeSet<u64>,
-    exempt: BTreeSet<u64>,
-    infeasible: BTreeSet<u64>,
-    /// The jobs that have come since the last choice.
-    added: Vec<u64>,
-    is_stale: bool,
-}
-
-impl Window {
-    /// Adds or updates a job that has been able to start since `since`.
-    pub(super) fn set(&mut self, job: &Job, since: Timestamp, outlook: Option<Outlook>) {
-        let old = self.entries.get(&job.number).copied();
-        let outlook = match outlook.or(old.map(|it| it.outlook)).unwrap_or_default() {
-            Outlook::Reclaiming
-                if self.exempt.len() >= MAX_EXEMPT && !self.exempt.contains(&job.number) =>
-            {
-                Outlook::Waiting
-            }
-            outlook @ (Outlook::Waiting | Outlook::Reclaiming | Outlook::Infeasible) => outlook,
-        };
-        let entry = Entry::of(job, since, outlook);
-        if old == Some(entry) {
-            return;
-        }
-        self.remove(job.number);
-        self.entries.insert(job.number, entry);
-        self.is_stale = true;
-        self.infeasible
-            .extend((outlook == Outlook::Infeasible).then_some(job.number));
-        if outlook == Outlook::Reclaiming {
-            self.exempt.insert(job.number);
-            return;
-        }
-        let groups = self.roles.entry(entry.role).or_default();
-        groups.entry(entry.group).or_default().set(&entry, true);
-        self.added.push(job.number);
-    }
-
-    pub(super) fn remove(&mut self, number: u64) {
-        let Some(entry) = self.entries.remove(&number) else {
-            return;
-        };
-        self.is_stale = true;
-        self.chosen.remove(&number);
-        self.infeasible.remove(&number);
-        if !self.exempt.remove(&number)
-            && let Some(groups) = self.roles.get_mut(&entry.role)
-            && let Some(group) = groups.get_mut(&entry.group)
-        {
-            group.set(&entry, false);
-            if group.len == 0 {
-                groups.remove(&entry.group);
-            }
-            if groups.is_empty() {
-                self.roles.remove(&entry.role);
-            }
-        }
-    }
-
-    /// Assigns the places. Returns the jobs that have gained or lost one.
-    pub(super) fn choose(&mut self, depth: usize) -> Vec<u64> {
-        if !std::mem::take(&mut self.is_stale) {
-            return Vec::new();
-        }
-        let mut added = std::mem::take(&mut self.added);
-        added.retain(|it| self.is_backlog(*it));
-        added.sort_unstable();
-        added.dedup();
-        if self.backlog() == added.len() && self.chosen.len() + added.len() <= depth {
-            self.chosen.extend(&added);
-            return added;
-        }
-        let demand = |groups: &BTreeMap<u64, Group>| groups.values().map(|it| it.len).sum();
-        let per_role = fair_share(self.roles.values().map(demand), depth);
-        let mut chosen = Vec::new();
-        for groups in self.roles.values() {
-            let places = fair_share(groups.values().map(|it| it.len), per_role).max(MIN_PLACES);
-            groups
-                .values()
-                .for_each(|it| it.choose(places, &mut chosen));
-        }
-        let chosen: BTreeSet<u64> = chosen.into_iter().collect();
-        let changed = chosen.symmetric_difference(&self.chosen).copied().collect();
-        self.chosen = chosen;
-        changed
-    }
-
-    pub(super) fn contains(&self, number: u64) -> bool {
-        self.entries.contains_key(&number)
-    }
-
-    pub(super) fn is_backlog(&self, number: u64) -> bool {
-        self.contains(number) && !self.chosen.contains(&number) && !self.exempt.contains(&number)
-    }
-
-    /// The infeasible jobs that have no claim, so that the masters do not judge them again.
-    pub(super) fn infeasible_backlog(&self) -> impl Iterator<Item = u64> {
-        self.infeasible.difference(&self.chosen).copied()
-    }
-
-    /// The number of jobs without a place.
-    pub(super) fn backlog(&self) -> usize {
-        self.entries.len() - self.chosen.len() - self.exempt.len()
+/// The position of a job that has been able to start since `since`.
+pub(super) fn position(job: &Job, since: Timestamp) -> Position {
+    let (spec, size) = (&job.spec, job.requested());
+    let amounts = [
+        size.gpu_milli,
+        size.nodes.into(),
+        job.min_size() as u64,
+        size.cpu_milli,
+        size.memory_bytes,
+        // 0 means no limit.
+        spec.time_limit_ms.wrapping_sub(1),
+    ];
+    let shape = spec.shape.iter();
+    let devices = shape.clone().flat_map(|it| &it.devices).map(|it| &it.class);
+    let counted = shape.flat_map(|it| &it.counted).map(|it| &it.kind);
+    let nodes = spec.slurm.iter().flat_map(|it| &it.required_nodes);
+    let names: Vec<&String> = devices.chain(counted).chain(nodes).collect();
+    let constraints = spec.constraints.as_ref().map(|it| it.encode_to_vec());
+    let is_container = spec.containers.is_some();
+    let bonus = i64::from(spec.priority) * PRIORITY_POINT_MS;
+    Position {
+        role: hash(&spec.role),
+        group: hash((
+            &spec.user,
+            &spec.partition,
+            &spec.qos,
+            &spec.reservation,
+            spec.band,
+            spec.no_reclaim,
+            spec.priority > 0,
+        )),
+        kind: hash((names, constraints, is_container)),
+        sizes: amounts.map(|it| u8::try_from(u64::BITS - it.leading_zeros()).unwrap_or(u8::MAX)),
+        rank: since.0.cast_signed().saturating_sub(bonus),
     }
 }

@@ -10,6 +10,9 @@ use crate::Pace;
 use crate::engine::{set_up, spec};
 use crate::trace::{Options, Trace};
 
+/// The default number of waiting jobs with claims.
+const DEPTH: usize = 1_000;
+
 /// The expected starts by job.
 fn forecast(framework: &Framework) -> BTreeMap<String, Span> {
     let (request, master) = (
@@ -38,7 +41,7 @@ fn forecast(framework: &Framework) -> BTreeMap<String, Span> {
 }
 
 /// Queues a job a second, of three roles and six users, with 1 to 16 GPUs for 10 minutes to 4 hours.
-fn check(count: u64, nodes: u32, settings: &str) {
+fn check((count, depth): (u64, usize), nodes: u32, settings: &str) {
     let mut text = "submit,runtime,time_limit,user,role,gpus\n".to_owned();
     for index in 0..count {
         let draw = |what: u8, max: u64| {
@@ -68,6 +71,7 @@ fn check(count: u64, nodes: u32, settings: &str) {
         set_up(&jobs, &cluster, Pace::Skip).expect("it starts").0,
         &cluster,
     );
+    framework.queue.set_depth(depth);
     let run = |framework: &mut Framework, until| {
         while framework.settle().is_ok() && framework.has_jobs() && framework.elapsed() < until {
             framework.advance(until).expect("it runs");
@@ -117,20 +121,25 @@ const OWNERS: &str = "root.usage_half_life = '7d'\nroles.r0.guarantee.gpu = 8\nr
 
 #[test]
 fn estimates_hold() {
-    check(60, 3, "");
+    check((60, DEPTH), 3, "");
+}
+
+#[test]
+fn estimates_hold_with_backlog() {
+    check((90, 24), 3, "");
 }
 
 #[test]
 fn estimates_hold_with_owners() {
-    check(100, 4, OWNERS);
+    check((100, DEPTH), 4, OWNERS);
 }
 
 #[test]
 fn estimates_hold_beyond_depth() {
-    check(1100, 16, "");
+    check((1100, DEPTH), 16, "");
 }
 
 #[test]
 fn estimates_hold_beyond_depth_with_owners() {
-    check(1100, 16, OWNERS);
+    check((1100, DEPTH), 16, OWNERS);
 }
