@@ -150,3 +150,12 @@ fn zones_agree_with_jiff() {
         }
     }
 }
+
+/// The files below right/ have no rule for later years. Not every system installs them.
+#[test]
+fn zone_table_ends() {
+    let zone = times::zone("right/Europe/Berlin").or_else(|_| times::zone("Europe/Berlin"));
+    let offsets = zone.expect("a zone").offsets;
+    assert!((20..=121).contains(&offsets.len()), "{}", offsets.len());
+    assert!(offsets.is_sorted_by(|a, b| a.0 < b.0));
+}
