@@ -41,8 +41,8 @@ mod retained;
 mod sessions;
 mod unreachable;
 
-/// Maximum number of statuses per iteration.
-const MAX_UPDATES: usize = 4096;
+/// Maximum number of statuses taken at once. It exceeds those of one iteration's launches.
+const MAX_UPDATES: usize = 16_384;
 
 /// Maximum size of one write; the store's limit is 512 KiB.
 const MAX_WRITE_BYTES: usize = 400 << 10;
@@ -245,6 +245,16 @@ impl EventLoop {
                 }
                 () = tokio::time::sleep(wait) => {}
             }
+            // An iteration waits for the masters, so it takes all that is ready. Otherwise offers, which
+            // come first, would starve statuses and users while the masters are slow.
+            if self.loaded {
+                self.settle_ready();
+                self.updates(events.ready_updates(MAX_UPDATES), &mut iteration)
+                    .await;
+                while let Ok(command) = commands.try_recv() {
+                    self.command(command, &mut iteration);
+                }
+            }
             self.finish(iteration).await?;
         }
     }
@@ -277,14 +287,7 @@ impl EventLoop {
             Event::Update(update) => {
                 let mut updates = vec![update];
                 updates.extend(events.ready_updates(MAX_UPDATES));
-                let mut updates: Vec<_> = updates
-                    .into_iter()
-                    .map(|it| self.session.extend(it))
-                    .collect();
-                if updates.iter().any(|it| it.phase == TaskPhase::Failed) {
-                    self.list_nodes(node_list::MAX_AGE).await;
-                }
-                self.updates(&mut updates, iteration);
+                self.updates(updates, iteration).await;
             }
             Event::Closed(error) => return Err(error),
             Event::Disconnected(why) => tracing::info!(why, "lost the connection to the master"),
@@ -298,10 +301,17 @@ impl EventLoop {
         Ok(())
     }
 
-    fn updates(&mut self, updates: &mut [ExtendedUpdate], iteration: &mut Iteration) {
+    async fn updates(&mut self, updates: Vec<mete_sdk::TaskUpdate>, iteration: &mut Iteration) {
+        let mut updates: Vec<ExtendedUpdate> = updates
+            .into_iter()
+            .map(|it| self.session.extend(it))
+            .collect();
+        if updates.iter().any(|it| it.phase == TaskPhase::Failed) {
+            self.list_nodes(node_list::MAX_AGE).await;
+        }
         let now = self.read_clock();
         self.shared.change(|queue| {
-            for update in &mut *updates {
+            for update in &mut updates {
                 update.at = queue.local_time(update, now);
                 queue.update(update, now);
             }
@@ -432,6 +442,16 @@ impl EventLoop {
         let plan = Arc::new(self.fenced(plan));
         self.plans.insert(name.to_owned(), Arc::clone(&plan));
         Some(plan)
+    }
+
+    /// Handles the verdicts that have arrived, and returns whether there were any.
+    fn settle_ready(&mut self) -> bool {
+        let mut has_settled = false;
+        while let Ok(verdicts) = self.verdicts.1.try_recv() {
+            self.settle(&verdicts);
+            has_settled = true;
+        }
+        has_settled
     }
 
     fn settle(&mut self, verdicts: &[LaunchVerdict]) {
@@ -600,7 +620,14 @@ impl EventLoop {
         if self.shared.read(Queue::needs_nodes) {
             self.list_nodes(node_list::POLL_INTERVAL).await;
         }
-        self.update_claims().await
+        // A launch whose verdict is not handled would count twice in its claim.
+        let has_settled = self.settle_ready();
+        self.update_claims().await?;
+        if has_settled {
+            // The next iteration stores what the verdicts have changed.
+            self.retry_demand_in(Duration::ZERO);
+        }
+        Ok(())
     }
 
     /// Answers users. A job that was definitely not stored is withdrawn. If the outcome is unknown,
