@@ -42,6 +42,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".mete.batch.v1.JobSpec.requested_size")
         .boxed(".mete.batch.v1.Element.details")
         .boxed(".mete.batch.v1.EndedElement.details")
+        .codec_path("crate::codec::SmallBuffers")
         .include_file("mete.rs")
         .compile_fds(descriptors)?;
     Ok(())

@@ -1,5 +1,5 @@
-//! The global memory allocator: mimalloc with a long purge delay, or the system allocator in shims
-//! and executors.
+//! The global memory allocator: mimalloc with a long purge delay, or the system allocator in agents,
+//! shims and executors.
 
 #![expect(
     unsafe_code,
@@ -9,6 +9,7 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ffi::{CStr, c_char, c_int, c_long};
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use mimalloc::MiMalloc;
 
@@ -23,35 +24,46 @@ const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP";
 static IS_SMALL: LazyLock<bool> =
     LazyLock::new(|| unsafe { !getenv(SMALL_HEAP.as_ptr()).is_null() });
 
-/// Masters and agents allocate on many threads and free on others, which mimalloc does cheaply. But
-/// mimalloc keeps separate pages for each size class, which every forked shim would fault in again,
-/// so shims use the system allocator. So do executors, where its huge pages would take 10 MiB of
-/// the task's memory.
+/// Set once the process has left mimalloc, which may still hold earlier blocks.
+static HAS_SWITCHED: AtomicBool = AtomicBool::new(false);
+
+/// Masters allocate on many threads and free on others, which mimalloc does cheaply. But mimalloc
+/// keeps separate pages for each thread and size class, on huge pages. Every forked shim would fault
+/// those in again, an executor would take 10 MiB of its task's memory, and an agent some 3 MiB for
+/// each thread that waits in the kernel. So these use the system allocator.
 struct Allocator;
 
+/// Whether the system allocator owns this block, or makes new ones.
+#[inline(always)]
+fn is_system(block: Option<*mut u8>) -> bool {
+    *IS_SMALL
+        || HAS_SWITCHED.load(Ordering::Relaxed) && block.is_none_or(|it| !mi_is_in_heap_region(it))
+}
+
 macro_rules! by_either {
-    ($($call:tt)*) => {
+    ($block:expr, $($call:tt)*) => {
         // SAFETY: the caller's promises are passed on.
-        unsafe { if *IS_SMALL { System.$($call)* } else { MiMalloc.$($call)* } }
+        unsafe { if is_system($block) { System.$($call)* } else { MiMalloc.$($call)* } }
     };
 }
 
-// SAFETY: all calls of a process go to the same allocator.
+// SAFETY: each block returns to the allocator that made it. A thread that holds a block from after
+// the switch has also seen the switch.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        by_either!(alloc(layout))
+        by_either!(None, alloc(layout))
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        by_either!(alloc_zeroed(layout))
+        by_either!(None, alloc_zeroed(layout))
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        by_either!(dealloc(at, layout));
+        by_either!(Some(at), dealloc(at, layout));
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        by_either!(realloc(at, layout, size))
+        by_either!(Some(at), realloc(at, layout, size))
     }
 }
 
@@ -65,8 +77,16 @@ const PURGE_DELAY_MS: c_long = 60_000;
 unsafe extern "C" {
     fn getenv(name: *const c_char) -> *const c_char;
 
+    /// Does not read the block.
+    safe fn mi_is_in_heap_region(block: *const u8) -> bool;
+
     /// Sets an option unless the environment has set it. Not thread-safe.
     safe fn mi_option_set_default(option: c_int, value: c_long);
+}
+
+/// Uses the system allocator from now on.
+pub fn use_small_heap() {
+    HAS_SWITCHED.store(true, Ordering::Relaxed);
 }
 
 /// Keeps free memory for a minute. To be called before any thread is started.

@@ -24,6 +24,7 @@ pub use generated::mete::*;
 
 #[cfg(feature = "serve")]
 pub mod call_stream;
+mod codec;
 pub mod convert;
 pub mod dial;
 #[doc(hidden)]

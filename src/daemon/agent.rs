@@ -22,6 +22,7 @@ use crate::config::sources::load_local;
 /// # Errors
 /// The agent cannot start.
 pub async fn start(settings: &Agent) -> Outcome {
+    crate::allocator::use_small_heap();
     let mut config = settings.config()?;
     let is_open = config.credentials.is_none();
     if let Some(credentials) = &config.credentials {
