@@ -670,7 +670,10 @@ async fn banner(settings: &Settings, cluster: &DevCluster, link: &str) -> Outcom
         if settings.batch { "batch" } else { "none" }
     ));
     note(&format!("  state      {state}"));
-    note(&format!("  caveats    {}", machine::differences()));
+    note(&format!(
+        "  caveats    {}",
+        machine::differences(settings.secure)
+    ));
     let (context, cluster_flag) = save_context(&cluster.address)?;
     note(&format!("  context    {context}"));
     note(&format!("  web page   {link}"));

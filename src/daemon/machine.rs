@@ -131,10 +131,15 @@ pub fn check_gpus(flag: &str, size: &FakeSize, nodes: u32) -> Outcome {
 
 /// Describes how a dev cluster differs from production.
 #[must_use]
-pub fn differences() -> &'static str {
-    if rustix::process::geteuid().is_root() {
-        "no encryption (loopback only)"
+pub fn differences(is_secure: bool) -> String {
+    let network = if is_secure {
+        "loopback only"
     } else {
-        "no encryption (loopback only), no cgroup limits, cores not exclusive (not root)"
+        "no encryption (loopback only)"
+    };
+    if rustix::process::geteuid().is_root() {
+        network.to_owned()
+    } else {
+        format!("{network}, no cgroup limits, cores not exclusive (not root)")
     }
 }

@@ -193,6 +193,11 @@ impl CliError {
         let mut message = first_line(status.message());
         if is_broken {
             message = "the connection closed before the response was complete".to_owned();
+        } else if status.code() == tonic::Code::Unavailable && message == "http2 error" {
+            // All that hyper says of an unanswered keepalive ping.
+            message =
+                "the server stopped answering; its process may be frozen, or the network is down"
+                    .to_owned();
         }
         // A reason code that prefixes the message is more specific than the one in the details.
         if let Some((exact, rest)) = message.split_once(": ")
