@@ -39,7 +39,8 @@ const MAX_UNSENT: usize = 64;
 const RETRY: RetryPolicy = RetryPolicy {
     min_delay: Duration::from_millis(100),
     first_delay: Duration::from_millis(200),
-    max_delay: Duration::from_secs(60),
+    // A leader that returns waits 15 s for its agents.
+    max_delay: Duration::from_secs(8),
     hint: RetryHint::Slot,
 };
 

@@ -162,6 +162,13 @@ pub enum Event {
 pub enum PeerEvent {
     /// A peer connected and identified itself.
     Hello(PeerIdentity),
+    /// A peer works but is behind, so its Raft messages may be late.
+    Busy {
+        /// The sender's node id.
+        from: u64,
+        /// The leader that it knows.
+        leader: u64,
+    },
     /// Raft messages from a peer, in order, with their length checked.
     Frames {
         /// The sender's node id.
@@ -227,6 +234,8 @@ pub struct PeerIdentity {
 /// The health that a master reports to its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerHealth {
+    /// It is behind with its work. That is no reason for a transfer, since the work would follow.
+    pub overloaded: bool,
     /// Its disk is nearly full: it must not lead if another one can.
     pub space_low: bool,
     /// Its disk is full, and it accepts no log entries.
@@ -253,6 +262,7 @@ impl PeerHealth {
             flush_us: 0,
             checked: None,
             wall: None,
+            overloaded: false,
             ..self
         }
     }
@@ -332,6 +342,7 @@ impl fmt::Debug for PeerEvent {
             }
             Self::Health { from, health } => write!(f, "PeerHealth({from}, {health:?})"),
             Self::Unreachable { node } => write!(f, "PeerUnreachable({node})"),
+            Self::Busy { from, leader } => write!(f, "PeerBusy({from}, {leader})"),
             Self::Gone { node } => write!(f, "PeerGone({node})"),
             Self::SnapshotSent { to, finished, .. } => {
                 write!(f, "SnapshotSent({to}, {finished})")

@@ -15,6 +15,7 @@ use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
 use crate::event::{Event, LinkId, Query, StreamId, SubscribeRequest};
+use crate::load::Watchdog;
 use crate::machine::SharedState;
 use crate::master::Master;
 use crate::request::{FrameworkAction, KnownLeader, Leader, Refusal, Reply, Request};
@@ -73,6 +74,7 @@ struct Inner {
     known_leader: watch::Sender<KnownLeader>,
     /// Limits the agent hellos that are read concurrently.
     hello_permits: Semaphore,
+    watchdog: Watchdog,
 }
 
 /// The event loop's end of a [`Handle`].
@@ -116,6 +118,7 @@ fn channel_with_budget(size: usize, max_kibibytes: u32, state: SharedState) -> (
             stopped: AtomicBool::new(false),
             known_leader: watch::Sender::default(),
             hello_permits: Semaphore::new(MAX_CONCURRENT_HELLOS),
+            watchdog: Watchdog::default(),
         }),
     };
     let inlet = Inbox {
@@ -142,6 +145,7 @@ impl Handle {
                 ..
             }
         );
+        let adds_work = request.adds_work();
         let (reply, answer) = oneshot::channel();
         let event = Event::Call { request, reply };
         if may_wait {
@@ -149,7 +153,15 @@ impl Handle {
         } else {
             self.send(event).await?;
         }
-        answer.await.unwrap_or_else(|_| Err(Refusal::unknown()))
+        let answer = answer.await;
+        if adds_work && let Some(delay) = self.watchdog().reply_delay() {
+            tokio::time::sleep(delay).await;
+        }
+        answer.unwrap_or_else(|_| Err(Refusal::unknown()))
+    }
+
+    pub(crate) fn watchdog(&self) -> &Watchdog {
+        &self.inner.watchdog
     }
 
     /// Runs a query on the event loop. Keep it short: it blocks the loop.
@@ -206,10 +218,14 @@ impl Handle {
         Arc::clone(&self.inner.state)
     }
 
-    /// Whether that master was removed from the cluster.
+    /// Whether that master was removed from the cluster. False while a command applies, because
+    /// the peers' thread must not wait for the loop; each batch of frames asks again.
     #[must_use]
     pub fn has_left(&self, master: u64) -> bool {
-        self.state().has_left(master)
+        self.inner
+            .state
+            .try_read()
+            .is_some_and(|it| it.has_left(master))
     }
 
     /// Allocates an id for an agent's stream, and the listener for its outbox.

@@ -28,6 +28,7 @@ pub mod guard;
 pub mod handle;
 pub mod ids;
 pub mod leader;
+mod load;
 pub mod machine;
 pub mod master;
 mod metrics;

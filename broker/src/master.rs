@@ -10,6 +10,7 @@ mod clock;
 mod flushes;
 mod health;
 mod leader_transfer;
+mod overload;
 mod peers;
 mod telemetry;
 
@@ -17,7 +18,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use mete_model::{Code, Span};
-use mete_state::Stamped;
+use mete_state::{AgentCondition, Command, Stamped};
 
 use crate::byte_budget::{Budget, BytePermit};
 use crate::config::{Config, Timing};
@@ -25,6 +26,7 @@ use crate::event::{Event, LoopInput, Monotonic};
 use crate::format;
 use crate::ids::IdSource;
 use crate::leader::{self, LeaderTerm, Now, Token, Work};
+use crate::load::Load;
 use crate::machine::{AppliedCommand, SharedState, StateMachine};
 use crate::output::{Nobody, Output};
 use crate::replica::{self, Input, Progress, Proposal, RaftStatus, Replica};
@@ -79,6 +81,8 @@ pub struct Counters {
     pub max_events: u64,
     /// Times that a leader became known.
     pub leader_changes: u64,
+    /// Times that an agent was marked unreachable.
+    pub agents_unreachable: u64,
 }
 
 /// One master.
@@ -104,6 +108,7 @@ pub struct Master {
     counters: Counters,
     telemetry: Telemetry,
     stopping: Stopping,
+    load: Load,
 }
 
 impl std::fmt::Debug for Master {
@@ -155,6 +160,7 @@ impl Master {
             counters: Counters::default(),
             telemetry: Telemetry::default(),
             stopping: Stopping::No,
+            load: Load::default(),
         };
         master.choose_address();
         Ok(master)
@@ -469,6 +475,14 @@ impl Master {
                 self.counters.commits = self.counters.commits.saturating_add(1);
                 let rejected = u64::from(outcome.result.is_err());
                 self.counters.rejected = self.counters.rejected.saturating_add(rejected);
+                let is_loss = matches!(
+                    outcome.command,
+                    Command::SetAgentCondition {
+                        condition: AgentCondition::Unreachable,
+                        ..
+                    }
+                );
+                self.counters.agents_unreachable += u64::from(is_loss && rejected == 0);
                 done.push((token, outcome));
             }
         }

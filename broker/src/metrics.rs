@@ -51,6 +51,19 @@ pub(crate) fn register(handle: &Handle, feed: Arc<Feed>) -> [Registration; 2] {
             .read(|it| (of_master(it), it.leader().is_some()))
             .unwrap_or_default();
         samples.extend(local);
+        let load = scraper.handle.watchdog().load();
+        samples.gauge(
+            "master_overloaded",
+            "Whether this master is behind with its work",
+            &[],
+            load.is_overloaded.into(),
+        );
+        samples.gauge(
+            "master_lag_seconds",
+            "The longest time that a call has recently waited in this master",
+            &[],
+            load.peak.0 as f64 / 1000.0,
+        );
         samples.gauge(
             "raft_is_leader",
             "Whether this master leads",

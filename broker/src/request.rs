@@ -48,6 +48,16 @@ pub enum Request {
 }
 
 impl Request {
+    /// Whether it is a kind of call with which frameworks submit work.
+    pub(crate) fn adds_work(&self) -> bool {
+        let Self::Framework { action, .. } = self else {
+            return false;
+        };
+        matches!(action, FrameworkAction::Grant(_))
+            || matches!(action, FrameworkAction::UpdateDemand { upsert, .. } if !upsert.is_empty())
+            || matches!(action, FrameworkAction::WriteStore { puts, .. } if !puts.is_empty())
+    }
+
     /// An operator's request to apply `command`.
     #[must_use]
     pub fn operator(command: Command) -> Self {

@@ -35,6 +35,7 @@ use crate::error::RunError;
 use crate::event::{Event, LoopInput, Monotonic, PeerIdentity};
 use crate::handle::{Handle, Inbox, channel, max_readers};
 use crate::ids::{IdSource, RandomIds};
+use crate::load::Prober;
 use crate::machine::StateMachine;
 use crate::master::Master;
 use crate::output::Output;
@@ -514,12 +515,14 @@ pub fn spawn_thread(
         .build()
         .map_err(failed)?;
     let (end_sender, ended) = oneshot::channel();
+    let network = tokio::runtime::Handle::try_current().ok();
     let body = move || {
         let _end_with_a_panic = AbortOnPanic;
         // Dropping the sender signals that the loop has ended.
         let _end_sender: oneshot::Sender<()> = end_sender;
         let Opened { master, inlet, .. } = opened;
-        match runtime.block_on(run_loop(master, inlet, Clocks::Real)) {
+        let prober = network.map(|it| Prober::new(&master, inlet.handle().clone(), it));
+        match runtime.block_on(run_loop(master, inlet, Clocks::Real, prober)) {
             Ok(ended) => ended,
             Err(fault) => end_process(&fault),
         }
@@ -539,7 +542,7 @@ pub fn spawn_task(opened: Opened, clocks: Clocks) -> oneshot::Receiver<Result<En
     let (sender, ended) = oneshot::channel();
     let Opened { master, inlet, .. } = opened;
     tokio::spawn(async move {
-        let result = Box::pin(run_loop(master, inlet, clocks)).await;
+        let result = Box::pin(run_loop(master, inlet, clocks, None)).await;
         // The caller may have dropped the receiver.
         drop(sender.send(result));
     });
@@ -551,7 +554,7 @@ pub fn spawn_task(opened: Opened, clocks: Clocks) -> oneshot::Receiver<Result<En
 /// # Errors
 /// [`Fault`] when the disk fails. Final.
 pub async fn drive(opened: Opened, clocks: Clocks) -> Result<Ended, Fault> {
-    Box::pin(run_loop(opened.master, opened.inlet, clocks)).await
+    Box::pin(run_loop(opened.master, opened.inlet, clocks, None)).await
 }
 
 /// Aborts the process if the loop panics, because memory may then disagree with the disk.
@@ -582,10 +585,11 @@ fn end_process(fault: &Fault) -> ! {
 ///
 /// # Errors
 /// [`Fault`] when the disk fails. Final.
-pub async fn run_loop(
+async fn run_loop(
     mut master: Master,
     mut inlet: Inbox,
     clocks: Clocks,
+    mut prober: Option<Prober>,
 ) -> Result<Ended, Fault> {
     let start = Instant::now();
     let mut ticks = tokio::time::interval(Duration::from(master.timing().tick));
@@ -614,6 +618,9 @@ pub async fn run_loop(
             tick,
             events,
         };
+        if let Some(prober) = &mut prober {
+            prober.update(&mut master, turn.monotonic);
+        }
         let mut ended = None;
         master.step_into(turn, &mut |output| ended = handle_output(output).max(ended))?;
         if let Some(ended) = ended {

@@ -61,6 +61,7 @@ impl PeerContext {
             takes_no_entries: health.takes_no_entries,
             upkeep_fails: health.upkeep_fails,
             disk_slow: health.disk_slow,
+            overloaded: health.overloaded,
             flush_us: health.flush_us,
             state_broken: health.state_broken,
             checked_index: health.checked.map_or(0, |checked| checked.index),

@@ -60,6 +60,7 @@ view! {
         offers_open: u32,
         counters: BTreeMap<String, u64>,
         warnings: Vec<String>,
+        overloaded: bool,
         secure: bool = Credentials::of_process().is_some(),
         /// The batch frameworks that answered; null outside of `mete status`.
         queues: Option<Vec<BatchQueueView>> = None,

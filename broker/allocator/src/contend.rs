@@ -39,6 +39,8 @@ pub(crate) struct Outstanding<'a> {
     pub(crate) framework: FrameworkId,
     pub(crate) amounts: Held<'a>,
     pub(crate) halvings: u32,
+    /// How many more tasks it may be offered.
+    pub(crate) room: u32,
 }
 
 /// A cursor over claims in order, all with one domain.

@@ -627,9 +627,10 @@ impl<'a> Fill<'a> {
             return 0;
         };
         let task = &shape.entry.charge;
-        let under_cap =
-            self.scale
-                .tasks_under_cap(&outstanding.amounts, shape.entry, outstanding.halvings);
+        let under_cap = self
+            .scale
+            .tasks_under_cap(&outstanding.amounts, shape.entry, outstanding.halvings)
+            .min(outstanding.room);
         examined.capped = under_cap == 0;
         let remaining = examined.claim.remaining.saturating_sub(examined.placed);
         let of_role = match &self.role_table {
@@ -720,5 +721,6 @@ pub(crate) fn outstanding_of(view: &View, framework: FrameworkId) -> Option<Outs
         framework,
         amounts: Cow::Borrowed(&entry.offered),
         halvings: entry.view.cap_halvings,
+        room: view.offer_room.get(&framework).copied().unwrap_or(u32::MAX),
     })
 }

@@ -41,6 +41,7 @@ struct LoopStatus {
     waiting: usize,
     space_low: bool,
     takes_no_entries: bool,
+    is_overloaded: bool,
     freshness: wire::Freshness,
     health_warnings: Vec<String>,
     counters: BTreeMap<String, u64>,
@@ -74,6 +75,7 @@ impl LoopStatus {
             waiting: leader.map_or(0, |leader| leader.reasons().waiting()),
             space_low: master.replica().space_low(),
             takes_no_entries: master.replica().takes_no_entries(),
+            is_overloaded: master.overloaded_leader().is_some(),
             freshness: freshness::of(master),
             health_warnings: health_warnings(master),
             counters: counters(master),
@@ -109,6 +111,7 @@ pub(crate) fn health_warnings(master: &Master) -> Vec<String> {
     state_warnings
         .chain(messages)
         .chain(slow_disk(master))
+        .chain(master.overload_warning())
         .chain(master.clock_warnings())
         .chain(others)
         .collect()
@@ -157,6 +160,7 @@ fn counters(master: &Master) -> BTreeMap<String, u64> {
         ("flushes", local.flushes),
         ("rejected", local.rejected),
         ("events", local.events),
+        ("agents_unreachable", local.agents_unreachable),
         (
             "dropped_log_lines",
             crate::DROPPED_LOG_LINES.load(Ordering::Relaxed),
@@ -322,6 +326,7 @@ pub async fn status(
         counters: now.counters,
         warnings,
         space_low: Some(now.space_low),
+        overloaded: now.is_overloaded,
     })
 }
 

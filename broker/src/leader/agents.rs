@@ -471,6 +471,12 @@ impl Agents {
         Some(agent)
     }
 
+    /// The leader was behind. That time is not silence, and a link lost before `reconnect_by` is not flapping.
+    pub(crate) fn excuse(&mut self, stalled: Span, reconnect_by: Monotonic) {
+        self.presence.pause(stalled.0);
+        self.flapping.excused_until = reconnect_by;
+    }
+
     /// Starts the heartbeat timeout for ready agents that are not tracked.
     pub(crate) fn track_ready(&mut self, state: &State, now: Now) {
         self.presence

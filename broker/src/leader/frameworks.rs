@@ -97,7 +97,7 @@ pub(crate) struct Frameworks {
     by_framework: BTreeMap<FrameworkId, StreamId>,
     /// Subscriptions in flight.
     subscribing: BTreeMap<FrameworkId, usize>,
-    /// The end of the reconnection window after a failover.
+    /// The end of the reconnection window after a failover or a stall.
     awaited_until: Monotonic,
 }
 
@@ -203,6 +203,10 @@ impl Frameworks {
     /// Whether frameworks still have time to reconnect after the failover.
     pub(crate) fn is_reconnect_window(&self, now: Now) -> bool {
         now.monotonic < self.awaited_until
+    }
+
+    pub(crate) fn await_until(&mut self, until: Monotonic) {
+        self.awaited_until = until;
     }
 
     /// Opens a stream with a snapshot, or with the changes if the framework resumes. Returns the

@@ -30,6 +30,7 @@ pub(crate) mod round;
 pub(crate) mod slots;
 pub(crate) mod starts;
 pub mod targets;
+mod throttle;
 mod usage;
 pub(crate) mod users;
 pub mod view;
@@ -92,6 +93,7 @@ pub(crate) struct Offers {
     grants: Grants,
     jobs: JobOrder,
     pacing: Pacing,
+    throttle: throttle::Throttle,
     penalties: Penalties,
     pub(super) released_ports: ports::ReleasedPorts,
     cache: ViewCache,
@@ -131,6 +133,7 @@ impl Offers {
             grants: Grants::default(),
             jobs,
             pacing: Pacing::default(),
+            throttle: throttle::Throttle::default(),
             penalties: Penalties::default(),
             released_ports: ports::ReleasedPorts::default(),
             cache,

@@ -9,10 +9,11 @@ mod calls;
 mod clock;
 mod frameworks;
 mod idle;
+mod overload;
 mod round;
 pub(crate) mod simulation;
 
-use mete_model::{AgentId, FrameworkId};
+use mete_model::{AgentId, FrameworkId, Span};
 use mete_state::{Command, Preview, Stamped, State};
 
 use crate::config::Timing;
@@ -64,6 +65,7 @@ pub struct LeaderTerm {
     pending: Pending,
     counters: Counters,
 
+    peak_lag: Span,
     next_due_check: Monotonic,
     next_liveness_check: Monotonic,
     /// Set in a simulated master that skips idle time.
@@ -99,6 +101,7 @@ impl LeaderTerm {
             losses: Losses::begin(now),
             pending: Pending::new(term),
             counters: Counters::default(),
+            peak_lag: Span::ZERO,
             next_due_check: now.monotonic,
             next_liveness_check: now.monotonic,
             idle: None,
@@ -179,7 +182,7 @@ impl LeaderTerm {
         self.latest = now;
         self.wake(state);
         let cx = Context::new(&self.agents, &self.frameworks, state, now);
-        self.offers.expire(cx);
+        self.offers.expire(cx, self.caught_up_to(now).monotonic);
         self.refuse_gaps(state, now);
         if self.agents.is_lease_round_due(now) {
             self.start_lease_round();
@@ -238,6 +241,14 @@ impl LeaderTerm {
         for command in due {
             if let Command::ExpireFramework { framework, .. } = &command
                 && !self.may_expire(*framework, state, now)
+            {
+                continue;
+            }
+            if let Command::ExpireTicket { ticket } = &command
+                && state
+                    .ticket(*ticket)
+                    .and_then(|it| it.earmarked_until)
+                    .is_some_and(|it| self.caught_up_to(now).at < it && it <= now.at)
             {
                 continue;
             }

@@ -72,6 +72,7 @@ impl Master {
             takes_no_entries: self.replica.takes_no_entries(),
             upkeep_fails: !self.replica.maintenance_failures().is_empty(),
             disk_slow: flushes.slow,
+            overloaded: self.load.is_overloaded,
             flush_us: flushes.median,
             state_broken: self.health.checks.violations().is_some(),
             checked: self.health.checks.newest(),
@@ -253,6 +254,7 @@ fn log_health(node: u64, health: PeerHealth, flushes: FlushTimes) {
         state_broken,
         checked: _,
         wall: _,
+        overloaded: _,
     } = health;
     tracing::warn!(
         target: "mete::event",

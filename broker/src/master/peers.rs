@@ -585,6 +585,7 @@ impl Master {
                 self.peers.record_contact(from, now.monotonic);
                 self.peers.messages.append(&mut frames);
             }
+            PeerEvent::Busy { from, leader } => self.replica.wait_for_busy_peer(from, leader),
             PeerEvent::Health { from, health } => {
                 self.peers.record_contact(from, now.monotonic);
                 if self.peers.identities(from).is_some() {

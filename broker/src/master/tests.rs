@@ -31,6 +31,7 @@ mod odd_input;
 mod offer_lifecycle;
 mod offers;
 mod overhead;
+mod overload;
 mod pair;
 mod plans;
 mod policy;

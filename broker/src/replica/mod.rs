@@ -13,6 +13,7 @@
 //! afterwards.
 
 mod backoff;
+mod busy;
 mod config;
 mod log_bridge;
 mod machine;
@@ -35,6 +36,7 @@ pub use turn::{
 };
 pub use wire::{FRAME_LIMIT, FrameError};
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft::{RawNode, StateRole};
@@ -91,6 +93,7 @@ pub struct Replica<M: Machine> {
     compaction_backoff: Backoff,
     /// The leader's last entries were dropped because the disk is full.
     takes_no_entries: bool,
+    busy: BTreeMap<u64, busy::BusyPeer>,
     /// The outcomes replayed at startup, until they are taken.
     replayed: Replayed<M::Outcome>,
 }
@@ -128,17 +131,22 @@ impl<M: Machine> Replica<M> {
         let mut progress = Progress::default();
         if input.tick {
             self.ticks += 1;
+            let has_busy_follower = self.excuse_busy_peers();
             self.node.tick();
             self.broadcast_commit();
-            self.reads.tick(&mut progress.reads_dropped);
+            if !has_busy_follower {
+                self.reads.tick(&mut progress.reads_dropped);
+            }
         }
         for frame in &input.messages {
             self.take_frame(frame, &mut progress);
         }
         for peer in input.unreachable {
+            self.busy.remove(&peer);
             self.node.report_unreachable(peer);
         }
         for peer in input.gone {
+            self.busy.remove(&peer);
             self.on_peer_exit(peer);
         }
         for Transfer {

@@ -139,6 +139,7 @@ impl<M: Machine> Replica<M> {
             snapshot_backoff: Backoff::default(),
             compaction_backoff: Backoff::default(),
             takes_no_entries: false,
+            busy: Default::default(),
             replayed,
         };
         replica.catch_up()?;

@@ -167,8 +167,10 @@ fn read_health(health: wire::PeerHealth) -> PeerHealth {
         checked_index,
         checked_digest,
         wall_ms,
+        overloaded,
     } = health;
     PeerHealth {
+        overloaded,
         space_low,
         takes_no_entries,
         upkeep_fails,
@@ -218,6 +220,10 @@ impl PeerService for Peers {
                     if last_health.replace(health) != Some(health) {
                         let event = PeerEvent::Health { from, health };
                         self.send_event(Event::Peer(event)).await?;
+                    }
+                    if let Some(leader) = frames.busy_under {
+                        self.send_event(Event::Peer(PeerEvent::Busy { from, leader }))
+                            .await?;
                     }
                     let frames = frames.frames.iter().map(|frame| frame.to_vec()).collect();
                     self.send_event(Event::Peer(PeerEvent::Frames { from, frames }))

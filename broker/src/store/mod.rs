@@ -26,6 +26,7 @@ pub mod chunk;
 mod contract;
 mod error;
 mod flush_mark;
+mod io_timer;
 pub mod layout;
 pub mod load;
 mod memory_store;

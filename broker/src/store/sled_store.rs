@@ -14,7 +14,7 @@ mod startup;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use startup::{check_flushed, check_snapshot, has_side_files, hex, make_dir, open_mark};
 
@@ -432,7 +432,7 @@ impl LogStore for SledStore {
         let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
         // Raft has already accepted these entries, so they are written even if space is short.
         self.reserve.has_space_for(bytes as u64);
-        let started = Instant::now();
+        let started = super::io_timer::IoTimer::start();
         self.log.append(entries, hard)?;
         self.note_flushed()?;
         self.flush_time = self.flush_time.max(Some(started.elapsed()));

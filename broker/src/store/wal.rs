@@ -69,8 +69,12 @@ impl Wal {
         let mut length = file.metadata()?.len();
         if length == 0 {
             // Write zeros instead of `fallocate`, or each block's first write would change file
-            // metadata.
-            file.write_all_at(&vec![0; bytes], 0)?;
+            // metadata. One large write would leave large folios in the page cache, and the kernel
+            // walks a whole folio for each commit.
+            let zeros = [0; 16 << 10];
+            for at in (0..bytes).step_by(zeros.len()) {
+                file.write_all_at(&zeros[..zeros.len().min(bytes - at)], at as u64)?;
+            }
             file.sync_all()?;
             length = bytes as u64;
         }

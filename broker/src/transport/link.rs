@@ -11,7 +11,7 @@ use mete_model::Code;
 use mete_proto::internal::v1 as wire;
 use mete_proto::internal::v1::peer_service_client::PeerServiceClient;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -31,6 +31,9 @@ const COMPATIBLE_AFTER: Duration = Duration::from_secs(5);
 
 /// Minimum time between two attempts.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How often a busy master says so.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Capacity of the connection's channel, in batches.
 const BATCHES: usize = 4;
@@ -176,9 +179,23 @@ async fn send_frames(context: &PeerContext, to: u64, frames: &Frames, channel: C
     }
     // Frames queued earlier are still valid: Raft sends its state, not its history.
     let pump = async {
-        while let Some(batch) = frames.next().await {
+        let mut checks = tokio::time::interval(BUSY_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let (batch, busy_under) = tokio::select! {
+                biased;
+                _ = checks.tick() => match context.handle.watchdog().busy_under(std::time::Instant::now()) {
+                    None => continue,
+                    leader => (Vec::new(), leader),
+                },
+                batch = frames.next() => match batch {
+                    Some(batch) => (batch, None),
+                    None => break,
+                },
+            };
             let batch = wire::peer_message::Message::Frames(wire::PeerFrames {
                 frames: batch,
+                busy_under,
                 health: Some(context.health()),
             });
             if batches.send(message(batch)).await.is_err() {

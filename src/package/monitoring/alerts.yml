@@ -30,6 +30,13 @@ groups:
         annotations:
           summary: "The disk of the master at {{ $labels.instance }} is slow"
           description: "Every write waits for a flush. Give the state directory its own disk."
+      - alert: MeteMasterOverloaded
+        expr: mete_master_overloaded == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The master at {{ $labels.instance }} is overloaded"
+          description: "New work starts more slowly. Give the masters more CPU time or faster disks."
       - alert: MeteMasterDiskFull
         expr: mete_store_disk_pressure == 1
         for: 1m

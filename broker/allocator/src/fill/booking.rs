@@ -267,6 +267,7 @@ impl Fill<'_> {
         }
         if let Some(outstanding) = self.outstanding.get_mut(contender.outstanding) {
             add_times(&mut outstanding.amounts, charge, times);
+            outstanding.room = outstanding.room.saturating_sub(times);
         }
         if let Some(role) = self.roles.get_mut(contender.role) {
             add_times(&mut role.held, charge, times);
@@ -289,6 +290,10 @@ impl Fill<'_> {
         let mut under_cap =
             self.scale
                 .tasks_under_cap(&outstanding.amounts, entry, outstanding.halvings);
+        under_cap = under_cap.min(match outstanding.room {
+            0 => 0,
+            room => room.max(min_tasks),
+        });
         if part == Part::FurtherSet || outstanding.amounts.iter().all(|amount| *amount == 0) {
             // A gang's minimum may exceed the offer cap, or it would never start.
             under_cap = under_cap.max(min_tasks);

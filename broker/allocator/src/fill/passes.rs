@@ -6,6 +6,7 @@
 use mete_model::FrameworkId;
 
 use super::{Contender, ContenderHeap, Fill};
+use crate::contend::Outstanding;
 use crate::quota::Allowance;
 use crate::round::Pass;
 use crate::view::Queue;
@@ -133,13 +134,17 @@ impl<'a> Fill<'a> {
         }
     }
 
+    /// A framework's outstanding offers, if it competes in this round.
+    fn outstanding(&self, framework: FrameworkId) -> Option<&Outstanding<'_>> {
+        let at = self
+            .outstanding
+            .binary_search_by_key(&framework, |it| it.framework);
+        self.outstanding.get(at.ok()?)
+    }
+
     /// A framework's outstanding offers now; `before` is their amount before the round.
     fn outstanding_amounts<'b>(&'b self, framework: FrameworkId, before: &'b [u64]) -> &'b [u64] {
-        let known = self
-            .outstanding
-            .binary_search_by_key(&framework, |outstanding| outstanding.framework);
-        let outstanding = known.ok().and_then(|at| self.outstanding.get(at));
-        outstanding.map_or(before, |outstanding| &outstanding.amounts)
+        self.outstanding(framework).map_or(before, |it| &it.amounts)
     }
 
     fn withhold_for_queue(
@@ -154,7 +159,12 @@ impl<'a> Fill<'a> {
                 continue;
             };
             let outstanding = self.outstanding_amounts(framework, offered);
-            let is_capped = self.scale.tasks_under_cap(outstanding, shape.entry, 0) == 0;
+            let room = self
+                .outstanding(framework)
+                .map(|it| &it.room)
+                .or(self.view.offer_room.get(&framework));
+            let is_capped =
+                room == Some(&0) || self.scale.tasks_under_cap(outstanding, shape.entry, 0) == 0;
             if shape.dead || !is_capped {
                 continue;
             }

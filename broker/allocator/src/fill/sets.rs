@@ -36,6 +36,7 @@ impl Fill<'_> {
             contender.held.clone(),
             self.roles.get(role)?.held.clone(),
             self.outstanding.get(outstanding)?.amounts.clone(),
+            self.outstanding.get(outstanding)?.room,
         );
         let saved_claims = sets.iter().map(|at| self.examined.get(*at).cloned());
         let saved_claims: Vec<_> = saved_claims.collect::<Option<_>>()?;
@@ -63,6 +64,7 @@ impl Fill<'_> {
             self.contenders.get_mut(index)?.held,
             self.roles.get_mut(role)?.held,
             self.outstanding.get_mut(outstanding)?.amounts,
+            self.outstanding.get_mut(outstanding)?.room,
         ) = counted;
         for (set, saved) in sets.into_iter().zip(saved_claims) {
             self.caps

@@ -43,6 +43,8 @@ pub struct View {
     pub(crate) promised: super::Promised,
     /// When each agent's next maintenance window begins.
     pub(crate) maintenance: BTreeMap<AgentId, Timestamp>,
+    /// How many more tasks each framework may be offered. Those not listed have no such limit.
+    pub(crate) offer_room: BTreeMap<FrameworkId, u32>,
     /// The time of the last clock patch.
     pub(crate) now: Timestamp,
 
@@ -155,6 +157,11 @@ impl View {
     /// Sets the start of each agent's next maintenance window, for backfill.
     pub fn set_maintenance(&mut self, starts: BTreeMap<AgentId, Timestamp>) {
         self.maintenance = starts;
+    }
+
+    /// Limits the tasks that a round offers to each of these frameworks. A gang is never split.
+    pub fn set_offer_room(&mut self, room: BTreeMap<FrameworkId, u32>) {
+        self.offer_room = room;
     }
 
     /// One role, if anything is set for it.

@@ -36,6 +36,8 @@ pub(super) struct Flapping {
     /// Agents that have reached the threshold and are not deactivated yet.
     over_threshold: BTreeSet<AgentId>,
     next_expiry: Monotonic,
+    /// Losses before this time may be the leader's fault.
+    pub(super) excused_until: Monotonic,
 }
 
 impl Flapping {
@@ -44,6 +46,7 @@ impl Flapping {
             flaps,
             losses: BTreeMap::new(),
             over_threshold: BTreeSet::new(),
+            excused_until: now.monotonic,
             next_expiry: now.monotonic.after(flaps.within.0),
         }
     }
@@ -52,7 +55,7 @@ impl Flapping {
     pub(super) fn lost(&mut self, agent: AgentId, now: Now) {
         let Some(threshold) = usize::try_from(self.flaps.losses)
             .ok()
-            .filter(|threshold| *threshold > 0)
+            .filter(|threshold| *threshold > 0 && now.monotonic >= self.excused_until)
         else {
             return;
         };

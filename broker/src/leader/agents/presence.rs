@@ -68,6 +68,8 @@ pub struct Presence {
     last_refusal: Option<Monotonic>,
     /// The last retry slot given to a rate-limited agent, in microseconds.
     last_retry_slot: u64,
+    /// Milliseconds for which the leader was unresponsive.
+    paused: u64,
 }
 
 impl Presence {
@@ -87,7 +89,18 @@ impl Presence {
             tokens_at: term_start,
             last_refusal: None,
             last_retry_slot: 0,
+            paused: 0,
         }
+    }
+
+    /// Extends every running timeout.
+    pub fn pause(&mut self, milliseconds: u64) {
+        self.paused = self.paused.saturating_add(milliseconds);
+    }
+
+    /// The clock of all timeouts, which stands still while the leader is unresponsive.
+    fn clock(&self, now: Monotonic) -> Monotonic {
+        Monotonic(now.0.saturating_sub(self.paused))
     }
 
     /// Takes a token for one registration.
@@ -107,7 +120,7 @@ impl Presence {
             self.tokens = self.tokens.saturating_sub(1000);
             return Ok(());
         }
-        self.last_refusal = Some(now);
+        self.last_refusal = Some(self.clock(now));
         let slot = 1_000_000_u64.div_ceil(rate);
         let now = now.0.saturating_mul(1000);
         self.last_retry_slot = self.last_retry_slot.max(now).saturating_add(slot);
@@ -130,7 +143,7 @@ impl Presence {
             agent,
             Connection::Connected {
                 link,
-                last_heartbeat: now,
+                last_heartbeat: self.clock(now),
             },
         );
         self.by_link.insert(link, agent);
@@ -144,7 +157,7 @@ impl Presence {
                 *agent,
                 Connection::Connected {
                     link,
-                    last_heartbeat: now,
+                    last_heartbeat: self.clock(now),
                 },
             );
         }
@@ -233,7 +246,7 @@ impl Presence {
             }
         }
         let disconnected = Connection::Disconnected {
-            last_heartbeat: now,
+            last_heartbeat: self.clock(now),
         };
         self.agents
             .extend(others.into_iter().map(|agent| (agent, disconnected)));
@@ -249,7 +262,7 @@ impl Presence {
                 last_heartbeat.after(self.timing.silence)
             }
         };
-        Some(end.since(now))
+        Some(end.since(self.clock(now)))
     }
 
     /// The end of the reconnection window after a failover.
@@ -268,6 +281,7 @@ impl Presence {
     /// Agents that have timed out and are to be marked unreachable.
     #[must_use]
     pub fn overdue(&self, now: Monotonic) -> Vec<AgentId> {
+        let now = self.clock(now);
         let (silence, window_end) = (self.timing.silence, self.window_end());
         let overdue = self.agents.iter().filter_map(|(agent, seen)| {
             let late = match seen {

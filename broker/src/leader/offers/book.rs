@@ -172,6 +172,7 @@ struct ByFramework {
     offered: BTreeMap<RolePath, Charge>,
     expiries_in_a_row: u32,
     halvings: u32,
+    slots: u32,
     counts: Counts,
     /// The framework was removed. This entry is dropped with its last offer.
     is_removed: bool,
@@ -508,6 +509,11 @@ impl OfferBook {
             .unwrap_or(0)
     }
 
+    /// The number of tasks in the outstanding offers for a framework's claims.
+    pub(super) fn slots_offered_to(&self, framework: FrameworkId) -> u32 {
+        self.by_framework.get(&framework).map_or(0, |by| by.slots)
+    }
+
     /// What has changed since the last call.
     pub fn take_touched(&mut self) -> Touched {
         std::mem::take(&mut self.touched)
@@ -624,6 +630,7 @@ impl OfferBook {
                 .entry((offer.framework, claim.clone()))
                 .or_default();
             *slots = slots.saturating_add(offer.slots);
+            by.slots = by.slots.saturating_add(offer.slots);
         }
         self.counted.add(&offer.resources.counted);
         self.touch(&booked);
@@ -647,6 +654,9 @@ impl OfferBook {
         }
         if let Some(by) = self.by_framework.get_mut(&offer.framework) {
             by.numbers.remove(&id.number);
+            by.slots = by
+                .slots
+                .saturating_sub(offer.claim.as_ref().map_or(0, |_| offer.slots));
             if let Some(charge) = by.offered.get_mut(&offer.role) {
                 charge.subtract(&Charge::of(&offer.resources));
                 if charge.is_zero() {

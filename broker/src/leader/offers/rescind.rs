@@ -213,9 +213,9 @@ impl Offers {
     }
 
     /// Ends the offers and declines that have expired.
-    pub(crate) fn expire(&mut self, cx: Context<'_>) {
+    pub(crate) fn expire(&mut self, cx: Context<'_>, until: Monotonic) {
         let mut by_framework: BTreeMap<FrameworkId, Vec<OfferId>> = BTreeMap::new();
-        for offer in self.book.expire(cx.now.at, cx.now.monotonic) {
+        for offer in self.book.expire(cx.now.at, until) {
             // An expiry counts as a decline for one offer lifetime. Otherwise a hung framework
             // would be offered the same resources forever while others wait.
             let key = (offer.framework, offer.role.clone(), offer.agent);
@@ -230,11 +230,7 @@ impl Offers {
             hidden.add(&before);
             let refuse = Refuse::For(self.timing.offer_lifetime);
             let reason = "an offer expired without an answer";
-            let offered_at = cx
-                .now
-                .monotonic
-                .0
-                .saturating_sub(self.timing.offer_lifetime.0);
+            let offered_at = until.0.saturating_sub(self.timing.offer_lifetime.0);
             let offered_at = (Monotonic(offered_at), None);
             let returned = self.declined_resources(cx.state, offer.agent, hidden, offered_at);
             self.declines

@@ -73,9 +73,10 @@ impl Offers {
         counters: &mut Counters,
     ) -> RoundEnd {
         self.cache.set_clock(cx.now.at);
+        let interval = self.timing.full_round.max(self.throttle.min_round_interval);
         let full_is_due = self
             .last_full_round
-            .is_none_or(|last| cx.now.monotonic.since(last) >= self.timing.full_round.0);
+            .is_none_or(|last| cx.now.monotonic.since(last) >= interval.0);
         if full_is_due {
             self.jobs.sweep(cx.state, &self.reasons, cx.now.at);
         }
@@ -116,6 +117,7 @@ impl Offers {
             self.last_full_round = Some(cx.now.monotonic);
             counters.full_rounds = counters.full_rounds.saturating_add(1);
         }
+        self.begin_throttled_round(cx.state);
         let budget = Budget::new(&self.jobs.caps, cx.state);
         let mut round = allocate_under(self.cache.view(), &dirty, LIMITS, &budget);
         let refused = budget.into_refused();
@@ -130,6 +132,7 @@ impl Offers {
         self.starts.note_round(&round, self.cache.view(), cx.now.at);
         let unfinished = round.unfinished;
         let waiting = self.apply_round(round, cx);
+        self.end_throttled_round(cx.state);
         self.patch(cx, PatchMode::Quiet);
         self.publish_targets(cx.state, cx.now);
         let end = if unfinished {

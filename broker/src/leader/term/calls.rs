@@ -508,6 +508,7 @@ impl LeaderTerm {
 
     /// Refuses buffered calls whose predecessors did not arrive in time.
     pub(super) fn refuse_gaps(&mut self, state: &State, now: Now) {
+        let caught_up_to = self.caught_up_to(now).monotonic;
         for framework in self.orders.holding() {
             self.advance(framework, state, now);
             let Some(order) = self.orders.get_mut(framework) else {
@@ -515,7 +516,7 @@ impl LeaderTerm {
                 continue;
             };
             let missing = order.next();
-            for (call, buffered) in order.take_overdue(now.monotonic) {
+            for (call, buffered) in order.take_overdue(caught_up_to) {
                 let detail = format!(
                     "call {call} was not applied because call {missing} has not arrived; send \
                      both again"
