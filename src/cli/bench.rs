@@ -16,7 +16,25 @@ pub async fn run(bench: Bench, style: &Style) -> Outcome {
     match mete_bench::run(bench, Box::pin(stop_signal())).await? {
         Report::Figures(kind, figures) => print_figures(figures, kind, style),
         Report::Policies(comparison) => policies(comparison).print(style),
+        Report::Builds(rows) => builds(&rows).print(style),
     }
+}
+
+fn builds(rows: &[Value]) -> Listing {
+    let keys = [
+        "benchmark",
+        "figure",
+        "this",
+        "other",
+        "ratio",
+        "min",
+        "max",
+        "verdict",
+    ];
+    let table = Table::untyped("BenchCompare", rows, Value::clone);
+    keys.into_iter().fold(table, |table, key| table.column(key, move |row: &Value| shown(&row[key])))
+        .footer("Medians. The ratio is this build over the other, pair by pair; within 15% they are level.".to_owned())
+        .finish(None)
 }
 
 fn policies(comparison: Comparison) -> Listing {

@@ -179,6 +179,9 @@ mete bench replay --nodes openb_nodes.csv --pods openb_pods.csv
 mete bench tenants --seconds 30
 mete bench swf hpc2n.swf --processors 128
 mete bench snapshot --tasks 100000
+mete bench overload --agents 1000 --seconds 60
+mete bench compare /usr/bin/mete
+mete bench compare /usr/bin/mete --pairs 3 -- launches --tasks 100000
 mete replay jobs.csv --cluster cluster.toml
 mete replay jobs.swf --processor gpu --nodes 48 --node-size cpu=64,gpu=8 --roles roles.toml
 mete simulate --seeds 1000

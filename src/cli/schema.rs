@@ -212,6 +212,13 @@ const FIGURES: &[[&str; 4]] = &[
         "wait_mean_s wait_p95_s bounded_slowdown utilisation",
     ],
     ["BenchTenants", "name", "roles jobs evicted_jobs", ""],
+    ["BenchCompare", "name benchmark figure verdict", "", ""],
+    [
+        "BenchOverload",
+        "name",
+        "tasks launches tasks_lost agents_dropped elections",
+        "launches_per_s min_launches_per_s",
+    ],
     [
         "Simulation",
         "name",

@@ -160,7 +160,10 @@ fn types(schema: &Value) -> Vec<String> {
     let name = schema["type"].as_str().or(schema["type"][0].as_str());
     vec![match name.expect("a type") {
         "null" => return Vec::new(),
-        "array" => format!("list of {}s", types(&schema["items"]).concat()),
+        "array" => match types(&schema["items"]).as_slice() {
+            [one] => format!("list of {one}s"),
+            several => format!("list of {}", several.join(", ")),
+        },
         "object" => "table".to_owned(),
         "number" => "float".to_owned(),
         name => name.to_owned(),

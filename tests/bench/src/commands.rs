@@ -9,8 +9,8 @@ use mete_client::security::Credentials;
 
 use super::node::{self, neighbour};
 use super::{
-    Stop, allocator, batch, churn, commit, failover, history, kubernetes, launches, policy, queue,
-    reclaim, recover, replay, sessions, sharing, snapshot,
+    Stop, allocator, batch, churn, commit, compare, failover, history, kubernetes, launches,
+    overload, policy, queue, reclaim, recover, replay, sessions, sharing, snapshot,
 };
 
 /// `bench …`.
@@ -55,6 +55,10 @@ pub enum Bench {
     Swf(sharing::queue::Swf),
     /// Measure how long a snapshot or backup of a large state pauses the master
     Snapshot(snapshot::Snapshot),
+    /// Limit the masters' CPU time under full load; count launches, dropped agents and lost tasks
+    Overload(overload::Overload),
+    /// Compare this build with another one over the main benchmarks, in alternating runs
+    Compare(compare::Compare),
 }
 
 /// The result of a benchmark.
@@ -64,9 +68,11 @@ pub enum Report {
     Figures(&'static str, Figures),
     /// The table of `bench swf`.
     Policies(sharing::queue::Comparison),
+    /// The rows of `bench compare`.
+    Builds(Vec<serde_json::Value>),
 }
 
-/// Runs a benchmark. Those that start Kubernetes stop it and fail when `stop` completes.
+/// Runs a benchmark. Those that start Kubernetes or create cgroups clean up and fail when `stop` completes.
 ///
 /// Not async and not inlined, so that the benchmarks are compiled in this crate and not in the
 /// caller's.
@@ -108,6 +114,10 @@ async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
         Bench::History(flags) => {
             Report::Figures("BenchHistory", Box::pin(history::run(flags)).await?)
         }
+        Bench::Overload(flags) => {
+            Report::Figures("BenchOverload", Box::pin(overload::run(flags, stop)).await?)
+        }
+        Bench::Compare(flags) => Report::Builds(compare::run(&flags).await?),
         Bench::Allocator(flags) => Report::Figures("BenchAllocator", allocator::run(flags)?),
         Bench::Reclaim(flags) => Report::Figures("BenchReclaim", reclaim::run(&flags)?),
         Bench::Commit(flags) => Report::Figures("BenchCommit", commit::run(flags).await?),

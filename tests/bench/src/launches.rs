@@ -167,6 +167,7 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     let mut framework = BenchFramework::connect(&testbed.masters, "bench").await?;
     let tabs = Tabs::open(&testbed.masters, size.tabs).await?;
     let before = flushes(&testbed).await?;
+    let term = testbed.client().status().await?.term;
 
     let spec = TaskSpec::command("task", ["simulated"]);
     let began = Instant::now();
@@ -229,6 +230,8 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     }
     let agent = RealAgent::start(&testbed, home, size.agents).await?;
     measure_real(&mut framework, figures).await?;
+    figures.put("peak_mib", testbed.masters.peak_mib());
+    testbed.masters.put_disruptions(term, figures).await?;
     framework.teardown().await?;
     agent.stop().await
 }

@@ -9,11 +9,14 @@ use std::time::{Duration, Instant};
 use mete_agent::driver::AgentState;
 use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
 use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::figures::Figures;
 use mete_client::admin::{Cluster, admin};
 use mete_client::security::CREDENTIALS_VARIABLE;
 use mete_model::task::FakeTask;
 use mete_model::{Code, Inventory, NodeKey};
-use mete_proto::admin::v1::{ChangeRolesRequest, GetRaftResponse, SetRoleRequest};
+use mete_proto::admin::v1::{
+    ChangeRolesRequest, GetRaftResponse, GetStatusResponse, SetRoleRequest,
+};
 use mete_proto::types::v1::RoleChange;
 use tokio::process::{Child, Command};
 use tokio::runtime::Runtime;
@@ -248,10 +251,22 @@ impl Masters {
         Ok(())
     }
 
+    /// Adds the agents that were marked unreachable, and the elections since `term`.
+    pub(super) async fn put_disruptions(&self, term: u64, figures: &mut Figures) -> Outcome {
+        let status = self.client().status().await?;
+        figures.put("agents_dropped", counter(&status, "agents_unreachable"));
+        figures.put("elections", status.term.saturating_sub(term));
+        Ok(())
+    }
+
     /// A client of all masters.
     pub(super) fn client(&self) -> Cluster {
         Cluster::new(self.addresses.clone(), TIMEOUT).without_probes()
     }
+}
+
+pub(super) fn counter(status: &GetStatusResponse, name: &str) -> u64 {
+    status.counters.get(name).copied().unwrap_or(0)
 }
 
 /// Simulated agents; they end when this is dropped.

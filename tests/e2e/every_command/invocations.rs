@@ -635,6 +635,20 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
             Kind("BenchSnapshot"),
         ),
         (
+            "bench compare",
+            vec![
+                env!("CARGO_BIN_EXE_mete"),
+                "--pairs",
+                "1",
+                "--",
+                "allocator",
+                "--agents",
+                "10",
+            ],
+            0,
+            Kind("BenchCompare"),
+        ),
+        (
             "bench replay",
             vec!["--nodes", &fixture.nodes, "--pods", &fixture.pods],
             0,

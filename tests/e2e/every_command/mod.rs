@@ -36,6 +36,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("kube start", "runs until it is stopped"),
     ("kube pause", "runs until it is stopped"),
     ("kube check", "needs an API server; tested in kubernetes"),
+    ("bench overload", "needs root; tested in failover"),
     (
         "bench kubernetes",
         "needs the programs of Kubernetes, and minutes",

@@ -5,6 +5,7 @@
 
 mod five;
 mod membership;
+mod overload;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
