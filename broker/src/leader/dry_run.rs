@@ -112,6 +112,8 @@ struct DryRun {
     stopping: BTreeSet<(FrameworkId, RunId)>,
     /// Roles above their limit whose `limit_delay` has been simulated.
     waited_for: BTreeSet<RolePath>,
+    /// By claim: the next attempts of its preempted tasks, which start first. The planner counts a task's attempts.
+    requeued: BTreeMap<(FrameworkId, ClaimId), BTreeSet<RunId>>,
 }
 
 /// Keeps the parts of the state that allocation reads. Plain offers are switched off, because a
@@ -156,6 +158,7 @@ impl DryRun {
             pause,
             launched: 0,
             waited_for: BTreeSet::new(),
+            requeued: BTreeMap::new(),
         })
     }
 
@@ -410,8 +413,12 @@ impl DryRun {
             self.launched
         ))
         .ok()?;
+        let requeued = self
+            .requeued
+            .get_mut(&(offer.framework, offer.claim.clone()?))
+            .and_then(BTreeSet::pop_first);
         Some(AcceptLaunch {
-            run: RunId::new(task, 1),
+            run: requeued.unwrap_or_else(|| RunId::new(task, 1)),
             claim: offer.claim.clone(),
             agent: Some(offer.agent),
             resources,

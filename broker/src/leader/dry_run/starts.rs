@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use mete_model::calendar::NEVER;
-use mete_model::{Claim, FrameworkId, Offer, RunId, Span, TaskPhase, Terms, Timestamp};
+use mete_model::{Claim, ClaimId, FrameworkId, Offer, RunId, Span, TaskPhase, Terms, Timestamp};
 use mete_proto::explain::v1::ExpectedStart;
 use mete_state::{Command, Rejection, Run, State, Ticket};
 
@@ -45,6 +45,15 @@ fn end_of(run: &Run, state: &State) -> Timestamp {
         .min(run.latest_end())
 }
 
+/// The claim and the next attempt of a run that has ended by preemption.
+fn next_attempt(run: &Run) -> Option<((FrameworkId, ClaimId), RunId)> {
+    run.kill
+        .as_ref()
+        .filter(|it| it.reclaimed.is_some() && run.phase.is_terminal())?;
+    let next = RunId::new(run.id.task.clone(), run.id.attempt.checked_add(1)?);
+    Some(((run.framework, run.claim.clone()?), next))
+}
+
 impl StartForecast {
     /// Copies the whole state, so it must not run on the master's loop.
     ///
@@ -56,7 +65,19 @@ impl StartForecast {
         queued: (Vec<QueuedJob>, u32),
     ) -> Result<Self, Rejection> {
         let memory = input.memory.take();
+        let state = &input.state;
+        let is_new = |id: &RunId| {
+            state
+                .run(framework, id)
+                .or(state.past_run(framework, id))
+                .is_none()
+        };
+        let requeued = state.history_of(framework).filter_map(next_attempt);
+        let requeued: Vec<_> = requeued.filter(|it| is_new(&it.1)).collect();
         let mut dry_run = DryRun::begin(input)?;
+        for (claim, id) in requeued {
+            dry_run.requeued.entry(claim).or_default().insert(id);
+        }
         if let Some(memory) = memory {
             dry_run.term.begin_restore((*memory).clone());
             dry_run.lead();
@@ -148,6 +169,9 @@ impl StartForecast {
     /// Acknowledges a run's end, and withdraws its claim if that has nothing left.
     fn forget(&mut self, framework: FrameworkId, id: RunId, preempted: &Preempted) -> Option<()> {
         let run = &mut self.dry_run;
+        if let Some((claim, next)) = next_attempt(run.state.run(framework, &id)?) {
+            run.requeued.entry(claim).or_default().insert(next);
+        }
         let (sequence, claim) = run
             .state
             .run(framework, &id)
