@@ -262,8 +262,9 @@ fn output_matches_schema() {
             assert_eq!(*placed, 2, "both pods fit: {answer}");
         }
     }
-    // These kinds appear only nested, during port forwarding, or with a Kubernetes cluster.
+    // These kinds appear only nested, during port forwarding, as root, or with a Kubernetes cluster.
     let inner = [
+        "BenchOverload",
         "ClaimList",
         "ElementList",
         "LedgerRunList",
