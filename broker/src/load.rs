@@ -5,13 +5,11 @@
 //! to slow new work, and to keep its own delay out of others' timeouts. The idea of a failure detector
 //! that watches its own health is from [Lifeguard](https://arxiv.org/abs/1707.00788).
 
-mod probe;
 mod watchdog;
 
 use mete_model::Span;
 
 use crate::event::Monotonic;
-pub(crate) use probe::Prober;
 pub(crate) use watchdog::Watchdog;
 
 /// The leader slows new work until its lag is below this.
@@ -55,7 +53,7 @@ pub(crate) struct LagMeter {
     /// that is always behind detects a dead agent.
     stall_after: Span,
     /// When the current probe was due, or the next one is.
-    due: Monotonic,
+    pub(crate) due: Monotonic,
     updated: Monotonic,
     last_sample: Span,
     /// When the peak will have decayed to zero.

@@ -4,6 +4,8 @@
 //! loop as a task on tokio's paused clock ([`run_loop`]). Services reach the loop only through a
 //! [`Handle`].
 
+mod probe;
+
 use std::future::Future;
 use std::path::Path;
 use std::pin::Pin;
@@ -35,7 +37,6 @@ use crate::error::RunError;
 use crate::event::{Event, LoopInput, Monotonic, PeerIdentity};
 use crate::handle::{Handle, Inbox, channel, max_readers};
 use crate::ids::{IdSource, RandomIds};
-use crate::load::Prober;
 use crate::machine::StateMachine;
 use crate::master::Master;
 use crate::output::Output;
@@ -44,6 +45,7 @@ use crate::rpc;
 use crate::security::host::Host;
 use crate::store::{Fault, LogStore, MemoryDisk, MemoryStore, Settings, SledStore};
 use crate::transport::{Links, PeerContext};
+use probe::Prober;
 
 /// Maximum events per iteration. They share one flush.
 const MAX_EVENTS_PER_TURN: usize = 4_096;

@@ -43,12 +43,12 @@ fn cpu_ticks(thread: &Path) -> Option<u64> {
 }
 
 impl Watchdog {
-    pub(super) fn watch_this_thread(&self) {
+    pub(crate) fn watch_this_thread(&self) {
         self.0.lock().thread = std::fs::canonicalize("/proc/thread-self").ok();
     }
 
     /// An iteration begins.
-    pub(super) fn feed(&self, load: Load, leader: Option<u64>) {
+    pub(crate) fn feed(&self, load: Load, leader: Option<u64>) {
         let mut inner = self.0.lock();
         (inner.load, inner.leader, inner.iteration_start) = (load, leader, Some(Instant::now()));
     }

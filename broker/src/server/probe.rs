@@ -4,9 +4,9 @@ use std::any::Any;
 
 use tokio::sync::oneshot;
 
-use super::LagMeter;
 use crate::event::{Event, Monotonic, Query};
 use crate::handle::Handle;
+use crate::load::LagMeter;
 use crate::master::Master;
 
 #[derive(Debug)]
@@ -19,7 +19,7 @@ enum Probe {
 
 /// Lives on the thread of the event loop.
 #[derive(Debug)]
-pub(crate) struct Prober {
+pub(super) struct Prober {
     handle: Handle,
     /// The runtime that serves clients.
     network: tokio::runtime::Handle,
@@ -28,7 +28,7 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    pub(crate) fn new(master: &Master, handle: Handle, network: tokio::runtime::Handle) -> Self {
+    pub(super) fn new(master: &Master, handle: Handle, network: tokio::runtime::Handle) -> Self {
         handle.watchdog().watch_this_thread();
         let meter = LagMeter::new(master.timing().silence, Monotonic(0));
         Self {
@@ -40,7 +40,7 @@ impl Prober {
     }
 
     /// Gives the master its load for the next iteration.
-    pub(crate) fn update(&mut self, master: &mut Master, now: Monotonic) {
+    pub(super) fn update(&mut self, master: &mut Master, now: Monotonic) {
         let replica = master.replica();
         if let Probe::Queued(arrived) = &mut self.probe
             && arrived.try_recv().is_ok()
