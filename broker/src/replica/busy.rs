@@ -21,7 +21,7 @@ impl<M: Machine> Replica<M> {
         self.busy.insert(peer, BusyPeer { leader, until_tick });
     }
 
-    /// Counts busy peers as heard from. Returns whether this leader has a busy follower.
+    /// Counts busy peers as active. Returns whether this leader has a busy follower.
     pub(super) fn excuse_busy_peers(&mut self) -> bool {
         let (is_leader, raft) = (self.is_leader(), &mut self.node.raft);
         self.busy
