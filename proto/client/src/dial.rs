@@ -123,7 +123,7 @@ impl Dialer {
         let for_tls = self
             .credentials
             .as_ref()
-            .map_or(Duration::ZERO, |_| TLS_TIMEOUT);
+            .map_or(Duration::ZERO, |_| TLS_TIMEOUT.max(self.tcp.answer_timeout));
         let endpoint = endpoint(address, self.tcp.connect_timeout + for_tls);
         let (dialer, keepalive) = (self.clone(), self.tcp.answer_timeout);
         Box::pin(async move {

@@ -51,6 +51,9 @@ const BATCH_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a standby when the registered batch framework cannot be reached.
 const BATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// With no other master to try, waiting for a stalled one is better than failing the call.
+const SINGLE_MASTER_KEEPALIVE: Duration = Duration::from_secs(60);
+
 /// A client for one cluster's masters.
 #[derive(Clone, Debug)]
 pub struct Cluster {
@@ -92,8 +95,12 @@ impl Cluster {
             max_delay: RETRY_INTERVAL,
             hint: RetryHint::Minimum,
         };
+        let mut to_masters = dialer.clone();
+        if masters.len() == 1 {
+            to_masters = to_masters.keepalive_timeout(SINGLE_MASTER_KEEPALIVE);
+        }
         let shared = Shared {
-            connector: Connector::new(masters.clone(), dialer.clone().shared(), policy),
+            connector: Connector::new(masters.clone(), to_masters.shared(), policy),
             channel: None,
             behind: None,
             warnings: BTreeSet::new(),
