@@ -581,6 +581,7 @@ impl Master {
                 let state = self.state.read();
                 self.peers.record_hello(identity, &state);
             }
+            PeerEvent::Frames { from, .. } if self.read_state(|it| it.has_left(from)) => {}
             PeerEvent::Frames { from, mut frames } => {
                 self.peers.record_contact(from, now.monotonic);
                 self.peers.messages.append(&mut frames);

@@ -22,6 +22,13 @@ pub struct Peers {
     snapshots: SnapshotReceiver,
 }
 
+fn removed(master: u64) -> Status {
+    status::refuse(
+        Code::MasterRemoved,
+        format!("master {master} was removed from this cluster and must stop"),
+    )
+}
+
 impl Peers {
     /// Creates the service.
     #[must_use]
@@ -60,7 +67,9 @@ impl Peers {
                 ),
             ));
         }
-        self.check_removed(from)?;
+        if self.handle.state().has_left(from) {
+            return Err(removed(from));
+        }
         self.check_store_id(&hello)?;
         Ok(PeerIdentity {
             node: from,
@@ -83,17 +92,6 @@ impl Peers {
                     "this cluster was restored from a backup of the cluster that master {from} \
                      belongs to; the old cluster must stay stopped"
                 ),
-            ));
-        }
-        Ok(())
-    }
-
-    /// Rejects a master that was removed.
-    fn check_removed(&self, from: u64) -> Result<(), Status> {
-        if self.handle.has_left(from) {
-            return Err(status::refuse(
-                Code::MasterRemoved,
-                format!("master {from} was removed from this cluster and must stop"),
             ));
         }
         Ok(())
@@ -215,7 +213,9 @@ impl PeerService for Peers {
         while let Some(message) = incoming.message().await? {
             match message.message {
                 Some(Message::Frames(frames)) => {
-                    self.check_removed(from)?;
+                    if self.handle.has_left(from) {
+                        return Err(removed(from));
+                    }
                     let health = read_health(frames.health.unwrap_or_default());
                     if last_health.replace(health) != Some(health) {
                         let event = PeerEvent::Health { from, health };

@@ -1,10 +1,14 @@
-//! Adding a master to a cluster that has just started.
+//! Adding and removing masters.
 
 use mete_model::Code;
 use mete_state::command::AddMaster;
 use mete_state::{Command, DesiredMembership};
 
+use super::trio::Trio;
 use super::world::*;
+use crate::event::PeerEvent;
+use crate::leader::clock::Now;
+use crate::request::Request;
 
 #[test]
 fn add_waits_for_leaders_own_record() {
@@ -28,4 +32,24 @@ fn add_waits_for_leaders_own_record() {
     world.pass(300);
     world.operate(add()).unwrap();
     assert!(!world.read(|state| state.has_left(1)));
+}
+
+#[test]
+fn frames_of_removed_master_are_dropped() {
+    let mut trio = Trio::new();
+    trio.make_leader(1);
+    trio.write_for(1_000);
+    let _answer = trio.send_call(Request::operator(Command::RemoveMaster {
+        node: 3,
+        actor: "test".into(),
+    }));
+    trio.until("it is removed", |it| {
+        it.master(1).read_state(|state| state.has_left(3))
+    });
+    let master = trio.master_mut(1);
+    for (from, is_kept) in [(3, false), (2, true)] {
+        let frames = vec![vec![0]];
+        master.take_peer(PeerEvent::Frames { from, frames }, Now::default());
+        assert_eq!(master.peers.has_messages(), is_kept, "from {from}");
+    }
 }

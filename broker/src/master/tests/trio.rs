@@ -181,6 +181,10 @@ impl Trio {
         *state = State::from_parts(parts.collect::<Vec<_>>()).unwrap();
     }
 
+    pub(super) fn master_mut(&mut self, node: u64) -> &mut Master {
+        &mut self.masters.get_mut(&node).unwrap().master
+    }
+
     /// One tick of every master.
     pub(super) fn turn(&mut self) {
         self.milliseconds += 20;
@@ -255,7 +259,7 @@ impl Trio {
         self.send_call(Request::operator(command))
     }
 
-    fn send_call(&mut self, request: Request) -> Option<Answer> {
+    pub(super) fn send_call(&mut self, request: Request) -> Option<Answer> {
         let (reply, answer) = oneshot::channel();
         let member = self.masters.get_mut(&self.leader()?)?;
         member.arrived.push(Event::Call { request, reply });
