@@ -219,7 +219,7 @@ impl Handle {
     }
 
     /// Whether that master was removed from the cluster. False while a command applies, because
-    /// the peers' thread must not wait for the loop; each batch of frames asks again.
+    /// the peers' thread must not wait for the loop. The loop drops the frames that pass for that reason.
     #[must_use]
     pub fn has_left(&self, master: u64) -> bool {
         self.inner
@@ -345,6 +345,24 @@ impl Handle {
     /// # Errors
     /// `NO_LEADER` when the loop ended.
     pub async fn send_with_backpressure(&self, event: Event) -> Result<(), Refusal> {
+        match self.try_send(event) {
+            None => Ok(()),
+            // Boxed, because every agent's stream would otherwise reserve space for this future.
+            Some(event) => Box::pin(self.wait_to_send(*event)).await,
+        }
+    }
+
+    /// Returns the event if it cannot be queued at once.
+    fn try_send(&self, event: Event) -> Option<Box<Event>> {
+        let budget = Arc::clone(&self.inner.byte_budget);
+        let Ok(budget) = budget.try_acquire_many_owned(self.kibibytes(&event)) else {
+            return Some(Box::new(event));
+        };
+        let refused = self.queue(&event).try_send((event, budget)).err()?;
+        Some(Box::new(refused.into_inner().0))
+    }
+
+    async fn wait_to_send(&self, event: Event) -> Result<(), Refusal> {
         let size = self.kibibytes(&event);
         let budget = Arc::clone(&self.inner.byte_budget);
         let budget = budget.acquire_many_owned(size).await.map_err(|_| ended())?;
@@ -384,16 +402,10 @@ impl Handle {
     }
 
     async fn send(&self, event: Event) -> Result<(), Refusal> {
-        let budget = Arc::clone(&self.inner.byte_budget);
-        let queued = match budget.try_acquire_many_owned(self.kibibytes(&event)) {
-            Ok(budget) => match self.queue(&event).try_send((event, budget)) {
-                Ok(()) => return Ok(()),
-                Err(mpsc::error::TrySendError::Closed(_)) => return Err(ended()),
-                Err(mpsc::error::TrySendError::Full((event, _))) => event,
-            },
-            Err(_) => event,
+        let Some(event) = self.try_send(event) else {
+            return Ok(());
         };
-        let sent = tokio::time::timeout(FULL_QUEUE_WAIT, self.send_with_backpressure(queued)).await;
+        let sent = tokio::time::timeout(FULL_QUEUE_WAIT, Box::pin(self.wait_to_send(*event))).await;
         sent.unwrap_or_else(|_| {
             let detail = "this master's request queue is full; try again";
             Err(Refusal::busy(detail, BUSY_RETRY_DELAY))

@@ -99,9 +99,10 @@ impl Queue for AgentQueue {
         match self.waiting.pop_front() {
             Some((message, bytes)) => {
                 self.bytes = self.bytes.saturating_sub(bytes);
-                if self.waiting.is_empty() && self.lagging {
-                    self.lagging = false;
-                    self.drained = true;
+                if self.waiting.is_empty() {
+                    // Most queues are empty most of the time, and a buffer takes over 1 KiB.
+                    self.waiting.shrink_to_fit();
+                    self.drained |= std::mem::take(&mut self.lagging);
                 }
                 Popped::Item(Ok(MasterMessage {
                     message: Some(message),
