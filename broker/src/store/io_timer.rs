@@ -32,3 +32,25 @@ impl IoTimer {
         elapsed.saturating_sub(waited.unwrap_or_default())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn excludes_waiting_for_cpu() {
+        let has_excluded = AtomicBool::new(false);
+        let compete = || {
+            let timer = IoTimer::start();
+            while !has_excluded.load(Ordering::Relaxed) && timer.1.elapsed().as_secs() < 20 {
+                let excluded = timer.1.elapsed().saturating_sub(timer.elapsed());
+                has_excluded.fetch_or(excluded.as_millis() > 10, Ordering::Relaxed);
+            }
+        };
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        std::thread::scope(|scope| (0..2 * cores).for_each(|_| drop(scope.spawn(compete))));
+        assert_eq!(has_excluded.into_inner(), cpu_wait().is_some());
+    }
+}
