@@ -16,7 +16,7 @@ pub async fn run(bench: Bench, style: &Style) -> Outcome {
     match mete_bench::run(bench, Box::pin(stop_signal())).await? {
         Report::Figures(kind, figures) => print_figures(figures, kind, style),
         Report::Policies(comparison) => policies(comparison).print(style),
-        Report::Builds(rows) => builds(&rows).print(style),
+        Report::Builds((rows, outcome)) => builds(&rows).print(style).and(outcome),
     }
 }
 

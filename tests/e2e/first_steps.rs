@@ -681,3 +681,11 @@ fn node_benchmark_reports_figures() {
     let refused = site.mete(&["bench", "node", "--starts", "0"]);
     refused.refused(2, "USAGE").stderr_has("--starts");
 }
+
+#[test]
+fn comparison_continues_after_failed_run() {
+    let answer = Site::new().cli("bench compare /bin/false");
+    assert_ne!(answer.code, 0, "{answer}");
+    answer.stderr_has("printed no figures");
+    assert!(answer.stdout.contains("agent_mib"), "{answer}");
+}

@@ -68,8 +68,8 @@ pub enum Report {
     Figures(&'static str, Figures),
     /// The table of `bench swf`.
     Policies(sharing::queue::Comparison),
-    /// The rows of `bench compare`.
-    Builds(Vec<serde_json::Value>),
+    /// The rows of `bench compare`, and whether all runs succeeded.
+    Builds((Vec<serde_json::Value>, Outcome)),
 }
 
 /// Runs a benchmark. Those that start Kubernetes or create cgroups clean up and fail when `stop` completes.

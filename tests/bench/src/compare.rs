@@ -48,11 +48,11 @@ fn name_of(command: &str) -> &str {
     command.split_once(' ').map_or(command, |it| it.0)
 }
 
-/// Returns one row for each figure.
+/// Returns one row for each figure, and the first failure of a run. The other benchmarks still run.
 ///
 /// # Errors
-/// The benchmark is not one of the suite, or a run failed.
-pub async fn run(flags: &Compare) -> Outcome<Vec<Value>> {
+/// The benchmark is not one of the suite, or the other binary is missing.
+pub async fn run(flags: &Compare) -> Outcome<(Vec<Value>, Outcome)> {
     let chosen = flags.benchmark.first();
     let mut suite = SUITE.to_vec();
     suite.retain(|it| chosen.is_none_or(|name| name == name_of(it.0)));
@@ -68,7 +68,7 @@ pub async fn run(flags: &Compare) -> Outcome<Vec<Value>> {
         .other
         .canonicalize()
         .map_err(|error| CliError::io(&format!("cannot find {}", flags.other.display()), &error))?;
-    let (path, mut rows) = (restricted_path()?, Vec::new());
+    let (path, mut rows, mut outcome) = (restricted_path()?, Vec::new(), Ok(()));
     for (command, figures) in suite {
         let arguments: Vec<&str> = match chosen {
             Some(_) => flags.benchmark.iter().map(String::as_str).collect(),
@@ -78,10 +78,16 @@ pub async fn run(flags: &Compare) -> Outcome<Vec<Value>> {
         let measure = async |is_other| {
             measure(if is_other { &other } else { &this }, &arguments, &path.0).await
         };
-        let runs = pairs::alternate(flags.pairs, measure).await?;
+        let runs = match pairs::alternate(flags.pairs, measure).await {
+            Ok(runs) => runs,
+            Err(error) => {
+                outcome = outcome.and(Err(error));
+                Vec::new()
+            }
+        };
         rows.extend(figures.iter().map(|it| row(name_of(command), it, &runs)));
     }
-    Ok(rows)
+    Ok((rows, outcome))
 }
 
 fn restricted_path() -> Outcome<ScratchDir> {
