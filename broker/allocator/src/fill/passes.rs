@@ -117,10 +117,17 @@ impl<'a> Fill<'a> {
     /// Withholds from later passes what this one owes to frameworks at their offer cap. Nothing is
     /// withheld for a framework that lets offers expire.
     fn withhold_entitlement(&mut self, pass: Pass) {
-        let view = self.view;
+        let (view, uncapped) = (self.view, self.uncapped_amounts());
         for (id, framework) in &view.frameworks {
             let outstanding = self.outstanding_amounts(*id, &framework.offered);
             if framework.view.cap_halvings > 0 || outstanding.iter().all(|amount| *amount == 0) {
+                continue;
+            }
+            let is_below_cap = outstanding
+                .iter()
+                .zip(&uncapped)
+                .all(|(offered, max)| offered <= max);
+            if is_below_cap && !self.has_full_window(*id) {
                 continue;
             }
             for queue in view.queues.get(id).into_iter().flatten() {
@@ -132,6 +139,23 @@ impl<'a> Fill<'a> {
         if let Some(role_table) = &mut self.role_table {
             role_table.commit_withheld(view, pass);
         }
+    }
+
+    /// By kind, the outstanding offers that leave room under the cap for a task of any shape.
+    fn uncapped_amounts(&self) -> Vec<u64> {
+        let mut amounts = vec![u64::MAX; self.view.kind_count()];
+        let shapes = (0..self.view.shapes.end()).filter_map(|it| self.view.shapes.at(it));
+        for (kind, want) in shapes.flat_map(|it| &it.charge) {
+            if let Some(amount) = amounts.get_mut(*kind) {
+                *amount = self.scale.cap(*kind, 0).saturating_sub(*want).min(*amount);
+            }
+        }
+        amounts
+    }
+
+    fn has_full_window(&self, framework: FrameworkId) -> bool {
+        let room = self.outstanding(framework).map(|it| &it.room);
+        room.or_else(|| self.view.offer_room.get(&framework)) == Some(&0)
     }
 
     /// A framework's outstanding offers, if it competes in this round.
@@ -159,12 +183,8 @@ impl<'a> Fill<'a> {
                 continue;
             };
             let outstanding = self.outstanding_amounts(framework, offered);
-            let room = self
-                .outstanding(framework)
-                .map(|it| &it.room)
-                .or(self.view.offer_room.get(&framework));
-            let is_capped =
-                room == Some(&0) || self.scale.tasks_under_cap(outstanding, shape.entry, 0) == 0;
+            let is_capped = self.has_full_window(framework)
+                || self.scale.tasks_under_cap(outstanding, shape.entry, 0) == 0;
             if shape.dead || !is_capped {
                 continue;
             }

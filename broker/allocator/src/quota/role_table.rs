@@ -178,7 +178,7 @@ impl RoleTable {
     fn tree(view: &View) -> Self {
         let kinds = view.kind_count();
         let mut rows = vec![None; view.role_entries.end()];
-        let mut nodes: Vec<Node> = Vec::new();
+        let mut nodes: Vec<Node> = Vec::with_capacity(rows.len());
         let mut own_work = Vec::new();
         for (_, number, entry) in view.role_entries.iter() {
             if let Some(row) = rows.get_mut(number) {
@@ -626,8 +626,9 @@ impl RoleTable {
         parent: Option<usize>,
         kind: usize,
     ) -> (Vec<usize>, Vec<Member>) {
-        let mut member_rows: Vec<usize> = Vec::new();
-        let mut members: Vec<Member> = Vec::new();
+        let count = self.children(parent).count();
+        let mut member_rows: Vec<usize> = Vec::with_capacity(count);
+        let mut members: Vec<Member> = Vec::with_capacity(count);
         for row in self.children(parent) {
             let (useful, idle_reserve) =
                 (self.useful.get(row, kind), self.idle_reserve.get(row, kind));
