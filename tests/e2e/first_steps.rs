@@ -689,3 +689,9 @@ fn comparison_continues_after_failed_run() {
     answer.stderr_has("printed no figures");
     assert!(answer.stdout.contains("agent_mib"), "{answer}");
 }
+
+#[test]
+fn policy_benchmark_runs_beyond_default_queue_depth() {
+    let report = Site::new().json(&["bench", "policy", "--users", "510", "--pairs", "1"]);
+    assert_eq!(report.one()["jobs"], 1020);
+}

@@ -77,7 +77,10 @@ async fn measure(size: Policy, is_capped: bool) -> Outcome<Costs> {
     if is_capped {
         set_caps(&client, size).await?;
     }
-    let framework = spawn_daemon(daemon("batch", &masters)?.args(["--role", "dev"]))?;
+    let mut framework = daemon("batch", &masters)?;
+    // Every job must have a claim.
+    framework.env("METE_QUEUE__DEPTH", MAX_JOBS.to_string());
+    let framework = spawn_daemon(framework.args(["--role", "dev"]))?;
     // Connect before timing starts.
     count(&client, &[]).await?;
     let origin = Instant::now();
