@@ -7,7 +7,7 @@ use mete_state::{Command, DesiredMembership};
 use super::trio::Trio;
 use super::world::*;
 use crate::event::PeerEvent;
-use crate::leader::clock::Now;
+use crate::leader::Now;
 use crate::request::Request;
 
 #[test]
