@@ -64,6 +64,8 @@ const OWNER_HEAD_START: u64 = 16;
 pub(crate) struct Preemption {
     /// The result of each class's last plan.
     verdicts: BTreeMap<Class, Verdict>,
+    /// The time for which those classes were formed.
+    classified_at: Timestamp,
     /// Roles that hold more than their limit, and since when.
     over_limit: BTreeMap<RolePath, Timestamp>,
     /// The number of planning rounds so far.

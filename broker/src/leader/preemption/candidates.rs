@@ -25,7 +25,14 @@ use crate::leader::offers::caps::Budget;
 pub(super) struct Class(u64);
 
 impl Class {
-    pub(super) fn of(record: &ClaimRecord, state: &State) -> Self {
+    /// The class of a claim whose victims would be notified `now`.
+    pub(super) fn of(record: &ClaimRecord, state: &State, now: Timestamp) -> Self {
+        let grace = state.role(&record.claim.role).map(|it| it.quota.grace);
+        Self::starting_at(record, state, now.after(grace.unwrap_or_default()))
+    }
+
+    /// Time limits and users matter only through the nodes that the calendar closes at `start`.
+    pub(super) fn starting_at(record: &ClaimRecord, state: &State, start: Timestamp) -> Self {
         let (framework, claim, terms) = (record.framework, &record.claim, &record.claim.terms);
         // Tasks that have a place restrict where the others may go.
         let is_tied = terms.sets.is_some()
@@ -50,11 +57,12 @@ impl Class {
             .map(|it| (&it.partition, &it.qos))
             .hash(&mut hasher);
         if state.has_calendar() {
-            (
-                claim.expected_runtime,
-                terms.job().map(|it| (&it.user, &it.reservation)),
-            )
-                .hash(&mut hasher);
+            let terms = state.terms_of(framework, claim);
+            let own = state.booking_of(&claim.role, &terms);
+            own.map(|it| &it.name).hash(&mut hasher);
+            for (entry, _) in state.closed_to(claim, &terms, start) {
+                entry.name.hash(&mut hasher);
+            }
         }
         Self(hasher.finish())
     }
@@ -143,6 +151,7 @@ impl Preemption {
         state: &'a State,
         now: Timestamp,
     ) -> Vec<Candidate<'a>> {
+        self.classified_at = offers.view().now();
         let pace = fair_share::pace(state, &offers.view().capacity(), now);
         let (targets, usual) = (&offers.published().targets, RoleQuota::default());
         let (mut guarantees, mut lapses) = (
@@ -164,7 +173,7 @@ impl Preemption {
             let Some(record) = state.claim(waiting.framework, &waiting.claim) else {
                 continue;
             };
-            let (claim, class) = (&record.claim, Class::of(record, state));
+            let (claim, class) = (&record.claim, Class::of(record, state, self.classified_at));
             let pause = self
                 .past
                 .cycles
@@ -228,7 +237,7 @@ impl Preemption {
         self.lacking
             .note(lacking.into_iter().collect(), targets, (self.rounds, now));
         candidates.retain(|it| it.is_urgent() || it.rules != Rules::Guarantee);
-        candidates.sort_by_key(|it| {
+        candidates.sort_by_cached_key(|it| {
             let claim = &it.record.claim;
             let rank = offers.jobs().ranks.get(it.record.framework, &claim.id);
             let policy = Reverse((claim.terms.band, rank.priority));

@@ -88,8 +88,11 @@ impl Planning<'_> {
             Some(old.role) != winner
                 && self.schedule.bookings()[*index].slots.len() < old.slots.len()
                 && record.is_some_and(|it| {
-                    checked.insert(Class::of(it, self.sources.state))
-                        && self.has_other_place(*index, old, it)
+                    checked.insert(Class::starting_at(
+                        it,
+                        self.sources.state,
+                        self.open[*index].deadline,
+                    )) && self.has_other_place(*index, old, it)
                 })
         })
     }

@@ -97,7 +97,9 @@ impl Preemption {
             };
             with(waiting, Code::GangBelowMinimum, Some(short), None)
         } else if !self.verdicts.is_empty()
-            && let Some(verdict) = self.verdicts.get(&Class::of(record, state))
+            && let Some(verdict) = self
+                .verdicts
+                .get(&Class::of(record, state, self.classified_at))
             && let Some((code, short)) = verdict.instead_of(&waiting)
         {
             // The planner has no numbers for a gang that fits only in part.
