@@ -1,8 +1,13 @@
 //! Masters that are short of CPU time.
 
+use std::time::Duration;
+
+use mete_client::admin::Cluster;
+use mete_proto::admin::v1::{Filter, Kind};
 use rustix::process::Signal;
 
 use crate::support::Site;
+use crate::support::trio::Trio;
 
 /// The keepalive of a client with several masters gives up after eight seconds.
 #[test]
@@ -12,6 +17,25 @@ fn command_waits_for_stalled_single_master() {
     let answer = site.cli("node list --timeout 12s");
     site.signal("master", Signal::CONT);
     answer.stderr_has("error[TIMED_OUT]");
+}
+
+#[test]
+fn client_of_one_follower_leaves_stalled_leader() {
+    let trio = Trio::start(false);
+    let leader = trio.wait_for_leader();
+    let followers = trio.advertised.iter().filter(|(id, _)| **id != leader);
+    let one = followers.take(1).map(|(_, it)| it.clone()).collect();
+    let client = Cluster::new(one, Duration::from_secs(45));
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let roles = || runtime.block_on(client.list(Kind::Role, Filter::default()));
+    let (_, before) = roles().expect("the leader answers");
+    trio.site.signal(&format!("m{leader}"), Signal::STOP);
+    let after = roles();
+    trio.site.signal(&format!("m{leader}"), Signal::CONT);
+    assert_eq!(
+        after.expect("the next leader answers").1.len(),
+        before.len()
+    );
 }
 
 #[test]

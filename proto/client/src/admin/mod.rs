@@ -3,6 +3,7 @@
 
 mod error;
 mod retry;
+mod single_master;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use mete_proto::admin::v1::{
     GetStatusResponse, GpuRow, Kind, ListGpusRequest, ListRequest, Object,
 };
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
+use mete_proto::dial::SharedDial;
 use mete_proto::events::v1::event_service_client::EventServiceClient;
 use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
 use mete_proto::node::v1::node_service_client::NodeServiceClient;
@@ -27,6 +29,7 @@ use tonic::{Response, Status};
 
 pub use self::error::Error;
 use self::retry::{CallKind, Retry};
+use self::single_master::SingleMaster;
 use crate::{Connector, Dialer, RetryHint, RetryPolicy, dialer};
 
 /// The principal of enrolled frameworks, and of all frameworks in an open cluster. So a framework
@@ -50,9 +53,6 @@ const BATCH_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for a standby when the registered batch framework cannot be reached.
 const BATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// With no other master to try, waiting for a stalled one is better than failing the call.
-const SINGLE_MASTER_KEEPALIVE: Duration = Duration::from_secs(60);
 
 /// A client for one cluster's masters.
 #[derive(Clone, Debug)]
@@ -95,12 +95,16 @@ impl Cluster {
             max_delay: RETRY_INTERVAL,
             hint: RetryHint::Minimum,
         };
-        let mut to_masters = dialer.clone();
-        if masters.len() == 1 {
-            to_masters = to_masters.keepalive_timeout(SINGLE_MASTER_KEEPALIVE);
-        }
+        let to_masters: SharedDial = match masters.as_slice() {
+            [only] => Arc::new(SingleMaster {
+                address: only.clone(),
+                timeout,
+                dialer: dialer.clone(),
+            }),
+            _ => dialer.clone().shared(),
+        };
         let shared = Shared {
-            connector: Connector::new(masters.clone(), to_masters.shared(), policy),
+            connector: Connector::new(masters.clone(), to_masters, policy),
             channel: None,
             behind: None,
             warnings: BTreeSet::new(),
