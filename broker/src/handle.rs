@@ -346,7 +346,11 @@ impl Handle {
     /// `NO_LEADER` when the loop ended.
     pub async fn send_with_backpressure(&self, event: Event) -> Result<(), Refusal> {
         match self.try_send(event) {
-            None => Ok(()),
+            None => {
+                // A stream that always has input must not keep its worker thread.
+                tokio::task::consume_budget().await;
+                Ok(())
+            }
             // Boxed, because every agent's stream would otherwise reserve space for this future.
             Some(event) => Box::pin(self.wait_to_send(*event)).await,
         }

@@ -175,7 +175,6 @@ async fn receive_messages(
             break;
         };
         handle.send_with_backpressure(event).await?;
-        tokio::task::consume_budget().await;
     }
     Ok(())
 }
