@@ -107,14 +107,17 @@ fn problem(status: &GetStatusResponse) -> String {
         .filter(|(state, count)| !matches!(state.as_str(), "ready" | "gone") && **count > 0)
         .map(|(state, count)| format!("{count} {state}"))
         .collect();
-    let mut problems = status.warnings.clone();
+    let mut problems = Vec::new();
     if !unavailable.is_empty() {
         problems.push(format!(
             "has nodes that are not ready: {}",
             unavailable.join(", ")
         ));
     }
-    problems.join(". ")
+    if !status.warnings.is_empty() {
+        problems.push(format!("has warnings: {}", status.warnings.join(". ")));
+    }
+    problems.join(", and ")
 }
 
 /// `unavailable` holds the name, state and time of the last state change of each unavailable node.
