@@ -39,6 +39,7 @@ pub mod offers;
 mod pending;
 mod preemption;
 mod preflight;
+mod teardowns;
 mod term;
 
 pub use clock::Now;

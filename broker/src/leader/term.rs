@@ -36,6 +36,7 @@ use crate::leader::offers::{Context, Offers};
 use crate::leader::pending::{Pending, Token, Waiting, Work};
 use crate::leader::preemption::Preemption;
 use crate::leader::preflight;
+use crate::leader::teardowns::Teardowns;
 use crate::output::Output;
 use crate::request::{Leader, Refusal};
 
@@ -61,6 +62,7 @@ pub struct LeaderTerm {
     offers: Offers,
     preemption: Preemption,
     losses: Losses,
+    teardowns: Teardowns,
     gpu_loads: GpuLoads,
     pending: Pending,
     counters: Counters,
@@ -99,6 +101,7 @@ impl LeaderTerm {
             preemption: Preemption::default(),
             gpu_loads: GpuLoads::default(),
             losses: Losses::begin(now),
+            teardowns: Teardowns::begin(state),
             pending: Pending::new(term),
             counters: Counters::default(),
             peak_lag: Span::ZERO,
@@ -231,6 +234,9 @@ impl LeaderTerm {
             return;
         }
         self.next_due_check = now.monotonic.after(self.timing.due_turn.0);
+        for command in self.teardowns.next_batches(state) {
+            self.pending.propose(command, now, Waiting::Due);
+        }
         let due = state.due(now.at);
         if due
             .iter()

@@ -45,6 +45,7 @@ mod replacements;
 mod sets;
 mod shrunk;
 mod slow_disk;
+mod teardown;
 mod trio;
 mod why;
 mod why_causes;

@@ -176,7 +176,8 @@ pub enum Command {
         /// The requester.
         actor: String,
     },
-    /// Tears down a framework whose failover timeout has expired, unless it has reconnected.
+    /// Tears down a framework whose failover timeout has expired, unless it has reconnected. If it is
+    /// torn down already, kills the next batch of its runs.
     ExpireFramework {
         /// The framework.
         framework: FrameworkId,

@@ -82,6 +82,8 @@ pub const LARGE_STORE_BYTES: u64 = 512 << 20;
 /// Bytes of all stores from that level on.
 pub const LARGE_STORE_BYTES_IN_ALL: u64 = 1 << 30;
 
+/// Running tasks that one command of a teardown kills.
+pub const TEARDOWN_BATCH: usize = 5_000;
 /// Full records of ended runs, per framework.
 pub const HISTORY_OF_A_FRAMEWORK: usize = 1_000;
 /// Full records of ended runs, in total.

@@ -24,6 +24,7 @@ use mete_model::task::FakeTask;
 use mete_sdk::{Claim, TaskSpec};
 use tokio::process::{Child, Command};
 
+use super::batch::STALL_TIMEOUT;
 use super::framework::{BenchFramework, Start};
 use super::masters::{Fakes, Masters};
 use super::tabs::Tabs;
@@ -231,9 +232,33 @@ async fn measure(size: &Size, home: &Path, figures: &mut Figures) -> Outcome {
     let agent = RealAgent::start(&testbed, home, size.agents).await?;
     measure_real(&mut framework, figures).await?;
     figures.put("peak_mib", testbed.masters.peak_mib());
+    measure_teardown(framework, &testbed, figures).await?;
     testbed.masters.put_disruptions(term, figures).await?;
-    framework.teardown().await?;
     agent.stop().await
+}
+
+/// Removes the framework and waits until all its tasks have ended.
+async fn measure_teardown(
+    framework: BenchFramework,
+    testbed: &Testbed,
+    figures: &mut Figures,
+) -> Outcome {
+    let (client, begun) = (testbed.client(), Instant::now());
+    framework.teardown().await?;
+    let (mut left, mut last_progress) = (u64::MAX, Instant::now());
+    while left > 0 {
+        tokio::time::sleep(POLL_INTERVAL.max(begun.elapsed() / 20)).await;
+        let granted = client.status().await?.granted.map_or(0, |it| it.cpu_milli);
+        if granted < left {
+            (left, last_progress) = (granted, Instant::now());
+        } else if last_progress.elapsed() > STALL_TIMEOUT {
+            let message = format!("the teardown has ended no task for {STALL_TIMEOUT:?}");
+            return Err(CliError::new(Code::TimedOut, message));
+        }
+    }
+    figures.put("teardown_s", decimal(begun.elapsed().as_secs_f64()));
+    figures.put("peak_with_teardown_mib", testbed.masters.peak_mib());
+    Ok(())
 }
 
 async fn flushes(testbed: &Testbed) -> Outcome<u64> {

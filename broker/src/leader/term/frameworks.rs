@@ -242,6 +242,7 @@ impl LeaderTerm {
     pub(super) fn framework_removed(&mut self, framework: FrameworkId, now: Now) {
         self.offers
             .framework_removed(framework, &self.frameworks, now);
+        self.teardowns.add(framework);
         let waiting = self.orders.forget(framework);
         if !waiting.is_empty() {
             self.refuse_all(waiting, &torn_down());

@@ -19,18 +19,22 @@ const RUNS: usize = 1000;
 
 /// A framework with [`RUNS`] runs on one agent.
 fn many() -> (World, Agent, Framework) {
+    with_runs(RUNS)
+}
+
+pub(super) fn with_runs(runs: usize) -> (World, Agent, Framework) {
     let mut world = World::new();
     let agent = world.agent("n1", 1_000_000);
     let mut framework = world.framework("f", &["a"]);
-    let count = u32::try_from(RUNS).unwrap();
+    let count = u32::try_from(runs).unwrap();
     world.demand(&mut framework, vec![claim("c", "a", 1, count)]);
     let mut launched = 0;
-    while launched < RUNS {
+    while launched < runs {
         let offers = framework.offers();
         assert!(!offers.is_empty(), "{launched} are launched");
         for (id, offer) in offers {
             let slots = usize::try_from(offer.slots).unwrap();
-            let names = launched..(launched + slots).min(RUNS);
+            let names = launched..(launched + slots.min(RUNS)).min(runs);
             let launches = names.clone().map(|at| launch(&format!("t{at}"), "c", 1));
             world.accept(&mut framework, &[id], launches.collect());
             launched = names.end;

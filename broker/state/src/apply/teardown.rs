@@ -1,15 +1,16 @@
 //! Tears down a framework: kills its runs and immediately removes its claims and store.
 //!
 //! The runs stay charged until their agents confirm the kills. The id is never reused, but the name
-//! is available at once.
+//! is available at once. Running tasks are killed in batches, which bounds a command's time and memory.
 
-use mete_model::{Code, FrameworkId, RunId, Timestamp};
+use mete_model::{Code, FrameworkId, RunId, TaskPhase, Timestamp};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of, runs};
 use crate::command::Caller;
 use crate::effect::{Change, Effect, Verdict};
-use crate::record::{Kill, Tombstone};
+use crate::limits::TEARDOWN_BATCH;
+use crate::record::{Kill, Run, Tombstone};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 use crate::timers::{FAILOVER_TIMEOUT, Timer};
@@ -58,43 +59,68 @@ pub(crate) fn by_operator<'a>(
 }
 
 /// Tears down a framework whose failover timeout has expired. Does nothing if it has since
-/// reconnected, changed its timeout or been removed.
+/// reconnected or changed its timeout. Continues a teardown that has begun.
 pub(crate) fn by_time(
     state: &State,
     at: Timestamp,
     framework: FrameworkId,
     incarnation: u64,
 ) -> Expiry {
+    if state.tombstones.contains_key(&framework) {
+        let left = state.runs_to_tear_down(framework).take(TEARDOWN_BATCH);
+        return Expiry::Continue(framework, left.cloned().collect());
+    }
     let current = state.frameworks.get(&framework);
     let is_same = current.is_some_and(|current| current.incarnation == incarnation);
     let has_expired = state
         .failover_deadline(framework)
         .is_some_and(|end| end <= at);
-    Expiry {
-        teardown: (is_same && has_expired).then_some(Teardown {
-            framework,
-            call: 0,
-            actor: FAILOVER_TIMEOUT,
-            revokes: false,
-            before: None,
-        }),
+    if !(is_same && has_expired) {
+        return Expiry::NotDue;
     }
+    Expiry::Begin(Teardown {
+        framework,
+        call: 0,
+        actor: FAILOVER_TIMEOUT,
+        revokes: false,
+        before: None,
+    })
 }
 
-/// A teardown that applies only if the failover timeout has expired.
+/// The part of a teardown that is due.
 #[derive(Debug)]
-pub(crate) struct Expiry {
-    teardown: Option<Teardown<'static>>,
+pub(crate) enum Expiry {
+    NotDue,
+    Begin(Teardown<'static>),
+    Continue(FrameworkId, Vec<RunId>),
 }
 
 impl Plan for Expiry {
     fn preview(&self) -> Preview {
-        preview_of(self.teardown.is_some(), &Verdict::Done)
+        let changes = match self {
+            Self::NotDue => false,
+            Self::Begin(_) => true,
+            Self::Continue(_, batch) => !batch.is_empty(),
+        };
+        preview_of(changes, &Verdict::Done)
     }
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
-        let teardown = self.teardown;
-        teardown.map_or(Verdict::Done, |teardown| teardown.write(state, ctx))
+        match self {
+            Self::NotDue => {}
+            Self::Begin(teardown) => return teardown.write(state, ctx),
+            Self::Continue(framework, batch) => end_runs(state, ctx, framework, &batch),
+        }
+        Verdict::Done
+    }
+}
+
+impl State {
+    /// The runs of a torn-down framework that wait for a later batch.
+    pub fn runs_to_tear_down(&self, framework: FrameworkId) -> impl Iterator<Item = &RunId> {
+        self.runs(framework)
+            .filter(|run| runs::kill_changes(run, None))
+            .map(|run| &run.id)
     }
 }
 
@@ -157,7 +183,9 @@ impl Plan for Teardown<'_> {
             state.store_bytes = state.store_bytes.saturating_sub(store.bytes);
         }
         state.calls.remove(&id);
-        let left = end_runs(state, ctx, id);
+        let batch = first_batch(state, id);
+        end_runs(state, ctx, id, &batch);
+        let left = still_ending(state, id);
         state.refresh_timer(Timer::Framework(id));
         state.refresh_timer(Timer::Tombstone(id));
         state.drop_surplus_tombstones(ctx);
@@ -166,8 +194,24 @@ impl Plan for Teardown<'_> {
     }
 }
 
-/// Kills the live runs and acknowledges all statuses.
-fn end_runs(state: &mut State, ctx: &mut ApplyContext, framework: FrameworkId) -> Vec<RunId> {
+/// All runs but the running tasks beyond one batch. A task that has not started must not start any more,
+/// and a pod must have this kill and no other.
+fn first_batch(state: &State, framework: FrameworkId) -> Vec<RunId> {
+    let can_wait = |run: &Run| {
+        state.level() >= crate::TEARDOWN_LEVEL
+            && run.phase == TaskPhase::Running
+            && !state.is_pod(&run.spec)
+    };
+    let mut slots = 0..TEARDOWN_BATCH;
+    state
+        .runs(framework)
+        .filter(|run| !can_wait(run) || slots.next().is_some())
+        .map(|run| run.id.clone())
+        .collect()
+}
+
+/// Kills the live ones of these runs and acknowledges their statuses.
+fn end_runs(state: &mut State, ctx: &mut ApplyContext, framework: FrameworkId, batch: &[RunId]) {
     let request = Kill {
         since: ctx.at,
         grace: None,
@@ -176,10 +220,8 @@ fn end_runs(state: &mut State, ctx: &mut ApplyContext, framework: FrameworkId) -
         reason: "its framework was torn down".to_owned(),
         reclaimed: None,
     };
-    let all: Vec<RunId> = state.runs(framework).map(|run| run.id.clone()).collect();
-    for run in &all {
+    for run in batch {
         runs::acknowledge(state, ctx, framework, run, u64::MAX);
         runs::kill(state, ctx, framework, run, &request);
     }
-    still_ending(state, framework)
 }
