@@ -101,7 +101,7 @@ impl LeaderTerm {
             preemption: Preemption::default(),
             gpu_loads: GpuLoads::default(),
             losses: Losses::begin(now),
-            teardowns: Teardowns::begin(state),
+            teardowns: Teardowns::begin(state, now.monotonic),
             pending: Pending::new(term),
             counters: Counters::default(),
             peak_lag: Span::ZERO,
@@ -234,7 +234,7 @@ impl LeaderTerm {
             return;
         }
         self.next_due_check = now.monotonic.after(self.timing.due_turn.0);
-        for command in self.teardowns.next_batches(state) {
+        for command in self.teardowns.due(state, now.monotonic, self.peak_lag) {
             self.pending.propose(command, now, Waiting::Due);
         }
         let due = state.due(now.at);

@@ -410,10 +410,12 @@ impl LeaderTerm {
                 self.offers.lift_declines(*framework, suppress);
                 self.offers.lift_declines(*framework, revive);
             }
-            Command::Teardown { caller } => self.framework_removed(caller.framework, now),
-            Command::RemoveFramework { framework, .. } => self.framework_removed(*framework, now),
+            Command::Teardown { caller } => self.framework_removed(caller.framework, state, now),
+            Command::RemoveFramework { framework, .. } => {
+                self.framework_removed(*framework, state, now)
+            }
             Command::ExpireFramework { framework, .. } if state.framework(*framework).is_none() => {
-                self.framework_removed(*framework, now);
+                self.framework_removed(*framework, state, now);
             }
             _ => {}
         }

@@ -239,10 +239,10 @@ impl LeaderTerm {
         self.offers.note_framework(framework);
     }
 
-    pub(super) fn framework_removed(&mut self, framework: FrameworkId, now: Now) {
+    pub(super) fn framework_removed(&mut self, framework: FrameworkId, state: &State, now: Now) {
         self.offers
             .framework_removed(framework, &self.frameworks, now);
-        self.teardowns.add(framework);
+        self.teardowns.add(framework, state, now.monotonic);
         let waiting = self.orders.forget(framework);
         if !waiting.is_empty() {
             self.refuse_all(waiting, &torn_down());

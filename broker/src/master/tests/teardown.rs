@@ -1,6 +1,6 @@
 //! A large teardown proceeds in batches.
 
-use mete_model::{Code, TaskPhase};
+use mete_model::{Code, FrameworkId, TaskPhase};
 use mete_state::Command;
 use mete_state::limits::TEARDOWN_BATCH;
 
@@ -24,36 +24,52 @@ fn not_killed(world: &World) -> Vec<TaskPhase> {
     })
 }
 
+/// A teardown whose first batch is killed but has not ended.
+fn begun() -> (World, Agent, FrameworkId) {
+    let count = TEARDOWN_BATCH + LATER + 1;
+    let (mut world, agent, framework) = with_runs(count);
+    // The last task in the order of ids has not started.
+    let statuses = (0..count).filter(|it| *it != 999).map(|it| {
+        (
+            framework.id,
+            status(&format!("t{it}"), 1, TaskPhase::Running),
+        )
+    });
+    world.step(vec![Event::AgentStatuses {
+        link: agent.link,
+        statuses: statuses.collect(),
+    }]);
+    let remove = Command::RemoveFramework {
+        framework: framework.id,
+        actor: actor(),
+    };
+    world.operate(remove).unwrap();
+    world.pass(2_000);
+    assert_eq!(not_killed(&world), [TaskPhase::Running; LATER]);
+    (world, agent, framework.id)
+}
+
 #[test]
-fn teardown_continues_in_any_term() {
-    for restarts in [false, true] {
-        let count = TEARDOWN_BATCH + LATER + 1;
-        let (mut world, agent, framework) = with_runs(count);
-        // The last task in order has not started.
-        let running = (0..count).filter(|it| *it != 999);
-        let statuses = running.map(|it| {
-            (
-                framework.id,
-                status(&format!("t{it}"), 1, TaskPhase::Running),
-            )
-        });
-        world.step(vec![Event::AgentStatuses {
-            link: agent.link,
-            statuses: statuses.collect(),
-        }]);
+fn next_batch_follows_ends() {
+    let (mut world, agent, framework) = begun();
+    let killed: Vec<_> = world.read(|state| {
+        let runs = state.all_runs().filter(|it| it.kill.is_some());
+        runs.map(|it| (framework, status(it.id.task.as_str(), 2, TaskPhase::Killed)))
+            .collect()
+    });
+    world.step(vec![Event::AgentStatuses {
+        link: agent.link,
+        statuses: killed,
+    }]);
+    world.pass(1_000);
+    assert_eq!(not_killed(&world), []);
+    assert_eq!(world.read(|it| it.all_runs().count()), LATER);
+}
 
-        let remove = Command::RemoveFramework {
-            framework: framework.id,
-            actor: actor(),
-        };
-        world.operate(remove).unwrap();
-        assert_eq!(not_killed(&world), [TaskPhase::Running; LATER]);
-
-        if restarts {
-            world = world.restart();
-        }
-        world.pass(3_000);
-        assert_eq!(not_killed(&world), []);
-        assert_eq!(world.read(|it| it.all_runs().count()), count);
-    }
+#[test]
+fn next_leader_continues_without_ends() {
+    let mut world = begun().0.restart();
+    world.pass(9_000);
+    assert_eq!(not_killed(&world), []);
+    assert!(world.read(|it| it.all_runs().count()) > TEARDOWN_BATCH);
 }
