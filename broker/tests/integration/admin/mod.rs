@@ -213,6 +213,11 @@ async fn events_report_change_and_actor() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn newest_counts_only_matching_events() {
     let (master, _agent, header) = world::cluster(4000).await;
+    world::eventually("the master to record itself", || async {
+        let events = master.events(0).await;
+        events.into_iter().find(|it| it.object == "master 1")
+    })
+    .await;
     world::claim(&master, &header, "c", 1000).await;
     let offer = world::offered(&master).await;
     master.set_role("one").await;
