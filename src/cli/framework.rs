@@ -416,7 +416,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
     } else {
         ("killed", "kill")
     };
-    let what = format!(
+    let mut what = format!(
         "framework {} ({}) will be torn down: its {} tasks will be {fate} and its store ({}) \
          deleted",
         framework.name,
@@ -424,6 +424,9 @@ async fn remove(client: &Client, name: &str) -> Outcome {
         framework.tasks,
         Bytes(framework.store_bytes)
     );
+    if mete_client::admin::serves_batch(&framework) {
+        what += ". Its waiting and running jobs will be missing from the history, unless you cancel them first";
+    }
     confirm(client, &[what])?;
     let request = RemoveFrameworkRequest {
         framework: framework.id.clone(),

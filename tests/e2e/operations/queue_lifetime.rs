@@ -13,6 +13,8 @@ fn numbers_survive_teardown() {
     assert_eq!(site.cli("submit --name a -- true").done(), "a-1");
 
     site.kill("batch");
+    let plan = site.cli("framework rm batch --dry-run").to_string();
+    assert!(plan.contains("missing from the history"), "{plan}");
     site.cli("framework rm batch --yes").done();
     site.restart("batch");
     site.wait_for_batch();
