@@ -103,7 +103,11 @@ pub async fn list(
             .map(|after| page_token::write(kind, &page.filter.wire, &after))
             .unwrap_or_default(),
         objects: page.rows,
-        freshness,
+        // The state was copied after the commit index was read.
+        freshness: freshness.map(|it| wire::Freshness {
+            committed: it.committed.max(page.state.revision()),
+            ..it
+        }),
     })
 }
 
