@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mete_client::admin::Cluster;
+use mete_client::admin::{Cluster, Error};
 use mete_proto::admin::v1::{Filter, Kind};
 use rustix::process::Signal;
 
@@ -30,6 +30,8 @@ fn client_of_one_follower_leaves_stalled_leader() {
     let roles = || runtime.block_on(client.list(Kind::Role, Filter::default()));
     let (_, before) = roles().expect("the leader answers");
     trio.site.signal(&format!("m{leader}"), Signal::STOP);
+    // The call on the old connection fails by its keepalive, not by the timeout.
+    assert!(matches!(roles(), Err(Error::Status(_))));
     let after = roles();
     trio.site.signal(&format!("m{leader}"), Signal::CONT);
     assert_eq!(
