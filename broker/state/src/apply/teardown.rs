@@ -194,8 +194,8 @@ impl Plan for Teardown<'_> {
     }
 }
 
-/// All runs but the running tasks beyond one batch. A task that has not started must not start any more,
-/// and a pod must have this kill and no other.
+/// The runs that the teardown command itself ends. Only running tasks can wait for a later batch: others
+/// could still start, and an agent releases a pod only if the kill has the teardown's reason.
 fn first_batch(state: &State, framework: FrameworkId) -> Vec<RunId> {
     let can_wait = |run: &Run| {
         state.level() >= crate::TEARDOWN_LEVEL
