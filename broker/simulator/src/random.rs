@@ -5,17 +5,18 @@
 
 /// A stream of draws.
 #[derive(Clone, Debug)]
-pub(crate) struct Rng {
+pub struct Rng {
     state: u64,
 }
 
 impl Rng {
-    pub(crate) fn new(seed: u64) -> Self {
+    /// The stream of this seed.
+    pub fn new(seed: u64) -> Self {
         Self { state: mix(seed) }
     }
 
     /// Derives an independent stream for the part called `name`.
-    pub(crate) fn fork(&self, name: &str) -> Self {
+    pub fn fork(&self, name: &str) -> Self {
         let named = name.bytes().fold(self.state, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
@@ -28,28 +29,28 @@ impl Rng {
     }
 
     /// From 0 to `bound` - 1; 0 for a bound of 0.
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
+    pub fn below(&mut self, bound: u64) -> u64 {
         self.next().checked_rem(bound).unwrap_or(0)
     }
 
     /// From `min` to `max`, both included.
-    pub(crate) fn between(&mut self, min: u64, max: u64) -> u64 {
+    pub fn between(&mut self, min: u64, max: u64) -> u64 {
         min.saturating_add(self.below(max.saturating_sub(min).saturating_add(1)))
     }
 
     /// True with a probability of `permille` in a thousand.
-    pub(crate) fn chance(&mut self, permille: u64) -> bool {
+    pub fn chance(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }
 
     /// A random element; `None` if the slice is empty.
-    pub(crate) fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
+    pub fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
         let at = usize::try_from(self.below(from.len() as u64)).ok()?;
         from.get(at).cloned()
     }
 
     /// A random index below `length`.
-    pub(crate) fn index(&mut self, length: usize) -> usize {
+    pub fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).unwrap_or(0)
     }
 }

@@ -60,7 +60,7 @@ enum Due {
 
 /// The master with its agents and frameworks.
 #[derive(Debug)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     master: Master,
     /// When it started.
     origin: Timestamp,
@@ -79,17 +79,17 @@ pub(crate) struct Cluster {
     /// The state's revision at the last observation.
     observed_revision: u64,
     /// Machines added from here on ignore kills. Used to test the checkers.
-    pub(crate) ignores_kills: bool,
+    pub ignores_kills: bool,
 }
 
 impl Cluster {
     /// A new cluster without nodes.
-    pub(crate) fn new() -> Result<Self, Stuck> {
+    pub fn new() -> Result<Self, Stuck> {
         Self::starting_at(None)
     }
 
     /// The same, with the first step at this time.
-    pub(crate) fn starting_at(start: Option<Timestamp>) -> Result<Self, Stuck> {
+    pub fn starting_at(start: Option<Timestamp>) -> Result<Self, Stuck> {
         let mut cluster = Self::open(Timing::default(), start.unwrap_or(DEFAULT_START))?;
         cluster
             .queue
@@ -138,7 +138,7 @@ impl Cluster {
     }
 
     /// The time since the first step.
-    pub(crate) fn now(&self) -> Span {
+    pub fn now(&self) -> Span {
         Span(self.clock().0.saturating_sub(WARM_UP.0))
     }
 
@@ -148,7 +148,7 @@ impl Cluster {
 
     /// Advances time to `at`, counted from the first step. Calls `on_settled` each time the cluster
     /// has settled.
-    pub(crate) fn advance_to(
+    pub fn advance_to(
         &mut self,
         at: Span,
         on_settled: &mut dyn FnMut(&mut Self),
@@ -184,12 +184,12 @@ impl Cluster {
     }
 
     /// Takes the refusals that have not been reported yet.
-    pub(crate) fn take_refused(&mut self) -> Vec<Refused> {
+    pub fn take_refused(&mut self) -> Vec<Refused> {
         std::mem::take(&mut self.refused)
     }
 
     /// The master, for checks that need more than a [`Step`].
-    pub(crate) fn master(&self) -> &Master {
+    pub fn master(&self) -> &Master {
         &self.master
     }
 
@@ -314,7 +314,7 @@ impl Cluster {
     }
 
     /// Performs a step's actions and lets the cluster settle.
-    pub(crate) fn perform(&mut self, actions: &[ScenarioAction]) -> Result<(), Stuck> {
+    pub fn perform(&mut self, actions: &[ScenarioAction]) -> Result<(), Stuck> {
         let is_claim = |action: &ScenarioAction| matches!(action, ScenarioAction::Claim(_));
         for actions in actions.chunk_by(|a, b| is_claim(a) && is_claim(b)) {
             let mut works: Vec<Work> = Vec::new();

@@ -21,9 +21,8 @@ use std::fmt;
 use mete_broker::store::Fault;
 use mete_model::Span;
 
-pub(crate) use cluster::Cluster;
-pub use cluster::DEFAULT_START;
 pub use cluster::testbed::{Pace, Testbed};
+pub use cluster::{Cluster, DEFAULT_START};
 pub use definition::{Moment, Scenario, ScenarioAction, Work};
 pub use observe::{Earmark, Notice, Reclaimed, Refused, Step, Tasks, Waiting};
 

@@ -3,6 +3,5 @@
 mod closed;
 mod load;
 mod owned_nodes;
-mod quota;
 mod seeds;
 mod variants;

@@ -1,10 +1,10 @@
 //! Checks the quota rules on random role trees.
 //!
 //! `METE_TREES` sets the number of trees, `METE_TREES_FROM` the first seed, and `METE_TREE` prints
-//! the history of one. This is a binary of its own so that the long suite can optimize it alone.
+//! the history of one.
 #![expect(clippy::print_stdout, reason = "how much was tried, for people")]
 
-use mete_simulator::quota::run_tree_seed;
+use crate::quota::run_tree_seed;
 use mete_test_support::{env_number, seed};
 
 const TREES: u64 = 500;

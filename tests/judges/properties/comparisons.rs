@@ -11,7 +11,7 @@ use super::history::{Frame, History};
 use super::ownership::Fractions;
 use super::recorder::record;
 use super::site::class_of;
-use crate::scenario::{Scenario, ScenarioAction, Stuck, Work};
+use mete_simulator::scenario::{Scenario, ScenarioAction, Stuck, Work};
 
 /// Larger arrays are not split.
 const MAX_JOBS: u32 = 256;

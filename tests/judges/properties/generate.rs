@@ -1,11 +1,11 @@
 //! Random scenarios. They are written as scenario files, so `mete quota simulate` replays a finding.
 
 use super::Property;
-use crate::random::Rng;
+use mete_simulator::random::Rng;
 
 /// A family of random scenarios.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Workload {
+pub(crate) enum Workload {
     /// Two to four nodes, on which borrowers meet owners while nodes fail and quotas change.
     Owners,
     /// The same on 60 mixed nodes.
@@ -17,7 +17,7 @@ pub enum Workload {
 impl Workload {
     /// The properties to check. Searching a large cluster for better victims takes too long.
     #[must_use]
-    pub fn properties(self) -> &'static [Property] {
+    pub(crate) fn properties(self) -> &'static [Property] {
         match self {
             Self::Owners | Self::Backlogs => &Property::ALL,
             Self::Large => &[Property::Splitting, Property::Independence],
@@ -27,7 +27,7 @@ impl Workload {
 
 /// The scenario file of a seed.
 #[must_use]
-pub fn generate(workload: Workload, seed: u64) -> String {
+pub(crate) fn generate(workload: Workload, seed: u64) -> String {
     let mut generator = Generator {
         rng: Rng::new(seed).fork("properties"),
         costs: Rng::new(seed).fork("costs"),

@@ -8,9 +8,9 @@ use super::model::{Event, Layout, World, all_kinds};
 use super::notice::fault;
 use super::observe::{Notice, Observation, Task, Usage, notice};
 use super::promise::{Witness, witness};
-use crate::Violation;
 use crate::quota::SeedResult;
-use crate::scenario::Cluster;
+use mete_simulator::Violation;
+use mete_simulator::scenario::Cluster;
 
 /// Allowed on top of the grace: a second for tasks to stop, and three rounds.
 const SLACK: Span = Span::seconds(4);

@@ -2,23 +2,23 @@
 //! borrowers, large tasks, gangs and node losses, and a checker verifies the guarantees throughout.
 //!
 //! It uses the scenario cluster, with one real master and no network delay, so any lateness comes
-//! from the scheduling rules. Tickets under faults are covered by [`run`](crate::run).
+//! from the scheduling rules. Tickets under faults are covered by [`mete_simulator::run`].
 
 mod checker;
 mod cycles;
 mod oracle;
 mod plan;
 
-use crate::Violation;
-use crate::random::Rng;
-use crate::scenario::{Cluster, ScenarioAction, Stuck};
 use checker::Checker;
-pub use oracle::run_tree_seed;
+use mete_simulator::Violation;
+use mete_simulator::random::Rng;
+use mete_simulator::scenario::{Cluster, ScenarioAction, Stuck};
+pub(crate) use oracle::run_tree_seed;
 use plan::Plan;
 
 /// A deliberate defect that the checker must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Broken {
+pub(crate) enum Broken {
     /// Machines ignore kills, so preemption never frees anything.
     KillsIgnored,
     /// The master is configured without the roles' guarantees.
@@ -29,20 +29,20 @@ pub enum Broken {
 
 /// The result of one seed.
 #[derive(Clone, Debug, Default)]
-pub struct SeedResult {
+pub(crate) struct SeedResult {
     /// Empty if the seed passed.
-    pub violations: Vec<Violation>,
+    pub(crate) violations: Vec<Violation>,
     /// The trace, if it was requested.
-    pub trace: Vec<String>,
+    pub(crate) trace: Vec<String>,
     /// Tickets that were opened.
-    pub tickets: usize,
+    pub(crate) tickets: usize,
     /// Tasks that were preempted.
-    pub reclaimed: usize,
+    pub(crate) reclaimed: usize,
 }
 
 /// Runs one seed's scenario, followed by a few minutes without changes.
 #[must_use]
-pub fn run_quota_seed(seed: u64, broken: Option<Broken>, with_trace: bool) -> SeedResult {
+pub(crate) fn run_quota_seed(seed: u64, broken: Option<Broken>, with_trace: bool) -> SeedResult {
     let plan = Plan::new(&mut Rng::new(seed).fork("quota"));
     let mut checker = Checker::new(&plan, with_trace);
     if let Err(stuck) = play(&plan, broken, &mut checker) {

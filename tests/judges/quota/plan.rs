@@ -7,8 +7,8 @@ use mete_model::quota::{Kind, RolePatch, RootPatch};
 use mete_model::{ClaimId, ClaimTerms, MilliCpu, Resources, RolePath, Span};
 
 use super::Broken;
-use crate::random::Rng;
-use crate::scenario::{Moment, ScenarioAction, Work};
+use mete_simulator::random::Rng;
+use mete_simulator::scenario::{Moment, ScenarioAction, Work};
 
 /// The quiet period after the last step. Tasks never end by themselves, so any change in it is the
 /// master's doing.

@@ -15,8 +15,8 @@ use mete_state::{AgentCondition, ClaimRecord, State, Ticket, VictimEnd};
 use super::SeedResult;
 use super::cycles::{CycleDetector, stable_placement};
 use super::plan::{Owner, Plan};
-use crate::Violation;
-use crate::scenario::{Cluster, ScenarioAction};
+use mete_simulator::Violation;
+use mete_simulator::scenario::{Cluster, ScenarioAction};
 
 /// Allowance for two allocation rounds and the master's timers.
 const ROUNDS: Span = Span::seconds(3);

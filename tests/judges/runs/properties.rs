@@ -1,18 +1,17 @@
-//! Runs the property judges on the scenarios in `tests/properties` and on random ones.
+//! Runs the property judges on the scenarios in `scenarios` and on random ones.
 //!
 //! `METE_SCENARIOS` sets the number of seeds.
-//! The timeline of a failure is written to `target/tmp`. This is a binary of its own so that the long
-//! suite can optimize it.
+//! The timeline of a failure is written to `target/tmp`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mete_simulator::properties::{Property, Workload, check, generate, trace};
+use crate::properties::{Property, Workload, check, generate, trace};
 use mete_simulator::scenario::file;
 use mete_test_support::env_number;
 
 fn directory() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/properties")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios")
 }
 
 fn judge(files: impl Iterator<Item = PathBuf>, properties: &[Property]) {
@@ -60,8 +59,7 @@ fn written_scenarios() {
 
 #[test]
 fn calendar_scenarios() {
-    let directory =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/e2e/scenarios/calendar");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../e2e/scenarios/calendar");
     let files =
         ["booking.toml", "summer-time.toml", "maintenance.toml"].map(|it| directory.join(it));
     judge(files.into_iter(), &Property::ALL);

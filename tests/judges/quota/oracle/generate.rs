@@ -5,7 +5,7 @@ use mete_model::Span;
 use mete_model::quota::{Band, ReclaimPolicy};
 
 use super::model::{Amounts, CPU, Event, GPU, Job, Layout, MEMORY, Node, Role, World, all_kinds};
-use crate::random::Rng;
+use mete_simulator::random::Rng;
 
 const MAX_DEPTH: usize = 4;
 const MAX_ROLES: usize = 9;

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_simulator::quota::{Broken, SeedResult, run_quota_seed};
+use crate::quota::{Broken, SeedResult, run_quota_seed};
 use mete_test_support::{env_number, seed};
 
 /// Clusters to try by default.

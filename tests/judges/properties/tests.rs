@@ -9,7 +9,7 @@ use mete_model::quota::{Cause, Kind};
 use super::history::History;
 use super::recorder::record;
 use super::{Property, check};
-use crate::scenario::{Scenario, file};
+use mete_simulator::scenario::{Scenario, file};
 
 /// The owner takes the younger of a visitor's two tasks.
 const RECLAIM: &str = r#"

@@ -7,7 +7,7 @@ use mete_model::quota::{Cause, Charge, TicketId};
 use mete_model::{AgentId, ClaimId, Code, Resources, RolePath, RunId, Span, Timestamp};
 
 use super::site::Site;
-use crate::scenario::Work;
+use mete_simulator::scenario::Work;
 
 /// The time that the master may take to react: three rounds.
 pub(super) const SLACK: Span = Span::seconds(3);

@@ -13,14 +13,14 @@ mod reserve;
 mod watch;
 
 use super::SeedResult;
-use crate::random::Rng;
-use crate::scenario::{Cluster, Stuck};
+use mete_simulator::random::Rng;
+use mete_simulator::scenario::{Cluster, Stuck};
 use model::World;
 use watch::Watch;
 
 /// Generates the tree and workload of a seed, and checks it until preemption has stopped.
 #[must_use]
-pub fn run_tree_seed(seed: u64, with_trace: bool) -> SeedResult {
+pub(crate) fn run_tree_seed(seed: u64, with_trace: bool) -> SeedResult {
     let world = generate::world(&mut Rng::new(seed).fork("oracle"));
     let mut watch = Watch::new(&world, with_trace);
     if let Err(stuck) = play(&world, &mut watch) {

@@ -15,18 +15,17 @@ mod recorder;
 mod returns;
 mod site;
 mod stability;
-#[cfg(test)]
 mod tests;
 mod truth;
 mod victims;
 
-use crate::scenario::{Scenario, Stuck};
-pub use generate::{Workload, generate};
+pub(crate) use generate::{Workload, generate};
 use history::History;
+use mete_simulator::scenario::{Scenario, Stuck};
 
 /// What users rely on. Where no schedule satisfies two of these, the earlier one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Property {
+pub(crate) enum Property {
     /// Preemption comes to an end, and nothing starts only to be preempted.
     Stability,
     /// An owner gets what it owns on time, and keeps it.
@@ -47,7 +46,7 @@ pub enum Property {
 
 impl Property {
     /// All of them, in order.
-    pub const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Stability,
         Self::Return,
         Self::Order,
@@ -76,7 +75,7 @@ impl Property {
 ///
 /// # Errors
 /// The simulated cluster failed.
-pub fn check(
+pub(crate) fn check(
     scenario: &Scenario,
     properties: &[Property],
 ) -> Result<Vec<(Property, String)>, Stuck> {
@@ -93,7 +92,7 @@ pub fn check(
 ///
 /// # Errors
 /// The simulated cluster failed.
-pub fn trace(scenario: &Scenario) -> Result<String, Stuck> {
+pub(crate) fn trace(scenario: &Scenario) -> Result<String, Stuck> {
     let (history, mut lines, mut last) = (recorder::record(scenario)?, Vec::new(), Vec::new());
     for frame in &history.frames {
         let list = |tasks| history::describe(&frame.site, tasks);

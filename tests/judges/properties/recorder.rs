@@ -10,7 +10,7 @@ use mete_state::{ChangeRoles, State};
 
 use super::history::{Frame, History, Job, Task, Ticket, Waiting};
 use super::site::Site;
-use crate::scenario::{Cluster, Scenario, ScenarioAction, Stuck};
+use mete_simulator::scenario::{Cluster, Scenario, ScenarioAction, Stuck};
 
 #[derive(Default)]
 struct Recorder {

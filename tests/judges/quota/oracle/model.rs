@@ -11,7 +11,7 @@ use mete_model::{
     MilliCpu, Resources, RolePath, Shape, Span,
 };
 
-use crate::scenario::{ScenarioAction, Work};
+use mete_simulator::scenario::{ScenarioAction, Work};
 
 /// GPUs, CPUs and GiB of memory. A reserve of one kind keeps a share of those after it.
 pub(super) type Amounts = [u64; 3];

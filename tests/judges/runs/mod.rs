@@ -1,0 +1,5 @@
+//! The tests that apply the judges.
+
+mod oracle;
+mod properties;
+mod quota;
