@@ -45,7 +45,35 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .codec_path("crate::codec::SmallBuffers")
         .include_file("mete.rs")
         .compile_fds(descriptors)?;
+    for entry in std::fs::read_dir(out)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "rs") {
+            std::fs::write(&path, erase_unary_types(&std::fs::read_to_string(&path)?))?;
+        }
+    }
     Ok(())
+}
+
+/// Routes the generated unary calls through `codec::unary`, for which tonic has no option. If its
+/// code stops matching, that module is reported as unused.
+fn erase_unary_types(code: &str) -> String {
+    const CODEC: &str = "let codec = crate::codec::SmallBuffers::default();";
+    const CALL: &str = "self.inner.unary(req, path, codec)";
+    // Each RPC makes its codec and then uses it once.
+    let mut parts = code.split(CODEC);
+    let mut erased = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        if part.contains("grpc.unary(method, req)") {
+            erased += "let (method, codec) = crate::codec::unary::serve(method);";
+        } else if !part.contains(CALL) {
+            erased += CODEC;
+        }
+        erased += &part.replace(
+            CALL,
+            "crate::codec::unary::call(&mut self.inner, req, path)",
+        );
+    }
+    erased
 }
 
 fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {

@@ -4,4 +4,8 @@ mod generator;
 
 mod corpus;
 mod details;
+mod faults;
+mod gathered;
+mod gpu_usage;
+mod masters;
 mod round_trip;
