@@ -166,8 +166,11 @@ pub(crate) fn fixture() -> Fixture {
     }
 }
 
-/// Each command with its arguments, expected exit code and output.
-pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i32, Prints)> {
+/// A command with its arguments, expected exit code and output.
+pub(crate) type Invocation<'a> = (&'static str, Vec<&'a str>, i32, Prints);
+
+/// The commands that use the fixture, in an order in which they succeed.
+pub(crate) fn invocations(fixture: &Fixture) -> Vec<Invocation<'_>> {
     use Prints::{Kind, Lines};
     let (running, huge, done) = (
         fixture.running.as_str(),
@@ -175,7 +178,6 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
         fixture.done.as_str(),
     );
     let quick = ["--cpus", "0.1", "--", "true"];
-    let (seed, short) = (["--seed", "1", "--trace"], vec!["--seconds", "1"]);
     let set = ["set", "other", "--master", "127.0.0.1:1"];
     vec![
         ("status", vec![], 0, Kind("Status")),
@@ -520,135 +522,6 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
             Kind("FrameworkRemoved"),
         ),
         (
-            "bench batch",
-            vec!["--tasks", "20", "--agents", "2"],
-            0,
-            Kind("BenchBatch"),
-        ),
-        (
-            "bench sessions",
-            vec!["--tasks", "4"],
-            0,
-            Kind("BenchSessions"),
-        ),
-        (
-            "bench policy",
-            vec!["--users", "5", "--pairs", "1"],
-            0,
-            Kind("BenchPolicy"),
-        ),
-        (
-            "bench queue",
-            vec![
-                "--jobs=20",
-                "--baseline-jobs=10",
-                "--nodes=1",
-                "--environments=2",
-                "--pairs=1",
-                "--calls=2",
-                "--rest-seconds=1",
-            ],
-            0,
-            Kind("BenchQueue"),
-        ),
-        (
-            "bench history",
-            vec![
-                "--records=600",
-                "--baseline-records=300",
-                "--per-week=100",
-                "--pairs=1",
-            ],
-            0,
-            Kind("BenchHistory"),
-        ),
-        (
-            "bench allocator",
-            vec!["--agents", "20", "--rounds", "1"],
-            0,
-            Kind("BenchAllocator"),
-        ),
-        (
-            "bench reclaim",
-            vec!["--agents", "4", "--gang", "2", "--rounds", "1"],
-            0,
-            Kind("BenchReclaim"),
-        ),
-        (
-            "bench launches",
-            vec!["--agents", "4", "--tasks", "8"],
-            0,
-            Kind("BenchLaunches"),
-        ),
-        (
-            "bench launches",
-            vec!["--agents", "4", "--tasks", "8", "--secure"],
-            0,
-            Kind("BenchLaunches"),
-        ),
-        (
-            "bench commit",
-            vec!["--rounds", "1", "--seconds", "1", "--clients", "2"],
-            0,
-            Kind("BenchCommit"),
-        ),
-        (
-            "bench failover",
-            vec!["--rounds", "1", "--agents", "2"],
-            0,
-            Kind("BenchFailover"),
-        ),
-        (
-            "bench failover",
-            vec!["--rounds", "1", "--agents", "2", "--secure"],
-            0,
-            Kind("BenchFailover"),
-        ),
-        (
-            "bench churn",
-            vec!["--writes", "10", "--clients", "2"],
-            0,
-            Kind("BenchChurn"),
-        ),
-        (
-            "bench recover",
-            vec!["--agents", "2", "--tasks", "4"],
-            0,
-            Kind("BenchRecover"),
-        ),
-        (
-            "bench node",
-            vec!["--starts", "2", "--at-once", "2"],
-            0,
-            Kind("BenchNode"),
-        ),
-        (
-            "bench neighbour",
-            vec!["--rounds", "1"],
-            0,
-            Kind("BenchNeighbour"),
-        ),
-        (
-            "bench snapshot",
-            vec!["--tasks", "200"],
-            0,
-            Kind("BenchSnapshot"),
-        ),
-        (
-            "bench compare",
-            vec![
-                env!("CARGO_BIN_EXE_mete"),
-                "--pairs",
-                "1",
-                "--",
-                "allocator",
-                "--agents",
-                "10",
-            ],
-            0,
-            Kind("BenchCompare"),
-        ),
-        (
             "bench replay",
             vec!["--nodes", &fixture.nodes, "--pods", &fixture.pods],
             0,
@@ -660,7 +533,6 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
             0,
             Kind("BenchSwf"),
         ),
-        ("bench tenants", short, 0, Kind("BenchTenants")),
         (
             "replay",
             vec![&fixture.trace, "--nodes=2", "--vs-nodes=3"],
@@ -672,13 +544,6 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<(&'static str, Vec<&str>, i3
             vec![&fixture.trace, "--nodes", "2"],
             0,
             Kind("Replay"),
-        ),
-        ("simulate", seed.to_vec(), 0, Kind("Simulation")),
-        (
-            "framework test",
-            vec!["--tasks", "1", "--", "false"],
-            9,
-            Kind("FaultScriptList"),
         ),
         ("quota simulate", vec![SCENARIO], 0, Kind("QuotaSteps")),
         ("context set", set[1..].to_vec(), 0, Kind("Context")),

@@ -7,6 +7,7 @@
 )]
 
 mod invocations;
+mod standalone;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::support::command::Answer;
 use crate::support::framework::Raw;
 use crate::support::schema::Schema;
 use crate::support::{Site, holds, until};
-use invocations::{Prints, fixture, invocations};
+use invocations::{Invocation, Prints, fixture, invocations};
 use mete_sdk::Claim;
 use serde_json::{Value, json};
 
@@ -147,6 +148,19 @@ fn check(schema: &Schema, answer: &Answer, prints: Prints) {
     }
 }
 
+/// Runs a command with `-o json`, and checks its exit code and output.
+fn run_and_check(site: &Site, schema: &Schema, invocation: &Invocation<'_>) -> Answer {
+    let (command, arguments, code, prints) = invocation;
+    let words: Vec<&str> = command.split(' ').collect();
+    let answer = site.mete(&[&words[..], &["-o", "json"], arguments].concat());
+    assert_eq!(answer.code, *code, "{answer}");
+    // `show_offer` checks an open offer.
+    if *command != "offer show" {
+        check(schema, &answer, *prints);
+    }
+    answer
+}
+
 /// Checks that the table, JSON Lines, YAML and name formats work and agree.
 fn other_formats(site: &Site, schema: &Schema, command: &[&str], kind: &str) {
     let run = |more: &[&str]| site.mete(&[command, more].concat());
@@ -224,7 +238,8 @@ fn output_matches_schema() {
     hoarder.shutdown_background();
     let exempt: BTreeSet<&str> = EXEMPT.iter().map(|(command, _)| *command).collect();
     let invocations = invocations(&fixture);
-    let known: BTreeSet<String> = invocations
+    let all = [invocations.clone(), standalone::invocations()].concat();
+    let known: BTreeSet<String> = all
         .iter()
         .map(|(command, ..)| command.replace('-', " "))
         .chain(exempt.iter().map(|command| (*command).to_owned()))
@@ -234,34 +249,29 @@ fn output_matches_schema() {
         known,
         "a command without a check, or a check without one"
     );
-    let mut seen = BTreeSet::new();
-    for (command, arguments, code, prints) in &invocations {
+    for invocation @ (command, arguments, _, prints) in &invocations {
         let words: Vec<&str> = command.split(' ').collect();
         let site = match words[0] {
             "access" | "join" | "token" => &fixture.secure,
             _ => &fixture.site,
         };
-        let whole = [words.as_slice(), arguments.as_slice()].concat();
-        if let Prints::Kind(kind) = *prints {
-            seen.insert(kind.to_owned());
-            if STABLE.contains(command) {
-                other_formats(site, &schema, &whole, kind);
-            }
+        if let Prints::Kind(kind) = *prints
+            && STABLE.contains(command)
+        {
+            other_formats(site, &schema, &[&words[..], arguments].concat(), kind);
         }
-        let at = words.len();
-        let with = [&whole[..at], &["-o", "json"], &whole[at..]].concat();
-        let answer = site.mete(&with);
-        assert_eq!(answer.code, *code, "{answer}");
-        // `show_offer` has checked an open offer.
-        if *command != "offer show" {
-            check(&schema, &answer, *prints);
-        }
+        let answer = run_and_check(site, &schema, invocation);
         if *command == "bench replay" {
             let replay: Value = serde_json::from_str(&answer.stdout).expect("JSON");
             let placed = &replay["items"][0]["placed"];
             assert_eq!(*placed, 2, "both pods fit: {answer}");
         }
     }
+    let printed_kind = |(.., prints): &Invocation<'_>| match *prints {
+        Prints::Kind(kind) => Some(kind.to_owned()),
+        Prints::Lines(_) => None,
+    };
+    let seen: BTreeSet<String> = all.iter().filter_map(printed_kind).collect();
     // These kinds appear only nested, during port forwarding, as root, or with a Kubernetes cluster.
     let inner = [
         "BenchOverload",
