@@ -8,17 +8,20 @@
 
 mod build;
 mod checks;
-mod ci;
 mod conformance;
 mod demo;
 mod junit;
 mod leaks;
+mod long;
 mod nextest;
 mod package;
 mod process;
 mod python;
 mod setup;
+mod steps;
 mod tally;
+mod test_index;
+mod tokens;
 mod vm;
 
 use std::process::ExitCode;
@@ -34,14 +37,25 @@ const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1];
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask")]
 enum Cli {
-    /// Install what is needed, then run the gate
-    Ci(ci::Args),
-    /// Run the tests that match a filter, from the gate or the long suite
+    /// Install the test tools and run the tests; or build and run only the Rust tests with a name
     Test {
-        /// Arguments for `cargo nextest run`, such as a part of a test's name
+        /// Fail if a test is skipped
+        #[arg(long)]
+        no_skips: bool,
+        /// Parts of the names of tests, also from the long suite, then options of `cargo nextest run`
         #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
         args: Vec<String>,
     },
+    /// Run the linters and type checkers
+    Lint {
+        /// Fail if one is skipped
+        #[arg(long)]
+        no_skips: bool,
+    },
+    /// Run the long suite, starting with the steps that passed longest ago
+    Long(long::Args),
+    /// Run the tests and then the lints, or any steps by name
+    Ci(steps::Args),
     /// Run the Python package's tests, from the gate or the long suite
     Pytest {
         /// Arguments for pytest, such as `-k dask`
@@ -66,8 +80,18 @@ enum Cli {
 
 fn main() -> Result<ExitCode> {
     let tally = match Cli::parse() {
-        Cli::Ci(args) => ci::run(&args),
-        Cli::Test { args } => nextest::run_selected(&args)?,
+        Cli::Test { no_skips, args } if args.is_empty() => steps::run(steps::TESTS, no_skips),
+        Cli::Test { no_skips, args } => {
+            let mut tally = nextest::run_selected(&args)?;
+            if no_skips {
+                tally.fail_skipped();
+            }
+            tally
+        }
+        Cli::Lint { no_skips } => steps::run(steps::LINTS, no_skips),
+        Cli::Long(args) if args.list => return long::list(&args).map(|()| ExitCode::SUCCESS),
+        Cli::Long(args) => long::run(&args)?,
+        Cli::Ci(args) => steps::run_selected(&args)?,
         Cli::Pytest { args } => python::run_selected(&args)?,
         Cli::Setup { long } => setup::run(long)?,
         Cli::Conformance(args) => conformance::run(&args)?,

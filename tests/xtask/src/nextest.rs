@@ -7,18 +7,21 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::process::{self, command, root};
 use crate::setup::{Tool, released_binary};
 use crate::tally::Tally;
-use crate::{LAST_RELEASE, junit, leaks};
+use crate::{LAST_RELEASE, junit, leaks, test_index};
 
-/// Always the whole workspace: selecting packages would change features and rebuild dependencies.
 fn nextest(subcommand: &str) -> Result<Command> {
+    nextest_for(subcommand, "--workspace")
+}
+
+fn nextest_for(subcommand: &str, packages: &str) -> Result<Command> {
     let mut nextest = command(Tool::Nextest.install()?.join("bin/cargo-nextest"));
-    nextest.args(["nextest", subcommand, "--locked", "--workspace"]);
+    nextest.args(["nextest", subcommand, "--locked", packages]);
     Ok(nextest)
 }
 
@@ -27,14 +30,14 @@ pub(crate) fn run_gate() -> Result<Tally> {
     run(nextest("run")?, "gate")
 }
 
-/// The tests that the gate leaves out, with a fresh seed.
-pub(crate) fn run_long() -> Result<Tally> {
+/// The tests that the gate leaves out and the filter `part` selects, with a fresh seed.
+pub(crate) fn run_long(part: &str) -> Result<Tally> {
     let config: toml::Table = process::read(&root().join(".config/nextest.toml"))?.parse()?;
     let gate = config["profile"]["gate"]["default-filter"].as_str();
     let gate =
         gate.context("profile.gate.default-filter in .config/nextest.toml is not a string")?;
     let mut nextest = with_fresh_seed()?;
-    nextest.arg(format!("--filterset=not ({gate})"));
+    nextest.arg(format!("--filterset=not ({gate}) & ({part})"));
     nextest.env("METE_EARLIER", released_binary(LAST_RELEASE)?);
     run(nextest, "default")
 }
@@ -49,7 +52,7 @@ pub(crate) fn run_upgrades(earlier: &Path) -> Result<Tally> {
 /// The gate's tests that start no cluster, with a fresh seed and more simulated histories.
 pub(crate) fn run_gate_with_fresh_seed() -> Result<Tally> {
     let mut nextest = with_fresh_seed()?;
-    nextest.arg("--filterset=not (binary_id(mete::e2e) | binary(oracle))");
+    nextest.arg("--filterset=not (binary_id(mete::e2e) | test(/^runs::oracle::/))");
     nextest.envs([("METE_SIMULATE_SEEDS", "100"), ("METE_QUOTA_SEEDS", "200")]);
     run(nextest, "gate")
 }
@@ -58,12 +61,8 @@ pub(crate) fn run_gate_with_fresh_seed() -> Result<Tally> {
 /// takes less time than it saves.
 pub(crate) fn run_oracle() -> Result<Tally> {
     let mut nextest = with_fresh_seed()?;
-    nextest.args([
-        "--test=oracle",
-        "--test=properties",
-        "--config=broker/simulator/fast.toml",
-    ]);
-    nextest.arg("--filterset=binary(oracle) | test(=owners)");
+    nextest.args(["--test=judges", "--config=broker/simulator/fast.toml"]);
+    nextest.arg("--filterset=test(/^runs::oracle::/) | test(=runs::properties::owners)");
     nextest.envs([("METE_TREES", "20000"), ("METE_SCENARIOS", "400")]);
     run(nextest, "gate")
 }
@@ -77,9 +76,26 @@ fn with_fresh_seed() -> Result<Command> {
     Ok(nextest)
 }
 
-/// `cargo xtask test`.
+/// `cargo xtask test NAME`.
 pub(crate) fn run_selected(args: &[String]) -> Result<Tally> {
-    let mut nextest = nextest("run")?;
+    let names = args.iter().map(String::as_str);
+    let names: Vec<_> = names.take_while(|it| !it.starts_with('-')).collect();
+    let mut nextest = if names.is_empty() {
+        nextest("run")?
+    } else {
+        let selection = test_index::select(&test_index::binaries()?, &names);
+        ensure!(
+            !selection.is_empty(),
+            "no Rust test's name contains {}",
+            names.join(" or ")
+        );
+        // Cargo takes features from the selected packages. With the binary's package among them,
+        // every dependency stays as it is already built.
+        let mut nextest = nextest_for("run", "--package=mete")?;
+        // An edit is likely to follow, so prepare for it.
+        nextest.args(selection).env("METE_INCREMENTAL", "1");
+        nextest
+    };
     nextest.args(args);
     run(nextest, "default")
 }
@@ -121,6 +137,23 @@ pub(crate) fn test_binary(id: &str) -> Result<PathBuf> {
     let list: Value = serde_json::from_str(&process::output(nextest("list")?.args(args))?)?;
     let path = list["rust-binaries"][id]["binary-path"].as_str();
     Ok(path.with_context(|| format!("no test binary {id}"))?.into())
+}
+
+/// The package and name of every test of both suites.
+pub(crate) fn all_tests() -> Result<Vec<(String, String)>> {
+    let list = process::output(nextest("list")?.arg("--message-format=json"))?;
+    let list: Value = serde_json::from_str(&list)?;
+    let mut tests = Vec::new();
+    for suite in list["rust-suites"]
+        .as_object()
+        .context("no test binaries")?
+        .values()
+    {
+        let package = suite["package-name"].as_str().context("no package name")?;
+        let names = suite["testcases"].as_object().context("no tests")?.keys();
+        tests.extend(names.map(|name| (package.to_owned(), name.clone())));
+    }
+    Ok(tests)
 }
 
 #[cfg(test)]

@@ -18,6 +18,9 @@ use crate::{LAST_RELEASE, build, junit, leaks, nextest};
 pub(crate) const PACKAGE: &str = "framework-sdk/python";
 const ENVIRONMENT: &str = "target/python";
 
+/// Each worker runs a cluster or two, and more would wait for the longest file anyway.
+const MAX_WORKERS: usize = 4;
+
 /// Recreates `target/python` with an editable install, which generates the stubs again.
 pub(crate) fn install_package() -> Result<()> {
     let (tools, own) = (Tool::Python.install()?, root().join(ENVIRONMENT));
@@ -46,13 +49,20 @@ pub(crate) fn module(args: &str) -> Command {
 }
 
 pub(crate) fn run_gate() -> Result<Tally> {
-    run(module("pytest --timeout=300").args(["-m", "not long"]))
+    // The tests of one file share a cluster, so they go to the same worker.
+    let workers = std::thread::available_parallelism()?.get().min(MAX_WORKERS);
+    let pytest = format!("pytest --timeout=300 --numprocesses={workers} --dist=loadfile");
+    run(module(&pytest).args(["-m", "not long"]))
 }
 
-pub(crate) fn run_long() -> Result<Tally> {
+/// The tests marked `long` that pytest's arguments `part` select.
+pub(crate) fn run_long(part: &[&str]) -> Result<Tally> {
     let earlier = released_binary(LAST_RELEASE)?;
     run(long_pytest()?
         .args(["-m", "long"])
+        // Otherwise pytest would look for its settings beside the paths in `part`.
+        .arg("--config-file=pyproject.toml")
+        .args(part)
         .env("METE_EARLIER", earlier))
 }
 

@@ -1,4 +1,4 @@
-//! `cargo xtask ci`: the gate, and with `--long` the long suite after it.
+//! The steps of the tests, the lints and the long suite, and the commands that run the first two.
 //!
 //! Steps run one at a time, so no build competes with a test that has a deadline. Every step runs
 //! even if an earlier one failed.
@@ -10,18 +10,79 @@ use anyhow::Result;
 use clap::builder::PossibleValuesParser;
 
 use crate::checks::{
-    clippy_config, dependencies, edges, links, protobuf, scripts, semver, shared_build,
+    clippy_config, dependencies, edges, links, protobuf, scripts, semver, shared_build, test_names,
 };
 use crate::process::{self, cargo};
 use crate::tally::Tally;
-use crate::{RELEASES, conformance, nextest, package, python, setup, vm};
+use crate::{RELEASES, conformance, long, nextest, package, python, setup, vm};
+
+pub(crate) type Step = (&'static str, fn() -> Result<Tally>);
+
+/// `cargo xtask test`.
+pub(crate) const TESTS: &[Step] = &[
+    ("setup", || setup::run(false)),
+    ("tests", nextest::run_gate),
+    ("python", python::run_gate),
+    ("doctests", || {
+        check(&mut cargo("test --locked --workspace --doc"))
+    }),
+];
+
+/// `cargo xtask lint`. The last two look at the tests' build.
+pub(crate) const LINTS: &[Step] = &[
+    ("fmt", || check(&mut cargo("fmt --all --check"))),
+    ("edges", edges::run),
+    ("links", links::run),
+    ("scripts", scripts::run),
+    ("deny", dependencies::policy),
+    ("api", protobuf::run),
+    ("clippy", clippy),
+    ("shared-build", shared_build::run),
+    ("test-names", test_names::run),
+];
+
+/// The long suite's steps that install what they need.
+pub(crate) const LONG: &[Step] = &[
+    ("advisories", dependencies::advisories),
+    ("features", clippy_without_features),
+    ("rustdoc", rustdoc),
+    ("fresh-seeds", nextest::run_gate_with_fresh_seed),
+    ("oracle", nextest::run_oracle),
+    ("semver", semver::run),
+];
+
+/// Its other steps, which need all that `cargo xtask setup --long` installs.
+pub(crate) const LONG_WITH_TOOLS: &[Step] = &[
+    ("long-tests", || nextest::run_long(&format!("not {E2E}"))),
+    ("e2e", || {
+        nextest::run_long(&format!("{E2E} & not {KUBERNETES}"))
+    }),
+    ("e2e-kubernetes", || {
+        nextest::run_long(&format!("{E2E} & {KUBERNETES}"))
+    }),
+    ("python-long", || {
+        python::run_long(&["--ignore", MATRIX, "--ignore", SLURM])
+    }),
+    ("slurm", || python::run_long(&[SLURM])),
+    ("matrix", || python::run_long(&[MATRIX])),
+    ("upgrades", upgrades),
+    ("packages", package::check),
+    ("conformance", conformance::run_subset),
+    ("vm", vm::run),
+    ("arm", package::check_arm),
+];
+
+const E2E: &str = "binary_id(mete::e2e)";
+const KUBERNETES: &str = "test(/^(kubelet|kubernetes)::/)";
+const MATRIX: &str = "../../tests/matrix";
+const SLURM: &str = "../../tests/slurm";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Also run the long suite
     #[arg(long)]
     long: bool,
-    /// Fail if anything in the gate is skipped
+    /// Fail if a test or a lint is skipped
     #[arg(long, alias = "all")]
     no_skips: bool,
     /// Run only these steps, separated by commas
@@ -32,70 +93,86 @@ pub(crate) struct Args {
     skip: Vec<String>,
 }
 
-type Step = (&'static str, fn() -> Result<Tally>);
-
-const GATE: &[Step] = &[
-    ("setup", || setup::run(false)),
-    ("fmt", || check(&mut cargo("fmt --all --check"))),
-    ("edges", edges::run),
-    ("links", links::run),
-    ("scripts", scripts::run),
-    ("deny", dependencies::policy),
-    ("api", protobuf::run),
-    ("clippy", clippy),
-    ("tests", nextest::run_gate),
-    ("shared-build", shared_build::run),
-    ("python", python::run_gate),
-    ("doctests", || {
-        check(&mut cargo("test --locked --workspace --doc"))
-    }),
-];
-
-const LONG: &[Step] = &[
-    ("setup-long", || setup::run(true)),
-    ("long-tests", nextest::run_long),
-    ("python-long", python::run_long),
-    ("upgrades", upgrades),
-    ("packages", package::check),
-    ("fresh-seeds", nextest::run_gate_with_fresh_seed),
-    ("oracle", nextest::run_oracle),
-    ("conformance", conformance::run_subset),
-    ("vm", vm::run),
-    ("arm", package::check_arm),
-    ("semver", semver::run),
-    ("advisories", dependencies::advisories),
-    ("features", clippy_without_features),
-    ("rustdoc", rustdoc),
-];
-
 fn step_names() -> PossibleValuesParser {
-    PossibleValuesParser::new(GATE.iter().chain(LONG).map(|(name, _)| *name))
+    PossibleValuesParser::new(TESTS.iter().chain(LINTS).chain(long::all()).map(|it| it.0))
 }
 
-pub(crate) fn run(args: &Args) -> Tally {
-    let (mut total, mut table) = (Tally::default(), Vec::new());
-    let start = Instant::now();
-    for (steps, is_gate) in [(GATE, true), (LONG, false)] {
-        for (name, step) in steps {
-            let is_in = |names: &[String]| names.iter().any(|it| it == name);
-            let by_default = args.only.is_empty() && (is_gate || args.long);
-            if !(by_default || is_in(&args.only)) || is_in(&args.skip) {
-                continue;
-            }
-            println!("\n==== {name}");
-            let step_start = Instant::now();
-            let mut tally = setup::outcome(name, step());
-            if is_gate && args.no_skips {
-                tally.fail_skipped();
-            }
-            let seconds = step_start.elapsed().as_secs();
-            table.push(format!("{name:<12} {seconds:>5} s  {}", tally.counts()));
-            total.add(tally);
+/// `cargo xtask ci`.
+pub(crate) fn run_selected(args: &Args) -> Result<Tally> {
+    let is_selected = |step: &&Step, by_default: bool| {
+        let is_in = |names: &[String]| names.iter().any(|it| it == step.0);
+        (by_default && args.only.is_empty() || is_in(&args.only)) && !is_in(&args.skip)
+    };
+    let gate = TESTS.iter().chain(LINTS).filter(|it| is_selected(it, true));
+    let mut tally = run(gate, args.no_skips);
+    let steps = long::all().filter(|it| is_selected(it, args.long));
+    let steps: Vec<_> = steps.map(|it| it.0.to_owned()).collect();
+    if !steps.is_empty() {
+        let (budget, list) = (None, false);
+        tally.add(long::run(&long::Args {
+            budget,
+            list,
+            steps,
+        })?);
+    }
+    Ok(tally)
+}
+
+pub(crate) fn run(steps: impl IntoIterator<Item = &'static Step>, no_skips: bool) -> Tally {
+    let mut summary = Summary::new();
+    for (name, step) in steps {
+        let start = Summary::begin(name);
+        let mut tally = setup::outcome(name, step());
+        if no_skips {
+            tally.fail_skipped();
+        }
+        summary.add(name, start, tally);
+    }
+    summary.finish()
+}
+
+/// The time and result of each step that ran.
+#[derive(Debug)]
+pub(crate) struct Summary {
+    start: Instant,
+    rows: Vec<String>,
+    total: Tally,
+}
+
+impl Summary {
+    pub(crate) fn new() -> Self {
+        Self {
+            start: Instant::now(),
+            rows: Vec::new(),
+            total: Tally::default(),
         }
     }
-    let seconds = start.elapsed().as_secs();
-    println!("\n{}\n{:<12} {seconds:>5} s\n", table.join("\n"), "total");
-    total
+
+    /// Announces a step, and returns its start.
+    pub(crate) fn begin(name: &str) -> Instant {
+        println!("\n==== {name}");
+        Instant::now()
+    }
+
+    pub(crate) fn add(&mut self, name: &str, start: Instant, tally: Tally) {
+        let seconds = start.elapsed().as_secs();
+        self.rows
+            .push(format!("{name:<16} {seconds:>5} s  {}", tally.counts()));
+        self.total.add(tally);
+    }
+
+    /// Prints the table, and returns the sum.
+    pub(crate) fn finish(self) -> Tally {
+        if !self.rows.is_empty() {
+            let seconds = self.start.elapsed().as_secs();
+            println!(
+                "\n{}\n{:<16} {seconds:>5} s\n",
+                self.rows.join("\n"),
+                "total"
+            );
+        }
+        self.total
+    }
 }
 
 fn check(command: &mut Command) -> Result<Tally> {

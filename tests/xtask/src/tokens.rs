@@ -3,7 +3,7 @@
 //! Linking `proc-macro2` here instead would make Cargo build every macro crate a second time.
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Token<'a> {
+pub(crate) enum Token<'a> {
     /// An identifier, a number, `::` or another punctuation character.
     Word(&'a str),
     /// An opening bracket, and the tokens up to the closing one.
@@ -11,7 +11,7 @@ pub(super) enum Token<'a> {
 }
 
 impl<'a> Token<'a> {
-    pub(super) fn words(&self) -> Vec<&'a str> {
+    pub(crate) fn words(&self) -> Vec<&'a str> {
         match self {
             Self::Word(word) => vec![word],
             Self::Group(_, tokens) => tokens.iter().flat_map(Self::words).collect(),
@@ -19,7 +19,7 @@ impl<'a> Token<'a> {
     }
 }
 
-pub(super) fn tokenize(mut source: &str) -> Vec<Token<'_>> {
+pub(crate) fn tokenize(mut source: &str) -> Vec<Token<'_>> {
     group(&mut source)
 }
 

@@ -118,6 +118,13 @@ const REPLAY: &[&str] = &[
     "mete-simulator",
     "mete-cli",
 ];
+const JUDGES: &[&str] = &[
+    "mete-model",
+    "mete-state",
+    "mete-broker",
+    "mete-simulator",
+    "mete-test-support",
+];
 const BENCH: &[&str] = &[
     "mete-model",
     "mete-proto",
@@ -194,6 +201,7 @@ const RULES: &[Rule] = &[
             tools: &[],
         },
     },
+    rule("mete-judges", &[], JUDGES, CORE_ONLY),
     rule("mete-xtask", &[], TEST_SUPPORT, CORE_ONLY),
 ];
 

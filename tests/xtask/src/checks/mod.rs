@@ -9,4 +9,4 @@ pub(crate) mod protobuf;
 pub(crate) mod scripts;
 pub(crate) mod semver;
 pub(crate) mod shared_build;
-mod tokens;
+pub(crate) mod test_names;

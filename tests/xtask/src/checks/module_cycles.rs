@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::tokens::{Token, tokenize};
+use crate::tokens::{Token, tokenize};
 
 /// For each module, the modules that it imports, each with one file that does so.
 type Graph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a Path>>;

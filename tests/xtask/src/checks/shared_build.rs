@@ -1,4 +1,5 @@
-//! Checks that `cargo run` compiles nothing that the tests do not, so that they share one build.
+//! Checks that `cargo run`, a test selected by name and the doctests all use the libraries that the
+//! tests have built, so that none is compiled twice.
 
 use std::collections::BTreeSet;
 
@@ -8,16 +9,26 @@ use crate::build::artifacts;
 use crate::process::cargo;
 use crate::tally::Tally;
 
+/// Cargo's arguments for each. The second is what `cargo xtask test NAME` makes of one test.
+const BUILDS: [&str; 3] = [
+    "build --quiet",
+    "test --quiet --no-run --package=mete --package=mete-proto --test=integration",
+    "test --quiet --workspace --doc",
+];
+
 pub(crate) fn run() -> Result<Tally> {
     let tests = artifacts(&mut cargo("test --quiet --workspace --no-run"))?;
     let shared: BTreeSet<_> = tests.iter().map(|it| it["filenames"].to_string()).collect();
-    // Dependencies come first, so the first difference causes the others.
-    for artifact in artifacts(&mut cargo("build --quiet"))? {
-        if !shared.contains(&artifact["filenames"].to_string()) {
-            let name = &artifact["target"]["name"];
-            bail!(
-                "the tests compile {name} differently; add it to the root package as they use it"
-            );
+    for build in BUILDS {
+        // Dependencies come first, so the first difference causes the others.
+        for artifact in artifacts(&mut cargo(build))? {
+            if !shared.contains(&artifact["filenames"].to_string()) {
+                let name = &artifact["target"]["name"];
+                bail!(
+                    "`cargo {build}` compiles {name} differently from the tests; \
+                     add it to the root package as they use it"
+                );
+            }
         }
     }
     Ok(Tally::passed())

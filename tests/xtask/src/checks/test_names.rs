@@ -1,0 +1,34 @@
+//! Checks that no test is hidden: `cargo xtask test NAME` finds each one that nextest lists, and
+//! no library with `test = false` has any.
+
+use anyhow::Result;
+use serde_json::Value;
+
+use crate::process::{cargo, output};
+use crate::tally::Tally;
+use crate::{nextest, test_index};
+
+pub(crate) fn run() -> Result<Tally> {
+    let mut failures = Vec::new();
+    let binaries = test_index::binaries()?;
+    for (package, test) in nextest::all_tests()? {
+        let mut own = binaries.iter().filter(|it| it.package == package);
+        if !own.any(|binary| binary.tests.contains(&test)) {
+            failures.push(format!("test_index.rs does not find {test} of {package}"));
+        }
+    }
+    let metadata = output(&mut cargo("metadata --format-version 1 --no-deps"))?;
+    let metadata: Value = serde_json::from_str(&metadata)?;
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    for target in packages.flat_map(|it| it["targets"].as_array().into_iter().flatten()) {
+        if let Some(root) = target["src_path"].as_str()
+            && target["test"] == false
+        {
+            let tests = test_index::tests_of(root.as_ref())?.into_iter();
+            failures.extend(tests.map(|test| {
+                format!("{root}: {test} never runs; move it to the crate's integration tests")
+            }));
+        }
+    }
+    Ok(Tally::from_failures(failures))
+}
