@@ -6,10 +6,10 @@
 
 use std::process::ExitCode;
 
-use mete_batch::step_helper;
 use mete_bench::node::neighbour;
 use mete_bench::readers::clients;
 use mete_cli::error;
+use mete_jobs::step_helper;
 use mete_slurm::step;
 
 pub mod allocator;

@@ -436,7 +436,9 @@ async fn run(cli: Cli) -> Outcome<u8> {
     match cli.command {
         Command::Status => status::run(&client()?).await.map(done),
         Command::Top(flags) => top::run(&client()?, &flags).await.map(done),
-        Command::Ui(flags) => mete_ui::run(client()?, &flags).await.map(done),
+        Command::Ui(flags) => mete_ui::run(client()?, &flags, why::pod::explain)
+            .await
+            .map(done),
         Command::Why(flags) => why::run(&client()?, flags).await.map(done),
         Command::Events(flags) => events::run(&client()?, flags).await.map(done),
         Command::Node(command) => node::run(globals, command).await.map(done),
@@ -473,12 +475,8 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Replay(flags) => Box::pin(replay::run(&flags, globals)).await.map(done),
         Command::Simulate(flags) => simulate::simulate(&flags, globals).map(done),
         Command::Agent(agent::Command::Show(flags)) => agent::show(globals, flags).await.map(done),
-        Command::Dev(flags) => Box::pin(dev::run(flags, mete_ui::start_embedded))
-            .await
-            .map(done),
-        Command::Demo(flags) => Box::pin(demo::run(flags, mete_ui::start_embedded))
-            .await
-            .map(done),
+        Command::Dev(flags) => Box::pin(dev::run(flags, start_page)).await.map(done),
+        Command::Demo(flags) => Box::pin(demo::run(flags, start_page)).await.map(done),
         Command::Master(flags) => Box::pin(master::run(flags, globals)).await.map(done),
         Command::Agent(agent::Command::Start(flags)) => {
             let settings = load(&flags, globals)?.settings;
@@ -509,6 +507,11 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Kube(command) => kube::run(command, globals, &globals.style()).await,
         Command::Bench(flags) => bench::run(flags, &globals.style()).await.map(done),
     }
+}
+
+/// Serves the web page of a cluster that runs in this process, and returns its link.
+fn start_page(master: &str) -> Outcome<String> {
+    mete_ui::start_embedded(master, why::pod::explain)
 }
 
 /// Returns whether the command runs components that write a log.

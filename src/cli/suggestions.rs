@@ -11,7 +11,7 @@ use super::support::guard::guard;
 /// if it follows one of the `MARKERS`.
 const SOURCES: [(&str, bool); 9] = [
     ("broker/src/admin", true),
-    ("framework-sdk/batch/src/submit", false),
+    ("framework-sdk/jobs/src", false),
     ("broker/replay/src", false),
     ("broker/ui/src", false),
     ("framework-sdk/cli/src", false),

@@ -1,6 +1,8 @@
 //! `mete why`: prints the leader's explanation of an object's state, main reason first. For jobs
 //! and pods it adds what only their framework knows.
 
+pub(super) mod pod;
+
 use clap::Args;
 use mete_cli::client::completions;
 use mete_cli::command::Client;
@@ -60,7 +62,7 @@ view! {
 
 /// Runs the command.
 pub async fn run(client: &Client, why: Why) -> Outcome {
-    let answer = answered(client, why.subject, &why.name, why.nodes).await?;
+    let answer = answered(client, why.subject, &why.name, why.nodes, pod::explain).await?;
     let text = text(&answer, why.nodes);
     let item = WhyView::new(&answer, &why.name);
     item.print_checked(&client.style, answer.revision, &text, &problem(&answer))
@@ -69,7 +71,7 @@ pub async fn run(client: &Client, why: Why) -> Outcome {
 /// The explanation as text, for `mete top`.
 pub async fn explanation(client: &Client, why: &Why) -> Outcome<String> {
     Ok(text(
-        &answered(client, why.subject, &why.name, why.nodes).await?,
+        &answered(client, why.subject, &why.name, why.nodes, pod::explain).await?,
         why.nodes,
     ))
 }

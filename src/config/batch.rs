@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mete_batch::queue::{Limits, LostNodes};
-use mete_batch::{Database, HookSettings, KILL_WAIT, MailSettings, RoleSettings, is_address};
+use mete_batch::{Database, HookSettings, MailSettings, RoleSettings, is_address};
 use mete_client::security::wire::MemberKind;
 use mete_client::security::{Credentials, default_home};
+use mete_jobs::limits::KILL_WAIT;
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};

@@ -41,7 +41,7 @@ Errors, waiting claims and ended tasks carry one of these codes. Each links to t
 #[test]
 fn pages_are_current() {
     let site = Site::new();
-    let job_file = mete_batch::submit::job_file::schema().to_value();
+    let job_file = mete_jobs::submit::job_file::schema().to_value();
     let pages = [
         ("commands.md", COMMANDS, commands(&site, &[])),
         ("settings.md", SETTINGS, settings(&site)),

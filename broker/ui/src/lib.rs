@@ -24,6 +24,7 @@ use mete_cli::client::context::SelectedCluster;
 use mete_cli::command::Client;
 use mete_cli::confirm;
 use mete_cli::error::{CliError, Outcome};
+use mete_cli::explain::ExplainPod;
 use mete_cli::globals::Globals;
 use mete_cli::output::{Style, note, out};
 use mete_cli::signals::stop_signal;
@@ -45,12 +46,12 @@ pub struct Ui {
 ///
 /// # Errors
 /// The port cannot be used. The page reports problems with the cluster itself.
-pub async fn run(mut client: Client, flags: &Ui) -> Outcome {
+pub async fn run(mut client: Client, flags: &Ui, pod: ExplainPod) -> Outcome {
     if client.globals.timeout.is_none() {
         client.cluster.set_timeout(DEFAULT_TIMEOUT);
     }
     let protected = confirm::protected(&client.chosen)?;
-    let link = start(client, flags.port.unwrap_or(0), protected)?;
+    let link = start(client, flags.port.unwrap_or(0), protected, pod)?;
     note("open this link in a browser on this machine; Ctrl-C stops the page");
     out(&format!("{link}\n"))?;
     stop_signal().await;
@@ -61,7 +62,7 @@ pub async fn run(mut client: Client, flags: &Ui) -> Outcome {
 ///
 /// # Errors
 /// There is no free port.
-pub fn start_embedded(master: &str) -> Outcome<String> {
+pub fn start_embedded(master: &str, pod: ExplainPod) -> Outcome<String> {
     let masters = vec![master.to_owned()];
     let client = Client {
         cluster: Cluster::new(masters.clone(), DEFAULT_TIMEOUT),
@@ -73,11 +74,11 @@ pub fn start_embedded(master: &str) -> Outcome<String> {
         style: Style::default(),
         globals: Globals::default(),
     };
-    start(client, 0, None)
+    start(client, 0, None, pod)
 }
 
-fn start(client: Client, port: u16, protected: Option<String>) -> Outcome<String> {
-    server::spawn(client, port, protected).map_err(|error| {
+fn start(client: Client, port: u16, protected: Option<String>, pod: ExplainPod) -> Outcome<String> {
+    server::spawn(client, port, protected, pod).map_err(|error| {
         let is_taken = error.kind() == std::io::ErrorKind::AddrInUse;
         let code = if is_taken {
             Code::AddressInUse

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
+use mete_cli::explain::ExplainPod;
 use mete_cli::health::queues::{self, Queue};
 use mete_cli::jobs::{self, JobDetails, own_user};
 use mete_cli::output::display;
@@ -44,14 +45,16 @@ pub(super) struct Freshness {
 pub(super) struct Reader<'a> {
     pub(super) client: &'a Client,
     cache: &'a Cache,
+    pod: ExplainPod,
     pub(super) freshness: Mutex<Freshness>,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(client: &'a Client, cache: &'a Cache) -> Self {
+    pub(super) fn new(client: &'a Client, cache: &'a Cache, pod: ExplainPod) -> Self {
         Self {
             client,
             cache,
+            pod,
             freshness: Mutex::default(),
         }
     }
@@ -138,7 +141,7 @@ impl<'a> Reader<'a> {
         let fetch = |client| async move {
             // `mete dev --secure` has its master's credentials, which name no user.
             let user = Some(own_user(&client).await?).filter(|it| !it.is_empty());
-            Ok((user.unwrap_or_else(mete_batch::submit::job::user), 0))
+            Ok((user.unwrap_or_else(mete_jobs::submit::job::user), 0))
         };
         self.read("user", fetch).await
     }
@@ -157,7 +160,7 @@ impl<'a> Reader<'a> {
     /// Empty while they load, because no page depends on them.
     pub(super) async fn queues(&self) -> Arc<Vec<Queue>> {
         let fetch = |client| async move { Ok((queues::fetch(&client).await, 0)) };
-        let reader = Self::new(self.client, self.cache);
+        let reader = Self::new(self.client, self.cache, self.pod);
         reader.read("", fetch).await.unwrap_or_default()
     }
 
@@ -193,9 +196,9 @@ impl<'a> Reader<'a> {
         name: &str,
         rows: usize,
     ) -> Loaded<Arc<ExplainResponse>> {
-        let object = name.to_owned();
+        let (object, pod) = (name.to_owned(), self.pod);
         let fetch = |client| async move {
-            let answer = explain::answered(&client, subject, &object, true).await?;
+            let answer = explain::answered(&client, subject, &object, true, pod).await?;
             let rows = rows.max(answer.nodes_total as usize);
             Ok((answer, rows))
         };
@@ -218,7 +221,7 @@ impl<'a> Reader<'a> {
             let late = |_| Err(CliError::new(Code::TimedOut, "the agent does not answer"));
             Ok((load.unwrap_or_else(late).map_err(|it| it.message), 0))
         };
-        let load = Self::new(self.client, self.cache)
+        let load = Self::new(self.client, self.cache, self.pod)
             .read(address, fetch)
             .await;
         load.map_or_else(

@@ -9,6 +9,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::{Json, Router};
 use mete_cli::command::Client;
+use mete_cli::explain::ExplainPod;
 use mete_cli::output::note;
 
 use super::auth::{self, Auth};
@@ -49,6 +50,7 @@ struct Server {
     auth: Auth,
     client: Client,
     cache: Cache,
+    pod: ExplainPod,
     /// The context's name, if it is protected.
     protected: Option<String>,
 }
@@ -58,6 +60,7 @@ pub(super) fn spawn(
     client: Client,
     port: u16,
     protected: Option<String>,
+    pod: ExplainPod,
 ) -> std::io::Result<String> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
     listener.set_nonblocking(true)?;
@@ -67,6 +70,7 @@ pub(super) fn spawn(
         auth,
         client,
         cache: Cache::default(),
+        pod,
         protected,
     };
     let router = Router::new().fallback(handle).with_state(Arc::new(server));
@@ -119,7 +123,7 @@ impl Server {
         if let Some((_, kind, text)) = ASSETS.iter().find(|(name, ..)| *name == path) {
             return ([(CONTENT_TYPE, *kind)], *text).into_response();
         }
-        let reader = Reader::new(&self.client, &self.cache);
+        let reader = Reader::new(&self.client, &self.cache, self.pod);
         if path == "log" {
             return Json(log::read(&reader, query).await).into_response();
         }

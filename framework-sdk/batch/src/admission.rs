@@ -10,6 +10,7 @@ mod whole_nodes;
 
 use std::cmp::Reverse;
 
+use mete_jobs::array::Array;
 use mete_proto::batch::v1::{JobSpec, RequestedSize};
 use mete_proto::convert::{At, read_band, whole};
 use mete_sdk::model::policy::{
@@ -21,7 +22,6 @@ use mete_sdk::model::{RolePath, Span};
 use crate::allocation::inventory::Node;
 use crate::allocation::layout::Layout;
 use crate::allocation::takes_whole_nodes;
-use crate::array::Array;
 use crate::refused::Refused;
 use crate::{allocation, demand};
 

@@ -14,6 +14,7 @@ pub(crate) mod request;
 mod tests;
 pub(crate) mod variables;
 
+use mete_jobs::allocation::is_excluded_by;
 use mete_proto::batch::v1::{AllocatedNode, JobSpec};
 use mete_proto::convert::{write_run, write_shape};
 use mete_proto::types::v1::Shape;
@@ -51,12 +52,6 @@ pub(crate) struct Totals {
     pub cpu_milli: u64,
     pub memory_bytes: u64,
     pub gpu_milli: u64,
-}
-
-/// Whether the job uses a feature that an allocation cannot have.
-pub(crate) fn is_excluded_by(spec: &JobSpec) -> bool {
-    let has_executors = spec.session.is_some() || !spec.in_session.is_empty() || spec.reuse > 0;
-    spec.gang || has_executors || spec.containers.is_some()
 }
 
 /// Checks a new job's request. Excluding an unknown node is refused, because it is probably a typo.

@@ -6,6 +6,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use mete_client::security::{CREDENTIALS_VARIABLE, RUN_VARIABLE};
+use mete_jobs::array::Array;
+use mete_jobs::dependency::Dependency;
 use mete_proto::batch::v1 as wire;
 use mete_proto::convert::write_status_details;
 use mete_proto::types::v1 as types;
@@ -13,8 +15,6 @@ use mete_sdk::model::policy::Policy;
 use mete_sdk::model::{RolePath, Span, Timestamp, Usage};
 use mete_sdk::{Code, Exit, PreemptionCost, RunId, TaskId};
 
-use crate::array::Array;
-use crate::dependency::Dependency;
 use crate::details::Details;
 use crate::element::{Element, Elements, State};
 use crate::holds::Holds;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use mete_jobs::pattern::Names;
 use mete_proto::batch::v1::{AllocatedNode, Element, OutputFiles, SlurmRequest};
 use mete_proto::exec::{ERROR, OUTPUT};
 use mete_sdk::model::details::{Exec, ExtendedSpec, TaskDetails};
@@ -15,7 +16,6 @@ use crate::allocation::inventory::Inventory;
 use crate::allocation::variables::{self, Variables};
 use crate::allocation::{self, companion_limit};
 use crate::job::{Job, run_id};
-use crate::pattern::Names;
 use crate::task_spec::{TIME_LIMIT, WAIT_FOR_NODE, task_spec};
 use crate::{argv, launcher};
 
@@ -217,7 +217,7 @@ impl LaunchTemplate {
         if let Some((name, pattern)) = self
             .spec
             .environment
-            .get_key_value(crate::step_helper::INPUT)
+            .get_key_value(mete_jobs::step_helper::INPUT)
         {
             set(name, names.fill(pattern));
         }

@@ -12,10 +12,8 @@ mod allocation;
 mod alternatives;
 mod archived;
 mod argv;
-pub mod array;
 mod bookings;
 mod demand;
-pub mod dependency;
 mod details;
 mod element;
 mod estimate_cache;
@@ -35,7 +33,6 @@ mod lookup;
 mod mail;
 mod metrics;
 mod partitions;
-pub mod pattern;
 mod payload;
 mod program;
 mod query;
@@ -53,8 +50,6 @@ pub mod simulated;
 mod site;
 mod site_poll;
 pub mod standby;
-pub mod step_helper;
-pub mod submit;
 mod task_records;
 mod task_spec;
 #[cfg(test)]
@@ -67,7 +62,7 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mete_client::security::{Credentials, Guard};
-pub use mete_common::hostlist;
+use mete_jobs::limits::KILL_WAIT;
 use mete_proto::batch::v1::batch_service_server::BatchServiceServer;
 use mete_proto::batch::v1::executor_service_server::ExecutorServiceServer;
 use mete_sdk::model::Timestamp;
@@ -91,9 +86,6 @@ const MAINTAIN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The masters treat a failover timeout above ten years as none.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 86_400);
-
-/// The default of [`Config::kill_wait`], which is Slurm's.
-pub const KILL_WAIT: Duration = Duration::from_secs(30);
 
 /// The framework's settings.
 #[derive(Clone, Debug)]

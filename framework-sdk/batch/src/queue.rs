@@ -56,9 +56,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(crate) use alter::{Alteration, is_move, is_resize};
-pub use capacity::{Limits, MAX_JOBS};
+pub use capacity::Limits;
 pub(crate) use conditions::{drop_unknown, resolve, would_block};
 pub(crate) use launch_check::check_launch;
+use mete_jobs::limits::MAX_SCRIPT_BYTES;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::RunId;
 use mete_sdk::model::Timestamp;
@@ -85,9 +86,6 @@ const MAX_RETRIES: u32 = 100;
 
 /// The part of the store's limit that evicted details may take while they wait for the database.
 const EVICTED_PERCENT: u64 = 12;
-
-/// With the rest of a job, a script must fit in a task's spec.
-pub const MAX_SCRIPT_BYTES: usize = 768 << 10;
 
 /// Checks the size of a job's record, without the bytes that are stored apart from it.
 fn check_size(job: &Job, apart: usize) -> Result<(), Refused> {

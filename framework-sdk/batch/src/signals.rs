@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use mete_jobs::step_helper::{self, Target};
 use mete_sdk::{Code, Error, Session};
 use tokio::task::JoinSet;
 
 use crate::queue::Signal;
 use crate::refused::Refused;
-use crate::step_helper::{self, Target};
 
 /// Maximum number of concurrent deliveries.
 const MAX_CONCURRENT: usize = 32;

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use mete_common::hostlist::sort_key;
 use mete_proto::batch::v1::{JobSpec, JobState};
 use mete_proto::framework::v1::Offer;
 use mete_sdk::model::constraints::NODE;
@@ -17,7 +18,6 @@ use crate::admission::{Admission, Waived};
 use crate::allocation::inventory::Node;
 use crate::demand;
 use crate::element::Attempt;
-use crate::hostlist::sort_key;
 use crate::job::Job;
 use crate::launch::LaunchTemplate;
 use crate::queue::{Limits, Outlook, Queue, check_launch};

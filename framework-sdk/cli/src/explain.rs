@@ -1,11 +1,10 @@
-//! Fetches the leader's explanation of an object. For jobs and pods, it adds what only their
-//! framework knows.
-
-mod pod;
+//! Fetches the leader's explanation of an object. For jobs, it adds what only the batch framework
+//! knows.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
+use futures_util::future::BoxFuture;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState};
 use mete_proto::explain::v1::{Amount, ExplainRequest, ExplainResponse, Help, Reason, Subject};
@@ -40,15 +39,21 @@ pub enum Kind {
     Claim,
 }
 
+/// Explains a pod; the arguments are those of [`answered`]. The binary supplies it, so that this
+/// crate needs no Kubernetes client.
+pub type ExplainPod =
+    for<'a> fn(&'a Client, &'a str, bool) -> BoxFuture<'a, Outcome<ExplainResponse>>;
+
 /// Explains an object. `nodes` adds the nodes, grouped by why they do not fit.
 pub async fn answered(
     client: &Client,
     kind: Kind,
     name: &str,
     nodes: bool,
+    pod: ExplainPod,
 ) -> Outcome<ExplainResponse> {
     let subject = match kind {
-        Kind::Pod => return pod::answered(client, name, nodes).await,
+        Kind::Pod => return pod(client, name, nodes).await,
         Kind::Job => return Box::pin(job(client, name, nodes)).await,
         Kind::Task => Subject::Task,
         Kind::Framework => Subject::Framework,
@@ -61,7 +66,7 @@ pub async fn answered(
 
 /// Explains a job. The master sees only its claims; the batch framework knows its counts and what
 /// it holds back. For another framework's job the lookups fail and add nothing.
-async fn job(client: &Client, name: &str, nodes: bool) -> Outcome<ExplainResponse> {
+pub async fn job(client: &Client, name: &str, nodes: bool) -> Outcome<ExplainResponse> {
     let (mut answer, mut row) = match ask(client, Subject::Job, name, nodes).await {
         // The master knows whole names only; the batch framework knows what a prefix means.
         Err(error) if error.is(Code::NotFound) => {

@@ -11,10 +11,10 @@ pub mod watch;
 
 use std::collections::BTreeMap;
 
-use mete_batch::submit::job;
 use mete_client::admin::access;
 use mete_client::security::Credentials;
 use mete_client::security::wire::WhoAmIRequest;
+use mete_jobs::submit::job;
 use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Filter, Kind, Object};

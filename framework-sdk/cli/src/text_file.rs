@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use mete_batch::submit::{Fault, SubmitError};
 use mete_common::text_file;
 pub use mete_common::text_file::{Mistakes, line_of, plain};
+use mete_jobs::submit::{Fault, SubmitError};
 use mete_model::Code;
 
 use crate::error::{CliError, Outcome, exit, exit_of};

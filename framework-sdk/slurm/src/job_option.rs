@@ -4,11 +4,11 @@
 use std::mem::discriminant;
 
 use clap::{Args, ValueEnum};
-use mete_batch::submit::flags::JobFlags;
-use mete_batch::submit::mail::Event;
-use mete_batch::submit::rules::{SignalAhead, Switches};
-use mete_batch::submit::values::exact_size;
 use mete_common::values::{self, DeviceCount, some_text};
+use mete_jobs::submit::flags::JobFlags;
+use mete_jobs::submit::mail::Event;
+use mete_jobs::submit::rules::{SignalAhead, Switches};
+use mete_jobs::submit::values::exact_size;
 use mete_sdk::model::quantity::LARGEST;
 use mete_sdk::model::{Bytes, MilliCpu, Span};
 

@@ -3,8 +3,8 @@
 
 use std::fmt;
 
-use mete_batch::submit::directives::Directive;
-use mete_batch::submit::export::Environment;
+use mete_jobs::submit::directives::Directive;
+use mete_jobs::submit::export::Environment;
 
 use super::getopt::{Item, Opt, Parser, Takes};
 use super::table::{HETEROGENEOUS, Rule};

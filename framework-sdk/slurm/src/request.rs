@@ -1,6 +1,6 @@
 //! A job's parsed options, and the parsers that the option table names.
 
-use mete_batch::submit::rules::{SignalAhead, signal_number};
+use mete_jobs::submit::rules::{SignalAhead, signal_number};
 use mete_proto::batch::v1::SlurmRequest;
 use mete_proto::types::v1::DeviceWant;
 use mete_sdk::model::Span;
@@ -80,7 +80,7 @@ impl Request {
     pub(super) fn switches(&mut self, text: &str) -> Parsed {
         let time = |text: &str| values::seconds(text).map(Span::seconds);
         self.set(JobOption::Switches(
-            mete_batch::submit::rules::Switches::parse(text, time)?,
+            mete_jobs::submit::rules::Switches::parse(text, time)?,
         ))
     }
 

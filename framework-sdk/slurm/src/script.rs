@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use mete_batch::queue::MAX_SCRIPT_BYTES;
-use mete_batch::step_helper::INPUT;
-use mete_batch::submit::directives::{self, Directive};
-use mete_batch::submit::export::Environment;
-use mete_batch::submit::job::name_after;
+use mete_jobs::limits::MAX_SCRIPT_BYTES;
+use mete_jobs::step_helper::INPUT;
+use mete_jobs::submit::directives::{self, Directive};
+use mete_jobs::submit::export::Environment;
+use mete_jobs::submit::job::name_after;
 use mete_proto::batch::v1::JobSpec;
 
 pub use self::latin1::decode_arguments;

@@ -4,8 +4,8 @@ mod components;
 #[cfg(test)]
 mod tests;
 
-use mete_batch::submit::export::{self, Environment};
-use mete_batch::submit::job::{apply, keep_name_whole, user};
+use mete_jobs::submit::export::{self, Environment};
+use mete_jobs::submit::job::{apply, keep_name_whole, user};
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 
 pub use self::components::heterogeneous;

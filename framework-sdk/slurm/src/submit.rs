@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use mete_batch::submit::directives::directives;
-use mete_batch::submit::{Outcome, SubmitError, Submitter, script};
 use mete_common::shell::quote;
+use mete_jobs::submit::directives::directives;
+use mete_jobs::submit::{Outcome, SubmitError, Submitter, script};
 use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::Code;
 

@@ -2,7 +2,7 @@
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
-use mete_batch::submit::moments::{self, Dialect};
+use mete_jobs::submit::moments::{self, Dialect};
 
 /// `00:05:00` or `2-00:05:00`, as in `sacct` and `scontrol`.
 pub fn clock(ms: u64) -> String {

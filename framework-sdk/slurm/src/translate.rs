@@ -3,10 +3,10 @@
 //! A script that mete's own flags can express becomes an ordinary job or gang, which every release
 //! runs. Any other, and one that calls Slurm's commands, carries its Slurm request.
 
-use mete_batch::submit::Roles;
-use mete_batch::submit::directives::Directive;
-use mete_batch::submit::export::{self, Environment, environment};
-use mete_batch::submit::flags::JobFlags;
+use mete_jobs::submit::Roles;
+use mete_jobs::submit::directives::Directive;
+use mete_jobs::submit::export::{self, Environment, environment};
+use mete_jobs::submit::flags::JobFlags;
 use mete_proto::batch::v1::JobSpec;
 
 use crate::job_option::{self, JobOption};

@@ -1,9 +1,9 @@
 //! Parsers for the values of Slurm's options. An error says what is expected.
 
 use clap::ValueEnum as _;
-use mete_batch::hostlist;
-use mete_batch::submit::mail::Event;
-use mete_batch::submit::moments::{self, Moment};
+use mete_common::hostlist;
+use mete_jobs::submit::mail::Event;
+use mete_jobs::submit::moments::{self, Moment};
 use mete_sdk::model::Bytes;
 
 /// Ten years.

@@ -1,13 +1,13 @@
 //! `mete batch hold`, `release`, `requeue`, `signal` and `set`: commands that change existing jobs.
 
 use clap::Args;
-use mete_batch::submit::moments::Moment;
-use mete_batch::submit::rules;
 use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::confirm::confirm_protected;
 use mete_cli::error::{CliError, Outcome};
 use mete_client::admin::Error as AdminError;
+use mete_jobs::submit::moments::Moment;
+use mete_jobs::submit::rules;
 use mete_model::{Code, Span};
 use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest, SignalRequest};
 use tonic_types::StatusExt as _;
@@ -90,7 +90,7 @@ pub struct Set {
     #[arg(short = 'd', long, alias = "after", value_name = "SPEC")]
     pub dependency: Option<String>,
     /// Partitions for the elements that have not started, such as short,long
-    #[arg(long, value_name = "NAME,…", value_parser = mete_batch::submit::values::partitions)]
+    #[arg(long, value_name = "NAME,…", value_parser = mete_jobs::submit::values::partitions)]
     pub partition: Option<String>,
     /// QOS for the elements that have not started
     #[arg(long, value_name = "NAME", value_parser = crate::values::some_text)]

@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mete_batch::submit::flags::JobFlags;
-use mete_batch::submit::{Fault, Roles, SubmitError, Submitter, job};
 use mete_cli::client::context::{ClientConfig, config_path};
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
 use mete_cli::jobs::submission::add_umask;
 use mete_cli::output::{View, note, out_bytes, view};
 use mete_cli::text_file;
+use mete_jobs::submit::flags::JobFlags;
+use mete_jobs::submit::{Fault, Roles, SubmitError, Submitter, job};
 use mete_model::Code;
 use mete_proto::batch::v1::JobSpec;
 use mete_slurm::submit;

@@ -1,7 +1,6 @@
 //! `mete batch list`: lists jobs, newest first, with the reason why each pending job waits.
 
 use clap::Args;
-use mete_batch::hostlist;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs::list::{ACTIVE_STATES, ENDED_STATES, Selection};
@@ -9,6 +8,7 @@ use mete_cli::jobs::starts::{self, SHORT_WAIT, Starts};
 use mete_cli::jobs::{self, Waits, command, exit, has_exit, own_user, reasons, state_name, waits};
 use mete_cli::output::view::{Time, non_zero};
 use mete_cli::output::{Format, Listing, Table, display, nearest, view};
+use mete_common::hostlist;
 use mete_model::Code;
 use mete_proto::batch::v1::{JobRow, JobState};
 

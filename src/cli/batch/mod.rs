@@ -1,7 +1,7 @@
 //! The `mete batch` commands: a gRPC client of the batch framework, which it finds through a
 //! master.
 //!
-//! [`job_spec`] builds a job with `mete-batch`, and [`exit_code`] derives exit codes. Most other
+//! [`job_spec`] builds a job with `mete-jobs`, and [`exit_code`] derives exit codes. Most other
 //! modules implement one command. All scheduling decisions are the framework's.
 
 pub mod alter;

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use mete_batch::submit::flags::JobFlags;
 use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
@@ -16,6 +15,7 @@ use mete_cli::jobs::{self, label, source, state_name, unreachable};
 use mete_cli::logs::{self, CopyOptions, Reading, Source, Target};
 use mete_cli::output::progress::Progress;
 use mete_cli::output::{View, note};
+use mete_jobs::submit::flags::JobFlags;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobState, WatchResponse};
 use tokio::time::{MissedTickBehavior, interval};

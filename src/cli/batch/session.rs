@@ -6,13 +6,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mete_batch::submit::flags::{JobFlags, Needs};
-use mete_batch::submit::{job, rules};
 use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs;
 use mete_cli::output::{note, out};
+use mete_jobs::submit::flags::{JobFlags, Needs};
+use mete_jobs::submit::{job, rules};
 use mete_model::{Code, Span};
 use mete_proto::batch::v1::{Answer, AnswersRequest, JobRow, JobSpec, Session as Settings};
 use serde::de::IgnoredAny;

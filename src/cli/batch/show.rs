@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use mete_batch::submit::mail;
 use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
@@ -13,6 +12,7 @@ use mete_cli::output::display::{self, band_name};
 use mete_cli::output::shared::{ShapeView, UsageView, exit_code, exit_signal};
 use mete_cli::output::view::{Time, non_empty};
 use mete_cli::output::{Listing, Table, View, view};
+use mete_jobs::submit::mail;
 use mete_model::Bytes;
 use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState, PastAttempt};
 
@@ -116,7 +116,7 @@ pub async fn waiting_reason(client: &Client, row: &JobRow) -> Option<String> {
     let first = match reasons::held_back(row) {
         Some(held) => held,
         None => {
-            let answer = explain::answered(client, explain::Kind::Job, &row.job, false).await;
+            let answer = Box::pin(explain::job(client, &row.job, false)).await;
             answer.ok()?.reasons.into_iter().next()?
         }
     };

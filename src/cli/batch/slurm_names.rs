@@ -1,12 +1,12 @@
 //! Under a site policy, gives a script that `mete submit` translates the partition, QOS and account
 //! of its `#SBATCH` lines. Without a policy, these names only select a role through `[slurm_roles]`.
 
-use mete_batch::submit::directives::directives;
-use mete_batch::submit::export::Environment;
 use mete_cli::client::context::{ClientConfig, config_path};
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::output::note;
+use mete_jobs::submit::directives::directives;
+use mete_jobs::submit::export::Environment;
 use mete_model::policy::{Policy, ScopeKind};
 use mete_proto::batch::v1::{JobSpec, PartitionsRequest};
 use mete_slurm::options::{Options, apply_directives};

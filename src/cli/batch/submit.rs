@@ -4,8 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use mete_batch::submit::flags::JobFlags;
-use mete_batch::submit::mail;
 use mete_cli::client::completions;
 use mete_cli::client::preflight::check_claim;
 use mete_cli::command::Client;
@@ -13,6 +11,8 @@ use mete_cli::error::Outcome;
 use mete_cli::jobs::submission::{needs_trial, send_with};
 use mete_cli::output::view::Time;
 use mete_cli::output::{View, display, note, out, view};
+use mete_jobs::submit::flags::JobFlags;
+use mete_jobs::submit::mail;
 use mete_proto::batch::v1::{JobSpec, SubmitResponse};
 use mete_proto::explain::v1::{ClaimPreview, NodeTasks};
 

@@ -1,12 +1,12 @@
 //! Reads what a replay needs from a running cluster.
 
-use mete_cli::client::batch::BatchConnection;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs::missing::MissingPeriods;
 use mete_cli::nodes;
 use mete_cli::text_file::refusal;
 use mete_client::quota::{Change, file};
+use mete_jobs::client::BatchConnection;
 use mete_model::policy::Policy;
 use mete_model::{Code, Inventory};
 use mete_proto::admin::v1::{Filter, Kind, Node};

@@ -157,7 +157,7 @@ async fn submit_forever(cluster: &Cluster) -> Outcome<Infallible> {
 fn real(name: &str, script: &str) -> JobSpec {
     JobSpec {
         name: name.to_owned(),
-        user: mete_batch::submit::job::user(),
+        user: mete_jobs::submit::job::user(),
         command: ["sh", "-c", script].map(str::to_owned).into(),
         shape: Some(Shape {
             cpu_milli: 100,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_batch::dependency::{After, Condition, Dependency};
+use mete_jobs::dependency::{After, Condition, Dependency};
 use mete_model::policy::ScopeKind;
 use mete_model::{Bytes, ClassPath, MilliCpu, Span};
 use mete_proto::batch::v1::{JobAllocation, JobRow, JobSpec, QueriedJob};

@@ -9,6 +9,7 @@ use mete_client::Dialer;
 use mete_client::admin::Cluster;
 use mete_client::calendar::Calendar;
 use mete_client::security::Credentials;
+use mete_common::hostlist::sort_key;
 use mete_proto::admin::v1::object::Object;
 use mete_proto::admin::v1::{self as admin, Filter, Kind};
 use mete_proto::convert::{At, read_device, read_resources, read_sharing, whole};
@@ -20,7 +21,6 @@ use mete_sdk::{Code, Connection, FreeAgent, Session, Slot};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::hostlist::sort_key;
 use crate::refused::Refused;
 
 const TIMEOUT: Duration = Duration::from_secs(5);

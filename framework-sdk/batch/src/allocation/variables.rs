@@ -1,12 +1,12 @@
 //! Slurm's variables of a job, of an allocation, and of one run. A variable without a value is one
 //! that Slurm omits, so a job must not inherit it from its submitter either.
 
+use mete_common::hostlist::compress;
+use mete_jobs::pattern::Names;
 use mete_proto::batch::v1::{AllocatedNode, SlurmRequest};
 
 use super::request;
-use crate::hostlist::compress;
 use crate::job::Job;
-use crate::pattern::Names;
 
 pub(crate) type Variables = Vec<(&'static str, Option<String>)>;
 
@@ -91,7 +91,7 @@ pub(crate) fn of_job(job: &Job) -> Variables {
             ("SLURM_HET_SIZE", positive(job.spec.components.len() as u64)),
             ("SLURM_JOB_GPUS", None),
             (
-                crate::step_helper::IMPLICIT_GPUS,
+                mete_jobs::step_helper::IMPLICIT_GPUS,
                 positive(
                     given.exclusive
                         && (given.gpus | given.gpus_per_node | given.gpus_per_task) == 0,

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_common::hostlist::sort_key;
 use mete_proto::batch::v1::AllocatedNode;
 use mete_proto::convert::write_shape;
 use mete_proto::types::v1 as types;
@@ -24,7 +25,6 @@ use crate::allocation::node_of;
 use crate::bookings;
 use crate::demand;
 use crate::element::Attempt;
-use crate::hostlist::sort_key;
 use crate::job::{Job, run_id};
 use crate::launch::LaunchTemplate;
 use crate::partitions::Target;

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use mete_common::hostlist::sort_key;
 use mete_sdk::FreeView;
 use tokio::time::{Instant, timeout};
 
 use super::{ANSWER_TIMEOUT, EventLoop};
 use crate::allocation::inventory::Node;
-use crate::hostlist::sort_key;
 
 /// How old the list may be when a failure is judged.
 pub(super) const MAX_AGE: Duration = Duration::from_secs(1);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mete_common::values;
+use mete_jobs::submit::job::{keep_name_whole, want};
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 use mete_proto::convert::write_band;
 use mete_proto::types::v1::Shape;
@@ -11,7 +12,6 @@ use serde_json::{Map, Value};
 
 use super::input::{gpu_milli, interactive_command, is_gpu, partition_and_qos};
 use crate::queue::check_launch;
-use crate::submit::job::{keep_name_whole, want};
 
 const MEMORY_KEYS: [&str; 3] = [
     "memory_per_node_bytes",

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use mete_jobs::array::Array;
+use mete_jobs::step_helper::ARGUMENT;
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 use mete_proto::convert::write_band;
 use mete_proto::exec::STEP_HELPER;
@@ -10,8 +12,6 @@ use mete_sdk::model::quota::Band;
 use serde_json::{Value, json};
 
 use super::Event;
-use crate::array::Array;
-use crate::step_helper::ARGUMENT;
 
 /// Keys may be added within a version, but not changed or removed.
 const VERSION: u32 = 1;

@@ -1,11 +1,11 @@
 //! Composes a mail with Slurm's subject and variables, which sites' programs and users' filters parse.
 
+use mete_common::hostlist::compress;
 use mete_proto::batch::v1::{JobState, MailEvent};
 use mete_sdk::Exit;
 use mete_sdk::model::Timestamp;
 
 use crate::element::State;
-use crate::hostlist::compress;
 use crate::job::{Job, wire_state};
 use crate::launch::output_paths;
 

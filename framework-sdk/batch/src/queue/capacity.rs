@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_jobs::limits::MAX_JOBS;
 use mete_proto::batch::v1::GetQueueStatusResponse;
 use mete_sdk::Code;
 use mete_sdk::model::Bytes;
@@ -10,9 +11,6 @@ use mete_sdk::model::policy::Scope;
 use crate::job::Job;
 use crate::payload::Hash;
 use crate::refused::Refused;
-
-/// The default of [`Limits::max_jobs`].
-pub const MAX_JOBS: usize = 250_000;
 
 /// The store's limit until all masters are upgraded.
 const OLD_STORE_BYTES: u64 = 64 << 20;

@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_jobs::dependency::{After, Condition, Dependency};
 use mete_proto::batch::v1::JobSpec;
 use mete_sdk::Code;
 use mete_sdk::model::{Span, Timestamp};
 
 use super::table::JobTable;
-use crate::dependency::{After, Condition, Dependency};
 use crate::element::{Element, State};
 use crate::job::{Blocked, Job, Ownership};
 use crate::refused::Refused;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_jobs::dependency::{After, Condition};
 use mete_proto::explain::v1::{ForecastStartsRequest, QueuePosition, QueuedJob};
 use mete_sdk::Code;
 use mete_sdk::model::{Span, Timestamp};
@@ -10,7 +11,6 @@ use prost::Message as _;
 use super::Queue;
 use super::window::position;
 use crate::demand::forecast_claim;
-use crate::dependency::{After, Condition};
 use crate::job::{Job, Ownership};
 
 /// The limits of a request.

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
+use mete_jobs::dependency::{Condition, Dependency};
 use mete_sdk::model::{Span, Timestamp};
 
 use super::Queue;
 use crate::archived::Batch;
-use crate::dependency::{Condition, Dependency};
 use crate::job::Job;
 
 /// How long an ended job stays in the store.

@@ -202,7 +202,7 @@ impl Sessions {
             let detail = format!("session {} is stopping or has ended", session.name);
             return Err(Refused::new(Code::AlreadyTerminal, detail));
         }
-        let max = crate::array::MAX_ELEMENTS;
+        let max = mete_jobs::array::MAX_ELEMENTS;
         if !(1..=max).contains(&input.len()) {
             let detail = format!(
                 "the input has {} lines; it needs 1 to {max}, one per task",

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_jobs::step_helper::Target;
 use mete_proto::batch::v1::Suspension;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId};
@@ -14,7 +15,6 @@ use crate::element::State;
 use crate::job::Job;
 use crate::records;
 use crate::refused::Refused;
-use crate::step_helper::Target;
 
 pub(crate) const SIGCONT: u8 = 18;
 pub(crate) const SIGSTOP: u8 = 19;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Range;
 
+use mete_jobs::array::read_indices;
 use mete_sdk::{Code, RunId};
 
-use crate::array::read_indices;
 use crate::job::{Job, Ownership};
 use crate::refused::Refused;
 

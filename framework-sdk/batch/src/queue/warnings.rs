@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_common::clock::Step;
+use mete_jobs::step_helper::Target;
 use mete_proto::batch::v1::{JobSpec, Warned};
 use mete_sdk::model::quota::TicketId;
 use mete_sdk::model::{Span, Timestamp};
@@ -17,7 +18,6 @@ use crate::job::Job;
 use crate::launch::LAUNCHED_LABEL;
 use crate::refused::Refused;
 use crate::retry::End;
-use crate::step_helper::Target;
 
 /// Deadlines arrive as remaining time, so two within this many milliseconds count as the same.
 const SAME_DEADLINE: u64 = 1_000;

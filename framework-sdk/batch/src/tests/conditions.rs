@@ -319,7 +319,7 @@ fn warns_before_limit_and_eviction() {
         run,
         node_address: String::new(),
         number: 10,
-        target: crate::step_helper::Target::Main,
+        target: mete_jobs::step_helper::Target::Main,
     };
     for moment in [Timestamp(8_000), limit] {
         queue.tick(moment);

@@ -40,7 +40,7 @@ pub fn roles() -> ArgValueCandidates {
     ArgValueCandidates::new(|| list_names(&[Kind::Role]))
 }
 
-/// Adds completion to `--role`, for the job flags that `mete-batch` defines.
+/// Adds completion to `--role`, for the job flags that `mete-jobs` defines.
 #[must_use]
 pub fn with_roles(flag: Arg) -> Arg {
     if flag.get_id() == "role" {

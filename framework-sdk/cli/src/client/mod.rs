@@ -1,6 +1,5 @@
 //! Adapts the admin client of `mete-client` to commands, which report errors as [`CliError`].
 
-pub mod batch;
 pub mod completions;
 pub mod context;
 pub mod preflight;

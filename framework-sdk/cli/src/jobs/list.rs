@@ -1,9 +1,9 @@
 //! Lists jobs, newest first, and reads no more pages than the selection needs.
 
+use mete_jobs::client::BatchConnection;
 use mete_proto::batch::v1::{JobRow, JobState, ListRequest, ListResponse};
 
 use super::missing::MissingPeriods;
-use crate::client::batch::BatchConnection;
 use crate::command::Client;
 use crate::error::Outcome;
 
@@ -60,7 +60,10 @@ pub struct Listed {
 /// Fetches the selected jobs.
 pub async fn list(client: &Client, selection: &Selection) -> Outcome<Listed> {
     let batch = BatchConnection::open(&client.cluster).await?;
-    let ask = |request| batch.ask(|mut batch| async move { batch.list(request).await });
+    let ask = |request| {
+        let page = batch.ask(|mut batch| async move { batch.list(request).await });
+        async { Ok(page.await?) }
+    };
     collect(selection, ask).await
 }
 

@@ -1,6 +1,6 @@
 //! Why a job waits, as far as only the batch framework knows.
 
-use mete_batch::dependency::Dependency;
+use mete_jobs::dependency::Dependency;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState};
 use mete_proto::explain::v1::Reason;

@@ -1,6 +1,6 @@
 //! Compares a job's usage with its request, and suggests smaller requests.
 
-use mete_batch::submit::values::exact_size;
+use mete_jobs::submit::values::exact_size;
 use mete_model::{Bytes, MilliCpu};
 use mete_proto::batch::v1::{Element, JobSpec};
 use mete_proto::convert::complete_status_details;

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use mete_batch::submit::export::Environment;
-use mete_batch::submit::job::name_after;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::jobs::state_name;
 use mete_cli::jobs::watch::JobWatch;
 use mete_cli::output::note;
+use mete_jobs::submit::export::Environment;
+use mete_jobs::submit::job::name_after;
 use mete_model::Code;
 use mete_proto::batch::v1::JobState;
 use tokio::time::{sleep, timeout};

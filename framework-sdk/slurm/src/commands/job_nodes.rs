@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use mete_batch::step_helper;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::logs::{Source, refresh_source};
 use mete_cli::{jobs, sessions};
+use mete_jobs::step_helper;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobState};
 use mete_proto::types::v1::RunRef;

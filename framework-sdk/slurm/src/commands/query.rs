@@ -5,8 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mete_batch::hostlist;
-use mete_cli::client::batch::BatchConnection;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs::missing::MissingPeriods;
@@ -16,6 +14,8 @@ use mete_cli::nodes;
 use mete_cli::output::{display, out, reader_is_gone};
 use mete_client::calendar::Calendar;
 use mete_client::policy::service;
+use mete_common::hostlist;
+use mete_jobs::client::BatchConnection;
 use mete_model::Code;
 use mete_model::policy::{Key, Policy, ScopeKind};
 use mete_proto::admin::v1::{self as admin, Kind, Node};

@@ -1,10 +1,10 @@
 //! Slurm's reservations, which are entries of the calendar: `scontrol show reservation` and `sinfo -T`.
 
-use mete_batch::hostlist;
 use mete_cli::command::Client;
 use mete_cli::error::{Outcome, exit};
 use mete_cli::output::out;
 use mete_client::calendar::Calendar;
+use mete_common::hostlist;
 use mete_model::Span;
 use mete_model::calendar::{Entry, NEVER, Running};
 use mete_model::quota::Kind;

@@ -3,12 +3,12 @@
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 
-use mete_batch::submit::export::{self, Environment};
-use mete_batch::submit::rules::signal_number;
 use mete_cli::command::Client;
 use mete_cli::error::{Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::output::note;
+use mete_jobs::submit::export::{self, Environment};
+use mete_jobs::submit::rules::signal_number;
 use mete_proto::exec::STEPS;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;

@@ -1,14 +1,14 @@
 //! `sbatch`: submits a batch script.
 
-use mete_batch::hostlist;
-use mete_batch::submit::export::{self, Environment};
-use mete_batch::submit::mail;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::jobs::submission::{self, add_umask};
 use mete_cli::jobs::watch::JobWatch;
 use mete_cli::output::{display, note, out};
+use mete_common::hostlist;
+use mete_jobs::submit::export::{self, Environment};
+use mete_jobs::submit::mail;
 use mete_model::Code;
 use mete_model::legacy::errors::MISSING_SHAPE;
 use mete_model::policy::ScopeKind;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use mete_batch::submit::rules::signal_number;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::{note, out};
+use mete_jobs::submit::rules::signal_number;
 use mete_proto::batch::v1::{CancelRequest, SignalRequest};
 use mete_proto::types::v1::Verdict;
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use mete_batch::hostlist;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::out;
+use mete_common::hostlist;
 use mete_proto::admin::v1::Node;
 
 use super::reservations::{self, Form};

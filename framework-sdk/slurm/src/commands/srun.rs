@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use mete_batch::submit::export::{self, Environment};
 use mete_cli::command::Client;
 use mete_cli::error::{Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::logs::Source;
 use mete_cli::output::{note, out};
 use mete_cli::sessions::terminal::Raw;
+use mete_jobs::submit::export::{self, Environment};
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::sync::OnceCell;
 

@@ -1,6 +1,6 @@
 //! The keys that become settings of the batch framework, which the report lists.
 
-use mete_batch::KILL_WAIT;
+use mete_jobs::limits::KILL_WAIT;
 
 use super::site::Site;
 use super::values;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_batch::queue::MAX_JOBS;
+use mete_jobs::limits::MAX_JOBS;
 use mete_model::policy::{Key, Measure, Policy, Rules, Scope, ScopeKind, Value};
 use mete_model::quota::CountedName;
 

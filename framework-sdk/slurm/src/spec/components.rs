@@ -1,6 +1,6 @@
 //! Combines the components of a heterogeneous job.
 
-use mete_batch::submit::export::Environment;
+use mete_jobs::submit::export::Environment;
 use mete_proto::batch::v1::{JobComponent, JobSpec};
 
 use super::{ECHOED, HOST_FILE, job};

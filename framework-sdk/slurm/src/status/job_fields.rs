@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use mete_batch::dependency::{Condition, Dependency};
-use mete_batch::hostlist;
-use mete_batch::pattern::Names;
+use mete_common::hostlist;
+use mete_jobs::dependency::{Condition, Dependency};
+use mete_jobs::pattern::Names;
 use mete_model::legacy;
 use mete_proto::batch::v1::{Conditions, JobState, MailEvent};
 

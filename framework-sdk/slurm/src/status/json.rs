@@ -1,6 +1,6 @@
 //! Jobs and steps as in `--json`, with the keys of Slurm's OpenAPI v0.0.38.
 
-use mete_batch::hostlist;
+use mete_common::hostlist;
 use mete_proto::batch::v1::JobState;
 use serde_json::{Value, json};
 

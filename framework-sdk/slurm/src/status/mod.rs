@@ -22,4 +22,4 @@ pub const CLUSTER: &str = "mete";
 pub const MIN_JOB_AGE_SECONDS: u64 = 300;
 
 /// One more than the highest index of an array that starts at 0.
-pub const MAX_ARRAY_SIZE: usize = mete_batch::array::MAX_ELEMENTS;
+pub const MAX_ARRAY_SIZE: usize = mete_jobs::array::MAX_ELEMENTS;

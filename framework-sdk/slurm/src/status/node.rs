@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mete_batch::hostlist;
+use mete_common::hostlist;
 use mete_model::policy::Key;
 use mete_proto::admin::v1::Node;
 use mete_proto::types::v1::Resources;

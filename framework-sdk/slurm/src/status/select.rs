@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_batch::array::Array;
-use mete_batch::hostlist;
+use mete_common::hostlist;
+use mete_jobs::array::Array;
 use mete_proto::batch::v1::QueryRequest;
 
 use super::job::{

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mete_batch::submit::export::Environment;
+use mete_jobs::submit::export::Environment;
 use rustix::thread::{CpuSet, sched_getaffinity};
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use mete_batch::submit::export::Environment;
+use mete_jobs::submit::export::Environment;
 
 use super::settings::Settings;
 use crate::options::Options;

@@ -1,6 +1,6 @@
 //! Lists the running steps of a job, through the run on its first node.
 
-use mete_batch::step_helper::UNEXPECTED;
+use mete_jobs::step_helper::UNEXPECTED;
 use mete_sdk::RunId;
 use mete_sdk::node::NodeClient;
 

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use mete_batch::step_helper::{self, ARGUMENT, Sender};
+use mete_jobs::step_helper::{self, ARGUMENT, Sender};
 use mete_proto::exec::STEP_HELPER;
 use tokio::io::{AsyncWriteExt, copy};
 use tokio::net::{UnixListener, UnixStream};

@@ -4,8 +4,8 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use mete_batch::step_helper::{self, Sender};
-use mete_batch::submit::export::environment;
+use mete_jobs::step_helper::{self, Sender};
+use mete_jobs::submit::export::environment;
 use mete_model::details::StepState;
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt, BufReader};

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use mete_batch::hostlist;
-use mete_batch::submit::export::{self, Environment};
+use mete_common::hostlist;
+use mete_jobs::submit::export::{self, Environment};
 use rustix::fs::Mode;
 use rustix::process::{getrlimit, umask};
 use rustix::termios::tcgetwinsize;

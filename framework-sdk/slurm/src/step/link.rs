@@ -4,8 +4,8 @@ use std::process::Stdio;
 use std::time::Duration;
 use std::{fmt, io};
 
-use mete_batch::step_helper::{self, ARGUMENT, Sender, UNEXPECTED};
-use mete_batch::submit::export::Environment;
+use mete_jobs::step_helper::{self, ARGUMENT, Sender, UNEXPECTED};
+use mete_jobs::submit::export::Environment;
 use mete_proto::exec::STEP_HELPER;
 use mete_sdk::RunId;
 use mete_sdk::node::NodeClient;

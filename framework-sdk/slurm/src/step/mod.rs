@@ -42,7 +42,7 @@ pub use control::list;
 pub use detached::{RESUME, START};
 pub use launch::Step;
 pub use link::{Link, Streams};
-use mete_batch::step_helper::ARGUMENT;
+use mete_jobs::step_helper::ARGUMENT;
 use mete_proto::exec::STEP_HELPER;
 pub use placement::{ALLOCATION, local_node};
 pub use registry::StepInfo;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mete_batch::step_helper::Sender;
+use mete_jobs::step_helper::Sender;
 use mete_model::details::{StepRecord, StepState};
 
 use super::shim::Shim;

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use mete_batch::submit::export::Environment;
+use mete_jobs::submit::export::Environment;
 use mete_proto::exec::STEPS;
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_batch::step_helper::{CHUNK_BYTES, Sender, UNEXPECTED};
+use mete_jobs::step_helper::{CHUNK_BYTES, Sender, UNEXPECTED};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::getpgrp;
 use rustix::termios::tcgetpgrp;

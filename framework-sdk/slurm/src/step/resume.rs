@@ -5,7 +5,7 @@
 
 use std::io;
 
-use mete_batch::step_helper::CHUNK_BYTES;
+use mete_jobs::step_helper::CHUNK_BYTES;
 use prost::bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::watch;

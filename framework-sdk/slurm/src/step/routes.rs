@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
-use mete_batch::pattern::Names;
+use mete_jobs::pattern::Names;
 
 use super::components::Part;
 use super::launch::Step;

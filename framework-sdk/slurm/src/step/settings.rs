@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mete_batch::step_helper::IMPLICIT_GPUS;
-use mete_batch::submit::export::Environment;
+use mete_jobs::step_helper::IMPLICIT_GPUS;
+use mete_jobs::submit::export::Environment;
 use mete_proto::batch::v1::SlurmRequest;
 
 use super::binding::{Binding, Rule};
@@ -213,7 +213,7 @@ impl Settings {
             let times: u16 = times
                 .parse()
                 .map_err(|_| format!("invalid node list '{word}'"))?;
-            for name in mete_batch::hostlist::expand(names).map_err(|it| it.to_string())? {
+            for name in mete_common::hostlist::expand(names).map_err(|it| it.to_string())? {
                 let at = nodes
                     .iter()
                     .position(|node| node.name == name)

@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 
-use mete_batch::step_helper::{CHUNK_BYTES, Sender};
+use mete_jobs::step_helper::{CHUNK_BYTES, Sender};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{OptionalActions, Winsize, tcgetattr, tcsetattr, tcsetwinsize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -5,8 +5,8 @@ use std::ffi::{CStr, c_char, c_int};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_batch::step_helper::Sender;
-use mete_batch::submit::export::Environment;
+use mete_jobs::step_helper::Sender;
+use mete_jobs::submit::export::Environment;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, Semaphore, mpsc};

@@ -10,9 +10,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mete_batch::step_helper::Sender;
-use mete_batch::submit::export::{Environment, environment};
 use mete_common::tmpdir;
+use mete_jobs::step_helper::Sender;
+use mete_jobs::submit::export::{Environment, environment};
 use mete_model::details::StepState;
 use mete_proto::exec::STEPS;
 use rustix::fs::{Access, Mode, access};
@@ -126,7 +126,7 @@ impl Tasks {
         if !launch.binding.selects_gpus
             && launch
                 .environment
-                .contains_key(mete_batch::step_helper::IMPLICIT_GPUS)
+                .contains_key(mete_jobs::step_helper::IMPLICIT_GPUS)
         {
             // Slurm does not list unrequested GPUs. A selection that the script made stays.
             command

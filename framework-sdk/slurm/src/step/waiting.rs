@@ -13,7 +13,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use mete_batch::submit::export::Environment;
+use mete_jobs::submit::export::Environment;
 use mete_proto::exec::STEPS;
 use rustix::io::{FdFlags, fcntl_setfd};
 

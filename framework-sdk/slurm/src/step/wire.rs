@@ -4,7 +4,7 @@
 //! The two can be of different releases. A helper ignores unknown fields, but exits on an unknown
 //! request.
 
-use mete_batch::submit::export::Environment;
+use mete_jobs::submit::export::Environment;
 use serde::{Deserialize, Serialize};
 
 use super::binding::Binding;

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use mete_batch::step_helper::ARGUMENT;
+use mete_jobs::step_helper::ARGUMENT;
 use serde::{Deserialize, Serialize};
 
 use super::container::{self, Container};

@@ -1,8 +1,8 @@
 //! Expresses a Slurm request in mete's own flags, where that is possible: each node becomes one
 //! element of a gang, and all are of the same size. Without a node count, all tasks share one.
 
-use mete_batch::submit::export::Environment;
-use mete_batch::submit::overrides::per_node;
+use mete_jobs::submit::export::Environment;
+use mete_jobs::submit::overrides::per_node;
 use mete_proto::batch::v1::SlurmRequest;
 use mete_sdk::model::Bytes;
 

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use mete_batch::submit::directives::directives;
-use mete_batch::submit::flags::JobFlags;
-use mete_batch::submit::job::{self, spec};
-use mete_batch::submit::script::{is_script, parse, read};
-use mete_batch::submit::{Outcome, Submitter};
+use mete_jobs::submit::directives::directives;
+use mete_jobs::submit::flags::JobFlags;
+use mete_jobs::submit::job::{self, spec};
+use mete_jobs::submit::script::{is_script, parse, read};
+use mete_jobs::submit::{Outcome, Submitter};
 use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::Code;
 
@@ -350,7 +350,7 @@ fn converted_flags_are_equivalent() {
 fn repeated_constraints_and_licences_add_up() {
     let text = "#SBATCH -C avx -x n1 -L ansys\n#SBATCH -C ib -x n2 -L matlab\n";
     let found = directives(text, "#SBATCH").expect("directives");
-    let result = translate(text, &found, &mete_batch::submit::Roles::new(), true);
+    let result = translate(text, &found, &mete_jobs::submit::Roles::new(), true);
     let words: String = result.lines().flatten().collect();
     for value in ["avx", "n1", "ansys", "ib", "n2", "matlab"] {
         assert!(words.contains(value), "{words}");

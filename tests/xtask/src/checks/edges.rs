@@ -48,10 +48,18 @@ const WIRE: &[&str] = &[
     "uuid",
 ];
 const CORE_ONLY: &[&str] = &["raft", "sled", "slog"];
+const CORE_AND_DATABASE: &[&str] = &["raft", "sled", "slog", "sqlx"];
 const DOWN_TO_MODEL: &[&str] = &["mete-model"];
 const CLIENT: &[&str] = &["mete-model", "mete-proto", "mete-common"];
 const CLIENT_SIDE: &[&str] = &["mete-model", "mete-proto", "mete-common", "mete-client"];
 const FRAMEWORK: &[&str] = &["mete-sdk", "mete-proto", "mete-common", "mete-client"];
+const BATCH: &[&str] = &[
+    "mete-sdk",
+    "mete-proto",
+    "mete-common",
+    "mete-client",
+    "mete-jobs",
+];
 const BROKER: &[&str] = &[
     "mete-model",
     "mete-proto",
@@ -87,8 +95,7 @@ const CLI: &[&str] = &[
     "mete-common",
     "mete-client",
     "mete-sdk",
-    "mete-batch",
-    "mete-kubernetes",
+    "mete-jobs",
 ];
 const FRONT_END: &[&str] = &[
     "mete-model",
@@ -96,7 +103,7 @@ const FRONT_END: &[&str] = &[
     "mete-common",
     "mete-client",
     "mete-sdk",
-    "mete-batch",
+    "mete-jobs",
     "mete-cli",
 ];
 const LOCAL_KUBERNETES: &[&str] = &[
@@ -114,6 +121,7 @@ const REPLAY: &[&str] = &[
     "mete-client",
     "mete-state",
     "mete-broker",
+    "mete-jobs",
     "mete-batch",
     "mete-simulator",
     "mete-cli",
@@ -153,6 +161,7 @@ const BINARY: &[&str] = &[
     "mete-simulator",
     "mete-replay",
     "mete-bench",
+    "mete-jobs",
     "mete-batch",
     "mete-service",
     "mete-kubernetes",
@@ -180,7 +189,8 @@ const RULES: &[Rule] = &[
     rule("mete-broker", BROKER, TEST_SUPPORT, &["kube", "clap"]),
     rule("mete-agent", CLIENT_SIDE, TEST_SUPPORT, CORE_ONLY),
     rule("mete-sdk", CLIENT_SIDE, &[], CORE_ONLY),
-    rule("mete-batch", FRAMEWORK, TESTING, CORE_ONLY),
+    rule("mete-jobs", FRAMEWORK, &[], CORE_AND_DATABASE),
+    rule("mete-batch", BATCH, TESTING, CORE_ONLY),
     rule("mete-service", FRAMEWORK, TESTING, CORE_ONLY),
     rule("mete-kubernetes", FRAMEWORK, TESTING, CORE_ONLY),
     rule("mete-testing", TEST_BROKER, &[], CORE_ONLY),
@@ -395,6 +405,9 @@ mod tests {
             ("mete-allocator", "mete-state"),
             ("mete-sdk", "mete-broker"),
             ("mete-batch", "mete-service"),
+            ("mete-jobs", "mete-batch"),
+            ("mete-cli", "mete-batch"),
+            ("mete-cli", "mete-kubernetes"),
             ("mete-xtask", "mete-model"),
         ] {
             let diagnostics = diagnostics(package, &json!({ "name": needed, "kind": null }));

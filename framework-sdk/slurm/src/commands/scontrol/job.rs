@@ -4,10 +4,10 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 use std::time::Duration;
 
-use mete_batch::hostlist;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::output::{note, out, out_bytes};
+use mete_common::hostlist;
 
 use super::keyword;
 use crate::commands::refusal::DENIED;

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use mete_batch::hostlist;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::out;
 use mete_client::calendar::{self, Calendar, Clock, Draft};
+use mete_common::hostlist;
 use mete_model::calendar::{Entry, NEVER, Zone};
 use mete_model::{Code, Span, Timestamp};
 

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mete_batch::hostlist;
-use mete_batch::queue::MAX_JOBS;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::output::{display, note, out};
+use mete_common::hostlist;
+use mete_jobs::limits::MAX_JOBS;
 use mete_model::Code;
 use mete_proto::admin::v1::{self as admin, Kind, object::Object};
 use mete_proto::batch::v1::{GetQueueStatusRequest, PartitionsRequest};

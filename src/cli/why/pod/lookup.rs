@@ -1,16 +1,15 @@
 //! Finds a pod's state and claim. A framework with virtual nodes in an open cluster answers itself.
 //! Otherwise they come from the user's kubeconfig and from the claims that the masters hold.
 
+use mete_cli::command::Client;
+use mete_cli::error::{CliError, Outcome};
+use mete_cli::objects;
 use mete_client::security::Credentials;
 use mete_kubernetes::why::{self, Known, Mention, Obstacle, Unknown};
 use mete_model::Code;
 use mete_proto::admin::v1::object::Object;
 use mete_proto::admin::v1::{Filter, Framework, Kind};
 use mete_proto::kubelet::NODE_LABEL;
-
-use crate::command::Client;
-use crate::error::{CliError, Outcome};
-use crate::objects;
 
 /// A pod's namespace and name.
 type PodName<'a> = (&'a str, &'a str);

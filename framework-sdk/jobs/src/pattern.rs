@@ -43,7 +43,8 @@ impl Names<'_> {
 
     /// Fills a pattern for a job that has no Slurm request, in which `%a` is always `index` and
     /// `%j` never uses an element's own id.
-    pub(crate) fn fill_native(&self, pattern: &str, index: u32) -> String {
+    #[must_use]
+    pub fn fill_native(&self, pattern: &str, index: u32) -> String {
         let needs_index = self.index.is_some() && !pattern.contains("%a");
         expand(pattern, |letter, width| match letter {
             'j' if needs_index => Some(format!("{:0width$}_{index}", self.job)),

@@ -109,14 +109,6 @@ pub struct Submitter {
     pub allocations: bool,
 }
 
-#[cfg(test)]
-const SUBMITTER: Submitter = Submitter {
-    apply_sbatch: |_, _, _, _, _| Ok(false),
-    allocations: true,
-    slurm_roles: || Ok(Roles::new()),
-    warn: |_| {},
-};
-
 /// Resolves a directory against the current one.
 fn absolute(directory: &Path) -> Outcome<PathBuf> {
     std::path::absolute(directory).map_err(|error| SubmitError {

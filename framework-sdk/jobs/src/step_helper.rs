@@ -36,7 +36,8 @@ pub const CHUNK_BYTES: usize = 16 << 10;
 
 /// Which processes of a job get a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Target {
+pub enum Target {
+    /// The main process only.
     Main,
     /// The tasks of one step, or of all.
     Steps(Option<u32>),
@@ -179,7 +180,10 @@ enum Reply {
 
 /// Signals the tasks of one step or of all, and with `script` the main process first. Returns whether
 /// it did the latter, which the helper or shim of an older release does not.
-pub(crate) async fn signal(
+///
+/// # Errors
+/// `NOT_FOUND` if the step is not running, `UNREACHABLE` if the helper fails, or as [`start`].
+pub async fn signal(
     node: &NodeClient,
     (framework, run): (&str, &RunId),
     step: Option<u32>,

@@ -3,6 +3,13 @@
 
 mod lookup;
 
+use futures_util::future::BoxFuture;
+use mete_cli::command::Client;
+use mete_cli::error::Outcome;
+use mete_cli::explain::ask;
+use mete_cli::jobs::reasons::reason;
+use mete_cli::output::display;
+use mete_cli::tasks::{self, run_name};
 use mete_common::shell::quote;
 use mete_kubernetes::why::Known;
 use mete_model::Code;
@@ -10,12 +17,6 @@ use mete_proto::admin::v1::{Filter, Kind, Task};
 use mete_proto::explain::v1::{ExplainResponse, Help, Reason, Subject};
 
 use self::lookup::known;
-use super::ask;
-use crate::command::Client;
-use crate::error::Outcome;
-use crate::jobs::reasons::reason;
-use crate::output::display;
-use crate::tasks::{self, run_name};
 
 /// The namespace of a pod that is named without one.
 const DEFAULT_NAMESPACE: &str = "default";
@@ -24,7 +25,15 @@ const DEFAULT_NAMESPACE: &str = "default";
 ///
 /// # Errors
 /// `NOT_FOUND`, `FRAMEWORK_AWAY`, `UNREACHABLE`, or the refusal of a master.
-pub(super) async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome<ExplainResponse> {
+pub(crate) fn explain<'a>(
+    client: &'a Client,
+    pod: &'a str,
+    nodes: bool,
+) -> BoxFuture<'a, Outcome<ExplainResponse>> {
+    Box::pin(answered(client, pod, nodes))
+}
+
+async fn answered(client: &Client, pod: &str, nodes: bool) -> Outcome<ExplainResponse> {
     let (namespace, name) = pod.split_once('/').unwrap_or((DEFAULT_NAMESPACE, pod));
     let title = format!("{namespace}/{name}");
     let task = newest(client, namespace, name).await?;

@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
-use mete_client::admin::Error;
+use mete_client::admin::{Cluster, Error};
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
-
-use super::Cluster;
-use crate::error::Outcome;
 
 /// Gives each call the whole request timeout, so that a long list does not exceed it.
 #[derive(Clone, Debug)]
@@ -22,7 +19,7 @@ impl BatchConnection {
     ///
     /// # Errors
     /// As [`Cluster::ask_batch`].
-    pub async fn open(cluster: &Cluster) -> Outcome<Self> {
+    pub async fn open(cluster: &Cluster) -> Result<Self, Error> {
         let service = cluster.ask_batch(|service| async { Ok(Response::new(service)) });
         Ok(Self {
             service: Box::pin(service).await?,
@@ -34,7 +31,10 @@ impl BatchConnection {
     ///
     /// # Errors
     /// The refusal, or `TIMED_OUT`.
-    pub async fn ask<T, F>(&self, call: impl FnOnce(BatchServiceClient<Channel>) -> F) -> Outcome<T>
+    pub async fn ask<T, F>(
+        &self,
+        call: impl FnOnce(BatchServiceClient<Channel>) -> F,
+    ) -> Result<T, Error>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -42,6 +42,6 @@ impl BatchConnection {
         let answer = answer
             .await
             .map_err(|_late| Error::BatchTimedOut(self.timeout))?;
-        Ok(answer.map_err(Error::from)?.into_inner())
+        Ok(answer?.into_inner())
     }
 }
