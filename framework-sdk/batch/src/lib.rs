@@ -1,61 +1,27 @@
-//! The batch framework: a Slurm-like scheduler for jobs, arrays, gangs and sessions, built on the
-//! public SDK.
+//! The batch framework's server: a Slurm-like scheduler for jobs, arrays, gangs and sessions, built
+//! on the public SDK. What its clients need is in `mete-jobs`.
 //!
 //! [`queue`] is a pure state machine that holds all the rules, and an event loop does its I/O. The
 //! queue is persisted in the broker's framework store, so the process may be killed at any moment.
 //! On restart it reads the store and reconciles it with the broker's snapshot of its runs. It
 //! answers offers immediately and never holds them. Ended jobs move on to a [`Database`].
 
-mod access;
 mod admission;
 mod allocation;
-mod alternatives;
-mod archived;
-mod argv;
-mod bookings;
-mod demand;
-mod details;
-mod element;
-mod estimate_cache;
-mod estimates;
 mod event_loop;
-pub mod executor;
-mod executor_service;
 mod history;
-mod holds;
-mod hook;
-mod input;
 mod job;
 mod launch;
-mod launcher;
-mod list;
-mod lookup;
-mod mail;
-mod metrics;
-mod partitions;
-mod payload;
-mod program;
-mod query;
 pub mod queue;
 mod records;
-mod redact;
 mod refused;
-mod registration;
-mod retry;
-mod roles;
 mod service;
+pub mod sessions;
 mod shared;
-mod signals;
-pub mod simulated;
 mod site;
-mod site_poll;
 pub mod standby;
-mod task_records;
-mod task_spec;
 #[cfg(test)]
 mod tests;
-mod time_limit;
-mod watch;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -73,13 +39,14 @@ use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
 use crate::event_loop::EventLoop;
-use crate::executor_service::Executors;
 pub use crate::history::Database;
-pub use crate::hook::HookSettings;
-pub use crate::mail::{MailSettings, is_address};
-pub use crate::roles::RoleSettings;
+pub use crate::queue::mail::message::is_address;
 use crate::service::Api;
+use crate::service::executor_service::Executors;
 use crate::shared::{Settings, Shared};
+pub use crate::site::hook::HookSettings;
+pub use crate::site::mail::MailSettings;
+pub use crate::site::roles::RoleSettings;
 
 /// How often the certificate and the masters' addresses are checked.
 const MAINTAIN_INTERVAL: Duration = Duration::from_secs(5);
@@ -186,7 +153,7 @@ async fn run_until(
     let mut shutdown = std::pin::pin!(shutdown);
     if config.roles.all {
         tokio::select! {
-            () = Box::pin(roles::recall(&mut config)) => {}
+            () = Box::pin(site::roles::recall(&mut config)) => {}
             () = &mut shutdown => return Ok(()),
         }
     }
@@ -215,7 +182,7 @@ where
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let roles = roles::Roles::new(&mut config);
+    let roles = site::roles::Roles::new(&mut config);
     let credentials = config.credentials.take();
     if let Some(credentials) = &credentials {
         config.session.dial = credentials.dialer();
@@ -224,7 +191,7 @@ where
         }
     }
     let site = site::SiteCache::new(config.session.dial.clone());
-    let hook = hook::Hook::new(config.hook);
+    let hook = site::hook::Hook::new(config.hook);
     let name = config.session.name.clone();
     let history = config.history.map(|it| history::History::new(it, name));
     let (session, events) = Session::open_with_waiting(config.session)?;
@@ -242,7 +209,7 @@ where
         credentials.clone(),
     );
     let api = BatchServiceServer::new(Api::new(shared.clone()))
-        .max_decoding_message_size(service::MAX_BYTES.saturating_add(input::MAX_BYTES))
+        .max_decoding_message_size(service::MAX_BYTES.saturating_add(job::input::MAX_BYTES))
         .max_encoding_message_size(service::MAX_BYTES);
     let mut routes = tonic::service::Routes::builder();
     let executors = ExecutorServiceServer::new(Executors::new(shared.clone()));
@@ -263,7 +230,7 @@ where
             None => std::future::pending().await,
         }
     });
-    let registrations = metrics::register(&shared);
+    let registrations = shared::metrics::register(&shared);
     // The watchdog has its own task, so that a blocked event loop does not block it.
     let mut watchdog = tokio::task::JoinSet::new();
     if config.steps_down {

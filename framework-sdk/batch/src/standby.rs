@@ -12,8 +12,8 @@ use mete_sdk::{Code, Error, Reason};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::registration::{client, find};
 use crate::shared::{Command, Shared};
+use crate::site::registration::{client, find};
 use crate::{Config, MAINTAIN_INTERVAL};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,7 +46,7 @@ pub async fn stand_by(config: &mut Config) -> Result<(), Error> {
 async fn until_vacant(config: &mut Config) -> Result<(), Error> {
     let (readiness, current) = watch::channel(Err("not connected to a master".to_owned()));
     let _readiness = metrics::readiness(move || current.borrow().clone());
-    let _metrics = metrics::source(|samples| crate::metrics::report_active(samples, false));
+    let _metrics = metrics::source(|samples| crate::shared::metrics::report_active(samples, false));
     let mut cluster = client(config);
     let (mut is_known, mut vacant_since) = (false, None);
     loop {

@@ -1,6 +1,6 @@
 //! `mete batch executor`: runs a session's executor against the selected cluster.
 
-use mete_batch::executor::{self, Connect, Executor, ExecutorError};
+use mete_batch::sessions::executor::{self, Connect, Executor, ExecutorError};
 use mete_cli::client::Cluster;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::signals::stop_signal;

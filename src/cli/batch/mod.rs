@@ -26,7 +26,7 @@ pub mod submit;
 pub mod wait;
 
 use clap::Subcommand;
-use mete_batch::executor::Executor;
+use mete_batch::sessions::executor::Executor;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mete_batch::simulated::{SimulatedQueue, job_of};
+use mete_batch::queue::simulated::{SimulatedQueue, job_of};
 use mete_broker::request::{Accept, AcceptLaunch, FrameworkAction, Refuse, Reply};
 use mete_cli::error::Outcome;
 use mete_model::{

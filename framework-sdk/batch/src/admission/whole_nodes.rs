@@ -14,7 +14,7 @@ use mete_sdk::model::{Bytes, ClassPath};
 use super::{resources, takes_whole_nodes};
 use crate::allocation::inventory::Node;
 use crate::allocation::totals_of;
-use crate::demand;
+use crate::launch::demand;
 use crate::refused::Refused;
 
 /// Milli-CPUs and GPUs.

@@ -4,7 +4,7 @@ use mete_sdk::{Code, ExtendedUpdate, TaskPhase, TaskUpdate};
 
 use super::inventory::Node;
 use super::*;
-use crate::element::Attempt;
+use crate::job::element::Attempt;
 use crate::queue::Queue;
 use crate::records;
 

@@ -22,12 +22,12 @@ use crate::allocation::bounds::NoLayout;
 use crate::allocation::inventory::{Node, Nodes};
 use crate::allocation::layout::{Basis, Group, Layout};
 use crate::allocation::node_of;
-use crate::bookings;
-use crate::demand;
-use crate::element::Attempt;
+use crate::job::element::Attempt;
+use crate::job::partitions::Target;
 use crate::job::{Job, run_id};
 use crate::launch::LaunchTemplate;
-use crate::partitions::Target;
+use crate::launch::demand;
+use crate::shared::bookings;
 
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 

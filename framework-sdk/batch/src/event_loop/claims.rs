@@ -8,9 +8,9 @@ use mete_sdk::{Code, Error, Reason, Result, Waiting};
 
 use super::allocations::job_of;
 use super::{ANSWER_TIMEOUT, EventLoop, RETRY_INTERVAL};
-use crate::demand;
 use crate::job::Job;
-use crate::partitions::Target;
+use crate::job::partitions::Target;
+use crate::launch::demand;
 use crate::queue::{Outlook, Queue};
 
 /// Retry delay after the broker rejects a claim. It is long because only an outside change helps.

@@ -8,10 +8,10 @@ use mete_sdk::model::details::NodeGroup;
 use mete_sdk::{Offers, RunId};
 
 use super::{EventLoop, attempt_in};
-use crate::element::{Element, State};
+use crate::job::element::{Element, State};
+use crate::job::partitions::Target;
 use crate::job::run_id;
 use crate::launch::LaunchTemplate;
-use crate::partitions::Target;
 use crate::queue::Queue;
 
 /// The placement of a gang's ranks.

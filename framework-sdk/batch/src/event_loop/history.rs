@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::EventLoop;
-use crate::archived::Batch;
+use crate::history::archived::Batch;
 use crate::history::{Error, Receipt};
 use crate::queue::Queue;
 

@@ -7,9 +7,9 @@ use mete_sdk::{Code, Connected, Error, Result, RunInfo};
 
 use super::{ANSWER_TIMEOUT, EventLoop, Iteration, blocked_owners};
 use crate::queue::Queue;
+use crate::records::task_records;
 use crate::records::{self, Jobs};
 use crate::shared::Shared;
-use crate::task_records;
 
 const USAGE_INTERVAL: Duration = Duration::from_secs(5);
 

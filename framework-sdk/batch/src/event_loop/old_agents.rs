@@ -7,7 +7,7 @@ use mete_sdk::Offer;
 
 use super::EventLoop;
 use super::allocations::job_of;
-use crate::argv::needs_exec;
+use crate::launch::argv::needs_exec;
 use crate::queue::Queue;
 
 impl EventLoop {

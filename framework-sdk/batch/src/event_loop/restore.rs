@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::EventLoop;
-use crate::element::Attempt;
+use crate::job::element::Attempt;
 use crate::queue::{NUMBERS_KEY, Queue};
 
 const MAX_CONCURRENT: usize = 128;

@@ -6,7 +6,7 @@ use mete_sdk::model::{RETAINED_KEY, Timestamp};
 
 use super::EventLoop;
 use crate::job::Job;
-use crate::payload::Payload;
+use crate::job::payload::Payload;
 use crate::records::Writes;
 
 /// Stored as three big-endian numbers. Older releases read and write only the first.

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::EventLoop;
 use crate::job::run_id;
-use crate::queue::Order;
+use crate::sessions::Order;
 use crate::shared::ExecutorEvent;
 
 /// Group commit does not wait for a task that has already run longer than this.

@@ -16,7 +16,7 @@ use tokio::sync::SemaphorePermit;
 use tokio_stream::StreamExt as _;
 
 use super::{Error, History, integer, schema, text};
-use crate::archived;
+use crate::history::archived;
 use crate::job::Job;
 
 /// One read ends after this many rows or bytes.

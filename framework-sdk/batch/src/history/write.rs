@@ -4,7 +4,7 @@ use sqlx::{AnyConnection, AssertSqlSafe, Connection as _};
 
 use super::read::state_name;
 use super::{Error, History, WRITE_TIMEOUT, integer, schema, text, within};
-use crate::archived::{Batch, JobRow};
+use crate::history::archived::{Batch, JobRow};
 
 /// SQLite takes quadratic time to prepare numbered parameters.
 const ROWS_PER_STATEMENT: usize = 32;

@@ -13,12 +13,12 @@ use super::{
     MAX_RETRIES, Queue, Requester, RunLimits, conditions, end_rules, gang, holds, unreachable,
 };
 use crate::admission::set_names;
-use crate::element::State;
-use crate::holds::Holds;
 use crate::job::Job;
+use crate::job::element::State;
+use crate::job::holds::Holds;
+use crate::job::retry::Next;
 use crate::records;
 use crate::refused::Refused;
-use crate::retry::Next;
 
 /// An element's attempt count must fit in one byte.
 const MAX_ATTEMPTS: u8 = 250;

@@ -5,10 +5,10 @@ use mete_sdk::model::{Span, StatusSource, Timestamp};
 use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
 
 use super::gang::running;
-use super::sessions::framework_status;
 use super::{Queue, Start, end_rules, gang_ends, unreachable};
-use crate::element::{Attempt, State};
-use crate::retry::{AttemptHistory, End, Next, wait};
+use crate::job::element::{Attempt, State};
+use crate::job::retry::{AttemptHistory, End, Next, wait};
+use crate::sessions::framework_status;
 
 impl Queue {
     /// Takes the next element of a job for a launch. It counts as running from here on.

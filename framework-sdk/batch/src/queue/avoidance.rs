@@ -11,11 +11,11 @@ use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
 
 use super::Queue;
 use super::failures::{Failures, MAX_ATTEMPTS, Names};
-use super::outbox::Outbox;
 use crate::allocation::inventory::Node;
-use crate::element::{Attempt, State};
 use crate::job::Job;
-use crate::retry::{MAX_REQUEUES, Next};
+use crate::job::element::{Attempt, State};
+use crate::job::outbox::Outbox;
+use crate::job::retry::{MAX_REQUEUES, Next};
 
 /// How many of a job's ready elements are considered for a slot.
 const LOOKAHEAD: usize = 32;

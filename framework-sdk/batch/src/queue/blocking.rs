@@ -9,7 +9,7 @@ use mete_sdk::model::Timestamp;
 
 use super::Queue;
 use super::conditions::{self, corresponding};
-use crate::element::{Attempt, State};
+use crate::job::element::{Attempt, State};
 use crate::job::{Blocked, Job};
 
 impl Queue {

@@ -9,7 +9,7 @@ use mete_sdk::model::Bytes;
 use mete_sdk::model::policy::Scope;
 
 use crate::job::Job;
-use crate::payload::Hash;
+use crate::job::payload::Hash;
 use crate::refused::Refused;
 
 /// The store's limit until all masters are upgraded.

@@ -6,7 +6,7 @@ use mete_sdk::ExtendedUpdate;
 use mete_sdk::model::{Span, Timestamp};
 
 use super::Queue;
-use crate::element::State;
+use crate::job::element::State;
 
 impl Queue {
     pub(crate) fn clock_stepped(&mut self, step: Step, now: Timestamp) {

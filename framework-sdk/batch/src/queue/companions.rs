@@ -12,9 +12,9 @@ use mete_sdk::model::details::{StepState, Steps};
 use mete_sdk::{Code, ExtendedUpdate, RunId, RunInfo, TaskPhase};
 
 use super::Queue;
-use super::sessions::framework_status;
 use crate::allocation::{LABEL, read_label, run_at, split_run};
-use crate::element::{Attempt, State};
+use crate::job::element::{Attempt, State};
+use crate::sessions::framework_status;
 
 /// The terminal statuses of the allocations that are ending, by first run and rank.
 pub(super) type Endings = BTreeMap<RunId, BTreeMap<usize, ExtendedUpdate>>;

@@ -10,8 +10,8 @@ use mete_proto::batch::v1::JobSpec;
 use mete_sdk::Code;
 use mete_sdk::model::{Span, Timestamp};
 
-use super::table::JobTable;
-use crate::element::{Element, State};
+use crate::job::element::{Element, State};
+use crate::job::table::JobTable;
 use crate::job::{Blocked, Job, Ownership};
 use crate::refused::Refused;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use mete_sdk::{PreemptionCost, RunId};
 
 use super::Queue;
-use crate::element::State;
 use crate::job::Job;
+use crate::job::element::State;
 
 impl Queue {
     /// The runs whose cost may have changed. `known` holds each job's cost as of the last call.

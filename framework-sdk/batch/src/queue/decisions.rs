@@ -7,8 +7,8 @@ use mete_proto::batch::v1::{Changes, OperatorDecisions};
 use mete_sdk::model::Span;
 use mete_sdk::model::policy::{Key, Rules, Scope, Violation};
 
-use crate::element::State;
 use crate::job::Job;
+use crate::job::element::State;
 use crate::refused::Refused;
 
 /// In which capacity a caller changes a job.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::dirty::DirtyRecords;
 use super::ended::EndedJobs;
-use super::table::JobTable;
-use crate::details::{self, Details, Dropped, Kind};
 use crate::job::Job;
+use crate::job::details::{self, Details, Dropped, Kind};
+use crate::job::table::JobTable;
+use crate::records::dirty::DirtyRecords;
 
 #[derive(Debug, Default)]
 pub(super) struct DetailBudget {

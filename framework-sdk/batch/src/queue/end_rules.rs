@@ -6,10 +6,10 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::model::signal::number_of;
 use mete_sdk::{Code, Exit, TaskPhase};
 
-use crate::element::State;
+use crate::job::element::State;
+use crate::job::retry::{self, AttemptHistory, End, Next};
 use crate::job::{self, Job};
 use crate::refused::Refused;
-use crate::retry::{self, AttemptHistory, End, Next};
 
 const MAX_RULES: usize = 300;
 

@@ -6,10 +6,10 @@ use std::sync::Weak;
 
 use mete_sdk::model::Timestamp;
 
-use super::table::JobTable;
-use crate::archived::{Batch, DetailsRow, JobRow};
-use crate::details::PageId;
+use crate::history::archived::{Batch, DetailsRow, JobRow};
 use crate::job::Job;
+use crate::job::details::PageId;
+use crate::job::table::JobTable;
 
 const BATCH_JOBS: usize = 2_000;
 const BATCH_BYTES: usize = 4 << 20;

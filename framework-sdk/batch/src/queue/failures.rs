@@ -8,9 +8,9 @@ use mete_sdk::model::details::ExecFailure;
 use mete_sdk::model::{Span, Timestamp};
 
 use crate::allocation::inventory::Node;
-use crate::alternatives;
 use crate::job::Job;
-use crate::retry::backoff;
+use crate::job::retry::backoff;
+use crate::launch::alternatives;
 
 /// Failed starts in a row if their cause may pass. The backoffs between them add up to 31 s.
 pub(super) const MAX_ATTEMPTS: u8 = 6;

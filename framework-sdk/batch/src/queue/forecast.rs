@@ -10,8 +10,8 @@ use prost::Message as _;
 
 use super::Queue;
 use super::window::position;
-use crate::demand::forecast_claim;
 use crate::job::{Job, Ownership};
+use crate::launch::demand::forecast_claim;
 
 /// The limits of a request.
 const MAX_JOBS: usize = 10_000;

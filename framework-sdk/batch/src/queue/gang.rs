@@ -12,9 +12,9 @@ use mete_common::clock::Step;
 use mete_sdk::RunId;
 use mete_sdk::model::{Span, Timestamp};
 
-use super::outbox::Outbox;
-use super::table::JobTable;
 use crate::job::Job;
+use crate::job::outbox::Outbox;
+use crate::job::table::JobTable;
 use crate::refused::Refused;
 
 /// A gang must fit in one accept.

@@ -8,9 +8,9 @@ use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
 
 use super::gang::running;
 use super::{Queue, end_rules};
-use crate::element::State;
 use crate::job::Job;
-use crate::retry::{End, MAX_REQUEUES, Next};
+use crate::job::element::State;
+use crate::job::retry::{End, MAX_REQUEUES, Next};
 
 /// Members reach the time limit moments apart, so those killed after the first time out too.
 pub(super) fn share_timeout(job: &Job, usual: Next) -> Next {

@@ -4,7 +4,7 @@ use mete_proto::batch::v1::Changes;
 use mete_sdk::Code;
 
 use super::{Queue, Requester};
-use crate::holds::Holds;
+use crate::job::holds::Holds;
 use crate::refused::Refused;
 
 /// The ranges are part of the job's record, and of its row in every list.

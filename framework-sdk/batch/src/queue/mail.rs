@@ -3,6 +3,8 @@
 //! Mail leaves only after its event is stored, and is not stored itself. A restart therefore loses
 //! what was waiting, but repeats nothing.
 
+pub(crate) mod message;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
@@ -10,10 +12,10 @@ use mete_common::clock::Step;
 use mete_proto::batch::v1::{JobState, MailEvent};
 use mete_sdk::model::{Span, Timestamp};
 
+use self::message::Message;
 use super::Queue;
-use crate::element::State;
+use crate::job::element::State;
 use crate::job::{Job, wire_state};
-use crate::mail::message::Message;
 
 /// Mail beyond these numbers is dropped.
 const MAX_WAITING: usize = 10_000;

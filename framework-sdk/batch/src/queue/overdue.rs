@@ -8,7 +8,7 @@ use mete_sdk::model::{Span, StatusSource, Timestamp};
 use mete_sdk::{Code, RunId, TaskPhase};
 
 use super::Queue;
-use super::sessions::framework_status;
+use crate::sessions::framework_status;
 
 /// The time for a live executor to stop the task and report that.
 const MARGIN: Span = Span::seconds(30);

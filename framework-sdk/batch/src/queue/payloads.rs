@@ -8,7 +8,7 @@ use mete_proto::batch::v1::JobSpec;
 use prost::Message as _;
 
 use crate::job::Job;
-use crate::payload::{Hash, Payload};
+use crate::job::payload::{Hash, Payload};
 
 /// Anything smaller costs less inside the job's record.
 const MIN_BYTES: usize = 160;

@@ -12,11 +12,12 @@ use mete_sdk::model::policy::{JobRules, Policy, Scope, ScopeKind, Violation};
 use super::alter::{is_move, is_resize};
 use super::check_launch;
 use super::decisions::Authority;
-use super::{Queue, queued, reuse};
+use super::{Queue, queued};
 use crate::admission::{Admission, Waived, set_names};
 use crate::allocation::inventory::Nodes;
 use crate::job::{Blocked, Job};
 use crate::refused::Refused;
+use crate::sessions::reuse;
 
 /// Who asks for a change, and what is needed to admit the jobs again.
 #[derive(Clone, Debug, Default)]

@@ -7,7 +7,7 @@ use mete_sdk::{RunId, RunInfo};
 
 use super::{Queue, warnings};
 use crate::allocation::split_run;
-use crate::element::State;
+use crate::job::element::State;
 
 impl Queue {
     /// Reconciles the queue with the broker's runs. Returns the runs to kill: cancelled and stale

@@ -10,9 +10,9 @@ use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
 use prost::Message as _;
 
 use super::Queue;
-use super::table::JobTable;
 use crate::allocation::{node_of, split_run};
-use crate::element::{Attempt, State};
+use crate::job::element::{Attempt, State};
+use crate::job::table::JobTable;
 use crate::job::{Blocked, Job};
 
 pub(crate) const NUMBERS_KEY: &str = "numbers";

@@ -8,7 +8,7 @@ use mete_jobs::dependency::{Condition, Dependency};
 use mete_sdk::model::{Span, Timestamp};
 
 use super::Queue;
-use crate::archived::Batch;
+use crate::history::archived::Batch;
 use crate::job::Job;
 
 /// How long an ended job stays in the store.

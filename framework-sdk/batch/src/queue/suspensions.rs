@@ -10,9 +10,9 @@ use mete_sdk::{Code, RunId};
 use super::decisions::Authority;
 use super::{Queue, Requester, Signal};
 use crate::allocation::run_at;
-use crate::argv::has_steps;
-use crate::element::State;
 use crate::job::Job;
+use crate::job::element::State;
+use crate::launch::argv::has_steps;
 use crate::records;
 use crate::refused::Refused;
 

@@ -6,14 +6,14 @@ use mete_sdk::model::Timestamp;
 use mete_sdk::model::details::ExecFailure;
 use mete_sdk::{Code, Exit, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
 
-use super::reuse::configures_executor;
-use super::sessions::{Upkeep, framework_status};
-use super::{Order, Queue, Start};
-use crate::element::{Attempt, State};
+use super::{Queue, Start};
+use crate::job::element::{Attempt, State};
 use crate::job::{Job, run_id};
 use crate::launch::LaunchTemplate;
+use crate::launch::task_spec::TIME_LIMIT;
 use crate::refused::Refused;
-use crate::task_spec::TIME_LIMIT;
+use crate::sessions::reuse::configures_executor;
+use crate::sessions::{Order, Upkeep, framework_status};
 
 /// How many earlier tasks are examined to estimate a start. More than a session has executors.
 const LOOKBACK: usize = 2_048;
@@ -241,8 +241,8 @@ impl Queue {
                     break;
                 };
                 let max_age = self.jobs.get(&session);
-                let max_age =
-                    max_age.and_then(|it| super::reuse::max_age(it, &placement.partition));
+                let max_age = max_age
+                    .and_then(|it| crate::sessions::reuse::max_age(it, &placement.partition));
                 if placement.running && max_age.is_some_and(|it| now.since(placement.started) > it)
                 {
                     self.sessions.drain_executors(&self.jobs, &[executor]);

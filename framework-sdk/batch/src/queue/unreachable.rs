@@ -10,10 +10,10 @@ use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::{Span, StatusSource};
 use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
 
-use crate::element::State;
 use crate::job::Job;
+use crate::job::element::State;
+use crate::job::retry::{End, Next};
 use crate::refused::Refused;
-use crate::retry::{End, Next};
 
 /// What happens to jobs on a node that stays unreachable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

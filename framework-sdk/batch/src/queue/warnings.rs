@@ -10,14 +10,14 @@ use mete_sdk::model::quota::TicketId;
 use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
 
-use super::dirty::DirtyRecords;
-use super::table::JobTable;
-use crate::argv::has_steps;
-use crate::element::{Attempt, State};
 use crate::job::Job;
+use crate::job::element::{Attempt, State};
+use crate::job::retry::End;
+use crate::job::table::JobTable;
 use crate::launch::LAUNCHED_LABEL;
+use crate::launch::argv::has_steps;
+use crate::records::dirty::DirtyRecords;
 use crate::refused::Refused;
-use crate::retry::End;
 
 /// Deadlines arrive as remaining time, so two within this many milliseconds count as the same.
 const SAME_DEADLINE: u64 = 1_000;

@@ -12,15 +12,15 @@ use mete_sdk::model::policy::{Scope, ScopeKind};
 use tonic::Status;
 
 use super::Api;
-use crate::access::refuse_system_account;
 use crate::admission::{Admission, Waived, set_names};
 use crate::allocation::components;
-use crate::hook::Event;
-use crate::input::Input;
-use crate::mail;
+use crate::job::input::Input;
 use crate::queue::{Alteration, Requester, check_launch, is_move, is_resize};
 use crate::refused::Refused;
+use crate::shared::access::refuse_system_account;
 use crate::site::Site;
+use crate::site::hook::Event;
+use crate::site::mail;
 
 /// A user's Unix groups: those that the masters have verified, or else this host's.
 async fn groups_of(caller: &Caller, user: &str) -> Vec<String> {

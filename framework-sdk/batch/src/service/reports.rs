@@ -12,10 +12,10 @@ use mete_sdk::Code;
 use super::Api;
 use crate::history::{self, Filter, Found, History};
 use crate::job::Job;
-use crate::list::{self, Wanted};
-use crate::query::{self, Position};
 use crate::queue::Queue;
 use crate::refused::Refused;
+use crate::service::list::{self, Wanted};
+use crate::service::query::{self, Position};
 
 const MAX_TRIES: usize = 5;
 

@@ -9,7 +9,8 @@ use tonic::Status;
 use super::{Api, verdict};
 use crate::queue::Alteration;
 use crate::refused::Refused;
-use crate::{signals, time_limit};
+use crate::service::time_limit;
+use crate::shared::signals;
 
 impl Api {
     pub(super) async fn suspend(

@@ -4,10 +4,10 @@ use mete_client::Caller;
 use mete_client::security::wire::{Grant, Profile, Rank, Rights};
 
 use super::*;
-use crate::access::Access;
+use crate::launch::task_spec::task_spec;
 use crate::queue::Alteration;
-use crate::redact;
-use crate::task_spec::task_spec;
+use crate::service::redact;
+use crate::shared::access::Access;
 
 pub(super) fn person(user: &str, rank: Rank) -> Caller {
     let role = if rank == Rank::Admin { "" } else { "batch" };

@@ -36,7 +36,7 @@ fn final_elastic_gang_is_a_group() {
     };
     for (spec, is_final) in [(gang.clone(), false), (no_requeue(gang), true)] {
         let (queue, name) = queue_for(spec);
-        let task = crate::task_spec::task_spec(queue.find(&name).expect("the job"));
+        let task = crate::launch::task_spec::task_spec(queue.find(&name).expect("the job"));
         let cost = task.details.preemption_cost.expect("a cost");
         assert_eq!(
             (cost.protected, cost.group),
@@ -57,7 +57,7 @@ fn executor_costs_its_current_task() {
         ..spec("0-1", 0)
     });
     let executors = [0, 1].map(|_| start(&mut queue, &session).expect("a run"));
-    let input = crate::input::Input::read(b"1\n").expect("a line");
+    let input = crate::job::input::Input::read(b"1\n").expect("a line");
     let tasks = no_requeue(wire::JobSpec {
         name: "tasks".to_owned(),
         in_session: session,
@@ -85,6 +85,6 @@ fn no_reclaim_reaches_the_claim() {
         no_reclaim: true,
         ..spec("", 0)
     });
-    let claim = crate::demand::wire_claim(queue.find(&name).expect("the job"), 1);
+    let claim = crate::launch::demand::wire_claim(queue.find(&name).expect("the job"), 1);
     assert!(claim.terms.is_some_and(|terms| terms.no_reclaim));
 }

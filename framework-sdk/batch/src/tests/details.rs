@@ -3,7 +3,7 @@
 use mete_sdk::model::{Bytes, Usage};
 
 use super::*;
-use crate::details::{MAX_PER_KIND, PAGE};
+use crate::job::details::{MAX_PER_KIND, PAGE};
 
 fn attempt_on(node: &str) -> Attempt {
     Attempt {
@@ -178,7 +178,7 @@ fn budget_evicts_oldest_jobs_first() {
         .filter(|(key, _)| key.starts_with(b"ended/"))
         .map(|(_, value)| value.len())
         .sum();
-    assert!(bytes <= crate::details::MAX_BYTES, "{bytes}");
+    assert!(bytes <= crate::job::details::MAX_BYTES, "{bytes}");
 
     queue.forget_oldest();
     store(&mut stored, &mut queue);

@@ -191,7 +191,7 @@ fn array_reserves_until_first_launch() {
     });
     for (wanted, reserve_after) in [(4, Some(0)), (3, None)] {
         assert_eq!(queue.take_demand(), [(name.clone(), wanted)]);
-        let claim = crate::demand::wire_claim(queue.find(&name).expect("the job"), wanted);
+        let claim = crate::launch::demand::wire_claim(queue.find(&name).expect("the job"), wanted);
         assert_eq!(claim.expected_runtime_ms, 60_000);
         assert_eq!(
             claim.terms.and_then(|it| it.reserve_after_ms),

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::details::{MAX_PER_KIND, PAGE};
 use crate::history::{Database, Filter, History, Receipt};
+use crate::job::details::{MAX_PER_KIND, PAGE};
 use crate::queue::{Alteration, Limits};
 
 /// A queue that keeps no ended job longer than it must.

@@ -4,7 +4,8 @@ use mete_proto::batch::v1::MailEvent::{self, Begin, End, Fail, InvalidDepend, Re
 use mete_sdk::model::Span;
 
 use super::*;
-use crate::mail::{admit, is_address};
+use crate::is_address;
+use crate::site::mail::admit;
 
 fn mailing(array: &str, events: &[MailEvent]) -> wire::JobSpec {
     wire::JobSpec {

@@ -7,7 +7,7 @@ use mete_sdk::model::{Bytes, ClassPath, DeviceId, DeviceShare, MilliCpu};
 use super::*;
 use crate::admission::{Admission, Waived};
 use crate::allocation::inventory::Node;
-use crate::input::Input;
+use crate::job::input::Input;
 use crate::queue::{Alteration, Requester};
 use crate::refused::Refused;
 

@@ -1,9 +1,10 @@
 //! Tests of sessions: executors get one task at a time, and two attempts of a task never overlap.
 
 use super::*;
-use crate::input::Input;
-use crate::queue::{Alteration, Order};
-use crate::task_records;
+use crate::job::input::Input;
+use crate::queue::Alteration;
+use crate::records::task_records;
+use crate::sessions::Order;
 
 fn queue(settings: wire::Session) -> (Queue, String) {
     queue_for(wire::JobSpec {

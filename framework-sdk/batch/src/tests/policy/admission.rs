@@ -292,7 +292,7 @@ fn session_tasks_follow_session() {
 
 #[test]
 fn old_executor_is_replaced() {
-    use crate::queue::Order;
+    use crate::sessions::Order;
 
     let mut site = Site::new(TWO);
     let name = site.submit(job!("b", array: "0-9".into(), reuse: 1));

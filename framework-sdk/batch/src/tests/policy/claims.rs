@@ -1,8 +1,8 @@
 //! Claims and launches under a policy, and when it changes.
 
 use super::*;
-use crate::demand;
 use crate::launch::LaunchTemplate;
+use crate::launch::demand;
 
 const TWO: &str = "
     partitions.a = { nodes = 's[1-2]', tolerate = ['spot'], band = 'spill' }

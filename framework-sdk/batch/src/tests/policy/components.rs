@@ -3,7 +3,7 @@
 use super::*;
 use crate::allocation::components::unpack;
 use crate::allocation::layout::{Basis, Layout};
-use crate::alternatives;
+use crate::launch::alternatives;
 
 fn joined<const N: usize>(parts: [wire::JobSpec; N]) -> wire::JobSpec {
     let components = parts.into_iter().map(|it| wire::JobComponent {

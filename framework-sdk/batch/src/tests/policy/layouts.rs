@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::allocation::layout::Basis;
-use crate::alternatives;
+use crate::launch::alternatives;
 
 /// The CPUs on each node of the job's layout in each of its partitions.
 fn layouts(site: &mut Site, spec: wire::JobSpec, basis: Basis) -> Vec<Vec<u64>> {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::Config;
-use crate::roles::Roles;
+use crate::site::roles::Roles;
 
 /// The job's role and account, or the refusal. The first role, `first`, is the default.
 async fn assign(policy: &str, mut spec: wire::JobSpec) -> String {

@@ -1,0 +1,481 @@
+//! Builds the launches of a job's elements: one shared task spec, plus each element's labels,
+//! output paths and Slurm variables. [`demand`] builds the claims that precede them.
+
+pub(crate) mod alternatives;
+pub(crate) mod argv;
+pub(crate) mod demand;
+mod launcher;
+pub(crate) mod task_spec;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use mete_jobs::pattern::Names;
+use mete_proto::batch::v1::{AllocatedNode, Element, OutputFiles, SlurmRequest};
+use mete_proto::exec::{ERROR, OUTPUT};
+use mete_sdk::model::details::{Exec, ExtendedSpec, TaskDetails};
+use mete_sdk::model::{Span, TaskSpec, Timestamp};
+use mete_sdk::{ExtendedLaunch, Launch, RunId, Slot};
+
+use self::task_spec::{TIME_LIMIT, WAIT_FOR_NODE, task_spec};
+use crate::allocation::inventory::Inventory;
+use crate::allocation::variables::{self, Variables};
+use crate::allocation::{self, companion_limit};
+use crate::job::{Job, run_id};
+
+/// The start of the line that the agent writes to a task's stderr when it stops the task.
+const STOP_NOTICE: &str = "METE_STOP_NOTICE";
+
+/// The run label that holds the launch time, in milliseconds since the Unix epoch.
+pub(crate) const LAUNCHED_LABEL: &str = "launched";
+
+/// The run label that holds its time limit in milliseconds, which may differ from the job's.
+pub(crate) const TIME_LIMIT_LABEL: &str = "time-limit-ms";
+
+/// The run label that holds its partition, from which a restart learns it.
+pub(crate) const PARTITION_LABEL: &str = "partition";
+
+/// An element that was chosen for a launch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Start {
+    pub run: RunId,
+    /// The element's numeric id.
+    pub id: u64,
+    pub index: u32,
+    pub array: bool,
+    /// Its job is a gang.
+    pub is_gang: bool,
+    /// The element's position in its job, from 0.
+    pub rank: usize,
+    /// As in [`Attempt`](crate::job::element::Attempt).
+    pub partition: String,
+}
+
+impl Start {
+    /// An attempt of the element at a position of its job.
+    pub(crate) fn of(job: &Job, at: usize, attempt: u32) -> Option<Self> {
+        let current = job.elements.get(at).and_then(|it| it.current.as_ref());
+        Some(Self {
+            partition: current.map(|it| it.partition.clone()).unwrap_or_default(),
+            run: run_id(&job.task(at), attempt)?,
+            id: job.id(at),
+            index: job.indices.get(at).copied().unwrap_or(0),
+            array: job.is_array(),
+            is_gang: job.spec.gang,
+            rank: at,
+        })
+    }
+}
+
+/// The files to which an element's last attempt writes, unless the job was renamed since.
+pub(crate) fn output_paths(job: &Job, element: &Element) -> Option<OutputFiles> {
+    let files = job.spec.files.as_ref().filter(|_| element.attempt > 0)?;
+    // With a launcher, only the first rank runs the command.
+    let at = job
+        .position(element.index)
+        .filter(|at| *at == 0 || !job.spec.launcher)?;
+    let start = Start::of(job, at, element.attempt)?;
+    let node = if element.node.is_empty() {
+        "%N"
+    } else {
+        &element.node
+    };
+    let launch = LaunchTemplate::of(job).launch(&start, node, Timestamp(0));
+    let directory = Path::new(&job.spec.working_directory);
+    let [output, error] = [OUTPUT, ERROR].map(|variable| {
+        let name = launch.environment.get(variable);
+        name.map_or_else(String::new, |it| directory.join(it).display().to_string())
+    });
+    Some(OutputFiles {
+        output,
+        error,
+        append: files.append,
+    })
+}
+
+/// The part of a launch that all elements of a job share.
+#[derive(Debug)]
+pub(crate) struct LaunchTemplate {
+    pub(crate) spec: Arc<TaskSpec>,
+    details: Arc<TaskDetails>,
+    /// In a job with a launcher, the spec of every rank but the first.
+    idle: Option<(Arc<TaskSpec>, Arc<TaskDetails>)>,
+    number: u64,
+    id: String,
+    name: String,
+    user: String,
+    files: OutputFiles,
+    /// The job's Slurm variables that are not in `spec`; `None` if it gets none.
+    slurm: Option<Variables>,
+    request: Option<SlurmRequest>,
+    /// Those of a heterogeneous job.
+    components: Vec<Job>,
+    /// The amounts of a node with the job's shape.
+    node: AllocatedNode,
+    /// Whether to label runs with their launch time, which warning signals need after a restart.
+    labels_launch_time: bool,
+}
+
+/// The time limit of a backfill slot, in milliseconds.
+pub(crate) fn limit_of(slot: &Slot) -> Option<u64> {
+    u64::try_from(slot.longest?.as_millis()).ok()
+}
+
+/// Sets the variables that have a value, and removes the others.
+fn assign(
+    environment: &mut BTreeMap<String, String>,
+    variables: Vec<(impl AsRef<str>, Option<String>)>,
+) {
+    for (name, value) in variables {
+        match value {
+            Some(value) => environment.insert(name.as_ref().to_owned(), value),
+            None => environment.remove(name.as_ref()),
+        };
+    }
+}
+
+/// The spec and details of a run that only holds its node.
+fn idle(
+    mut spec: TaskSpec,
+    details: &TaskDetails,
+    has_steps: bool,
+) -> (Arc<TaskSpec>, Arc<TaskDetails>) {
+    spec.command = launcher::IDLE.map(str::to_owned).to_vec();
+    let mut details = details.clone();
+    details.exec = Exec::default();
+    details.exec.slurm = has_steps;
+    (Arc::new(spec), Arc::new(details))
+}
+
+impl LaunchTemplate {
+    pub(crate) fn of(job: &Job) -> Self {
+        let ExtendedSpec {
+            base: mut spec,
+            details,
+        } = task_spec(job);
+        let (request, node) = (job.spec.slurm.clone(), job.fixed_node());
+        let mut slurm = job.spec.slurm_names.then(|| variables::of_job(job));
+        if let Some(own) = &mut slurm {
+            spec.environment
+                .retain(|name, _| !name.starts_with("SLURM_STEP"));
+            if request.is_some() {
+                // Launches then carry only the values that differ from these.
+                let sample = AllocatedNode {
+                    gpus: 0,
+                    ..node.clone()
+                };
+                own.extend(variables::of_run(&Names::default(), Some(&sample)));
+                own.extend(variables::of_allocation(request.as_ref(), &[sample]));
+                assign(&mut spec.environment, std::mem::take(own));
+            } else if !job.spec.gang && !spec.environment.contains_key("SLURM_NTASKS") {
+                own.push(("SLURM_NTASKS", Some("1".to_owned())));
+            }
+        }
+        let idle = || idle(spec.clone(), &details, argv::has_steps(&job.spec));
+        Self {
+            idle: job.spec.launcher.then(idle),
+            spec: Arc::new(spec),
+            details: Arc::new(details),
+            number: job.number,
+            id: job.name.clone(),
+            name: job.full_name().to_owned(),
+            user: job.spec.user.clone(),
+            files: job.spec.files.clone().unwrap_or_default(),
+            slurm,
+            request,
+            components: job.components(),
+            node,
+            labels_launch_time: job.spec.warning.is_some(),
+        }
+    }
+
+    /// The launch of one element on a node.
+    pub(crate) fn launch(&self, start: &Start, node: &str, now: Timestamp) -> ExtendedLaunch {
+        let idle = self.idle.clone().filter(|_| start.rank > 0);
+        let (spec, details) =
+            idle.unwrap_or_else(|| (Arc::clone(&self.spec), Arc::clone(&self.details)));
+        let mut launch = ExtendedLaunch {
+            base: Launch::new(start.run.clone(), spec),
+            details,
+        };
+        let labels = &mut launch.labels;
+        labels.insert("job".to_owned(), self.id.clone());
+        labels.insert("element".to_owned(), start.index.to_string());
+        let partition = Some(start.partition.clone()).filter(|it| !it.is_empty());
+        labels.extend(partition.clone().map(|it| (PARTITION_LABEL.to_owned(), it)));
+        if self.labels_launch_time {
+            labels.insert(LAUNCHED_LABEL.to_owned(), now.0.to_string());
+            labels.extend(
+                self.spec
+                    .time_limit
+                    .map(|limit| (TIME_LIMIT_LABEL.to_owned(), limit.0.to_string())),
+            );
+        }
+        let mut set = |name: &str, value: String| {
+            launch.environment.insert(name.to_owned(), value);
+        };
+        if start.array {
+            set("METE_INDEX", start.index.to_string());
+        }
+        let names = self.names(start, node);
+        if let Some((name, pattern)) = self
+            .spec
+            .environment
+            .get_key_value(mete_jobs::step_helper::INPUT)
+        {
+            set(name, names.fill(pattern));
+        }
+        for (name, pattern) in [(OUTPUT, &self.files.output), (ERROR, &self.files.error)] {
+            match self.request {
+                _ if pattern.is_empty() => {}
+                Some(_) => set(name, names.fill(pattern)),
+                None => {
+                    let names = Names {
+                        node_id: start.rank,
+                        task: start.rank,
+                        ..names
+                    };
+                    set(name, names.fill_native(pattern, start.index));
+                }
+            }
+        }
+        if let Some(mut all) = self.slurm.clone() {
+            if names.node_id == 0 && self.files != OutputFiles::default() {
+                set(
+                    STOP_NOTICE,
+                    format!("slurmstepd: error: *** JOB {} ON {node}", start.id),
+                );
+            }
+            let amounts = self.request.as_ref().map(|_| &self.node);
+            all.extend(variables::of_run(&names, amounts));
+            all.extend(self.node_variables([node]));
+            all.extend(partition.map(|it| ("SLURM_JOB_PARTITION", Some(it))));
+            if self.request.is_some() {
+                all.retain(|(name, value)| self.spec.environment.get(*name) != value.as_ref());
+            }
+            assign(&mut launch.environment, all);
+        }
+        launch
+    }
+
+    fn names<'a>(&'a self, start: &Start, node: &'a str) -> Names<'a> {
+        let rank = if start.is_gang { start.rank } else { 0 };
+        Names {
+            job: self.number,
+            id: start.id,
+            index: (start.array && !start.is_gang).then_some(start.index),
+            step: None,
+            restarts: start.run.attempt.saturating_sub(1),
+            name: &self.name,
+            user: &self.user,
+            node,
+            node_id: rank,
+            task: rank,
+        }
+    }
+
+    /// Slurm's variables for nodes that all have the job's shape.
+    pub(crate) fn node_variables<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Variables {
+        if self.slurm.is_none() {
+            return Vec::new();
+        }
+        let nodes = names.into_iter().map(|name| AllocatedNode {
+            node: name.to_owned(),
+            ..self.node.clone()
+        });
+        variables::of_allocation(self.request.as_ref(), &nodes.collect::<Vec<_>>())
+    }
+
+    /// Sets `SLURM_JOB_GPUS`.
+    pub(crate) fn name_gpus(&self, launch: &mut Launch, slot: &Slot, inventory: &Inventory) {
+        let numbers = self
+            .slurm
+            .as_ref()
+            .map(|_| inventory.gpu_numbers(slot).join(","));
+        let numbers = numbers.filter(|it| !it.is_empty());
+        launch
+            .environment
+            .extend(numbers.map(|it| ("SLURM_JOB_GPUS".to_owned(), it)));
+    }
+
+    /// The launches of one element on `nodes`, the first of which is `slot`.
+    pub(crate) fn launch_allocation(
+        &self,
+        start: &Start,
+        slot: &Slot,
+        nodes: &[AllocatedNode],
+        now: Timestamp,
+    ) -> Vec<ExtendedLaunch> {
+        let mut first = self.launch_in(start, slot, now);
+        if nodes.len() > 1
+            && let Some(cost) = &mut Arc::make_mut(&mut first.details).preemption_cost
+        {
+            cost.group = Some(start.run.to_string());
+        }
+        let shared = variables::of_allocation(self.request.as_ref(), nodes);
+        first
+            .environment
+            .retain(|name, _| shared.iter().all(|it| it.0 != name));
+        let spec = Arc::make_mut(&mut first.spec);
+        assign(&mut spec.environment, shared);
+        let per_component = variables::of_components(&self.components, nodes);
+        assign(&mut spec.environment, per_component);
+        if nodes.len() > 1 {
+            spec.partition
+                .replace_after
+                .get_or_insert(Span(WAIT_FOR_NODE.as_secs() * 1000));
+        }
+        let grace_ms = spec.kill_grace.map_or(0, |it| it.0);
+        let companion = TaskSpec {
+            time_limit: (spec.time_limit).map(|it| Span(companion_limit(it.0, grace_ms))),
+            stdin: false,
+            terminal: false,
+            ..spec.clone()
+        };
+        let companion = idle(companion, &first.details, true);
+        let launches = nodes.iter().enumerate().filter_map(|(rank, node)| {
+            let mut launch = first.clone();
+            if rank > 0 {
+                launch.run = allocation::run_at(&start.run, rank)?;
+                (launch.base.spec, launch.details) = companion.clone();
+                launch.environment.remove(STOP_NOTICE);
+            }
+            let names = Names {
+                node_id: rank,
+                ..self.names(start, &node.node)
+            };
+            assign(
+                &mut launch.environment,
+                variables::of_run(&names, Some(node)),
+            );
+            launch.labels.insert(
+                allocation::LABEL.to_owned(),
+                allocation::write_label(nodes.len(), node),
+            );
+            Some(launch)
+        });
+        launches.collect()
+    }
+
+    /// The launch of one element in a slot, which may shorten its time limit.
+    pub(crate) fn launch_in(&self, start: &Start, slot: &Slot, now: Timestamp) -> ExtendedLaunch {
+        let mut launch = self.launch(start, &slot.node, now);
+        if let Some(limit) = limit_of(slot).filter(|it| Some(Span(*it)) < self.spec.time_limit) {
+            let spec = Arc::make_mut(&mut launch.spec);
+            spec.time_limit = Some(Span(limit));
+            spec.environment
+                .insert(TIME_LIMIT.to_owned(), (limit / 1000).to_string());
+            launch
+                .labels
+                .insert(TIME_LIMIT_LABEL.to_owned(), limit.to_string());
+        }
+        launch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mete_proto::batch::v1::JobSpec;
+
+    use super::*;
+    use crate::job::element::Attempt;
+    use crate::queue::Queue;
+
+    fn launched(spec: JobSpec) -> Vec<BTreeMap<String, String>> {
+        let mut queue = Queue::new();
+        let spec = JobSpec {
+            name: "sim".to_owned(),
+            command: vec!["true".to_owned()],
+            user: "ada".to_owned(),
+            ..spec
+        };
+        let job = queue
+            .submit(spec, String::new(), Timestamp(0))
+            .expect("a job");
+        let plan = LaunchTemplate::of(queue.find(&job.name).expect("it is there"));
+        let starts = std::iter::from_fn(|| queue.start_next(&job.name, Attempt::default()));
+        let launches = starts.map(|start| plan.launch(&start, "n7", Timestamp(5)));
+        launches.map(|launch| launch.base.environment).collect()
+    }
+
+    fn files(output: &str) -> Option<OutputFiles> {
+        Some(OutputFiles {
+            output: output.to_owned(),
+            ..OutputFiles::default()
+        })
+    }
+
+    #[test]
+    fn output_patterns_match_slurm() {
+        for (pattern, array, path) in [
+            ("%x-%j.out", "", "sim-1.out"),
+            ("%x-%A_%4a.%N", "7", "sim-1_0007.n7"),
+            ("%j.%u", "7", "1_7.ada"),
+            ("/logs/%j/%a%%", "7", "/logs/1/7%"),
+            ("%J.%s.%b.%r", "17", "1.batch.7.0"),
+            ("%q%", "", "%q%"),
+        ] {
+            let spec = JobSpec {
+                files: files(pattern),
+                array: array.to_owned(),
+                ..JobSpec::default()
+            };
+            assert_eq!(launched(spec)[0]["METE_OUTPUT"], path, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn slurm_names_do_not_rename_output_files() {
+        for (pattern, path) in [("%j.out", "1_7.out"), ("%j/%a", "1/7")] {
+            let spec = JobSpec {
+                files: files(pattern),
+                array: "7".to_owned(),
+                slurm_names: true,
+                ..JobSpec::default()
+            };
+            assert_eq!(launched(spec)[0]["METE_OUTPUT"], path);
+        }
+    }
+
+    #[test]
+    fn job_variables_override_inherited() {
+        let inherited = ["SLURM_JOB_ID", "SLURM_JOB_NAME", "SLURM_ARRAY_TASK_ID"];
+        let inherited = inherited.map(|name| (name.to_owned(), "parent".to_owned()));
+        let all = launched(JobSpec {
+            array: "4".to_owned(),
+            slurm_names: true,
+            full_name: "sim #2".to_owned(),
+            environment: inherited.clone().into(),
+            ..JobSpec::default()
+        });
+        let own = inherited.map(|(name, _)| all[0][&name].clone());
+        assert_eq!(own, ["1_4", "sim #2", "4"]);
+    }
+
+    #[test]
+    fn array_elements_get_slurm_variables() {
+        let all = launched(JobSpec {
+            array: "2,5,8".to_owned(),
+            slurm_names: true,
+            ..JobSpec::default()
+        });
+        let last = &all[2];
+        for (name, value) in [
+            ("SLURM_JOB_ID", "1_8"),
+            ("SLURM_ARRAY_JOB_ID", "1"),
+            ("SLURM_ARRAY_TASK_ID", "8"),
+            ("SLURM_ARRAY_TASK_MIN", "2"),
+            ("SLURM_ARRAY_TASK_MAX", "8"),
+            ("SLURM_ARRAY_TASK_STEP", "3"),
+            ("SLURM_ARRAY_TASK_COUNT", "3"),
+            ("SLURM_JOB_NODELIST", "n7"),
+            ("SLURM_NTASKS", "1"),
+            ("SLURM_RESTART_COUNT", "0"),
+        ] {
+            assert_eq!(last[name], value, "{name}");
+        }
+        let plain = launched(JobSpec::default());
+        assert!(plain[0].keys().all(|name| !name.starts_with("SLURM")));
+    }
+}

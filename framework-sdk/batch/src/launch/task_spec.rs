@@ -1,0 +1,117 @@
+//! Builds and validates the task spec that the broker receives for a job's elements.
+
+use std::time::Duration;
+
+use mete_proto::convert::{At, read_group, read_spec, whole, write_extended_spec};
+use mete_proto::types::v1::ContainerGroup;
+use mete_sdk::TaskSpec;
+use mete_sdk::model::ExtendedSpec;
+
+use crate::job::{Job, Ownership};
+use crate::launch::argv;
+use crate::launch::launcher;
+
+/// How long a gang waits for a node that is unreachable.
+pub(crate) const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
+
+/// The variable that tells an attempt its time limit, in seconds.
+pub(crate) const TIME_LIMIT: &str = "METE_TIME_LIMIT";
+
+/// Validates a job's task with the rules that the broker applies at launch.
+pub(crate) fn check_task(job: &Job) -> Result<(), String> {
+    const MAX_DURATION: Duration = Duration::from_secs(10 * 365 * 86_400);
+    for (name, ms) in [
+        ("time_limit_ms", job.spec.time_limit_ms),
+        ("kill_grace_ms", job.spec.kill_grace_ms),
+    ] {
+        if Duration::from_millis(ms) > MAX_DURATION {
+            return Err(format!("{name}: {ms} ms is more than 10 years"));
+        }
+    }
+    // Slurm accepts a minimum for a job without a limit.
+    let is_unlimited = job.spec.slurm.is_some() && job.spec.time_limit_ms == 0;
+    if job.spec.time_min_ms > job.spec.time_limit_ms && !is_unlimited {
+        return Err("--time-min needs a --time that is at least as long".to_owned());
+    }
+    if job
+        .spec
+        .warning
+        .is_some_and(|it| (1..=it.before_ms).contains(&job.spec.time_min_ms))
+    {
+        return Err(
+            "--signal would be sent as soon as the job starts; raise --time-min".to_owned(),
+        );
+    }
+    let mut wire = write_extended_spec(&task_spec(job));
+    // Use the containers as submitted, so that all their faults are reported.
+    wire.containers = containers(job);
+    if wire.containers.is_some() {
+        wire.command.clear();
+    }
+    whole(|faults| read_spec(wire, At::root("spec"), faults))
+        .map(drop)
+        .map_err(|faults| faults.to_string())
+}
+
+/// The job's containers, with the job's command as the first one's arguments.
+fn containers(job: &Job) -> Option<ContainerGroup> {
+    let mut group = job.spec.containers.clone()?;
+    if let Some(task) = group.containers.first_mut()
+        && !job.spec.command.is_empty()
+    {
+        task.arguments.clone_from(&job.spec.command);
+    }
+    Some(group)
+}
+
+pub(crate) fn task_spec(job: &Job) -> ExtendedSpec {
+    let full = job.full_spec();
+    let (exec, command) = argv::command(job, &full);
+    let mut spec = TaskSpec::command(&job.spec.name, command)
+        .working_directory(&job.spec.working_directory)
+        .cpu_limit_milli(job.spec.cpu_limit_milli)
+        .pids_limit(job.spec.pids_limit);
+    for (name, value) in &full.environment {
+        spec = spec.env(name, value);
+    }
+    spec = spec.env("METE_JOB", &job.name);
+    for (name, value) in launcher::VARIABLES.iter().filter(|_| job.spec.launcher) {
+        spec = spec.env(name, value);
+    }
+    if job.spec.kill_grace_ms > 0 {
+        spec = spec.kill_grace(Duration::from_millis(job.spec.kill_grace_ms));
+    }
+    if job.spec.time_limit_ms > 0 {
+        let limit = Duration::from_millis(job.spec.time_limit_ms);
+        spec = spec
+            .time_limit(limit)
+            .env(TIME_LIMIT, &limit.as_secs().to_string());
+    }
+    if job.spec.ends.as_ref().is_some_and(|it| it.end_with_device) {
+        spec = spec.end_with_device();
+    }
+    if job.spec.gang {
+        spec = spec.replace_after(WAIT_FOR_NODE);
+    }
+    (spec.run.stdin, spec.run.terminal) = (job.spec.stdin, job.spec.terminal);
+    if let Some(fake) = &job.spec.fake {
+        let code = u8::try_from(fake.exit_code).unwrap_or(u8::MAX);
+        spec = spec.fake(Duration::from_millis(fake.run_ms), code);
+    }
+    let mut run = ExtendedSpec::from(spec.run);
+    run.details.preemption_cost = Some(job.preemption_cost());
+    if job.ownership == Ownership::Verified {
+        run.user.clone_from(&job.spec.user);
+    } else if !job.spec.user.is_empty() {
+        run.details.accounting_user = Some(job.spec.user.clone());
+    }
+    if let Some(group) = containers(job) {
+        // Invalid containers were rejected at submission.
+        let read = whole(|faults| read_group(group, At::root("containers"), faults));
+        run.containers = read.ok().map(Box::new);
+        run.command.clear();
+    } else {
+        run.details.exec = exec;
+    }
+    run
+}

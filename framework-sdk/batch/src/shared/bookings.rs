@@ -1,0 +1,177 @@
+//! Jobs and the calendar: admits a job to the booking that it names, and keeps planned layouts off
+//! the nodes that the masters will not offer.
+
+use mete_client::calendar::nodes_text;
+use mete_proto::batch::v1::JobSpec;
+use mete_sdk::model::calendar::{Entry, Work};
+use mete_sdk::model::policy::{Policy, Scope};
+use mete_sdk::model::{JobTerms, RolePath, Span, Timestamp};
+
+use crate::allocation::bounds::NoLayout;
+use crate::allocation::inventory::Node;
+use crate::allocation::layout::{Basis, Layout};
+use crate::job::Job;
+use crate::job::partitions::Target;
+use crate::launch::alternatives;
+use crate::queue::Queue;
+use crate::refused::Refused;
+use crate::shared::Shared;
+
+impl Shared {
+    /// Refuses a job that fits the cluster, but not the nodes of its booking.
+    pub(crate) async fn check_booked_nodes(&self, spec: &JobSpec) -> Result<(), Refused> {
+        let calendar = self.inventory.calendar();
+        let Some(entry) = calendar
+            .iter()
+            .find(|it| it.name == spec.reservation && it.has_nodes())
+        else {
+            return Ok(());
+        };
+        let all: Vec<Node> = self
+            .inventory
+            .refresh()
+            .await?
+            .iter()
+            .map(|it| Node {
+                is_ready: true,
+                ..it.clone()
+            })
+            .collect();
+        let booked: Vec<Node> = all
+            .iter()
+            .filter(|it| entry.covers(&it.name))
+            .cloned()
+            .collect();
+        let mut job = Queue::check(spec.clone(), String::new(), u64::MAX, Timestamp(0))?;
+        self.read(|queue| job.admit_under(queue.policy()));
+        if alternatives::exist(&job, &booked, &job.avoided)
+            || !alternatives::exist(&job, &all, &job.avoided)
+        {
+            return Ok(());
+        }
+        let detail = format!(
+            "the job does not fit {}, which has only {}",
+            entry.title(),
+            nodes_text(entry)
+        );
+        Err(Refused::policy(
+            &Scope::CLUSTER,
+            "reservation_nodes",
+            detail,
+        ))
+    }
+
+    /// Gives a job its role. Its booking supplies one if the default is not admitted. Returns a note
+    /// for the user.
+    pub(crate) async fn assign_role(
+        &self,
+        policy: &Policy,
+        spec: &mut JobSpec,
+    ) -> Result<Option<String>, Refused> {
+        let is_default = spec.role.is_empty() && spec.slurm.iter().all(|it| it.account.is_empty());
+        self.roles.assign(policy, spec).await?;
+        if spec.reservation.is_empty() {
+            return Ok(None);
+        }
+        let calendar = self.inventory.refresh_calendar().await?;
+        let found = calendar.iter().find(|it| it.name == spec.reservation);
+        let Some((entry, holder)) = found.and_then(|it| Some((it, it.role.as_ref()?))) else {
+            let detail = match found {
+                Some(entry) => format!("no job can run in {}", entry.title()),
+                None => format!(
+                    "there is no booking '{:.80}', or it has ended",
+                    spec.reservation
+                ),
+            };
+            return Err(Refused::policy(&Scope::CLUSTER, "reservation", detail));
+        };
+        let admits = |spec: &JobSpec| {
+            RolePath::new(&spec.role).is_ok_and(|role| entry.admits(&role, &spec.user))
+        };
+        if is_default && !admits(spec) {
+            spec.role = holder.to_string();
+            self.roles.assign(policy, spec).await?;
+        }
+        if !admits(spec) {
+            let detail = format!(
+                "{} is not for user {} in role {}",
+                entry.title(),
+                spec.user,
+                spec.role
+            );
+            return Err(Refused::policy(
+                &Scope::CLUSTER,
+                "reservation_access",
+                detail,
+            ));
+        }
+        let now = self.now();
+        let outlasted = entry
+            .schedule
+            .next(now)
+            .filter(|it| it.start.max(now).after(Span(spec.time_limit_ms)) > it.end);
+        Ok(outlasted.map(|it| {
+            let end = entry.schedule.zone.format(it.end);
+            format!(
+                "{} ends at {end}, before the time limit; the job may be preempted from then on",
+                entry.title()
+            )
+        }))
+    }
+}
+
+/// Plans a layout on the first of `bases` that has one, preferably on nodes that the calendar leaves open.
+pub(crate) fn plan(
+    job: &Job,
+    target: &Target,
+    nodes: &[Node],
+    bases: &[Basis; 3],
+    (calendar, now): (&[Entry], Timestamp),
+) -> Result<Layout, NoLayout> {
+    let anywhere = || alternatives::plan(job, target, nodes, &job.avoided, bases);
+    let Some(role) = job
+        .role
+        .as_ref()
+        .filter(|_| calendar.iter().any(Entry::has_nodes))
+    else {
+        return anywhere();
+    };
+    let mut terms = JobTerms::default();
+    (terms.user, terms.reservation) = (job.spec.user.clone(), job.spec.reservation.clone());
+    let own = calendar
+        .iter()
+        .find(|it| it.name == terms.reservation && it.has_nodes() && it.admits(role, &terms.user));
+    let closed = |is_preemptible| {
+        let length = [job.spec.time_min_ms, job.spec.time_limit_ms]
+            .into_iter()
+            .find(|it| *it > 0)
+            .map(Span);
+        let work = Work {
+            role,
+            job: Some(&terms),
+            length,
+            is_preemptible,
+            is_owned: false,
+        };
+        calendar
+            .iter()
+            .filter(|it| it.excludes(&work, now).is_some())
+            .collect()
+    };
+    let without = |closed: Vec<&Entry>, bases: &[Basis]| {
+        let is_closed = |name: &&String| {
+            closed.iter().any(|it| it.covers(name)) || own.is_some_and(|it| !it.covers(name))
+        };
+        let excluded = nodes
+            .iter()
+            .map(|it| &it.name)
+            .filter(is_closed)
+            .chain(&job.avoided);
+        alternatives::plan(job, target, nodes, &excluded.cloned().collect(), bases)
+    };
+    // Only the masters know whether the job may borrow booked nodes, so it tries the others first.
+    without(closed(false), &bases[..1])
+        .or_else(|_| without(closed(!job.spec.no_reclaim), &bases[..2]))
+        .or_else(|_| without(Vec::new(), bases))
+        .or_else(|_| anywhere())
+}

@@ -1,0 +1,103 @@
+//! Mail about jobs. The site's program sends it, and is called as Slurm calls its `MailProg`:
+//! <https://slurm.schedmd.com/slurm.conf.html#OPT_MailProg>.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mete_proto::batch::v1::JobSpec;
+use tokio::process::Command;
+
+use crate::queue::mail::message::{Message, is_address};
+use crate::site::program;
+
+const MAX_RECIPIENTS: usize = 8;
+
+/// What the program gets of the framework's own environment.
+const INHERITED: [&str; 3] = ["HOME", "LANG", "PATH"];
+
+/// How mail is sent.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct MailSettings {
+    /// The program; `None` = no mail.
+    pub program: Option<PathBuf>,
+    /// The domain of recipients that have none.
+    pub domain: Option<String>,
+    /// How long the program may take for one mail.
+    pub timeout: Duration,
+}
+
+impl Default for MailSettings {
+    fn default() -> Self {
+        Self {
+            program: None,
+            domain: None,
+            timeout: Duration::from_secs(60),
+        }
+    }
+}
+
+impl MailSettings {
+    /// Why this process cannot run the program, if it cannot.
+    #[must_use]
+    pub fn fault(&self) -> Option<String> {
+        program::fault("the mail program", self.program.as_ref()?)
+    }
+
+    fn addresses(&self, recipients: &str) -> String {
+        let complete = |name: &str| match &self.domain {
+            Some(domain) if !name.contains('@') => format!("{name}@{domain}"),
+            Some(_) | None => name.to_owned(),
+        };
+        let addresses: Vec<String> = recipients.split(',').map(complete).collect();
+        addresses.join(",")
+    }
+
+    /// Runs the program once. A failure is logged and not retried.
+    pub(crate) async fn send(self, message: Message) {
+        let Some(program) = &self.program else { return };
+        let (mut command, to) = (Command::new(program), self.addresses(&message.recipients));
+        let inherited = INHERITED.map(|name| Some((name, std::env::var_os(name)?)));
+        command
+            .args(["-s", &message.subject, &to])
+            .env_clear()
+            .envs(inherited.into_iter().flatten())
+            .envs(message.variables);
+        let (output, stderr) = program::run(command, self.timeout, None, String::new()).await;
+        if let Err(fault) = output {
+            let subject = message.subject;
+            tracing::warn!(to, subject, ?stderr, "the mail program {fault}");
+        }
+    }
+}
+
+/// Leaves a new job only the recipients that are addresses, and returns a note about the others.
+pub(crate) fn admit(spec: &mut JobSpec) -> Option<String> {
+    let mut mail = spec.mail.take()?;
+    mail.events = mail.events().map(i32::from).filter(|it| *it > 0).collect();
+    mail.events.sort_unstable();
+    mail.events.dedup();
+    if mail.events.is_empty() {
+        return None;
+    }
+    let named = Some(&mail.recipients).filter(|it| !it.is_empty());
+    let all = named.unwrap_or(&spec.user).split(',').map(str::trim);
+    let (mut valid, invalid): (Vec<&str>, Vec<&str>) = all.partition(|it| is_address(it));
+    let note = match (invalid.first(), valid.get(MAX_RECIPIENTS)) {
+        (Some(text), _) => Some(format!(
+            "no mail is sent to '{:.64}', which is not an address",
+            text.escape_debug().to_string()
+        )),
+        (None, Some(_)) => Some(format!(
+            "mail is sent only to the first {MAX_RECIPIENTS} recipients"
+        )),
+        (None, None) => None,
+    };
+    valid.truncate(MAX_RECIPIENTS);
+    let recipients = valid.join(",");
+    if !recipients.is_empty() {
+        mail.recipients = recipients;
+        spec.mail = Some(mail);
+    }
+    note
+}
