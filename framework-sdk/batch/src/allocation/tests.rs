@@ -95,7 +95,7 @@ fn attempt_ends_with_last_run() {
                 claim: None,
             });
             queue.update(&update, update.at);
-            assert_eq!(queue.awaits_companions(&run), at == 1);
+            assert_eq!(queue.endings.awaits_companions(&run), at == 1);
         }
         assert_eq!(
             queue.take_kills(),

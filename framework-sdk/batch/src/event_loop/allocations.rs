@@ -241,7 +241,7 @@ impl EventLoop {
                     None => true,
                 };
             // After a restart, a claim keeps its queue position until it is planned again.
-            let is_stale = |id: &str, run: RunId| match queue.live_attempt(&run) {
+            let is_stale = |id: &str, run: RunId| match queue.table().live_attempt(&run) {
                 Some(_) => !is_used(id, &run),
                 None => !next.is_some_and(|it| it.run == run && it.planned.is_none()),
             };

@@ -32,7 +32,7 @@ impl EventLoop {
     ) -> Result<()> {
         if self.loaded {
             let now = self.read_clock();
-            self.shared.change(|queue| queue.reconnected(now));
+            self.shared.change(|queue| queue.avoidance.reconnected(now));
             return Ok(());
         }
         tokio::select! {
@@ -61,9 +61,13 @@ impl EventLoop {
             fresh.set_blocked_owners(blocked);
             fresh.set_lost_nodes(self.lost_nodes);
             fresh.set_limits(self.limits);
-            fresh.set_mail(self.shared.settings.mail.program.is_some());
-            fresh.set_history(self.shared.history.is_some(), retained.removed_until);
-            fresh.set_policy(Arc::clone(queue.policy()));
+            fresh
+                .mails
+                .set_enabled(self.shared.settings.mail.program.is_some());
+            fresh
+                .ended_jobs
+                .set_history(self.shared.history.is_some(), retained.removed_until);
+            fresh.set_policy(Arc::clone(queue.policy.current()));
             fresh.number_after(retained.last_number);
             for job in jobs {
                 fresh.insert(job);

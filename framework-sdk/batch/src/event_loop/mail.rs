@@ -1,7 +1,6 @@
 //! Hands the queue's mail to the site's program, in the background.
 
 use super::EventLoop;
-use crate::queue::Queue;
 
 /// Maximum number of mail processes at a time.
 const MAX_PROCESSES: usize = 4;
@@ -10,12 +9,12 @@ impl EventLoop {
     /// Call this only while all changes are stored.
     pub(super) fn send_mail(&mut self) {
         while self.mailing.len() < MAX_PROCESSES
-            && let Some(message) = self.shared.change(Queue::next_mail)
+            && let Some(message) = self.shared.change(|queue| queue.mails.take_next())
         {
             let settings = self.shared.settings.mail.clone();
             self.mailing.spawn(settings.send(message));
         }
-        let count = self.shared.change(Queue::take_dropped_mail);
+        let count = self.shared.change(|queue| queue.mails.take_dropped());
         if count > 0 {
             tracing::warn!(count, "dropping mail: too much waits for the mail program");
         }

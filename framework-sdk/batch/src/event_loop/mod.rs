@@ -183,7 +183,7 @@ impl EventLoop {
     fn longest_sleep(&self, due: Option<Timestamp>) -> Duration {
         let has_pending_work =
             !self.unwritten.is_empty() || !self.kills.is_empty() || self.killing.is_some();
-        let longest = if has_pending_work || self.shared.read(Queue::is_held) {
+        let longest = if has_pending_work || self.shared.read(|queue| queue.restore.is_held()) {
             RETRY_INTERVAL
         } else if self.shared.read(Queue::needs_nodes) {
             node_list::POLL_INTERVAL
@@ -313,7 +313,7 @@ impl EventLoop {
         let now = self.read_clock();
         self.shared.change(|queue| {
             for update in &mut updates {
-                update.at = queue.local_time(update, now);
+                update.at = queue.table().local_time(update, now);
                 queue.update(update, now);
             }
         });
@@ -601,7 +601,7 @@ impl EventLoop {
                 self.maybe_stored.clear();
                 let updates: Vec<_> = self.shared.read(|queue| {
                     self.unacknowledged
-                        .extract_if(.., |(run, _)| !queue.awaits_companions(run))
+                        .extract_if(.., |(run, _)| !queue.endings.awaits_companions(run))
                         .collect()
                 });
                 self.session.acknowledge_all(updates);

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::EventLoop;
 use crate::job::element::Attempt;
-use crate::queue::{NUMBERS_KEY, Queue};
+use crate::queue::{NUMBERS_KEY, awaits_end};
 
 const MAX_CONCURRENT: usize = 128;
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ impl EventLoop {
 
     /// Releases the queue once the operator has. More nodes may be reachable by then.
     pub(super) async fn follow_release(&mut self) {
-        if self.shared.read(Queue::is_held) && !self.session.is_held() {
+        if self.shared.read(|queue| queue.restore.is_held()) && !self.session.is_held() {
             Box::pin(self.recall_ends()).await;
             self.shared.change(|queue| queue.set_held(false));
         }
@@ -80,7 +80,7 @@ impl EventLoop {
                 Ok(all) => self.shared.read(|queue| {
                     let wanted = all
                         .into_iter()
-                        .filter(|it| queue.awaits_end(&it.run()).is_some());
+                        .filter(|it| awaits_end(queue.table(), &it.run()).is_some());
                     ends.extend(wanted.map(|end| (placement.clone(), end)));
                 }),
                 Err(error) => {

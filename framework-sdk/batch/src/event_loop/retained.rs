@@ -71,7 +71,7 @@ impl EventLoop {
         let current = self.shared.read(|queue| Retained {
             last_number: queue.table().last_number(),
             queue: self.queue_id,
-            removed_until: queue.removed_until(),
+            removed_until: queue.ended_jobs.removed_until(),
         });
         if current.last_number > 0 && std::mem::replace(&mut self.retained, current) != current {
             let numbers = [current.last_number, current.queue, current.removed_until.0];

@@ -10,6 +10,9 @@ use crate::job::Job;
 use crate::job::element::State;
 use crate::job::outbox::Outbox;
 
+/// How many of a job's ready elements are considered for a slot.
+pub(crate) const LOOKAHEAD: usize = 32;
+
 /// Elements that wait for another job's elements (`aftercorr`) are in neither set.
 #[derive(Debug, Default)]
 pub(crate) struct Pending {

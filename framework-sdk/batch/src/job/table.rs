@@ -8,9 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Range;
 
+use mete_common::clock::Step;
 use mete_jobs::array::read_indices;
-use mete_sdk::{Code, RunId};
+use mete_sdk::model::{Span, Timestamp};
+use mete_sdk::{Code, ExtendedUpdate, RunId};
 
+use crate::job::element::{Attempt, State};
 use crate::job::{Job, Ownership};
 use crate::refused::Refused;
 
@@ -100,11 +103,7 @@ impl JobTable {
     }
 
     /// An element's current attempt.
-    pub(crate) fn attempt_mut(
-        &mut self,
-        number: u64,
-        at: usize,
-    ) -> Option<&mut crate::job::element::Attempt> {
+    pub(crate) fn attempt_mut(&mut self, number: u64, at: usize) -> Option<&mut Attempt> {
         self.get_mut(&number)?
             .elements
             .get_mut(at)?
@@ -330,6 +329,51 @@ impl JobTable {
             ));
         }
         Ok((job.number, positions))
+    }
+
+    /// The job with exactly this id.
+    pub(crate) fn by_id(&self, name: &str) -> Option<&Job> {
+        self.get(&self.number_of(name)?)
+    }
+
+    /// The job whose claim places this one's elements.
+    pub(crate) fn placed_by(&self, job: &Job) -> u64 {
+        self.session_of(job.number).unwrap_or(job.number)
+    }
+
+    /// The attempt of an element's run, unless it has ended.
+    pub(crate) fn live_attempt(&self, run: &RunId) -> Option<&Attempt> {
+        let (number, at) = self.locate(run)?;
+        let element = self.get(&number)?.elements.get(at)?;
+        let is_live = matches!(element.state, State::Running | State::Cancelling);
+        element
+            .current
+            .as_deref()
+            .filter(|_| is_live && element.attempt() == run.attempt)
+    }
+
+    /// Whether this attempt has been launched and is not over.
+    pub(crate) fn is_running(&self, run: &RunId) -> bool {
+        let element = self
+            .locate(run)
+            .and_then(|(number, at)| self.get(&number)?.elements.get(at));
+        element.is_some_and(|it| it.state == State::Running && it.attempt() == run.attempt)
+    }
+
+    /// The time of a status on the queue's clock. Its sender's time is used if it is plausible,
+    /// because the status may have been under way for long.
+    pub(crate) fn local_time(&self, update: &ExtendedUpdate, now: Timestamp) -> Timestamp {
+        let mut earliest = Timestamp(0);
+        if let Some((number, at)) = self.locate(&update.run())
+            && let Some(job) = self.get(&number)
+        {
+            let current = job.elements.get(at).and_then(|it| it.current.as_deref());
+            let started = current.filter(|it| it.running && it.attempt == update.attempt);
+            let ran = Span(update.usage.map_or(0, |usage| usage.wall_ms));
+            earliest = started.map_or(job.submitted, |it| it.started.after(ran));
+        }
+        let plausible = update.at.max(earliest).min(now);
+        Step::between(update.at, plausible).map_or(update.at, |_| now)
     }
 }
 

@@ -8,15 +8,16 @@ use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Reason, RunId};
 
+use super::check::MAX_RETRIES;
+use super::confirm::jobs_to_confirm;
 use super::decisions::{self, Authority};
-use super::{
-    MAX_RETRIES, Queue, Requester, RunLimits, conditions, end_rules, gang, holds, unreachable,
-};
+use super::{Queue, Requester, RunLimits, conditions, end_rules, gang, holds, unreachable};
 use crate::admission::set_names;
 use crate::job::Job;
 use crate::job::element::State;
 use crate::job::holds::Holds;
 use crate::job::retry::Next;
+use crate::job::table::JobTable;
 use crate::records;
 use crate::refused::Refused;
 
@@ -113,6 +114,32 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     spec
 }
 
+/// The job as the submit hook sees it after a change, unless the caller is an operator. The
+/// change itself reports a job that is unknown or has ended.
+pub(crate) fn spec_for_hook(
+    jobs: &JobTable,
+    caller: &Caller,
+    job: &str,
+    changes: &wire::Changes,
+) -> Option<wire::JobSpec> {
+    let job = jobs.named(job.split('/').next()?).ok()?;
+    let is_shown = !job.is_over() && !Authority::of(caller, job).is_operator();
+    is_shown.then(|| changed(&job.full_spec(), changes))
+}
+
+/// An unreachable node on which one of the selected elements runs.
+pub(crate) fn unreachable_node<'a>(jobs: &'a JobTable, selector: &str) -> Option<&'a str> {
+    let (number, positions) = jobs.select(selector).ok()?;
+    unreachable::node_among(jobs.get(&number)?, &positions)
+}
+
+/// The runs of a job that agents have, under the job's present time limit.
+pub(crate) fn time_limit_targets(jobs: &JobTable, job: &str) -> Result<RunLimits, Refused> {
+    let job = jobs.named(job)?;
+    let positions = 0..job.elements.touched().len();
+    Ok(job.run_limits(positions, |_| job.spec.time_limit_ms))
+}
+
 impl Queue {
     /// Applies a change to a job or some of its elements, and returns the runs to kill. A dry run
     /// only validates.
@@ -170,7 +197,7 @@ impl Queue {
                 Ok(Vec::new())
             }
             Alteration::Change(changes) => {
-                let confirmed = self.jobs_to_confirm(selector, changes)?;
+                let confirmed = jobs_to_confirm(&self.jobs, selector, changes)?;
                 // The claim of a `--reuse` job belongs to its executors.
                 let job = self.jobs.named(selector).ok();
                 let job = job.filter(|it| it.spec.reuse > 0 && changes.priority.is_some());
@@ -190,19 +217,6 @@ impl Queue {
                 Ok(Vec::new())
             }
         }
-    }
-
-    /// The job as the submit hook sees it after a change, unless the caller is an operator. The
-    /// change itself reports a job that is unknown or has ended.
-    pub(crate) fn spec_for_hook(
-        &self,
-        caller: &Caller,
-        job: &str,
-        changes: &wire::Changes,
-    ) -> Option<wire::JobSpec> {
-        let job = self.jobs.named(job.split('/').next()?).ok()?;
-        let is_shown = !job.is_over() && !Authority::of(caller, job).is_operator();
-        is_shown.then(|| changed(&job.full_spec(), changes))
     }
 
     /// Like [`Self::alter_as`], in an open cluster.
@@ -277,14 +291,16 @@ impl Queue {
             decisions::check_revival(Authority::of(&requester.caller, job), job)?;
         }
         let ended = states.iter().filter(|it| it.1.is_final()).count() as u64;
-        let readmitted = self.admit_requeued(job, ended, requester)?;
+        let readmitted = self
+            .policy
+            .admit_requeued(&self.jobs, job, ended, requester)?;
         let mut ending = Vec::new();
         if dry_run {
             return Ok(ending);
         }
         if let Some((job, spec)) = self.jobs.get_mut(&number).zip(readmitted) {
             job.spec = spec;
-            job.admit_under(&self.policy);
+            job.admit_under(self.policy.current());
             self.outbox.spec_changed(job);
         }
         for (at, state, _) in states {
@@ -323,7 +339,7 @@ impl Queue {
         }
         if changes.held == Some(false)
             && changes.owner.is_none()
-            && let Some(held) = self.held_for_owner(job)
+            && let Some(held) = self.blocked_owners.hold(job)
         {
             return Err(Refused::new(Code::Denied, held.detail));
         }
@@ -347,7 +363,9 @@ impl Queue {
             ));
         }
         let mut spec = changed(&job.spec, changes);
-        let is_readmitted = self.admit_changed(job, &mut spec, changes, requester)?;
+        let is_readmitted = self
+            .policy
+            .admit_changed(&self.jobs, job, &mut spec, changes, requester)?;
         crate::job::check_full_name(&spec.full_name)?;
         if spec.retries > MAX_RETRIES {
             let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
@@ -358,7 +376,7 @@ impl Queue {
         if changes.dependency.is_some() {
             conditions::resolve(&self.jobs, &mut fresh)?;
         }
-        fresh.admit_under(&self.policy);
+        fresh.admit_under(self.policy.current());
         // A session's tasks keep the tables of their session.
         if !is_readmitted || (job.is_in_session() && job.spec.reuse == 0) {
             fresh.admitted = job.admitted;
@@ -395,7 +413,7 @@ impl Queue {
         job.depends = fresh.depends;
         job.throttle = fresh.throttle;
         job.admitted = fresh.admitted;
-        self.queued.reset(job);
+        self.policy.queued.reset(job);
         if changes.dependency.is_some() {
             self.pending.reset_job(job);
             self.conditions.remove(number, &old);
@@ -471,19 +489,6 @@ impl Queue {
         Ok(kills)
     }
 
-    /// An unreachable node on which one of the selected elements runs.
-    pub(crate) fn unreachable_node(&self, selector: &str) -> Option<&str> {
-        let (number, positions) = self.jobs.select(selector).ok()?;
-        unreachable::node_among(self.jobs.get(&number)?, &positions)
-    }
-
-    /// The runs of a job that agents have, under the job's present time limit.
-    pub(crate) fn time_limit_targets(&self, job: &str) -> Result<RunLimits, Refused> {
-        let job = self.jobs.named(job)?;
-        let positions = 0..job.elements.touched().len();
-        Ok(job.run_limits(positions, |_| job.spec.time_limit_ms))
-    }
-
     /// The executors that may be running a job's elements and do not get its new time
     /// limit.
     pub(crate) fn executors_without_timeout(
@@ -493,18 +498,9 @@ impl Queue {
         self.sessions.executors_without_timeout(&self.jobs, job)
     }
 
-    /// Whether this attempt has been launched and is not over.
-    pub(crate) fn is_running(&self, run: &RunId) -> bool {
-        let element = self
-            .jobs
-            .locate(run)
-            .and_then(|(number, at)| self.jobs.get(&number)?.elements.get(at));
-        element.is_some_and(|it| it.state == State::Running && it.attempt() == run.attempt)
-    }
-
     /// Moves the warning signals of runs that have another limit now.
     pub(crate) fn time_limit_changed(&mut self, runs: &[RunId], limit_ms: u64) {
-        let running = runs.iter().filter(|run| self.is_running(run));
+        let running = runs.iter().filter(|run| self.jobs.is_running(run));
         let changed: BTreeSet<(u64, usize)> =
             running.filter_map(|run| self.jobs.locate(run)).collect();
         self.warnings.remove(&changed);

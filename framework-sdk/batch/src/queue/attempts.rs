@@ -41,7 +41,9 @@ impl Queue {
 
     /// Starts the job's first ready element that does not avoid the node.
     fn start(&mut self, number: u64, placement: Attempt) -> Option<Start> {
-        let at = self.next_for(number, &placement.node)?;
+        let at = self
+            .avoidance
+            .next_for(&self.jobs, &self.pending, number, &placement.node)?;
         self.start_at((number, at), placement)
     }
 
@@ -105,11 +107,11 @@ impl Queue {
 
     /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
     pub(crate) fn update(&mut self, update: &ExtendedUpdate, now: Timestamp) {
-        let update = &*self.distrust_recalled(update);
+        let update = &*self.restore.distrust_recalled(&self.jobs, update);
         let update = &*unreachable::as_node_loss(update);
         self.update_mark(&update.run(), (update.reason, &update.message), now);
-        if !self.collect_end(update, now) {
-            self.apply(update, now);
+        if let Some(update) = self.endings.collect(&self.jobs, &mut self.outbox, update) {
+            self.apply(&update, now);
         }
     }
 
@@ -143,7 +145,8 @@ impl Queue {
             self.dirty.mark_job(number);
         }
         if is_running || update.exit.is_some() {
-            self.mail_start((number, at), now);
+            self.mails
+                .notify_start(&mut self.jobs, &mut self.dirty, (number, at), now);
         }
         Some(())
     }
@@ -154,7 +157,8 @@ impl Queue {
             return;
         };
         self.undo_gang_failure((number, at), update, now);
-        self.note_start((number, at), update);
+        self.avoidance
+            .note_start(&self.jobs, &mut self.outbox, (number, at), update);
         self.mark_running((number, at), update, now);
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
@@ -301,7 +305,8 @@ impl Queue {
             self.conditions.job_ended(&self.jobs, number);
         }
         self.conditions.element_ended(number, at);
-        self.mail_end((number, at), state, now);
+        self.mails
+            .notify_end(&mut self.jobs, &mut self.dirty, (number, at), state, now);
         self.changed(number, at);
         self.details.keep(
             &mut self.jobs,
@@ -329,7 +334,13 @@ impl Queue {
         let wait = u64::try_from(wait(end, failures).as_millis()).unwrap_or(u64::MAX);
         self.pending.delay(number, at, now.after(Span(wait)));
         if end_rules::has_reached_node(end) {
-            self.mail((number, at), MailEvent::Requeue, now);
+            self.mails.notify(
+                &mut self.jobs,
+                &mut self.dirty,
+                (number, at),
+                MailEvent::Requeue,
+                now,
+            );
         }
         self.changed(number, at);
     }
@@ -351,7 +362,7 @@ impl Queue {
     pub(super) fn changed(&mut self, number: u64, at: usize) {
         self.dirty.mark_element(number, at);
         if let Some(job) = self.jobs.get(&number) {
-            self.queued.update(job);
+            self.policy.queued.update(job);
             if job.counts().running == 0 {
                 self.started.remove(&number);
             }

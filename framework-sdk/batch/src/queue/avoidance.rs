@@ -7,7 +7,7 @@ use mete_common::clock::Step;
 use mete_proto::batch::v1::JobState;
 use mete_sdk::model::details::ExecFailure;
 use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
+use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
 
 use super::Queue;
 use super::failures::{Failures, MAX_ATTEMPTS, Names};
@@ -15,19 +15,27 @@ use crate::allocation::inventory::Node;
 use crate::job::Job;
 use crate::job::element::{Attempt, State};
 use crate::job::outbox::Outbox;
+use crate::job::pending::{LOOKAHEAD, Pending};
 use crate::job::retry::{MAX_REQUEUES, Next};
-
-/// How many of a job's ready elements are considered for a slot.
-const LOOKAHEAD: usize = 32;
+use crate::job::table::JobTable;
 
 /// How long agents take to find a new leader.
 const RECONNECT_TIME: Span = Span::seconds(10);
 
 const MAX_CAUSE_BYTES: usize = 512;
 
+/// What to do about a command that never ran. Its element waits again without using a retry.
+enum Remedy {
+    /// Also drain these executors, whose node the session now avoids.
+    Requeue(Vec<RunId>),
+    /// Also hold the job, for this cause.
+    Hold(String),
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Avoidance {
-    jobs: BTreeMap<u64, Failures>,
+pub(crate) struct Avoidance {
+    /// By job.
+    failures: BTreeMap<u64, Failures>,
     /// The nodes that took tasks when they were last listed.
     nodes: Vec<Node>,
     /// Until then, the list may lack nodes whose agents are still reconnecting.
@@ -44,7 +52,9 @@ impl Avoidance {
         self.now = step.apply(self.now);
         let timers = self.timers.iter();
         self.timers = timers.map(|&(when, job)| (step.apply(when), job)).collect();
-        self.jobs.values_mut().for_each(|it| it.clock_stepped(step));
+        self.failures
+            .values_mut()
+            .for_each(|it| it.clock_stepped(step));
     }
 
     /// Runs the due timers, and returns the next.
@@ -61,20 +71,182 @@ impl Avoidance {
     }
 
     pub(super) fn forget(&mut self, number: u64) {
-        self.jobs.remove(&number);
+        self.failures.remove(&number);
     }
 
     pub(super) fn is_backing_off(&self, session: u64) -> bool {
-        self.jobs
+        self.failures
             .get(&session)
             .is_some_and(|it| it.is_backing_off(self.now))
     }
 
     fn avoided(&mut self, job: &Job, at: usize) -> Names {
-        let failures = self.jobs.get_mut(&job.number);
+        let failures = self.failures.get_mut(&job.number);
         failures
             .map(|it| it.avoided(job, at, &self.nodes, self.now))
             .unwrap_or_default()
+    }
+
+    /// Records that an element's command has started, if the status shows that.
+    pub(super) fn note_start(
+        &mut self,
+        jobs: &JobTable,
+        outbox: &mut Outbox,
+        (number, at): (u64, usize),
+        update: &ExtendedUpdate,
+    ) {
+        if !self.failures.is_empty()
+            && let Some(job) = jobs.get(&number).filter(|it| !it.spawns())
+            && let Some(element) = job
+                .elements
+                .get(at)
+                .filter(|it| it.attempt() == update.attempt)
+            && let Some(current) = element.current.as_deref()
+            && let Some(owner) = jobs.get(&jobs.placed_by(job))
+            && let Some(failures) = self.failures.get_mut(&owner.number)
+        {
+            let is_news = if is_single(job, current) {
+                (!current.running || job.is_in_session())
+                    && (update.phase == TaskPhase::Running || update.exit.is_some())
+            } else {
+                !job.spec.gang && update.phase == TaskPhase::Finished
+            };
+            if is_news && !is_failed_start(update) {
+                failures.started(owner, at, &current.node);
+                outbox.touch(owner.number);
+            }
+        }
+    }
+
+    /// Records a failed attempt. Returns what to do instead of the `usual` next step, if anything.
+    fn record_failure(
+        &mut self,
+        jobs: &mut JobTable,
+        (number, at): (u64, usize),
+        update: &ExtendedUpdate,
+        usual: Next,
+        now: Timestamp,
+    ) -> Option<Remedy> {
+        let job = jobs.get(&number)?;
+        let element = job.elements.get(at)?;
+        let current = element.current.as_deref()?;
+        let is_own_limit = matches!(update.reason, Some(Code::TimeLimit | Code::OutOfMemory));
+        let is_retried = matches!(usual, Next::Again { .. }) && !job.is_in_session();
+        if !is_failed_start(update) && (is_own_limit || !is_retried) {
+            return None;
+        }
+        let agent = update.agent.map(|it| it.to_string());
+        let companion = current
+            .nodes
+            .iter()
+            .find(|it| Some(&it.agent_id) == agent.as_ref());
+        let node = companion.map_or(&current.node, |it| &it.node);
+        let owner = jobs.get(&jobs.placed_by(job)).filter(|it| !it.is_over())?;
+        let is_listed = now >= self.incomplete_until;
+        let may_pass = update.reason == Some(Code::PrepareFailed) || !is_listed;
+        let nodes = &self.nodes;
+        let failures = self
+            .failures
+            .entry(owner.number)
+            .or_insert_with(|| Failures::new(has_started(owner)));
+        let is_requeued = if is_failed_start(update) {
+            let cause = update
+                .details
+                .exec_failure
+                .unwrap_or(ExecFailure::NotExecutable);
+            let cause = (!may_pass).then_some(cause);
+            let no_requeue = job.spec.ends.as_ref().is_some_and(|it| it.no_requeue);
+            let may_have_run = job.spec.gang || current.nodes.len() > 1 && update.exit.is_some();
+            // The tasks of a session share one history, which each success resets.
+            let max = if job.is_in_session() {
+                MAX_ATTEMPTS - 1
+            } else {
+                MAX_REQUEUES
+            };
+            let may_repeat = !(no_requeue && may_have_run);
+            let has_attempts = failures.not_started((owner, at), (node, cause), nodes, now)
+                && usize::from(element.requeues) < usize::from(max) + evictions(job, at);
+            let is_held = job.spec.conditions.as_ref().is_some_and(|it| it.held);
+            if update.details.exec_failure == Some(ExecFailure::Prolog)
+                && may_repeat
+                && job.spec.session.is_none()
+                && (is_held
+                    || !has_attempts
+                    || failures.prolog_failed(job, node, is_listed.then_some(nodes.as_slice())))
+            {
+                let cause = if current.nodes.len() > 1 {
+                    update.message.clone()
+                } else {
+                    format!("on node {node}: {}", update.message)
+                };
+                return Some(Remedy::Hold(cause));
+            }
+            has_attempts && may_repeat
+        } else {
+            failures.failed(owner, at, node, now);
+            false
+        };
+        self.timers.extend(
+            failures
+                .deadlines(owner, at, node)
+                .into_iter()
+                .map(|it| (it, owner.number)),
+        );
+        if is_requeued
+            && job.is_in_session()
+            && failures.avoided(owner, at, nodes, now).contains(node)
+        {
+            let mut executors: Vec<_> = owner.running().collect();
+            executors.retain(|run| jobs.live_attempt(run).is_some_and(|it| it.node == *node));
+            return Some(Remedy::Requeue(executors));
+        } else if !is_requeued && update.reason == Some(Code::PrepareFailed) {
+            let summary = failures.summary(owner, at)?;
+            let current = jobs.attempt_mut(number, at)?;
+            current.message = format!("{summary}; last error: {}", current.message);
+        }
+        is_requeued.then_some(Remedy::Requeue(Vec::new()))
+    }
+
+    /// The ready element to launch on a node. Gangs and planned layouts rely on their claims.
+    pub(super) fn next_for(
+        &mut self,
+        jobs: &JobTable,
+        pending: &Pending,
+        number: u64,
+        node: &str,
+    ) -> Option<usize> {
+        let job = jobs.get(&number)?;
+        let mut ready = pending.ready(number).take(LOOKAHEAD);
+        ready.find(|at| job.spec.gang || job.is_planned() || !self.avoided(job, *at).contains(node))
+    }
+
+    /// Has each changed claim exclude the nodes that all of its job's next elements avoid.
+    pub(super) fn update_avoided(
+        &mut self,
+        jobs: &mut JobTable,
+        pending: &Pending,
+        outbox: &mut Outbox,
+    ) {
+        let changed = outbox.touched().filter(|it| self.failures.contains_key(it));
+        for number in changed.collect::<Vec<_>>() {
+            let Some(job) = jobs.get_mut(&number) else {
+                continue;
+            };
+            let next = pending
+                .ready(number)
+                .take(if job.is_planned() { 1 } else { LOOKAHEAD });
+            let avoided = next.map(|at| self.avoided(job, at)).reduce(|a, b| &a & &b);
+            let avoided = avoided.unwrap_or_default();
+            if job.avoided != avoided {
+                job.avoided = avoided;
+                outbox.spec_changed(job);
+            }
+        }
+    }
+
+    /// Records that the leader may have changed.
+    pub(crate) fn reconnected(&mut self, now: Timestamp) {
+        self.incomplete_until = now.after(RECONNECT_TIME);
     }
 }
 
@@ -110,36 +282,6 @@ pub(super) fn evictions(job: &Job, at: usize) -> usize {
 }
 
 impl Queue {
-    /// The job whose claim places this one's elements.
-    fn placed_by(&self, job: &Job) -> u64 {
-        self.jobs.session_of(job.number).unwrap_or(job.number)
-    }
-
-    /// Records that an element's command has started, if the status shows that.
-    pub(super) fn note_start(&mut self, (number, at): (u64, usize), update: &ExtendedUpdate) {
-        if !self.avoidance.jobs.is_empty()
-            && let Some(job) = self.jobs.get(&number).filter(|it| !it.spawns())
-            && let Some(element) = job
-                .elements
-                .get(at)
-                .filter(|it| it.attempt() == update.attempt)
-            && let Some(current) = element.current.as_deref()
-            && let Some(owner) = self.jobs.get(&self.placed_by(job))
-            && let Some(failures) = self.avoidance.jobs.get_mut(&owner.number)
-        {
-            let is_news = if is_single(job, current) {
-                (!current.running || job.is_in_session())
-                    && (update.phase == TaskPhase::Running || update.exit.is_some())
-            } else {
-                !job.spec.gang && update.phase == TaskPhase::Finished
-            };
-            if is_news && !is_failed_start(update) {
-                failures.started(owner, at, &current.node);
-                self.outbox.touch(owner.number);
-            }
-        }
-    }
-
     /// Records a failed attempt. Returns the next step if it differs from the `usual` one.
     pub(super) fn note_failure(
         &mut self,
@@ -148,92 +290,14 @@ impl Queue {
         usual: Next,
         now: Timestamp,
     ) -> Option<Next> {
-        let job = self.jobs.get(&number)?;
-        let element = job.elements.get(at)?;
-        let current = element.current.as_deref()?;
-        let is_own_limit = matches!(update.reason, Some(Code::TimeLimit | Code::OutOfMemory));
-        let is_retried = matches!(usual, Next::Again { .. }) && !job.is_in_session();
-        if !is_failed_start(update) && (is_own_limit || !is_retried) {
-            return None;
+        let remedy =
+            self.avoidance
+                .record_failure(&mut self.jobs, (number, at), update, usual, now);
+        match remedy? {
+            Remedy::Requeue(executors) => self.sessions.drain_executors(&self.jobs, &executors),
+            Remedy::Hold(cause) => self.hold(number, cause),
         }
-        let agent = update.agent.map(|it| it.to_string());
-        let companion = current
-            .nodes
-            .iter()
-            .find(|it| Some(&it.agent_id) == agent.as_ref());
-        let node = companion.map_or(&current.node, |it| &it.node);
-        let owner = self
-            .jobs
-            .get(&self.placed_by(job))
-            .filter(|it| !it.is_over())?;
-        let is_listed = now >= self.avoidance.incomplete_until;
-        let may_pass = update.reason == Some(Code::PrepareFailed) || !is_listed;
-        let Avoidance {
-            jobs,
-            nodes,
-            timers,
-            ..
-        } = &mut self.avoidance;
-        let failures = jobs
-            .entry(owner.number)
-            .or_insert_with(|| Failures::new(has_started(owner)));
-        let is_requeued = if is_failed_start(update) {
-            let cause = update
-                .details
-                .exec_failure
-                .unwrap_or(ExecFailure::NotExecutable);
-            let cause = (!may_pass).then_some(cause);
-            let no_requeue = job.spec.ends.as_ref().is_some_and(|it| it.no_requeue);
-            let may_have_run = job.spec.gang || current.nodes.len() > 1 && update.exit.is_some();
-            // The tasks of a session share one history, which each success resets.
-            let max = if job.is_in_session() {
-                MAX_ATTEMPTS - 1
-            } else {
-                MAX_REQUEUES
-            };
-            let may_repeat = !(no_requeue && may_have_run);
-            let has_attempts = failures.not_started((owner, at), (node, cause), nodes, now)
-                && usize::from(element.requeues) < usize::from(max) + evictions(job, at);
-            let is_held = job.spec.conditions.as_ref().is_some_and(|it| it.held);
-            if update.details.exec_failure == Some(ExecFailure::Prolog)
-                && may_repeat
-                && job.spec.session.is_none()
-                && (is_held
-                    || !has_attempts
-                    || failures.prolog_failed(job, node, is_listed.then_some(nodes.as_slice())))
-            {
-                let cause = if current.nodes.len() > 1 {
-                    update.message.clone()
-                } else {
-                    format!("on node {node}: {}", update.message)
-                };
-                self.hold(number, cause);
-                return Some(Next::Again { free: true });
-            }
-            has_attempts && may_repeat
-        } else {
-            failures.failed(owner, at, node, now);
-            false
-        };
-        timers.extend(
-            failures
-                .deadlines(owner, at, node)
-                .into_iter()
-                .map(|it| (it, owner.number)),
-        );
-        if is_requeued
-            && job.is_in_session()
-            && failures.avoided(owner, at, nodes, now).contains(node)
-        {
-            let mut executors: Vec<_> = owner.running().collect();
-            executors.retain(|run| self.live_attempt(run).is_some_and(|it| it.node == *node));
-            self.sessions.drain_executors(&self.jobs, &executors);
-        } else if !is_requeued && update.reason == Some(Code::PrepareFailed) {
-            let summary = failures.summary(owner, at)?;
-            let current = self.jobs.attempt_mut(number, at)?;
-            current.message = format!("{summary}; last error: {}", current.message);
-        }
-        is_requeued.then_some(Next::Again { free: true })
+        Some(Next::Again { free: true })
     }
 
     /// Holds a job for a failed launch. After its release, it may try all nodes again.
@@ -251,54 +315,15 @@ impl Queue {
         self.dirty.mark_job(number);
     }
 
-    /// The ready element to launch on a node. Gangs and planned layouts rely on their claims.
-    pub(super) fn next_for(&mut self, number: u64, node: &str) -> Option<usize> {
-        let job = self.jobs.get(&number)?;
-        let mut ready = self.pending.ready(number).take(LOOKAHEAD);
-        ready.find(|at| {
-            job.spec.gang || job.is_planned() || !self.avoidance.avoided(job, *at).contains(node)
-        })
-    }
-
-    /// Has each changed claim exclude the nodes that all of its job's next elements avoid.
-    pub(super) fn update_avoided(&mut self) {
-        let changed = self
-            .outbox
-            .touched()
-            .filter(|it| self.avoidance.jobs.contains_key(it));
-        for number in changed.collect::<Vec<_>>() {
-            let Some(job) = self.jobs.get_mut(&number) else {
-                continue;
-            };
-            let next =
-                self.pending
-                    .ready(number)
-                    .take(if job.is_planned() { 1 } else { LOOKAHEAD });
-            let avoided = next
-                .map(|at| self.avoidance.avoided(job, at))
-                .reduce(|a, b| &a & &b);
-            let avoided = avoided.unwrap_or_default();
-            if job.avoided != avoided {
-                job.avoided = avoided;
-                self.outbox.spec_changed(job);
-            }
-        }
-    }
-
     /// Whether a job with failures waits for a launch, an executor may report a failed start, or a
     /// job in the backlog waits for a node that could run it.
     pub(crate) fn needs_nodes(&self) -> bool {
         self.avoidance
-            .jobs
+            .failures
             .keys()
             .any(|it| self.pending.ready_count(*it) > 0)
             || self.sessions.any_spawns(&self.jobs)
             || self.window.infeasible_backlog().next().is_some()
-    }
-
-    /// Records that the leader may have changed.
-    pub(crate) fn reconnected(&mut self, now: Timestamp) {
-        self.avoidance.incomplete_until = now.after(RECONNECT_TIME);
     }
 
     /// Replaces the list of the nodes that take tasks.
@@ -306,7 +331,7 @@ impl Queue {
         let known = std::mem::take(&mut self.avoidance.nodes);
         self.reconsider_for_nodes(&known, &nodes);
         self.avoidance.nodes = nodes;
-        for (number, failures) in &mut self.avoidance.jobs {
+        for (number, failures) in &mut self.avoidance.failures {
             failures.nodes_changed();
             self.outbox.touch(*number);
         }
@@ -314,9 +339,9 @@ impl Queue {
 
     /// Records that the masters find no node for a job's claim. Another partition may have one.
     pub(crate) fn claim_is_infeasible(&mut self, name: &str) {
-        let job = self.jobs.number_of(name).and_then(|it| self.jobs.get(&it));
+        let job = self.jobs.by_id(name);
         if let Some(job) = job.filter(|it| !it.avoided.is_empty() && it.open_targets().len() < 2)
-            && let Some(failures) = self.avoidance.jobs.get_mut(&job.number)
+            && let Some(failures) = self.avoidance.failures.get_mut(&job.number)
         {
             failures.mark_infeasible(job.avoided.clone());
             self.outbox.touch(job.number);
@@ -325,24 +350,8 @@ impl Queue {
 
     /// Whether a job has elements to launch, though not on every node.
     pub(crate) fn avoids_nodes(&self, name: &str) -> bool {
-        self.find(name)
-            .is_ok_and(|job| self.avoidance.jobs.contains_key(&job.number) && self.wanted(job) > 0)
-    }
-
-    /// The ready task for an executor on a node. A retry waits for one on another node, if any.
-    pub(super) fn next_task_for(&self, (session, number): (u64, u64), node: &str) -> Option<usize> {
-        let job = self.jobs.get(&number)?;
-        let has_failed_here = |at: usize| {
-            job.elements.get(at).is_some_and(|it| {
-                it.exit.is_some() && it.current.as_ref().is_some_and(|last| last.node == node)
-            })
-        };
-        let mut ready = self.pending.ready(number).take(LOOKAHEAD);
-        ready.find(|at| {
-            !has_failed_here(*at)
-                || !self
-                    .sessions
-                    .has_executor_elsewhere(&self.jobs, session, node)
+        self.find(name).is_ok_and(|job| {
+            self.avoidance.failures.contains_key(&job.number) && self.wanted(job) > 0
         })
     }
 }

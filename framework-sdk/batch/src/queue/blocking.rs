@@ -10,7 +10,48 @@ use mete_sdk::model::Timestamp;
 use super::Queue;
 use super::conditions::{self, corresponding};
 use crate::job::element::{Attempt, State};
+use crate::job::table::JobTable;
 use crate::job::{Blocked, Job};
+
+/// The users whose jobs are held because an admin has blocked them.
+#[derive(Debug, Default)]
+pub(super) struct BlockedOwners(BTreeSet<String>);
+
+impl BlockedOwners {
+    /// Returns the users who were added or removed.
+    fn replace(&mut self, users: BTreeSet<String>) -> BTreeSet<String> {
+        let changed = &users ^ &self.0;
+        self.0 = users;
+        changed
+    }
+
+    /// Why a job waits, if its owner is blocked.
+    pub(super) fn hold(&self, job: &Job) -> Option<Blocked> {
+        let user = self.0.get(&job.spec.user)?;
+        let detail = format!("the job is held until an admin unblocks its owner {user}");
+        Some(Blocked {
+            owner_blocked: true,
+            ..Blocked::new(Code::Held, detail)
+        })
+    }
+}
+
+/// Slurm's reason for an element that waits through `aftercorr`.
+pub(crate) fn aftercorr_reason(jobs: &JobTable, job: &Job, at: usize) -> Option<&'static str> {
+    let index = *job.indices.get(at)?;
+    let states = corresponding(&job.depends).filter_map(|number| {
+        let parent = jobs.get(&number)?;
+        Some(parent.elements.get(parent.position(index)?)?.state)
+    });
+    let mut reason = None;
+    for state in states.filter(|it| *it != State::Completed) {
+        if state.is_final() {
+            return Some("DependencyNeverSatisfied");
+        }
+        reason = Some("Dependency");
+    }
+    reason
+}
 
 impl Queue {
     /// Evaluates the jobs whose conditions may have changed. Returns the next timer.
@@ -31,10 +72,10 @@ impl Queue {
 
     /// Returns whether the set has changed.
     pub(crate) fn set_blocked_owners(&mut self, users: BTreeSet<String>) -> bool {
-        if users == self.blocked_owners {
+        let changed = self.blocked_owners.replace(users);
+        if changed.is_empty() {
             return false;
         }
-        let changed = &users ^ &self.blocked_owners;
         for job in self
             .jobs
             .values()
@@ -42,17 +83,7 @@ impl Queue {
         {
             self.conditions.add(job);
         }
-        self.blocked_owners = users;
         true
-    }
-
-    pub(super) fn held_for_owner(&self, job: &Job) -> Option<Blocked> {
-        let user = self.blocked_owners.get(&job.spec.user)?;
-        let detail = format!("the job is held until an admin unblocks its owner {user}");
-        Some(Blocked {
-            owner_blocked: true,
-            ..Blocked::new(Code::Held, detail)
-        })
     }
 
     fn evaluate(&mut self, number: u64, now: Timestamp) {
@@ -70,9 +101,15 @@ impl Queue {
             .or_else(|| super::policy::blocked(job));
         self.conditions.set_timer(number, again);
         self.conditions.set_timer(number, later);
-        let (keeps_unmet, held) = (job.keeps_unmet(), self.held_for_owner(job));
+        let (keeps_unmet, held) = (job.keeps_unmet(), self.blocked_owners.hold(job));
         if let Some(blocked) = blocked.as_ref().filter(|it| it.never_met) {
-            self.mail((number, 0), MailEvent::InvalidDepend, now);
+            self.mails.notify(
+                &mut self.jobs,
+                &mut self.dirty,
+                (number, 0),
+                MailEvent::InvalidDepend,
+                now,
+            );
             if !keeps_unmet {
                 let why = (Code::Dependency, blocked.detail.as_str());
                 self.end_waiting(number, State::Cancelled, why, now);
@@ -87,23 +124,6 @@ impl Queue {
         job.blocked = blocked;
         self.demand_changed(number);
         self.outbox.bump_revision();
-    }
-
-    /// Slurm's reason for an element that waits through `aftercorr`.
-    pub(crate) fn aftercorr_reason(&self, job: &Job, at: usize) -> Option<&'static str> {
-        let index = *job.indices.get(at)?;
-        let states = corresponding(&job.depends).filter_map(|number| {
-            let parent = self.jobs.get(&number)?;
-            Some(parent.elements.get(parent.position(index)?)?.state)
-        });
-        let mut reason = None;
-        for state in states.filter(|it| *it != State::Completed) {
-            if state.is_final() {
-                return Some("DependencyNeverSatisfied");
-            }
-            reason = Some("Dependency");
-        }
-        reason
     }
 
     /// Releases or cancels the elements that wait for this one through `aftercorr`.

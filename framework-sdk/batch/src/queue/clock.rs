@@ -1,16 +1,15 @@
-//! Keeps the queue's timers and run times on elapsed time when the cluster's time is stepped or a
-//! node's clock is wrong. The dates of `--begin` and `--deadline` stay as they are.
+//! Keeps the queue's timers and run times on elapsed time when the cluster's time is stepped.
+//! The dates of `--begin` and `--deadline` stay as they are.
 
 use mete_common::clock::Step;
-use mete_sdk::ExtendedUpdate;
-use mete_sdk::model::{Span, Timestamp};
+use mete_sdk::model::Timestamp;
 
 use super::Queue;
 use crate::job::element::State;
 
 impl Queue {
     pub(crate) fn clock_stepped(&mut self, step: Step, now: Timestamp) {
-        self.steady_since = now;
+        self.ended_jobs.age_from(now);
         self.pending.clock_stepped(step);
         self.avoidance.clock_stepped(step);
         self.gangs.clock_stepped(step);
@@ -57,21 +56,5 @@ impl Queue {
             self.conditions.changed(number);
         }
         self.outbox.bump_revision();
-    }
-
-    /// The time of a status on the queue's clock. Its sender's time is used if it is plausible,
-    /// because the status may have been under way for long.
-    pub(crate) fn local_time(&self, update: &ExtendedUpdate, now: Timestamp) -> Timestamp {
-        let mut earliest = Timestamp(0);
-        if let Some((number, at)) = self.jobs.locate(&update.run())
-            && let Some(job) = self.jobs.get(&number)
-        {
-            let current = job.elements.get(at).and_then(|it| it.current.as_deref());
-            let started = current.filter(|it| it.running && it.attempt == update.attempt);
-            let ran = Span(update.usage.map_or(0, |usage| usage.wall_ms));
-            earliest = started.map_or(job.submitted, |it| it.started.after(ran));
-        }
-        let plausible = update.at.max(earliest).min(now);
-        Step::between(update.at, plausible).map_or(update.at, |_| now)
     }
 }

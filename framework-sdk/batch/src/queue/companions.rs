@@ -4,6 +4,7 @@
 //! notices a lost node and fails long before the broker does. Until then their statuses stay
 //! unacknowledged, so a restart receives them again and nothing needs storing.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1::AllocatedNode;
@@ -13,11 +14,60 @@ use mete_sdk::{Code, ExtendedUpdate, RunId, RunInfo, TaskPhase};
 
 use super::Queue;
 use crate::allocation::{LABEL, read_label, run_at, split_run};
-use crate::job::element::{Attempt, State};
+use crate::job::outbox::Outbox;
+use crate::job::table::JobTable;
 use crate::sessions::framework_status;
 
 /// The terminal statuses of the allocations that are ending, by first run and rank.
-pub(super) type Endings = BTreeMap<RunId, BTreeMap<usize, ExtendedUpdate>>;
+#[derive(Debug, Default)]
+pub(crate) struct Endings(BTreeMap<RunId, BTreeMap<usize, ExtendedUpdate>>);
+
+impl Endings {
+    /// Whether a run's statuses must stay unacknowledged.
+    pub(crate) fn awaits_companions(&self, run: &RunId) -> bool {
+        let ends = || {
+            let (first, rank) = split_run(run);
+            self.0.get(&first)?.get(&rank)
+        };
+        !self.0.is_empty() && ends().is_some()
+    }
+
+    /// Holds back the end of a run of a multi-node allocation, until the last one gives the status of
+    /// the whole attempt. Other statuses pass unchanged.
+    pub(super) fn collect<'a>(
+        &mut self,
+        jobs: &JobTable,
+        outbox: &mut Outbox,
+        update: &'a ExtendedUpdate,
+    ) -> Option<Cow<'a, ExtendedUpdate>> {
+        if !update.is_terminal() {
+            return Some(Cow::Borrowed(update));
+        }
+        let (first, rank) = split_run(&update.run());
+        let attempt = jobs.live_attempt(&first);
+        let Some(nodes) = attempt.map(|it| &it.nodes).filter(|it| it.len() > 1) else {
+            return Some(Cow::Borrowed(update));
+        };
+        let ends = self.0.entry(first.clone()).or_default();
+        if ends.is_empty() {
+            let others = (0..nodes.len()).filter(|it| *it != rank);
+            outbox.kill(others.filter_map(|it| run_at(&first, it)));
+        }
+        ends.entry(rank).or_insert_with(|| update.clone());
+        if ends.len() != nodes.len() {
+            return None;
+        }
+        combine(self.0.remove(&first)?, nodes).map(Cow::Owned)
+    }
+}
+
+/// The companions of these runs.
+pub(crate) fn companions(jobs: &JobTable, runs: &[RunId]) -> Vec<RunId> {
+    let ranks = |run| 1..jobs.live_attempt(run).map_or(0, |it| it.nodes.len());
+    runs.iter()
+        .flat_map(|run| ranks(run).filter_map(|rank| run_at(run, rank)))
+        .collect()
+}
 
 /// The status of a whole attempt: the command's, unless a companion caused its end.
 fn combine(
@@ -72,64 +122,6 @@ fn combine(
 }
 
 impl Queue {
-    /// The attempt of an element's run, unless it has ended.
-    pub(crate) fn live_attempt(&self, run: &RunId) -> Option<&Attempt> {
-        let (number, at) = self.jobs.locate(run)?;
-        let element = self.jobs.get(&number)?.elements.get(at)?;
-        let is_live = matches!(element.state, State::Running | State::Cancelling);
-        element
-            .current
-            .as_deref()
-            .filter(|_| is_live && element.attempt() == run.attempt)
-    }
-
-    /// The companions of these runs.
-    pub(crate) fn companions(&self, runs: &[RunId]) -> Vec<RunId> {
-        let ranks = |run| 1..self.live_attempt(run).map_or(0, |it| it.nodes.len());
-        runs.iter()
-            .flat_map(|run| ranks(run).filter_map(|rank| run_at(run, rank)))
-            .collect()
-    }
-
-    /// Whether a run's statuses must stay unacknowledged.
-    pub(crate) fn awaits_companions(&self, run: &RunId) -> bool {
-        let ends = || {
-            let (first, rank) = split_run(run);
-            self.endings.get(&first)?.get(&rank)
-        };
-        !self.endings.is_empty() && ends().is_some()
-    }
-
-    /// Collects the end of a run of a multi-node allocation. Returns false for other statuses.
-    pub(super) fn collect_end(&mut self, update: &ExtendedUpdate, now: Timestamp) -> bool {
-        if !update.is_terminal() {
-            return false;
-        }
-        let (first, rank) = split_run(&update.run());
-        let count = self.live_attempt(&first).map_or(0, |it| it.nodes.len());
-        if count < 2 {
-            return false;
-        }
-        let ends = self.endings.entry(first.clone()).or_default();
-        if ends.is_empty() {
-            self.outbox.kill(
-                (0..count)
-                    .filter(|it| *it != rank)
-                    .filter_map(|it| run_at(&first, it)),
-            );
-        }
-        ends.entry(rank).or_insert_with(|| update.clone());
-        if ends.len() == count
-            && let Some(ends) = self.endings.remove(&first)
-            && let Some(whole) = self
-                .live_attempt(&first)
-                .and_then(|it| combine(ends, &it.nodes))
-        {
-            self.apply(&whole, now);
-        }
-        true
-    }
-
     /// Rebuilds the nodes of live allocations from their runs, and kills companions that have none.
     pub(super) fn recover_allocations(&mut self, runs: &[RunInfo], now: Timestamp) {
         let mut firsts = Vec::new();
@@ -138,7 +130,7 @@ impl Queue {
                 continue;
             };
             let (first, rank) = split_run(&info.run);
-            let position = self.live_attempt(&first).and(self.jobs.locate(&first));
+            let position = self.jobs.live_attempt(&first).and(self.jobs.locate(&first));
             let element =
                 position.and_then(|(number, at)| self.jobs.get_mut(&number)?.elements.get_mut(at));
             let Some(current) = element.and_then(|it| it.current.as_mut()) else {
@@ -158,8 +150,7 @@ impl Queue {
             firsts.extend((rank == 0).then_some(first));
         }
         let known: BTreeSet<&RunId> = runs.iter().map(|it| &it.run).collect();
-        for run in self
-            .companions(&firsts)
+        for run in companions(&self.jobs, &firsts)
             .iter()
             .filter(|it| !known.contains(it))
         {

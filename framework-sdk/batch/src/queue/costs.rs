@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use mete_sdk::{PreemptionCost, RunId};
 
-use super::Queue;
+use super::{Queue, companions};
 use crate::job::Job;
 use crate::job::element::State;
+use crate::job::table::JobTable;
+use crate::sessions::Sessions;
 
 impl Queue {
     /// The runs whose cost may have changed. `known` holds each job's cost as of the last call.
@@ -24,29 +26,36 @@ impl Queue {
             if job.spec.session.is_some() || before.get(&job.number) != Some(&cost) {
                 let elements = job.elements.touched().iter().enumerate();
                 let running = elements.filter(|(_, it)| it.state == State::Running);
-                costs.extend(running.flat_map(|(at, _)| self.element_costs(job, at)));
+                costs.extend(
+                    running.flat_map(|(at, _)| element_costs(&self.jobs, &self.sessions, job, at)),
+                );
             }
             known.insert(job.number, cost);
         }
         costs
     }
+}
 
-    /// The runs of one element, of which a multi-node allocation has several.
-    fn element_costs(&self, job: &Job, at: usize) -> Vec<(RunId, PreemptionCost)> {
-        let Some(first) = job.run(at) else {
-            return Vec::new();
-        };
-        let mut cost = job.preemption_cost();
-        if let Some(work) = self.sessions.current_work(job, at) {
-            let owner = work.and_then(|run| self.jobs.get(&self.jobs.locate(run)?.0));
-            cost.protected |= owner.is_some_and(|it| it.preemption_cost().protected);
-            cost.keeps_work = work.is_none();
-        }
-        let mut runs = self.companions(std::slice::from_ref(&first));
-        if !runs.is_empty() {
-            cost.group = Some(first.to_string());
-        }
-        runs.push(first);
-        runs.into_iter().map(|run| (run, cost.clone())).collect()
+/// The runs of one element, of which a multi-node allocation has several.
+fn element_costs(
+    jobs: &JobTable,
+    sessions: &Sessions,
+    job: &Job,
+    at: usize,
+) -> Vec<(RunId, PreemptionCost)> {
+    let Some(first) = job.run(at) else {
+        return Vec::new();
+    };
+    let mut cost = job.preemption_cost();
+    if let Some(work) = sessions.current_work(job, at) {
+        let owner = work.and_then(|run| jobs.get(&jobs.locate(run)?.0));
+        cost.protected |= owner.is_some_and(|it| it.preemption_cost().protected);
+        cost.keeps_work = work.is_none();
     }
+    let mut runs = companions(jobs, std::slice::from_ref(&first));
+    if !runs.is_empty() {
+        cost.group = Some(first.to_string());
+    }
+    runs.push(first);
+    runs.into_iter().map(|run| (run, cost.clone())).collect()
 }

@@ -35,7 +35,7 @@ impl Queue {
 
     /// The run that a job with a planned layout launches next, if it may launch one now.
     pub(crate) fn next_run(&self, name: &str) -> Option<RunId> {
-        let job = self.jobs.get(&self.jobs.number_of(name)?)?;
+        let job = self.jobs.by_id(name)?;
         let may_start = job.is_planned()
             && !job.wait.is_backlog
             && self.wanted(job) > 0
@@ -102,7 +102,7 @@ impl Queue {
 
     /// Records what the masters say about a job's claim. One of several partitions says little.
     pub(crate) fn set_outlook(&mut self, name: &str, outlook: Outlook) {
-        let job = self.jobs.number_of(name).and_then(|it| self.jobs.get(&it));
+        let job = self.jobs.by_id(name);
         let job = job.filter(|it| self.window.contains(it.number));
         if let Some(job) =
             job.filter(|it| outlook != Outlook::Infeasible || it.partitions().count() < 2)

@@ -2,14 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
-use mete_sdk::model::Timestamp;
+use mete_jobs::dependency::{Condition, Dependency};
+use mete_sdk::model::{Span, Timestamp};
 
 use crate::history::archived::{Batch, DetailsRow, JobRow};
 use crate::job::Job;
 use crate::job::details::PageId;
 use crate::job::table::JobTable;
+
+/// How long an ended job stays in the store.
+const KEEP_ENDED: Span = Span::days(7);
 
 const BATCH_JOBS: usize = 2_000;
 const BATCH_BYTES: usize = 4 << 20;
@@ -24,24 +28,26 @@ enum Progress {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct EndedJobs {
+pub(crate) struct EndedJobs {
     /// Without one, every job counts as archived.
-    pub(super) has_database: bool,
+    has_database: bool,
     /// The jobs that requests in progress depend on, as they name them.
-    pub(super) pinned: Vec<Weak<[String]>>,
+    pinned: Vec<Weak<[String]>>,
     jobs: BTreeMap<u64, (Timestamp, Progress)>,
     by_age: BTreeSet<(Timestamp, u64)>,
     unarchived: BTreeSet<(Timestamp, u64)>,
     /// Details that have left the memory of their job. They stay in the store until archived.
     evicted: BTreeMap<(u64, PageId), DetailsRow>,
     evicted_bytes: usize,
-    pub(super) max_evicted_bytes: usize,
+    max_evicted_bytes: usize,
     /// The number of committed batches.
-    pub(super) batches: u64,
+    batches: u64,
     /// The last batch that had a job which is gone now.
-    pub(super) last_removed_batch: u64,
+    last_removed_batch: u64,
     /// The latest end of a job that has left the store.
-    pub(super) removed_until: Timestamp,
+    removed_until: Timestamp,
+    /// Since when this process has run without a step of its clock. Only that time ages history.
+    steady_since: Timestamp,
 }
 
 impl EndedJobs {
@@ -169,5 +175,65 @@ impl EndedJobs {
                 self.update(job, Some(since));
             }
         }
+    }
+
+    /// Must be called before any job is added. `removed_until` is as an earlier process stored it.
+    pub(crate) fn set_history(&mut self, has_database: bool, removed_until: Timestamp) {
+        (self.has_database, self.removed_until) = (has_database, removed_until);
+    }
+
+    /// The latest end of a job that has left the store.
+    pub(crate) fn removed_until(&self) -> Timestamp {
+        self.removed_until
+    }
+
+    /// A mark to take before reading the database.
+    pub(crate) fn history_mark(&self) -> u64 {
+        self.batches
+    }
+
+    /// Whether a read that began at `mark` may have missed a job that the queue lacks now.
+    pub(crate) fn has_moved_since(&self, mark: u64) -> bool {
+        self.last_removed_batch > mark
+    }
+
+    /// Returns the jobs that a dependency names. They are not removed until the result is dropped.
+    pub(crate) fn pin_parents(&mut self, dependency: &str) -> Arc<[String]> {
+        let dependency: Dependency = dependency.parse().unwrap_or_default();
+        let mut names = Vec::new();
+        for condition in dependency.conditions {
+            if let Condition::Job { job, .. } = condition {
+                names.push(job);
+            }
+        }
+        let names = Arc::from(names);
+        self.pinned.retain(|it| it.strong_count() > 0);
+        self.pinned.push(Arc::downgrade(&names));
+        names
+    }
+
+    /// The numbers of the jobs that [`Self::pin_parents`] holds.
+    pub(super) fn pinned(&self, jobs: &JobTable) -> BTreeSet<u64> {
+        let mut pinned = BTreeSet::new();
+        for names in self.pinned.iter().filter_map(Weak::upgrade) {
+            let named = names.iter().filter_map(|it| jobs.find(it).ok());
+            pinned.extend(named.map(|it| it.number));
+        }
+        pinned
+    }
+
+    /// Makes no job count as older than this: the process has started, or its clock was stepped.
+    pub(super) fn age_from(&mut self, now: Timestamp) {
+        self.steady_since = now;
+    }
+
+    /// Whether a job that ended at `since` has been in the store for long enough.
+    pub(super) fn has_expired(&self, since: Timestamp, now: Timestamp) -> bool {
+        now.since(self.steady_since.max(since)) > KEEP_ENDED
+    }
+
+    /// Sets how much evicted details may take while they wait for the database.
+    pub(super) fn limit_evicted(&mut self, bytes: u64) {
+        self.max_evicted_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
     }
 }

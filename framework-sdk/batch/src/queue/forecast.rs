@@ -31,14 +31,6 @@ impl Job {
 }
 
 impl Queue {
-    pub(crate) fn is_expected(&self, name: &str) -> bool {
-        self.by_id(name).is_some_and(Job::is_expected)
-    }
-
-    fn by_id(&self, name: &str) -> Option<&Job> {
-        self.jobs.get(&self.jobs.number_of(name)?)
-    }
-
     /// The waiting jobs, and a new one behind them. Users take turns, as they do for claims.
     pub(crate) fn forecast_request(
         &self,
@@ -115,7 +107,7 @@ impl Queue {
                     job,
                     minutes,
                     ..
-                } => (*after, self.by_id(job), *minutes),
+                } => (*after, self.jobs.by_id(job), *minutes),
                 Condition::Singleton => (After::Any, namesake, 0),
             };
             match (after, parent) {

@@ -13,9 +13,10 @@ use mete_proto::batch::v1::{JobState, MailEvent};
 use mete_sdk::model::{Span, Timestamp};
 
 use self::message::Message;
-use super::Queue;
 use crate::job::element::State;
+use crate::job::table::JobTable;
 use crate::job::{Job, wire_state};
+use crate::records::dirty::DirtyRecords;
 
 /// Mail beyond these numbers is dropped.
 const MAX_WAITING: usize = 10_000;
@@ -28,7 +29,7 @@ const REMINDERS: [(MailEvent, u64); 3] = [
 ];
 
 #[derive(Debug, Default)]
-pub(super) struct Mails {
+pub(crate) struct Mails {
     is_enabled: bool,
     /// By the jobs' users, who take turns.
     waiting: BTreeMap<String, VecDeque<Message>>,
@@ -85,17 +86,22 @@ impl Mails {
         let own = self.waiting.get(user).map_or(0, VecDeque::len);
         self.count < MAX_WAITING && own < MAX_WAITING_PER_USER
     }
-}
 
-impl Queue {
-    pub(crate) fn set_mail(&mut self, is_enabled: bool) {
-        self.mails.is_enabled = is_enabled;
+    pub(crate) fn set_enabled(&mut self, is_enabled: bool) {
+        self.is_enabled = is_enabled;
     }
 
     /// Mails an event of an element, if its job asks for that.
-    pub(super) fn mail(&mut self, (number, at): (u64, usize), event: MailEvent, now: Timestamp) {
-        let job = self.jobs.get_mut(&number);
-        let Some(job) = job.filter(|it| self.mails.is_enabled && wants(it, event)) else {
+    pub(super) fn notify(
+        &mut self,
+        jobs: &mut JobTable,
+        dirty: &mut DirtyRecords,
+        (number, at): (u64, usize),
+        event: MailEvent,
+        now: Timestamp,
+    ) {
+        let job = jobs.get_mut(&number);
+        let Some(job) = job.filter(|it| self.is_enabled && wants(it, event)) else {
             return;
         };
         // A dependency belongs to the whole job, and is evaluated again after a restart.
@@ -106,31 +112,44 @@ impl Queue {
                 return;
             }
             job.mailed.push(event.into());
-            self.dirty.mark_job(number);
+            dirty.mark_job(number);
         }
-        if !self.mails.has_room(&job.spec.user) {
-            self.mails.dropped += 1;
+        if !self.has_room(&job.spec.user) {
+            self.dropped += 1;
         } else if let Some(message) = Message::new(job, (at, is_whole), event, now) {
-            let own = self.mails.waiting.entry(job.spec.user.clone());
+            let own = self.waiting.entry(job.spec.user.clone());
             own.or_default().push_back(message);
-            self.mails.count += 1;
+            self.count += 1;
         }
     }
 
     /// Mails the start of an element's attempt.
-    pub(super) fn mail_start(&mut self, (number, at): (u64, usize), now: Timestamp) {
-        self.mail((number, at), MailEvent::Begin, now);
-        if let Some(job) = self.jobs.get(&number) {
-            self.mails.add_reminders(job, at, now);
+    pub(super) fn notify_start(
+        &mut self,
+        jobs: &mut JobTable,
+        dirty: &mut DirtyRecords,
+        (number, at): (u64, usize),
+        now: Timestamp,
+    ) {
+        self.notify(jobs, dirty, (number, at), MailEvent::Begin, now);
+        if let Some(job) = jobs.get(&number) {
+            self.add_reminders(job, at, now);
         }
     }
 
     /// Mails the end of an element, or of its job if that was the last one.
-    pub(super) fn mail_end(&mut self, (number, at): (u64, usize), state: State, now: Timestamp) {
+    pub(super) fn notify_end(
+        &mut self,
+        jobs: &mut JobTable,
+        dirty: &mut DirtyRecords,
+        (number, at): (u64, usize),
+        state: State,
+        now: Timestamp,
+    ) {
         if state == State::Timeout {
-            self.mail((number, at), MailEvent::TimeLimit, now);
+            self.notify(jobs, dirty, (number, at), MailEvent::TimeLimit, now);
         }
-        let job = self.jobs.get(&number).filter(|it| it.spec.mail.is_some());
+        let job = jobs.get(&number).filter(|it| it.spec.mail.is_some());
         let Some(job) = job.filter(|it| it.is_over() || !is_summarized(it)) else {
             return;
         };
@@ -145,41 +164,45 @@ impl Queue {
         } else {
             MailEvent::End
         };
-        self.mail((number, at), event, now);
+        self.notify(jobs, dirty, (number, at), event, now);
     }
 
     /// Mails the reminders that are due. Returns the next timer.
-    pub(super) fn mail_reminders(&mut self, now: Timestamp) -> Option<Timestamp> {
-        while let Some((when, number, at, attempt, event)) = self.mails.reminders.first().copied() {
+    pub(super) fn remind(
+        &mut self,
+        jobs: &mut JobTable,
+        dirty: &mut DirtyRecords,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        while let Some((when, number, at, attempt, event)) = self.reminders.first().copied() {
             if when > now {
                 return Some(when);
             }
-            self.mails.reminders.pop_first();
-            let element = self.jobs.get(&number).and_then(|it| it.elements.get(at));
+            self.reminders.pop_first();
+            let element = jobs.get(&number).and_then(|it| it.elements.get(at));
             if element.is_some_and(|it| it.state == State::Running && it.attempt() == attempt) {
-                self.mail((number, at), event, now);
+                self.notify(jobs, dirty, (number, at), event, now);
             }
         }
         None
     }
 
     /// The oldest mail of the next user in turn.
-    pub(crate) fn next_mail(&mut self) -> Option<Message> {
-        let mails = &mut self.mails;
-        let later = (Bound::Excluded(mails.last_user.as_str()), Bound::Unbounded);
-        let mut users = mails.waiting.range::<str, _>(later).chain(&mails.waiting);
+    pub(crate) fn take_next(&mut self) -> Option<Message> {
+        let later = (Bound::Excluded(self.last_user.as_str()), Bound::Unbounded);
+        let mut users = self.waiting.range::<str, _>(later).chain(&self.waiting);
         let user = users.next()?.0.clone();
-        let own = mails.waiting.get_mut(&user)?;
+        let own = self.waiting.get_mut(&user)?;
         let message = own.pop_front();
         if own.is_empty() {
-            mails.waiting.remove(&user);
+            self.waiting.remove(&user);
         }
-        (mails.count, mails.last_user) = (mails.count - 1, user);
+        (self.count, self.last_user) = (self.count - 1, user);
         message
     }
 
     /// How much mail was dropped since the last call.
-    pub(crate) fn take_dropped_mail(&mut self) -> u64 {
-        std::mem::take(&mut self.mails.dropped)
+    pub(crate) fn take_dropped(&mut self) -> u64 {
+        std::mem::take(&mut self.dropped)
     }
 }

@@ -19,7 +19,7 @@ impl Queue {
         now: Timestamp,
     ) -> Option<()> {
         let (run, _rank) = split_run(run);
-        self.live_attempt(&run)?;
+        self.jobs.live_attempt(&run)?;
         let (number, at) = self.jobs.locate(&run)?;
         let current = self.jobs.attempt_mut(number, at)?;
         (current.reason, current.message) = match reason {
@@ -28,7 +28,13 @@ impl Queue {
             _ => return None,
         };
         if reason == Some(Code::GpuIdle) {
-            self.mail((number, at), MailEvent::GpuIdle, now);
+            self.mails.notify(
+                &mut self.jobs,
+                &mut self.dirty,
+                (number, at),
+                MailEvent::GpuIdle,
+                now,
+            );
         }
         self.outbox.bump_revision();
         Some(())

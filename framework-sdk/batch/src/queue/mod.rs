@@ -5,16 +5,16 @@
 //! acknowledges a status. After a crash between the two, the status is delivered again, and
 //! applying it twice changes nothing.
 //!
-//! `Queue` is composed of parts that own their state and never call back into it. The transitions
-//! that span several parts are its methods: submission here, and the others in `attempts`,
-//! `avoidance`, `gang_ends`, `companions`, `blocking`, `tasks`, `alter`, `confirm`, `policy`,
-//! `holds`, `suspensions`, `mail`, `demand`, `retention` and `recover`.
+//! `Queue` is composed of parts that own their state and never call back into it. Its methods are the
+//! transitions that span several parts: submission here, and the others in the submodules. What
+//! concerns one part is a method of that part, and what only reads jobs takes the `JobTable`.
 
 mod alter;
 mod attempts;
 mod avoidance;
 mod blocking;
 mod capacity;
+mod check;
 mod clock;
 mod companions;
 mod conditions;
@@ -30,10 +30,8 @@ mod forecast;
 mod gang;
 mod gang_ends;
 mod holds;
-mod launch_check;
 pub(crate) mod mail;
 mod marks;
-mod overdue;
 mod payloads;
 mod policy;
 mod queued;
@@ -50,51 +48,40 @@ mod window;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(crate) use alter::{Alteration, is_move, is_resize};
+pub(crate) use alter::{
+    Alteration, is_move, is_resize, spec_for_hook, time_limit_targets, unreachable_node,
+};
+pub(crate) use blocking::aftercorr_reason;
 pub use capacity::Limits;
+pub(crate) use check::{check_job, check_launch};
+pub(crate) use companions::companions;
 pub(crate) use conditions::{drop_unknown, resolve, would_block};
-pub(crate) use launch_check::check_launch;
-use mete_jobs::limits::MAX_SCRIPT_BYTES;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::RunId;
 use mete_sdk::model::Timestamp;
-use mete_sdk::model::policy::Policy;
 use mete_sdk::model::quota::TicketId;
 pub(crate) use policy::Requester;
-pub(crate) use restore::NUMBERS_KEY;
-pub(crate) use suspensions::RunLimits;
+pub(crate) use restore::{NUMBERS_KEY, awaits_end};
+pub(crate) use suspensions::{RunLimits, suspension_limits, suspension_signals};
 pub use unreachable::LostNodes;
 pub(crate) use warnings::{Signal, user_signals};
 pub(crate) use window::Outlook;
 
-use crate::allocation::{components, split_run};
+use crate::allocation::split_run;
 use crate::job::input::Input;
 use crate::job::outbox::Outbox;
 use crate::job::pending::Pending;
 use crate::job::table::JobTable;
-use crate::job::{Job, Ownership, check_full_name};
+use crate::job::{Job, Ownership};
 pub(crate) use crate::launch::Start;
 use crate::records;
 use crate::records::dirty::DirtyRecords;
 use crate::refused::Refused;
-use crate::sessions::{self, Sessions, reuse};
-
-const MAX_NAME_BYTES: usize = 64;
-/// Retries and requeues together must fit in an element's one-byte attempt count.
-const MAX_RETRIES: u32 = 100;
+use crate::sessions::overdue::UnreachableTasks;
+use crate::sessions::{Sessions, reuse};
 
 /// The part of the store's limit that evicted details may take while they wait for the database.
 const EVICTED_PERCENT: u64 = 12;
-
-/// Checks the size of a job's record, without the bytes that are stored apart from it.
-fn check_size(job: &Job, apart: usize) -> Result<(), Refused> {
-    let (bytes, max) = (records::job_bytes(job) - apart, records::MAX_JOB_BYTES);
-    if bytes > max {
-        let detail = format!("the job spec is {bytes} bytes, but the limit is {max}");
-        return Err(Refused::field("spec", detail));
-    }
-    Ok(())
-}
 
 /// An accepted job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,32 +109,28 @@ pub(crate) struct Queue {
     jobs: JobTable,
     payloads: payloads::Payloads,
     capacity: capacity::Capacity,
-    ended_jobs: ended::EndedJobs,
+    pub(crate) ended_jobs: ended::EndedJobs,
     window: window::Window,
     /// Includes every job with running elements, unless they run in a session.
     started: BTreeSet<u64>,
     /// The time of the last tick.
     now: Timestamp,
     pending: Pending,
-    avoidance: avoidance::Avoidance,
+    pub(crate) avoidance: avoidance::Avoidance,
     conditions: conditions::Conditions,
-    /// The users whose jobs are held because an admin has blocked them.
-    blocked_owners: BTreeSet<String>,
+    blocked_owners: blocking::BlockedOwners,
     gangs: gang::Gangs,
-    endings: companions::Endings,
+    pub(crate) endings: companions::Endings,
     sessions: Sessions,
-    policy: Arc<Policy>,
-    queued: queued::Queued,
+    pub(crate) policy: policy::SitePolicy,
     warnings: warnings::Warnings,
-    mails: mail::Mails,
+    pub(crate) mails: mail::Mails,
     details: detail_budget::DetailBudget,
     lost_nodes: LostNodes,
-    overdue: overdue::UnreachableTasks,
-    /// Since when this process has run without a step of its clock. Only that time ages history.
-    steady_since: Timestamp,
+    overdue: UnreachableTasks,
     /// When the queue was loaded, unless the clock has been stepped since.
     loaded_at: Option<Timestamp>,
-    restore: restore::Restore,
+    pub(crate) restore: restore::Restore,
     dirty: DirtyRecords,
     outbox: Outbox,
     /// The caller verifies the user of each new job.
@@ -239,13 +222,13 @@ impl Queue {
             return Ok(Submitted::of(job, false));
         }
         self.join_session(&mut spec, &input)?;
-        let mut job = Self::check(spec, key, self.jobs.next_number(), now)?;
+        let mut job = check_job(spec, key, self.jobs.next_number(), now)?;
         job.input = input;
         if self.is_secure {
             job.verify();
         }
         resolve(&self.jobs, &mut job)?;
-        job.admit_under(&self.policy);
+        job.admit_under(self.policy.current());
         if let Some(session) = self
             .jobs
             .number_of(&job.spec.in_session)
@@ -253,12 +236,12 @@ impl Queue {
         {
             job.admitted = session.admitted;
         }
-        self.queued.check_job(&job, queued::live(&job))?;
+        self.policy.queued.check_job(&job, queued::live(&job))?;
         let executors = (job.spec.reuse > 0).then(|| reuse::session_spec(&job));
         if self.capacity.is_upgraded() {
             self.payloads.share(&mut job);
         } else {
-            check_size(&job, 0)?;
+            check::check_size(&job, 0)?;
         }
         job.stored_bytes = records::stored_bytes(&job);
         self.capacity.check(&job, self.payloads.bytes())?;
@@ -280,57 +263,6 @@ impl Queue {
         Ok(submitted)
     }
 
-    /// Validates a spec and builds its job without adding it.
-    ///
-    /// # Errors
-    /// `INVALID` with the field.
-    pub(crate) fn check(
-        mut spec: wire::JobSpec,
-        key: String,
-        number: u64,
-        now: Timestamp,
-    ) -> Result<Job, Refused> {
-        spec.script_is_file = !spec.script.is_empty();
-        spec.element_ids = spec.slurm.is_some() && !spec.array.is_empty();
-        let name = &spec.name;
-        let word = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-        let fits = (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(word);
-        if !fits || name.starts_with(['-', '.']) {
-            // Truncated, so that the error fits in a response.
-            let shown: String = name.chars().take(MAX_NAME_BYTES).collect();
-            let detail = format!(
-                "invalid job name '{shown}': use 1 to {MAX_NAME_BYTES} ASCII letters, digits, \
-                 '-', '_' or '.', and do not start with '-' or '.'"
-            );
-            return Err(Refused::field("spec.name", detail));
-        }
-        check_full_name(&spec.full_name)?;
-        components::check(&spec)?;
-        if spec.retries > MAX_RETRIES {
-            let detail = format!("{} retries exceed the limit of {MAX_RETRIES}", spec.retries);
-            return Err(Refused::field("spec.retries", detail));
-        }
-        if spec.command.is_empty() && spec.containers.is_none() {
-            return Err(Refused::field("spec.command", "the job has no command"));
-        }
-        if key.len() > 128 {
-            return Err(Refused::field("key", "key: must be at most 128 bytes"));
-        }
-        let job =
-            Job::new(number, spec, key, now).map_err(|bad| Refused::field(bad.field, bad.fault))?;
-        gang::check(&job)?;
-        sessions::check(&job)?;
-        end_rules::check(&job)?;
-        let script = job.spec.script.len();
-        if script > MAX_SCRIPT_BYTES {
-            let detail =
-                format!("the script is {script} bytes, but the limit is {MAX_SCRIPT_BYTES}");
-            return Err(Refused::field("spec.script", detail));
-        }
-        check_size(&job, script)?;
-        Ok(job)
-    }
-
     /// Adds a job that is new or was read from the store.
     pub(crate) fn insert(&mut self, mut job: Box<Job>) {
         if !self.is_secure {
@@ -339,8 +271,8 @@ impl Queue {
             job.ownership = Ownership::Claimed;
         }
         let number = job.number;
-        job.policy = Arc::clone(&self.policy);
-        self.queued.reset(&job);
+        job.policy = Arc::clone(self.policy.current());
+        self.policy.queued.reset(&job);
         self.pending.add_job(&job);
         self.details.add_job(&job);
         self.conditions.add(&job);
@@ -369,7 +301,7 @@ impl Queue {
         let mut job = self.jobs.remove(number)?;
         self.pending.forget_job(number);
         self.gangs.forget(number);
-        self.queued.remove(number);
+        self.policy.queued.remove(number);
         self.conditions.remove(number, &job.depends);
         self.details.remove_job(&job);
         self.capacity.remove_job(&mut job);
@@ -415,7 +347,7 @@ impl Queue {
     pub(crate) fn set_store_bytes(&mut self, usage: Option<(u64, u64)>) {
         self.capacity.measure(usage, self.payloads.bytes());
         let max = self.capacity.share(EVICTED_PERCENT);
-        self.ended_jobs.max_evicted_bytes = usize::try_from(max).unwrap_or(usize::MAX);
+        self.ended_jobs.limit_evicted(max);
     }
 
     /// Runs everything that is due: conditions, gang timeouts, backoff, warning signals and
@@ -430,7 +362,7 @@ impl Queue {
             self.pending.release(&mut self.outbox, now),
             self.warnings
                 .queue_due(&mut self.jobs, &mut self.dirty, now),
-            self.mail_reminders(now),
+            self.mails.remind(&mut self.jobs, &mut self.dirty, now),
             self.maintain_sessions(now),
         ];
         timers.into_iter().flatten().min()
@@ -469,7 +401,8 @@ impl Queue {
 
     /// The jobs whose claim or task spec has changed since the last call.
     pub(crate) fn take_changed_specs(&mut self) -> BTreeSet<String> {
-        self.update_avoided();
+        self.avoidance
+            .update_avoided(&mut self.jobs, &self.pending, &mut self.outbox);
         let names = self.outbox.take_changed_specs();
         for name in &names {
             if let Some(number) = self.jobs.number_of(name) {

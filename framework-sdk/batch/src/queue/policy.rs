@@ -15,6 +15,7 @@ use super::decisions::Authority;
 use super::{Queue, queued};
 use crate::admission::{Admission, Waived, set_names};
 use crate::allocation::inventory::Nodes;
+use crate::job::table::JobTable;
 use crate::job::{Blocked, Job};
 use crate::refused::Refused;
 use crate::sessions::reuse;
@@ -97,11 +98,33 @@ fn check_qos_kept(job: &Job, spec: &JobSpec) -> Result<(), Refused> {
     Err(Refused::new(Code::NotReady, detail))
 }
 
-impl Queue {
+/// The site policy in force, and the counts for its `queued` caps.
+#[derive(Debug, Default)]
+pub(crate) struct SitePolicy {
+    current: Arc<Policy>,
+    pub(super) queued: queued::Queued,
+}
+
+impl SitePolicy {
+    pub(crate) fn current(&self) -> &Arc<Policy> {
+        &self.current
+    }
+
+    /// Checks the `queued` caps for a new job. Its submission checks them again.
+    pub(crate) fn check_queued(
+        &self,
+        rules: &JobRules<'_>,
+        spec: &JobSpec,
+        elements: u64,
+    ) -> Result<(), Violation> {
+        self.queued.check(rules, spec, elements, None)
+    }
+
     /// Admits the changed `spec` of a job that moves, or that is released by anybody but an
     /// operator. Returns whether it did.
     pub(super) fn admit_changed(
         &self,
+        jobs: &JobTable,
         job: &Job,
         spec: &mut JobSpec,
         changes: &Changes,
@@ -122,7 +145,7 @@ impl Queue {
                 access: is_operator,
                 max_time: is_operator,
             }
-        } else if is_release && !is_operator && !self.policy.is_empty() {
+        } else if is_release && !is_operator && !self.current.is_empty() {
             let decided = job.spec.decisions.unwrap_or_default();
             Waived {
                 access: decided.partition || decided.qos,
@@ -131,42 +154,16 @@ impl Queue {
         } else {
             return Ok(false);
         };
-        self.readmit(job, spec, queued::live(job), requester, waived)?;
+        self.readmit(jobs, job, spec, queued::live(job), requester, waived)?;
         check_qos_kept(job, spec)?;
         Ok(true)
-    }
-
-    pub(crate) fn policy(&self) -> &Arc<Policy> {
-        &self.policy
-    }
-
-    /// Applies a new policy to all jobs, and has their claims sent again.
-    pub(crate) fn set_policy(&mut self, policy: Arc<Policy>) {
-        for job in self.jobs.values_mut() {
-            job.policy = Arc::clone(&policy);
-            if !job.is_over() {
-                self.queued.reset(job);
-                self.conditions.add(job);
-                self.outbox.spec_changed(job);
-            }
-        }
-        self.policy = policy;
-    }
-
-    /// Checks the `queued` caps for a new job. Its submission checks them again.
-    pub(crate) fn check_queued(
-        &self,
-        rules: &JobRules<'_>,
-        spec: &JobSpec,
-        elements: u64,
-    ) -> Result<(), Violation> {
-        self.queued.check(rules, spec, elements, None)
     }
 
     /// Admits `spec` in place of the job's, with so many elements that have not ended. A job that
     /// uses `--reuse` comes back with the shape of its elements.
     fn readmit(
         &self,
+        jobs: &JobTable,
         job: &Job,
         spec: &mut JobSpec,
         elements: u64,
@@ -175,7 +172,7 @@ impl Queue {
     ) -> Result<(), Refused> {
         // A name that was only recorded gives way to the default.
         let is_obsolete = |kind, new: &str, old: &str, is_admitted: bool| {
-            let is_unknown = self.policy.has(kind) && self.policy.get(kind, old).is_none();
+            let is_unknown = self.current.has(kind) && self.current.get(kind, old).is_none();
             (new == old && !is_admitted && is_unknown).then_some("")
         };
         let (old, admitted) = (&job.spec, job.admitted);
@@ -188,7 +185,7 @@ impl Queue {
         let qos = is_obsolete(ScopeKind::Qos, &spec.qos, &old.qos, admitted.qos);
         set_names(spec, partition, qos);
         if spec.reuse > 0 {
-            spec.shape = reuse::element_shape(&self.jobs.named(&spec.in_session)?.spec);
+            spec.shape = reuse::element_shape(&jobs.named(&spec.in_session)?.spec);
             spec.in_session.clear();
         }
         if let Some(size) = spec.requested_size.take() {
@@ -196,7 +193,7 @@ impl Queue {
             spec.default_cpus = size.default_cpus;
         }
         let admission = Admission {
-            policy: &self.policy,
+            policy: &self.current,
             groups: requester.groups.get(&spec.user).map_or(&[], Vec::as_slice),
             nodes: &requester.nodes,
             waived,
@@ -216,19 +213,35 @@ impl Queue {
     /// admitted like a new one, unless an operator requeues it; then its new spec is returned.
     pub(super) fn admit_requeued(
         &self,
+        jobs: &JobTable,
         job: &Job,
         ended: u64,
         requester: &Requester,
     ) -> Result<Option<JobSpec>, Refused> {
         let elements = queued::live(job) + ended;
         let is_operator = Authority::of(&requester.caller, job).is_operator();
-        if !job.is_over() || is_operator || self.policy.is_empty() {
+        if !job.is_over() || is_operator || self.current.is_empty() {
             self.queued.check_job(job, elements)?;
             return Ok(None);
         }
         let mut spec = job.spec.clone();
-        self.readmit(job, &mut spec, elements, requester, Waived::default())?;
+        self.readmit(jobs, job, &mut spec, elements, requester, Waived::default())?;
         Ok(Some(spec))
+    }
+}
+
+impl Queue {
+    /// Applies a new policy to all jobs, and has their claims sent again.
+    pub(crate) fn set_policy(&mut self, policy: Arc<Policy>) {
+        for job in self.jobs.values_mut() {
+            job.policy = Arc::clone(&policy);
+            if !job.is_over() {
+                self.policy.queued.reset(job);
+                self.conditions.add(job);
+                self.outbox.spec_changed(job);
+            }
+        }
+        self.policy.current = policy;
     }
 
     /// Moves the executors of a `--reuse` job along with it. They take over its shape.

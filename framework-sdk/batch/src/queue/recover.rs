@@ -18,7 +18,7 @@ impl Queue {
         started: impl Fn(&RunId) -> Option<Timestamp>,
         now: Timestamp,
     ) -> Vec<RunId> {
-        self.steady_since = now;
+        self.ended_jobs.age_from(now);
         self.loaded_at = Some(now);
         self.restore_waits(now);
         let mut kills = Vec::new();

@@ -26,7 +26,7 @@ const MS_PER_NUMBER: u64 = 100;
 const MAX_JUMP: u64 = 100_000_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Restore {
+pub(crate) struct Restore {
     /// The time of the last restore; 0 = none.
     at: Timestamp,
     is_held: bool,
@@ -53,6 +53,55 @@ impl Restore {
             restored_ms: self.at.0,
         };
         std::mem::take(&mut self.must_store).then(|| (NUMBERS_KEY.into(), record.encode_to_vec()))
+    }
+
+    /// Continues the stored numbering, once all jobs are loaded. Returns whether this is the first
+    /// load since a restore.
+    fn read_numbers(
+        &mut self,
+        jobs: &mut JobTable,
+        record: &[u8],
+        restored: Option<Timestamp>,
+    ) -> bool {
+        let record = NumbersRecord::decode(record).unwrap_or_default();
+        jobs.skip_to(record.last_number);
+        self.at = Timestamp(record.restored_ms);
+        let Some(at) = restored.filter(|at| *at != self.at) else {
+            return false;
+        };
+        let newest = jobs.values().next_back();
+        let age = newest.map_or(0, |job| at.since(job.submitted).0);
+        let jump = MIN_JUMP.saturating_add(age / MS_PER_NUMBER).min(MAX_JUMP);
+        jobs.skip_to(jobs.next_number().saturating_add(jump));
+        (self.at, self.must_store) = (at, true);
+        true
+    }
+
+    pub(crate) fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    /// A job that exits after an eviction warning is unfinished, and a restore forgets the warnings.
+    /// So the recalled exit of a job with `--signal` counts as a loss.
+    pub(super) fn distrust_recalled<'a>(
+        &self,
+        jobs: &JobTable,
+        update: &'a ExtendedUpdate,
+    ) -> Cow<'a, ExtendedUpdate> {
+        let mut update = Cow::Borrowed(update);
+        if update.coalesced
+            && update.at < self.at
+            && matches!(update.phase, TaskPhase::Finished | TaskPhase::Failed)
+            && let Some((number, _)) = jobs.locate(&update.run())
+            && jobs
+                .get(&number)
+                .is_some_and(|job| job.spec.warning.is_some())
+        {
+            let lost = &mut update.to_mut().base;
+            (lost.phase, lost.reason) = (TaskPhase::Lost, Some(Code::NotOnNode));
+            "it ended after the backup, possibly on a warning signal".clone_into(&mut lost.message);
+        }
+        update
     }
 }
 
@@ -90,27 +139,21 @@ fn recalled_nodes(
     .collect()
 }
 
-impl Queue {
-    /// Continues the stored numbering, once all jobs are loaded. Returns whether this is the first
-    /// load since a restore.
-    pub(crate) fn read_numbers(&mut self, record: &[u8], restored: Option<Timestamp>) -> bool {
-        let record = NumbersRecord::decode(record).unwrap_or_default();
-        self.jobs.skip_to(record.last_number);
-        self.restore.at = Timestamp(record.restored_ms);
-        let Some(at) = restored.filter(|at| *at != self.restore.at) else {
-            return false;
-        };
-        let newest = self.jobs.values().next_back();
-        let age = newest.map_or(0, |job| at.since(job.submitted).0);
-        let jump = MIN_JUMP.saturating_add(age / MS_PER_NUMBER).min(MAX_JUMP);
-        self.jobs
-            .skip_to(self.jobs.next_number().saturating_add(jump));
-        (self.restore.at, self.restore.must_store) = (at, true);
-        true
-    }
+/// The pending element that a run or its companion belongs to.
+pub(crate) fn awaits_end(jobs: &JobTable, run: &RunId) -> Option<(u64, usize)> {
+    let (number, at) = jobs.locate(&split_run(run).0)?;
+    let job = jobs.get(&number)?;
+    let element = job.elements.get(at)?;
+    let applies = element.state == State::Pending
+        && (element.attempt()..=u8::MAX.into()).contains(&run.attempt)
+        && job.spec.session.is_none();
+    applies.then_some((number, at))
+}
 
-    pub(crate) fn is_held(&self) -> bool {
-        self.restore.is_held
+impl Queue {
+    /// See [`Restore::read_numbers`].
+    pub(crate) fn read_numbers(&mut self, record: &[u8], restored: Option<Timestamp>) -> bool {
+        self.restore.read_numbers(&mut self.jobs, record, restored)
     }
 
     pub(crate) fn set_held(&mut self, is_held: bool) {
@@ -120,51 +163,17 @@ impl Queue {
         }
     }
 
-    /// A job that exits after an eviction warning is unfinished, and a restore forgets the warnings.
-    /// So the recalled exit of a job with `--signal` counts as a loss.
-    pub(super) fn distrust_recalled<'a>(
-        &self,
-        update: &'a ExtendedUpdate,
-    ) -> Cow<'a, ExtendedUpdate> {
-        let mut update = Cow::Borrowed(update);
-        if update.coalesced
-            && update.at < self.restore.at
-            && matches!(update.phase, TaskPhase::Finished | TaskPhase::Failed)
-            && let Some((number, _)) = self.jobs.locate(&update.run())
-            && self
-                .jobs
-                .get(&number)
-                .is_some_and(|job| job.spec.warning.is_some())
-        {
-            let lost = &mut update.to_mut().base;
-            (lost.phase, lost.reason) = (TaskPhase::Lost, Some(Code::NotOnNode));
-            "it ended after the backup, possibly on a warning signal".clone_into(&mut lost.message);
-        }
-        update
-    }
-
-    /// The pending element that a run or its companion belongs to.
-    pub(crate) fn awaits_end(&self, run: &RunId) -> Option<(u64, usize)> {
-        let (number, at) = self.jobs.locate(&split_run(run).0)?;
-        let job = self.jobs.get(&number)?;
-        let element = job.elements.get(at)?;
-        let applies = element.state == State::Pending
-            && (element.attempt()..=u8::MAX.into()).contains(&run.attempt)
-            && job.spec.session.is_none();
-        applies.then_some((number, at))
-    }
-
     /// Applies the ends of attempts that began after the backup. A gang needs those of all ranks.
     /// A `--no-requeue` element that began and has no result is lost.
     pub(crate) fn recall(&mut self, ends: Vec<(Attempt, ExtendedUpdate)>, now: Timestamp) {
         let mut by_job: BTreeMap<u64, BTreeMap<usize, (Attempt, ExtendedUpdate)>> = BTreeMap::new();
         let mut companions: BTreeMap<RunId, BTreeMap<usize, Attempt>> = BTreeMap::new();
         for (placement, mut end) in ends {
-            end.base.at = self.local_time(&end, now);
+            end.base.at = self.jobs.local_time(&end, now);
             let (first, rank) = split_run(&end.run());
             if rank > 0 {
                 companions.entry(first).or_default().insert(rank, placement);
-            } else if let Some((number, at)) = self.awaits_end(&first)
+            } else if let Some((number, at)) = awaits_end(&self.jobs, &first)
                 && let Some(job) = self.jobs.get(&number)
                 && (is_result(job, &end) || forbids_rerun(job, &end))
             {

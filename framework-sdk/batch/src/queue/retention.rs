@@ -2,43 +2,17 @@
 //! back those that a new job depends on.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
 
-use mete_jobs::dependency::{Condition, Dependency};
-use mete_sdk::model::{Span, Timestamp};
+use mete_sdk::model::Timestamp;
 
 use super::Queue;
 use crate::history::archived::Batch;
 use crate::job::Job;
 
-/// How long an ended job stays in the store.
-const KEEP_ENDED: Span = Span::days(7);
-
 /// Bounds the time for which one call locks the queue.
 const MAX_REMOVALS: usize = 4_000;
 
 impl Queue {
-    /// Must be called before any job is added. `removed_until` is as an earlier process stored it.
-    pub(crate) fn set_history(&mut self, has_database: bool, removed_until: Timestamp) {
-        (self.ended_jobs.has_database, self.ended_jobs.removed_until) =
-            (has_database, removed_until);
-    }
-
-    /// The latest end of a job that has left the store.
-    pub(crate) fn removed_until(&self) -> Timestamp {
-        self.ended_jobs.removed_until
-    }
-
-    /// A mark to take before reading the database.
-    pub(crate) fn history_mark(&self) -> u64 {
-        self.ended_jobs.batches
-    }
-
-    /// Whether a read that began at `mark` may have missed a job that the queue lacks now.
-    pub(crate) fn has_moved_since(&self, mark: u64) -> bool {
-        self.ended_jobs.last_removed_batch > mark
-    }
-
     /// Whether there is something to archive, or the store holds too much.
     pub(crate) fn has_history_work(&self) -> bool {
         self.ended_jobs.has_work() || self.has_excess()
@@ -70,7 +44,7 @@ impl Queue {
     /// Removes the archived jobs that are too old or too many. Returns whether more may be due.
     pub(crate) fn prune(&mut self, now: Timestamp) -> bool {
         let is_due = |queue: &Self, since: Timestamp| {
-            queue.has_excess() || now.since(queue.steady_since.max(since)) > KEEP_ENDED
+            queue.has_excess() || queue.ended_jobs.has_expired(since, now)
         };
         self.forget_while(MAX_REMOVALS, is_due) == MAX_REMOVALS
     }
@@ -80,27 +54,8 @@ impl Queue {
         self.forget_while(self.ended_jobs.len().div_ceil(4), |_, _| true);
     }
 
-    /// Returns the jobs that a dependency names. They are not removed until the result is dropped.
-    pub(crate) fn pin_parents(&mut self, dependency: &str) -> Arc<[String]> {
-        let dependency: Dependency = dependency.parse().unwrap_or_default();
-        let mut names = Vec::new();
-        for condition in dependency.conditions {
-            if let Condition::Job { job, .. } = condition {
-                names.push(job);
-            }
-        }
-        let names = Arc::from(names);
-        self.ended_jobs.pinned.retain(|it| it.strong_count() > 0);
-        self.ended_jobs.pinned.push(Arc::downgrade(&names));
-        names
-    }
-
     fn forget_while(&mut self, max: usize, is_due: impl Fn(&Self, Timestamp) -> bool) -> usize {
-        let mut pinned = BTreeSet::new();
-        for names in self.ended_jobs.pinned.iter().filter_map(Weak::upgrade) {
-            let jobs = names.iter().filter_map(|it| self.jobs.find(it).ok());
-            pinned.extend(jobs.map(|it| it.number));
-        }
+        let pinned = self.ended_jobs.pinned(&self.jobs);
         let (mut last, mut count) = (None, 0);
         while count < max
             && let Some((since, number)) = self.ended_jobs.next(last)

@@ -99,11 +99,13 @@ impl SimulatedQueue {
         now: Timestamp,
     ) -> Result<String, Code> {
         let admission = Admission {
-            policy: self.queue.policy(),
+            policy: self.queue.policy.current(),
             groups,
             nodes: &self.nodes,
             waived: Waived::default(),
-            check_queued: &|rules, spec, elements| self.queue.check_queued(rules, spec, elements),
+            check_queued: &|rules, spec, elements| {
+                self.queue.policy.check_queued(rules, spec, elements)
+            },
         };
         let admitted = admission.admit(&mut spec);
         let checked = admitted.and_then(|_| check_launch(&spec));

@@ -12,6 +12,7 @@ use super::{Queue, Requester, Signal};
 use crate::allocation::run_at;
 use crate::job::Job;
 use crate::job::element::State;
+use crate::job::table::JobTable;
 use crate::launch::argv::has_steps;
 use crate::records;
 use crate::refused::Refused;
@@ -112,36 +113,60 @@ impl Job {
     }
 }
 
-impl Queue {
-    /// The selected elements that can be suspended, or else resumed.
-    fn suspendable(&self, selector: &str, suspends: bool) -> Result<(&Job, Vec<usize>), Refused> {
-        let (number, mut positions) = self.jobs.select(selector)?;
-        let job = self.jobs.named(&number.to_string())?;
-        if !has_steps(&job.spec) {
-            let detail = format!("'{selector}' is not a Slurm job, so it cannot be suspended");
-            return Err(Refused::new(Code::Unsupported, detail));
-        }
-        let mut elements = positions.iter().filter_map(|at| job.elements.get(*at));
-        if elements.all(|it| it.state.is_final()) {
-            let detail = format!("'{selector}' has already ended");
-            return Err(Refused::new(Code::AlreadyTerminal, detail));
-        }
-        positions.retain(|at| {
-            let element = job
-                .elements
-                .get(*at)
-                .filter(|it| it.state == State::Running);
-            let runs = element.is_some_and(|it| it.current.as_ref().is_some_and(|it| it.running));
-            runs && (suspends || job.is_suspended(*at))
-        });
-        if positions.is_empty() {
-            let state = if suspends { "running" } else { "suspended" };
-            let detail = format!("'{selector}' is not {state}");
-            return Err(Refused::new(Code::NotReady, detail));
-        }
-        Ok((job, positions))
+/// The selected elements that can be suspended, or else resumed.
+fn suspendable<'a>(
+    jobs: &'a JobTable,
+    selector: &str,
+    suspends: bool,
+) -> Result<(&'a Job, Vec<usize>), Refused> {
+    let (number, mut positions) = jobs.select(selector)?;
+    let job = jobs.named(&number.to_string())?;
+    if !has_steps(&job.spec) {
+        let detail = format!("'{selector}' is not a Slurm job, so it cannot be suspended");
+        return Err(Refused::new(Code::Unsupported, detail));
     }
+    let mut elements = positions.iter().filter_map(|at| job.elements.get(*at));
+    if elements.all(|it| it.state.is_final()) {
+        let detail = format!("'{selector}' has already ended");
+        return Err(Refused::new(Code::AlreadyTerminal, detail));
+    }
+    positions.retain(|at| {
+        let element = job
+            .elements
+            .get(*at)
+            .filter(|it| it.state == State::Running);
+        let runs = element.is_some_and(|it| it.current.as_ref().is_some_and(|it| it.running));
+        runs && (suspends || job.is_suspended(*at))
+    });
+    if positions.is_empty() {
+        let state = if suspends { "running" } else { "suspended" };
+        let detail = format!("'{selector}' is not {state}");
+        return Err(Refused::new(Code::NotReady, detail));
+    }
+    Ok((job, positions))
+}
 
+/// The signals that stop or continue the selected elements.
+pub(crate) fn suspension_signals(
+    jobs: &JobTable,
+    selector: &str,
+    suspends: bool,
+) -> Result<Vec<Signal>, Refused> {
+    let (job, positions) = suspendable(jobs, selector, suspends)?;
+    let number = if suspends { SIGSTOP } else { SIGCONT };
+    let signals = positions.into_iter().map(|at| job.signal_nodes(at, number));
+    Ok(signals.flatten().collect())
+}
+
+/// The limits of the selected elements that are or were suspended.
+pub(crate) fn suspension_limits(jobs: &JobTable, selector: &str) -> Result<RunLimits, Refused> {
+    let (job, positions) = suspendable(jobs, selector, true)?;
+    let positions = positions.into_iter();
+    let positions = positions.filter(|at| job.suspension(*at).is_some());
+    Ok(job.run_limits(positions, |at| job.time_limit_of(at)))
+}
+
+impl Queue {
     /// Records that elements are suspended or resumed. The caller tells their agents.
     pub(super) fn suspend(
         &mut self,
@@ -155,7 +180,7 @@ impl Queue {
             let detail = format!("only an operator can suspend or resume {}", job.name);
             return Err(Refused::new(Code::Denied, detail));
         }
-        let (job, positions) = self.suspendable(selector, suspends)?;
+        let (job, positions) = suspendable(&self.jobs, selector, suspends)?;
         let added = positions.iter().filter(|at| job.suspension(**at).is_none());
         if records::job_bytes(job) + added.count() * STORED_BYTES > records::MAX_JOB_BYTES {
             let detail = "too many elements would be suspended; select a range of them";
@@ -179,26 +204,6 @@ impl Queue {
         self.dirty.mark_job(number);
         self.outbox.bump_revision();
         Ok(())
-    }
-
-    /// The signals that stop or continue the selected elements.
-    pub(crate) fn suspension_signals(
-        &self,
-        selector: &str,
-        suspends: bool,
-    ) -> Result<Vec<Signal>, Refused> {
-        let (job, positions) = self.suspendable(selector, suspends)?;
-        let number = if suspends { SIGSTOP } else { SIGCONT };
-        let signals = positions.into_iter().map(|at| job.signal_nodes(at, number));
-        Ok(signals.flatten().collect())
-    }
-
-    /// The limits of the selected elements that are or were suspended.
-    pub(crate) fn suspension_limits(&self, selector: &str) -> Result<RunLimits, Refused> {
-        let (job, positions) = self.suspendable(selector, true)?;
-        let positions = positions.into_iter();
-        let positions = positions.filter(|at| job.suspension(*at).is_some());
-        Ok(job.run_limits(positions, |at| job.time_limit_of(at)))
     }
 
     /// Continues the suspended ones among runs that are being killed, so that they can end in order.

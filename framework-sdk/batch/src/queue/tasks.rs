@@ -4,19 +4,14 @@
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::model::details::ExecFailure;
-use mete_sdk::{Code, Exit, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, RunId, TaskPhase};
 
-use super::{Queue, Start};
+use super::Queue;
 use crate::job::element::{Attempt, State};
 use crate::job::{Job, run_id};
-use crate::launch::LaunchTemplate;
-use crate::launch::task_spec::TIME_LIMIT;
 use crate::refused::Refused;
-use crate::sessions::reuse::configures_executor;
+use crate::sessions::task::{earliest_start, ended, running_attempt, task_of};
 use crate::sessions::{Order, Upkeep, framework_status};
-
-/// How many earlier tasks are examined to estimate a start. More than a session has executors.
-const LOOKBACK: usize = 2_048;
 
 impl Queue {
     /// Registers an executor that has connected or reconnected, with its current task.
@@ -54,7 +49,7 @@ impl Queue {
         let estimate = work
             .as_ref()
             .filter(|_| elapsed_ms == 0)
-            .and_then(|work| self.earliest_start(number, work, now));
+            .and_then(|work| earliest_start(&self.jobs, number, work, now));
         let started = match estimate {
             Some(earliest) => earliest.max(placement.started).min(now),
             None => Timestamp(now.0.saturating_sub(elapsed_ms)),
@@ -74,28 +69,6 @@ impl Queue {
             );
         }
         Ok(())
-    }
-
-    /// Estimates the start of a first attempt. Tasks start in order, so with N at a time, one starts
-    /// at the Nth latest end among those before it.
-    fn earliest_start(&self, session: u64, task: &RunId, now: Timestamp) -> Option<Timestamp> {
-        let (number, at) = self.jobs.locate(task).filter(|_| task.attempt == 1)?;
-        let job = self.jobs.get(&number)?;
-        let executors = self.jobs.get(&session)?.counts().running;
-        let width = match job.throttle {
-            0 => executors,
-            throttle => throttle.min(executors),
-        };
-        let end_of = |position: usize| {
-            let element = job.elements.get(position).filter(|it| it.state.is_final());
-            element
-                .and_then(|it| it.current.as_deref())
-                .map_or(now, |it| it.ended)
-        };
-        let mut ends: Vec<Timestamp> = (at.saturating_sub(LOOKBACK)..at).map(end_of).collect();
-        ends.sort_unstable();
-        let nth = usize::try_from(width).ok()?.checked_sub(1)?;
-        ends.into_iter().nth_back(nth).max(job.started)
     }
 
     /// An executor is a user's process, so it may report only the tasks of its own session.
@@ -179,7 +152,7 @@ impl Queue {
         }
         let index = job.indices.get(at).copied().unwrap_or(0);
         let mut end = ended(&run, result);
-        end.at = self.local_time(&end, now);
+        end.at = self.jobs.local_time(&end, now);
         end.details.exec_failure = result.not_started.then_some(ExecFailure::Setup);
         if result.outcome() == wire::Outcome::Ok
             && job.spec.reuse == 0
@@ -249,7 +222,10 @@ impl Queue {
                     continue;
                 }
                 let node = placement.node.clone();
-                let Some(at) = self.next_task_for((session, job), &node) else {
+                let Some(at) =
+                    self.sessions
+                        .next_task_for(&self.jobs, &self.pending, (session, job), &node)
+                else {
                     skipped_nodes.push(node);
                     continue;
                 };
@@ -258,44 +234,13 @@ impl Queue {
                     break;
                 };
                 self.launched(&start.run, now);
-                let (input, limit) = self
-                    .task_of((session, job), &start, &node)
-                    .unwrap_or_default();
+                let (input, limit) =
+                    task_of(&self.jobs, (session, job), &start, &node).unwrap_or_default();
                 self.sessions
                     .assign(&self.jobs, executor, (start.run, input, limit), now);
             }
         }
         self.sessions.take_orders()
-    }
-
-    /// The input of a task, and how long it may take in milliseconds.
-    fn task_of(
-        &self,
-        (session, job): (u64, u64),
-        start: &Start,
-        node: &str,
-    ) -> Option<(String, u64)> {
-        let job = self.jobs.get(&job)?;
-        if job.spec.reuse == 0 {
-            let limit = self.jobs.get(&session)?.spec.session?.task_timeout_ms;
-            return Some((job.input.line(start.rank)?.to_owned(), limit));
-        }
-        let mut own = LaunchTemplate::of(job)
-            .launch(start, node, Timestamp::default())
-            .base
-            .environment;
-        own.insert("METE_JOB".to_owned(), job.name.clone());
-        let limit = Some(job.spec.time_limit_ms).filter(|it| *it > 0);
-        own.extend(limit.map(|it| (TIME_LIMIT.to_owned(), (it / 1000).to_string())));
-        let spec = job.full_spec();
-        let task_only = spec
-            .environment
-            .iter()
-            .filter(|(name, _)| configures_executor(name));
-        for (name, value) in task_only {
-            own.entry(name.clone()).or_insert_with(|| value.clone());
-        }
-        Some((serde_json::to_string(&own).ok()?, job.spec.time_limit_ms))
     }
 
     /// Does the periodic work of all sessions. Returns the next timer.
@@ -330,57 +275,19 @@ impl Queue {
             self.outbox.kill(runs);
         }
     }
-}
 
-/// The attempt of a task that starts in an executor.
-fn running_attempt(placement: Attempt, attempt: u32, now: Timestamp) -> Attempt {
-    Attempt {
-        attempt,
-        node: placement.node,
-        agent: placement.agent,
-        node_address: placement.node_address,
-        started: now,
-        running: true,
-        ..Attempt::default()
-    }
-}
-
-/// Converts a task's result to a status.
-fn ended(run: &RunId, result: &wire::TaskResult) -> ExtendedUpdate {
-    use wire::Outcome;
-    let number = u8::try_from(result.exit.unsigned_abs())
-        .unwrap_or(u8::MAX)
-        .max(1);
-    let (phase, reason, exit) = match result.outcome() {
-        Outcome::Ok => (TaskPhase::Finished, None, Some(Exit::Code(0))),
-        Outcome::Timeout => (TaskPhase::Failed, Some(Code::TimeLimit), None),
-        Outcome::Abandoned => (TaskPhase::Killed, Some(Code::KilledByFramework), None),
-        Outcome::Failed | Outcome::Crashed if result.out_of_memory => {
-            let exit = match result.exit {
-                ..0 => Some(Exit::Signal(number)),
-                0 => None,
-                1.. => Some(Exit::Code(number)),
+    /// Ends the tasks whose time limit has passed on an unreachable node. Returns the next timer.
+    pub(super) fn end_overdue_tasks(&mut self, now: Timestamp) -> Option<Timestamp> {
+        let mut next = None;
+        for task in self.overdue.tasks() {
+            let Some((due, lost)) = self.overdue.check(&self.jobs, task, now) else {
+                continue;
             };
-            (TaskPhase::Failed, Some(Code::OutOfMemory), exit)
+            next = next.into_iter().chain([due]).min();
+            if let Some(lost) = lost {
+                self.update(&lost, now);
+            }
         }
-        Outcome::Failed if result.exit < 0 => (
-            TaskPhase::Failed,
-            Some(Code::Signal),
-            Some(Exit::Signal(number)),
-        ),
-        Outcome::Failed | Outcome::Crashed | Outcome::Unspecified => (
-            TaskPhase::Failed,
-            Some(Code::ExitCode),
-            Some(Exit::Code(number)),
-        ),
-    };
-    let message = if phase == TaskPhase::Finished {
-        String::new()
-    } else {
-        result.output.clone()
-    };
-    ExtendedUpdate::from(TaskUpdate {
-        exit,
-        ..framework_status(run, phase, reason, message, Timestamp(result.ended_ms)).base
-    })
+        next
+    }
 }

@@ -15,7 +15,7 @@ use super::Api;
 use crate::admission::{Admission, Waived, set_names};
 use crate::allocation::components;
 use crate::job::input::Input;
-use crate::queue::{Alteration, Requester, check_launch, is_move, is_resize};
+use crate::queue::{Alteration, Requester, check_launch, is_move, is_resize, spec_for_hook};
 use crate::refused::Refused;
 use crate::shared::access::refuse_system_account;
 use crate::site::Site;
@@ -104,7 +104,7 @@ impl Api {
                     self.shared
                         .read(|queue| match queue.by_key(&spec.user, key) {
                             Some(_) => Ok(()),
-                            None => queue.check_queued(rules, spec, elements),
+                            None => queue.policy.check_queued(rules, spec, elements),
                         })
                 },
             };
@@ -228,7 +228,7 @@ impl Api {
         }
         let spec = self.shared.read(|queue| {
             self.shared.access(caller, queue).alter(job, what)?;
-            Ok::<_, Refused>(queue.spec_for_hook(caller, job, changes))
+            Ok::<_, Refused>(spec_for_hook(queue.table(), caller, job, changes))
         });
         let Some(mut spec) = spec? else {
             return Ok(());

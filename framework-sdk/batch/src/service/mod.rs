@@ -33,7 +33,10 @@ use self::watch::watch_job;
 use crate::allocation::components;
 use crate::job::input::Input;
 use crate::launch::demand::forecast_claim;
-use crate::queue::{Alteration, Queue, drop_unknown, resolve, user_signals, would_block};
+use crate::queue::{
+    Alteration, Queue, check_job, drop_unknown, resolve, unreachable_node, user_signals,
+    would_block,
+};
 use crate::records::task_records;
 use crate::refused::{Refused, stopping};
 use crate::shared::access::require_owner;
@@ -202,7 +205,9 @@ impl Api {
         if dependency.is_empty() {
             return Ok(Arc::default());
         }
-        let pinned = self.shared.change(|queue| queue.pin_parents(dependency));
+        let pinned = self
+            .shared
+            .change(|queue| queue.ended_jobs.pin_parents(dependency));
         let parents = self.shared.archived_parents(&pinned).await?;
         if !parents.is_empty() {
             let (reply, answer) = oneshot::channel();
@@ -300,9 +305,9 @@ impl BatchService for Api {
         };
         let sends_mail = self.shared.settings.mail.program.is_some();
         if request.dry_run {
-            let mut job = Queue::check(spec, request.key, u64::MAX, Timestamp(0))?;
+            let mut job = check_job(spec, request.key, u64::MAX, Timestamp(0))?;
             self.shared.read(|queue| {
-                job.admit_under(queue.policy());
+                job.admit_under(queue.policy.current());
                 resolve(queue.table(), &mut job)
             })?;
             let elements = u32::try_from(job.elements.len()).unwrap_or(u32::MAX);
@@ -465,7 +470,9 @@ impl BatchService for Api {
             .await?;
         self.shared.read(|queue| {
             for (verdict, job) in verdicts.iter_mut().zip(&jobs) {
-                if let Some(node) = queue.unreachable_node(job).filter(|_| verdict.code == "OK") {
+                if let Some(node) =
+                    unreachable_node(queue.table(), job).filter(|_| verdict.code == "OK")
+                {
                     verdict.detail =
                         format!("node {node} is unreachable, so the job may still run there");
                 }

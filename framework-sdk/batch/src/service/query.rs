@@ -14,7 +14,7 @@ use crate::allocation::Totals;
 use crate::history::Found;
 use crate::job::Job;
 use crate::job::element::{Element, State};
-use crate::queue::Queue;
+use crate::queue::{Queue, aftercorr_reason};
 use crate::refused::Refused;
 use crate::service::redact;
 
@@ -200,7 +200,7 @@ impl<'a> Query<'a> {
                 }
                 let is_unstarted = !has_started(element);
                 let is_held = element.state == State::Pending && job.is_element_held(at);
-                let reason = queue.aftercorr_reason(job, at);
+                let reason = aftercorr_reason(queue.table(), job, at);
                 let reason = reason.filter(|_| is_unused(element));
                 let reason = is_held.then(|| Code::Held.as_str()).or(reason);
                 if let Some(last) = allocations.last_mut()

@@ -90,9 +90,12 @@ impl Api {
             return Ok((page, Archived::default()));
         }
         for _ in 0..MAX_TRIES {
-            let (mark, removed_until) = self
-                .shared
-                .read(|it| (it.history_mark(), it.removed_until().0));
+            let (mark, removed_until) = self.shared.read(|it| {
+                (
+                    it.ended_jobs.history_mark(),
+                    it.ended_jobs.removed_until().0,
+                )
+            });
             let outcome = match &self.shared.history {
                 Some(history) => {
                     history::reading(read(history, (filter, selection), removed_until))
@@ -115,7 +118,7 @@ impl Api {
             archived.missing.retain(|it| it.until_ms >= since);
             let page = self
                 .shared
-                .read(|it| (!it.has_moved_since(mark)).then(|| build(it, &archived)));
+                .read(|it| (!it.ended_jobs.has_moved_since(mark)).then(|| build(it, &archived)));
             if let Some(page) = page {
                 return Ok((page, archived));
             }

@@ -7,7 +7,7 @@ use mete_sdk::Code;
 use tonic::Status;
 
 use super::{Api, verdict};
-use crate::queue::Alteration;
+use crate::queue::{Alteration, suspension_limits, suspension_signals};
 use crate::refused::Refused;
 use crate::service::time_limit;
 use crate::shared::signals;
@@ -68,13 +68,15 @@ impl Api {
 
     async fn signal_all(&self, job: &str, suspends: bool) -> Result<(), Refused> {
         let shared = &self.shared;
-        let signals = shared.read(|queue| queue.suspension_signals(job, suspends))?;
+        let signals = shared.read(|queue| suspension_signals(queue.table(), job, suspends))?;
         signals::send(&shared.session, signals).await
     }
 
     /// An element that no longer runs needs no limit.
     async fn update_limits(&self, job: &str) -> Result<(), Refused> {
-        let limits = self.shared.read(|queue| queue.suspension_limits(job));
+        let limits = self
+            .shared
+            .read(|queue| suspension_limits(queue.table(), job));
         time_limit::enforce(&self.shared, job, limits.unwrap_or_default(), Vec::new()).await
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::allocation::companion_limit;
 use crate::launch::TIME_LIMIT_LABEL;
-use crate::queue::RunLimits;
+use crate::queue::{RunLimits, companions, time_limit_targets};
 use crate::refused::Refused;
 use crate::shared::{Command, Shared};
 
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// # Errors
 /// The first element that keeps its old limit, and how many do.
 pub(crate) async fn apply(shared: &Shared, job: &str) -> Result<(), Refused> {
-    let limits = shared.read(|queue| queue.time_limit_targets(job))?;
+    let limits = shared.read(|queue| time_limit_targets(queue.table(), job))?;
     let missed = shared.read(|queue| queue.executors_without_timeout(job))?;
     enforce(shared, job, limits, missed).await
 }
@@ -73,7 +73,7 @@ async fn set_limit(
     let phase = |run: &RunId| session.run(run).map(|info| info.phase);
     let is_starting = |run: &RunId| {
         phase(run).is_none_or(|phase| phase < TaskPhase::Running)
-            && shared.read(|queue| queue.is_running(run))
+            && shared.read(|queue| queue.table().is_running(run))
     };
     while runs.iter().any(is_starting) && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
@@ -89,7 +89,10 @@ async fn set_limit(
             .send(Command::TimeLimit(changed, limit_ms))
             .await;
     }
-    for runs in shared.read(|queue| queue.companions(&runs)).chunks(BATCH) {
+    for runs in shared
+        .read(|queue| companions(queue.table(), &runs))
+        .chunks(BATCH)
+    {
         change(session, runs, companion_limit(limit_ms, grace_ms), missed).await;
     }
 }

@@ -9,7 +9,7 @@ use mete_sdk::{Code, Exit, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
 use super::{Executor, MAX_ANSWER_BYTES, MAX_JOB_ANSWER_BYTES, Order, Sessions};
 use crate::job::Job;
 use crate::job::element::{Attempt, State};
-use crate::job::pending::Pending;
+use crate::job::pending::{LOOKAHEAD, Pending};
 use crate::job::table::JobTable;
 
 impl Sessions {
@@ -154,7 +154,7 @@ impl Sessions {
     }
 
     /// Whether an executor on another node takes tasks.
-    pub(crate) fn has_executor_elsewhere(&self, jobs: &JobTable, session: u64, node: &str) -> bool {
+    fn has_executor_elsewhere(&self, jobs: &JobTable, session: u64, node: &str) -> bool {
         let Some((job, open)) = jobs.get(&session).zip(self.open.get(&session)) else {
             return false;
         };
@@ -283,6 +283,24 @@ impl Sessions {
 
     pub(crate) fn take_orders(&mut self) -> Vec<(RunId, Order)> {
         std::mem::take(&mut self.orders)
+    }
+
+    /// The ready task for an executor on a node. A retry waits for one on another node, if any.
+    pub(crate) fn next_task_for(
+        &self,
+        jobs: &JobTable,
+        pending: &Pending,
+        (session, number): (u64, u64),
+        node: &str,
+    ) -> Option<usize> {
+        let job = jobs.get(&number)?;
+        let has_failed_here = |at: usize| {
+            job.elements.get(at).is_some_and(|it| {
+                it.exit.is_some() && it.current.as_ref().is_some_and(|last| last.node == node)
+            })
+        };
+        let mut ready = pending.ready(number).take(LOOKAHEAD);
+        ready.find(|at| !has_failed_here(*at) || !self.has_executor_elsewhere(jobs, session, node))
     }
 }
 

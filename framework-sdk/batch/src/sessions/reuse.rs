@@ -43,7 +43,7 @@ pub(crate) fn check(spec: &wire::JobSpec) -> Result<(), Refused> {
 }
 
 /// Whether a variable would configure the executor itself, and so goes only to the elements.
-pub(crate) fn configures_executor(name: &str) -> bool {
+pub(super) fn configures_executor(name: &str) -> bool {
     name.starts_with("METE_")
 }
 

@@ -13,7 +13,7 @@ use crate::allocation::layout::{Basis, Layout};
 use crate::job::Job;
 use crate::job::partitions::Target;
 use crate::launch::alternatives;
-use crate::queue::Queue;
+use crate::queue::check_job;
 use crate::refused::Refused;
 use crate::shared::Shared;
 
@@ -42,8 +42,8 @@ impl Shared {
             .filter(|it| entry.covers(&it.name))
             .cloned()
             .collect();
-        let mut job = Queue::check(spec.clone(), String::new(), u64::MAX, Timestamp(0))?;
-        self.read(|queue| job.admit_under(queue.policy()));
+        let mut job = check_job(spec.clone(), String::new(), u64::MAX, Timestamp(0))?;
+        self.read(|queue| job.admit_under(queue.policy.current()));
         if alternatives::exist(&job, &booked, &job.avoided)
             || !alternatives::exist(&job, &all, &job.avoided)
         {

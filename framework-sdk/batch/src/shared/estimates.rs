@@ -61,7 +61,9 @@ impl Shared {
                 .filter_map(|it| Some(&estimates.starts.get(it)?.1))
                 .collect(),
         };
-        self.read(|queue| starts.retain(|it| queue.is_expected(&it.job)));
+        self.read(|queue| {
+            starts.retain(|it| queue.table().by_id(&it.job).is_some_and(Job::is_expected))
+        });
         starts.sort_by_key(|it| it.start_ms);
         let starts = starts.into_iter().take_while(|it| {
             bytes += it.encoded_len();

@@ -39,7 +39,7 @@ impl Shared {
     async fn archived_jobs(&self, mut ids: BTreeSet<u64>) -> Result<Jobs, Refused> {
         let has_removed = self.read(|queue| {
             ids.retain(|id| queue.table().has_left(*id));
-            queue.removed_until().0 > 0
+            queue.ended_jobs.removed_until().0 > 0
         });
         let Some(history) = self.history.as_ref().filter(|_| !ids.is_empty()) else {
             return Ok(Vec::new());

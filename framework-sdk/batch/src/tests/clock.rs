@@ -60,7 +60,7 @@ fn implausible_times_are_replaced() {
     let [earlier, now, future] = [1, 2, 3].map(|it| MONTH_LATER.after(Span::minutes(it)));
     for (reported, expected) in [(NOW, now), (earlier, earlier), (future, now)] {
         update.at = reported;
-        assert_eq!(queue.local_time(&update, now), expected);
+        assert_eq!(queue.table().local_time(&update, now), expected);
     }
 }
 

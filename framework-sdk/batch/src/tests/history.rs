@@ -18,7 +18,7 @@ struct Site {
 impl Site {
     fn new() -> Self {
         let (mut queue, directory) = (Queue::new(), tempfile::tempdir().expect("a directory"));
-        queue.set_history(true, Timestamp(0));
+        queue.ended_jobs.set_history(true, Timestamp(0));
         queue.set_store_bytes(Some((0, 512 << 20)));
         queue.set_limits(Limits {
             recent_jobs: 0,
@@ -71,7 +71,7 @@ async fn job_leaves_only_after_commit() {
     site.archive().await;
     site.queue.prune(NOW);
     assert!(site.queue.find(&name).is_err());
-    assert!(site.queue.has_moved_since(0) && !site.queue.has_moved_since(1));
+    assert!(site.queue.ended_jobs.has_moved_since(0) && !site.queue.ended_jobs.has_moved_since(1));
     let archived = Queue::of_archived(site.archived(&Filter::default()).await);
     assert_eq!(ended_elements(&archived, &name), before);
 }
@@ -184,7 +184,7 @@ async fn pinned_parent_is_not_pruned() {
         let mut site = Site::new();
         let parent = site.run(spec("0-3", 0));
         site.archive().await;
-        let pinned = site.queue.pin_parents(dependency);
+        let pinned = site.queue.ended_jobs.pin_parents(dependency);
         site.queue.prune(NOW);
         assert!(site.queue.find(&parent).is_ok(), "{dependency}");
 

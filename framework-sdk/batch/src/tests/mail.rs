@@ -21,12 +21,12 @@ fn mailing(array: &str, events: &[MailEvent]) -> wire::JobSpec {
 
 fn mailing_queue(spec: wire::JobSpec) -> (Queue, String) {
     let (mut queue, name) = queue_for(spec);
-    queue.set_mail(true);
+    queue.mails.set_enabled(true);
     (queue, name)
 }
 
 fn subjects(queue: &mut Queue) -> Vec<String> {
-    let all = std::iter::from_fn(|| queue.next_mail());
+    let all = std::iter::from_fn(|| queue.mails.take_next());
     all.map(|it| it.subject.replace("Slurm ", "")).collect()
 }
 
@@ -38,7 +38,7 @@ fn begin(queue: &mut Queue, name: &str) -> RunId {
 
 fn restarted(queue: &mut Queue, runs: &[RunInfo], now: Timestamp) -> Queue {
     let mut queue = reloaded(&mut BTreeMap::new(), queue);
-    queue.set_mail(true);
+    queue.mails.set_enabled(true);
     queue.recover(runs, |_| Some(NOW), now);
     queue.tick(now);
     queue
@@ -140,7 +140,7 @@ fn flood_spares_others() {
         queue.cancel(&name, false, NOW).expect("cancelled");
     }
     let sent = subjects(&mut queue);
-    assert_eq!((sent.len(), queue.take_dropped_mail()), (1_001, 500));
+    assert_eq!((sent.len(), queue.mails.take_dropped()), (1_001, 500));
     assert!(sent[0].starts_with("Array Task Job_id=1_1 ") && sent[1].starts_with("Job_id=2 "));
 }
 

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 use crate::job::Job;
 use crate::job::element::{Attempt, State};
-use crate::queue::Queue;
+use crate::queue::{Queue, check_job};
 use crate::records;
 
 mod access;
@@ -276,7 +276,7 @@ fn submit_applies_launch_validation() {
     let fault = |change: fn(&mut wire::JobSpec)| {
         let mut spec = spec("", 0);
         change(&mut spec);
-        let job = Queue::check(spec, String::new(), 1, NOW).expect("its own rules hold");
+        let job = check_job(spec, String::new(), 1, NOW).expect("its own rules hold");
         crate::launch::task_spec::check_task(&job).expect_err("the launch's rules do not")
     };
     assert!(fault(|spec| spec.command = vec![String::new()]).contains("command"));
@@ -303,7 +303,7 @@ fn submit_applies_launch_validation() {
     of_image(&mut spec, "example/tool:1");
     spec.shape = cpu_shape(1000);
     let words = spec.command.clone();
-    let job = Queue::check(spec, String::new(), 1, NOW).expect("a job");
+    let job = check_job(spec, String::new(), 1, NOW).expect("a job");
     crate::launch::task_spec::check_task(&job).expect("a task");
     let task = crate::launch::task_spec::task_spec(&job).base;
     let group = task.containers.expect("containers");
@@ -538,17 +538,17 @@ fn validates_name_and_retries() {
             name: name.to_owned(),
             ..spec("", 0)
         };
-        let refused = Queue::check(spec, String::new(), 1, NOW).expect_err("no job name");
+        let refused = check_job(spec, String::new(), 1, NOW).expect_err("no job name");
         assert_eq!((refused.code, refused.field), (Code::Invalid, "spec.name"));
         assert!(refused.detail.len() < 300, "{}", refused.detail.len());
     }
-    let refused = Queue::check(spec("", 101), String::new(), 1, NOW).expect_err("too many");
+    let refused = check_job(spec("", 101), String::new(), 1, NOW).expect_err("too many");
     assert_eq!(refused.field, "spec.retries");
     for name in ["a", "9", "_x", "a.b-c"] {
         let spec = wire::JobSpec {
             name: name.to_owned(),
             ..spec("", 100)
         };
-        Queue::check(spec, String::new(), 1, NOW).expect("a job name");
+        check_job(spec, String::new(), 1, NOW).expect("a job name");
     }
 }

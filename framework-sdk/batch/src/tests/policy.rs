@@ -126,11 +126,13 @@ impl Site {
     fn submit_with(&mut self, mut spec: wire::JobSpec, input: Input) -> Result<String, Refused> {
         self.queue.join_session(&mut spec, &input)?;
         let admission = Admission {
-            policy: self.queue.policy(),
+            policy: self.queue.policy.current(),
             groups: &self.groups,
             nodes: &self.nodes,
             waived: Waived::default(),
-            check_queued: &|rules, spec, elements| self.queue.check_queued(rules, spec, elements),
+            check_queued: &|rules, spec, elements| {
+                self.queue.policy.check_queued(rules, spec, elements)
+            },
         };
         self.notes = admission.admit(&mut spec)?;
         let submitted = self.queue.submit_with(spec, input, String::new(), NOW)?;

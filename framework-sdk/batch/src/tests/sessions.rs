@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::job::input::Input;
-use crate::queue::Alteration;
+use crate::queue::{Alteration, unreachable_node};
 use crate::records::task_records;
 use crate::sessions::Order;
 
@@ -115,9 +115,9 @@ fn disconnected_executor_blocks_requeue() {
     let refused = queue.alter(&job, &Alteration::Requeue, false, NOW);
     assert_eq!(refused.expect_err("it is away").code, Code::NotReady);
     queue.set_unreachable(&executor, true);
-    assert!(queue.unreachable_node(&job).is_some());
+    assert!(unreachable_node(queue.table(), &job).is_some());
     queue.set_unreachable(&executor, false);
-    assert_eq!(queue.unreachable_node(&job), None);
+    assert_eq!(unreachable_node(queue.table(), &job), None);
 }
 
 #[test]
@@ -385,7 +385,12 @@ fn adopted_task_keeps_start() {
             .attach(&executor, Some(second.clone()), elapsed_ms, restart)
             .expect("it is back");
         assert_eq!(
-            queue.live_attempt(&second).expect("it runs").started.0,
+            queue
+                .table()
+                .live_attempt(&second)
+                .expect("it runs")
+                .started
+                .0,
             expected
         );
     }

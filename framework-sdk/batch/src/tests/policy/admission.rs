@@ -49,7 +49,7 @@ fn role_follows_preferred_partition() {
     );
     let specs = [job!(""), job!("a,b"), job!("b", user: "u2".into())];
     let roles = specs.map(|it| {
-        default_role(site.queue.policy(), &it)
+        default_role(site.queue.policy.current(), &it)
             .expect("a role")
             .to_string()
     });

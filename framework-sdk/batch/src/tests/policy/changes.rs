@@ -4,6 +4,7 @@ use mete_client::Caller;
 use mete_client::security::wire::Rank;
 
 use super::*;
+use crate::queue::spec_for_hook;
 use crate::tests::access::person;
 
 const POLICY: &str = "
@@ -328,7 +329,7 @@ fn hook_sees_users_changes() {
         comment: Some(String::new()),
         ..Default::default()
     };
-    let seen = |caller| site.queue.spec_for_hook(caller, &name, &changes)?.slurm;
+    let seen = |caller| spec_for_hook(site.queue.table(), caller, &name, &changes)?.slurm;
     assert_eq!(seen(&owner).expect("a request").comment, "");
     assert_eq!(seen(&operator), None);
 }

@@ -5,6 +5,7 @@ use mete_client::security::wire::Rank;
 use mete_sdk::model::Span;
 
 use super::*;
+use crate::queue::time_limit_targets;
 use crate::tests::access::person;
 
 fn hold(held: bool) -> Alteration {
@@ -65,7 +66,7 @@ fn suspension_moves_time_limit() {
     let refusal = site.alter(&person("u1", Rank::User), &name, &suspend);
     assert!(refusal.contains("only an operator"));
     site.alter(&person("op", Rank::Operator), &name, &suspend);
-    let limits = |queue: &Queue| queue.time_limit_targets(&name).expect("the job");
+    let limits = |queue: &Queue| time_limit_targets(queue.table(), &name).expect("the job");
     let mut queue = reloaded(&mut BTreeMap::new(), &mut site.queue);
     queue.recover(&[running(&run)], |_| Some(NOW), NOW);
     assert_eq!(limits(&queue), [(0, vec![run.clone()])].into());
