@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mete_client::security::Credentials;
 pub use mete_common::values::check_node_name;
-use mete_model::{Device, Pages, PortSet, Span};
+use mete_model::{Device, MilliCpu, Pages, PortSet, Span};
 use mete_proto::dial::SharedDial;
 
 use crate::cri;
@@ -86,6 +86,8 @@ pub struct Config {
     pub run_directory: Option<PathBuf>,
     /// This agent's share of the machine.
     pub part: Part,
+    /// For a demonstration: the CPUs that a [`Part::Share`] offers instead of those that it has.
+    pub simulated_cpus: Option<MilliCpu>,
     /// Labels of the node.
     pub labels: BTreeMap<String, String>,
     /// Statically configured devices, in addition to those of plugins.
@@ -183,6 +185,7 @@ impl Config {
             state_directory,
             run_directory: None,
             part: Part::Whole,
+            simulated_cpus: None,
             labels: BTreeMap::new(),
             devices: Vec::new(),
             device_settings: device::Settings::default(),

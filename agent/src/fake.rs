@@ -24,7 +24,7 @@ pub use self::inventory::{node, simulated_node};
 use crate::contact::BootTime;
 use crate::core::{AgentCore, Ending, Event, Record, ResizeTask, RunEnd, RunKey, StartTask};
 use crate::driver::{AgentState, Channels, Host, drive};
-use crate::link::{Identity, LinkSettings, link};
+use crate::link::{GpuChannel, Identity, LinkSettings, link};
 
 /// The configuration of a simulated agent.
 #[derive(Clone, Debug)]
@@ -95,7 +95,10 @@ impl FakeAgent {
             // Keep retrying after a rejection, since no caller would see the error.
             registered: true,
         };
-        let settings = LinkSettings::new(self.masters, self.dial);
+        let gpus = GpuChannel::default();
+        gpus.loads
+            .send_replace(inventory::gpu_loads(&self.inventory));
+        let settings = LinkSettings::new(self.masters, self.dial).with_gpus(gpus);
         let linking = link(identity, settings, to_driver, from_driver);
         let core = AgentCore::new(self.inventory);
         let mut host = FakeHost::new(self.start_delay, self.clock);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_model::device::WHOLE;
 use mete_model::{Bytes, ClassPath, Device, DeviceId, DeviceShare, Inventory, MilliCpu, Resources};
+use mete_proto::node::v1::DeviceLoad;
 
 /// A node of a simulated cluster: 16 CPUs and 64 GiB, every fourth one with four GPUs.
 #[must_use]
@@ -49,4 +50,21 @@ pub fn node(cpu: MilliCpu, memory: Bytes, devices: Vec<Device>) -> Inventory {
         topology_epoch: 1,
         ..Inventory::default()
     }
+}
+
+/// The constant load of each GPU that has the attributes `busy_percent`, `used_mib` and
+/// `memory_mib`. The leader shows it only while a task holds the GPU.
+pub(super) fn gpu_loads(inventory: &Inventory) -> Vec<DeviceLoad> {
+    let load = |gpu: &Device| {
+        let number = |name: &str| gpu.attributes.get(name)?.parse::<u32>().ok();
+        let bytes = |name: &str| Some(u64::from(number(name)?).saturating_mul(1 << 20));
+        Some(DeviceLoad {
+            id: gpu.id.to_string(),
+            busy_percent: Some(number("busy_percent")?),
+            memory_bytes: bytes("used_mib")?,
+            capacity_bytes: bytes("memory_mib")?,
+            idle_ms: 0,
+        })
+    };
+    inventory.devices.iter().filter_map(load).collect()
 }

@@ -203,7 +203,10 @@ fn cpus(config: &Config, machine: &discover::Inventory) -> (u64, CpuSet) {
                 .collect();
             (u64::from(cores.len()).saturating_mul(1000), cores)
         }
-        Part::Share { cpu_milli, .. } => (*cpu_milli, CpuSet::new()),
+        Part::Share { cpu_milli, .. } => {
+            let offered = config.simulated_cpus.map_or(*cpu_milli, |it| it.0);
+            (offered, CpuSet::new())
+        }
         Part::Set { cpus, .. } => {
             let cpus: BTreeSet<u32> = cpus.difference(kubelets).copied().collect();
             // Only cores whose threads are all offered can be exclusive.
