@@ -44,8 +44,18 @@ def test_job_list(cluster, show):
         page.locator("thead").get_by_role("link", name="GPUs").click()
         expect(page.locator('[data-label="GPUs"]')).to_have_text(order)
     expect(cell(page, "job-serve-1", "Nodes")).to_have_text("n1")
+    expect(page.locator("thead")).not_to_contain_text("Partition")
     page.get_by_role("link", name="serve-1").click()
     expect(page.locator("#details")).to_contain_text(re.compile(r"ports \d{4,}.*submitted\d{4}-"))
+
+
+def test_free_and_held_gpus_differ(show):
+    with Cluster(agents=0, batch=True) as cluster:
+        cluster.add_agent("--device=gpu=0", "--device=gpu=1", cpus=1)
+        submit(cluster, "hold", "--gpus=1")
+        page = show(cluster, "gpus")
+        expect(page.locator("#gpus .badge.active")).to_have_text("held")
+        expect(page.locator("#gpus .badge.good")).to_have_text("free")
 
 
 def test_framework_leads_to_task(cluster, show):

@@ -52,7 +52,7 @@ pub(super) fn table<const N: usize>(
     if_empty: &str,
 ) -> Markup {
     table_with(
-        headings,
+        &headings,
         |it| html! { th scope="col" { (it) } },
         rows,
         if_empty,
@@ -60,10 +60,10 @@ pub(super) fn table<const N: usize>(
 }
 
 /// Like [`table`], with a function that makes each heading's cell.
-pub(super) fn table_with<const N: usize>(
-    headings: [&str; N],
+pub(super) fn table_with(
+    headings: &[&str],
     header: impl Fn(&str) -> Markup,
-    rows: impl IntoIterator<Item = (String, [Markup; N])>,
+    rows: impl IntoIterator<Item = (String, impl IntoIterator<Item = Markup>)>,
     if_empty: &str,
 ) -> Markup {
     let mut rows = rows.into_iter().peekable();
@@ -104,10 +104,11 @@ pub(super) fn text(value: impl std::fmt::Display) -> Markup {
 pub(super) fn badge(state: &str) -> Markup {
     let state = state.to_lowercase().replace('_', " ");
     let tone = match state.as_str() {
-        "ready" | "connected" | "completed" | "finished" | "leader" => "good",
-        "running" | "starting" | "staging" | "finishing" => "active",
-        "pending" | "recovering" | "draining" | "drained" | "deactivated" | "candidate" => "warn",
-        "cancelled" | "follower" | "learner" | "joining" | "leaving" | "gone" => "",
+        "ready" | "connected" | "completed" | "finished" | "leader" | "free" => "good",
+        "running" | "starting" | "staging" | "finishing" | "held" | "busy" => "active",
+        "pending" | "recovering" | "draining" | "drained" | "deactivated" | "candidate"
+        | "idle" => "warn",
+        "cancelled" | "follower" | "learner" | "joining" | "leaving" | "gone" | "unavailable" => "",
         _ => "bad",
     };
     html! { span class={"badge " (tone)} { (state) } }

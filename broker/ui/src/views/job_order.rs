@@ -12,7 +12,7 @@ use crate::query::Query;
 /// A number and a text to sort by.
 type Key = fn(&JobRow) -> (u64, &str);
 
-const COLUMNS: [(&str, Key); 8] = [
+const COLUMNS: [(&str, Key); 9] = [
     ("job", |it| {
         (
             0,
@@ -26,6 +26,7 @@ const COLUMNS: [(&str, Key); 8] = [
     ("state", |it| (it.state.unsigned_abs().into(), "")),
     ("user", |it| (0, &it.user)),
     ("role", |it| (0, &it.role)),
+    ("partition", |it| (0, &it.partition)),
     ("cpus", |it| (it.cpu_milli, "")),
     ("gpus", |it| (it.gpu_milli, "")),
     ("nodes", |it| {

@@ -23,6 +23,21 @@ const PAGE_SIZE: usize = 100;
 /// The jobs that are read, counted and searched at a time.
 const PART_SIZE: usize = 2_000;
 const MAX_COMMAND_CHARS: usize = 200;
+const HEADINGS: [&str; 12] = [
+    "Job",
+    "State",
+    "User",
+    "Role",
+    "Partition",
+    "CPUs",
+    "GPUs",
+    "Nodes",
+    "Progress",
+    "Time",
+    "Exit",
+    "Reason",
+];
+const PARTITION_COLUMN: usize = 4;
 
 /// A value of `state` in the URL, its name, the jobs that it selects, and the states they can have.
 type Group = (
@@ -117,6 +132,8 @@ fn matching<'a>(query: &Query, part: &'a Part, named: Option<&'a JobRow>) -> Vec
             &job.nodes.join(" "),
             &job.user,
             &job.role,
+            &job.partition,
+            &job.qos,
             &state,
             &reason,
             &command,
@@ -191,10 +208,16 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
         label { input type="checkbox" name="mine" value="1" checked[only_mine]; "Only mine" }
         @if !query.get("sort").is_empty() { input type="hidden" name="sort" value=(query.get("sort")); }
     };
-    let headings = [
-        "Job", "State", "User", "Role", "CPUs", "GPUs", "Nodes", "Progress", "Time", "Exit",
-        "Reason",
-    ];
+    let mut headings = HEADINGS.to_vec();
+    // Only a site policy gives jobs a partition or a QOS.
+    let has_policy = listed
+        .jobs
+        .iter()
+        .any(|it| !it.partition.is_empty() || !it.qos.is_empty());
+    if !has_policy {
+        headings.remove(PARTITION_COLUMN);
+    }
+    let rows = shown.iter().map(|it| row(it, waits, has_policy));
     Ok(html! {
         div.toolbar {
             (tabs(query, "state", state, counts))
@@ -212,7 +235,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
                     button.danger name="verb" value="cancel" { "Cancel" }
                 }
             }
-            (table_with(headings, |it| job_order::header(query, it), shown.iter().map(|it| row(it, waits)), if_empty))
+            (table_with(&headings, |it| job_order::header(query, it), rows, if_empty))
             (pages)
             (other_parts(query, listed.older, below.is_none()))
         }
@@ -229,10 +252,10 @@ fn reason(job: &JobRow, waits: &Waits) -> (String, String) {
     waiting.unwrap_or_else(|| (job.reason.clone(), String::new()))
 }
 
-fn row(job: &JobRow, waits: &Waits) -> (String, [Markup; 11]) {
+fn row(job: &JobRow, waits: &Waits, has_policy: bool) -> (String, Vec<Markup>) {
     let (code, detail) = reason(job, waits);
     let command: String = command(job).chars().take(MAX_COMMAND_CHARS).collect();
-    let cells = [
+    let mut cells = vec![
         html! {
             div.job {
                 input type="checkbox" name="job" value=(job.job) aria-label={"Select " (job.job)}
@@ -243,6 +266,7 @@ fn row(job: &JobRow, waits: &Waits) -> (String, [Markup; 11]) {
         badge(&jobs::state_name(job.state())),
         text(&job.user),
         text(&job.role),
+        html! { (job.partition) @if !job.qos.is_empty() { small { "QOS\u{a0}" (job.qos) } } },
         html! { @if job.cpu_milli > 0 { (MilliCpu(job.cpu_milli)) } },
         html! { @if job.gpu_milli > 0 { (MilliCpu(job.gpu_milli)) } },
         text(node_list(&job.nodes)),
@@ -257,6 +281,9 @@ fn row(job: &JobRow, waits: &Waits) -> (String, [Markup; 11]) {
         },
         html! { @if !code.is_empty() { code { (code) } small { (detail) } } },
     ];
+    if !has_policy {
+        cells.remove(PARTITION_COLUMN);
+    }
     (format!("job-{}", job.job), cells)
 }
 

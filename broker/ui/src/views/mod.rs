@@ -12,6 +12,7 @@ mod node;
 mod nodes;
 mod numa_map;
 mod overview;
+mod policy;
 mod quota;
 mod resources;
 mod system;

@@ -8,10 +8,11 @@ use mete_common::values;
 use mete_model::quota::Kind;
 use mete_proto::admin::v1::{Filter, Node};
 
+use super::policy;
 use super::resources::{self, amount, number, share};
 use crate::query::{Query, link};
 use crate::reader::{Loaded, Reader};
-use crate::widgets::{empty, legend, paged, search, section, tabs};
+use crate::widgets::{empty, legend, or_missing, paged, search, section, tabs};
 
 const PAGE_SIZE: usize = 1_000;
 /// Above this many nodes, a cell shows only its percentage.
@@ -19,7 +20,8 @@ const MAX_LARGE_CELLS: usize = 200;
 
 pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup> {
     let kind = resources::selected(query)?;
-    let nodes = reader.nodes(Filter::default()).await?;
+    let (nodes, policy) = tokio::join!(reader.nodes(Filter::default()), policy::render(reader));
+    let nodes = nodes?;
     if nodes.is_empty() {
         return Ok(empty(
             "No node has joined yet. Start one with: mete agent start",
@@ -51,6 +53,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
             Ok(nodes) => (heat_map(query, &kind, &nodes)),
             Err(fault) => p.banner.bad { "Room for: write amounts like cpu=8,mem=32GiB. " (fault) },
         }
+        (or_missing(policy))
     })
 }
 
