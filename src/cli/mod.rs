@@ -151,7 +151,7 @@ impl Cli {
 pub enum Command {
     /// Run a whole cluster in one process, for experiments and tests
     Dev(dev::Dev),
-    /// Run a short demonstration of two frameworks sharing a cluster
+    /// Show two teams lending and reclaiming GPUs on a temporary cluster
     Demo(demo::Demo),
     /// Initialize or run a master
     #[command(subcommand)]

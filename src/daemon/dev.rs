@@ -63,6 +63,9 @@ const DEFAULT_FAKE_TASK: FakeTask = FakeTask {
 /// Serves the web page for the master at an address, and returns its link.
 pub type StartPage = fn(&str) -> Outcome<String>;
 
+/// Completes the configuration of a real agent, given its number from 1 and the number of agents.
+pub type SetUpAgent = fn(&mut mete_agent::config::Config, u32, u32);
+
 /// `dev`.
 #[derive(Clone, Debug, Args)]
 pub struct Dev {
@@ -123,6 +126,8 @@ pub struct Dev {
 pub struct Settings {
     /// Real agents that divide this machine.
     pub nodes: u32,
+    /// Sets each of them up; `None` = as the `METE_TASKS__` variables say.
+    pub set_up_agent: Option<SetUpAgent>,
     /// Simulated agents.
     pub fake: u32,
     /// The size of each; `None` = as `fake_node` says.
@@ -157,6 +162,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             nodes: 1,
+            set_up_agent: None,
             fake: 0,
             fake_size: None,
             fake_node: simulated_node,
@@ -208,7 +214,10 @@ impl DevCluster {
     /// A component could not start, or `TIMED_OUT`.
     pub async fn start(settings: &Settings) -> Outcome<Self> {
         let started = Instant::now();
-        let agent = Box::new(load_variables::<Agent>("METE_TASKS__")?.agent);
+        let agent = Box::new(match settings.set_up_agent {
+            Some(_) => Agent::default().agent,
+            None => load_variables::<Agent>("METE_TASKS__")?.agent,
+        });
         if !settings.insecure
             && !rustix::process::geteuid().is_root()
             && let Err(error) = mete_client::owner::restrict_servers()
@@ -390,6 +399,9 @@ impl DevCluster {
             }
             config.variables = super::agent::variables(&config.masters);
             config.run_directory = Some(run_directory.clone());
+            if let Some(set_up) = settings.set_up_agent {
+                set_up(&mut config, number, settings.nodes);
+            }
             let stopped = self.stopped(Stop::All);
             self.parts.spawn(async move {
                 let changes = watch::Sender::new(AgentState::default());

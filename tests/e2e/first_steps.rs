@@ -421,26 +421,75 @@ fn help_covers_codes_and_commands() {
     assert!(page.contains(".TH"), "{page}");
 }
 
+/// Asserts that no process of the demo is left, and none of its files.
+fn assert_demo_left_nothing(site: &Site) {
+    let processes = crate::support::reap::processes_of(site.root());
+    assert!(processes.is_empty(), "still running: {processes:?}");
+    for directory in ["work", "tmp"] {
+        let entries = std::fs::read_dir(site.path(directory)).expect("a directory");
+        let files: Vec<PathBuf> = entries.flatten().map(|it| it.path()).collect();
+        assert!(files.is_empty(), "left behind: {files:?}");
+    }
+}
+
 #[test]
 fn demo_succeeds() {
     let site = Site::new();
-    let answer = site.mete(&["demo"]);
+    std::fs::write(site.path("config.toml"), "not a configuration").expect("a file");
+    let own_settings = [
+        ("METE_CONTEXT", "absent"),
+        ("METE_TASKS__VIEW", "invalid"),
+        ("SBATCH_PARTITION", "absent"),
+        ("SLURM_JOB_ID", "77"),
+        ("SQUEUE_FORMAT", "%u"),
+    ];
+    let answer = crate::support::command::run(&site, &["demo"], &own_settings);
+
     let output = answer.done();
+    let words: Vec<&str> = output.split_whitespace().collect();
+    let text = words.join(" ");
+    let mut rest = text.as_str();
     for part in [
-        "service",
-        "batch",
-        "mete why job",
-        "mete task kill",
-        "mete quota set",
+        "$ mete quota set research --guarantee gpu=4",
+        "$ sbatch --account=research --array=1-8 train.sh Submitted batch job 1",
+        "research 4 8 4 0 - 0 borrows from product",
+        "$ mete service start",
+        "product 4 4 0 0 - 0 |- research 4 4 0 0 - 4",
+        "$ squeue JOBID PARTITION",
+        "$ mete why job 1 train-1 4 of 8 waiting",
+        "QUOTA_BORROW_EXHAUSTED",
+        "4 tasks preempted",
+        "$ sacct",
+        "restarts: 1 finished",
+        "All checks passed",
     ] {
-        assert!(output.contains(part), "{part} in {answer}");
+        let found = rest.split_once(part);
+        rest = found.unwrap_or_else(|| panic!("no {part} in {answer}")).1;
     }
+    assert_eq!(output.matches("COMPLETED").count(), 8, "{answer}");
     assert!(!answer.stderr.contains("error["), "{answer}");
-    let leftover = crate::support::reap::processes_of(site.root());
-    assert!(
-        leftover.is_empty(),
-        "processes that outlive the demo: {leftover:?}"
-    );
+    assert_demo_left_nothing(&site);
+}
+
+#[test]
+fn interrupted_demo_can_run_again() {
+    let mut site = Site::new();
+    let state = site.arg("state");
+    let kept = ["demo", "--nodes=1", "--state-dir", &state];
+    for command in [&kept[..2], &kept[..]] {
+        site.spawn("demo", &[command, &["--seconds=3600"]].concat());
+        until("the demo to pause", || {
+            let log = site.daemon("demo").alive()?;
+            holds(log.contains("Pausing for 3600s"), || log.clone())
+        });
+        site.signal("demo", rustix::process::Signal::INT);
+        assert!(!site.daemon("demo").wait().success());
+        assert_demo_left_nothing(&site);
+    }
+
+    let answer = site.mete(&kept);
+    assert!(answer.done().contains("All checks passed"), "{answer}");
+    assert_demo_left_nothing(&site);
 }
 
 #[test]

@@ -149,6 +149,25 @@ def test_dev_prints_a_working_link(visit, tmp_path, flags):
         expect(page.locator("header p")).to_contain_text(" at 127.0.0.1")
 
 
+def test_demo_has_policy_calendar_and_gpu_load(visit, tmp_path):
+    with link_of(tmp_path, "demo", "--ui") as link:
+        page = visit(link, "jobs")
+        expect(cell(page, "job-train-3", "Partition")).to_have_text(re.compile(r"gpu\s*QOS\slong"))
+        page.goto("jobs?search=interactive")
+        expect(page.locator("tbody")).to_contain_text("finetune-1")
+        expect(page.locator("tbody")).not_to_contain_text("train-3")
+        page.goto("nodes")
+        expect(page.locator("#partitions td b")).to_have_text(["cpu", "gpu", "interactive"])
+        expect(page.locator("#qos")).to_contain_text("priority = 100")
+        page.goto("gpus")
+        expect(page.locator("tr", has_text="% busy").locator(".badge.active").first).to_have_text("busy")
+        page.goto("timeline")
+        expect(page.locator("#calendar")).to_contain_text("paper-deadline")
+        expect(page.locator("#running")).to_contain_text(re.compile(r"ends within 7h.*ends within 15h"))
+        expect(page.locator("#running .endless")).to_have_count(0)
+        expect(page.locator("#expected .track i").first).to_be_attached()
+
+
 def test_every_view_of_the_demo_is_accessible(visit, tmp_path):
     with link_of(tmp_path, "demo", "--ui") as link:
         page = visit(link, "quota")
@@ -160,8 +179,10 @@ def test_every_view_of_the_demo_is_accessible(visit, tmp_path):
             ("node", "node?name=f00004", "text=NUMA 1"),
             ("job", "job?name=finetune-1", "pre:has-text('epoch 1')"),
             ("node-real", "node?name=n1", ".cpu .used"),
-            ("nodes", "nodes", ".heat"),
+            ("nodes", "nodes", "#partitions"),
+            ("gpus", "gpus", "text=% busy"),
             ("jobs", "jobs", "table"),
+            ("timeline", "timeline", "#calendar .track i"),
             ("why", "why?kind=role&name=physics", "#why"),
             ("system", "system", "#events table"),
             ("overview", "./", "figure"),

@@ -23,10 +23,10 @@ use mete_model::Code;
 use serde_json::json;
 use tokio::process::Command;
 
-use super::lending::{
-    GRACE, Slots, cancel, ends, expect, numbers, open_ticket, own, slots, submit, until_used,
-};
-use super::{CALL_TIMEOUT, print_line, until};
+use super::checks::{expect, numbers, until};
+use super::slots::{GRACE, Slots, cancel, ends, open_ticket, own, slots, submit, until_used};
+use super::terminal::{print_command, print_output};
+use super::{CALL_TIMEOUT, hardware, print_line};
 use crate::daemon::dev::{DevCluster, Settings};
 use crate::daemon::{bind, leftovers};
 
@@ -59,6 +59,7 @@ pub async fn run(nodes: u32) -> Outcome {
     let containers = Containers::start(&home.path().join("containers"), NETWORK).await?;
     let settings = Settings {
         nodes,
+        set_up_agent: Some(hardware::without_devices),
         roles: vec![ROLE.to_owned()],
         containers: Socket::At(containers.socket()),
         ..Settings::default()
@@ -132,12 +133,8 @@ async fn kubectl(plane: &ControlPlane, arguments: &[&str]) -> Outcome {
 }
 
 fn shown(command: &str, output: &[u8]) -> Outcome {
-    let output = String::from_utf8_lossy(output).into_owned();
-    let lines = output
-        .lines()
-        .map(|line| format!("  {line}").trim_end().to_owned());
-    let lines: Vec<String> = lines.collect();
-    print_line(&format!("  $ {command}\n{}", lines.join("\n")))
+    print_command(command)?;
+    print_output(&String::from_utf8_lossy(output))
 }
 
 async fn scale(plane: &ControlPlane, count: u32) -> Outcome {
@@ -212,7 +209,7 @@ async fn narrate(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outc
     ))?;
     let submitted = Instant::now();
     let job = submit(cluster, "render", slots, owned).await?;
-    let ticket = until(|| async { open_ticket(cluster).await }).await?;
+    let ticket = until("batch reclaims its guarantee", || open_ticket(cluster)).await?;
     print_line(&format!(
         "  {job}: ticket {} preempts {} pods with a grace period of {GRACE}",
         ticket.id,
@@ -224,14 +221,14 @@ async fn narrate(cluster: &Cluster, address: &str, plane: &ControlPlane) -> Outc
         took < Duration::from(GRACE) + HEADROOM,
         "batch gets its guarantee back in time",
     )?;
-    let left = numbers(cluster, ROLE).await?.used;
+    let left = numbers(cluster, ROLE, "cpu").await?.used;
     expect(left == slots.of(owned), "pods keep their guarantee")?;
     print_line(&format!(
         "  {:.1}s later all {owned} elements are running; the evicted pods' replacements are \
          pending",
         took.as_secs_f64()
     ))?;
-    let pod = until(|| async { waiting(plane).await }).await?;
+    let pod = until("a pod is pending", || waiting(plane)).await?;
     mete(address, &["why", "pod", &pod]).await?;
     mete(address, &["top", "--once"]).await?;
 

@@ -2,68 +2,106 @@
 //!
 //! The nodes are simulated, except one that runs a few light jobs, so that there are logs.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mete_cli::client::Cluster;
 use mete_cli::error::Outcome;
-use mete_cli::output::{display, note};
-use mete_cli::signals::stop_signal;
-use mete_model::quota::RolePatch;
+use mete_cli::output::note;
+use mete_common::shell::quote;
 use mete_model::topology::{Core, Node};
-use mete_model::{Bytes, Inventory, NodeMemory, Span, Topology};
-use mete_proto::batch::v1::{Conditions, JobSpec};
-use mete_proto::types::v1::{Constraints, DeviceWant, Shape};
+use mete_model::{Bytes, Inventory, NodeMemory, Topology};
 
-use super::{CALL_TIMEOUT, lending, print_line, submit_spec};
-use crate::daemon::dev::{DevCluster, Settings, StartPage};
-use crate::daemon::{leftovers, machine};
-use crate::values;
+use super::checks::{numbers, until};
+use super::terminal::{Terminal, program};
+use super::{CALL_TIMEOUT, StopSignal, hardware, print_line, start_cluster};
+use crate::daemon::dev::{Settings, StartPage};
+use crate::daemon::machine;
 
-/// Each team's guarantee and limit.
-const TEAMS: [(&str, &str, &str); 4] = [
-    ("chemistry", "cpu=192", ""),
-    ("genomics", "cpu=64", "cpu=160"),
-    ("physics", "cpu=128,gpu=4", ""),
-    ("vision", "cpu=128,gpu=12", ""),
-];
+const TEAMS: [&str; 4] = ["chemistry", "genomics", "physics", "vision"];
 const NODES: u32 = 16;
-const GRACE: Span = Span::seconds(20);
+/// The partitions, the QOS, the teams' quota and the calendar.
+const POLICY: &str = include_str!("ui-policy.toml");
 /// The workload repeats after this many seconds.
 const CYCLE: u64 = 90;
 
-pub(super) async fn run(start_page: StartPage) -> Outcome {
-    if let Some(cleared) = leftovers::clear().await {
-        note(&cleared);
-    }
+const FINETUNE: &str =
+    r#"for i in $(seq 95); do echo "epoch $i: loss 0.$((9999 - 90 * i))"; sleep 1; done"#;
+const PLOT: &str = "echo 'reading results.csv'; sleep 2; echo 'no column named energy' >&2; exit 2";
+
+/// An array of a team on simulated nodes.
+struct Array {
+    /// The second of the cycle in which it is submitted.
+    at: u64,
+    team: &'static str,
+    name: &'static str,
+    elements: u32,
+    /// How long an element really runs. Its time limit is that of real work, for the timeline.
+    seconds: u32,
+    flags: &'static str,
+}
+
+/// Each half of the cycle has work on CPUs and on GPUs that lasts into the other, so the cluster is
+/// never empty. `lattice` fills it just before chemistry asks for its guarantee.
+#[rustfmt::skip]
+const ARRAYS: [Array; 8] = [
+    Array { at: 0, team: "vision", name: "train", elements: 3, seconds: 85, flags: "--partition gpu --qos long --time 16h --gpus 2 --cores 8 --memory 64GiB" },
+    Array { at: 0, team: "genomics", name: "align", elements: 10, seconds: 55, flags: "--time 3h --cpus 4" },
+    Array { at: 0, team: "physics", name: "render", elements: 12, seconds: 42, flags: "--partition gpu --time 2h --gpus 1 --cores 4 --memory 16GiB" },
+    Array { at: 0, team: "physics", name: "lattice", elements: 50, seconds: 35, flags: "--time 8h --cpus 8" },
+    Array { at: 5, team: "chemistry", name: "docking", elements: 16, seconds: 30, flags: "--time 5h --cpus 8" },
+    Array { at: 45, team: "vision", name: "evaluate", elements: 2, seconds: 85, flags: "--partition gpu --time 4h --gpus 2 --cores 8 --memory 64GiB" },
+    Array { at: 45, team: "physics", name: "spectra", elements: 20, seconds: 45, flags: "--qos long --time 14h --cpus 8" },
+    Array { at: 50, team: "genomics", name: "assemble", elements: 44, seconds: 12, flags: "--time 1h --cpus 4" },
+];
+
+pub(super) async fn run(start_page: StartPage, stopped: StopSignal) -> Outcome {
     let settings = Settings {
         fake: NODES,
         fake_node: node,
-        roles: TEAMS.map(|it| it.0.to_owned()).into(),
+        roles: TEAMS.map(str::to_owned).into(),
+        set_up_agent: Some(hardware::without_devices),
         ..Settings::default()
     };
-    let mut cluster = DevCluster::start(&settings).await?;
+    let mut cluster = start_cluster(&settings).await?;
     let (client, address) = (cluster.client(CALL_TIMEOUT), cluster.address.clone());
     let running = async {
-        set_quota(&client).await?;
-        print_line(&format!(
-            "Four teams share {NODES} simulated nodes. Physics borrows what is idle, and every \
-             {CYCLE}s\nthe owners take it back. Ctrl-C stops the cluster.\n\n  web page  {}\n  \
-             commands  mete --master {address} quota tree",
-            start_page(&address)?
-        ))?;
-        Box::pin(submit_forever(&client)).await
+        let terminal = Terminal::open(&address)?;
+        terminal.write("policy.toml", POLICY)?;
+        terminal
+            .run("mete policy apply -f policy.toml --yes")
+            .await?;
+        let announcing = announce(&client, &address, start_page);
+        tokio::try_join!(submit_forever(&terminal), announcing)
     };
     let ended = tokio::select! {
-        Err(error) = running => Err(error),
+        biased;
+        () = stopped => Ok(()),
         error = cluster.failed() => Err(error),
-        () = stop_signal() => Ok(()),
+        Err(error) = Box::pin(running) => Err(error),
     };
     cluster.stop().await.and(ended)
 }
 
-/// Two sockets of eight cores with two threads each. Every fourth node has two GPUs per socket.
+/// Prints the link once there is something to see.
+async fn announce(cluster: &Cluster, address: &str, start_page: StartPage) -> Outcome {
+    until("physics borrows CPUs", || async {
+        Ok((numbers(cluster, "physics", "cpu").await?.borrowed > 0).then_some(()))
+    })
+    .await?;
+    print_line(&format!(
+        "Four teams share {NODES} simulated nodes. Physics borrows what is idle, and every \
+         {CYCLE}s\nthe owners take it back. Ctrl-C stops the cluster.\n\n  web page  {}\n  \
+         commands  {} --master {address} quota tree",
+        start_page(address)?,
+        program()
+    ))
+}
+
+/// Two sockets of eight cores with two threads each. Every fourth node has two GPUs per socket,
+/// which report a steady load while a task holds them.
 fn node(number: u32) -> Inventory {
     let gpus = if number.is_multiple_of(4) { 4 } else { 0 };
     let size = format!("cpu=32,mem=256GiB,gpu/a100={gpus}");
@@ -97,109 +135,76 @@ fn node(number: u32) -> Inventory {
     node.total.local = (0..2)
         .map(|id| (NodeMemory::ordinary(id), memory.0))
         .collect();
-    node.labels
-        .insert("rack".to_owned(), format!("r{}", number.div_ceil(8)));
+    for (gpu, at) in node.devices.iter_mut().zip(number..) {
+        let busy = 99 - at * 7 % 40;
+        let load = [
+            ("busy_percent", busy),
+            ("used_mib", busy * 700),
+            ("memory_mib", 81_920),
+        ];
+        gpu.attributes
+            .extend(load.map(|(name, value)| (name.to_owned(), value.to_string())));
+    }
+    let kind = if gpus == 0 { "cpu" } else { "gpu" };
+    node.labels.extend([
+        ("rack".to_owned(), format!("r{}", number.div_ceil(8))),
+        ("kind".to_owned(), kind.to_owned()),
+    ]);
     node
 }
 
-async fn set_quota(cluster: &Cluster) -> Outcome {
-    let amounts = |text: &str| {
-        let parts = text.split_terminator(',');
-        parts
-            .map(|it| values::quota_amount(it).expect("a valid amount"))
-            .collect()
-    };
-    for (team, guarantee, limit) in TEAMS {
-        let patch = RolePatch {
-            guarantee: amounts(guarantee),
-            limit: amounts(limit),
-            grace: Some(GRACE),
-            min_runtime: Some(Span::ZERO),
-            ..RolePatch::default()
-        };
-        lending::set_role(cluster, team, &patch).await?;
-    }
-    Ok(())
-}
-
-async fn submit_forever(cluster: &Cluster) -> Outcome<Infallible> {
-    let epochs =
-        "for i in $(seq 80); do echo \"epoch $i: loss 0.$((9999 - 97 * i))\"; sleep 1; done";
-    let failure = "echo 'reading results.csv'; sleep 2; echo 'no column named energy' >&2; exit 2";
-    // Each job with the seconds that pass before the next.
-    let jobs = [
-        (real("finetune", epochs), 0),
-        (real("plot", failure), 0),
-        (simulated("vision", "train", 5, 80, 8, 2), 0),
-        (simulated("genomics", "align", 10, 45, 4, 0), 1),
-        (simulated("physics", "render", 4, 60, 4, 1), 1),
-        (simulated("physics", "lattice", 56, 40, 8, 0), 4),
-        (simulated("chemistry", "docking", 16, 30, 8, 0), 44),
-        (simulated("genomics", "assemble", 44, 12, 4, 0), CYCLE - 50),
-    ];
-    loop {
-        for (mut job, pause) in jobs.clone() {
-            // The queue stays short, whatever the user does to the cluster.
-            let deadline_ms = display::now().0 + 4 * CYCLE * 1000;
-            job.conditions = Some(Conditions {
-                deadline_ms,
-                ..Conditions::default()
-            });
-            if let Err(error) = submit_spec(cluster, job).await {
-                note(&format!("warning: cannot submit a job: {}", error.message));
-            }
-            tokio::time::sleep(Duration::from_secs(pause)).await;
-        }
-    }
-}
-
-/// A job of the user's own.
-fn real(name: &str, script: &str) -> JobSpec {
-    JobSpec {
-        name: name.to_owned(),
-        user: mete_jobs::submit::job::user(),
-        command: ["sh", "-c", script].map(str::to_owned).into(),
-        shape: Some(Shape {
-            cpu_milli: 100,
-            memory_bytes: 32 << 20,
-            ..Shape::default()
-        }),
-        constraints: on("!rack"),
-        ..JobSpec::default()
-    }
-}
-
-/// An array of a team. Tasks with GPUs get exclusive cores.
-fn simulated(team: &str, name: &str, tasks: u32, seconds: u32, cpus: u32, gpus: u32) -> JobSpec {
-    let mut shape = Shape {
-        memory_bytes: u64::from(cpus) * (4 << 30),
-        ..Shape::default()
-    };
-    if gpus == 0 {
-        shape.cpu_milli = u64::from(cpus) * 1000;
-    } else {
-        shape.cores = cpus;
-        shape.devices.push(DeviceWant {
-            class: "gpu".to_owned(),
-            count: gpus,
-            milli: 1000,
+async fn submit_forever(terminal: &Terminal) -> Outcome<Infallible> {
+    let real =
+        [("finetune", "30m", FINETUNE), ("plot", "10m", PLOT)].map(|(name, time, script)| {
+            let script = quote(script);
+            let flags = format!("--partition interactive --qos debug --time {time} --cpus 0.1");
+            let line = format!("--name {name} {flags} --memory 32MiB --chdir / -- sh -c {script}");
+            (0, format!("mete submit -q {line}"))
         });
-    }
-    JobSpec {
-        name: name.to_owned(),
-        user: format!("{team}-lab"),
-        role: team.to_owned(),
-        command: vec!["sleep".to_owned(), seconds.to_string()],
-        array: format!("1-{tasks}"),
-        shape: Some(shape),
-        constraints: on("rack"),
-        ..JobSpec::default()
+    let lines: Vec<_> = real
+        .into_iter()
+        .chain(ARRAYS.iter().map(|it| (it.at, it.line())))
+        .collect();
+    let mut submitted = VecDeque::new();
+    loop {
+        let mut now = 0;
+        for (at, line) in &lines {
+            tokio::time::sleep(Duration::from_secs(at - now)).await;
+            now = *at;
+            match terminal.run(line).await {
+                Ok(job) => submitted.push_back(job.trim().to_owned()),
+                // The user may have changed the policy or the roles.
+                Err(error) => note(&format!(
+                    "warning: cannot submit a job: {}",
+                    error.facts.join(" ")
+                )),
+            }
+        }
+        // The queue stays short, whatever the user does to the cluster. Most of these have ended.
+        let old = submitted.len().saturating_sub(3 * lines.len());
+        let old: Vec<String> = submitted.drain(..old).collect();
+        if !old.is_empty() {
+            let _ = terminal
+                .run(&format!("mete batch cancel --yes {}", old.join(" ")))
+                .await;
+        }
+        tokio::time::sleep(Duration::from_secs(CYCLE - now)).await;
     }
 }
 
-fn on(nodes: &str) -> Option<Constraints> {
-    Some(Constraints {
-        nodes: vec![nodes.to_owned()],
-        ..Constraints::default()
-    })
+impl Array {
+    fn line(&self) -> String {
+        let Self {
+            team,
+            name,
+            elements,
+            seconds,
+            flags,
+            ..
+        } = self;
+        format!(
+            "USER={team}-lab LOGNAME={team}-lab mete submit -q --role {team} --name {name} \
+             --array 1-{elements} --chdir / {flags} -- sleep {seconds}"
+        )
+    }
 }
