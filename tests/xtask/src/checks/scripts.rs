@@ -1,5 +1,5 @@
 //! Lints scripts: ruff for Python, mypy for Python that is not a test, shellcheck for shell,
-//! and ESLint and TypeScript for JavaScript.
+//! ESLint and TypeScript for JavaScript, and actionlint for GitHub's workflows.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -76,11 +76,18 @@ pub(crate) fn run() -> Result<Tally> {
     };
     tally.add(outcome("ESLint and TypeScript", lint_javascript(&scripts)));
     tally.add(outcome("ruff and mypy", lint_python(&scripts)));
+    tally.add(outcome("actionlint", lint_workflows()));
     Ok(tally)
 }
 
 fn lint(linter: &mut Command) -> Tally {
     outcome("scripts", process::run(linter).map(|()| Tally::passed()))
+}
+
+/// actionlint finds the workflows itself, and passes their scripts to shellcheck.
+fn lint_workflows() -> Result<Tally> {
+    let actionlint = Tool::ACTIONLINT.install()?.join("bin/actionlint");
+    Ok(lint(&mut command(actionlint)))
 }
 
 fn lint_javascript(scripts: &Scripts) -> Result<Tally> {

@@ -58,6 +58,8 @@ pub(crate) enum Tool {
 }
 
 impl Tool {
+    pub(crate) const ACTIONLINT: Self = Self::Conda("actionlint", "actionlint=1.7.12");
+
     pub(crate) const COREDNS: Self = Self::Conda("coredns", "coredns=1.8.4");
 
     pub(crate) const OLDEST_KUBERNETES: Self = Self::Conda("kubernetes-oldest", OLDEST_KUBERNETES);
@@ -69,6 +71,7 @@ impl Tool {
         Self::Buf,
         Self::Web,
         Self::Python,
+        Self::ACTIONLINT,
         Self::Conda("grpcurl", "grpcurl=1.9.3"),
         Self::Conda("helm", "kubernetes-helm=4.2.0"),
         Self::OLDEST_KUBERNETES,
