@@ -1,6 +1,6 @@
 //! Starts the current daemons on the state that a release recorded.
 //!
-//! The state is dated 2100, so no token, timeout or retention period in it expires. Its
+//! The state is dated 2090 or 2100, so no token, timeout or retention period in it expires. Its
 //! certificates are not valid yet, and members renew them exactly as they would expired ones. It
 //! has a boot ID that no host has.
 
@@ -36,6 +36,11 @@ pub(super) fn unpack(archive: &Path) -> Site {
         .current_dir(&work)
         .status();
     assert!(status.expect("tar starts").success());
+    // The batch framework must find its history database in the default place.
+    if work.join("state").exists() {
+        std::fs::create_dir_all(site.path(".local")).expect("a directory");
+        std::fs::rename(work.join("state"), site.path(".local/state")).expect("a rename");
+    }
     site.set_address(&free_address());
     if is_secure(&site) {
         let address_file = work.join("master/security/advertise");

@@ -4,6 +4,7 @@
 //! `docs/internals/compatibility.md`. Never edit a release's files to make a test pass.
 
 mod cluster;
+mod history;
 mod interface;
 mod probes;
 mod stored;

@@ -5,10 +5,10 @@
 
 DIRECTORY holds the input files and receives the fixtures; see docs/internals/compatibility.md.
 
-Needs unshare, ip, curl, tar and libfaketime. Everything runs in private namespaces, so the fixtures hold
-neither the host's name nor its boot ID, and no process outlives the script. The clock is set to
-2100: only an operator sets a clock back, so no retention period or failover timeout in the fixtures
-expires before then.
+Needs unshare, ip, curl, tar, libfaketime and PostgreSQL. Everything runs in private namespaces, so the
+fixtures hold neither the host's name nor its boot ID, and no process outlives the script. The clock is
+set to 2090: only an operator sets a clock back, so no retention period or failover timeout in the
+fixtures expires before then.
 """
 
 import json
@@ -25,8 +25,14 @@ from typing import Any
 
 ROOT = Path("/tmp/mete-release")
 MASTER = "127.0.0.1:1200"
-FAKE_NOW = 4_102_444_800
+# 1 January 2090. The calendar takes only times before 2100.
+FAKE_NOW = 3_786_912_000
 ENV = {"PATH": f"{ROOT}:/usr/bin:/bin", "HOME": str(ROOT), "USER": "tester", "TZ": "UTC"}
+
+POSTGRES = "postgresql://mete@127.0.0.1:1230/postgres"
+
+# Runs a program as nobody. This namespace has no user but root.
+AS_NOBODY = ["unshare", "--map-user=65534", "--map-group=65534"]
 
 METRICS = {"master": "127.0.0.1:1220", "agent": "127.0.0.1:1221", "batch": "127.0.0.1:1222"}
 
@@ -39,7 +45,7 @@ RESTRICTED = ("--check", "--watch", "--local", "--dry-run")
 # Sample values by value name. The first one that the binary accepts is recorded.
 SAMPLES = {
     r"N|NUMBER|SEED|SECS|DEPTH|PORTS?|LIST|CPUS": ["2", "3", "1", "100"],
-    r"SPAN|TIME|REV\|SPAN": ["90s"],
+    r"SPAN|TIME|DURATION|REV\|SPAN": ["90s"],
     r"ADDR|HOST:PORT.*": [MASTER],
     r"SIZE": ["1GiB"],
     r"SIZE=N": ["2MiB=4"],
@@ -47,6 +53,7 @@ SAMPLES = {
     r"CPUS,MEMORY": ["0.5,1GiB"],
     r"KIND": ["cpu"],
     r"KIND=AMOUNT": ["cpu=8"],
+    r"FILE\.html": ["absent.html"],
     r"WHAT=AMOUNT": ["cpus=0-1"],
     r"NAME=SOFT:HARD": ["core=0:unlimited"],
     r"CLASS=BAND": ["urgent=production"],
@@ -61,6 +68,7 @@ SAMPLES = {
     r"TICKET": ["t-1"],
     r"PHASE|STATE": ["running"],
     r"SPEC": ["afterok:x-1"],
+    r"COUNT\[@SPAN\]": ["1@30m"],
     r"SIGNAL": ["USR1"],
     r"SIGNAL@SPAN": ["USR1@60s"],
     r"WHEN": ["now+2h"],
@@ -69,6 +77,9 @@ SAMPLES = {
     r".*": ["x"],
 }
 SPECIAL_SAMPLES = {"--array": "0-9:2", "node list --state": "ready"}
+
+# The accepted spellings of each flag that has been tried.
+KNOWN_FORMS: dict[tuple[str, str, str], list[str]] = {}
 
 # Possible values that help mentions only in prose.
 CHOICES = {
@@ -86,11 +97,12 @@ CHOICES = {
 
 # The daemons' settings, here and in the tests. Nodes stay in their stored state for an hour.
 CONFIGS = {
-    "master.toml": '[liveness]\nsilence = "60m"\n[raft]\nsnapshot_entries = 1000\ntail_entries = 0',
+    "master.toml": '[liveness]\nsilence = "60m"\n[raft]\nsnapshot_log = "1MiB"\ntail_entries = 0',
     "batch.toml": '[framework]\nroles = ["batch", "research/vision"]\n'
     '[slurm.accounts]\nphysics = "research/vision"',
     "agent.toml": '[node]\nshare = "0.5,256MiB"\n[devices]\nplugins = "off"\n'
-    '[tasks]\nview = "host"\ncontainers = "off"\n[security]\nshared = true',
+    '[tasks]\nview = "host"\ncontainers = "off"\n[security]\nshared = true\n'
+    '[hooks]\nprolog = "/bin/true"\nepilog = "/bin/true"',
 }
 
 # The users of a secure cluster, with their grants. Jobs belong to nobody, whom every host knows.
@@ -147,7 +159,7 @@ def start(member: str, line: str) -> subprocess.Popen[bytes]:
     args = [str(ROOT / "mete"), *shlex.split(line)]
     if is_secure() and line.startswith("agent"):
         # This namespace has one user, so an agent cannot switch to a job's owner.
-        args = ["unshare", "--map-user=65534", "--map-group=65534", *args]
+        args = [*AS_NOBODY, *args]
     with open("daemons.log", "ab") as log:
         return subprocess.Popen(args, env=environment(member), stderr=log)
 
@@ -217,6 +229,15 @@ def flag_forms(path: str, heading: str, help_text: str) -> list[str]:
     return [*forms, repeated] if parses(f"{path} {repeated}") else forms
 
 
+def known_flag_forms(path: str, heading: str, help_text: str) -> list[str]:
+    """Tries a flag that several commands share only once, which saves thousands of processes."""
+    is_special = any(key.startswith(f"{path} --") for key in [*ALIASES, *SPECIAL_SAMPLES])
+    key = (path if is_special else "", heading, " ".join(help_text.split()))
+    if key not in KNOWN_FORMS:
+        KNOWN_FORMS[key] = flag_forms(path, heading, help_text)
+    return KNOWN_FORMS[key]
+
+
 def describe(path: str) -> dict[str, dict[str, list[str]]]:
     """Lists the operands and flags of every command at or below `path`."""
     if path.startswith("slurm s"):
@@ -246,7 +267,7 @@ def describe(path: str) -> dict[str, dict[str, list[str]]]:
     flags = []
     for heading, help_text in entries.items():
         if heading.startswith("-") and "--help" not in heading:
-            flags += flag_forms(path, heading, help_text)
+            flags += known_flag_forms(path, heading, help_text)
 
     def is_accepted(form: str) -> bool:
         # The unknown context stops the command before it contacts a cluster.
@@ -302,8 +323,8 @@ def start_master() -> subprocess.Popen[bytes]:
     return master
 
 
-def start_batch() -> subprocess.Popen[bytes]:
-    batch = start_daemon("batch", "batch", "--listen 127.0.0.1:1201")
+def start_batch(flags: str = "") -> subprocess.Popen[bytes]:
+    batch = start_daemon("batch", "batch", f"--listen 127.0.0.1:1201 {flags}")
     until_output("batch list")
     return batch
 
@@ -338,9 +359,46 @@ def enrol_members() -> None:
 
 def submit(name: str, flags: str = "", script: str = "true") -> str:
     # Shims have the real clock. A job gets the fake one only if its agent sees it running.
-    script = f"sleep 1; {script}" if name in ("ok", "failed", "array") else script
+    script = f"sleep 1; {script}" if name in ("ok", "failed", "array", "recent") else script
     line = f"submit --name {name} --chdir / --cpus 0.1 {flags} -- sh -c {shlex.quote(script)}"
     return mete(line).strip()
+
+
+def record_postgres() -> None:
+    """Has a batch framework write the queue's ended jobs to PostgreSQL, and dumps the database."""
+    programs = max(Path("/usr/lib/postgresql").glob("*/bin/initdb")).parent
+
+    def call(line: str) -> str:
+        name, *args = shlex.split(line)
+        return subprocess.check_output([*AS_NOBODY, programs / name, *args], text=True)
+
+    call("initdb --pgdata=postgres --username=mete --auth=trust --encoding=UTF8 --no-locale --no-sync")
+    call("pg_ctl start --pgdata=postgres --log=postgres.log -o '-p 1230 --unix_socket_directories='")
+    batch = start_batch(f"--history-database {POSTGRES}")
+    ended = len(ended_in_queue())
+    count = f"psql -XAtq {POSTGRES} -c 'SELECT COUNT(*) FROM jobs'"
+    exists = f"psql -XAtq {POSTGRES} -c \"SELECT to_regclass('jobs')\""
+    until("PostgreSQL to have the jobs", lambda: "jobs" in call(exists) and int(call(count)) == ended)
+    stop(batch)
+    dump = call(f"pg_dump --no-owner {POSTGRES}")
+    # Older versions of psql do not know these commands.
+    Path("history.sql").write_text(re.sub(r"^\\(un)?restrict .*\n", "", dump, flags=re.MULTILINE))
+    call("pg_ctl stop --pgdata=postgres")
+
+
+def ended_in_queue() -> list[str]:
+    return [job["job"] for job in items("batch list -A") if job["ended"]]
+
+
+def archive_ended_jobs() -> None:
+    """Moves the ended jobs out of the queue, so that only the history databases have them."""
+    if not is_secure():
+        record_postgres()
+    ENV["METE_HISTORY__RECENT_JOBS"] = "0"
+    batch = start_batch()
+    del ENV["METE_HISTORY__RECENT_JOBS"]
+    until("the ended jobs to leave the queue", lambda: not ended_in_queue())
+    stop(batch)
 
 
 def populate(out: Path) -> None:
@@ -364,14 +422,21 @@ def populate(out: Path) -> None:
     others = [
         start_agent(2, "--label taint/maintenance=disk --device gpu/a100=GPU-1"),
         start_agent(3, "--share 2,1GiB"),
+        start_agent(6, "--share 1,256MiB"),
         start_agent(4),
     ]
-    for number in range(1, 5):
+    for number in (1, 2, 3, 4, 6):
         until_output(f"node show n{number} --check")
     stop(others.pop())
     mete("node rm n4 --yes")
     mete("node deactivate n2 --reason 'disk replacement'")
+    mete(f"quota apply -f {out}/roles.toml")
+    mete("calendar book current --role lab --guarantee cpu=0.1 --end 2094-01-01 --running keep")
+    mete("calendar maintain removed --nodes n2 --start 2098-01-01 --duration 1h --running keep")
+    Path("policy.toml").write_text((out / "policy.toml").read_text() + "[users.removed]\nweight = 2\n")
+    mete("policy apply -f policy.toml --yes")
     mete("node deactivate n3")
+    mete("node deactivate n6")
     batch = start_batch()
     service = start("web", "service start --name web --cpus 0.1 --memory 16MiB -- sleep 3600")
     until_output("task list --framework web --state running -o name", "web")
@@ -383,28 +448,52 @@ def populate(out: Path) -> None:
     for job in ended:
         run(f"batch wait {job}")
     held = submit("held", "--hold --env GREETING=hello", 'echo "$GREETING from $METE_JOB"')
-
-    # Force a snapshot, so that everything below is only in the log.
-    snapshots = set(Path("master").glob("snap-*"))
-    while set(Path("master").glob("snap-*")) == snapshots:
-        mete("framework set web --suppress")
-        mete("framework set web --revive")
-    mete("quota set research --limit cpu=200")
     submit("dependent", f"--after {held}:ok")
+
+    # Force a snapshot, so that everything below is only in the log. The padding compresses to nothing.
+    snapshots = set(Path("master").glob("snap-*"))
+    sbatch = "slurm sbatch --export=NONE --chdir=/ --output=/dev/null"
+    for letter in "ab":
+        Path("padding.sh").write_text(f"#!/bin/sh\n#{letter * 600_000}\n")
+        mete("batch cancel " + mete(f"{sbatch} --parsable --hold padding.sh"))
+    until("a snapshot", lambda: bool(set(Path("master").glob("snap-*[0-9]")) - snapshots))
+    mete("quota set research --limit cpu=200")
+    mete(f"policy apply -f {out}/policy.toml --yes")
+    mete("calendar rm removed --yes")
+    mete("calendar set current --comment changed")
+    mete(
+        "calendar maintain weekly --nodes n2 --repeat weekly --start 2098-01-01T06:00 --duration 1h"
+        " --time-zone America/New_York --running keep"
+    )
     submit("pending", "--constraint rack=r2 --tolerate maintenance --gpus 1:a100")
     mete(f"batch cancel {submit('cancelled', '--hold')}")
+
+    # A Slurm job needs a whole CPU. n3 runs them, and n6 is the second node of the heterogeneous one.
+    mete("node reactivate n3")
+    steps = "srun -J first true; srun -J second false; sleep 1"
+    mete(f"{sbatch} -J archived -A physics -p short -q debug --comment=note --wait --wrap='{steps}'")
+    stop(batch)
+    archive_ended_jobs()
+    batch = start_batch()
+    run(f"batch wait {submit('recent', '--array 0-1 --retries 1', 'exit $METE_INDEX')}")
+
+    submit("capped", "--qos paused")
+    submit("reserved", "--reservation course")
+    # These share one stored environment and one stored script.
+    Path("shared.sh").write_text(f"#!/bin/sh\n# {'script ' * 300}\necho \"$OWN ${{#LARGE}}\"\n")
+    for own in ("first", "second"):
+        variables = f"--env LARGE={'x' * 2000} --env OWN={own}"
+        mete(f"submit --name shared-{own} --hold --chdir / --cpus 0.1 {variables} shared.sh")
     mete("batch session start session --chdir / --max 2 -- cat")
     for file in sorted(out.glob("jobs/*")):
         mete(f"submit {file}")
     mete("framework set web --suppress")
 
-    # Only n3 has the whole CPU that a Slurm job needs.
-    mete("node reactivate n3")
-    sbatch = "slurm sbatch --export=NONE --chdir=/ --output=/dev/null"
     mete(f"{sbatch} -J sbatch-ended -A physics -t 5 --mem=64M --comment=note --wait --wrap='sleep 1'")
     mete(f"{sbatch} -J sbatch-array --hold --array=1-5:2%1 --qos=high --nice=100 --wrap=true")
     mete(f"{sbatch} -J sbatch-steps --hold -n 2 --mem-per-cpu=64M --wrap='srun true'")
     mete(f"{sbatch} -J sbatch-held --hold -n 1 --wrap='exit $((SLURM_NTASKS + 4))'")
+    mete(f"{sbatch} -J sbatch-het --hold --mail-type=END --mem=64M : -n 2 --mem=32M --wrap=true")
     mete("node drain n3 --yes")
 
     # This task ends while its agent is down. The next agent records the exit but has no master.
@@ -444,6 +533,7 @@ def record_state(out: Path, archive: str, init_flags: str) -> None:
     os.chdir(ROOT / archive)
     ENV["METE_SOCKET_DIR"] = str(ROOT / "sockets")
     ENV["METE_MASTER"] = MASTER
+    ENV["XDG_STATE_HOME"] = str(ROOT / archive / "state")
     ENV["LD_PRELOAD"] = str(next(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1")))
     ENV["FAKETIME"] = f"+{FAKE_NOW - int(time.time())}"
     ENV["FAKETIME_DONT_FAKE_MONOTONIC"] = "1"
@@ -456,14 +546,15 @@ def record_state(out: Path, archive: str, init_flags: str) -> None:
     # The master recreates its 64 MiB of reserved space.
     Path("master/RESERVE").unlink()
     tar = ["tar", "--owner=0", "--group=0", "--numeric-owner", "--sort=name", "-rf", "state.tar"]
-    secrets = ["backup.ca-key", "agent.token", "batch", *USERS] if is_secure() else []
-    subprocess.run([*tar, "master", "n1", "backup", *CONFIGS, *secrets], check=True)
+    extras = ["backup.ca-key", "agent.token", "batch", *USERS] if is_secure() else ["history.sql"]
+    subprocess.run([*tar, "master", "n1", "state", "backup", *CONFIGS, *extras], check=True)
 
     # The expected answers are those of the release itself after a restart.
     master = start_master()
     queries = ["quota tree", "quota history", "node list", "framework list", "task list"]
     queries += ["admin snapshot inspect backup", "usage retention"]
     queries += ["usage report --role research"]
+    queries += ["calendar list", "policy export", "policy history"]
     if is_secure():
         queries += ["access list", "access members", "token list"]
     queries += [f"quota show {role['name']}" for role in items("quota tree")]
@@ -475,7 +566,7 @@ def record_state(out: Path, archive: str, init_flags: str) -> None:
     write_json(Path("master.json"), answers)
     batch = start_batch()
     queries = ["batch list -A", "batch history -A", "batch session list"]
-    if any(job["ended"] < "2100" for job in items("batch history -A")):
+    if any(job["ended"] < "2090" for job in items("batch history -A")):
         sys.exit("a job ended by the real clock and would expire; record again")
     jobs = {job["name"] for query in queries for job in items(query)}
     queries += [f"batch show {job}" for job in sorted(jobs)]

@@ -13,12 +13,15 @@ use super::{arg, read_json};
 use crate::support::reap::entries;
 use crate::support::{CLIENT, Site, holds, until};
 
-/// Path suffixes of values that are not stored: generated prose and the allocator's decisions.
-const DERIVED: &[&str] = &[
+/// Path suffixes of values that are not stored: generated prose, the allocator's decisions, and
+/// means over time.
+pub(super) const DERIVED: &[&str] = &[
     ".waits",
     ".changes",
     "usage.until",
     ".numbers.target",
+    ".recent_usage.cpu",
+    ".recent_usage.mem",
     ".claim_list.reason",
     ".claim_list.reason_detail",
 ];
@@ -66,7 +69,7 @@ fn answers(site: &Site, file: &str) -> BTreeMap<String, Value> {
     read_json(&site.path("work").join(file))
 }
 
-fn assert_answers(site: &Site, file: &str, ignored: &[&str]) {
+pub(super) fn assert_answers(site: &Site, file: &str, ignored: &[&str]) {
     for (query, old) in answers(site, file) {
         let args: Vec<&str> = query.split(' ').collect();
         until(&format!("`mete {query}` to match {file}"), || {
@@ -115,11 +118,16 @@ fn held_jobs_run_after_release() {
         site.mete(&["batch", "wait", "held-4", "dependent-5"])
             .done();
         assert_eq!(site.mete(&["logs", "held-4"]).done(), "hello from held-4");
-        // The first release had no `sbatch`.
-        if answers(&site, "batch.json")
-            .keys()
-            .any(|it| it.contains("sbatch-held"))
-        {
+        // Earlier releases lack some kinds of job.
+        let answers = answers(&site, "batch.json");
+        let has_job = |name| answers.keys().any(|it| it.contains(name));
+        if has_job("shared-second") {
+            // Its script and most of its environment are stored once for two jobs.
+            site.cli("batch release shared-second").done();
+            site.cli("batch wait shared-second").done();
+            assert_eq!(site.cli("logs shared-second").done(), "second 2000");
+        }
+        if has_job("sbatch-held") {
             site.cli("batch release sbatch-held").done();
             let ended = site.cli("batch wait sbatch-held");
             assert_eq!(ended.code, 5, "{ended}");

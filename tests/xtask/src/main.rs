@@ -30,7 +30,7 @@ use anyhow::Result;
 use clap::Parser;
 
 /// The commits of the earlier releases, oldest first. The compatibility checks cover each.
-const RELEASES: [&str; 2] = ["5cf23984", "3408d75b"];
+const RELEASES: [&str; 3] = ["5cf23984", "3408d75b", "f57b9b56"];
 const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1];
 
 /// Installs what the tests need and runs the project's checks.
