@@ -48,8 +48,7 @@ class Scenario:
         self.event = event
         self.faults = {"status": [], **{it.name: [] for it in KINDS}}
         self.ledger = Ledger(log)
-        # The steps of the released versions end with their agent.
-        install("current" if HAS_STEPS else event.release)
+        install(event.release)
         cluster = kubelets.KubernetesCluster if HAS_PODS else Cluster
         self.cluster = cluster(["batch", *(it.name for it in KINDS)], cgroup)
         self.n1 = self.cluster.nodes[0]

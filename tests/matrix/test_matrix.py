@@ -37,7 +37,7 @@ def step_outcome(request, tmp_path_factory):
 def run_scenario(event, tmp_path_factory, variables):
     if os.geteuid() or not all(map(shutil.which, TOOLS)):
         pytest.skip(f"needs root and {', '.join(TOOLS)}")
-    needs_earlier = event.release == "earlier" and "MATRIX_STEPS" not in variables
+    needs_earlier = event.release == "earlier"
     for variable in ("METE_BINARY", "METE_ARRAY_EXAMPLE", *(["METE_EARLIER"] if needs_earlier else [])):
         if variable not in os.environ:
             pytest.skip(f"needs {variable}, which the long suite sets")

@@ -197,7 +197,7 @@ def test_mpi_survives_a_restart_of_every_daemon(own, launcher):
 
 @pytest.mark.long
 def test_steps_with_an_earlier_release():
-    """A step on a node of the last release works as before, and its loss requeues the job."""
+    """A step on a node of an earlier release works. It survives its agent, or its loss requeues the job."""
     if not (earlier := os.environ.get("METE_EARLIER")) or not sites.IS_ROOT:
         pytest.skip("needs root and METE_EARLIER, which the long suite sets")
     with sites.start_mete() as shared:
@@ -208,10 +208,16 @@ def test_steps_with_an_earlier_release():
         if site.run("srun -w n2 true", check=False).returncode:
             pytest.skip("that release has no steps")
         assert site.out("srun -N2 -w n1,n2 echo task") == "task\ntask"
-        assert "older release" in site.run("srun -w n2 --container-image=none true", check=False).stderr
-        step = "[ -n \"$SLURM_RESTART_COUNT\" ] || { touch up-$SLURM_PROCID; sleep 600; }"
+        # In 0.1.0, the agent runs the steps itself, and they cannot use containers.
+        is_supervised = subprocess.check_output([earlier, "--version"], text=True).split()[1] != "0.1.0"
+        refusal = site.run("srun -w n2 --container-image=none true", check=False).stderr
+        assert ("older release" not in refusal) == is_supervised, refusal
+        wait = "until [ -e end ]; do sleep 0.05; done"
+        step = f'[ -n "$SLURM_RESTART_COUNT" ] || {{ touch up-$SLURM_PROCID; {wait}; }}'
         job = site.submit(f"srun bash -c '{step}'; echo ${{SLURM_RESTART_COUNT-0}} >>attempts", "-N2", "-w", "n1,n2")
         site.wait_for_file("up-1")
         site.cluster.restart("n2")
-        wait_until(lambda: site.state(job) == "COMPLETED", "the second attempt")
-        assert site.read("attempts") == "1\n"
+        if is_supervised:
+            site.write("end", "")
+        wait_until(lambda: site.state(job) == "COMPLETED", "the job to complete")
+        assert site.read("attempts") == ("0\n" if is_supervised else "1\n")

@@ -30,6 +30,9 @@ fn queue_opens_whole() {
     let (database, mut site) = (Database::sqlite(), Site::new());
     // Daemons without a prefix of their own follow the client.
     site.install_earlier(&[CLIENT]);
+    // An earlier release that has a history database writes the file that this one then opens.
+    let own_database = ["env".to_owned(), database.setting()];
+    site.set_prefix("batch", [&own_database, site.machine(CLIENT)].concat());
     site.start_master();
     site.start_agent("n1", &["--share=1,1GiB"]);
     site.start_batch();
@@ -62,7 +65,7 @@ fn queue_opens_whole() {
     assert_eq!(summary(&site), before);
     database.wait_for(&["good", "bad"]);
 
-    // Records of both formats are then in one store.
+    // Records of both releases are then in one store.
     wait_for_large_store(&site);
     waiting.push(submit(&site, HELD + 1, &dependency));
     configure(&mut site, "batch", &keeping(0, &database));

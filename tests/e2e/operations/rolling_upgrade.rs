@@ -156,7 +156,7 @@ fn upgrade_under_load_preserves_tasks() {
     assert_eq!(read(site, "replicas"), "+++");
     until("the feature level to rise", || {
         let level = trio.raft(1).map(|it| it.level);
-        holds(level >= Some(5), || format!("{level:?}"))
+        holds(level == Some(mete_state::LEVEL), || format!("{level:?}"))
     });
 }
 
