@@ -1,8 +1,8 @@
 //! Tests of building a job from flags.
 
+use mete_common::values::DeviceCount;
 use mete_jobs::submit::flags::{JobFlags, Needs};
 use mete_jobs::submit::job::*;
-use mete_jobs::submit::values::DeviceCount;
 use mete_proto::types::v1::DeviceWant;
 use mete_sdk::model::Code;
 
