@@ -22,6 +22,8 @@ const BORROWER: &str = "research";
 const LENDER: &str = "product";
 /// The GPUs that each team owns.
 const OWNED: u32 = GPUS / 2;
+/// The kind of resource, as the API names it.
+const GPU: &str = "dev/gpu";
 const SERVICE: &str = "chatbot";
 const SERVICE_LOG: &str = "chatbot.log";
 
@@ -141,7 +143,7 @@ impl Story {
             std::fs::read_to_string(file).is_ok_and(|it| it.contains("started"))
         };
         until("every job runs and research borrows", || async {
-            let borrowed = numbers(&self.cluster, BORROWER, "gpu").await?.borrowed;
+            let borrowed = numbers(&self.cluster, BORROWER, GPU).await?.borrowed;
             let runs = self.holds(BORROWER, GPUS).await? && (1..=GPUS).all(has_started);
             Ok((runs && borrowed == milli(OWNED)).then_some(()))
         })
@@ -242,7 +244,7 @@ impl Story {
 
     /// Whether the role is charged for exactly this many GPUs, and runs a task on each.
     async fn holds(&self, role: &str, gpus: u32) -> Outcome<bool> {
-        let used = numbers(&self.cluster, role, "gpu").await?.used;
+        let used = numbers(&self.cluster, role, GPU).await?.used;
         Ok(used == milli(gpus) && self.running(role).await?.len() == gpus as usize)
     }
 
