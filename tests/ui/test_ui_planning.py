@@ -44,7 +44,7 @@ def test_job_list(cluster, show):
         page.locator("thead").get_by_role("link", name="GPUs").click()
         expect(page.locator('[data-label="GPUs"]')).to_have_text(order)
     expect(cell(page, "job-serve-1", "Nodes")).to_have_text("n1")
-    expect(page.locator("thead")).not_to_contain_text("Partition")
+    expect(page.locator('[data-label="Partition"]')).to_have_text(["", "batch", ""])
     page.get_by_role("link", name="serve-1").click()
     expect(page.locator("#details")).to_contain_text(re.compile(r"ports \d{4,}.*submitted\d{4}-"))
 

@@ -209,15 +209,15 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
         @if !query.get("sort").is_empty() { input type="hidden" name="sort" value=(query.get("sort")); }
     };
     let mut headings = HEADINGS.to_vec();
-    // Only a site policy gives jobs a partition or a QOS.
-    let has_policy = listed
+    // Without a site policy, only Slurm jobs have a partition or a QOS.
+    let has_partitions = listed
         .jobs
         .iter()
         .any(|it| !it.partition.is_empty() || !it.qos.is_empty());
-    if !has_policy {
+    if !has_partitions {
         headings.remove(PARTITION_COLUMN);
     }
-    let rows = shown.iter().map(|it| row(it, waits, has_policy));
+    let rows = shown.iter().map(|it| row(it, waits, has_partitions));
     Ok(html! {
         div.toolbar {
             (tabs(query, "state", state, counts))
@@ -252,7 +252,7 @@ fn reason(job: &JobRow, waits: &Waits) -> (String, String) {
     waiting.unwrap_or_else(|| (job.reason.clone(), String::new()))
 }
 
-fn row(job: &JobRow, waits: &Waits, has_policy: bool) -> (String, Vec<Markup>) {
+fn row(job: &JobRow, waits: &Waits, has_partitions: bool) -> (String, Vec<Markup>) {
     let (code, detail) = reason(job, waits);
     let command: String = command(job).chars().take(MAX_COMMAND_CHARS).collect();
     let mut cells = vec![
@@ -281,7 +281,7 @@ fn row(job: &JobRow, waits: &Waits, has_policy: bool) -> (String, Vec<Markup>) {
         },
         html! { @if !code.is_empty() { code { (code) } small { (detail) } } },
     ];
-    if !has_policy {
+    if !has_partitions {
         cells.remove(PARTITION_COLUMN);
     }
     (format!("job-{}", job.job), cells)
