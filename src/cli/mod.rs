@@ -476,7 +476,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Simulate(flags) => simulate::simulate(&flags, globals).map(done),
         Command::Agent(agent::Command::Show(flags)) => agent::show(globals, flags).await.map(done),
         Command::Dev(flags) => Box::pin(dev::run(flags, start_page)).await.map(done),
-        Command::Demo(flags) => Box::pin(demo::run(flags, start_page)).await.map(done),
+        Command::Demo(flags) => Box::pin(demo::run(flags, start_page)).await,
         Command::Master(flags) => Box::pin(master::run(flags, globals)).await.map(done),
         Command::Agent(agent::Command::Start(flags)) => {
             let settings = load(&flags, globals)?.settings;

@@ -21,6 +21,7 @@ use futures_util::FutureExt;
 use mete_cli::error::Outcome;
 use mete_cli::output::{note, out};
 use mete_cli::signals::stop_signal;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::dev::{DevCluster, Settings, StartPage};
 use super::leftovers;
@@ -50,30 +51,47 @@ pub struct Demo {
     pub ui: bool,
 }
 
-/// `mete demo`.
+/// Runs `mete demo`, and returns its exit code.
 ///
 /// # Errors
 /// A component or one of the demo's checks failed.
-pub async fn run(flags: Demo, start_page: StartPage) -> Outcome {
+pub async fn run(flags: Demo, start_page: StartPage) -> Outcome<u8> {
     let nodes = flags.nodes.unwrap_or(2);
     // Boxed because the futures hold a whole cluster.
     if flags.kubernetes {
-        return Box::pin(kubernetes::run(nodes)).await;
+        return Box::pin(kubernetes::run(nodes)).await.map(|()| 0);
     }
     // The first poll installs the handlers, so that a signal during the start also ends in a cleanup.
-    let mut stopped: StopSignal = Box::pin(stop_signal());
+    let mut stopped: StopSignal = Box::pin(stop_or_hangup());
     if stopped.as_mut().now_or_never().is_some() {
-        return Ok(());
+        return Ok(story::INTERRUPTED);
     }
     if flags.ui {
-        return Box::pin(ui::run(start_page, stopped)).await;
+        return Box::pin(ui::run(start_page, stopped)).await.map(|()| 0);
     }
     let pause = flags.seconds.map(Duration::from_secs);
     Box::pin(story::run(nodes, flags.state_dir, pause, stopped)).await
 }
 
-/// Resolves on Ctrl-C or SIGTERM.
 type StopSignal = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Waits for Ctrl-C, SIGTERM or a closed terminal. Under `nohup`, the last does not count.
+async fn stop_or_hangup() {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|it| it.strip_prefix("SigIgn:"));
+    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    // The lowest bit is SIGHUP.
+    if ignored.is_none_or(|mask| mask & 1 == 0)
+        && let Ok(mut hangup) = signal(SignalKind::hangup())
+    {
+        tokio::select! {
+            () = stop_signal() => {}
+            _ = hangup.recv() => {}
+        }
+    } else {
+        stop_signal().await;
+    }
+}
 
 async fn start_cluster(settings: &Settings) -> Outcome<DevCluster> {
     if let Some(cleared) = leftovers::clear().await {

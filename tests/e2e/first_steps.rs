@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::support::reap::alive_since;
 use crate::support::{Site, holds, until};
 use mete_sdk::Code;
+use rustix::process::Signal;
 use serde_json::Value;
 
 /// Runs a command with `mete run` and small resources.
@@ -476,15 +477,25 @@ fn interrupted_demo_can_run_again() {
     let mut site = Site::new();
     let state = site.arg("state");
     let kept = ["demo", "--nodes=1", "--state-dir", &state];
-    for command in [&kept[..2], &kept[..]] {
+    // The tests may run under `nohup`.
+    let prefix = ["env", "--default-signal=HUP"];
+    site.set_prefix("demo", prefix.map(str::to_owned).into());
+    for (command, signal) in [
+        (&kept[..2], Signal::HUP),
+        (&kept[..], Signal::INT),
+        (&kept[..], Signal::KILL),
+    ] {
         site.spawn("demo", &[command, &["--seconds=3600"]].concat());
         until("the demo to pause", || {
             let log = site.daemon("demo").alive()?;
             holds(log.contains("Pausing for 3600s"), || log.clone())
         });
-        site.signal("demo", rustix::process::Signal::INT);
-        assert!(!site.daemon("demo").wait().success());
-        assert_demo_left_nothing(&site);
+        site.signal("demo", signal);
+        let status = site.daemon("demo").wait();
+        if signal != Signal::KILL {
+            assert_eq!(status.code(), Some(130));
+            assert_demo_left_nothing(&site);
+        }
     }
 
     let answer = site.mete(&kept);

@@ -13,7 +13,7 @@ use mete_agent::runtime::{Ended, Ending, Launch, RunName, Runtime, Stop};
 use crate::event_log::EventLog;
 
 /// The helper binary: a shim or a small agent, depending on its first argument.
-pub(crate) const SHIM: &str = env!("CARGO_BIN_EXE_mete-agent-test-shim");
+pub(crate) const SHIM: &str = env!("CARGO_BIN_EXE_mete_agent_test_shim");
 pub(crate) const BOOT: &str = "11111111-2222-3333-4444-555555555555";
 
 /// One agent's runtime on a directory that outlives it. Dereferences to its events.

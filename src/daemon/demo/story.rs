@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mete_cli::client::Cluster;
-use mete_cli::error::{CliError, Outcome};
+use mete_cli::error::{Outcome, exit};
 use mete_cli::output::display;
 use mete_cli::tasks::{self, LIVE};
 use mete_model::Code;
@@ -36,13 +36,16 @@ echo finished
 
 const QUOTA: &str = "mete quota tree --resource gpu";
 
-/// Plays the story on `nodes` agents.
+/// The exit code after Ctrl-C.
+pub(super) const INTERRUPTED: u8 = exit::SIGNAL_BASE + 2;
+
+/// Plays the story on `nodes` agents, and returns the exit code.
 pub(super) async fn run(
     nodes: u32,
     state_directory: Option<PathBuf>,
     pause: Option<Duration>,
     stopped: StopSignal,
-) -> Outcome {
+) -> Outcome<u8> {
     let settings = Settings {
         nodes,
         state_directory,
@@ -63,27 +66,30 @@ pub(super) async fn run(
         cluster: cluster.client(CALL_TIMEOUT),
         address: cluster.address.clone(),
         terminal,
-        job: None,
+        has_submitted: false,
         service: None,
     };
     let played = tokio::select! {
         biased;
-        () = stopped => Err(CliError::new(Code::TimedOut, "stopped")),
+        () = stopped => Ok(INTERRUPTED),
         error = cluster.failed() => Err(error),
-        played = Box::pin(story.play(pause)) => played,
+        played = Box::pin(story.play(pause)) => played.map(|()| 0),
     };
     let ended = story.end().await;
     let stopped = cluster.stop().await;
-    played.and(ended).and(stopped)?;
-    print_next_steps(settings.state_directory.as_deref())
+    let code = played?;
+    ended.and(stopped)?;
+    if code == 0 {
+        print_next_steps(settings.state_directory.as_deref())?;
+    }
+    Ok(code)
 }
 
 struct Story {
     cluster: Cluster,
     address: String,
     terminal: Terminal,
-    /// The id of the array, once it is submitted.
-    job: Option<String>,
+    has_submitted: bool,
     /// The service's framework, once it is started.
     service: Option<Background>,
 }
@@ -91,6 +97,8 @@ struct Story {
 impl Story {
     async fn play(&mut self, pause: Option<Duration>) -> Outcome {
         self.divide().await?;
+        // A state directory may hold the work of a demo that was killed.
+        self.remove_work().await?;
         let job = self.borrow().await?;
         let replicas = self.reclaim().await?;
         let preempted = self.explain(&job).await?;
@@ -134,10 +142,10 @@ impl Story {
         self.terminal.write("train.sh", SCRIPT)?;
         self.terminal.show("cat train.sh").await?;
         let line = format!("sbatch --account={BORROWER} --array=1-{GPUS} train.sh");
+        self.has_submitted = true;
         let output = self.terminal.show(&line).await?;
         let job = output.split_whitespace().last().unwrap_or_default();
         expect(job.parse::<u64>().is_ok(), "sbatch prints a job id")?;
-        self.job = Some(job.to_owned());
         let has_started = |index| {
             let file = self.terminal.path(&format!("slurm-{job}_{index}.out"));
             std::fs::read_to_string(file).is_ok_and(|it| it.contains("started"))
@@ -222,17 +230,22 @@ impl Story {
 
     /// Ends the story's own work. A cluster with a state directory would leave it running.
     async fn end(&mut self) -> Outcome {
-        if self.job.is_none() {
-            return Ok(());
-        }
-        // Either command is refused if there is nothing to end. The wait below is what counts.
         if let Some(service) = self.service.take() {
             service.stop().await;
-            let line = format!("mete framework rm {SERVICE} --yes");
-            let _ = self.terminal.run(&line).await;
         }
-        if let Some(job) = &self.job {
-            let _ = self.terminal.run(&format!("scancel {job}")).await;
+        if self.has_submitted {
+            self.remove_work().await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_work(&self) -> Outcome {
+        // Either command is refused if there is nothing to end. The wait below is what counts.
+        for line in [
+            format!("mete framework rm {SERVICE} --yes"),
+            format!("scancel --account={BORROWER} --name=train"),
+        ] {
+            let _ = self.terminal.run(&line).await;
         }
         until("the demo's tasks end", || async {
             let mut live = tasks_in(&self.cluster, BORROWER, &LIVE).await?;

@@ -50,8 +50,9 @@ fn process_group() -> Vec<(i32, i32)> {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
         let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(1);
-        let (parent, group) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
-        (getpgrp().as_raw_pid().eq(&group)).then_some((pid, parent))
+        let mut number = || fields.next()?.parse::<i32>().ok();
+        let (parent, group) = (number()?, number()?);
+        (group == getpgrp().as_raw_pid()).then_some((pid, parent))
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(member).collect()
