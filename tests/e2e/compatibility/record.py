@@ -281,6 +281,10 @@ def describe(path: str) -> dict[str, dict[str, list[str]]]:
         required = "--remove x"
     elif path == "quota apply":
         required, complete = "--plan p-1-1", ["-f /absent"]
+    elif path == "replay":
+        required, complete = "--history 30d", ["--nodes 2 x"]
+    elif path == "agent clear-gpu":
+        required, complete = "0", ["0"]
     if path == "join":
         complete = ["--start x -- x"]
     operands = sorted({line.strip() for line in [required, *complete]})
