@@ -8,6 +8,7 @@
 
 mod build;
 mod checks;
+mod ci;
 mod conformance;
 mod demo;
 mod junit;
@@ -55,7 +56,7 @@ enum Cli {
     /// Run the long suite, starting with the steps that passed longest ago
     Long(long::Args),
     /// Run the tests and then the lints, or any steps by name
-    Ci(steps::Args),
+    Ci(ci::Args),
     /// Run the Python package's tests, from the gate or the long suite
     Pytest {
         /// Arguments for pytest, such as `-k dask`
@@ -91,7 +92,7 @@ fn main() -> Result<ExitCode> {
         Cli::Lint { no_skips } => steps::run(steps::LINTS, no_skips),
         Cli::Long(args) if args.list => return long::list(&args).map(|()| ExitCode::SUCCESS),
         Cli::Long(args) => long::run(&args)?,
-        Cli::Ci(args) => steps::run_selected(&args)?,
+        Cli::Ci(args) => ci::run(&args)?,
         Cli::Pytest { args } => python::run_selected(&args)?,
         Cli::Setup { long } => setup::run(long)?,
         Cli::Conformance(args) => conformance::run(&args)?,

@@ -1,4 +1,4 @@
-//! The steps of the tests, the lints and the long suite, and the commands that run the first two.
+//! The steps of the tests, the lints and the long suite, and the table of their results.
 //!
 //! Steps run one at a time, so no build competes with a test that has a deadline. Every step runs
 //! even if an earlier one failed.
@@ -7,14 +7,13 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::Result;
-use clap::builder::PossibleValuesParser;
 
 use crate::checks::{
     clippy_config, dependencies, edges, links, protobuf, scripts, semver, shared_build, test_names,
 };
 use crate::process::{self, cargo};
 use crate::tally::Tally;
-use crate::{RELEASES, conformance, long, nextest, package, python, setup, vm};
+use crate::{RELEASES, conformance, nextest, package, python, setup, vm};
 
 pub(crate) type Step = (&'static str, fn() -> Result<Tally>);
 
@@ -77,45 +76,8 @@ const KUBERNETES: &str = "test(/^(kubelet|kubernetes)::/)";
 const MATRIX: &str = "../../tests/matrix";
 const SLURM: &str = "../../tests/slurm";
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    /// Also run the long suite
-    #[arg(long)]
-    long: bool,
-    /// Fail if a test or a lint is skipped
-    #[arg(long, alias = "all")]
-    no_skips: bool,
-    /// Run only these steps, separated by commas
-    #[arg(long, value_name = "STEP", value_delimiter = ',', value_parser = step_names())]
-    only: Vec<String>,
-    /// Leave out these steps, separated by commas
-    #[arg(long, conflicts_with = "only", value_name = "STEP", value_delimiter = ',', value_parser = step_names())]
-    skip: Vec<String>,
-}
-
-fn step_names() -> PossibleValuesParser {
-    PossibleValuesParser::new(TESTS.iter().chain(LINTS).chain(long::all()).map(|it| it.0))
-}
-
-/// `cargo xtask ci`.
-pub(crate) fn run_selected(args: &Args) -> Result<Tally> {
-    let is_selected = |step: &&Step, by_default: bool| {
-        let is_in = |names: &[String]| names.iter().any(|it| it == step.0);
-        (by_default && args.only.is_empty() || is_in(&args.only)) && !is_in(&args.skip)
-    };
-    let gate = TESTS.iter().chain(LINTS).filter(|it| is_selected(it, true));
-    let mut tally = run(gate, args.no_skips);
-    let steps = long::all().filter(|it| is_selected(it, args.long));
-    let steps: Vec<_> = steps.map(|it| it.0.to_owned()).collect();
-    if !steps.is_empty() {
-        let (budget, list) = (None, false);
-        tally.add(long::run(&long::Args {
-            budget,
-            list,
-            steps,
-        })?);
-    }
-    Ok(tally)
+pub(crate) fn long_steps() -> impl Iterator<Item = &'static Step> {
+    LONG.iter().chain(LONG_WITH_TOOLS)
 }
 
 pub(crate) fn run(steps: impl IntoIterator<Item = &'static Step>, no_skips: bool) -> Tally {

@@ -13,7 +13,7 @@ use clap::builder::PossibleValuesParser;
 use self::record::{Entry, Record};
 use crate::process::{command, output};
 use crate::setup;
-use crate::steps::{LONG, LONG_WITH_TOOLS, Step, Summary};
+use crate::steps::{LONG_WITH_TOOLS, Step, Summary, long_steps};
 use crate::tally::Tally;
 
 #[derive(Debug, clap::Args)]
@@ -25,12 +25,8 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "budget")]
     pub(crate) list: bool,
     /// Consider only these steps
-    #[arg(value_name = "STEP", value_parser = PossibleValuesParser::new(all().map(|it| it.0)))]
+    #[arg(value_name = "STEP", value_parser = PossibleValuesParser::new(long_steps().map(|it| it.0)))]
     pub(crate) steps: Vec<String>,
-}
-
-pub(crate) fn all() -> impl Iterator<Item = &'static Step> {
-    LONG.iter().chain(LONG_WITH_TOOLS)
 }
 
 fn parse_budget(text: &str) -> Result<Duration> {
@@ -76,7 +72,8 @@ fn stalest_first(
     distance: impl Fn(&str) -> Option<u64>,
 ) -> Result<Vec<Candidate>> {
     let mut candidates = Vec::new();
-    for step in all().filter(|it| names.is_empty() || names.iter().any(|name| name == it.0)) {
+    for step in long_steps().filter(|it| names.is_empty() || names.iter().any(|name| name == it.0))
+    {
         let entry = record.get(step.0)?;
         let distance = entry.commit.as_deref().and_then(&distance);
         candidates.push(Candidate {
