@@ -59,11 +59,12 @@ pub(crate) const LONG_WITH_TOOLS: &[Step] = &[
     ("e2e-kubernetes", || {
         nextest::run_long(&format!("{E2E} & {KUBERNETES}"))
     }),
+    // These three cover `testpaths` in the package's pyproject.toml.
     ("python-long", || {
-        python::run_long(&["--ignore", MATRIX, "--ignore", SLURM])
+        python::run_long(&["tests", "../../tests/ui"])
     }),
-    ("slurm", || python::run_long(&[SLURM])),
-    ("matrix", || python::run_long(&[MATRIX])),
+    ("slurm", || python::run_long(&["../../tests/slurm"])),
+    ("matrix", || python::run_long(&["../../tests/matrix"])),
     ("upgrades", upgrades),
     ("packages", package::check),
     ("conformance", conformance::run_subset),
@@ -73,8 +74,6 @@ pub(crate) const LONG_WITH_TOOLS: &[Step] = &[
 
 const E2E: &str = "binary_id(mete::e2e)";
 const KUBERNETES: &str = "test(/^(kubelet|kubernetes)::/)";
-const MATRIX: &str = "../../tests/matrix";
-const SLURM: &str = "../../tests/slurm";
 
 pub(crate) fn long_steps() -> impl Iterator<Item = &'static Step> {
     LONG.iter().chain(LONG_WITH_TOOLS)
