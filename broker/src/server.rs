@@ -1,7 +1,7 @@
 //! Starts a master: opens the store, spawns its threads and serves the listeners.
 //!
 //! A dedicated thread drives the event loop on real clocks ([`spawn_thread`]). Tests run the same
-//! loop as a task on tokio's paused clock ([`run_loop`]). Services reach the loop only through a
+//! loop as a task on tokio's paused clock (`run_loop`). Services reach the loop only through a
 //! [`Handle`].
 
 mod probe;
