@@ -543,7 +543,7 @@ pub fn spawn_thread(
 pub fn spawn_task(opened: Opened, clocks: Clocks) -> oneshot::Receiver<Result<Ended, Fault>> {
     let (sender, ended) = oneshot::channel();
     let Opened { master, inlet, .. } = opened;
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         let result = Box::pin(run_loop(master, inlet, clocks, None)).await;
         // The caller may have dropped the receiver.
         drop(sender.send(result));

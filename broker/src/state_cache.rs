@@ -64,7 +64,7 @@ impl StateCache {
         // Free it outside the lock, since that may take longer than copying it.
         drop(before);
         let (newest, copy) = (Arc::downgrade(&self.newest), Arc::downgrade(copy));
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             tokio::time::sleep(LIFETIME).await;
             let Some(newest) = newest.upgrade() else {
                 return;

@@ -208,7 +208,7 @@ pub(crate) async fn begin<C: Launching>(
     };
     let core = Arc::clone(core);
     // A separate task keeps the view correct even if the caller drops the verdicts.
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         let answer = pending.await.map(C::verdicts);
         let answer = answer.map(|answer| record_verdicts(&core, runs.clone(), answer));
         if answer.is_err() {

@@ -32,7 +32,7 @@ pub(crate) fn acknowledge(core: &Arc<Core>, items: impl IntoIterator<Item = (Run
     if !queue.sending && !queue.items.is_empty() {
         queue.sending = true;
         drop(queue);
-        tokio::spawn(send_all(Arc::clone(core)));
+        mete_client::spawn(send_all(Arc::clone(core)));
     }
 }
 

@@ -57,7 +57,7 @@ impl CallStream {
         let (outgoing, calls) = mpsc::channel(OUTGOING);
         let answers = client.calls(ReceiverStream::new(calls)).await?.into_inner();
         let pending = Arc::<Mutex<PendingCalls>>::default();
-        let reader = tokio::spawn(dispatch_answers(answers, Arc::clone(&pending)));
+        let reader = mete_client::spawn(dispatch_answers(answers, Arc::clone(&pending)));
         Ok(Self {
             outgoing,
             pending,

@@ -145,7 +145,7 @@ fn start_until<C: Call>(
     };
     let (sender, pending) = oneshot::channel();
     let core = Arc::clone(core);
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         let answer = send_with_retries(&core, call, number, deadline).await;
         core.close_number(number);
         drop(permit);

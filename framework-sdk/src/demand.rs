@@ -31,7 +31,7 @@ pub(crate) async fn declare(core: &Arc<Core>, change: Change) -> Result<()> {
         queue.parts.push_back(Part { change, done });
         if !queue.sending {
             queue.sending = true;
-            tokio::spawn(send_all(Arc::clone(core)));
+            mete_client::spawn(send_all(Arc::clone(core)));
         }
     }
     result.await.unwrap_or(Err(Error::Closed))

@@ -161,7 +161,7 @@ impl Driver {
             *state = LinkState::Up(Arc::clone(&link));
             true
         });
-        tokio::spawn(open_call_stream(Arc::clone(&self.core), link));
+        mete_client::spawn(open_call_stream(Arc::clone(&self.core), link));
         self.core.connection.send_replace(Connection::Connected {
             address: address.to_owned(),
         });

@@ -28,7 +28,7 @@ impl Session {
         let pending = start(&self.core, acquire_permit(&self.core).await?, request);
         let (core, run, size) = (Arc::clone(&self.core), run.clone(), size.clone());
         // A separate task keeps the view correct even if the caller is cancelled.
-        let task = tokio::spawn(async move {
+        let task = mete_client::spawn(async move {
             pending.await?;
             core.view().resized(&run, &size);
             Ok(())

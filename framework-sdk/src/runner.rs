@@ -152,7 +152,7 @@ impl Runner {
     ) -> Result<(Session, tokio::task::JoinHandle<Result<()>>)> {
         let (session, events) = Session::open_with_waiting(self.config)?;
         let handlers = Handlers::new(framework, session.clone(), events, self.tick);
-        Ok((session, tokio::spawn(handlers.run(stop))))
+        Ok((session, mete_client::spawn(handlers.run(stop))))
     }
 
     /// Returns the dialer, to share with other clients of the same masters.

@@ -72,7 +72,7 @@ impl Session {
         let roles = parse_roles(&config.roles)?;
         let (signal, signals) = mpsc::channel(1);
         let core = Core::new(config, roles, signal);
-        tokio::spawn(Driver::new(Arc::clone(&core), report_waiting).run());
+        mete_client::spawn(Driver::new(Arc::clone(&core), report_waiting).run());
         let events = Events::new(Arc::clone(&core), signals);
         Ok((Self { core }, events))
     }

@@ -52,7 +52,7 @@ pub(super) async fn serve(daemon: &'static str, listener: TcpListener) -> Infall
             .keep_alive(false)
             .half_close(true)
             .serve_connection(TokioIo::new(stream), service);
-        tokio::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
+        mete_client::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
     }
 }
 

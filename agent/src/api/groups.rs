@@ -126,7 +126,7 @@ impl GroupService for GroupApi {
     ) -> Result<Response<Self::HealthStream>, Status> {
         let (api, permit) = (self.clone(), self.node.sessions.enter()?);
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             let _permit = permit;
             api.report_health(sender).await;
         });
@@ -179,7 +179,7 @@ impl GroupService for GroupApi {
                 return Ok(Response::new(Box::pin(tokio_stream::once(Ok(last)))));
             }
         }
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             stream_states(&status_cache, framework, only.as_ref(), &sender).await
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
@@ -217,7 +217,7 @@ impl GroupService for GroupApi {
             })
         });
         let (sender, receiver) = mpsc::channel::<Result<ForwardOutput, Status>>(MAX_CHUNKS);
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             let _permit = permit;
             relay_bytes(bytes, pipe, forward_output::What::Url(url), sender).await;
         });

@@ -342,7 +342,7 @@ impl NodeService for NodeApi {
             preparing: None,
             _permit: permit,
         };
-        tokio::spawn(follower.run());
+        mete_client::spawn(follower.run());
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 

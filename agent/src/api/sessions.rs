@@ -245,7 +245,7 @@ impl SessionRelay {
                 Some(forward_request::What::Begin(_)) | None => Bytes::new(),
             })
         });
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             let _permit = permit;
             relay_bytes(bytes, pipe, forward_output::What::Begun(true), sender).await;
         });
@@ -273,7 +273,7 @@ fn relay<T: Incoming + Send + 'static>(
     permit: OwnedSemaphorePermit,
 ) -> Response<SessionStream> {
     let (sender, receiver) = mpsc::channel(MAX_CHUNKS);
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         let _permit = permit;
         let to_caller = relay_output(session.output, opened, &sender);
         let from_caller = take(requests, session.input, ends_input);

@@ -155,7 +155,7 @@ impl CriRuntime {
                 // Other sessions find their process by comparing lists, so hold them off.
                 let guard = shared.exec_locks.take(&target.id).await;
                 let before = target.processes.commands();
-                tokio::spawn(async move {
+                mete_client::spawn(async move {
                     let _guard = guard;
                     let started = async {
                         while target

@@ -136,7 +136,7 @@ impl Run {
         &mut self,
         call: impl Future<Output = Result<T, CriError>> + Send + 'static,
     ) -> Result<Result<T, CriError>, Halt> {
-        let mut call = tokio::spawn(call);
+        let mut call = mete_client::spawn(call);
         match self.interruptible(&mut call).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(_stopping)) => Err(None),

@@ -59,7 +59,7 @@ impl Sessions for CriRuntime {
             let guard = shared.exec_locks.take(&target.id).await;
             // Spawned, so that a cancelled caller drops a complete session, which kills the
             // command.
-            let started = tokio::spawn(async move {
+            let started = mete_client::spawn(async move {
                 let _guard = guard;
                 begin_command(client, target, exec).await
             });
@@ -89,7 +89,7 @@ impl Sessions for CriRuntime {
             line.writer.has_endless_input = target.is_terminal;
             let (session, ends) = session();
             let main = shared.blocking(move || target.processes.main()).await;
-            tokio::spawn(line.relay(ends, Peer::Task(main.flatten())));
+            mete_client::spawn(line.relay(ends, Peer::Task(main.flatten())));
             Ok(session)
         })
     }
@@ -239,7 +239,7 @@ async fn begin_command(
         return Err(SessionError::new(Code::ExecFailed, why));
     }
     let (session, ends) = session();
-    tokio::spawn(line.relay(ends, Peer::Command(process)));
+    mete_client::spawn(line.relay(ends, Peer::Command(process)));
     Ok(session)
 }
 

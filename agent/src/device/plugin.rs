@@ -69,7 +69,7 @@ impl Devices {
             session,
             socket,
         };
-        let task = tokio::spawn(follower.run());
+        let task = mete_client::spawn(follower.run());
         self.follow(resource, task.abort_handle());
         Ok(())
     }

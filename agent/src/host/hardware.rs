@@ -54,7 +54,7 @@ impl Hardware {
         warn_of_kubelet(machine, &BTreeSet::new());
         let (found, polls) = mpsc::channel(1);
         let home = config.state_directory.clone();
-        tokio::spawn(watch(
+        mete_client::spawn(watch(
             config.roots.clone(),
             home,
             machine.fingerprint(),

@@ -227,7 +227,7 @@ impl RunDevices {
         let (key, grant, to_loop) = (start.key.clone(), start.grant, self.to_loop.clone());
         let cleaned = self.cleaned.subscribe();
         let policy = self.policy.clone();
-        let task = tokio::spawn(async move {
+        let task = mete_client::spawn(async move {
             let limit = start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT);
             let until = Instant::now() + Duration::from(limit);
             let allocated = async {
@@ -324,7 +324,7 @@ impl RunDevices {
         // A pod's devices are cleaned up when the kubelet releases them.
         if let (Some(pod), Some(sharing)) = (hold.pod.get(), self.devices.sharing()) {
             let (uid, to_loop) = (pod.uid.clone(), self.to_loop.clone());
-            tokio::spawn(async move {
+            mete_client::spawn(async move {
                 sharing.released(&uid).await;
                 drop(hold);
                 let _gone = to_loop
@@ -350,7 +350,7 @@ impl RunDevices {
         let cleaned = self.cleaned.clone();
         let ids: Vec<DeviceId> = shares.iter().map(|share| share.id.clone()).collect();
         cleaned.send_modify(|cleaned| cleaned.extend(ids.iter().cloned()));
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             devices.released(&shares).await;
             drop(hold);
             cleaned.send_modify(|cleaned| cleaned.retain(|id| !ids.contains(id)));

@@ -83,7 +83,7 @@ pub(crate) fn start(settings: &Settings, state_directory: &Path, is_enabled: boo
     }
     let (settings, home) = (settings.clone(), state_directory.to_owned());
     let (sender, pairing) = watch::channel(settings.running().or_else(|| settings.stored(&home)));
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         let mut known = None;
         while !sender.is_closed() {
             let instance = detect::instance(&settings.root_dir);

@@ -116,7 +116,7 @@ impl PodRuntime {
                 let sharing = self.0.sharing.borrow().clone();
                 let exit = sharing.map(|it| read_exit(it.kubelet.runtime_socket, end.pod.clone()));
                 let events = events.clone();
-                tokio::spawn(async move {
+                mete_client::spawn(async move {
                     if let Some(exit) = exit
                         && let Ok(Some(exit)) = timeout(EXIT_TIMEOUT, exit).await
                     {

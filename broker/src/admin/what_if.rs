@@ -163,7 +163,7 @@ impl WhatIf {
         };
         // The copy may be large, so free it on expiry even if no other request comes.
         let (until, copied) = (*until, Arc::clone(&self.copied));
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             tokio::time::sleep_until(until).await;
             let mut copied = copied.lock().await;
             copied.take_if(|it| it.until <= until);

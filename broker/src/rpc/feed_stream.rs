@@ -68,7 +68,7 @@ where
     // Reserve one slot, so that even a slow reader receives the final error.
     let error_slot = sender.clone().try_reserve_owned();
     let feeding = feed(Sink { sender, timeout });
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         let end = feeding.await;
         if let (Err(status), Ok(error_slot)) = (end, error_slot) {
             error_slot.send(Err(status));

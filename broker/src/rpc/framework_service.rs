@@ -116,7 +116,7 @@ impl FrameworkService for Frameworks {
             .subscribe(stream, subscription, Arc::clone(&outbox))
             .await?;
         if report_waiting {
-            tokio::spawn(
+            mete_client::spawn(
                 self.reporter
                     .clone()
                     .run(self.handle.clone(), framework, outbox),

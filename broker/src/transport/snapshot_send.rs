@@ -89,7 +89,7 @@ async fn attempt(context: PeerContext, snapshot: Snapshot) -> Result<(), String>
         ..offer
     };
     let (pieces, stream) = mpsc::channel(PIECES);
-    let read = tokio::spawn(read_pieces(source, offer, pieces));
+    let read = mete_client::spawn(read_pieces(source, offer, pieces));
     let response = client.send_snapshot(ReceiverStream::new(stream)).await;
     read.abort();
     response

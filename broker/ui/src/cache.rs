@@ -102,7 +102,7 @@ impl Cache {
         if entry.borrow().fetching_since.is_none() && entry.borrow().expires <= now {
             entry.send_modify(|it| it.fetching_since = Some(now));
             let entry = entry.clone();
-            tokio::spawn(async move {
+            mete_client::spawn(async move {
                 let result = fetch.await;
                 entry.send_modify(|it| it.finish(result));
             });

@@ -74,7 +74,9 @@ pub(super) fn spawn(
         protected,
     };
     let router = Router::new().fallback(handle).with_state(Arc::new(server));
-    tokio::spawn(axum::serve(tokio::net::TcpListener::from_std(listener)?, router).into_future());
+    mete_client::spawn(
+        axum::serve(tokio::net::TcpListener::from_std(listener)?, router).into_future(),
+    );
     Ok(link)
 }
 

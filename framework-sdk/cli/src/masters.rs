@@ -48,7 +48,7 @@ pub async fn local_statuses(raft: &GetRaftResponse) -> Vec<(Master, Outcome<GetS
     let mut requests = Vec::new();
     for master in &raft.masters {
         let master = master.clone();
-        requests.push(tokio::spawn(async move {
+        requests.push(mete_client::spawn(async move {
             let cluster = Cluster::new(vec![master.address.clone()], MASTER_TIMEOUT);
             let request = GetStatusRequest { local: true };
             let call = |channel| async move { admin(channel).get_status(request).await };

@@ -53,7 +53,7 @@ impl Sender {
     /// The stream closes when the last clone is dropped.
     pub fn new(mut stream: impl AsyncWrite + Send + Unpin + 'static) -> Self {
         let (sender, mut frames) = mpsc::channel::<(Vec<u8>, _)>(MAX_QUEUED_FRAMES);
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             while let Some((frame, _permit)) = frames.recv().await
                 && !frame.is_empty()
                 && stream.write_all(&frame).await.is_ok()
@@ -141,7 +141,7 @@ pub async fn start(
     } = node.exec(framework, run, exec).await?;
     let (requests, mut outgoing) = duplex(4 * CHUNK_BYTES);
     let (replies, mut incoming) = duplex(4 * CHUNK_BYTES);
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         let mut bytes = Vec::with_capacity(CHUNK_BYTES);
         while let Ok(1..) = outgoing.read_buf(&mut bytes).await
             && input.stdin(&bytes).await.is_ok()
@@ -149,7 +149,7 @@ pub async fn start(
             bytes.clear();
         }
     });
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         while let Ok(Some(event)) = output.next().await {
             match event {
                 SessionEvent::Stdout(bytes) if incoming.write_all(&bytes).await.is_ok() => {}

@@ -278,7 +278,7 @@ pub(crate) fn send(shared: &Arc<Shared>, run: &RunId, grant: Grant) {
     let send_at = shared.grants.begin(run);
     shared.runs.attempted(run);
     let (shared, run) = (Arc::clone(shared), run.clone());
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         sleep_until(send_at).await;
         let granted = match shared.session.grant(grant).await {
             Ok(verdicts) => match verdicts.into_iter().next() {
@@ -333,7 +333,7 @@ pub(crate) async fn release(shared: &Shared, run: &RunId, why: &str) {
     let why = shared.runs.cause(run).unwrap_or_else(|| why.to_owned());
     let (session, run) = (shared.session.clone(), run.clone());
     // Spawned, because the caller may time out while the masters are down and does not retry.
-    let killed = tokio::spawn(async move {
+    let killed = mete_client::spawn(async move {
         if let Err(error) = session.kill(std::slice::from_ref(&run), None, &why).await {
             // The SDK retries until a master answers, so the session has ended.
             tracing::warn!(%error, %run, "cannot release a grant");

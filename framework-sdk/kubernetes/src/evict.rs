@@ -56,7 +56,7 @@ impl Evictions {
                     shared.reclaimed.note_victim(&pod);
                 }
             }
-            let task = tokio::spawn(async move {
+            let task = mete_client::spawn(async move {
                 // A late eviction would delete the pod whose status records the preemption.
                 let _elapsed = timeout_at(
                     notice.deadline,

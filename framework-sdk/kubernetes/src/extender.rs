@@ -180,7 +180,7 @@ async fn handle_bind(
         node: args.node,
     };
     // Spawned, so that a scheduler that disconnects leaves no pod half bound.
-    let bound = tokio::spawn(async move { backend.bind(&request).await });
+    let bound = mete_client::spawn(async move { backend.bind(&request).await });
     let error = match bound.await {
         Ok(Ok(())) => String::new(),
         Ok(Err(why)) => why.message,

@@ -18,6 +18,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::config::KubeConfigOptions;
 use kube::{Api, Client, ResourceExt as _};
+pub use mete_proto::kubelet::SCHEDULER_LABEL;
 use mete_sdk::Code;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
@@ -29,9 +30,6 @@ use crate::pod::{NodeInfo, shape_of, task_of};
 
 /// The label of a framework that serves this endpoint.
 pub const SERVES: (&str, &str) = (mete_client::admin::SERVES_LABEL, "pods");
-
-/// The label of a framework that shares nodes with kubelets. Its value is the scheduler's name.
-pub const SCHEDULER_LABEL: &str = "scheduler";
 
 const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
@@ -265,7 +263,7 @@ pub async fn ask(address: &str, namespace: &str, name: &str) -> Result<Known, Un
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
             .await
             .map_err(|error| unavailable(&error))?;
-        tokio::spawn(connection);
+        mete_client::spawn(connection);
         let part =
             |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
         let request = hyper::Request::get(format!("/pods/{}/{}", part(namespace), part(name)))

@@ -255,7 +255,7 @@ impl NodeClient {
         };
         let (stream, ours) = duplex(MAX_CHUNK_BYTES);
         let (reading, writing) = split(ours);
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             tokio::join!(
                 copy_to_node(reading, sender),
                 copy_from_node(outputs, writing)

@@ -301,7 +301,7 @@ impl NodeClient {
         let outputs = answer.map_err(|status| node_error(&status))?.into_inner();
         let (theirs, ours) = duplex(MAX_CHUNK_BYTES);
         let (reading, writing) = split(ours);
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             tokio::join!(
                 copy_to_node(reading, sender),
                 copy_from_node(outputs, writing)

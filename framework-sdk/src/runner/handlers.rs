@@ -248,7 +248,7 @@ impl<F: Framework> Handlers<F> {
         }
         for accepting in submitted.accepting {
             let refused = self.refused.clone();
-            tokio::spawn(async move {
+            mete_client::spawn(async move {
                 let not_granted: Vec<LaunchVerdict> = accepting
                     .verdicts()
                     .await

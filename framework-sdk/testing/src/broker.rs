@@ -154,7 +154,7 @@ impl Master {
         let handle = opened.handle();
         let routes = opened.routes(tokio::runtime::Handle::current());
         let incoming = net.listen(MASTER);
-        let serving = tokio::spawn(async move {
+        let serving = mete_client::spawn(async move {
             let forever = std::future::pending::<()>();
             if let Err(error) = server::serve(routes, None, incoming, forever).await {
                 tracing::warn!(%error, "the test master stopped serving");
@@ -163,7 +163,7 @@ impl Master {
         let (crash, crashed) = oneshot::channel::<()>();
         let (end, ended) = oneshot::channel();
         let running = server::drive(opened, Clocks::Virtual(START));
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             tokio::select! {
                 _ = crashed => {}
                 result = running => {
@@ -230,7 +230,7 @@ impl TestBroker {
         async move {
             while let Ok((mut socket, _)) = listener.accept().await {
                 let pipe = net.connect(ADDRESS);
-                tokio::spawn(async move {
+                mete_client::spawn(async move {
                     socket.set_nodelay(true)?;
                     tokio::io::copy_bidirectional(&mut socket, &mut pipe?).await
                 });
@@ -429,7 +429,7 @@ impl TestBroker {
         };
         let (state, observed) = watch::channel(AgentState::default());
         let default_task = spec.default_task;
-        let running = tokio::spawn(async move {
+        let running = mete_client::spawn(async move {
             let forever = std::future::pending::<()>();
             agent.run_playing(default_task, state, forever).await;
         });
@@ -615,7 +615,7 @@ impl Running {
     ) -> Self {
         let (stop, stopped) = oneshot::channel::<()>();
         let to_disconnect = session.clone();
-        let end = tokio::spawn(async move {
+        let end = mete_client::spawn(async move {
             let stopping = async move {
                 // Only an explicit request stops it. Dropping the sender does not.
                 if stopped.await.is_err() {
@@ -690,7 +690,7 @@ fn start_proxy(net: &MemoryNet, faults: &Faults) -> JoinHandle<()> {
         .max_decoding_message_size(8 << 20)
         .max_encoding_message_size(8 << 20);
     let incoming = net.listen(ADDRESS);
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         let served = Server::new(Routes::new(service)).serve(incoming).await;
         if let Err(error) = served {
             tracing::warn!(%error, "the test proxy stopped serving");

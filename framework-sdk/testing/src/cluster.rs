@@ -94,7 +94,7 @@ impl Cluster {
         let listeners = Listeners {
             grpc: vec![listener],
         };
-        let running = tokio::spawn(server::run(config, listeners, async move {
+        let running = mete_client::spawn(server::run(config, listeners, async move {
             // Dropping the cluster ends the master too.
             let _ = stopped.await;
         }));
@@ -156,7 +156,7 @@ impl Cluster {
         };
         let (state, observed) = watch::channel(AgentState::default());
         let default_task = spec.default_task;
-        self.nodes.push(tokio::spawn(async move {
+        self.nodes.push(mete_client::spawn(async move {
             let forever = std::future::pending::<()>();
             agent.run_playing(default_task, state, forever).await;
         }));

@@ -86,7 +86,7 @@ macro_rules! proxied {
                 let stream = broker.subscribe(request).await?.into_inner();
                 let (sender, receiver) = mpsc::channel(EVENT_BUFFER);
                 let faults = self.faults.clone();
-                tokio::spawn(forward(stream, sender, faults, resume));
+                mete_client::spawn(forward(stream, sender, faults, resume));
                 Ok(Response::new(ReceiverStream::new(receiver)))
             }
 

@@ -23,10 +23,12 @@ pub mod quota;
 pub mod security;
 mod server;
 mod status;
+mod task;
 
 pub use connector::{Connector, Failure, RetryHint, RetryPolicy};
 pub use dial::{AuthError, Dialer, connect, dialer, root_cause};
 pub use server::{Server, incoming};
 pub use status::{cause_of, with_cause};
+pub use task::spawn;
 
 pub use crate::security::caller::Caller;

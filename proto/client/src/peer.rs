@@ -40,7 +40,7 @@ pub struct Sorted {
 pub fn sort(listener: TcpListener) -> Sorted {
     let (to_peers, peers) = mpsc::channel(ACCEPTED);
     let (to_others, others) = mpsc::channel(ACCEPTED);
-    let accepting = tokio::spawn(async move {
+    let accepting = crate::spawn(async move {
         while !to_others.is_closed() {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
@@ -55,7 +55,7 @@ pub fn sort(listener: TcpListener) -> Sorted {
                 }
             };
             // An idle connection must not delay the next one.
-            tokio::spawn(sort_one(stream, to_peers.clone(), to_others.clone()));
+            crate::spawn(sort_one(stream, to_peers.clone(), to_others.clone()));
         }
     });
     Sorted {

@@ -142,7 +142,7 @@ impl Server {
                     guard.clone().accept(Box::new(io), address),
                     ready.downgrade(),
                 );
-                tokio::spawn(async move {
+                crate::spawn(async move {
                     match (handshake.await, ready.upgrade()) {
                         (Ok(connection), Some(ready)) => drop(ready.send(connection).await),
                         (Ok(_), None) => {}

@@ -294,7 +294,7 @@ impl<'a> JobFollower<'a> {
 
     fn forward_stdin(&self, target: Source) {
         let client = self.client.clone();
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             if let Err(error) = send_input(&client, &target).await
                 && !error.is(Code::AlreadyTerminal)
             {

@@ -72,7 +72,7 @@ pub async fn forward(client: &Client, source: &Source, ports: &[PortPair]) -> Ou
             permits: Arc::clone(&permits),
             task_ended: task_ended.clone(),
         };
-        tokio::spawn(all.accept(listener));
+        mete_client::spawn(all.accept(listener));
     }
     let error = ended.recv().await;
     Err(error.unwrap_or_else(|| CliError::new(Code::Internal, "all port listeners have stopped")))
@@ -117,7 +117,7 @@ impl Forwarding {
                 continue;
             };
             let all = self.clone();
-            tokio::spawn(async move {
+            mete_client::spawn(async move {
                 let _permit = permit;
                 all.relay(stream).await;
             });

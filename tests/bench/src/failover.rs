@@ -147,7 +147,7 @@ pub(super) struct Load {
 pub(super) async fn load(masters: &Masters) -> Outcome<Load> {
     let mut framework = BenchFramework::connect(masters, "load").await?;
     let (stop, stopped) = tokio::sync::oneshot::channel();
-    let running = tokio::spawn(async move {
+    let running = mete_client::spawn(async move {
         let mut launched = 0_u64;
         let spec = TaskSpec::command("load", ["simulated"]).fake(LOAD_TASK_RUNTIME, 0);
         let work = async {
@@ -194,7 +194,7 @@ impl Writer {
         let (session, mut events) = Session::open(config)?;
         let acknowledged = Arc::<Mutex<BTreeMap<String, String>>>::default();
         let (writing, recorded) = (session.clone(), Arc::clone(&acknowledged));
-        let running = tokio::spawn(async move {
+        let running = mete_client::spawn(async move {
             let drain = async { while events.next().await.is_some() {} };
             let write = async {
                 for number in 0_u64.. {

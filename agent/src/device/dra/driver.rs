@@ -64,7 +64,8 @@ impl Driver {
         };
         let reports = Arc::default();
         let watching = HEALTH_SERVICES.into_iter().find(supports).map(|service| {
-            tokio::spawn(watch(endpoint.clone(), service, Arc::clone(&reports))).abort_handle()
+            mete_client::spawn(watch(endpoint.clone(), service, Arc::clone(&reports)))
+                .abort_handle()
         });
         Ok(Self {
             name: info.name.clone(),

@@ -181,7 +181,7 @@ impl SocketServer {
         let _absent = std::fs::remove_file(path);
         let incoming = authority::incoming(crate::private_dir::private_socket(path)?);
         let server = tonic::transport::Server::builder().add_routes(routes);
-        let task = tokio::spawn(server.serve_with_incoming(incoming)).abort_handle();
+        let task = mete_client::spawn(server.serve_with_incoming(incoming)).abort_handle();
         Ok(Self {
             path: path.to_owned(),
             task,

@@ -79,7 +79,7 @@ impl Sharing {
         let current = records.clone();
         drop(records);
         if !dirty.is_empty() {
-            tokio::spawn(self.clone().clean_up(dirty));
+            mete_client::spawn(self.clone().clean_up(dirty));
         }
         self.note_admissions(&current);
         if saved.as_ref() != Some(&current) {

@@ -438,7 +438,7 @@ fn begin(control: ControlSocket, ends: Ends) -> Session {
         buffers: [vec![0; MAX_CHUNK_BYTES], vec![0; MAX_CHUNK_BYTES]],
         output: outputs,
     };
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         let fed = async {
             to_command.run(inputs).await;
             // The output goes on.

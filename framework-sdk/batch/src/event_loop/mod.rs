@@ -381,7 +381,7 @@ impl EventLoop {
         self.settle(&submitted.unsent);
         for accepting in submitted.accepting {
             let verdicts = self.verdicts.0.clone();
-            tokio::spawn(async move {
+            mete_client::spawn(async move {
                 let list = accepting.verdicts().await;
                 // The loop ends before its receiver does.
                 drop(verdicts.send(list).await);
@@ -682,7 +682,7 @@ impl EventLoop {
             return;
         }
         let session = self.session.clone();
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             if let Err(refused) = signals::send(&session, signals).await {
                 tracing::warn!(detail = refused.detail, "cannot send warning signals");
             }
@@ -695,7 +695,7 @@ impl EventLoop {
             let runs: Vec<RunId> = self.kills.iter().cloned().collect();
             let (session, targets) = (self.session.clone(), runs.clone());
             let verdicts =
-                tokio::spawn(async move { session.kill(&targets, None, "cancelled").await });
+                mete_client::spawn(async move { session.kill(&targets, None, "cancelled").await });
             self.killing = Some(Killing { runs, verdicts });
         }
         let Some(killing) = &mut self.killing else {

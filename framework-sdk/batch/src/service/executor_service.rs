@@ -82,7 +82,7 @@ impl ExecutorService for Executors {
             .await;
         sent.map_err(|_closed| refused::stopping())?;
         answer.await.map_err(|_closed| refused::stopping())??;
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             while let Ok(Ok(Some(message))) =
                 tokio::time::timeout(HEARTBEAT_TIMEOUT, incoming.message()).await
             {

@@ -448,7 +448,7 @@ impl BatchService for Api {
         let name = |queue: &Queue| Ok(queue.find(&request.job)?.name.clone());
         let name = Box::pin(self.shared.look_up(&request.job, name)).await?;
         let (sender, receiver) = mpsc::channel(8);
-        tokio::spawn(watch_job(
+        mete_client::spawn(watch_job(
             Arc::clone(&self.shared),
             name,
             request.elements,

@@ -34,7 +34,7 @@ impl Shared {
             }
             let now = Instant::now();
             if self.estimates.send_if_modified(|it| it.try_begin(now)) {
-                tokio::spawn(Arc::clone(self).renew_estimates(now));
+                mete_client::spawn(Arc::clone(self).renew_estimates(now));
             }
             let until = estimates
                 .borrow()

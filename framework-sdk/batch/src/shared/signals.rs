@@ -96,7 +96,7 @@ async fn deliver(session: &Session, signal: Signal) -> Result<(), Error> {
     }
     let mut open = node.attach(&framework, &signal.run, "").await?;
     open.input.signal(signal.number).await?;
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         let over = async { while let Ok(Some(_)) = open.output.next().await {} };
         let _longer = tokio::time::timeout(LINGER, over).await;
     });

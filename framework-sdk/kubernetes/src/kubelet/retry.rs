@@ -64,7 +64,7 @@ pub(super) fn retry_fitting(backend: &Arc<KubeletBackend>) {
         }
         pending.set_refused(uid_of(&pod), None);
         let backend = Arc::clone(backend);
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             if !request_retry(&backend.shared, &pod).await {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 backend.pending.set_refused(uid_of(&pod), Some(claim));

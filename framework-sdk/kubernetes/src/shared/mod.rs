@@ -194,7 +194,7 @@ impl Shared {
             secondary: None,
         };
         let (recorder, pod) = (self.recorder.clone(), pod.object_ref(&()));
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             if let Err(error) = recorder.publish(&event, &pod).await {
                 tracing::debug!(%error, reason = event.reason, "cannot publish an event");
             }

@@ -176,7 +176,7 @@ pub(super) async fn search(
     let names = names.await?;
     let (sender, mut fetched) = mpsc::channel(1);
     // The next page is fetched while one is converted.
-    let fetching = tokio::spawn(fetch_pages(batch, request, sender));
+    let fetching = mete_client::spawn(fetch_pages(batch, request, sender));
     let (mut rows, mut pages, mut last_job) = (Vec::new(), Vec::new(), None);
     let mut convert = |pages| {
         let converted = job::rows(pages, &names, &policy).into_iter();

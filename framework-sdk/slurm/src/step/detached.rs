@@ -93,7 +93,7 @@ pub(super) async fn serve(registry: Registry, name: &str) -> io::Result<()> {
         channel,
         is_over.subscribe(),
     );
-    let mut connections = tokio::spawn(connections);
+    let mut connections = mete_client::spawn(connections);
     let serving = helper::serve(registry, requests, replies.clone(), &is_over);
     // At the timeout, the end of this process makes the shim record the step as lost.
     let served = tokio::select! {

@@ -80,7 +80,7 @@ pub(super) async fn serve(
     ignore_signals()?;
     let mut stdin = BufReader::new(requests);
     let (received, mut requests) = mpsc::channel(1);
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         while let Ok(frame) = step_helper::receive::<Request>(&mut stdin).await
             && received.send(frame).await.is_ok()
         {}

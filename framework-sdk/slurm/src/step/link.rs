@@ -135,7 +135,7 @@ impl Link {
             return Err(UNEXPECTED.to_owned());
         }
         let (channel, requests, replies) = Channel::new();
-        tokio::spawn(resume(channel, streams, reconnect));
+        mete_client::spawn(resume(channel, streams, reconnect));
         Ok(Self {
             is_current: true,
             ..(requests, replies).into()

@@ -150,7 +150,7 @@ impl Streams {
         let mut to = writer(to)?;
         let (sender, mut chunks) = mpsc::channel(MAX_UNREAD_CHUNKS);
         self.inputs.push(sender);
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             while let Some(chunk) = chunks.recv().await
                 && to.write_all(&chunk).await.is_ok()
             {}
@@ -163,7 +163,7 @@ impl Streams {
         let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(WINDOW);
         self.broadcast = Some(sender);
         let (inputs, replies) = (std::mem::take(&mut self.inputs), self.replies.clone());
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             while let Some(chunk) = chunks.recv().await.filter(|it| !it.is_empty()) {
                 let chunk: Arc<[u8]> = chunk.into();
                 for input in &inputs {

@@ -152,7 +152,7 @@ impl Step {
                 link.requests.send(&Request::Launch(Box::new(launch)));
             }
             helpers.insert(node, link.requests.clone());
-            tokio::spawn(relay::replies(
+            mete_client::spawn(relay::replies(
                 node,
                 link,
                 (Arc::clone(&outputs), self.part_on(node).group),
@@ -236,7 +236,7 @@ fn listen() -> std::io::Result<mpsc::Receiver<Signal>> {
             signal(SignalKind::from_raw(handled.as_raw()))?,
             sender.clone(),
         );
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             while stream.recv().await.is_some() && sender.send(handled).await.is_ok() {}
         });
     }

@@ -216,7 +216,7 @@ impl Tasks {
             self.replies.clone(),
             self.streams.drained(),
         );
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             drained.await;
             if let Some((wrapper, launch)) =
                 launch.and_then(|mut it| Some((it.wrapper.take()?, it)))

@@ -42,7 +42,7 @@ impl Child {
                 std::thread::sleep(CLOCK_STEP);
             }
         });
-        let pacer = tokio::spawn(async move {
+        let pacer = mete_client::spawn(async move {
             // These fail only when the runtime shuts down.
             let _ = starting.await;
             while is_alive() {

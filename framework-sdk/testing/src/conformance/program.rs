@@ -126,8 +126,8 @@ impl Program {
             broker.add_role(role.as_str()).await;
         }
         let log = Log::new(script.failures());
-        tokio::spawn(broker.serve_tcp(master));
-        tokio::spawn(remote_witness::serve(witness, log.clone()));
+        mete_client::spawn(broker.serve_tcp(master));
+        mete_client::spawn(remote_witness::serve(witness, log.clone()));
         let result = Trial::run(broker, log, &launcher, script, expect).await;
         Ok(match result {
             Ok(log) if !log.is_watching() && script.failures() != Failures::default() => {

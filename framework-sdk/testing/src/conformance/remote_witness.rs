@@ -10,7 +10,7 @@ use super::witness::{Delivery, Injected, Log};
 
 pub(super) async fn serve(listener: TcpListener, log: Log) {
     while let Ok((socket, _)) = listener.accept().await {
-        tokio::spawn(serve_process(socket, log.clone()));
+        mete_client::spawn(serve_process(socket, log.clone()));
     }
 }
 

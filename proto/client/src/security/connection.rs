@@ -175,7 +175,7 @@ impl Connection {
         });
         let (alive, dropped) = oneshot::channel();
         let watched = Arc::clone(&session);
-        tokio::spawn(async move {
+        crate::spawn(async move {
             tokio::select! {
                 () = watched.watch() => {}
                 _ = dropped => {}

@@ -224,7 +224,7 @@ impl Socket {
                         Arc::clone(&vouch),
                         Arc::clone(&limits),
                     );
-                    tokio::spawn(tokio::time::timeout(TIMEOUT, answering));
+                    crate::spawn(tokio::time::timeout(TIMEOUT, answering));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a local connection");

@@ -42,7 +42,7 @@ impl ReplayFramework {
         session.ready().await?;
         let runtimes = Runtimes::default();
         let counts = Arc::new(Counts::default());
-        tokio::spawn(handle_events(
+        mete_client::spawn(handle_events(
             session.clone(),
             events,
             Arc::clone(&runtimes),
@@ -103,7 +103,7 @@ async fn handle_events(
                 };
                 for accepting in submitted.accepting {
                     let counts = Arc::clone(&counts);
-                    tokio::spawn(async move {
+                    mete_client::spawn(async move {
                         if let Ok(verdicts) = accepting.await {
                             let granted = verdicts.iter().filter(|one| one.outcome.is_ok()).count();
                             counts.placed.fetch_add(granted, Ordering::Relaxed);

@@ -167,7 +167,7 @@ impl Controller {
         let deadline = Instant::now() + plan.grace;
         for victim in plan.victims.clone() {
             let (shared, plan) = (Arc::clone(shared), Arc::clone(&plan));
-            tokio::spawn(async move { remove(&shared, &victim, &plan, deadline).await });
+            mete_client::spawn(async move { remove(&shared, &victim, &plan, deadline).await });
         }
         self.active.push(plan);
     }

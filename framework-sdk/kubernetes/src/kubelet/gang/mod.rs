@@ -272,7 +272,7 @@ pub(super) async fn run(backend: &Arc<KubeletBackend>) {
         let elapsed = started_at.elapsed();
         if !uids.is_empty() {
             shared.requests.notify();
-            tokio::spawn(retry(Arc::clone(backend), uids));
+            mete_client::spawn(retry(Arc::clone(backend), uids));
         }
         let wanted: BTreeSet<String> = controller
             .gangs

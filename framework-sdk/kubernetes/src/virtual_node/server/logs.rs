@@ -205,7 +205,7 @@ impl Server {
             chunks,
             at_line_start: true,
         };
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             let logs = open(options.clone());
             if is_previous {
                 stream_previous(logs, writer).await;

@@ -267,7 +267,7 @@ pub async fn serve(listener: TcpListener, node: Node, access: Access) -> Infalli
         let permit = Arc::clone(&permits).acquire_owned().await;
         match (listener.accept().await, permit) {
             (Ok((stream, _from)), Ok(permit)) => {
-                tokio::spawn(accept(Arc::clone(&server), stream, permit));
+                mete_client::spawn(accept(Arc::clone(&server), stream, permit));
             }
             (Err(error), _) => {
                 tracing::warn!(node = server.node.name, %error, "cannot accept a connection");

@@ -97,7 +97,7 @@ impl Server {
         *response.headers_mut() = upstream.headers().clone();
         let client = hyper::upgrade::on(&mut request);
         let upstream = hyper::upgrade::on(upstream);
-        tokio::spawn(async move {
+        mete_client::spawn(async move {
             let (Ok(client), Ok(upstream)) = tokio::join!(client, upstream) else {
                 return;
             };
@@ -117,7 +117,7 @@ async fn forward(
     let url: Uri = opened.url.parse().map_err(bad_gateway)?;
     let stream = TokioIo::new(opened.stream);
     let (mut sender, connection) = http1::handshake(stream).await.map_err(bad_gateway)?;
-    tokio::spawn(async move {
+    mete_client::spawn(async move {
         // Errors surface through the sender or the upgraded stream.
         let _closed = connection.with_upgrades().await;
     });
