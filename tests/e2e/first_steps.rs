@@ -504,6 +504,35 @@ fn interrupted_demo_can_run_again() {
 }
 
 #[test]
+fn demo_spares_a_users_role() {
+    let mut site = Site::new();
+    let state = site.arg("state");
+    site.spawn(
+        "dev",
+        &[
+            "dev",
+            "--listen=127.0.0.1:0",
+            "--headless",
+            "--ready-json",
+            "--role=research",
+            "--state-dir",
+            &state,
+        ],
+    );
+    until("the cluster to be ready", || {
+        let log = site.daemon("dev").alive()?;
+        holds(log.contains("DevReady"), || log.clone())
+    });
+    site.daemon("dev").stop();
+
+    let answer = site.mete(&["demo", "--nodes=1", "--state-dir", &state]);
+
+    answer.stderr_has("the demo needs the name research");
+    assert_ne!(answer.code, 0, "{answer}");
+    assert!(!answer.stdout.contains("quota set"), "{answer}");
+}
+
+#[test]
 fn dev_clusters_are_isolated() {
     let mut one = Site::dev(&["--nodes", "2"]);
     let other = Site::dev(&["--nodes", "2"]);
