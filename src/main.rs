@@ -4,9 +4,16 @@
 //! A module imports only those that are named after it here, and [`values`]. Errors, output and
 //! cluster queries come from [`mete_cli`].
 
+#![cfg_attr(
+    not(feature = "full"),
+    allow(dead_code, reason = "the full build uses it")
+)]
+
 use std::process::ExitCode;
 
+#[cfg(feature = "full")]
 use mete_bench::node::neighbour;
+#[cfg(feature = "full")]
 use mete_bench::readers::clients;
 use mete_cli::error;
 use mete_jobs::step_helper;
@@ -16,6 +23,8 @@ pub mod allocator;
 pub mod cli;
 pub mod config;
 pub mod daemon;
+#[cfg(not(feature = "full"))]
+pub mod demo_build;
 pub mod values;
 
 fn main() -> ExitCode {
@@ -28,7 +37,9 @@ fn main() -> ExitCode {
         }
         Some(step_helper::ARGUMENT) => return step::main(arguments),
         // The same holds for the benchmarks' helper processes.
+        #[cfg(feature = "full")]
         Some(neighbour::WORK) => return neighbour::work(arguments),
+        #[cfg(feature = "full")]
         Some(clients::READ) => return clients::main(arguments),
         Some(_) | None => {}
     }

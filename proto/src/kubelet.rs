@@ -13,6 +13,9 @@ pub const NODE_LABEL: &str = "kubelet-node";
 /// The node label of a paired agent that can give pods exclusive cores, through NRI.
 pub const NRI_LABEL: &str = "kubelet-nri";
 
+/// The label of a framework that shares nodes with kubelets. Its value is the scheduler's name.
+pub const SCHEDULER_LABEL: &str = "scheduler";
+
 /// The runtime handler that marks a container group as a pod that the kubelet runs.
 pub const HANDLER: &str = mete_model::container::KUBELET_HANDLER;
 

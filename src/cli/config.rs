@@ -49,7 +49,7 @@ pub enum Command {
 
 /// The names of the daemons that have a settings file.
 fn daemons() -> clap::builder::PossibleValuesParser {
-    DAEMONS.map(|daemon| daemon.name).into()
+    DAEMONS.iter().map(|daemon| daemon.name).into()
 }
 
 /// Runs the subcommand.

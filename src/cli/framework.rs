@@ -23,6 +23,7 @@ use mete_proto::admin::v1::{
 use mete_proto::convert::{At, read_terms, whole};
 use mete_proto::types::v1::{Claim, ClaimStatus};
 
+#[cfg(feature = "full")]
 use super::framework_test::{self, FrameworkTest};
 use super::support::watch;
 
@@ -46,6 +47,7 @@ pub enum Command {
         framework: String,
     },
     /// Run a framework's program through scripted faults, without a cluster
+    #[cfg(feature = "full")]
     Test(FrameworkTest),
 }
 
@@ -77,6 +79,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
         Command::Show { framework } => show(&client()?, &framework).await,
         Command::Set(flags) => set(&client()?, flags).await,
         Command::Rm { framework } => remove(&client()?, &framework).await,
+        #[cfg(feature = "full")]
         Command::Test(flags) => return framework_test::run(&flags, globals).await,
     }
     .map(|()| 0)
@@ -410,7 +413,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
     let framework = target(client, name).await?;
     let (fate, action) = if framework
         .labels
-        .contains_key(mete_kubernetes::why::SCHEDULER_LABEL)
+        .contains_key(mete_proto::kubelet::SCHEDULER_LABEL)
     {
         ("released (their pods keep running)", "release")
     } else {

@@ -54,7 +54,10 @@ pub struct Help {
 pub fn help(topic: &[String], style: &Style) -> Outcome {
     match topic {
         [word] if word == "codes" => codes().print(style),
+        #[cfg(feature = "full")]
         [word] if word == "schema" => out(&super::schema::document()),
+        #[cfg(not(feature = "full"))]
+        [word] if word == "schema" => Err(crate::demo_build::lacks("the schema")),
         [word] if word.contains('_') || *word == word.to_uppercase() => page(word),
         words => command(words),
     }

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+#[cfg(feature = "full")]
 use mete_bench::Bench;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
@@ -27,13 +28,16 @@ use self::batch::Batch;
 use self::support::guard::{applies, guard, hide_unused, is_repeated};
 use self::support::usage;
 use crate::config::sources::load;
-use crate::daemon::{self, demo, dev, join, kube, login, master, service};
+#[cfg(feature = "full")]
+use crate::daemon::kube;
+use crate::daemon::{self, demo, dev, join, login, master, service};
 
 pub mod access;
 pub mod accounting;
 pub mod admin;
 pub mod agent;
 pub mod batch;
+#[cfg(feature = "full")]
 pub mod bench;
 pub mod bundle;
 pub mod calendar;
@@ -45,15 +49,18 @@ pub mod context;
 pub mod events;
 mod examples;
 pub mod framework;
+#[cfg(feature = "full")]
 pub mod framework_test;
 pub mod help;
 pub mod node;
 pub mod offer;
 pub mod policy;
 pub mod quota;
+#[cfg(feature = "full")]
 pub mod replay;
 #[cfg(test)]
 mod rpc_coverage;
+#[cfg(feature = "full")]
 pub mod schema;
 pub mod secure_check;
 pub mod sessions;
@@ -168,6 +175,7 @@ pub enum Command {
     #[command(subcommand)]
     Service(service::Command),
     /// Run the Kubernetes framework, which runs pods on mete's nodes
+    #[cfg(feature = "full")]
     #[command(subcommand)]
     Kube(kube::Command),
     /// Submit and manage batch jobs, or run the batch framework
@@ -232,8 +240,10 @@ pub enum Command {
     #[command(subcommand)]
     Admin(admin::Command),
     /// Run a job trace on a simulated cluster, and report waits, utilization and lost work
+    #[cfg(feature = "full")]
     Replay(Box<replay::Replay>),
     /// Run a benchmark
+    #[cfg(feature = "full")]
     #[command(subcommand)]
     Bench(Bench),
     /// Test simulated clusters with deterministic fault injection
@@ -383,19 +393,16 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
 /// The number of tokio workers. A master leaves one core to its event loop, and the Kubernetes
 /// framework one to its reconciliation, because competing workers cost more than they gain. The
 /// commit benchmark uses one, to leave the rest to the servers, and so does a placeholder pod.
+#[expect(clippy::wildcard_enum_match_arm, reason = "few commands are special")]
 fn workers(command: &Command, cores: usize) -> usize {
-    if matches!(
-        command,
-        Command::Master(master::Command::Start(_)) | Command::Kube(kube::Command::Start(_))
-    ) {
-        cores.saturating_sub(1).max(1)
-    } else if matches!(
-        command,
-        Command::Bench(Bench::Commit(_)) | Command::Kube(kube::Command::Pause)
-    ) {
-        1
-    } else {
-        cores
+    let all_but_one = cores.saturating_sub(1).max(1);
+    match command {
+        Command::Master(master::Command::Start(_)) => all_but_one,
+        #[cfg(feature = "full")]
+        Command::Kube(kube::Command::Start(_)) => all_but_one,
+        #[cfg(feature = "full")]
+        Command::Bench(Bench::Commit(_)) | Command::Kube(kube::Command::Pause) => 1,
+        _ => cores,
     }
 }
 
@@ -426,13 +433,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
     let globals = &cli.globals;
     let client = || Client::new(globals);
     let done = |()| 0;
-    if has_log(&cli.command) {
-        let is_interactive = matches!(
-            cli.command,
-            Command::Dev(_) | Command::Demo(_) | Command::Bench(_)
-        );
-        daemon::start_log(globals.verbose, !is_interactive)?;
-    }
+    start_log(&cli.command, globals.verbose)?;
     match cli.command {
         Command::Status => status::run(&client()?).await.map(done),
         Command::Top(flags) => top::run(&client()?, &flags).await.map(done),
@@ -472,6 +473,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Man(flags) => shell::man(&flags.directory).map(done),
         Command::Help(flags) => help::help(&flags.topic, &globals.style()).map(done),
         Command::Version => version(&globals.style()).map(done),
+        #[cfg(feature = "full")]
         Command::Replay(flags) => Box::pin(replay::run(&flags, globals)).await.map(done),
         Command::Simulate(flags) => simulate::simulate(&flags, globals).map(done),
         Command::Agent(agent::Command::Show(flags)) => agent::show(globals, flags).await.map(done),
@@ -504,7 +506,9 @@ async fn run(cli: Cli) -> Outcome<u8> {
             .await
             .map(done)
         }
+        #[cfg(feature = "full")]
         Command::Kube(command) => kube::run(command, globals, &globals.style()).await,
+        #[cfg(feature = "full")]
         Command::Bench(flags) => bench::run(flags, &globals.style()).await.map(done),
     }
 }
@@ -514,19 +518,22 @@ fn start_page(master: &str) -> Outcome<String> {
     mete_ui::start_embedded(master, why::pod::explain)
 }
 
-/// Returns whether the command runs components that write a log.
-fn has_log(command: &Command) -> bool {
-    matches!(
-        command,
-        Command::Dev(_)
-            | Command::Demo(_)
-            | Command::Master(_)
-            | Command::Agent(agent::Command::Start(_) | agent::Command::Check(_))
-            | Command::Login(_)
-            | Command::Service(_)
-            | Command::Kube(_)
-            | Command::Bench(_)
-    )
+/// Starts the log, if the command runs components that write one.
+#[expect(clippy::wildcard_enum_match_arm, reason = "most commands are clients")]
+fn start_log(command: &Command, verbose: u8) -> Outcome {
+    let is_daemon = match command {
+        Command::Dev(_) | Command::Demo(_) => false,
+        Command::Master(_)
+        | Command::Agent(agent::Command::Start(_) | agent::Command::Check(_))
+        | Command::Login(_)
+        | Command::Service(_) => true,
+        #[cfg(feature = "full")]
+        Command::Bench(_) => false,
+        #[cfg(feature = "full")]
+        Command::Kube(_) => true,
+        _ => return Ok(()),
+    };
+    daemon::start_log(verbose, is_daemon)
 }
 
 /// Boxed because the future is large.

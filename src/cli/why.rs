@@ -1,7 +1,22 @@
 //! `mete why`: prints the leader's explanation of an object's state, main reason first. For jobs
 //! and pods it adds what only their framework knows.
 
+#[cfg(feature = "full")]
 pub(super) mod pod;
+#[cfg(not(feature = "full"))]
+pub(super) mod pod {
+    use futures_util::future::BoxFuture;
+
+    use super::{Client, ExplainResponse, Outcome};
+
+    pub(crate) fn explain<'a>(
+        _client: &'a Client,
+        _pod: &'a str,
+        _nodes: bool,
+    ) -> BoxFuture<'a, Outcome<ExplainResponse>> {
+        Box::pin(async { Err(crate::demo_build::lacks("Kubernetes")) })
+    }
+}
 
 use clap::Args;
 use mete_cli::client::completions;

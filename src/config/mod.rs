@@ -27,6 +27,7 @@ mod common;
 pub mod file;
 pub mod flags;
 pub mod kinds;
+#[cfg(feature = "full")]
 pub mod kube;
 pub mod master;
 pub mod service;
@@ -338,11 +339,12 @@ impl Known {
 }
 
 /// Every daemon that has a file.
-pub const DAEMONS: [Known; 5] = [
+pub const DAEMONS: &[Known] = &[
     Known::of::<master::Master>(),
     Known::of::<agent::Agent>(),
     Known::of::<batch::Batch>(),
     Known::of::<service::Service>(),
+    #[cfg(feature = "full")]
     Known::of::<kube::Kube>(),
 ];
 

@@ -5,7 +5,9 @@
 
 mod checks;
 mod hardware;
+#[cfg(feature = "full")]
 pub mod kubernetes;
+#[cfg(feature = "full")]
 mod slots;
 mod story;
 mod terminal;
@@ -59,7 +61,10 @@ pub async fn run(flags: Demo, start_page: StartPage) -> Outcome<u8> {
     let nodes = flags.nodes.unwrap_or(2);
     // Boxed because the futures hold a whole cluster.
     if flags.kubernetes {
+        #[cfg(feature = "full")]
         return Box::pin(kubernetes::run(nodes)).await.map(|()| 0);
+        #[cfg(not(feature = "full"))]
+        return Err(crate::demo_build::lacks("Kubernetes"));
     }
     // The first poll installs the handlers, so that a signal during the start also ends in a cleanup.
     let mut stopped: StopSignal = Box::pin(stop_or_hangup());

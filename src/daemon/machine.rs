@@ -8,9 +8,9 @@ use mete_agent::discover::part::Part;
 use mete_agent::discover::{Roots, discover};
 use mete_agent::fake;
 use mete_cli::error::{CliError, Outcome};
+use mete_common::values::RACK;
 use mete_model::{Bytes, Code, Device, DeviceId, Inventory, MilliCpu};
 use mete_proto::convert::{At, read_labels, whole};
-use mete_replay::cluster::RACK;
 
 use super::fake_size::FakeSize;
 use crate::values;

@@ -28,6 +28,7 @@ mod dev_security;
 mod endpoints;
 pub mod fake_size;
 pub mod join;
+#[cfg(feature = "full")]
 pub mod kube;
 pub mod leftovers;
 mod lifecycle;

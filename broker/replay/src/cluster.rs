@@ -16,9 +16,6 @@ use mete_simulator::scenario::{DEFAULT_START, ScenarioAction, file};
 use crate::input;
 use crate::trace::{MAX_TASKS, Size};
 
-/// The node label that names a rack.
-pub const RACK: &str = "rack";
-
 /// A simulated cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_cli::error::{CliError, Outcome};
+use mete_common::values::RACK;
 use mete_model::quota::{Charge, RootPatch};
 use mete_model::{Code, RolePath, Shape, Span};
 use mete_proto::batch::v1::{Ends, JobSpec};
@@ -16,7 +17,7 @@ use mete_simulator::scenario::{Moment, Pace, Refused, Scenario, ScenarioAction, 
 use mete_state::limits::ROLES_OF_A_FRAMEWORK;
 
 use self::framework::Framework;
-use crate::cluster::{Cluster, RACK};
+use crate::cluster::Cluster;
 use crate::schedule::Schedule;
 use crate::session::{Session, internal};
 use crate::trace::Job;

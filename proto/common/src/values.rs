@@ -9,6 +9,9 @@ use mete_model::quota::{Band, CountedName, HUNDRED_PERCENT, Insist, Kind, Reclai
 use mete_model::text::BadText;
 use mete_model::{Bytes, MilliCpu, Span};
 
+/// The label that names the rack of a simulated node.
+pub const RACK: &str = "rack";
+
 /// `NAME=VALUE`; the value may be empty and may hold further `=`.
 pub fn key_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {

@@ -28,6 +28,10 @@ pub fn from_clap(mut error: clap::Error, arguments: &[OsString]) -> Outcome {
     if !error.use_stderr() {
         return out(&error.to_string());
     }
+    #[cfg(not(feature = "full"))]
+    if let Some(error) = crate::demo_build::lacks_command(&error) {
+        return Err(error);
+    }
     let root = Cli::command();
     let (command, path) = typed_command(&root, arguments);
     let context = |kind| error.get(kind).map(ToString::to_string);

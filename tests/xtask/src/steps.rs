@@ -9,7 +9,8 @@ use std::time::Instant;
 use anyhow::Result;
 
 use crate::checks::{
-    clippy_config, dependencies, edges, links, protobuf, scripts, semver, shared_build, test_names,
+    clippy_config, demo_build, dependencies, edges, links, protobuf, scripts, semver, shared_build,
+    test_names,
 };
 use crate::process::{self, cargo};
 use crate::tally::Tally;
@@ -27,7 +28,7 @@ pub(crate) const TESTS: &[Step] = &[
     }),
 ];
 
-/// `cargo xtask lint`. The last two look at the tests' build.
+/// `cargo xtask lint`. The last three look at the tests' build.
 pub(crate) const LINTS: &[Step] = &[
     ("fmt", || check(&mut cargo("fmt --all --check"))),
     ("edges", edges::run),
@@ -36,6 +37,7 @@ pub(crate) const LINTS: &[Step] = &[
     ("deny", dependencies::policy),
     ("api", protobuf::run),
     ("clippy", clippy),
+    ("demo-build", demo_build::run),
     ("shared-build", shared_build::run),
     ("test-names", test_names::run),
 ];
@@ -153,18 +155,21 @@ fn upgrades() -> Result<Tally> {
 
 fn clippy() -> Result<Tally> {
     let mut tally = clippy_config::run()?;
-    tally.add(run_clippy("--all-targets")?);
+    tally.add(run_clippy("--workspace --all-targets")?);
     Ok(tally)
 }
 
 /// Covers the agent without its Linux host layer, as mete-testing's users build it. The binary and
-/// the benchmarks would turn that feature on for everyone.
+/// the benchmarks would turn that feature on for everyone, so the demo's binary is checked apart.
 fn clippy_without_features() -> Result<Tally> {
-    run_clippy("--exclude mete --exclude mete-bench --no-default-features")
+    let mut tally =
+        run_clippy("--workspace --exclude mete --exclude mete-bench --no-default-features")?;
+    tally.add(run_clippy("--bin=mete --no-default-features")?);
+    Ok(tally)
 }
 
 fn run_clippy(selection: &str) -> Result<Tally> {
-    let args = format!("clippy --locked --workspace {selection} -- -D warnings");
+    let args = format!("clippy --locked {selection} -- -D warnings");
     check(&mut cargo(&args))
 }
 

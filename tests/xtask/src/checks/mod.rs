@@ -1,6 +1,7 @@
 //! Static checks of the checkout.
 
 pub(crate) mod clippy_config;
+pub(crate) mod demo_build;
 pub(crate) mod dependencies;
 pub(crate) mod edges;
 pub(crate) mod links;

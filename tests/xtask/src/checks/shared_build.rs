@@ -1,4 +1,4 @@
-//! Checks that `cargo run`, a test selected by name and the doctests all use the libraries that the
+//! Checks that `cargo demo`, `cargo run`, a test selected by name and the doctests all use the libraries that the
 //! tests have built, so that none is compiled twice.
 
 use std::collections::BTreeSet;
@@ -9,8 +9,9 @@ use crate::build::artifacts;
 use crate::process::cargo;
 use crate::tally::Tally;
 
-/// Cargo's arguments for each. The second is what `cargo xtask test NAME` makes of one test.
-const BUILDS: [&str; 3] = [
+/// Cargo's arguments for each. The third is what `cargo xtask test NAME` makes of one test.
+const BUILDS: [&str; 4] = [
+    "build --quiet --bin=mete --no-default-features",
     "build --quiet",
     "test --quiet --no-run --package=mete --package=mete-proto --test=integration",
     "test --quiet --workspace --doc",
@@ -22,6 +23,7 @@ pub(crate) fn run() -> Result<Tally> {
     for build in BUILDS {
         // Dependencies come first, so the first difference causes the others.
         for artifact in artifacts(&mut cargo(build))? {
+            // The demo's binary differs, but has the same path.
             if !shared.contains(&artifact["filenames"].to_string()) {
                 let name = &artifact["target"]["name"];
                 bail!(
