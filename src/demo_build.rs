@@ -1,8 +1,7 @@
 //! The errors of the demo's build, which lacks the feature `full`: Kubernetes, the benchmarks, the
 //! replay, the fault scripts and the output schema.
 
-use clap::error::{ContextKind, ContextValue};
-use mete_cli::error::CliError;
+use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
 
 /// The error for something that only the full build has.
@@ -12,13 +11,13 @@ pub fn lacks(what: &str) -> CliError {
     CliError::new(Code::Unsupported, message).next("cargo build", "build all of mete")
 }
 
-/// The same, if a command line was refused because it names such a command.
-#[must_use]
-pub fn lacks_command(error: &clap::Error) -> Option<CliError> {
-    let ContextValue::String(word) = error.get(ContextKind::InvalidSubcommand)? else {
-        return None;
-    };
-    let mut commands = ["bench", "framework test", "kube", "replay"].into_iter();
-    let command = commands.find(|it| it.rsplit(' ').next() == Some(word))?;
-    Some(lacks(&format!("`mete {command}`")))
+/// Checks the words of a command that the parser does not know.
+///
+/// # Errors
+/// The full build has it.
+pub fn check_command(command: &str) -> Outcome {
+    if ["bench", "framework test", "kube", "replay"].contains(&command) {
+        return Err(lacks(&format!("`mete {command}`")));
+    }
+    Ok(())
 }

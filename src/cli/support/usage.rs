@@ -28,14 +28,14 @@ pub fn from_clap(mut error: clap::Error, arguments: &[OsString]) -> Outcome {
     if !error.use_stderr() {
         return out(&error.to_string());
     }
-    #[cfg(not(feature = "full"))]
-    if let Some(error) = crate::demo_build::lacks_command(&error) {
-        return Err(error);
-    }
     let root = Cli::command();
     let (command, path) = typed_command(&root, arguments);
     let context = |kind| error.get(kind).map(ToString::to_string);
     let unknown = context(ContextKind::InvalidSubcommand);
+    #[cfg(not(feature = "full"))]
+    if let Some(word) = &unknown {
+        crate::demo_build::check_command(format!("{path} {word}").trim_start())?;
+    }
     let meant = unknown.and_then(|word| meant_command(&root, &path, &word));
     // clap also suggests hidden flags.
     let similar = context(ContextKind::SuggestedArg);
