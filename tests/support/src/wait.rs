@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 /// The default deadline. It only bounds a failing test, so it allows for a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(90);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Most polls start a process, so a long wait polls less often and leaves the CPU to other tests.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Tasks in the test's own process change state quickly, and polling them is cheap.
 const ASYNC_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -32,7 +34,7 @@ pub fn within<T>(deadline: Duration, what: &str, mut poll: impl FnMut() -> Resul
                 "waited {deadline:?} for {what}; {why}"
             ),
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep((start.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
     }
 }
 
