@@ -48,12 +48,13 @@ impl TempStateDir {
     /// `STATE_DIRECTORY`.
     pub fn make() -> Outcome<Self> {
         let id = Uuid::new_v4().simple();
-        let folder = std::env::temp_dir();
+        let folder = temp_dir();
         let (fresh, path) = (
             folder.join(format!(".{NAME}{id}")),
             folder.join(format!("{NAME}{id}")),
         );
-        super::make_directory(&fresh)?;
+        super::make_directory(&fresh)
+            .map_err(|error| error.detail("TMPDIR chooses the place of temporary directories"))?;
         let failed = |error: &dyn std::fmt::Display| {
             let message = format!("the directory {} cannot be used: {error}", path.display());
             CliError::new(Code::StateDirectory, message)
@@ -74,11 +75,17 @@ impl TempStateDir {
     }
 }
 
+/// `TMPDIR` may be relative, and tasks have other working directories.
+fn temp_dir() -> PathBuf {
+    let current = std::env::current_dir().unwrap_or_default();
+    current.join(std::env::temp_dir())
+}
+
 /// Cleans up after this user's dead dev clusters. Returns a summary if there were any.
 pub async fn clear() -> Option<String> {
     let mut cleared = Vec::new();
     let mut ended: usize = 0;
-    for home in dead(&std::env::temp_dir()) {
+    for home in dead(&temp_dir()) {
         match clear_one(&home).await {
             Ok(tasks) => {
                 ended = ended.saturating_add(tasks);

@@ -30,6 +30,7 @@ impl ScratchDir {
     pub fn make() -> Outcome<Self> {
         let name = format!("mete-plane-{}", Uuid::new_v4().simple());
         let path = std::env::temp_dir().join(name);
+        let path = std::path::absolute(&path).unwrap_or(path);
         make(&path).map(|()| Self(path))
     }
 

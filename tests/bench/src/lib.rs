@@ -75,7 +75,7 @@ impl ScratchDir {
             )
         };
         std::fs::create_dir_all(&path).map_err(failed)?;
-        Ok(Self(path))
+        std::path::absolute(&path).map(Self).map_err(failed)
     }
 }
 

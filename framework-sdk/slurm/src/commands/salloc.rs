@@ -103,6 +103,7 @@ async fn supervise(
     );
     // The first step creates it.
     let queue = std::env::temp_dir().join(format!("mete-salloc-{}", uuid::Uuid::new_v4()));
+    let queue = std::path::absolute(queue)?;
     environment.insert(QUEUE.to_owned(), queue.display().to_string());
     let _links = put_commands_on_path(&mut environment)?;
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
