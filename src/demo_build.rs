@@ -11,13 +11,14 @@ pub fn lacks(what: &str) -> CliError {
     CliError::new(Code::Unsupported, message).next("cargo build", "build all of mete")
 }
 
-/// Checks the words of a command that the parser does not know.
+/// Checks the words of a command.
 ///
 /// # Errors
-/// The full build has it.
+/// Only the full build has it.
 pub fn check_command(command: &str) -> Outcome {
-    if ["bench", "framework test", "kube", "replay"].contains(&command) {
-        return Err(lacks(&format!("`mete {command}`")));
+    let mut omitted = ["bench", "framework test", "kube", "replay"].into_iter();
+    match omitted.find(|it| format!("{command} ").starts_with(&format!("{it} "))) {
+        Some(command) => Err(lacks(&format!("`mete {command}`"))),
+        None => Ok(()),
     }
-    Ok(())
 }

@@ -97,6 +97,8 @@ fn page(word: &str) -> Outcome {
 }
 
 fn command(words: &[String]) -> Outcome {
+    #[cfg(not(feature = "full"))]
+    crate::demo_build::check_command(&words.join(" "))?;
     let root = Cli::documented();
     let mut command = &root;
     for word in words {

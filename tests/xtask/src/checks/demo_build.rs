@@ -7,10 +7,11 @@ use crate::tally::Tally;
 use crate::{build, leaks};
 
 /// Each needs a part that the demo's build leaves out.
-const OMITTED: [&str; 6] = [
+const OMITTED: [&str; 7] = [
     "bench commit",
     "demo --kubernetes",
     "framework test --tasks 1 -- true",
+    "help kube start",
     "help schema",
     "kube start",
     "replay trace.csv",
