@@ -41,14 +41,15 @@ pub struct Demo {
     /// Number of real agents; they divide this machine and the simulated GPUs
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub nodes: Option<u32>,
-    /// Keep the state in this directory
+    /// Keep the state in this directory, which must be new or an earlier demo's
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: Option<PathBuf>,
     /// Show Kubernetes pods sharing the nodes with batch jobs instead; needs root, containerd and
     /// the Kubernetes binaries
     #[arg(long, conflicts_with_all = ["seconds", "state_dir"])]
     pub kubernetes: bool,
-    /// Keep a busy, mostly simulated cluster running instead, and print a link to its web page
+    /// Keep a busy, mostly simulated cluster running instead, and print a link to its web page;
+    /// takes none of the other options
     #[arg(long, conflicts_with_all = ["seconds", "nodes", "state_dir", "kubernetes"])]
     pub ui: bool,
 }

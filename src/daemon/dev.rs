@@ -3,7 +3,6 @@
 //!
 //! It needs no root and listens on loopback by default. `mete demo` and the benchmarks build on it.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +10,6 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use clap::ValueHint::{DirPath, FilePath};
 use mete_agent::cri::Socket;
-use mete_agent::discover::separate::runtime_directory_of;
 use mete_agent::driver::AgentState;
 use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
 use mete_batch::queue::Limits;
@@ -34,11 +32,12 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
+use super::dev_home;
 use super::dev_security::{self, enrol};
 use super::fake_size::FakeSize;
 use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
-use super::{address_of, bind, machine, make_directory, publish};
+use super::{address_of, bind, machine, publish};
 use crate::config::agent::Agent;
 use crate::config::batch::{Batch, HISTORY_FILE};
 use crate::config::sources::load_variables;
@@ -138,6 +137,8 @@ pub struct Settings {
     pub fake_labels: machine::FakeLabels,
     /// Where to keep the state; `None` discards it at shutdown.
     pub state_directory: Option<PathBuf>,
+    /// Whether the cluster is the demo's, which must not open a user's state directory.
+    pub is_demo: bool,
     /// Where the master listens.
     pub listen: String,
     /// Permits an address that is not loopback.
@@ -168,6 +169,7 @@ impl Default for Settings {
             fake_node: simulated_node,
             fake_labels: machine::FakeLabels::default(),
             state_directory: None,
+            is_demo: false,
             listen: "127.0.0.1:0".to_owned(),
             insecure: false,
             secure: false,
@@ -237,7 +239,8 @@ impl DevCluster {
         }
         let listener = bind(&settings.listen, settings.insecure || is_secure).await?;
         let address = address_of(&listener);
-        let (home, temporary) = home(settings)?;
+        let (home, temporary) =
+            dev_home::open(settings.state_directory.as_deref(), settings.is_demo)?;
         if is_secure {
             dev_security::prepare(&home, temporary.is_some())?;
         }
@@ -370,11 +373,7 @@ impl DevCluster {
     ) -> Outcome {
         let parts = machine::divide(home, settings.nodes)?;
         // A separate directory, so that dev clusters on one machine do not count each other's runs.
-        let run_directory = runtime_directory_of(home).map_err(|error| {
-            let run = home.join("run");
-            let message = format!("the directory {} cannot be used: {error}", run.display());
-            CliError::new(Code::StateDirectory, message)
-        })?;
+        let run_directory = dev_home::run_directory(home)?;
         for (number, part) in (1_u32..).zip(parts) {
             let name = format!("n{number}");
             let (listener, published) = self.bind_component().await?;
@@ -510,58 +509,6 @@ impl DevCluster {
             tokio::time::sleep(pause.max(MIN_POLL_INTERVAL)).await;
         }
     }
-}
-
-fn home(settings: &Settings) -> Outcome<(PathBuf, Option<TempStateDir>)> {
-    match &settings.state_directory {
-        Some(directory) => {
-            make_directory(directory)?;
-            check_home(directory)?;
-            Ok((directory.clone(), None))
-        }
-        None => {
-            let home = TempStateDir::make()?;
-            Ok((home.path.clone(), Some(home)))
-        }
-    }
-}
-
-/// Checks that a directory can hold a dev cluster's state: it has a `master` subdirectory, which
-/// the master validates itself, or only entries that a dev cluster creates.
-fn check_home(directory: &Path) -> Outcome {
-    let shown = directory.display();
-    let unreadable = |error: std::io::Error| {
-        let message = format!("the directory {shown} cannot be read: {error}");
-        CliError::new(Code::StateDirectory, message)
-    };
-    let mut unexpected = BTreeSet::new();
-    for entry in std::fs::read_dir(directory).map_err(unreadable)? {
-        let name = entry.map_err(unreadable)?.file_name();
-        let name = name.to_string_lossy().into_owned();
-        let is_agent = name
-            .strip_prefix('n')
-            .is_some_and(|it| it.parse::<u32>().is_ok());
-        if name == "master" {
-            return Ok(());
-        }
-        if !is_agent && !["run", "lost+found"].contains(&name.as_str()) {
-            unexpected.insert(name);
-        }
-    }
-    let Some(first) = unexpected.first() else {
-        return Ok(());
-    };
-    let others = match unexpected.len().saturating_sub(1) {
-        0 => String::new(),
-        others => format!(" and {others} more"),
-    };
-    let message =
-        format!("{shown} is not a dev cluster's state directory: it contains '{first}'{others}");
-    let error = CliError::new(Code::StateDirectory, message);
-    Err(error.next(
-        "--state-dir DIR",
-        "use an empty directory, or that of an earlier dev cluster",
-    ))
 }
 
 async fn make_roles(cluster: &Cluster, more: &[String]) -> Outcome {

@@ -24,6 +24,7 @@ pub mod batch;
 pub mod check;
 pub mod demo;
 pub mod dev;
+mod dev_home;
 mod dev_security;
 mod endpoints;
 pub mod fake_size;

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::support::reap::alive_since;
+use crate::support::reap::entries;
 use crate::support::{Site, holds, until};
 use mete_sdk::Code;
 use rustix::process::Signal;
@@ -443,6 +444,7 @@ fn demo_succeeds() {
         ("SBATCH_PARTITION", "absent"),
         ("SLURM_JOB_ID", "77"),
         ("SQUEUE_FORMAT", "%u"),
+        ("TMPDIR", "../tmp"),
     ];
     let answer = crate::support::command::run(&site, &["demo"], &own_settings);
 
@@ -503,33 +505,53 @@ fn interrupted_demo_can_run_again() {
     assert_demo_left_nothing(&site);
 }
 
-#[test]
-fn demo_spares_a_users_role() {
-    let mut site = Site::new();
+/// Starts and stops a dev cluster, and returns its state directory.
+fn stopped_dev_cluster(site: &mut Site) -> String {
     let state = site.arg("state");
+    let flags = ["--listen=127.0.0.1:0", "--headless", "--ready-json"];
     site.spawn(
         "dev",
-        &[
-            "dev",
-            "--listen=127.0.0.1:0",
-            "--headless",
-            "--ready-json",
-            "--role=research",
-            "--state-dir",
-            &state,
-        ],
+        &[&["dev", "--nodes=0", "--state-dir", &state], &flags[..]].concat(),
     );
     until("the cluster to be ready", || {
         let log = site.daemon("dev").alive()?;
         holds(log.contains("DevReady"), || log.clone())
     });
     site.daemon("dev").stop();
+    state
+}
 
-    let answer = site.mete(&["demo", "--nodes=1", "--state-dir", &state]);
+#[test]
+fn demo_leaves_a_users_cluster_closed() {
+    let mut site = Site::new();
+    // A user may go on with the demo's cluster.
+    std::fs::create_dir(site.path("state")).expect("a directory");
+    std::fs::write(site.path("state/demo"), "").expect("a file");
+    let state = stopped_dev_cluster(&mut site);
+    let before = entries(&site.path("state/master"));
 
-    answer.stderr_has("the demo needs the name research");
+    let answer = site.mete(&["demo", "--state-dir", &state]);
+
+    answer.stderr_has("a cluster that is not the demo's");
     assert_ne!(answer.code, 0, "{answer}");
-    assert!(!answer.stdout.contains("quota set"), "{answer}");
+    assert_eq!(entries(&site.path("state/master")), before);
+}
+
+#[test]
+fn dev_leaves_a_foreign_cluster_closed() {
+    let mut site = Site::new();
+    let state = stopped_dev_cluster(&mut site);
+    let run = site.path("state/run");
+    mete_agent::discover::separate::remove_runtime_directory_of(&site.path("state"))
+        .expect("removed");
+    let _may_be_absent = std::fs::remove_file(&run);
+    std::os::unix::fs::symlink(site.path("work"), run).expect("a link");
+    let before = entries(&site.path("state/master"));
+
+    let answer = site.mete(&["dev", "--listen=127.0.0.1:0", "--state-dir", &state]);
+
+    answer.stderr_has("not one of this user's runtime directories");
+    assert_eq!(entries(&site.path("state/master")), before);
 }
 
 #[test]

@@ -7,12 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mete_cli::client::Cluster;
-use mete_cli::error::{CliError, Outcome, exit};
-use mete_cli::objects::{framework_of, role_of};
+use mete_cli::error::{Outcome, exit};
 use mete_cli::output::display;
 use mete_cli::tasks::{self, LIVE};
 use mete_model::Code;
-use mete_proto::admin::v1::{Filter, Kind};
 
 use super::checks::{expect, numbers, tasks_in, until};
 use super::hardware::{self, GPUS};
@@ -28,9 +26,6 @@ const OWNED: u32 = GPUS / 2;
 const GPU: &str = "dev/gpu";
 const SERVICE: &str = "chatbot";
 const SERVICE_LOG: &str = "chatbot.log";
-
-/// A file in the state directory that says that the story's roles and work there are the demo's.
-const MARKER: &str = "demo";
 
 const SCRIPT: &str = r#"#!/bin/sh
 #SBATCH --job-name=train --gpus=1 --time=2:00:00 --open-mode=append
@@ -54,6 +49,7 @@ pub(super) async fn run(
     let settings = Settings {
         nodes,
         state_directory,
+        is_demo: true,
         set_up_agent: Some(hardware::simulated),
         ..Settings::default()
     };
@@ -71,7 +67,6 @@ pub(super) async fn run(
         cluster: cluster.client(CALL_TIMEOUT),
         address: cluster.address.clone(),
         terminal,
-        marker: settings.state_directory.as_ref().map(|it| it.join(MARKER)),
         has_submitted: false,
         service: None,
     };
@@ -95,8 +90,6 @@ struct Story {
     cluster: Cluster,
     address: String,
     terminal: Terminal,
-    /// The path of [`MARKER`], if the state is kept.
-    marker: Option<PathBuf>,
     has_submitted: bool,
     /// The service's framework, once it is started.
     service: Option<Background>,
@@ -104,7 +97,6 @@ struct Story {
 
 impl Story {
     async fn play(&mut self, pause: Option<Duration>) -> Outcome {
-        self.claim_names().await?;
         self.divide().await?;
         // A state directory may hold the work of a demo that was killed.
         self.remove_work().await?;
@@ -123,31 +115,6 @@ impl Story {
         self.finish(&job, &preempted).await?;
         let is_unchanged = self.running(LENDER).await? == replicas;
         expect(is_unchanged, "the service's replicas keep running")
-    }
-
-    /// Refuses a cluster in which the story would change a user's roles or end their work.
-    async fn claim_names(&self) -> Outcome {
-        let Some(marker) = self.marker.as_ref().filter(|it| !it.exists()) else {
-            return Ok(());
-        };
-        let (_, roles) = self.cluster.list(Kind::Role, Filter::default()).await?;
-        let (_, frameworks) = self
-            .cluster
-            .list(Kind::Framework, Filter::default())
-            .await?;
-        let roles = roles.into_iter().filter_map(role_of).map(|it| it.path);
-        let frameworks = frameworks.into_iter().filter_map(framework_of);
-        let mut names = roles.chain(frameworks.map(|it| it.name));
-        if let Some(name) = names.find(|it| [BORROWER, LENDER, SERVICE].contains(&it.as_str())) {
-            let message =
-                format!("the demo needs the name {name}, which this cluster already uses");
-            return Err(CliError::new(Code::StateDirectory, message)
-                .next("mete demo", "run it on a temporary cluster"));
-        }
-        std::fs::write(marker, "").map_err(|error| {
-            let message = format!("cannot write {}: {error}", marker.display());
-            CliError::new(Code::StateDirectory, message)
-        })
     }
 
     async fn divide(&self) -> Outcome {

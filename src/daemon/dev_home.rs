@@ -1,0 +1,99 @@
+//! Opens a dev cluster's directory, and refuses one that a start would harm.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use mete_agent::discover::separate::runtime_directory_of;
+use mete_cli::error::{CliError, Outcome};
+use mete_model::Code;
+
+use super::leftovers::TempStateDir;
+use super::make_directory;
+
+/// A file that says that only the demo has used the directory.
+const DEMO_MARKER: &str = "demo";
+
+/// Returns the state directory, or else a temporary one with its lock.
+pub(super) fn open(
+    state_directory: Option<&Path>,
+    is_demo: bool,
+) -> Outcome<(PathBuf, Option<TempStateDir>)> {
+    let Some(directory) = state_directory else {
+        let home = TempStateDir::make()?;
+        return Ok((home.path.clone(), Some(home)));
+    };
+    make_directory(directory)?;
+    check_home(directory)?;
+    // This fails for another user's cluster, and must do so before the master writes any file.
+    if directory.join("run").is_symlink() {
+        run_directory(directory)?;
+    }
+    mark(directory, is_demo)?;
+    Ok((directory.to_owned(), None))
+}
+
+pub(super) fn run_directory(home: &Path) -> Outcome<PathBuf> {
+    runtime_directory_of(home).map_err(|error| {
+        let run = home.join("run");
+        let message = format!("the directory {} cannot be used: {error}", run.display());
+        CliError::new(Code::StateDirectory, message)
+    })
+}
+
+/// Records who uses the directory. In a user's cluster, the demo would start waiting jobs on its
+/// simulated hardware, and change the roles and end the work that have its names.
+fn mark(directory: &Path, is_demo: bool) -> Outcome {
+    let marker = directory.join(DEMO_MARKER);
+    let failed = |error| CliError::file("change", &marker, &error);
+    match (is_demo, marker.exists()) {
+        (false, true) => std::fs::remove_file(&marker).map_err(failed),
+        (true, false) if directory.join("master").exists() => {
+            let shown = directory.display();
+            let message = format!("{shown} holds a cluster that is not the demo's");
+            let touch = format!("touch {}", mete_common::shell::quote(&marker.display()));
+            Err(CliError::new(Code::StateDirectory, message)
+                .next("mete demo", "run it on a temporary cluster")
+                .next(touch, "let the demo change this cluster and run its jobs"))
+        }
+        (true, false) => std::fs::write(&marker, "").map_err(failed),
+        (true, true) | (false, false) => Ok(()),
+    }
+}
+
+/// Checks that a directory can hold a dev cluster's state: it has a `master` subdirectory, which
+/// the master validates itself, or only entries that a dev cluster creates.
+fn check_home(directory: &Path) -> Outcome {
+    let shown = directory.display();
+    let unreadable = |error: std::io::Error| {
+        let message = format!("the directory {shown} cannot be read: {error}");
+        CliError::new(Code::StateDirectory, message)
+    };
+    let mut unexpected = BTreeSet::new();
+    for entry in std::fs::read_dir(directory).map_err(unreadable)? {
+        let name = entry.map_err(unreadable)?.file_name();
+        let name = name.to_string_lossy().into_owned();
+        let is_agent = name
+            .strip_prefix('n')
+            .is_some_and(|it| it.parse::<u32>().is_ok());
+        if name == "master" {
+            return Ok(());
+        }
+        if !is_agent && !["run", "lost+found", DEMO_MARKER].contains(&name.as_str()) {
+            unexpected.insert(name);
+        }
+    }
+    let Some(first) = unexpected.first() else {
+        return Ok(());
+    };
+    let others = match unexpected.len().saturating_sub(1) {
+        0 => String::new(),
+        others => format!(" and {others} more"),
+    };
+    let message =
+        format!("{shown} is not a dev cluster's state directory: it contains '{first}'{others}");
+    let error = CliError::new(Code::StateDirectory, message);
+    Err(error.next(
+        "--state-dir DIR",
+        "use an empty directory, or that of an earlier dev cluster",
+    ))
+}
