@@ -393,7 +393,6 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
 /// The number of tokio workers. A master leaves one core to its event loop, and the Kubernetes
 /// framework one to its reconciliation, because competing workers cost more than they gain. The
 /// commit benchmark uses one, to leave the rest to the servers, and so does a placeholder pod.
-#[expect(clippy::wildcard_enum_match_arm, reason = "few commands are special")]
 fn workers(command: &Command, cores: usize) -> usize {
     let all_but_one = cores.saturating_sub(1).max(1);
     match command {
@@ -519,7 +518,6 @@ fn start_page(master: &str) -> Outcome<String> {
 }
 
 /// Starts the log, if the command runs components that write one.
-#[expect(clippy::wildcard_enum_match_arm, reason = "most commands are clients")]
 fn start_log(command: &Command, verbose: u8) -> Outcome {
     let is_daemon = match command {
         Command::Dev(_) | Command::Demo(_) => false,

@@ -12,7 +12,7 @@ use crate::tally::Tally;
 /// Cargo's arguments for each. The third is what `cargo xtask test NAME` makes of one test.
 const BUILDS: [&str; 4] = [
     "build --quiet --bin=mete --no-default-features",
-    "build --quiet",
+    "build --quiet --bin=mete",
     "test --quiet --no-run --package=mete --package=mete-proto --test=integration",
     "test --quiet --workspace --doc",
 ];
