@@ -41,7 +41,7 @@ pub struct Demo {
     /// Number of real agents; they divide this machine and the simulated GPUs
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub nodes: Option<u32>,
-    /// Keep the state in this directory, which must be new or an earlier demo's
+    /// Keep the state in this directory, or below it if it holds another cluster
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: Option<PathBuf>,
     /// Show Kubernetes pods sharing the nodes with batch jobs instead; needs root, containerd and
@@ -76,7 +76,8 @@ pub async fn run(flags: Demo, start_page: StartPage) -> Outcome<u8> {
         return Box::pin(ui::run(start_page, stopped)).await.map(|()| 0);
     }
     let pause = flags.seconds.map(Duration::from_secs);
-    Box::pin(story::run(nodes, flags.state_dir, pause, stopped)).await
+    let state = flags.state_dir.map(super::dev_home::for_demo);
+    Box::pin(story::run(nodes, state, pause, stopped)).await
 }
 
 type StopSignal = Pin<Box<dyn Future<Output = ()> + Send>>;

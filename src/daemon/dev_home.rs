@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use mete_agent::discover::separate::runtime_directory_of;
 use mete_cli::error::{CliError, Outcome};
+use mete_cli::output::note;
 use mete_model::Code;
 
 use super::leftovers::TempStateDir;
@@ -40,24 +41,30 @@ pub(super) fn run_directory(home: &Path) -> Outcome<PathBuf> {
     })
 }
 
-/// Records who uses the directory. In a user's cluster, the demo would start waiting jobs on its
-/// simulated hardware, and change the roles and end the work that have its names.
+/// Where the demo keeps its state if it is given `directory`. In a user's cluster, it would start
+/// waiting jobs on its simulated hardware, and change the roles and end the work that have its names.
+pub(super) fn for_demo(mut directory: PathBuf) -> PathBuf {
+    while directory.join("master").exists() && !directory.join(DEMO_MARKER).exists() {
+        let own = directory.join("demo-cluster");
+        note(&format!(
+            "{} holds another cluster, so the demo keeps its state in {}",
+            directory.display(),
+            own.display()
+        ));
+        directory = own;
+    }
+    directory
+}
+
+/// Records who uses the directory.
 fn mark(directory: &Path, is_demo: bool) -> Outcome {
     let marker = directory.join(DEMO_MARKER);
-    let failed = |error| CliError::file("change", &marker, &error);
-    match (is_demo, marker.exists()) {
-        (false, true) => std::fs::remove_file(&marker).map_err(failed),
-        (true, false) if directory.join("master").exists() => {
-            let shown = directory.display();
-            let message = format!("{shown} holds a cluster that is not the demo's");
-            let touch = format!("touch {}", mete_common::shell::quote(&marker.display()));
-            Err(CliError::new(Code::StateDirectory, message)
-                .next("mete demo", "run it on a temporary cluster")
-                .next(touch, "let the demo change this cluster and run its jobs"))
-        }
-        (true, false) => std::fs::write(&marker, "").map_err(failed),
+    let changed = match (is_demo, marker.exists()) {
+        (false, true) => std::fs::remove_file(&marker),
+        (true, false) => std::fs::write(&marker, ""),
         (true, true) | (false, false) => Ok(()),
-    }
+    };
+    changed.map_err(|error| CliError::file("change", &marker, &error))
 }
 
 /// Checks that a directory can hold a dev cluster's state: it has a `master` subdirectory, which

@@ -532,8 +532,9 @@ fn demo_leaves_a_users_cluster_closed() {
 
     let answer = site.mete(&["demo", "--state-dir", &state]);
 
-    answer.stderr_has("a cluster that is not the demo's");
-    assert_ne!(answer.code, 0, "{answer}");
+    answer.stderr_has("holds another cluster");
+    assert_eq!(answer.code, 0, "{answer}");
+    assert!(site.path("state/demo-cluster/master").exists());
     assert_eq!(entries(&site.path("state/master")), before);
 }
 
