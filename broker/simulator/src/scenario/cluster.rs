@@ -1,5 +1,6 @@
 //! The scenario cluster: drives one master, its agents and its frameworks on virtual time.
 
+mod idle;
 pub(super) mod testbed;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use mete_model::{ClaimId, RolePath, RunId, Span, Timestamp};
 use mete_state::{ChangeRoles, Command};
 use tokio::sync::oneshot;
 
+pub use self::idle::Pace;
 use super::Stuck;
 use super::definition::{ScenarioAction, Work};
 use super::framework::Framework;
@@ -54,8 +56,6 @@ enum Due {
     End(String, RunKey, Box<RunEnd>),
     /// A framework stops tasks that have a preemption notice.
     HandBack(RolePath, Vec<RunId>),
-    /// All agents tick and send a heartbeat.
-    Heartbeat,
 }
 
 /// The master with its agents and frameworks.
@@ -65,6 +65,12 @@ pub struct Cluster {
     /// When it started.
     origin: Timestamp,
     queue: EventQueue<Due>,
+    /// When all agents next tick and send a heartbeat, by the clock.
+    next_heartbeat: Span,
+    /// When a node last lost or opened its connection, by the clock.
+    last_link_change: Span,
+    /// How its clock advances.
+    pub pace: Pace,
     inbox: Vec<Event>,
     /// The number of streams opened.
     streams: u64,
@@ -91,9 +97,7 @@ impl Cluster {
     /// The same, with the first step at this time.
     pub fn starting_at(start: Option<Timestamp>) -> Result<Self, Stuck> {
         let mut cluster = Self::open(Timing::default(), start.unwrap_or(DEFAULT_START))?;
-        cluster
-            .queue
-            .after(HEARTBEAT_INTERVAL.0 * MILLISECOND, Due::Heartbeat);
+        cluster.next_heartbeat = HEARTBEAT_INTERVAL;
         cluster.advance(WARM_UP, &mut |_| ())?;
         Ok(cluster)
     }
@@ -116,6 +120,9 @@ impl Cluster {
         let cluster = Self {
             master,
             queue: EventQueue::new(),
+            next_heartbeat: Span(u64::MAX),
+            last_link_change: Span::ZERO,
+            pace: Pace::Skip,
             inbox: Vec::new(),
             streams: 0,
             machines: BTreeMap::new(),
@@ -158,10 +165,11 @@ impl Cluster {
 
     fn advance(&mut self, until: Span, on_settled: &mut dyn FnMut(&mut Self)) -> Result<(), Stuck> {
         while self.clock() < until {
-            let next = self.clock().0.saturating_add(PAUSE.0).min(until.0);
-            let next = next.saturating_mul(MILLISECOND);
-            let due = self.queue.next().filter(|due| *due <= next);
-            self.queue.wait_until(due.unwrap_or(next));
+            let next = self.skip_idle(until).unwrap_or_else(|| {
+                let tick = Span(self.clock().0.saturating_add(PAUSE.0));
+                tick.min(self.next_heartbeat).min(until)
+            });
+            self.queue.wait_until(next.0.saturating_mul(MILLISECOND));
             self.settle()?;
             // The caller observes the last instant, after performing its actions.
             if self.clock() < until || until < WARM_UP {
@@ -214,11 +222,16 @@ impl Cluster {
                 });
                 self.inbox.extend(framework.hand_back(&runs));
             }
-            Due::Heartbeat => {
-                self.queue
-                    .after(HEARTBEAT_INTERVAL.0 * MILLISECOND, Due::Heartbeat);
-                self.each_machine(|machine| machine.heartbeat(now));
-            }
+        }
+    }
+
+    /// After a jump of the clock, one heartbeat stands for all that were passed over. The master
+    /// reads it before it looks for silent nodes.
+    fn send_heartbeats(&mut self) {
+        let (clock, now) = (self.clock(), self.wall());
+        if self.next_heartbeat <= clock {
+            self.next_heartbeat = Span((clock.0 + 1).next_multiple_of(HEARTBEAT_INTERVAL.0));
+            self.each_machine(|machine| machine.heartbeat(now));
         }
     }
 
@@ -245,6 +258,7 @@ impl Cluster {
 
     /// Delivers messages until none are left.
     fn settle(&mut self) -> Result<(), Stuck> {
+        self.send_heartbeats();
         for turn in 0..MAX_ITERATIONS {
             while self.queue.next().is_some_and(|due| due <= self.queue.now()) {
                 if let Some(due) = self.queue.pop() {
@@ -343,6 +357,7 @@ impl Cluster {
                 self.connect(node);
             }
             ScenarioAction::Lose(node) => {
+                self.last_link_change = self.clock();
                 let machine = self.machines.get_mut(node);
                 self.inbox
                     .extend(machine.and_then(|machine| machine.hang_up(now)));
@@ -403,6 +418,7 @@ impl Cluster {
     }
 
     fn connect(&mut self, node: &str) {
+        self.last_link_change = self.clock();
         self.streams += 1;
         let link = LinkId(self.streams);
         let machine = self.machines.get_mut(node);

@@ -21,8 +21,8 @@ use std::fmt;
 use mete_broker::store::Fault;
 use mete_model::Span;
 
-pub use cluster::testbed::{Pace, Testbed};
-pub use cluster::{Cluster, DEFAULT_START};
+pub use cluster::testbed::Testbed;
+pub use cluster::{Cluster, DEFAULT_START, Pace};
 pub use definition::{Moment, Scenario, ScenarioAction, Work};
 pub use observe::{Earmark, Notice, Reclaimed, Refused, Step, Tasks, Waiting};
 
@@ -57,8 +57,21 @@ impl From<Fault> for Stuck {
 ///
 /// # Errors
 /// [`Stuck`], which indicates a bug in mete and not in the scenario.
-pub fn play(scenario: &Scenario, mut on_step: impl FnMut(Step)) -> Result<(), Stuck> {
+pub fn play(scenario: &Scenario, on_step: impl FnMut(Step)) -> Result<(), Stuck> {
+    play_at(Pace::Skip, scenario, on_step)
+}
+
+/// Like [`play`], at this pace.
+///
+/// # Errors
+/// As [`play`].
+pub fn play_at(
+    pace: Pace,
+    scenario: &Scenario,
+    mut on_step: impl FnMut(Step),
+) -> Result<(), Stuck> {
     let mut cluster = Cluster::starting_at(scenario.start)?;
+    cluster.pace = pace;
     for (number, moment) in scenario.moments.iter().enumerate() {
         cluster.advance_to(moment.at, &mut |cluster| {
             report_changes(cluster, &mut on_step)

@@ -1,5 +1,5 @@
 //! A scenario cluster for long runs with the caller's own frameworks. Nothing in it fails, so it
-//! needs no heartbeats, and its clock can jump over idle time.
+//! needs no heartbeats.
 
 use std::sync::Arc;
 
@@ -10,27 +10,17 @@ use mete_model::policy::Policy;
 use mete_model::{Span, Timestamp};
 use mete_state::Command;
 
-use super::{Cluster, WARM_UP, actor};
+use super::{Cluster, Pace, WARM_UP, actor};
 use crate::event_queue::MILLISECOND;
 use crate::scenario::{Refused, ScenarioAction, Stuck};
 
 /// Longer than any run.
 const NEVER: Span = Span::days(1_000_000);
 
-/// How the clock advances.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
-    /// It jumps to the next tick at which something can happen.
-    Skip,
-    /// The master runs at every tick, as a live one does. This is the reference for `Skip`.
-    Tick,
-}
-
 /// One real master and its agents.
 #[derive(Debug)]
 pub struct Testbed {
     cluster: Cluster,
-    pace: Pace,
 }
 
 impl Testbed {
@@ -51,7 +41,8 @@ impl Testbed {
         )?;
         cluster.master.disable_state_checks();
         cluster.advance(WARM_UP, &mut |_| ())?;
-        Ok(Self { cluster, pace })
+        cluster.pace = pace;
+        Ok(Self { cluster })
     }
 
     /// The wall clock.
@@ -106,7 +97,7 @@ impl Testbed {
             .queue
             .next()
             .map_or(until, |end| until.min(end / MILLISECOND));
-        let timer = match self.pace {
+        let timer = match cluster.pace {
             Pace::Skip => cluster.master.skip_idle(Monotonic(until)),
             Pace::Tick => Some(Monotonic(now)),
         };
