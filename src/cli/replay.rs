@@ -16,7 +16,7 @@ use mete_cli::output::progress::Progress;
 use mete_cli::output::{View, note};
 use mete_model::Span;
 use mete_replay::cluster::Cluster;
-use mete_replay::comparison::{ReplayComparisonView, SIDES};
+use mete_replay::comparison::{ReplayComparisonView, ReplayRunsView, SIDES};
 use mete_replay::page::{self, Side};
 use mete_replay::report::ReplayView;
 use mete_replay::schedule::Schedule;
@@ -49,6 +49,10 @@ pub struct Replay {
     /// Stop this long after the first submission [default: when all jobs have ended]
     #[arg(long, value_name = "DURATION", value_parser = values::some_time)]
     until: Option<Span>,
+    /// Replay this many times, with each submission delayed at random by up to a minute, and print
+    /// the median and range of each figure
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
+    runs: Option<u32>,
     /// Also write a page with plots to this file
     #[arg(long, value_name = "FILE.html", value_hint = FilePath, value_parser = page_path)]
     html: Option<PathBuf>,
@@ -90,27 +94,17 @@ pub async fn run(flags: &Replay, globals: &Globals) -> Outcome {
     } else {
         &["replay"]
     };
-    for ((description, cluster, trace), label) in inputs.into_iter().zip(labels) {
-        let schedule = replay(
-            &trace,
-            &cluster,
-            flags.until,
-            Progress::new(globals.progress, *label, "Ctrl-C to stop"),
-        )?;
-        let report = ReplayView::new(&name, &trace, &schedule);
-        for warning in report
-            .warnings
-            .iter()
-            .filter(|it| sides.iter().all(|side| !side.report.warnings.contains(it)))
-        {
-            note(&format!("warning: {warning}"));
+    for (input, label) in inputs.into_iter().zip(labels) {
+        let side = run_side(flags, globals, (&name, label), input)?;
+        for warning in &side.reports[0].warnings {
+            if sides
+                .iter()
+                .all(|it| !it.reports[0].warnings.contains(warning))
+            {
+                note(&format!("warning: {warning}"));
+            }
         }
-        sides.push(Side {
-            description,
-            trace,
-            schedule,
-            report,
-        });
+        sides.push(side);
     }
     let written = flags
         .html
@@ -120,14 +114,54 @@ pub async fn run(flags: &Replay, globals: &Globals) -> Outcome {
             std::fs::write(path, page::render(&name, &sides))
                 .map_err(|error| CliError::file("write", path, &error))
         });
-    if let [baseline, alternative] = &sides[..] {
-        let view =
-            ReplayComparisonView::new(name, baseline.report.clone(), alternative.report.clone());
-        view.print(&globals.style(), None, &view.text()?)?;
-    } else if let [Side { report, .. }] = &sides[..] {
-        report.print(&globals.style(), None, &report.text()?)?;
+    let (mut reports, style) = (sides.into_iter().map(|it| it.reports), globals.style());
+    let mut baseline = reports.next().unwrap_or_default();
+    let mut alternative = reports.next().unwrap_or_default();
+    if flags.runs.is_some() {
+        let view = ReplayRunsView::new(&name, baseline, alternative);
+        view.print(&style, None, &view.text()?)?;
+    } else if let Some(alternative) = alternative.pop() {
+        let view = ReplayComparisonView::new(name, baseline.remove(0), alternative);
+        view.print(&style, None, &view.text()?)?;
+    } else {
+        baseline[0].print(&style, None, &baseline[0].text()?)?;
     }
     written
+}
+
+/// Runs one configuration once, or with the seeds from 1 to `--runs`.
+fn run_side(
+    flags: &Replay,
+    globals: &Globals,
+    (name, label): (&str, &str),
+    (description, cluster, trace): (String, Cluster, Trace),
+) -> Outcome<Side> {
+    let run = |seed: u32| -> Outcome<_> {
+        let (mut trace, label) = match flags.runs {
+            Some(runs) => (
+                trace.jittered(seed.into()),
+                format!("{label} {seed} of {runs}"),
+            ),
+            None => (trace.clone(), label.to_owned()),
+        };
+        if let Some(end) = flags.until {
+            trace.truncate(end);
+        }
+        let progress = Progress::new(globals.progress, &label, "Ctrl-C to stop");
+        let schedule = replay(&trace, &cluster, flags.until, progress)?;
+        Ok((ReplayView::new(name, &trace, &schedule), trace, schedule))
+    };
+    let (report, trace, schedule) = run(1)?;
+    let mut reports = vec![report];
+    for seed in 2..=flags.runs.unwrap_or(1) {
+        reports.push(run(seed)?.0);
+    }
+    Ok(Side {
+        description,
+        trace,
+        schedule,
+        reports,
+    })
 }
 
 /// The description, cluster and jobs of each replay. A job's role can depend on the policy.
@@ -149,9 +183,6 @@ fn inputs(flags: &Replay, live: Option<&Live>) -> Outcome<Vec<(String, Cluster, 
             trace
                 .warnings
                 .extend(live.iter().flat_map(|it| it.warnings.clone()));
-            if let Some(end) = flags.until {
-                trace.truncate(end);
-            }
             cluster.start = trace.start.or(cluster.start);
             Ok((setup.describe(), cluster, trace))
         });

@@ -20,6 +20,7 @@ const VIEWS: &[fn(&mut Builder)] = &[
     item::<mete_cli::output::checks::CheckView>,
     item::<mete_replay::report::ReplayView>,
     item::<mete_replay::comparison::ReplayComparisonView>,
+    item::<mete_replay::comparison::ReplayRunsView>,
     item::<crate::daemon::backup::SnapshotRestoredView>,
     item::<crate::daemon::backup::SnapshotView>,
     item::<crate::daemon::kube::ManifestsView>,

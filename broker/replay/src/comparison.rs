@@ -1,14 +1,13 @@
-//! Puts the figures of replays side by side.
+//! The reports of several replays: two configurations side by side, or repeated runs.
 
-use std::collections::BTreeSet;
+use std::slice;
 
 use mete_cli::error::Outcome;
-use mete_cli::output::display::{natural, span};
 use mete_cli::output::{Style, Table};
 use mete_cli::view;
 
-use crate::render::percent;
-use crate::report::{ReplayGroupView, ReplayResourceView, ReplayView};
+use crate::figures::{Figure, ReplayRangeView, Section, sections};
+use crate::report::ReplayView;
 
 /// The names of the sides, in order.
 pub const SIDES: [&str; 2] = ["baseline", "alternative"];
@@ -19,154 +18,55 @@ view! {
         baseline: ReplayView,
         alternative: ReplayView,
     }
+
+    struct ReplayRunsView(name: &str, baseline: Vec<ReplayView>, alternative: Vec<ReplayView>)
+    as "ReplayRuns" {
+        name: String = name.to_owned(),
+        figures: Vec<ReplayFigureView> = figures(&baseline, &alternative),
+        /// The report of each run.
+        baseline: Vec<ReplayView> = baseline,
+        /// Empty unless two configurations are compared.
+        alternative: Vec<ReplayView> = alternative,
+    }
+
+    /// A row of a table. Times are in milliseconds.
+    struct ReplayFigureView {
+        table: String,
+        name: String,
+        baseline: Option<ReplayRangeView>,
+        alternative: Option<ReplayRangeView>,
+    }
 }
 
-/// A number, and how it is shown.
-pub(crate) type Value = Option<(f64, String)>;
-
-/// One figure of each replay.
-pub(crate) struct Figure {
-    pub name: String,
-    pub values: Vec<Value>,
-    /// What really happened.
-    pub recorded: Value,
+fn figures(baseline: &[ReplayView], alternative: &[ReplayView]) -> Vec<ReplayFigureView> {
+    let mut views = Vec::new();
+    for Section { title, figures } in sections(&[baseline, alternative]) {
+        views.extend(figures.into_iter().map(|mut it| {
+            let [baseline, alternative] = [0, 1].map(|side| it.values[side].take());
+            ReplayFigureView::new(title.to_lowercase(), it.name, baseline, alternative)
+        }));
+    }
+    views
 }
 
-/// Figures under a heading.
-pub(crate) struct Section {
-    pub title: &'static str,
-    pub figures: Vec<Figure>,
-}
-
-pub(crate) fn shown(value: &Value) -> &str {
-    value.as_ref().map_or("-", |it| &it.1)
-}
-
-impl Figure {
-    /// The second value relative to the first.
-    pub(crate) fn change(&self) -> String {
-        match &self.values[..] {
-            [Some((old, _)), Some((new, _))] if *old > 0.0 => {
-                format!("{:+.0}%", (new / old - 1.0) * 100.0)
-            }
-            _ => "-".to_owned(),
+fn tables(baseline: &[ReplayView], alternative: &[ReplayView]) -> Outcome<String> {
+    let tables = sections(&[baseline, alternative]).map(|section| {
+        let side = |side: usize| move |it: &Figure| it.show(it.values[side].as_ref());
+        let mut table = Table::plain(&section.figures).column(section.title, |it| &it.name);
+        table = if alternative.is_empty() {
+            table.column("MEDIAN", side(0))
+        } else {
+            table
+                .column("BASELINE", side(0))
+                .column("ALTERNATIVE", side(1))
+                .column("CHANGE", Figure::change)
+        };
+        if section.has_recorded() {
+            table = table.column("RECORDED", |it| it.show(it.recorded.as_ref()));
         }
-    }
-}
-
-impl Section {
-    pub(crate) fn has_recorded(&self) -> bool {
-        self.figures.iter().any(|it| it.recorded.is_some())
-    }
-}
-
-fn time(ms: Option<u64>) -> Value {
-    ms.map(|it| (it as f64, span(it)))
-}
-
-fn count(number: usize) -> Value {
-    Some((number as f64, number.to_string()))
-}
-
-fn overall(sides: &[&ReplayView]) -> Vec<Figure> {
-    let figure = |name: &str, value: &dyn Fn(&ReplayView) -> Value| Figure {
-        name: name.to_owned(),
-        values: sides.iter().map(|it| value(it)).collect(),
-        recorded: None,
-    };
-    let mut figures = vec![figure("jobs completed", &|it| count(it.completed))];
-    let outcomes = sides
-        .iter()
-        .flat_map(|it| &it.not_completed)
-        .map(|it| (&it.outcome, &it.reason));
-    for key in outcomes.collect::<BTreeSet<_>>() {
-        let jobs = |side: &ReplayView| {
-            count(
-                side.not_completed
-                    .iter()
-                    .filter(|it| (&it.outcome, &it.reason) == key)
-                    .map(|it| it.jobs)
-                    .sum(),
-            )
-        };
-        figures.push(figure(&format!("jobs {}: {}", key.0, key.1), &jobs));
-    }
-    figures.push(figure("duration", &|it| time(Some(it.duration_ms))));
-    for name in sides
-        .iter()
-        .flat_map(|it| &it.resources)
-        .filter(|it| it.used_hours > 0.0)
-        .map(|it| &it.name)
-        .collect::<BTreeSet<_>>()
-    {
-        let mut add = |what: &str, value: fn(&ReplayResourceView) -> (f64, String)| {
-            figures.push(figure(&format!("{name} {what}"), &|side| {
-                side.resources.iter().find(|it| it.name == *name).map(value)
-            }));
-        };
-        add("capacity", |it| (it.capacity, it.capacity.to_string()));
-        add("utilization", |it| {
-            (it.utilization, percent(it.utilization))
-        });
-        add("hours lost", |it| {
-            (it.lost_hours, format!("{:.1}", it.lost_hours))
-        });
-    }
-    figures
-}
-
-/// `value` gives a role's replayed and recorded figure.
-fn by_role(sides: &[&ReplayView], value: fn(&ReplayGroupView) -> [Value; 2]) -> Vec<Figure> {
-    let names: BTreeSet<_> = sides
-        .iter()
-        .flat_map(|it| &it.roles)
-        .map(|it| (natural(&it.name), &it.name))
-        .collect();
-    let figures = names
-        .into_iter()
-        .map(|it| Some(it.1))
-        .chain([None])
-        .map(|name| {
-            let groups = sides.iter().map(|side| {
-                name.map_or(Some(&side.total), |name| {
-                    side.roles.iter().find(|it| it.name == *name)
-                })
-            });
-            let (values, recorded): (Vec<Value>, Vec<Value>) = groups
-                .map(|it| it.map(value).unwrap_or_default())
-                .map(|[a, b]| (a, b))
-                .unzip();
-            Figure {
-                name: name.map_or("total", String::as_str).to_owned(),
-                values,
-                recorded: recorded.into_iter().flatten().next(),
-            }
-        });
-    figures.collect()
-}
-
-/// The whole cluster first, then the roles.
-pub(crate) fn sections(sides: &[&ReplayView]) -> [Section; 4] {
-    [
-        ("CLUSTER", overall(sides)),
-        (
-            "MEAN WAIT",
-            by_role(sides, |it| {
-                [it.wait.mean_ms, it.recorded_wait.mean_ms].map(time)
-            }),
-        ),
-        (
-            "P99 WAIT",
-            by_role(sides, |it| {
-                [it.wait.p99_ms, it.recorded_wait.p99_ms].map(time)
-            }),
-        ),
-        (
-            "PREEMPTIONS",
-            by_role(sides, |it| [count(it.preemptions), None]),
-        ),
-    ]
-    .map(|(title, figures)| Section { title, figures })
+        table.finish(None).text(&Style::default())
+    });
+    Ok(tables.into_iter().collect::<Outcome<Vec<_>>>()?.join("\n"))
 }
 
 impl ReplayComparisonView {
@@ -175,17 +75,19 @@ impl ReplayComparisonView {
     /// # Errors
     /// A table cannot be rendered.
     pub fn text(&self) -> Outcome<String> {
-        let tables = sections(&[&self.baseline, &self.alternative]).map(|section| {
-            let mut table = Table::plain(&section.figures)
-                .column(section.title, |it| &it.name)
-                .column("BASELINE", |it| shown(&it.values[0]))
-                .column("ALTERNATIVE", |it| shown(&it.values[1]))
-                .column("CHANGE", Figure::change);
-            if section.has_recorded() {
-                table = table.column("RECORDED", |it| shown(&it.recorded));
-            }
-            table.finish(None).text(&Style::default())
-        });
-        Ok(tables.into_iter().collect::<Outcome<Vec<_>>>()?.join("\n"))
+        tables(
+            slice::from_ref(&self.baseline),
+            slice::from_ref(&self.alternative),
+        )
+    }
+}
+
+impl ReplayRunsView {
+    /// The same tables, with medians and ranges.
+    ///
+    /// # Errors
+    /// A table cannot be rendered.
+    pub fn text(&self) -> Outcome<String> {
+        tables(&self.baseline, &self.alternative)
     }
 }

@@ -7,6 +7,7 @@
 pub mod cluster;
 pub mod comparison;
 pub mod engine;
+mod figures;
 mod input;
 mod owners;
 pub mod page;

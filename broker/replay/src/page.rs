@@ -4,7 +4,8 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use mete_cli::output::display::{local_time, span};
 use mete_model::Span;
 
-use crate::comparison::{SIDES, Section, sections, shown};
+use crate::comparison::SIDES;
+use crate::figures::{Section, sections};
 use crate::report::{ReplayView, resources};
 use crate::schedule::{End, Schedule};
 use crate::trace::Trace;
@@ -16,23 +17,23 @@ const POINTS: u32 = 200;
 const WIDTH: f64 = 800.0;
 const HEIGHT: f64 = 160.0;
 
-/// One replay.
+/// One configuration, and its runs.
 #[derive(Debug)]
 pub struct Side {
     /// Its nodes and policy.
     pub description: String,
-    /// Its input.
+    /// The input of its first run, which is the one that is plotted.
     pub trace: Trace,
-    /// Its result.
+    /// The result of that run.
     pub schedule: Schedule,
-    /// Its figures.
-    pub report: ReplayView,
+    /// The figures of each run. There is at least one.
+    pub reports: Vec<ReplayView>,
 }
 
 /// Renders the page.
 #[must_use]
 pub fn render(name: &str, sides: &[Side]) -> String {
-    let reports: Vec<&ReplayView> = sides.iter().map(|it| &it.report).collect();
+    let reports: Vec<&[ReplayView]> = sides.iter().map(|it| &it.reports[..]).collect();
     let names = if sides.len() > 1 {
         &SIDES[..]
     } else {
@@ -40,7 +41,7 @@ pub fn render(name: &str, sides: &[Side]) -> String {
     };
     let duration = reports
         .iter()
-        .map(|it| it.duration_ms)
+        .map(|it| it[0].duration_ms)
         .max()
         .unwrap_or(0)
         .max(1);
@@ -62,7 +63,7 @@ pub fn render(name: &str, sides: &[Side]) -> String {
                 h1 { "Replay of " (name) }
                 @for ((side, name), class) in sides.iter().zip(names).zip(SIDES) {
                     p { b.(class) { (name) } ": " (side.description) }
-                    @for warning in &side.report.warnings { p { "Warning: " (warning) } }
+                    @for warning in &side.reports[0].warnings { p { "Warning: " (warning) } }
                 }
                 (table(&cluster, names, false))
                 @for section in &roles { (table(section, names, true)) }
@@ -77,6 +78,9 @@ pub fn render(name: &str, sides: &[Side]) -> String {
                     "The plots count time from the first submission"
                     @if let Some(start) = sides.first().and_then(|it| it.trace.start) { ", at " (local_time(start.0)) }
                     ". Waits cover only the jobs that ended."
+                    @if let Some(runs) = reports.first().filter(|it| it.len() > 1) {
+                        " The tables have the median and range of " (runs.len()) " runs, and the plots show the first."
+                    }
                 }
             }
         }
@@ -90,7 +94,7 @@ fn table(section: &Section, names: &[&str], has_bars: bool) -> Markup {
         .iter()
         .flat_map(|it| it.values.iter().chain([&it.recorded]));
     let (max, has_recorded) = (
-        values.flatten().map(|it| it.0).fold(1.0, f64::max),
+        values.flatten().map(|it| it.median).fold(1.0, f64::max),
         section.has_recorded(),
     );
     html! {
@@ -104,12 +108,12 @@ fn table(section: &Section, names: &[&str], has_bars: bool) -> Markup {
             } }
             tbody { @for figure in &section.figures { tr {
                 th { (figure.name) }
-                @for value in &figure.values { td { (shown(value)) } }
+                @for value in &figure.values { td { (figure.show(value.as_ref())) } }
                 @if names.len() > 1 { td { (figure.change()) } }
-                @if has_recorded { td { (shown(&figure.recorded)) } }
+                @if has_recorded { td { (figure.show(figure.recorded.as_ref())) } }
                 @if has_bars { td.bars {
                     @for (value, class) in figure.values.iter().zip(SIDES).chain([(&figure.recorded, "recorded")]) {
-                        @if let Some((number, _)) = value { div.(class) style=(format!("width:{:.1}%", number / max * 100.0)) {} }
+                        @if let Some(range) = value { div.(class) style=(format!("width:{:.1}%", range.median / max * 100.0)) {} }
                     }
                 } }
             } } }
@@ -126,7 +130,7 @@ fn waiting(side: &Side) -> Vec<Period> {
         let begins =
             std::iter::once(job.submitted).chain(history.attempts.iter().map(|it| it.ended));
         let last =
-            matches!(history.end, End::Unfinished(_)).then_some(Span(side.report.duration_ms));
+            matches!(history.end, End::Unfinished(_)).then_some(Span(side.reports[0].duration_ms));
         periods.extend(
             begins
                 .zip(history.attempts.iter().map(|it| it.started).chain(last))

@@ -7,7 +7,7 @@ use mete_cli::output::{Style, Table};
 use crate::report::{ReplayGroupView, ReplayView};
 
 impl ReplayView {
-    /// A summary, and tables of resources, roles and users.
+    /// A summary, and tables of resources, roles, users and losses.
     ///
     /// # Errors
     /// A table cannot be rendered.
@@ -29,13 +29,34 @@ impl ReplayView {
             .column("HOURS USED", |it| format!("{:.1}", it.used_hours))
             .column("HOURS LOST", |it| format!("{:.1}", it.lost_hours));
         let roles: Vec<_> = self.roles.iter().chain([&self.total]).cloned().collect();
-        let parts = [
+        let mut parts = vec![
             summary,
             resources.finish(None).text(&Style::default())?,
             groups("ROLE", &roles)?,
             groups("USER", &self.users)?,
         ];
+        if !self.largest_losses.is_empty() {
+            parts.push(self.losses()?);
+        }
         Ok(parts.join("\n"))
+    }
+
+    fn losses(&self) -> Outcome<String> {
+        let table = Table::plain(&self.largest_losses)
+            .column("LARGEST LOSSES", |it| {
+                let mut names = self.resources.iter().map(|it| &it.name);
+                let first = names.find(|name| it.lost_hours[*name] > 0.0);
+                first.map_or_else(String::new, |name| {
+                    format!("{:.1} {name} hours", it.lost_hours[name])
+                })
+            })
+            .column("ROLE", |it| &it.role)
+            .column("USER", |it| &it.user)
+            .column("SUBMITTED", |it| span(it.submitted_ms))
+            .column("PREEMPTED", |it| span(it.preempted_ms))
+            .column("RAN", |it| span(it.ran_ms))
+            .column("RULE", |it| &it.rule);
+        table.finish(None).text(&Style::default())
     }
 }
 
@@ -58,7 +79,9 @@ fn groups(header: &'static str, groups: &[ReplayGroupView]) -> Outcome<String> {
         .column("P50", |it| time(it.owner_wait.p50_ms))
         .column("P99", |it| time(it.owner_wait.p99_ms))
         .column("LATE", |it| it.late_returns)
-        .column("PREEMPTIONS", |it| it.preemptions);
+        .column("PREEMPTIONS", |it| it.preemptions)
+        .column("OWNED PREEMPTED", |it| it.owned_preempted)
+        .column("MEAN DELAY", |it| time(it.delay.mean_ms));
     if groups.iter().any(|it| it.recorded_wait.jobs > 0) {
         table = table.column("RECORDED WAIT", |it| time(it.recorded_wait.mean_ms));
     }

@@ -1,17 +1,21 @@
 //! The figures of a replay, as `mete replay -o json` prints them.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use mete_cli::output::display::natural;
 use mete_cli::view;
-use mete_model::ClassPath;
 use mete_model::quota::{Cause, Kind};
+use mete_model::{ClassPath, Span};
 
 use crate::owners::{self, Ownership};
 use crate::schedule::{Attempt, End, History, Schedule};
 use crate::trace::{Job, Trace};
 
 const HOUR_MS: f64 = 3_600_000.0;
+
+/// How many preempted attempts a report lists.
+const LISTED_LOSSES: usize = 5;
 
 /// A job and what happened to it.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +56,8 @@ view! {
         roles: Vec<ReplayGroupView> = groups(&jobs, &resources, |job| job.role.as_str()),
         users: Vec<ReplayGroupView> = groups(&jobs, &resources, |job| &job.user),
         rules: Vec<ReplayRuleView> = rules(&jobs, &resources),
+        /// The preempted attempts that lost the most work, largest first.
+        largest_losses: Vec<ReplayLossView> = largest_losses(&jobs, &resources),
         warnings: Vec<String> = [&trace.warnings[..], &schedule.warnings].concat(),
     }
 
@@ -80,12 +86,19 @@ view! {
             .iter()
             .map(|it| (it.name.to_owned(), rounded(it.hours(jobs, |_| true))))
             .collect(),
-        wait: ReplayWaitView = ReplayWaitView::new(&waits(jobs, Ownership::Borrower)),
-        owner_wait: ReplayWaitView = ReplayWaitView::new(&waits(jobs, Ownership::Owner)),
+        wait: ReplayWaitView = ReplayWaitView::new(&times(jobs, Ownership::Borrower, History::wait)),
+        owner_wait: ReplayWaitView = ReplayWaitView::new(&times(jobs, Ownership::Owner, History::wait)),
+        /// The waits, plus the time of the attempts that were lost.
+        delay: ReplayWaitView = ReplayWaitView::new(&times(jobs, Ownership::Borrower, History::delay)),
         /// The waits in the trace, if it has any.
         recorded_wait: ReplayWaitView = ReplayWaitView::new(&recorded_waits(jobs)),
         late_returns: usize = jobs.iter().filter(|it| it.ownership == Ownership::LateOwner).count(),
         preemptions: usize = jobs.iter().map(|it| it.history.preemptions()).sum(),
+        /// The owners' jobs that were preempted at least once.
+        owned_preempted: usize = jobs
+            .iter()
+            .filter(|it| it.ownership >= Ownership::Owner && it.history.preemptions() > 0)
+            .count(),
         lost_hours: BTreeMap<String, f64> = resources
             .iter()
             .map(|it| (it.name.to_owned(), rounded(it.hours(jobs, |it| it.is_some()))))
@@ -101,6 +114,21 @@ view! {
             .collect(),
     }
 
+    struct ReplayLossView(job: &Job, attempt: &Attempt, cause: Cause, resources: &[Resource]) {
+        role: String = job.role.to_string(),
+        user: String = job.user.clone(),
+        /// Since the first submission.
+        submitted_ms: u64 = job.submitted.0,
+        /// Since the first submission.
+        preempted_ms: u64 = attempt.ended.0,
+        ran_ms: u64 = attempt.ended.0 - attempt.started.0,
+        rule: String = cause.to_string(),
+        lost_hours: BTreeMap<String, f64> = resources
+            .iter()
+            .map(|it| (it.name.to_owned(), rounded(it.to_hours(it.work(attempt)))))
+            .collect(),
+    }
+
     struct ReplayWaitView(sorted: &[u64]) {
         jobs: usize = sorted.len(),
         mean_ms: Option<u64> = sorted.iter().sum::<u64>().checked_div(sorted.len() as u64),
@@ -112,13 +140,36 @@ view! {
 impl Resource {
     /// The resource-hours of the attempts that are selected by the rule that preempted them.
     fn hours(&self, jobs: &[Replayed<'_>], selects: impl Fn(Option<Cause>) -> bool) -> f64 {
-        let work = |it: &Attempt| {
-            u128::from(it.ended.0 - it.started.0) * u128::from(it.held.get(&self.kind))
-        };
         let attempts = jobs.iter().flat_map(|it| &it.history.attempts);
         let selected = attempts.filter(|it| selects(it.preempted_by));
-        selected.map(work).sum::<u128>() as f64 / self.unit / HOUR_MS
+        self.to_hours(selected.map(|it| self.work(it)).sum())
     }
+
+    /// The amount that an attempt held, times its milliseconds.
+    fn work(&self, attempt: &Attempt) -> u128 {
+        u128::from(attempt.ended.0 - attempt.started.0) * u128::from(attempt.held.get(&self.kind))
+    }
+
+    fn to_hours(&self, work: u128) -> f64 {
+        work as f64 / self.unit / HOUR_MS
+    }
+}
+
+/// Attempts are compared by their GPU-hours, and those without GPUs by their CPU-hours.
+fn largest_losses(jobs: &[Replayed<'_>], resources: &[Resource]) -> Vec<ReplayLossView> {
+    let attempts = jobs.iter().flat_map(|it| {
+        let attempts = it.history.attempts.iter();
+        attempts.filter_map(|attempt| Some((it.job, attempt, attempt.preempted_by?)))
+    });
+    let mut losses: Vec<_> = attempts.collect();
+    losses.sort_by_cached_key(|(_, attempt, _)| {
+        let work: Vec<u128> = resources.iter().map(|it| it.work(attempt)).collect();
+        Reverse(work)
+    });
+    let largest = losses.into_iter().take(LISTED_LOSSES);
+    largest
+        .map(|(job, attempt, cause)| ReplayLossView::new(job, attempt, cause, resources))
+        .collect()
 }
 
 /// The largest part of any resource that the jobs used during the replay.
@@ -224,14 +275,18 @@ fn groups(
     views
 }
 
-/// The sorted waits of the ended jobs with at least this ownership.
-fn waits(jobs: &[Replayed<'_>], min: Ownership) -> Vec<u64> {
+/// The sorted waits or delays of the ended jobs with at least this ownership.
+fn times(
+    jobs: &[Replayed<'_>],
+    min: Ownership,
+    time: fn(&History, Span) -> Option<Span>,
+) -> Vec<u64> {
     let jobs = jobs.iter().filter(|it| it.ownership >= min);
-    let mut waits: Vec<u64> = jobs
-        .filter_map(|it| Some(it.history.wait(it.job.submitted)?.0))
+    let mut times: Vec<u64> = jobs
+        .filter_map(|it| Some(time(it.history, it.job.submitted)?.0))
         .collect();
-    waits.sort_unstable();
-    waits
+    times.sort_unstable();
+    times
 }
 
 /// The same jobs' sorted waits in the trace.

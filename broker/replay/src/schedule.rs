@@ -78,6 +78,13 @@ impl History {
         Some(Span(self.ended()?.0.saturating_sub(submitted.0 + ran)))
     }
 
+    /// How much later it ended than on an idle cluster: its wait, and the attempts that were lost.
+    #[must_use]
+    pub fn delay(&self, submitted: Span) -> Option<Span> {
+        let last = self.ended().and(self.attempts.last())?;
+        Some(Span(last.started.0.saturating_sub(submitted.0)))
+    }
+
     /// How often it was preempted.
     #[must_use]
     pub fn preemptions(&self) -> usize {

@@ -17,6 +17,7 @@ use mete_model::policy::Policy;
 use mete_model::{Bytes, ClassPath, MilliCpu, RolePath, Span, Timestamp};
 use mete_proto::batch::v1::QueriedJob;
 use mete_proto::types::v1::Constraints;
+use mete_simulator::random::Rng;
 
 use crate::input;
 
@@ -25,6 +26,9 @@ pub(crate) const MAX_TASKS: u32 = 10_000;
 
 /// The most jobs of a trace, counting each element of an array.
 const MAX_JOBS: u64 = 2_000_000;
+
+/// [`Trace::jittered`] delays a submission by fewer seconds than this.
+const JITTER_SECONDS: u64 = 60;
 
 /// What the processors of an SWF trace are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -232,6 +236,21 @@ impl Trace {
             &mut Roles::default(),
         )?;
         Self::default().with(path, records)
+    }
+
+    /// The same jobs, each submitted up to a minute later. An array moves as a whole.
+    #[must_use]
+    pub fn jittered(&self, seed: u64) -> Self {
+        let (mut trace, mut random, mut delay) = (self.clone(), Rng::new(seed), Span::ZERO);
+        for job in &mut trace.jobs {
+            if job.element.is_none_or(|it| it.index == 0) {
+                delay = Span::seconds(random.below(JITTER_SECONDS));
+            }
+            job.submitted.0 += delay.0;
+        }
+        // The sort is stable, so the elements of an array still follow each other.
+        trace.jobs.sort_by_key(|job| job.submitted);
+        trace
     }
 
     /// Skips the jobs that are submitted after `end`.

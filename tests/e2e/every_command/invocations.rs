@@ -541,6 +541,12 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<Invocation<'_>> {
         ),
         (
             "replay",
+            vec![&fixture.trace, "--nodes=2", "--runs=2"],
+            0,
+            Kind("ReplayRuns"),
+        ),
+        (
+            "replay",
             vec![&fixture.trace, "--nodes", "2"],
             0,
             Kind("Replay"),

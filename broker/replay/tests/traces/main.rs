@@ -4,6 +4,7 @@ mod fair_share;
 mod formats;
 mod policy;
 mod results;
+mod runs;
 mod sacct;
 mod skipping;
 

@@ -72,6 +72,45 @@ fn preemption_loses_work() {
 }
 
 #[test]
+fn lost_attempts_count_as_delay() {
+    // The guest is preempted after 1h, 3h and 2h, and each time waits for the owner's hour.
+    let jobs = "submit,runtime,user,role,gpus\n0,4h,u1,guest,8\n\
+        50m,1h,u2,owner,8\n290m,1h,u2,owner,8\n470m,1h,u2,owner,8";
+    let report = replay(&[NODE, OWNER], jobs);
+    let minutes = |ms: Option<u64>| ms.map(|it| it / 60_000);
+    let guest = &report.roles[0];
+    assert_eq!(minutes(guest.wait.mean_ms), Some(180));
+    assert_eq!(minutes(guest.delay.mean_ms), Some(540));
+    assert_eq!((guest.preemptions, guest.owned_preempted), (3, 0));
+    let losses = report.largest_losses.iter().map(|it| {
+        let times = [it.preempted_ms, it.ran_ms].map(|ms| (ms + 30_000) / 60_000);
+        (it.user.as_str(), times, it.lost_hours["gpu"].round())
+    });
+    assert_eq!(
+        losses.collect::<Vec<_>>(),
+        [
+            ("u1", [300, 180], 24.0),
+            ("u1", [480, 120], 16.0),
+            ("u1", [60, 60], 8.0)
+        ]
+    );
+    assert!(report.text().expect("a text").contains("24.0 gpu hours"));
+}
+
+#[test]
+fn preempted_owned_jobs_are_counted() {
+    let trace = trace("submit,runtime,role,gpus\n0,3h,guest,4\n1,3h,guest,4\n1h,1h,owner,8");
+    let schedule = engine::replay(&trace.jobs, &cluster(&[NODE, OWNER].concat()), Pace::Skip);
+    let mut schedule = schedule.expect("a schedule");
+    // Had the guest owned what its first job holds, that job would count.
+    let guarantee = schedule.jobs[0].attempts[0].held.clone();
+    let guest = trace.jobs[0].role.clone();
+    schedule.roles.insert(guest, (guarantee, Span::ZERO));
+    let total = ReplayView::new("jobs", &trace, &schedule).total;
+    assert_eq!((total.preemptions, total.owned_preempted), (2, 1));
+}
+
+#[test]
 fn whole_gang_is_lost() {
     let nodes = "nodes.n = { count = 2, cpus = 16, gpus = 8 }\n";
     let jobs = "submit,runtime,role,gpus\n0,2h,guest,16\n50m,1h,owner,1";
