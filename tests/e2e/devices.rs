@@ -354,9 +354,11 @@ rules = ["gpu/large:memory_gib>=40"]"#
         site.mete(&[&["run"], flags, &["--", "printenv", "CARDS"]].concat())
             .done()
     };
-    assert_eq!(cards(&["--device=gpu/large=1"]), "c3");
     assert_eq!(cards(&["--device=gpu=2"]), "a1,b1");
     assert_eq!(cards(&["--device=gpu=1"]), "c3", "no pair is split");
+    assert_eq!(cards(&["--device=gpu/large=1"]), "c3");
+    let plain = cards(&["--device=gpu=1"]);
+    assert_eq!(plain, "a1", "a model that is in demand is left free");
     assert_eq!(
         cards(&["--device=gpu=1", "--constraint=dev/gpu:memory_gib<40"]),
         "a1"

@@ -26,15 +26,12 @@ fn stubs(site: &Site) -> Option<PathBuf> {
     }
     let stubs = site.path("stubs");
     std::fs::create_dir(&stubs).expect("a folder for the stubs");
-    let output = Command::new(&python)
-        .args(["-m", "grpc_tools.protoc", "-I", "proto"])
-        .arg(format!("--python_out={}", stubs.display()))
-        .arg(format!("--grpc_python_out={}", stubs.display()))
-        .args([
-            "mete/types/v1/types.proto",
-            "mete/types/v1/containers.proto",
-            "mete/framework/v1/framework.proto",
-        ])
+    // The command in the example's header.
+    let script = r#""$0" -m grpc_tools.protoc -Iproto --python_out="$1" --grpc_python_out="$1" \
+        proto/mete/types/v1/*.proto proto/mete/framework/v1/framework.proto"#;
+    let output = Command::new("sh")
+        .args(["-c", script])
+        .args([&python, &stubs])
         .current_dir(root())
         .output()
         .expect("the generator starts");
