@@ -62,6 +62,9 @@ class Site:
         """Start a command. A single string is a line of bash; `env` adds variables."""
         args = ["bash", "-c", *command] if len(command) == 1 else list(map(str, command))
         options = {"cwd": self.directory, "stdin": subprocess.DEVNULL, "text": True, **options}
+        if options["text"]:
+            # Slurm lists other tests' jobs with the bytes that they were given.
+            options.setdefault("errors", "surrogateescape")
         return subprocess.Popen([*self.prefix, *args], env=self.env | (env or {}), **options)
 
     def run(self, *command, check=True, input="", timeout=120, **options):

@@ -131,6 +131,9 @@ def test_mpi_across_containers(site):
 def test_unprivileged_user_becomes_root():
     with sites.start_mete(secure=True) as secure:
         site = with_root_directory(secure.in_new_directory())
+        # Its tasks may be unable to enter the home directory that holds the tools.
+        tools = shutil.copytree(APPTAINER.resolve().parent, site.directory / "tools", symlinks=True)
+        site.env["PATH"] = site.env["PATH"].replace(str(APPTAINER.resolve()), str(tools / "bin"))
         image = enroot_image(site)
         plain, remapped = output(site, f"srun {image} id -u; srun {image} --container-remap-root id -u")
         assert (plain != "0", remapped) == (True, "0")
