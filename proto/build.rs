@@ -3,6 +3,23 @@
 
 use std::path::{Path, PathBuf};
 
+const EQ_AND_HASH: &str = "#[derive(Eq, Hash)]";
+
+/// These traits are public API. prost omits them once a field is a repeated message, and then from
+/// every message that contains this one too.
+const HASHABLE: [&str; 10] = [
+    ".mete.batch.v1.Element",
+    ".mete.batch.v1.EndedElement",
+    ".mete.internal.v1.CheckpointUpdate",
+    ".mete.internal.v1.ContainerEnd",
+    ".mete.internal.v1.ExitRecord",
+    ".mete.internal.v1.ShimSessionEvent",
+    ".mete.internal.v1.StoredStatus",
+    ".mete.types.v1.Status",
+    ".mete.types.v1.StatusDetails",
+    ".mete.types.v1.Steps",
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?);
     let mut files = Vec::new();
@@ -19,15 +36,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         out.join("descriptors.bin"),
         prost::Message::encode_to_vec(&descriptors),
     )?;
-    tonic_prost_build::configure()
+    let builder = tonic_prost_build::configure();
+    HASHABLE
+        .iter()
+        .fold(builder, |it, name| it.message_attribute(name, EQ_AND_HASH))
         .bytes(".")
         // In key order: equal messages have equal bytes, and the model keeps the same maps.
         .btree_map(".")
-        // These traits are public API, and prost omits them once a field is a repeated message.
-        .message_attribute(".mete.batch.v1.Element", "#[derive(Eq, Hash)]")
-        .message_attribute(".mete.batch.v1.EndedElement", "#[derive(Eq, Hash)]")
-        .message_attribute(".mete.types.v1.Steps", "#[derive(Eq, Hash)]")
-        .message_attribute(".mete.types.v1.StatusDetails", "#[derive(Eq, Hash)]")
+        .enum_attribute(".mete.internal.v1.ShimSessionEvent.what", EQ_AND_HASH)
         // Rarely set, and larger than the rest of their messages.
         .boxed(".mete.types.v1.RoleQuota.sharing")
         .boxed(".mete.types.v1.RootQuota.sharing")
