@@ -65,7 +65,7 @@ def test_heat_map_shows_where_a_task_fits(show):
         expect(page.locator(f"#node-{node}")).to_have_text("25")
         expect(page.locator("#node-f00001")).to_have_text("!")
         audit(page, "nodes-many")
-        page.get_by_role("link", name="GPU").click()
+        page.get_by_role("link", name="GPU", exact=True).click()
         expect(page.locator(f"#node-{node} span")).to_have_text("75% · 1 free")
         for room, result in [("gpu=2", "on 59 nodes"), ("cpu=12, mem=4G", "on 60 nodes"), ("many", "Room for: ")]:
             page.get_by_label("Room for").fill(room)
