@@ -250,6 +250,11 @@ impl Trace {
         }
         // The sort is stable, so the elements of an array still follow each other.
         trace.jobs.sort_by_key(|job| job.submitted);
+        // Times still count from the first submission, so no end can precede all jobs.
+        let first = trace.jobs.first().map_or(0, |job| job.submitted.0);
+        for job in &mut trace.jobs {
+            job.submitted.0 -= first;
+        }
         trace
     }
 

@@ -22,6 +22,7 @@ fn jitter_moves_whole_arrays_by_under_a_minute() {
         let jittered = trace.jittered(seed);
         assert_eq!(jittered, trace.jittered(seed));
         assert!(jittered.jobs.is_sorted_by_key(|job| job.submitted));
+        assert_eq!(jittered.jobs[0].submitted.0, 0);
         let arrays = jittered.jobs.chunk_by(|a, b| a.runtime == b.runtime);
         let order = arrays.map(|array| {
             let own = trace
@@ -34,7 +35,7 @@ fn jitter_moves_whole_arrays_by_under_a_minute() {
                     (new.element, new.submitted),
                     (old.element, array[0].submitted)
                 );
-                assert!((0..60_000).contains(&(new.submitted.0 - old.submitted.0)));
+                assert!(new.submitted.0.abs_diff(old.submitted.0) < 60_000);
             }
             array[0].runtime
         });
