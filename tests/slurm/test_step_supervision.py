@@ -204,6 +204,9 @@ def test_steps_with_an_earlier_release():
         site = shared.in_new_directory()
         command, _ = site.cluster._commands["n2"]
         command[command.index(site.cluster.binary)] = earlier
+        # The first release has no flags to turn off what it cannot do.
+        usage = subprocess.check_output([earlier, "agent", "start", "--help"], text=True)
+        command[:] = [it for it in command if not str(it).endswith("=off") or f"{it.partition('=')[0]} " in usage]
         site.cluster.restart("n2")
         if site.run("srun -w n2 true", check=False).returncode:
             pytest.skip("that release has no steps")
