@@ -76,6 +76,7 @@ pub mod reclaim;
 pub mod reference;
 pub mod reservation;
 pub mod round;
+pub mod schedule;
 mod scratch;
 mod search;
 mod share;

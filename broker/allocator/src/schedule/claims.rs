@@ -1,0 +1,159 @@
+//! What a claim may ask for: how many of its tasks still need room, and whose guarantee it may invoke.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use mete_model::device::WHOLE;
+use mete_model::quota::{Charge, Kind, RoleQuota};
+
+use super::cluster::{Booking, ClaimKey, Cluster, Origin, Request};
+use super::input::{Progress, Rule};
+use super::ledger::ROOT;
+use crate::quota::ownership::{leading_kinds, owned_tasks};
+
+/// The guarantees that an owner invokes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reach {
+    Own,
+    /// Its ancestors', up to its part by weight.
+    Part,
+    Ancestors,
+}
+
+pub(super) type Stage = (Rule, Reach);
+
+impl<'a> Cluster<'a> {
+    /// A new booking without slots, for `count` tasks that start together.
+    pub(super) fn book(
+        &mut self,
+        request: &Rc<Request<'a>>,
+        (rule, scope): (Rule, usize),
+        count: u32,
+    ) -> usize {
+        let grace = self.ledger.roles[request.role]
+            .quota(self.view)
+            .map(|it| it.grace);
+        let booking = Booking {
+            request: Rc::clone(request),
+            rule,
+            scope,
+            deadline: self
+                .view
+                .now()
+                .after(grace.unwrap_or_else(|| RoleQuota::default().grace)),
+            ticket: None,
+            progress: Progress::Planned,
+            offered: 0,
+            gang: (count > 1).then(|| self.new_gang(count as usize)),
+            named: Vec::new(),
+            avoided: Vec::new(),
+            slots: Vec::new(),
+        };
+        self.bookings.push(booking);
+        self.bookings.len().saturating_sub(1)
+    }
+
+    /// How many of the tasks that the view has waiting for a claim have a placement or a slot.
+    pub(super) fn served(&self, claim: ClaimKey<'a>) -> u32 {
+        let bookings: BTreeSet<usize> = self
+            .starting(claim)
+            .filter_map(|it| self.tasks[it].booking())
+            .collect();
+        let offered = bookings.into_iter().map(|it| self.bookings[it].offered);
+        let all = u32::try_from(self.starting(claim).count()).unwrap_or(u32::MAX);
+        offered.fold(all, u32::saturating_sub)
+    }
+
+    /// Those of them that the caps do not count yet.
+    pub(super) fn newly_served(&self, claim: ClaimKey<'a>) -> u32 {
+        let is_new = |it: &usize| match self.tasks[*it].origin {
+            Origin::Slot(booking) => self.bookings[booking].ticket.is_none(),
+            Origin::Running(_) | Origin::Offer | Origin::Placement(_) => true,
+        };
+        u32::try_from(self.starting(claim).filter(is_new).count()).unwrap_or(u32::MAX)
+    }
+
+    /// How many tasks of a claim must start together next.
+    pub(super) fn next_size(&self, request: &Request<'a>) -> u32 {
+        let min = request.claim.terms.min;
+        if min <= 1 {
+            return 1;
+        }
+        let members = u32::try_from(self.members(request).len()).unwrap_or(u32::MAX);
+        min.saturating_sub(members).max(1)
+    }
+
+    /// The scopes in which a stage may book `count` more tasks of a request.
+    pub(super) fn scopes_of(
+        &self,
+        request: &Request<'a>,
+        (rule, reach): Stage,
+        count: u32,
+    ) -> Vec<usize> {
+        let (task, role) = (
+            (request.role, &request.charge),
+            &self.ledger.roles[request.role],
+        );
+        match rule {
+            Rule::Guarantee | Rule::Swap if request.claim.terms.no_reclaim => {
+                match (reach, role.unassigned) {
+                    (Reach::Own, None) => self.scopes(task, reach, count),
+                    // No child can take back what it was never promised.
+                    (Reach::Ancestors, Some(unassigned)) => {
+                        let left = owned_tasks(unassigned, &request.charge, &|kind| {
+                            role.counted.get(kind)
+                        });
+                        role.parent.filter(|_| left >= count).into_iter().collect()
+                    }
+                    (Reach::Own | Reach::Part | Reach::Ancestors, _) => Vec::new(),
+                }
+            }
+            Rule::Guarantee | Rule::Swap => self.scopes(task, reach, count),
+            Rule::FairShare | Rule::Move if !role.is_due(&request.charge, count) => Vec::new(),
+            Rule::IdleGpus
+            | Rule::Band
+            | Rule::FairShare
+            | Rule::Move
+            | Rule::IdleRoom
+            | Rule::Limit => vec![request.role],
+        }
+    }
+
+    /// All roles whose guarantee a request may invoke, nearest first.
+    pub(super) fn all_scopes(&self, request: &Request<'a>, count: u32) -> Vec<usize> {
+        let reaches = [Reach::Own, Reach::Ancestors].into_iter();
+        reaches
+            .flat_map(|it| self.scopes_of(request, (Rule::Guarantee, it), count))
+            .collect()
+    }
+
+    /// The roles in reach whose guarantee or nodes may hold `count` more tasks, nearest first.
+    pub(super) fn scopes(
+        &self,
+        (leaf, task): (usize, &Charge),
+        reach: Reach,
+        count: u32,
+    ) -> Vec<usize> {
+        let role = &self.ledger.roles[leaf];
+        if reach == Reach::Part
+            && owned_tasks(&role.part, task, &|kind| role.counted.get(kind)) < count
+        {
+            return Vec::new();
+        }
+        // A fraction costs nothing on a device that its role occupies already.
+        let is_fraction = task.iter().any(|(kind, amount)| {
+            matches!(kind, Kind::Device(_)) && !amount.is_multiple_of(WHOLE.into())
+        });
+        let in_reach = self
+            .ledger
+            .path(leaf)
+            .filter(|it| *it != ROOT && (*it == leaf) == (reach == Reach::Own));
+        let scopes = in_reach.filter(|scope| {
+            let role = &self.ledger.roles[*scope];
+            role.has_nodes
+                || role.tasks_left(task) >= count
+                || is_fraction && !leading_kinds(&role.guarantee, task).is_empty()
+        });
+        scopes.collect()
+    }
+}

@@ -1,0 +1,186 @@
+//! Enters the open tickets as bookings, so that they keep their victims and deadlines.
+
+use std::collections::BTreeMap;
+
+use mete_model::quota::Charge;
+use mete_model::{Resources, Timestamp};
+
+use super::cluster::{Cluster, Tenure};
+use super::input::{Progress, Rights, Rule, Ticket};
+use super::ledger::Bounds;
+use super::price::Standing;
+use super::search::missing;
+
+impl<'a> Cluster<'a> {
+    /// Enters the open tickets. Those without a claim go first, since any other may count on their victims.
+    pub(super) fn keep_tickets(&mut self) {
+        let (evictions, others): (Vec<_>, Vec<_>) =
+            self.work.tickets.iter().partition(|it| it.claim.is_none());
+        evictions
+            .into_iter()
+            .chain(others)
+            .for_each(|it| self.keep(it));
+    }
+
+    /// Books as much of an open ticket as its rule still allows. Its other tasks wait like any others.
+    fn keep(&mut self, ticket: &'a Ticket) {
+        let victims = ticket.victims.iter();
+        let victims: Vec<usize> = victims
+            .filter_map(|it| self.noticed.get(&(it.0, &it.1)).copied())
+            .collect();
+        let Some((framework, id)) = &ticket.claim else {
+            let reachable = victims
+                .into_iter()
+                .filter(|it| self.tasks[*it].tenure != Tenure::Lost);
+            return self.end(&reachable.collect::<Vec<_>>(), ticket.deadline, None);
+        };
+        let Some(request) = self.request(*framework, id, Rights::default()) else {
+            return;
+        };
+        let is_committed = ticket.progress == Progress::Committed;
+        let count = if is_committed && ticket.offered > 0 {
+            1
+        } else {
+            self.next_size(&request)
+        };
+        let mut choices = Vec::new();
+        if matches!(ticket.rule, Rule::Guarantee | Rule::Swap) && !is_committed {
+            choices.extend(
+                self.all_scopes(&request, count)
+                    .into_iter()
+                    .map(|it| (Rule::Swap, it)),
+            );
+            // If other jobs have filled the guarantee, a band may still take the same victims.
+            choices.push((Rule::Band, request.role));
+        } else {
+            choices.push((ticket.rule, request.role));
+        }
+        let bookings: Vec<usize> = choices
+            .into_iter()
+            .map(|it| self.book(&request, it, count))
+            .collect();
+        for &booking in &bookings {
+            let by = &mut self.bookings[booking];
+            (by.ticket, by.deadline) = (ticket.id, ticket.deadline);
+            (by.progress, by.offered) = (ticket.progress, ticket.offered);
+            by.named.clone_from(&victims);
+        }
+        // The first choice that keeps the most slots wins.
+        let mut best = (0, None);
+        for booking in bookings {
+            let start = self.checkpoint();
+            let kept = self.restore(booking, ticket, &victims);
+            if kept == ticket.slots.len() && kept >= count as usize {
+                return;
+            }
+            self.roll_back(start);
+            if kept > best.0 && kept >= count as usize {
+                best = (kept, Some(booking));
+            }
+        }
+        if let (_, Some(booking)) = best {
+            self.restore(booking, ticket, &victims);
+        }
+    }
+
+    /// Ends those of a ticket's victims that a booking may take, and adds the slots that then fit.
+    fn restore(&mut self, booking: usize, ticket: &Ticket, victims: &[usize]) -> usize {
+        let (start, deadline) = (self.checkpoint(), ticket.deadline);
+        let slots = ticket.slots.iter();
+        let slots: Vec<(usize, &Resources)> = slots
+            .filter_map(|(agent, it)| Some((self.node_of(*agent)?, it)))
+            .collect();
+        let short = self.shortage_of(booking, &slots);
+        let scope = self.bookings[booking].scope;
+        let mut victims = victims.to_vec();
+        victims.sort_by_key(|it| self.standing(&self.tasks[*it], scope));
+        let mut is_swap = false;
+        for index in victims {
+            let task = &self.tasks[index];
+            if !task.stays() && !task.is_in_way(deadline) || task.tenure == Tenure::Lost {
+                continue;
+            }
+            let is_owned = self.standing(task, scope) == Standing::Owned;
+            let is_settled = ticket.progress > Progress::Planned || !task.stays();
+            let unit = self.ending_with(index);
+            let is_taken = (is_settled || self.may_take_all(booking, &unit))
+                && self.attempt(|cluster| {
+                    cluster.end(&unit, deadline, Some(booking));
+                    is_settled || cluster.is_lawful(booking, &unit, &short)
+                });
+            is_swap |= is_taken && is_owned;
+        }
+        let is_committed = ticket.progress == Progress::Committed;
+        for (node, resources) in slots {
+            let slot = self.slot(booking, node, resources.clone());
+            // A signalled victim is awaited however long it takes.
+            let at = if is_committed {
+                Timestamp(u64::MAX)
+            } else {
+                deadline
+            };
+            let bounds = if is_committed {
+                Bounds::Limits
+            } else {
+                slot.bounds()
+            };
+            let has_quota = slot
+                .charge
+                .iter()
+                .all(|it| self.ledger.exceeded_by(slot.role, it, bounds).is_none());
+            if has_quota
+                && self.room(node, at).contains(resources)
+                && (is_committed || self.is_entitled(booking, &slot))
+            {
+                self.add(slot);
+            }
+        }
+        if self.bookings[booking].gang.is_some() {
+            self.mark_unstarted(self.slots(booking).collect());
+        }
+        let by = &self.bookings[booking];
+        let ends_anything = || {
+            self.victims_since(start)
+                .iter()
+                .any(|it| self.tasks[*it].ends_for() == Some(booking))
+        };
+        if by.rule == Rule::Band && ticket.rule != Rule::Band && !ends_anything() {
+            return 0;
+        }
+        if is_swap && by.rule == Rule::Swap {
+            self.promote();
+        }
+        self.slots(booking).count()
+    }
+
+    /// The kinds that some slots lack before any victim ends.
+    fn shortage_of(&self, booking: usize, slots: &[(usize, &Resources)]) -> Charge {
+        let (by, mut needs) = (&self.bookings[booking], BTreeMap::<usize, Charge>::new());
+        for (node, slot) in slots {
+            needs.entry(*node).or_default().add(&Charge::of(slot));
+        }
+        let (mut short, mut all) = (Charge::default(), Charge::default());
+        for (node, need) in &needs {
+            short.add(&missing(need, &Charge::of(&self.room(*node, by.deadline))));
+            all.add(need);
+        }
+        let roles = self
+            .ledger
+            .path(by.request.role)
+            .map(|it| &self.ledger.roles[it]);
+        for role in roles {
+            let limits = role.limit.iter().filter(|(kind, _)| all.get(kind) > 0);
+            let over = limits.map(|(kind, limit)| {
+                (
+                    kind.clone(),
+                    role.used
+                        .get(kind)
+                        .saturating_add(all.get(kind))
+                        .saturating_sub(*limit),
+                )
+            });
+            short.add(&over.collect());
+        }
+        if short.is_zero() { all } else { short }
+    }
+}

@@ -1,0 +1,315 @@
+//! The quota ledger: what each role is promised, and what it holds in the working copy.
+//!
+//! Roles are rows, parents first. The cluster is the row [`ROOT`], which covers the tasks that no
+//! guarantee does. Work that is charged to a role with children has a row of its own below that role.
+
+use std::collections::BTreeMap;
+
+use mete_model::RolePath;
+use mete_model::quota::{Amounts, Charge, Kind, RoleQuota};
+
+use crate::quota::ownership::{leading_kinds, owned, owned_tasks};
+use crate::quota::{RoleTargets, Targets};
+use crate::view::View;
+
+pub(super) const ROOT: usize = 0;
+
+/// One row. Its sums include its descendants.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Role<'a> {
+    pub(super) path: Option<&'a RolePath>,
+    pub(super) parent: Option<usize>,
+    /// Reduced in a shortage.
+    pub(super) guarantee: Charge,
+    /// The guarantee, plus its part by weight of what only its ancestors own.
+    pub(super) part: Charge,
+    /// For a parent's own work: the part of the parent's guarantee that no child owns.
+    pub(super) unassigned: Option<&'a Charge>,
+    /// It or a descendant owns nodes.
+    pub(super) has_nodes: bool,
+    pub(super) target: Charge,
+    pub(super) limit: Amounts,
+    reserve: Charge,
+    /// By how much the idle reserves below it were short before the plan. Preemption need not fill them.
+    unfilled: Charge,
+    /// What counts against its limit.
+    pub(super) used: Charge,
+    /// What counts against its guarantee, owned or not.
+    pub(super) counted: Charge,
+    /// What it or a descendant covers.
+    pub(super) covered: Charge,
+    /// What the slots of tickets will take.
+    pub(super) promised: Charge,
+}
+
+/// The bounds that a task must respect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Bounds {
+    /// Limits, and the reserves in the cluster and under each limit.
+    All,
+    /// The cluster's reserves are not kept on a role's own nodes.
+    OnOwnNode,
+    Limits,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Ledger<'a> {
+    pub(super) roles: Vec<Role<'a>>,
+    by_path: BTreeMap<&'a str, usize>,
+    /// The row for the own work of each role with children.
+    own_work: BTreeMap<usize, usize>,
+    /// The rows that have a reserve.
+    reserving: Vec<usize>,
+    /// What is held or can be offered.
+    capacity: Charge,
+}
+
+impl<'a> Ledger<'a> {
+    pub(super) fn new(view: &View, targets: &'a Targets, counted: &Amounts) -> Self {
+        let root = Role {
+            limit: counted.clone(),
+            ..Role::default()
+        };
+        let mut ledger = Self {
+            roles: vec![root],
+            by_path: BTreeMap::new(),
+            own_work: BTreeMap::new(),
+            reserving: Vec::new(),
+            capacity: Charge::default(),
+        };
+        for (path, numbers) in &targets.roles {
+            let above = path.as_str().rsplit_once('/');
+            let parent = above.and_then(|(above, _)| ledger.by_path.get(above).copied());
+            let limit = view.role(path).map(|it| it.quota.limit.clone());
+            let mut role = Role {
+                limit: limit.unwrap_or_default(),
+                reserve: numbers.reserve.clone(),
+                has_nodes: !numbers.nodes.is_zero(),
+                guarantee: numbers.effective_guarantee(),
+                ..Role::new(path, parent.unwrap_or(ROOT), numbers)
+            };
+            role.part.add(&role.guarantee);
+            let row = ledger.roles.len();
+            ledger
+                .reserving
+                .extend((!role.reserve.is_zero()).then_some(row));
+            ledger.by_path.insert(path.as_str(), row);
+            ledger.roles.push(role);
+        }
+        for (path, numbers) in &targets.own_work {
+            if let Some(parent) = ledger.row(path) {
+                ledger.own_work.insert(parent, ledger.roles.len());
+                ledger.roles.push(Role {
+                    unassigned: Some(&numbers.guarantee),
+                    ..Role::new(path, parent, numbers)
+                });
+            }
+        }
+        ledger
+    }
+
+    /// The row of a role with its descendants.
+    pub(super) fn row(&self, path: &RolePath) -> Option<usize> {
+        self.by_path.get(path.as_str()).copied()
+    }
+
+    /// The row that a role's work is charged to.
+    pub(super) fn leaf(&self, path: &RolePath) -> Option<usize> {
+        let row = self.row(path)?;
+        Some(self.own_work.get(&row).copied().unwrap_or(row))
+    }
+
+    /// A row and its ancestors, up to and including the root.
+    pub(super) fn path(&self, role: usize) -> impl Iterator<Item = usize> {
+        std::iter::successors(Some(role), |it| self.roles[*it].parent)
+    }
+
+    pub(super) fn is_within(&self, role: usize, top: usize) -> bool {
+        self.path(role).any(|it| it == top)
+    }
+
+    /// Whether `top` is a proper ancestor of `role`.
+    pub(super) fn is_above(&self, top: usize, role: usize) -> bool {
+        top != role && self.is_within(role, top)
+    }
+
+    /// A row and its ancestors, below the one that it shares with `other`.
+    pub(super) fn branch(&self, role: usize, other: usize) -> impl Iterator<Item = usize> {
+        self.path(role)
+            .take_while(move |it| !self.is_within(other, *it))
+    }
+
+    /// Adds or subtracts an amount in one sum of a row and its ancestors.
+    pub(super) fn change(
+        &mut self,
+        role: usize,
+        sum: for<'r> fn(&'r mut Role<'a>) -> &'r mut Charge,
+        (amount, is_added): (&Charge, bool),
+    ) {
+        let mut next = Some(role);
+        while let Some(role) = next.map(|row| &mut self.roles[row]) {
+            if is_added {
+                sum(role).add(amount);
+            } else {
+                sum(role).subtract(amount);
+            }
+            next = role.parent;
+        }
+    }
+
+    /// Records the room that can be offered, once all running tasks are charged.
+    pub(super) fn open(&mut self, free: &Charge) {
+        self.capacity = self.roles[ROOT].used.clone();
+        self.capacity.add(free);
+        let kinds = self
+            .reserving
+            .iter()
+            .flat_map(|it| self.roles[*it].reserve.iter());
+        let kinds: Vec<Kind> = kinds.map(|(kind, _)| kind.clone()).collect();
+        for top in self.reserving.clone().into_iter().chain([ROOT]) {
+            let short = |kind: &Kind| (kind.clone(), self.overrun(top, kind, Bounds::All));
+            let unfilled: BTreeMap<Kind, u64> = kinds.iter().map(short).collect();
+            self.roles[top].unfilled = unfilled.into_iter().collect();
+        }
+    }
+
+    /// The unused reserves of a row's descendants.
+    pub(super) fn idle_reserves(&self, top: usize, kind: &Kind) -> u64 {
+        let children = self.reserving.iter().copied();
+        let children = children.filter(|it| self.roles[*it].parent == Some(top));
+        let idle = children.map(|child| self.idle_reserve(child, kind));
+        idle.fold(0, u64::saturating_add)
+    }
+
+    /// The same with the row's own.
+    pub(super) fn idle_reserve(&self, top: usize, kind: &Kind) -> u64 {
+        let role = &self.roles[top];
+        let own = role.reserve.get(kind).saturating_sub(role.used.get(kind));
+        own.max(self.idle_reserves(top, kind))
+    }
+
+    /// By how much a row exceeds its limit in a kind. Idle reserves below it count as used.
+    pub(super) fn overrun(&self, top: usize, kind: &Kind, bounds: Bounds) -> u64 {
+        self.overrun_with(top, (kind, 0), bounds)
+    }
+
+    /// The first row on a role's path that would exceed a bound, if the role took more of a kind.
+    pub(super) fn exceeded_by(
+        &self,
+        role: usize,
+        (kind, more): (&Kind, u64),
+        bounds: Bounds,
+    ) -> Option<usize> {
+        let mut more = more;
+        self.path(role).find(|top| {
+            let is_exceeded = self.overrun_with(*top, (kind, more), bounds) > 0;
+            // What it takes of this row's reserve, the rows above have counted already.
+            more = more.saturating_sub(
+                self.idle_reserve(*top, kind)
+                    .saturating_sub(self.idle_reserves(*top, kind)),
+            );
+            is_exceeded
+        })
+    }
+
+    fn overrun_with(&self, top: usize, (kind, more): (&Kind, u64), bounds: Bounds) -> u64 {
+        let role = &self.roles[top];
+        let idle = match bounds {
+            Bounds::Limits => 0,
+            Bounds::All | Bounds::OnOwnNode => self.idle_reserves(top, kind),
+        };
+        let limit = match role.limit.get(kind) {
+            Some(limit) => *limit,
+            None if top == ROOT && idle > 0 && bounds == Bounds::All => self.capacity.get(kind),
+            None => return 0,
+        };
+        let kept = idle.saturating_sub(role.unfilled.get(kind));
+        let load = role
+            .used
+            .get(kind)
+            .saturating_add(more)
+            .saturating_add(kept);
+        load.saturating_sub(limit)
+    }
+
+    /// The rows on a role's path that exceed a bound, with the kind. Only the task's kinds count.
+    pub(super) fn overruns<'s>(
+        &'s self,
+        role: usize,
+        task: &'s Charge,
+        bounds: Bounds,
+    ) -> impl Iterator<Item = (usize, &'s Kind)> {
+        let bounded = self
+            .path(role)
+            .filter(|it| !(self.roles[*it].limit.is_empty() && self.reserving.is_empty()));
+        bounded
+            .flat_map(|top| task.iter().map(move |(kind, _)| (top, kind)))
+            .filter(move |(top, kind)| self.overrun(*top, kind, bounds) > 0)
+    }
+}
+
+impl<'a> Role<'a> {
+    fn new(path: &'a RolePath, parent: usize, numbers: &RoleTargets) -> Self {
+        Self {
+            path: Some(path),
+            parent: Some(parent),
+            part: numbers.inherited.clone(),
+            target: numbers.target.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Its settings, if it has any.
+    pub(super) fn quota<'v>(&self, view: &'v View) -> Option<&'v RoleQuota> {
+        Some(&view.role(self.path?)?.quota)
+    }
+
+    /// How much more of its guarantee of `lead` it would use, if `more` were added to `usage`.
+    fn gain(&self, lead: &Kind, usage: &Charge, more: &Charge) -> u64 {
+        let after = |kind: &Kind| usage.get(kind).saturating_add(more.get(kind));
+        owned(&self.guarantee, lead, &after)
+            .saturating_sub(owned(&self.guarantee, lead, &|kind| usage.get(kind)))
+    }
+
+    /// Whether a task fits what is left of the guarantee. `weight` is what it would use of that.
+    pub(super) fn fits(&self, task: &Charge, weight: &Charge) -> bool {
+        let mut leads = leading_kinds(&self.guarantee, task).into_iter();
+        leads.any(|lead| self.gain(lead, &self.covered, weight) >= weight.get(lead))
+    }
+
+    /// Whether some part of a task does.
+    pub(super) fn fits_in_part(&self, task: &Charge) -> bool {
+        let mut leads = leading_kinds(&self.guarantee, task).into_iter();
+        leads.any(|lead| self.gain(lead, &self.covered, task) > 0)
+    }
+
+    /// How many more such tasks the guarantee covers, if they get the models that it names.
+    pub(super) fn tasks_left(&self, task: &Charge) -> u32 {
+        owned_tasks(&self.guarantee, task, &|kind| self.covered.get(kind))
+    }
+
+    /// Whether it uses no less of its guarantee of a kind now than it did with a task that has left.
+    pub(super) fn does_without(&self, kind: &Kind, left: &Charge) -> bool {
+        self.gain(kind, &self.counted, left) == 0
+    }
+
+    /// The same in all kinds by which it could own that task.
+    pub(super) fn keeps_guarantee(&self, left: &Charge) -> bool {
+        let mut leads = leading_kinds(&self.guarantee, left).into_iter();
+        leads.all(|lead| self.does_without(lead, left))
+    }
+
+    /// Whether it covers all that it holds of the kinds by which it would own a task.
+    pub(super) fn borrows_nothing(&self, task: &Charge) -> bool {
+        let mut leads = leading_kinds(&self.guarantee, task).into_iter();
+        leads.any(|lead| self.counted.get(lead) <= self.covered.get(lead))
+    }
+
+    /// Whether it stays within its target with `count` more tasks.
+    pub(super) fn is_due(&self, task: &Charge, count: u32) -> bool {
+        task.iter().all(|(kind, need)| {
+            let need = need.saturating_mul(count.into());
+            self.used.get(kind).saturating_add(need) <= self.target.get(kind)
+        })
+    }
+}

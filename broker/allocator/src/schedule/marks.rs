@@ -1,0 +1,287 @@
+//! Marks each task as owned or borrowed, by naming the role that covers it.
+//!
+//! A task keeps its mark, so work that started within a guarantee is not put at risk by what
+//! colleagues start later. Room in a guarantee passes to the borrowed task with the most work done.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use mete_model::RolePath;
+use mete_model::quota::{Band, Charge};
+
+use super::cluster::{Cluster, Task, Tenure};
+use super::input::RunKey;
+use super::ledger::ROOT;
+use crate::quota::ownership::{is_gpu, leading_kinds};
+use crate::reclaim::share;
+
+/// Tasks that have one mark: a single task, a group, or the minimum of a gang.
+#[derive(Debug)]
+struct Unit {
+    tasks: Vec<usize>,
+    role: usize,
+    band: Band,
+    /// The charge and weight of the members that count against guaranteed amounts.
+    charge: Charge,
+    weight: Charge,
+    /// The role that covered it in the last plan.
+    previous: usize,
+    /// Nothing can end it, so it takes the guarantee first and keeps it.
+    is_fixed: bool,
+    cover: usize,
+}
+
+impl Cluster<'_> {
+    /// Marks the running tasks.
+    pub(super) fn mark_running(&mut self) {
+        let mut units = self.running_units();
+        // Children go first. A parent covers only what they leave of its guarantee.
+        for role in self.owners() {
+            self.renew_marks(role, &mut units);
+            self.pass_on(role, &mut units);
+        }
+    }
+
+    /// Passes on the guarantee that an owned victim leaves.
+    pub(super) fn promote(&mut self) {
+        let mut units = self.running_units();
+        for role in self.owners() {
+            self.pass_on(role, &mut units);
+        }
+    }
+
+    /// Gives tasks that have not started the marks that they would get, in their order.
+    pub(super) fn mark_unstarted(&mut self, tasks: Vec<usize>) {
+        tasks.iter().for_each(|it| self.set_cover(*it, ROOT));
+        for mut unit in self.units(tasks) {
+            let path: Vec<usize> = self.ledger.path(unit.role).collect();
+            if let Some(role) = path.into_iter().find(|it| self.takes(*it, &unit)) {
+                self.cover(&mut unit, role);
+            }
+        }
+    }
+
+    /// The running tasks whose mark differs from the stored one.
+    pub(super) fn changed_marks(&self) -> Vec<(RunKey, Option<RolePath>)> {
+        let changed = self
+            .tasks
+            .iter()
+            .filter(|it| it.stays())
+            .filter_map(|task| {
+                let (running, mark) = (task.running()?, self.ledger.roles[task.cover].path);
+                let key = || (running.key.0, running.key.1.clone());
+                (mark != running.mark).then(|| (key(), mark.cloned()))
+            });
+        changed.collect()
+    }
+
+    /// The roles with a guarantee, children before their parents.
+    fn owners(&self) -> Vec<usize> {
+        let roles = self.ledger.roles.iter().enumerate().rev();
+        let owners = roles.filter(|(_, it)| !it.guarantee.is_zero());
+        owners.map(|(row, _)| row).collect()
+    }
+
+    /// The running units, in the order in which they get a guarantee.
+    fn running_units(&mut self) -> Vec<Unit> {
+        let mut tasks: Vec<usize> = (0..self.tasks.len()).collect();
+        tasks.retain(|it| self.tasks[*it].stays() && self.tasks[*it].running().is_some());
+        // The members that hold a gang's mark remain its minimum.
+        tasks.sort_by_key(|it| {
+            self.tasks[*it]
+                .running()
+                .map(|it| (it.mark.is_none(), it.sequence))
+        });
+        let mut units = self.units(tasks);
+        units.sort_by_cached_key(|unit| {
+            let members = || unit.tasks.iter().map(|it| &self.tasks[*it]);
+            let work = members()
+                .map(|it| self.work_done(it))
+                .fold(0, u128::saturating_add);
+            // A mark would cancel a notice, and the owner would have to start over.
+            let is_noticed = members()
+                .filter_map(Task::running)
+                .any(|it| it.notice.is_some());
+            (
+                Reverse((unit.is_fixed, unit.band)),
+                is_noticed,
+                Reverse(work),
+            )
+        });
+        units
+    }
+
+    fn work_done(&self, task: &Task<'_>) -> u128 {
+        let age = task.running().map_or(0, |it| it.age.0);
+        share(&task.charge, self.capacity).saturating_mul(age.into())
+    }
+
+    /// Groups tasks into the units that need a guaranteed amount, and marks those that need none.
+    fn units(&mut self, tasks: Vec<usize>) -> Vec<Unit> {
+        let mut groups: Vec<Vec<usize>> = Vec::new();
+        let mut of_gang = vec![None; self.gangs.len()];
+        for index in tasks {
+            let Some(gang) = self.tasks[index].gang else {
+                groups.push(vec![index]);
+                continue;
+            };
+            let first = *of_gang[gang].get_or_insert(groups.len());
+            match groups.get_mut(first) {
+                Some(group) if group.len() < self.gangs[gang].min => group.push(index),
+                Some(_) | None => groups.push(vec![index]),
+            }
+        }
+        let mut units = Vec::new();
+        for tasks in groups {
+            // One member on another role's node makes the whole unit borrowed.
+            if tasks
+                .iter()
+                .any(|it| self.tasks[*it].tenure == Tenure::Guest)
+            {
+                continue;
+            }
+            let mut unit = self.unit(tasks);
+            if unit.charge.is_zero() {
+                let role = unit.role;
+                self.cover(&mut unit, role);
+            } else {
+                units.push(unit);
+            }
+        }
+        units
+    }
+
+    fn unit(&self, tasks: Vec<usize>) -> Unit {
+        let first = &self.tasks[tasks[0]];
+        let mut unit = Unit {
+            role: first.role,
+            band: first.band,
+            charge: Charge::default(),
+            weight: Charge::default(),
+            previous: ROOT,
+            is_fixed: false,
+            cover: ROOT,
+            tasks,
+        };
+        let members = unit.tasks.iter().map(|it| &self.tasks[*it]);
+        for task in members.filter(|it| it.tenure == Tenure::Counted) {
+            unit.charge.add(&task.charge);
+            unit.weight.add(task.weight());
+            unit.cover = task.cover;
+            if let Some(running) = task.running() {
+                unit.is_fixed |= running.no_reclaim || running.is_fixed;
+                let previous = running.mark.and_then(|it| self.ledger.row(it));
+                unit.previous = previous.unwrap_or(unit.previous);
+            }
+        }
+        unit
+    }
+
+    fn cover(&mut self, unit: &mut Unit, role: usize) {
+        unit.cover = role;
+        for &index in &unit.tasks {
+            let cover = match self.tasks[index].tenure {
+                Tenure::Counted => role,
+                Tenure::Resident(owner) if role != ROOT => owner,
+                Tenure::Resident(_) | Tenure::Guest | Tenure::Lost => ROOT,
+            };
+            self.set_cover(index, cover);
+        }
+    }
+
+    fn fits(&self, role: usize, unit: &Unit) -> bool {
+        self.ledger.roles[role].fits(&unit.charge, &unit.weight)
+    }
+
+    /// Whether `strict_owner` is set on the way from a task's role up to `top`.
+    pub(super) fn is_strict(&self, role: usize, top: usize) -> bool {
+        let path = self
+            .ledger
+            .path(role)
+            .take_while(|it| self.ledger.is_within(*it, top));
+        let mut quotas = path.filter_map(|it| self.ledger.roles[it].quota(self.view));
+        quotas.any(|it| it.strict_owner)
+    }
+
+    /// Whether a role would cover a unit: it fits, or fits in part and must never be lost to a loan.
+    fn takes(&self, role: usize, unit: &Unit) -> bool {
+        self.fits(role, unit)
+            || (unit.is_fixed || self.is_strict(unit.role, role))
+                && self.ledger.roles[role].fits_in_part(&unit.charge)
+    }
+
+    /// Whether a role could give a unit a better mark than it has.
+    fn is_in_reach(&self, role: usize, unit: &Unit) -> bool {
+        self.ledger.is_above(unit.cover, role) && self.ledger.is_within(unit.role, role)
+    }
+
+    /// Marks again what a role has covered so far, as far as its guarantee still allows.
+    fn renew_marks(&mut self, role: usize, units: &mut [Unit]) {
+        let held = units.iter_mut();
+        let mut held: Vec<&mut Unit> = held
+            .filter(|it| it.previous == role && self.is_in_reach(role, it))
+            .collect();
+        // A task that is owned by its GPUs also counts against the guaranteed CPUs. In this order
+        // it takes no mark away from a task that has nothing else to be owned by.
+        let guarantee = &self.ledger.roles[role].guarantee;
+        held.sort_by_cached_key(|unit| {
+            let has_gpu = unit.charge.iter().any(|(kind, _)| is_gpu(kind));
+            (has_gpu, leading_kinds(guarantee, &unit.charge).len())
+        });
+        for test in [Self::fits, Self::takes] {
+            for unit in held.iter_mut().filter(|it| it.cover != role) {
+                if test(self, role, unit) {
+                    self.cover(unit, role);
+                }
+            }
+        }
+    }
+
+    /// Gives what is left of a role's guarantee to borrowed units, and its lower bands' marks to higher ones.
+    fn pass_on(&mut self, role: usize, units: &mut [Unit]) {
+        let mut failed = BTreeSet::new();
+        for at in 0..units.len() {
+            if !self.is_in_reach(role, &units[at]) {
+                continue;
+            }
+            let (unit, later) = units[at..]
+                .split_first_mut()
+                .expect("the index is in range");
+            if self.fits(role, unit) {
+                self.cover(unit, role);
+            } else if later.last().is_some_and(|last| last.band < unit.band) {
+                // Equal tasks would each try all marks again.
+                let amounts = unit.weight.iter().map(|it| it.1).collect::<Vec<_>>();
+                let key = (unit.role, unit.band, amounts);
+                if !failed.contains(&key) && !self.take_marks(role, unit, later) {
+                    failed.insert(key);
+                }
+            }
+        }
+        for unit in units {
+            if self.is_in_reach(role, unit) && self.takes(role, unit) {
+                self.cover(unit, role);
+            }
+        }
+    }
+
+    /// Covers a unit with the marks of its own role's lower bands, those with the least work first.
+    /// The `later` units get their turn afterwards, so a mark that was not needed returns.
+    fn take_marks(&mut self, role: usize, unit: &mut Unit, later: &mut [Unit]) -> bool {
+        let mut lower: Vec<&mut Unit> = later.iter_mut().rev().collect();
+        lower.retain(|it| {
+            it.cover == role && it.role == unit.role && it.band < unit.band && !it.is_fixed
+        });
+        for count in 1..=lower.len() {
+            if let Some(loser) = lower[..count].last_mut() {
+                self.cover(loser, ROOT);
+            }
+            if self.fits(role, unit) {
+                self.cover(unit, role);
+                return true;
+            }
+        }
+        lower.into_iter().for_each(|it| self.cover(it, role));
+        false
+    }
+}

@@ -1,0 +1,328 @@
+//! Places the slots of a booking, one after another, each on the node where it costs least.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+use mete_model::fit_on;
+use mete_model::quota::{Charge, Kind};
+use mete_model::{AgentId, Resources};
+
+use super::cluster::{Cluster, Request};
+use super::input::Rule;
+use super::price::{Price, Standing};
+use super::search::{Goal, Opening, Quote};
+use crate::view::Location;
+
+/// Nodes that may turn out to lack quota before a placement gives up. Quota rarely depends on the node.
+const MAX_QUOTA_FAILURES: usize = 4;
+
+/// The nodes that a claim may use, by their last quote. A quote can only have risen since, unless a
+/// task on the node has ended, so only the cheapest node is searched again for the next slot.
+#[derive(Debug)]
+pub(super) struct Market(BinaryHeap<Reverse<(Quote, usize)>>);
+
+impl Market {
+    fn of(nodes: &[usize]) -> Self {
+        Self(
+            nodes
+                .iter()
+                .map(|it| Reverse((Quote::default(), *it)))
+                .collect(),
+        )
+    }
+
+    fn revisit(&mut self, node: usize) {
+        self.0.push(Reverse((Quote::default(), node)));
+    }
+}
+
+/// A way to divide the nodes into domains.
+#[derive(Clone, Copy, Debug)]
+enum Level<'a> {
+    Label(&'a str),
+    /// A level of the cluster's network.
+    Network(usize),
+}
+
+impl<'a> Cluster<'a> {
+    /// Books `count` slots that start together, or none. `market` may be kept for an equal claim.
+    pub(super) fn place(&mut self, goal: Goal, count: u32, market: &mut Option<Market>) -> bool {
+        let request = self.bookings[goal.booking].request.clone();
+        let is_placed = if request.claim.terms.mind_others() {
+            let nodes = self.best_domain(goal, count);
+            nodes.is_some_and(|nodes| self.fill(goal, count, &mut Market::of(&nodes), &nodes))
+        } else {
+            let market = market.get_or_insert_with(|| Market::of(&self.open_nodes(&request)));
+            self.fill(goal, count, market, &[])
+        };
+        if is_placed && self.bookings[goal.booking].gang.is_some() {
+            self.mark_unstarted(self.slots(goal.booking).collect());
+        }
+        is_placed
+    }
+
+    fn is_open(&self, request: &Request<'_>, node: usize) -> bool {
+        let agent = self.nodes[node].agent;
+        self.nodes[node].is_schedulable
+            && self.view.admits(&request.claim.terms, agent)
+            && !request.rights.closed.contains(&agent)
+    }
+
+    fn open_nodes(&self, request: &Request<'_>) -> Vec<usize> {
+        (0..self.nodes.len())
+            .filter(|it| self.is_open(request, *it))
+            .collect()
+    }
+
+    /// The agent of each task that a claim has or will have, if it has gang, affinity or spread terms.
+    pub(super) fn members(&self, request: &Request<'a>) -> Vec<AgentId> {
+        let present = self
+            .view
+            .members(request.key.0, request.key.1)
+            .into_iter()
+            .flatten();
+        let present = present.flat_map(|(agent, tasks)| (0..*tasks).map(|_| *agent));
+        let starting = self
+            .starting(request.key)
+            .map(|it| self.nodes[self.tasks[it].node].agent);
+        present.chain(starting).collect()
+    }
+
+    fn domain(&self, level: Level<'_>, agent: AgentId) -> Location<'a> {
+        match level {
+            Level::Label(label) => vec![self.view.label(agent, label)],
+            Level::Network(level) => self.view.location(agent, level),
+        }
+    }
+
+    fn domains(&self, level: Level<'_>, nodes: &[usize]) -> BTreeMap<Location<'a>, Vec<usize>> {
+        let mut domains = BTreeMap::<_, Vec<usize>>::new();
+        for &node in nodes {
+            let domain = self.domain(level, self.nodes[node].agent);
+            domains.entry(domain).or_default().push(node);
+        }
+        domains
+    }
+
+    /// The nodes for a claim with gang, affinity or spread terms: the cheapest domain that it may use,
+    /// or a narrower one whose victims cost little more.
+    fn best_domain(&mut self, goal: Goal, count: u32) -> Option<Vec<usize>> {
+        let request = self.bookings[goal.booking].request.clone();
+        let (constraints, nodes) = (&request.claim.terms.constraints, self.open_nodes(&request));
+        let mut allowed = vec![nodes.clone()];
+        if let Some(required) = constraints.together.iter().find(|it| it.required) {
+            let level = Level::Label(&required.label);
+            let taken = self
+                .members(&request)
+                .first()
+                .map(|it| self.domain(level, *it));
+            let mut domains = self.domains(level, &nodes);
+            domains.retain(|it, _| *it != [None] && taken.as_ref().is_none_or(|taken| taken == it));
+            allowed = domains.into_values().collect();
+        }
+        if count == 1 && allowed.len() == 1 {
+            return allowed.pop();
+        }
+        let (price, agents, nodes) = self.cheapest_domain(goal, count, allowed)?;
+
+        let max_switches = self.view.max_switches(request.claim);
+        let span = |agents: &[AgentId]| self.view.span(agents.iter().copied()).last().copied();
+        let is_accepted = max_switches.is_none() || span(&agents) <= max_switches;
+        let preferred = constraints.together.iter().take_while(|it| !it.required);
+        let network = (0..self.view.placement().levels.len()).map(Level::Network);
+        for level in preferred.map(|it| Level::Label(&it.label)).chain(network) {
+            let first = self.domain(level, *agents.first()?);
+            if agents.iter().all(|it| self.domain(level, *it) == first) {
+                continue;
+            }
+            let narrower = self.domains(level, &nodes).into_values().collect();
+            if let Some((dearer, agents, nodes)) = self.cheapest_domain(goal, count, narrower)
+                && (dearer.is_close_to(price) || !is_accepted)
+                && (max_switches.is_none()
+                    || self.view.span(agents.into_iter()).last().copied() <= max_switches)
+            {
+                return Some(nodes);
+            }
+        }
+        is_accepted.then_some(nodes)
+    }
+
+    /// Tries each domain. Returns the cheapest one's price, the agents that it would use, and its nodes.
+    fn cheapest_domain(
+        &mut self,
+        goal: Goal,
+        count: u32,
+        domains: Vec<Vec<usize>>,
+    ) -> Option<(Price, Vec<AgentId>, Vec<usize>)> {
+        let (start, scope) = (self.checkpoint(), self.bookings[goal.booking].scope);
+        let plans = domains.into_iter().filter_map(|nodes| {
+            self.fill(goal, count, &mut Market::of(&nodes), &nodes)
+                .then_some(())?;
+            let slots = self.slots(goal.booking);
+            let agents = slots
+                .map(|it| self.nodes[self.tasks[it].node].agent)
+                .collect();
+            let price = self.price(&self.victims_since(start), scope);
+            self.roll_back(start);
+            Some((price, agents, nodes))
+        });
+        plans.min_by_key(|(price, ..)| *price)
+    }
+
+    /// Books `count` slots or none, within `domain` unless that is empty.
+    fn fill(&mut self, goal: Goal, count: u32, market: &mut Market, domain: &[usize]) -> bool {
+        self.attempt(|cluster| {
+            (0..count).all(|placed| {
+                let wanted = goal.wanted.saturating_sub(placed);
+                cluster.place_one(Goal { wanted, ..goal }, market, domain)
+            })
+        })
+    }
+
+    fn place_one(&mut self, goal: Goal, market: &mut Market, domain: &[usize]) -> bool {
+        let request = self.bookings[goal.booking].request.clone();
+        let mut failures = 0_usize;
+        while let Some(Reverse((_, node))) =
+            market.0.pop().filter(|_| failures < MAX_QUOTA_FAILURES)
+        {
+            if self.bookings[goal.booking].avoided.contains(&node)
+                || !self.is_spread_out(&request, node)
+            {
+                continue;
+            }
+            let Some(opening) = self.cheapest_on(goal, node) else {
+                continue;
+            };
+            let quoted = Reverse((opening.quote, node));
+            if market.0.peek().is_some_and(|next| *next > quoted) {
+                market.0.push(quoted);
+                continue;
+            }
+            let start = self.checkpoint();
+            if !self.attempt(|cluster| cluster.take(goal, node, &opening)) {
+                failures = failures.saturating_add(1);
+                continue;
+            }
+            // The other nodes of a victim's gang have become cheaper.
+            let freed = self
+                .victims_since(start)
+                .into_iter()
+                .map(|it| self.tasks[it].node);
+            let is_usable = |it: &usize| {
+                self.is_open(&request, *it)
+                    && (domain.is_empty() || domain.binary_search(it).is_ok())
+            };
+            freed
+                .filter(|it| *it != node)
+                .filter(is_usable)
+                .for_each(|it| market.revisit(it));
+            market.revisit(node);
+            return true;
+        }
+        false
+    }
+
+    /// Whether one more task on a node keeps a claim's spread.
+    fn is_spread_out(&self, request: &Request<'a>, node: usize) -> bool {
+        let spread = request.claim.terms.constraints.spread.as_ref();
+        spread.filter(|it| it.most > 0).is_none_or(|spread| {
+            let domain = |agent| self.view.label(agent, &spread.label);
+            let own = domain(self.nodes[node].agent);
+            let neighbours = self
+                .members(request)
+                .into_iter()
+                .filter(|it| domain(*it) == own);
+            own.is_some() && neighbours.count() < spread.most as usize
+        })
+    }
+
+    /// Ends the victims of an opening and books its slot, with the quota that the slot needs.
+    fn take(&mut self, goal: Goal, node: usize, opening: &Opening) -> bool {
+        let (start, booking) = (self.checkpoint(), goal.booking);
+        let (deadline, scope) = (
+            self.bookings[booking].deadline,
+            self.bookings[booking].scope,
+        );
+        self.end(&opening.victims, deadline, Some(booking));
+        let Some(slot) = self.fit(booking, node, &self.room(node, deadline)) else {
+            return false;
+        };
+        for (kind, need) in slot.charge.iter() {
+            while let Some(top) = self
+                .ledger
+                .exceeded_by(slot.role, (kind, need), slot.bounds())
+            {
+                if !self.free_quota(goal, top, kind) {
+                    return false;
+                }
+            }
+        }
+        self.add(slot);
+        self.reprieve(&self.victims_since(start));
+
+        let victims = self.victims_since(start);
+        if self.bookings[booking].rule == Rule::Move && !self.fit_elsewhere(&victims, node) {
+            return false;
+        }
+        let is_owned = |it: &usize| self.standing(&self.tasks[*it], scope) == Standing::Owned;
+        if self.bookings[booking].rule == Rule::Swap && victims.iter().any(is_owned) {
+            self.promote();
+        }
+        true
+    }
+
+    /// Ends the cheapest task on any node that frees a kind under the limit of `top`.
+    fn free_quota(&mut self, goal: Goal, top: usize, kind: &Kind) -> bool {
+        self.effort = self.effort.saturating_sub(self.tasks.len() / 8);
+        let (booking, deadline) = (goal.booking, self.bookings[goal.booking].deadline);
+        let holders = (0..self.tasks.len()).filter(|index| {
+            let task = &self.tasks[*index];
+            task.stays()
+                && task.charge.get(kind) > 0
+                && self.ledger.is_within(task.role, top)
+                && goal.reaches(task)
+                && self.may_take(booking, *index)
+        });
+        let mut holders: Vec<usize> = holders.collect();
+        holders.sort_by_cached_key(|it| {
+            self.price(&self.ending_with(*it), self.bookings[booking].scope)
+        });
+        let short: Charge = std::iter::once((kind.clone(), 1)).collect();
+        // What a role with a reserve frees may only refill that reserve.
+        let load = |cluster: &Self| {
+            let used = cluster.ledger.roles[top].used.get(kind);
+            used.saturating_add(cluster.ledger.idle_reserves(top, kind))
+        };
+        holders.into_iter().any(|index| {
+            let (unit, before) = (self.ending_with(index), load(self));
+            self.may_take_all(booking, &unit)
+                && self.attempt(|cluster| {
+                    cluster.end(&unit, deadline, Some(booking));
+                    load(cluster) < before && cluster.is_lawful(booking, &unit, &short)
+                })
+        })
+    }
+
+    /// Whether each of some victims could restart at once on another node.
+    fn fit_elsewhere(&self, victims: &[usize], from: usize) -> bool {
+        let mut left: BTreeMap<usize, Resources> = BTreeMap::new();
+        victims.iter().all(|index| {
+            let shape = self.tasks[*index].running().and_then(|it| it.moves);
+            let mut others =
+                (0..self.nodes.len()).filter(|it| *it != from && self.nodes[*it].is_schedulable);
+            others.any(|node| {
+                let room = left.get(&node).map(Cow::Borrowed);
+                let room = room.unwrap_or_else(|| Cow::Owned(self.room(node, self.view.now())));
+                let topology = self.view.topology(self.nodes[node].agent);
+                let Some(task) = shape.and_then(|it| fit_on(it, &room, topology).ok()) else {
+                    return false;
+                };
+                let mut room = room.into_owned();
+                room.saturating_subtract(&task);
+                left.insert(node, room);
+                true
+            })
+        })
+    }
+}

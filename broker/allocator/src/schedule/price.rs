@@ -1,0 +1,214 @@
+//! The price of victims, by which the scheduler chooses among those that the rules allow.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_model::RolePath;
+use mete_model::quota::{Band, Charge};
+
+use super::cluster::{Cluster, Loss, Origin, Task};
+use super::input::{Rule, Running};
+use super::ledger::ROOT;
+use crate::reclaim::{Credit, share};
+
+/// The work that a task is assumed to lose if its framework states no cost: an hour, in ms.
+const UNSTATED_LOSS: u64 = 3_600_000;
+
+/// How a victim stands to the claimant, cheapest first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Standing {
+    #[default]
+    Uncovered,
+    /// An ancestor of both covers it.
+    Shared,
+    Owned,
+}
+
+/// What no saved work outweighs: a victim's standing, its band, and whether it is protected.
+pub(super) type Severity = (Standing, Option<Band>, bool);
+
+/// The price of a set of victims, compared field by field. It never falls as the set grows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Price {
+    /// That of its dearest victim.
+    pub(super) severity: Severity,
+    /// Share of the cluster × ms.
+    pub(super) loss: u128,
+    /// Share of the cluster.
+    size: u128,
+    age: u64,
+    serial: usize,
+    /// Offers and slots that give way.
+    displaced: usize,
+}
+
+impl Price {
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self {
+            severity: self.severity.max(other.severity),
+            loss: self.loss.saturating_add(other.loss),
+            size: self.size.saturating_add(other.size),
+            age: self.age.saturating_add(other.age),
+            serial: self.serial.saturating_add(other.serial),
+            displaced: self.displaced.saturating_add(other.displaced),
+        }
+    }
+
+    /// The part of the price that falls on each of the tasks that the victims make room for.
+    pub(super) fn per_task(self, tasks: u32) -> Self {
+        let part = |all: u128| all.div_ceil(tasks.max(1).into());
+        Self {
+            loss: part(self.loss),
+            size: part(self.size),
+            ..self
+        }
+    }
+
+    /// Whether a more compact placement justifies these victims instead of the `cheapest`.
+    pub(super) fn is_close_to(self, cheapest: Self) -> bool {
+        self.severity <= cheapest.severity
+            && self.size <= cheapest.size
+            && self.loss / 2 <= cheapest.loss
+    }
+}
+
+/// The time of work that a task would lose, if its framework has said.
+fn unsaved(running: &Running<'_>) -> Option<u64> {
+    if running.has_idle_gpus {
+        return Some(0);
+    }
+    let cost = running.cost?;
+    Some(if cost.keeps_work { 0 } else { running.age.0 })
+}
+
+pub(super) fn is_protected(running: &Running<'_>) -> bool {
+    !running.has_idle_gpus && running.cost.is_some_and(|it| it.protected)
+}
+
+impl<'a> Cluster<'a> {
+    /// Sets what each running task would lose.
+    ///
+    /// A priority orders only the tasks of one role. So a role's losses are dealt out again, the
+    /// smallest to its lowest priority, and no role becomes dearer than another by raising its own.
+    pub(super) fn state_losses(&self, tasks: &mut [Task<'a>]) {
+        let mut peers = BTreeMap::<_, Vec<(i32, Loss)>>::new();
+        for (index, task) in tasks.iter().enumerate() {
+            let Some(running) = task.running() else {
+                continue;
+            };
+            let time = unsaved(running).unwrap_or(UNSTATED_LOSS);
+            let lost = share(&task.charge, self.capacity).saturating_mul(time.into());
+            let priority = running.cost.map_or(0, |it| it.priority);
+            let priority = if running.has_idle_gpus {
+                i32::MIN
+            } else {
+                priority
+            };
+            let key = (task.role, task.band, is_protected(running), running.mark);
+            peers
+                .entry(key)
+                .or_default()
+                .push((priority, (lost, running.age.0, index)));
+        }
+        for mut peers in peers.into_values() {
+            let mut losses: Vec<Loss> = peers.iter().map(|(_, loss)| *loss).collect();
+            losses.sort_unstable();
+            peers.sort_unstable();
+            for ((_, (.., index)), loss) in peers.into_iter().zip(losses) {
+                tasks[index].loss = loss;
+            }
+        }
+    }
+
+    /// How a task stands to a claimant that invokes the guarantee of `scope`.
+    pub(super) fn standing(&self, task: &Task<'_>, scope: usize) -> Standing {
+        if task.cover == ROOT {
+            Standing::Uncovered
+        } else if self.ledger.is_above(task.cover, scope) {
+            Standing::Shared
+        } else {
+            Standing::Owned
+        }
+    }
+
+    pub(super) fn price(&self, victims: &[usize], scope: usize) -> Price {
+        let prices = victims.iter().map(|index| {
+            let task = &self.tasks[*index];
+            let (loss, age, serial) = task.loss;
+            let displaced = Price {
+                displaced: 1,
+                ..Price::default()
+            };
+            match task.origin {
+                Origin::Offer | Origin::Placement(_) => displaced,
+                // A ticket that gives way loses its deadline.
+                Origin::Slot(_) => Price {
+                    severity: (self.standing(task, scope), Some(task.band), false),
+                    ..displaced
+                },
+                Origin::Running(it) if it.is_stopping || it.notice.is_some() => Price {
+                    serial,
+                    ..Price::default()
+                },
+                Origin::Running(it) => Price {
+                    severity: (
+                        self.standing(task, scope),
+                        Some(task.band),
+                        is_protected(it),
+                    ),
+                    loss,
+                    size: share(&task.charge, self.capacity),
+                    age,
+                    serial,
+                    displaced: 0,
+                },
+            }
+        });
+        prices.fold(Price::default(), Price::plus)
+    }
+
+    /// How many tasks that each take `task` the victims make room for, by amounts.
+    pub(super) fn yield_of(&self, victims: &[usize], task: &Charge) -> u32 {
+        let holds = victims.iter().map(|it| {
+            let held = &self.tasks[*it].charge;
+            let tasks = task
+                .iter()
+                .filter_map(|(kind, need)| held.get(kind).checked_div(need));
+            tasks.min().unwrap_or(0)
+        });
+        let nodes: BTreeSet<usize> = victims.iter().map(|it| self.tasks[*it].node).collect();
+        let tasks = holds.fold(0, u64::saturating_add).max(nodes.len() as u64);
+        u32::try_from(tasks).unwrap_or(u32::MAX)
+    }
+
+    /// Those of some victims that get a new notice.
+    pub(super) fn newly_noticed(&self, victims: &[usize]) -> impl Iterator<Item = &Task<'a>> {
+        let tasks = victims.iter().map(|it| &self.tasks[*it]);
+        tasks.filter(|it| {
+            it.running()
+                .is_some_and(|it| it.notice.is_none() && !it.is_stopping)
+        })
+    }
+
+    /// What fair share pays for some victims, and how fast that grows.
+    pub(super) fn fee(&self, victims: &[usize]) -> Credit {
+        let mut fee = Credit::default();
+        for task in self.newly_noticed(victims) {
+            if let Some(time) = task.running().and_then(unsaved).filter(|it| *it > 0) {
+                let size = share(&task.charge, self.capacity);
+                fee.balance = fee.balance.saturating_add(size.saturating_mul(time.into()));
+                fee.rate = fee.rate.saturating_add(size);
+            }
+        }
+        fee
+    }
+
+    /// The fee of each victim of fair share, with the role that pays it.
+    pub(super) fn spent(&self) -> Vec<(RolePath, u128)> {
+        let fees = self.tasks.iter().enumerate().filter_map(|(index, task)| {
+            let booking = &self.bookings[task.ends_for()?];
+            let role = || booking.request.claim.role.clone();
+            (booking.rule == Rule::FairShare).then(|| (role(), self.fee(&[index]).balance))
+        });
+        fees.collect()
+    }
+}

@@ -1,0 +1,216 @@
+//! The rules for victims: which tasks a booking may end.
+//!
+//! [`Cluster::may_take`] judges a task by itself. [`Cluster::is_lawful`] then judges what its role is
+//! left with, once all victims are gone. More victims never cure a refusal, so a search can stop there.
+
+use mete_model::fraction::Fraction;
+use mete_model::quota::{Charge, Kind};
+
+use super::cluster::{Booking, Cluster, Origin, Request, Task, Tenure};
+use super::input::{Rule, Running};
+use super::ledger::ROOT;
+use super::price::{Standing, is_protected};
+use crate::gpu_room::gpus_in;
+use crate::quota::ownership::{is_gpu, is_within, leading_kinds, owned_tasks};
+
+impl<'a> Cluster<'a> {
+    /// Whether a booking may end some tasks that end together.
+    pub(super) fn may_take_all(&self, booking: usize, unit: &[usize]) -> bool {
+        let has_idle_gpus =
+            |it: &usize| self.tasks[*it].running().is_some_and(|it| it.has_idle_gpus);
+        unit.iter().all(|it| self.may_take(booking, *it))
+            && (self.bookings[booking].rule != Rule::IdleGpus || unit.iter().any(has_idle_gpus))
+    }
+
+    /// Whether the rule of a booking reaches a task.
+    pub(super) fn may_take(&self, booking: usize, index: usize) -> bool {
+        let (by, task) = (&self.bookings[booking], &self.tasks[index]);
+        if !self.can_give_way(booking, task) {
+            return false;
+        }
+        let (request, running) = (&by.request, task.running());
+        let is_own = task.role == request.role;
+        // An ancestor's guarantee gives no right against its other children. They could take the room
+        // back by band or fair share, without end.
+        let is_outside = !self.ledger.is_within(task.role, by.scope);
+        let is_borrowed = is_outside && self.standing(task, by.scope) != Standing::Owned;
+        match by.rule {
+            Rule::Guarantee => is_borrowed,
+            Rule::Swap => is_borrowed || is_outside && task.tenure == Tenure::Counted,
+            Rule::Band => {
+                task.band < request.claim.terms.band
+                    && (is_borrowed || is_own && !self.would_launder(request, task))
+            }
+            Rule::FairShare => {
+                is_borrowed && running.is_some_and(|it| !self.is_spared_by_fair_share(by, task, it))
+            }
+            Rule::IdleGpus => {
+                running.is_some_and(|it| it.has_idle_gpus || gpus_in(&it.resources) == 0)
+            }
+            Rule::Move => running.is_some_and(|it| {
+                it.moves.is_some()
+                    && !(it.is_settling || is_protected(it) || task.gang.is_some())
+                    && !matches!(task.tenure, Tenure::Resident(_))
+                    && task.band <= request.claim.terms.band
+            }),
+            Rule::IdleRoom | Rule::Limit => false,
+        }
+    }
+
+    /// Whether any rule could end a task for a booking.
+    fn can_give_way(&self, booking: usize, task: &Task<'_>) -> bool {
+        match task.origin {
+            Origin::Running(it) => {
+                let is_owner = matches!(self.bookings[booking].rule, Rule::Guarantee | Rule::Swap);
+                !(it.no_reclaim && (!is_owner || self.has_promise(task))
+                    || it.is_fixed
+                    || it.is_exempt
+                    || it.is_lost)
+            }
+            Origin::Offer | Origin::Placement(_) => true,
+            // The victims on a displaced slot's node pass to the booking that takes its room, so
+            // they must be borrowed from it.
+            Origin::Slot(other) => {
+                let mut on_node = self.nodes[task.node].tasks.iter().copied();
+                other != booking
+                    && on_node.all(|index| {
+                        let victim = &self.tasks[index];
+                        victim.ends_for() != Some(other)
+                            || victim.running().is_some_and(|it| it.is_stopping)
+                            || self.may_take(booking, index)
+                                && self.standing(victim, self.bookings[booking].scope)
+                                    != Standing::Owned
+                    })
+            }
+        }
+    }
+
+    /// Whether a `no_reclaim` task still has the guarantee on which it started. Where no role owns
+    /// GPUs, a task with GPUs has started on the guarantee of its other kinds.
+    fn has_promise(&self, task: &Task<'_>) -> bool {
+        let has_gpus = |charge: &Charge| charge.iter().any(|(kind, _)| is_gpu(kind));
+        task.cover != ROOT
+            || has_gpus(&task.charge) && !self.ledger.roles.iter().any(|it| has_gpus(&it.guarantee))
+    }
+
+    /// Whether an owned task has got its room while a claim of its role waited, on a guarantee that
+    /// the claim cannot use. A band would turn what an owner reclaims into borrowed work, again and again.
+    fn would_launder(&self, request: &Request<'_>, task: &Task<'_>) -> bool {
+        let guarantee = &self.ledger.roles[task.cover].guarantee;
+        task.tenure == Tenure::Counted
+            && task.cover != ROOT
+            && task
+                .running()
+                .is_none_or(|it| it.age < request.rights.waited)
+            && owned_tasks(guarantee, &request.charge, &|_| 0) < request.claim.terms.min.max(1)
+    }
+
+    fn is_spared_by_fair_share(&self, by: &Booking<'_>, task: &Task<'_>, it: &Running<'_>) -> bool {
+        let (request, rank) = (&by.request, |role| self.view.usage_rank(role));
+        let mut own_branch = self.ledger.branch(request.role, task.role);
+        // What a higher band took, fair share does not take back.
+        task.band > request.claim.terms.band
+            || !own_branch.all(|role| self.ledger.roles[role].is_due(&request.charge, 1))
+            // The reasons below keep a notice from being given, but withdraw none.
+            || it.notice.is_none()
+                && (it.is_settling
+                    || it.started_ago.is_some_and(|ago| ago <= request.rights.waited)
+                    || self.work.apart.contains(&(&request.claim.role, it.role))
+                    || rank(it.role).is_some_and(|it| Some(it) < rank(&request.claim.role)))
+    }
+
+    /// Whether the roles of victims that have just been ended can do without them. `short` has the
+    /// kinds that the booking lacked.
+    pub(super) fn is_lawful(&self, booking: usize, victims: &[usize], short: &Charge) -> bool {
+        let by = &self.bookings[booking];
+        let mut tasks = victims.iter().map(|it| &self.tasks[*it]);
+        match by.rule {
+            Rule::Swap => tasks.all(|task| {
+                self.standing(task, by.scope) != Standing::Owned
+                    || self.is_swap(by, task)
+                    || self.yields(by, task, short)
+            }),
+            Rule::FairShare => tasks.all(|task| self.keeps_target(by, task, short)),
+            // A move must gain more room than it restarts.
+            Rule::Move => by.request.charge.iter().all(|(kind, need)| {
+                let moved = tasks.clone().map(|it| it.charge.get(kind));
+                moved.fold(0, u64::saturating_add) <= need
+            }),
+            Rule::Guarantee | Rule::Band | Rule::IdleGpus | Rule::IdleRoom | Rule::Limit => true,
+        }
+    }
+
+    /// Whether a victim's role and its ancestors use as much of their guarantees without it.
+    pub(super) fn keeps_guarantee(&self, by: &Booking<'_>, task: &Task<'_>) -> bool {
+        let mut branch = self.ledger.branch(task.role, by.request.role);
+        task.tenure != Tenure::Counted
+            || branch.all(|role| self.ledger.roles[role].keeps_guarantee(task.weight()))
+    }
+
+    /// An owned task may go if its role borrows as much elsewhere, and the claimant borrows nothing.
+    fn is_swap(&self, by: &Booking<'_>, task: &Task<'_>) -> bool {
+        self.ledger.roles[by.scope].borrows_nothing(&by.request.charge)
+            && self.keeps_guarantee(by, task)
+    }
+
+    /// An owned task gives up a kind that its role borrows, such as the CPUs of a task that is owned by
+    /// its GPU. The claimant must own that kind, or use less of it than the node's proportion where
+    /// the task uses more.
+    fn yields(&self, by: &Booking<'_>, task: &Task<'_>, short: &Charge) -> bool {
+        let branch = || {
+            let rows = self.ledger.branch(task.role, by.request.role);
+            rows.map(|it| &self.ledger.roles[it])
+        };
+        let cover = &self.ledger.roles[task.cover];
+        let task_leads = leading_kinds(&cover.guarantee, &task.charge);
+        let scope = &self.ledger.roles[by.scope];
+        let claim_leads = leading_kinds(&scope.guarantee, &by.request.charge);
+
+        let is_borrowed = |kind: &Kind| {
+            let with_task = cover
+                .covered
+                .get(kind)
+                .saturating_add(task.weight().get(kind));
+            let is_owned_by_it = task_leads.iter().any(|lead| is_within(kind, lead))
+                && with_task <= cover.guarantee.get(kind).max(task.weight().get(kind));
+            !is_owned_by_it && branch().all(|role| role.does_without(kind, task.weight()))
+        };
+        let claim_owns = |kind: &Kind| {
+            let need = by.request.charge.get(kind);
+            need > 0 && scope.counted.get(kind).saturating_add(need) <= scope.guarantee.get(kind)
+        };
+        let total = self.view.agent(self.nodes[task.node].agent);
+        let total = total.map(|it| Charge::of(&it.total)).unwrap_or_default();
+        let hoarding = |kind: &Kind| {
+            let of_task = hoards(&task.charge, &task_leads, kind, &total);
+            of_task.zip(hoards(&by.request.charge, &claim_leads, kind, &total))
+        };
+
+        let contested = || {
+            let held = task.charge.iter().map(|(kind, _)| kind);
+            held.filter(|kind| short.get(kind) > 0)
+        };
+        // If only the claim hoards a kind, the task would take it straight back.
+        contested()
+            .any(|it| is_borrowed(it) && (claim_owns(it) || hoarding(it) == Some((true, false))))
+            && contested()
+                .all(|it| claim_owns(it) || is_borrowed(it) && hoarding(it) != Some((false, true)))
+    }
+
+    /// Whether a victim's role still has its target, in a kind that the claimant lacks.
+    fn keeps_target(&self, by: &Booking<'_>, task: &Task<'_>, short: &Charge) -> bool {
+        let held = task.charge.iter().map(|(kind, _)| kind);
+        held.filter(|kind| short.get(kind) > 0).any(|kind| {
+            let rows = self.ledger.branch(task.role, by.request.role);
+            let mut roles = rows.map(|it| &self.ledger.roles[it]);
+            roles.all(|role| role.used.get(kind) >= role.target.get(kind))
+        })
+    }
+}
+
+/// Whether a task holds a larger part of a node in one kind than in its leading kinds.
+fn hoards(task: &Charge, leads: &[&Kind], kind: &Kind, node: &Charge) -> Option<bool> {
+    let part =
+        |kind: &Kind| (node.get(kind) > 0).then(|| Fraction::new(task.get(kind), node.get(kind)));
+    Some(part(kind)? > leads.iter().filter_map(|it| part(it)).max()?)
+}

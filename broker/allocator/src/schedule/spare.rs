@@ -1,0 +1,170 @@
+//! Keeps a plan's victims to those that it needs.
+//!
+//! Slots are placed one by one, so a later victim can leave enough over to make an earlier one
+//! needless. Room also becomes free while tickets are open.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::cluster::{Cluster, Fate};
+use super::input::Progress;
+use super::ledger::Bounds;
+use super::search::Goal;
+use crate::reclaim::share;
+
+/// The dearest victims for which slots may move.
+const MAX_VICTIMS: usize = 64;
+
+/// Up to this many slots are all placed again to spare one victim.
+const MAX_SLOTS: usize = 32;
+
+impl Cluster<'_> {
+    /// Spares the victims that the bookings can do without, if need be by moving their slots.
+    pub(super) fn spare(&mut self) {
+        self.reprieve_all();
+        let mut victims = self.dearest_first(&Vec::from_iter(0..self.tasks.len()));
+        victims.retain(|it| self.tasks[*it].running().is_some());
+        for index in victims.into_iter().take(MAX_VICTIMS) {
+            if self.is_sparable(index) && self.move_away_from(index) {
+                self.reprieve_all();
+            }
+        }
+    }
+
+    pub(super) fn reprieve_all(&mut self) {
+        self.reprieve(&Vec::from_iter(0..self.tasks.len()));
+    }
+
+    /// Spares those of some victims that no slot needs where it is.
+    pub(super) fn reprieve(&mut self, tasks: &[usize]) {
+        for index in self.dearest_first(tasks) {
+            if self.is_sparable(index) {
+                let unit = self.surviving_with(index);
+                self.attempt(|cluster| cluster.revive(&unit) && cluster.has_room_beside(&unit));
+            }
+        }
+    }
+
+    fn is_sparable(&self, index: usize) -> bool {
+        let task = &self.tasks[index];
+        matches!(task.fate, Fate::Ends(_, Some(_)) | Fate::Dropped(Some(_)))
+            && task.running().is_none_or(|it| !it.is_stopping)
+    }
+
+    fn dearest_first(&self, tasks: &[usize]) -> Vec<usize> {
+        let mut victims: Vec<usize> = tasks
+            .iter()
+            .copied()
+            .filter(|it| self.is_sparable(*it))
+            .collect();
+        victims.sort_by_cached_key(|index| {
+            let task = &self.tasks[*index];
+            // A new notice is withdrawn before an old one, which keeps its deadline.
+            let is_new = task.running().map(|it| it.notice.is_none());
+            let depth = self.ledger.path(task.cover).count();
+            Reverse((is_new, depth, task.band, task.loss))
+        });
+        victims
+    }
+
+    /// The fewest victims that must be spared with this one: its gang needs its minimum.
+    fn surviving_with(&self, index: usize) -> Vec<usize> {
+        let Some(gang) = self.tasks[index].gang.map(|it| &self.gangs[it]) else {
+            return vec![index];
+        };
+        let staying = gang
+            .members
+            .iter()
+            .filter(|it| self.tasks[**it].stays())
+            .count();
+        let mut others = gang.members.clone();
+        others.retain(|it| *it != index && self.is_sparable(*it));
+        others.sort_by_key(|it| self.slots_on(self.tasks[*it].node).count());
+        let needed = gang.min.saturating_sub(staying).max(1);
+        std::iter::once(index).chain(others).take(needed).collect()
+    }
+
+    fn slots_on(&self, node: usize) -> impl Iterator<Item = usize> {
+        let tasks = self.nodes[node].tasks.iter().copied();
+        tasks.filter(|it| self.tasks[*it].stays() && self.tasks[*it].booking().is_some())
+    }
+
+    /// Lets victims stay. Returns whether that leaves their gang, if any, able to run.
+    fn revive(&mut self, unit: &[usize]) -> bool {
+        unit.iter().for_each(|it| self.set_fate(*it, Fate::Stays));
+        let gang = unit.first().and_then(|it| self.tasks[*it].gang);
+        gang.map(|it| &self.gangs[it]).is_none_or(|gang| {
+            let staying = gang.members.iter().filter(|it| self.tasks[**it].stays());
+            staying.count() >= gang.min.min(gang.members.len())
+        })
+    }
+
+    /// Whether all slots have their room and their quota, although these tasks stay.
+    fn has_room_beside(&self, unit: &[usize]) -> bool {
+        unit.iter().map(|it| &self.tasks[*it]).all(|task| {
+            let mut overruns = self.ledger.overruns(task.role, &task.charge, Bounds::All);
+            self.is_feasible(task.node)
+                && overruns.all(|(top, kind)| self.ledger.roles[top].promised.get(kind) == 0)
+        })
+    }
+
+    /// Spares a victim by moving slots to idle room and to what other victims leave over.
+    fn move_away_from(&mut self, victim: usize) -> bool {
+        let unit = self.surviving_with(victim);
+        let is_movable = |slot: &usize| {
+            let booking = self.tasks[*slot].booking();
+            booking.is_some_and(|it| self.bookings[it].progress == Progress::Planned)
+        };
+        let nodes: BTreeSet<usize> = unit.iter().map(|it| self.tasks[*it].node).collect();
+        let nearby = nodes.into_iter().flat_map(|it| self.slots_on(it));
+        let nearby: Vec<usize> = nearby.filter(is_movable).collect();
+        let all = (0..self.bookings.len()).flat_map(|it| self.slots(it));
+        let all: Vec<usize> = all
+            .filter(is_movable)
+            .take(MAX_SLOTS.saturating_add(1))
+            .collect();
+        let is_small = all.len() <= MAX_SLOTS;
+        let choices = [
+            Some((&nearby, true)),
+            is_small.then_some((&all, true)),
+            is_small.then_some((&all, false)),
+        ];
+        choices
+            .into_iter()
+            .flatten()
+            .any(|(slots, is_largest_first)| {
+                !slots.is_empty()
+                    && self.attempt(|cluster| {
+                        cluster.revive(&unit)
+                            && cluster.place_again(slots, is_largest_first)
+                            && cluster.has_room_beside(&unit)
+                    })
+            })
+    }
+
+    /// Places some slots again without a new victim.
+    fn place_again(&mut self, slots: &[usize], is_largest_first: bool) -> bool {
+        let mut counts = BTreeMap::<usize, u32>::new();
+        for &slot in slots {
+            if let Some(booking) = self.tasks[slot].booking() {
+                let count = counts.entry(booking).or_default();
+                *count = count.saturating_add(1);
+                self.set_fate(slot, Fate::Dropped(None));
+            }
+        }
+        let mut counts: Vec<(usize, u32)> = counts.into_iter().collect();
+        counts.sort_by_key(|(booking, _)| {
+            let by = &self.bookings[*booking];
+            let size = share(&by.request.charge, self.capacity);
+            (by.deadline, Reverse(is_largest_first.then_some(size)))
+        });
+        counts.into_iter().all(|(booking, count)| {
+            let goal = Goal {
+                booking,
+                wanted: count,
+                only_offers: true,
+            };
+            self.place(goal, count, &mut None)
+        })
+    }
+}

@@ -1,0 +1,509 @@
+//! Serves the waiting claims: the rules in their order, and under each rule the claims in queue order.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::rc::Rc;
+
+use mete_model::fraction::Fraction;
+use mete_model::quota::{Band, Charge, ReclaimPolicy};
+use mete_model::{AgentId, ClaimId, FrameworkId, RolePath, Span, Timestamp};
+
+use super::claims::{Reach, Stage};
+use super::cluster::{Checkpoint, ClaimKey, Cluster, Fate, Request};
+use super::input::{Rule, Source};
+use super::placement::Market;
+use super::reasons::{Outcome, wants_room};
+use super::search::Goal;
+use crate::Caps;
+use crate::reclaim::{Credit, Pace};
+use crate::round::Round;
+use crate::view::QueueKey;
+
+/// The most slots that one plan adds. The rest is planned in the next round.
+const MAX_SLOTS: u32 = 1024;
+
+/// The nodes that a claim tries in vain because an owner would take them from it.
+const MAX_AVOIDED: usize = 4;
+
+/// How long a claim waits before other tasks are moved for it.
+const MOVE_AFTER: Span = Span::minutes(1);
+
+/// The order of the rules. Siblings divide a parent's guarantee by weight before one takes more of it.
+const STAGES: [Stage; 9] = [
+    (Rule::IdleGpus, Reach::Own),
+    (Rule::Guarantee, Reach::Own),
+    (Rule::Guarantee, Reach::Part),
+    (Rule::Guarantee, Reach::Ancestors),
+    (Rule::Swap, Reach::Own),
+    (Rule::Swap, Reach::Ancestors),
+    (Rule::Band, Reach::Own),
+    (Rule::FairShare, Reach::Own),
+    (Rule::Move, Reach::Own),
+];
+
+/// The waiting claims of one framework and role that have the same shape and constraints.
+#[derive(Debug)]
+struct Line<'a> {
+    framework: FrameworkId,
+    role: usize,
+    charge: Charge,
+    keys: &'a BTreeSet<QueueKey>,
+    tasks: u64,
+}
+
+/// What the quotes of a search depend on.
+#[derive(Debug, PartialEq, Eq)]
+struct SearchTerms {
+    line: usize,
+    stage: Stage,
+    scope: usize,
+    band: Band,
+    closed: BTreeSet<AgentId>,
+}
+
+pub(super) struct Stages<'s, 'a> {
+    cluster: &'s mut Cluster<'a>,
+    caps: &'s dyn Caps,
+    source: &'s dyn Source,
+    /// The claims that this round has found to wait for something other than room.
+    stuck: BTreeSet<(FrameworkId, &'s ClaimId)>,
+    lines: Vec<Line<'a>>,
+    lowest_band: Option<Band>,
+    has_idle_gpus: bool,
+    slots_left: u32,
+    credit: BTreeMap<RolePath, Credit>,
+    /// What fair share and moves may still take.
+    pace: BTreeMap<Rule, Pace>,
+    /// The quotes of the last search. They hold for the next claim if its terms are equal.
+    market: (Option<SearchTerms>, Option<Market>),
+    /// The last request of each line that an owner could not place.
+    blocked: BTreeMap<usize, Rc<Request<'a>>>,
+    credit_wait: Option<Span>,
+}
+
+impl<'s, 'a> Stages<'s, 'a> {
+    pub(super) fn new(
+        cluster: &'s mut Cluster<'a>,
+        round: &'s Round,
+        caps: &'s dyn Caps,
+        source: &'s dyn Source,
+    ) -> Self {
+        let (view, work, mut lines) = (cluster.view, cluster.work, Vec::new());
+        for (&framework, queues) in &view.queues {
+            let may_preempt = |path| {
+                view.role(path)
+                    .is_none_or(|it| it.quota.reclaim != ReclaimPolicy::Never)
+            };
+            for queue in queues
+                .iter()
+                .filter(|it| it.served && may_preempt(&it.path))
+            {
+                lines.extend(queue.sources.iter().filter_map(|source| {
+                    Some(Line {
+                        framework,
+                        role: cluster.ledger.leaf(&queue.path)?,
+                        charge: Charge::of_shape(&view.shapes.key(source.shape)?.shape),
+                        keys: &source.keys,
+                        tasks: source.remaining,
+                    })
+                }));
+            }
+        }
+        let stuck = round.waiting.iter().filter(|it| !wants_room(it.reason));
+        let moves = work.moves.clone().map(|it| (Rule::Move, it));
+        Self {
+            stuck: stuck.map(|it| (it.framework, &it.claim)).collect(),
+            lowest_band: cluster.tasks.iter().map(|it| it.band).min(),
+            has_idle_gpus: work.tasks.iter().any(|it| it.has_idle_gpus),
+            slots_left: MAX_SLOTS,
+            credit: work.credit.clone(),
+            pace: moves
+                .into_iter()
+                .chain([(Rule::FairShare, work.pace.clone())])
+                .collect(),
+            market: (None, None),
+            blocked: BTreeMap::new(),
+            credit_wait: None,
+            cluster,
+            caps,
+            source,
+            lines,
+        }
+    }
+
+    pub(super) fn run(mut self) -> Outcome<'a> {
+        STAGES.into_iter().for_each(|stage| self.serve_lines(stage));
+        self.serve_super_gangs();
+        let blocked = self.blocked.iter().filter_map(|(line, request)| {
+            let Line {
+                framework, keys, ..
+            } = self.lines[*line];
+            Some((framework, keys, self.cluster.obstacle(request)?))
+        });
+        Outcome {
+            blocked: blocked.collect(),
+            credit_wait: self.credit_wait,
+        }
+    }
+
+    /// Whether a stage could serve any claim of a line. This is cheap, and rules out most.
+    fn applies(&self, (rule, reach): Stage, line: &Line<'_>) -> bool {
+        let cluster = &*self.cluster;
+        let role = &cluster.ledger.roles[line.role];
+        match rule {
+            Rule::IdleGpus => self.has_idle_gpus,
+            Rule::Guarantee | Rule::Swap => !cluster
+                .scopes((line.role, &line.charge), reach, 1)
+                .is_empty(),
+            Rule::Band => {
+                let highest = line.keys.first().map(|it| it.urgency.0.0);
+                self.lowest_band.is_some() && self.lowest_band < highest
+            }
+            Rule::FairShare => {
+                role.path.is_some_and(|it| self.credit.contains_key(it))
+                    && role.is_due(&line.charge, 1)
+            }
+            Rule::Move => self.pace.contains_key(&rule) && role.is_due(&line.charge, 1),
+            Rule::IdleRoom | Rule::Limit => true,
+        }
+    }
+
+    /// Serves the claims of all lines in queue order. A line stops at its first claim that gets no room.
+    fn serve_lines(&mut self, stage: Stage) {
+        let mut heads = BinaryHeap::new();
+        let mut rest = BTreeMap::new();
+        for (index, line) in self
+            .lines
+            .iter()
+            .enumerate()
+            .filter(|it| self.applies(stage, it.1))
+        {
+            // For fair share, the role that has the least of its target goes first.
+            let role = &self.cluster.ledger.roles[line.role];
+            let shares = role
+                .target
+                .iter()
+                .map(|(kind, it)| Fraction::new(role.used.get(kind), it));
+            let rank = shares.min().filter(|_| stage.0 == Rule::FairShare);
+            let mut keys = line.keys.iter();
+            heads.extend(keys.next().map(|key| Reverse((rank, key, index))));
+            rest.insert(index, (keys, line.tasks));
+        }
+        while let Some(Reverse((rank, key, index))) = heads.pop() {
+            let Some((keys, tasks)) = rest.get_mut(&index) else {
+                continue;
+            };
+            if self.slots_left == 0 || self.cluster.effort == 0 {
+                return;
+            }
+            let claim = (self.lines[index].framework, &key.claim);
+            if self.applies(stage, &self.lines[index])
+                && self.serve_claim(stage, (index, claim), *tasks)
+            {
+                let remaining = self
+                    .cluster
+                    .view
+                    .claim(claim.0, claim.1)
+                    .map_or(0, |it| it.remaining);
+                *tasks = tasks.saturating_sub(remaining.into());
+                heads.extend(keys.next().map(|key| Reverse((rank, key, index))));
+            }
+        }
+    }
+
+    /// A claim's request, unless it may not preempt.
+    fn request(&self, (framework, id): ClaimKey<'a>) -> Option<Rc<Request<'a>>> {
+        let rights = self.source.rights(framework, id)?;
+        self.cluster.request(framework, id, rights)
+    }
+
+    /// Books what a stage allows for one claim. Returns whether the next of its line is worth trying.
+    /// `tasks` wait in that line, from this claim on.
+    fn serve_claim(
+        &mut self,
+        stage: Stage,
+        (line, key): (usize, ClaimKey<'a>),
+        tasks: u64,
+    ) -> bool {
+        if self.stuck.contains(&key) || self.cluster.view.missing_sets(key.0, key.1) > 1 {
+            return false;
+        }
+        let remaining = self
+            .cluster
+            .view
+            .claim(key.0, key.1)
+            .map_or(0, |it| it.remaining);
+        if self.cluster.served(key) >= remaining {
+            return true;
+        }
+        let Some(request) = self.request(key).filter(|it| self.has_right(stage.0, it)) else {
+            self.cluster.effort = self.cluster.effort.saturating_sub(1);
+            return true;
+        };
+        let mut bookings = BTreeMap::new();
+        loop {
+            let (served, count) = (self.cluster.served(key), self.cluster.next_size(&request));
+            let is_growth = request.claim.terms.is_gang()
+                && self.cluster.members(&request).len() >= request.claim.terms.min as usize;
+            let slots = self
+                .cluster
+                .starting(key)
+                .filter(|it| self.cluster.tasks[*it].booking().is_some());
+            let allowed = request
+                .rights
+                .max_slots
+                .saturating_sub(u32::try_from(slots.count()).unwrap_or(u32::MAX));
+            // A band preempts for a gang's minimum only.
+            if count
+                > remaining
+                    .saturating_sub(served)
+                    .min(allowed)
+                    .min(self.slots_left)
+                || is_growth && stage.0 == Rule::Band
+            {
+                return true;
+            }
+            let wanted = u32::try_from(tasks)
+                .unwrap_or(u32::MAX)
+                .saturating_sub(served);
+            let scopes = self.cluster.scopes_of(&request, stage, count);
+            let is_booked = scopes.iter().any(|scope| {
+                let booking = bookings.entry(*scope);
+                let booking = *booking
+                    .or_insert_with(|| self.cluster.book(&request, (stage.0, *scope), count));
+                self.step((line, stage), booking, (count, wanted))
+            });
+            if !is_booked {
+                if stage.0 == Rule::Swap && !scopes.is_empty() {
+                    self.blocked.insert(line, Rc::clone(&request));
+                }
+                // Its obstacle is its own, and no obstacle for an equal claim.
+                return request.claim.terms.no_reclaim || !request.rights.closed.is_empty();
+            }
+            self.slots_left = self.slots_left.saturating_sub(count);
+            self.caps
+                .set_placed(key.0, key.1, self.cluster.newly_served(key));
+            if stage.0 == Rule::Move {
+                return false;
+            }
+        }
+    }
+
+    fn has_right(&self, rule: Rule, request: &Request<'_>) -> bool {
+        // Work that must not be preempted starts only as an owner's.
+        let may_borrow = request.rights.may_borrow && !request.claim.terms.no_reclaim;
+        match rule {
+            Rule::Guarantee | Rule::Swap => true,
+            Rule::IdleGpus => may_borrow && request.rights.takes_idle_gpus,
+            Rule::Band | Rule::FairShare | Rule::IdleRoom | Rule::Limit => may_borrow,
+            Rule::Move => {
+                let is_due =
+                    Timestamp(request.claim.submitted).after(MOVE_AFTER) <= self.cluster.view.now();
+                is_due && !request.claim.terms.no_reclaim && !request.claim.terms.is_gang()
+            }
+        }
+    }
+
+    /// Adds `count` slots to a booking, if their victims are worth it.
+    fn step(
+        &mut self,
+        (line, stage): (usize, Stage),
+        booking: usize,
+        (count, wanted): (u32, u32),
+    ) -> bool {
+        let by = &self.cluster.bookings[booking];
+        let (request, scope) = (Rc::clone(&by.request), by.scope);
+        let valid_for = Some(SearchTerms {
+            line,
+            stage,
+            scope,
+            band: request.claim.terms.band,
+            closed: request.rights.closed.clone(),
+        });
+        if self.market.0 != valid_for {
+            self.market = (valid_for, None);
+        }
+        let owned = self.cluster.ledger.roles[scope].tasks_left(&request.charge);
+        let goal = Goal {
+            booking,
+            wanted: if matches!(stage.0, Rule::Guarantee | Rule::Swap) {
+                wanted.min(owned.max(count))
+            } else {
+                wanted
+            },
+            only_offers: false,
+        };
+        let start = self.cluster.checkpoint();
+        while self.cluster.bookings[booking].avoided.len() < MAX_AVOIDED
+            && self.cluster.place(goal, count, &mut self.market.1)
+        {
+            let coveted = self.coveted_node(booking, start);
+            if coveted.is_none() && self.pay(booking, start) {
+                return true;
+            }
+            self.cluster.roll_back(start);
+            self.market.1 = None;
+            let Some(node) = coveted else { break };
+            self.cluster.bookings[booking].avoided.push(node);
+        }
+        self.market = (None, None);
+        false
+    }
+
+    /// A node on which a waiting owner would preempt a booking's task as soon as it started.
+    ///
+    /// A higher band can end a task that an owner cannot, such as an owned one of its own role. If its
+    /// own task is then borrowed, the room goes to that owner and the victim has ended in vain.
+    fn coveted_node(&mut self, booking: usize, start: Checkpoint) -> Option<usize> {
+        let cluster = &mut *self.cluster;
+        if matches!(cluster.bookings[booking].rule, Rule::Guarantee | Rule::Swap) {
+            return None;
+        }
+        let (victims, slots): (_, Vec<usize>) = (
+            cluster.victims_since(start),
+            cluster.slots(booking).collect(),
+        );
+        let (before, deadline) = (cluster.checkpoint(), cluster.bookings[booking].deadline);
+        self.blocked
+            .values()
+            .filter(|_| !victims.is_empty())
+            .find_map(|owner| {
+                // The victims count as gone.
+                victims
+                    .iter()
+                    .for_each(|it| cluster.end(&[*it], Timestamp::default(), None));
+                let count = cluster.next_size(owner);
+                let is_placed = cluster.all_scopes(owner, count).into_iter().any(|scope| {
+                    let booking = cluster.book(owner, (Rule::Swap, scope), count);
+                    let by = &mut cluster.bookings[booking];
+                    by.deadline = by.deadline.max(deadline);
+                    let goal = Goal {
+                        booking,
+                        wanted: count,
+                        only_offers: false,
+                    };
+                    cluster.place(goal, count, &mut None)
+                });
+                let lost = slots
+                    .iter()
+                    .map(|it| &cluster.tasks[*it])
+                    .find(|it| is_placed && !it.stays());
+                let node = lost.map(|it| it.node);
+                cluster.roll_back(before);
+                node
+            })
+    }
+
+    /// Charges the victims since `start` to the credit and the rate limit of a booking's rule, if any.
+    fn pay(&mut self, booking: usize, start: Checkpoint) -> bool {
+        let (by, victims) = (
+            &self.cluster.bookings[booking],
+            self.cluster.victims_since(start),
+        );
+        if matches!(by.rule, Rule::IdleGpus | Rule::Move) && victims.is_empty() {
+            // Idle room is for the other rules to give.
+            return false;
+        }
+        let mut taken = Charge::default();
+        self.cluster
+            .newly_noticed(&victims)
+            .for_each(|it| taken.add(&it.charge));
+        let Some(pace) = self.pace.get_mut(&by.rule).filter(|_| !taken.is_zero()) else {
+            return true;
+        };
+        let fee = self.cluster.fee(&victims);
+        let credit = self
+            .credit
+            .get_mut(&by.request.claim.role)
+            .filter(|_| by.rule == Rule::FairShare);
+        if let Some(credit) = credit.as_ref().filter(|it| it.balance < fee.balance) {
+            // The victims grow dearer as they run, so the credit may never catch up.
+            let wait = fee
+                .balance
+                .saturating_sub(credit.balance)
+                .checked_div(credit.rate.saturating_sub(fee.rate));
+            let wait = wait.and_then(|it| u64::try_from(it).ok()).map(Span);
+            self.credit_wait = self.credit_wait.into_iter().chain(wait).min();
+            return false;
+        }
+        // After a pause the limit admits one task or gang, however large.
+        let mut kinds = by.request.charge.iter();
+        if !pace.is_rested && kinds.any(|(kind, _)| taken.get(kind) > pace.left.get(kind)) {
+            // Smaller claims must not overtake this one forever.
+            pace.left = Charge::default();
+            return false;
+        }
+        pace.left.subtract(&taken);
+        pace.is_rested = false;
+        if let Some(credit) = credit {
+            credit.balance = credit.balance.saturating_sub(fee.balance);
+        }
+        true
+    }
+
+    /// Books enough sets of each super-gang, each by the first rule that serves it, or none.
+    fn serve_super_gangs(&mut self) {
+        let view = self.cluster.view;
+        let mut seen = BTreeSet::new();
+        for line in 0..self.lines.len() {
+            let (framework, keys) = (self.lines[line].framework, self.lines[line].keys);
+            let Some(id) = keys.first().map(|it| &it.claim) else {
+                continue;
+            };
+            let missing = view.missing_sets(framework, id);
+            let sets: Vec<ClaimKey<'a>> = view
+                .waiting_sets(framework, id)
+                .map(|it| (framework, it.0))
+                .collect();
+            if missing <= 1 || !seen.insert(sets.first().copied()) {
+                continue;
+            }
+            let start = self.cluster.checkpoint();
+            let is_served = |it: &ClaimKey<'a>| self.cluster.starting(*it).next().is_some();
+            let (served, waiting): (Vec<_>, Vec<_>) = sets.iter().copied().partition(is_served);
+            let needed = missing.saturating_sub(served.len());
+            let booked = waiting.into_iter().filter(|it| self.serve_set(line, *it));
+            if booked.take(needed).count() < needed {
+                self.cluster.roll_back(start);
+                let slots: Vec<usize> = sets
+                    .iter()
+                    .flat_map(|it| self.cluster.starting(*it))
+                    .collect();
+                slots
+                    .into_iter()
+                    .for_each(|it| self.cluster.set_fate(it, Fate::Dropped(None)));
+            }
+        }
+    }
+
+    fn serve_set(&mut self, line: usize, key: ClaimKey<'a>) -> bool {
+        let Some(request) = self.request(key).filter(|_| !self.stuck.contains(&key)) else {
+            return false;
+        };
+        let count = self.cluster.next_size(&request);
+        let stages = STAGES.into_iter().chain([(Rule::IdleRoom, Reach::Own)]);
+        let is_open = |rule: Rule| match rule {
+            Rule::FairShare => self.credit.contains_key(&request.claim.role),
+            Rule::Move => false,
+            Rule::IdleGpus
+            | Rule::Guarantee
+            | Rule::Swap
+            | Rule::Band
+            | Rule::IdleRoom
+            | Rule::Limit => true,
+        };
+        let stages: Vec<Stage> = stages
+            .filter(|it| is_open(it.0) && self.has_right(it.0, &request))
+            .collect();
+        count <= request.rights.max_slots
+            && stages.into_iter().any(|stage| {
+                self.cluster
+                    .scopes_of(&request, stage, count)
+                    .into_iter()
+                    .any(|scope| {
+                        let booking = self.cluster.book(&request, (stage.0, scope), count);
+                        self.step((line, stage), booking, (count, count))
+                    })
+            })
+    }
+}

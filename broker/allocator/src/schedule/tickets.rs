@@ -1,0 +1,299 @@
+//! Turns the bookings into the tickets that should exist: which victims each names, and its deadline.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_model::quota::{Charge, Kind, TicketId};
+use mete_model::{Resources, Timestamp};
+
+use super::cluster::{ClaimKey, Cluster, Fate, Task};
+use super::input::{Rule, RunKey, Ticket};
+use super::ledger::{Bounds, Ledger};
+use super::price::Standing;
+
+impl<'a> Cluster<'a> {
+    pub(super) fn keys(&self, tasks: impl IntoIterator<Item = usize>) -> Vec<RunKey> {
+        let running = tasks.into_iter().filter_map(|it| self.tasks[it].running());
+        running.map(|it| (it.key.0, it.key.1.clone())).collect()
+    }
+
+    /// The bookings that have slots, in the order in which the state will have their tickets.
+    fn live_bookings(&self) -> Vec<usize> {
+        (0..self.bookings.len())
+            .filter(|it| self.slots(*it).next().is_some())
+            .collect()
+    }
+
+    /// Starts each booking's slots as early as their room is free, so that it waits for no victim that
+    /// it does not need, and inherits the deadline of victims that are under notice.
+    fn hasten(&mut self, booking: usize, own_victims: Option<Timestamp>) {
+        let slots: Vec<usize> = self.slots(booking).collect();
+        let nodes: BTreeSet<usize> = slots.iter().map(|it| self.tasks[*it].node).collect();
+        let (first, deadline) = (
+            own_victims.unwrap_or_default(),
+            self.bookings[booking].deadline,
+        );
+        let ends = nodes
+            .iter()
+            .flat_map(|it| &self.nodes[*it].tasks)
+            .filter_map(|it| self.tasks[*it].leaves());
+        let times: BTreeSet<Timestamp> = ends
+            .filter(|it| (first..deadline).contains(it))
+            .chain([first, deadline])
+            .collect();
+        for at in times {
+            slots.iter().for_each(|it| self.tasks[*it].starts = at);
+            if at >= deadline || nodes.iter().all(|it| self.is_feasible(*it)) {
+                return;
+            }
+        }
+    }
+
+    /// The tickets for claims that should exist.
+    pub(super) fn tickets(&mut self) -> Vec<Ticket> {
+        let bookings = self.live_bookings();
+        let mut victims_of = BTreeMap::<usize, Vec<usize>>::new();
+        for (index, task) in self.tasks.iter().enumerate() {
+            if let Some(booking) = task.ends_for() {
+                victims_of.entry(booking).or_default().push(index);
+            }
+        }
+        for &booking in &bookings {
+            let victims = victims_of.get(&booking).into_iter().flatten();
+            self.hasten(
+                booking,
+                victims.filter_map(|it| self.tasks[*it].leaves()).max(),
+            );
+        }
+
+        // The ledger as it is before any victim ends and any slot starts.
+        let mut ledger = self.ledger.clone();
+        for task in &self.tasks {
+            if matches!(task.fate, Fate::Ends(..)) || task.stays() && task.booking().is_some() {
+                ledger.change(task.role, |it| &mut it.used, (&task.charge, !task.stays()));
+            }
+        }
+        let mut leftovers = BTreeMap::new();
+        let mut drafts = Vec::new();
+        for booking in bookings {
+            let own = victims_of.remove(&booking).unwrap_or_default();
+            let mut victims = self.draw_room(booking, &mut leftovers);
+            let frees_quota = self.draw_quota(booking, &mut ledger, &own, &mut victims);
+            drafts.push((booking, self.draft(booking, victims, frees_quota)));
+        }
+        self.with_victims(drafts)
+    }
+
+    /// The victims whose room a booking's slots use. Like the state, it draws on victims before idle
+    /// room, and on those of an open ticket in their order. Of others the latest go first, which leaves
+    /// the rest to tickets with earlier deadlines.
+    fn draw_room(&self, booking: usize, leftovers: &mut BTreeMap<usize, Resources>) -> Vec<usize> {
+        let mut needs = BTreeMap::<usize, (Resources, Timestamp)>::new();
+        for slot in self.slots(booking).map(|it| &self.tasks[it]) {
+            let (need, starts) = needs.entry(slot.node).or_default();
+            need.add(&slot.resources);
+            *starts = slot.starts;
+        }
+        // Only the booking that has chosen a victim may be allowed to, so it names it in any case.
+        // That right passes to a booking that displaces one of its slots.
+        let mut slots = self.bookings[booking].slots.iter();
+        let names_own = !slots.any(|it| matches!(self.tasks[*it].fate, Fate::Dropped(Some(_))));
+        let mut drawn = Vec::new();
+        for (node, (mut need, starts)) in needs {
+            need.counted.clear();
+            let mut victims = self.nodes[node].tasks.clone();
+            victims.retain(|it| is_named(&self.tasks[*it]) && !self.tasks[*it].is_in_way(starts));
+            victims.sort_by_cached_key(|index| {
+                let (task, named) = (&self.tasks[*index], &self.bookings[booking].named);
+                let position = named
+                    .iter()
+                    .position(|it| it == index)
+                    .unwrap_or(usize::MAX);
+                (
+                    position,
+                    Reverse((task.ends_for() == Some(booking), task.leaves())),
+                )
+            });
+            for index in victims {
+                let left = leftovers
+                    .entry(index)
+                    .or_insert_with(|| self.tasks[index].resources.clone().into_owned());
+                let wanted = need.clone();
+                need.saturating_subtract(left);
+                left.saturating_subtract(&wanted);
+                if need != wanted || names_own && self.tasks[index].ends_for() == Some(booking) {
+                    drawn.push(index);
+                }
+            }
+        }
+        drawn
+    }
+
+    /// Adds the victims whose quota a booking's slots use, and returns the kinds.
+    fn draw_quota(
+        &self,
+        booking: usize,
+        ledger: &mut Ledger<'a>,
+        own: &[usize],
+        victims: &mut Vec<usize>,
+    ) -> Vec<Kind> {
+        let (role, mut need) = (self.bookings[booking].request.role, Charge::default());
+        self.slots(booking)
+            .for_each(|it| need.add(&self.tasks[it].charge));
+        ledger.change(role, |it| &mut it.used, (&need, true));
+        let mut kinds = BTreeSet::new();
+        for (top, kind) in ledger.overruns(role, &need, Bounds::All) {
+            let frees = |it: &usize| {
+                let task = &self.tasks[*it];
+                if ledger.is_within(task.role, top) {
+                    task.charge.get(kind)
+                } else {
+                    0
+                }
+            };
+            let wanted = need.get(kind).min(ledger.overrun(top, kind, Bounds::All));
+            let others = (0..self.tasks.len()).filter(|it| is_named(&self.tasks[*it]));
+            for index in own.iter().copied().chain(others) {
+                let is_enough = victims.iter().map(frees).fold(0, u64::saturating_add) >= wanted;
+                if is_enough && !own.contains(&index) {
+                    break;
+                }
+                if frees(&index) > 0 && !victims.contains(&index) {
+                    victims.push(index);
+                }
+            }
+            kinds.insert(kind.clone());
+        }
+        kinds.into_iter().collect()
+    }
+
+    fn draft(&self, booking: usize, mut victims: Vec<usize>, mut frees_quota: Vec<Kind>) -> Ticket {
+        let by = &self.bookings[booking];
+        // A gang that falls below its minimum gets notice on all its nodes.
+        let gangs: BTreeSet<usize> = victims
+            .iter()
+            .filter_map(|it| self.tasks[*it].gang)
+            .collect();
+        for gang in gangs.into_iter().map(|it| &self.gangs[it]) {
+            if gang
+                .members
+                .iter()
+                .filter(|it| self.tasks[**it].stays())
+                .count()
+                < gang.min
+            {
+                let is_due = |it: &Task<'_>| is_named(it) && !it.is_in_way(by.deadline);
+                let others = gang.members.iter().filter(|it| is_due(&self.tasks[**it]));
+                let others: Vec<usize> =
+                    others.filter(|it| !victims.contains(it)).copied().collect();
+                victims.extend(others);
+            }
+        }
+        let slots = || self.slots(booking).map(|it| &self.tasks[it]);
+        let nodes: BTreeSet<usize> = slots().map(|it| it.node).collect();
+        let is_owner = matches!(by.rule, Rule::Guarantee | Rule::Swap);
+        let has_own_tasks = |node: &usize| {
+            let mut tasks = self.nodes[*node].tasks.iter().map(|it| &self.tasks[*it]);
+            tasks.any(|it| it.role == by.request.role && it.booking().is_none())
+        };
+        // The state holds the idle room of several nodes only for a ticket that frees quota. It would
+        // also spare a victim whenever an owner's own task ends beside it, which gains the owner nothing.
+        if is_owner && nodes.iter().any(has_own_tasks) || !is_owner && nodes.len() > 1 {
+            frees_quota = by
+                .request
+                .charge
+                .iter()
+                .map(|(kind, _)| kind.clone())
+                .collect();
+        }
+        let tasks = || victims.iter().map(|it| &self.tasks[*it]);
+        let ends = tasks()
+            .filter_map(Task::leaves)
+            .chain(slots().map(|it| it.starts));
+        let deadline = ends.chain([self.view.now()]).max().unwrap_or(by.deadline);
+        let is_borrowed = |it: &&Task<'_>| self.standing(it, by.scope) != Standing::Owned;
+        Ticket {
+            id: by.ticket,
+            claim: Some((by.request.key.0, by.request.key.1.clone())),
+            role: Some(by.request.claim.role.clone()),
+            slots: slots()
+                .map(|it| (self.nodes[it.node].agent, it.resources.clone().into_owned()))
+                .collect(),
+            takes_partly_owned: is_owner
+                && tasks()
+                    .filter(is_borrowed)
+                    .any(|it| !self.keeps_guarantee(by, it)),
+            frees_quota: if victims.is_empty() {
+                Vec::new()
+            } else {
+                frees_quota
+            },
+            progress: by.progress,
+            victims: self.keys(victims),
+            ..Ticket::new(by.rule, deadline)
+        }
+    }
+
+    /// The drafts that need a ticket. The others only wait for an offer, or for tasks to end by themselves.
+    fn with_victims(&self, drafts: Vec<(usize, Ticket)>) -> Vec<Ticket> {
+        let displacing: BTreeSet<usize> = (self.tasks.iter())
+            .filter_map(|it| match it.fate {
+                Fate::Dropped(by) => by,
+                Fate::Stays | Fate::Ends(..) => None,
+            })
+            .collect();
+        // The sets of a super-gang all get a ticket if one does.
+        let family = |booking: usize| {
+            let request = &self.bookings[booking].request;
+            let first = request
+                .claim
+                .terms
+                .sets
+                .as_ref()
+                .and_then(|it| it.claims.first());
+            first.map(|it| (request.key.0, it)).ok_or(booking)
+        };
+        let needs_ticket = |(booking, it): &&(usize, Ticket)| {
+            it.id.is_some() || !it.victims.is_empty() || displacing.contains(booking)
+        };
+        let needed: BTreeSet<_> = drafts
+            .iter()
+            .filter(needs_ticket)
+            .map(|it| family(it.0))
+            .collect();
+        let needed = drafts
+            .into_iter()
+            .filter(|it| needed.contains(&family(it.0)));
+        needed.map(|(_, ticket)| ticket).collect()
+    }
+
+    /// The claims with slots that start only once tasks have ended.
+    pub(super) fn awaiting_ends(&self) -> BTreeSet<ClaimKey<'a>> {
+        let slots = self
+            .tasks
+            .iter()
+            .filter(|it| it.stays() && it.booking().is_some());
+        slots
+            .filter(|it| it.starts > Timestamp::default())
+            .filter_map(|it| it.claim)
+            .collect()
+    }
+
+    /// The open tickets that have lost all their slots to other bookings.
+    pub(super) fn displaced_tickets(&self) -> Vec<TicketId> {
+        let displaced = self.bookings.iter().enumerate().filter(|(index, by)| {
+            let mut slots = by.slots.iter().map(|it| self.tasks[*it].fate);
+            self.slots(*index).next().is_none()
+                && slots.any(|it| matches!(it, Fate::Dropped(Some(_))))
+        });
+        displaced.filter_map(|(_, by)| by.ticket).collect()
+    }
+}
+
+/// Whether a task ends by a ticket. One that counts on its room must name it too.
+fn is_named(task: &Task<'_>) -> bool {
+    matches!(task.fate, Fate::Ends(..))
+        && task
+            .running()
+            .is_some_and(|it| it.notice.is_some() || !it.is_stopping)
+}
