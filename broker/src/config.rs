@@ -137,6 +137,9 @@ pub struct Timing {
     pub slow_turn: Span,
     /// One tick of the replica.
     pub tick: Span,
+    /// Whether [`mete_allocator::schedule`] decides preemption, instead of the planner that follows each
+    /// full round. Only simulations set it, because its marks do not survive a failover yet.
+    pub one_scheduler: bool,
 }
 
 impl Default for Timing {
@@ -154,6 +157,7 @@ impl Default for Timing {
             due_turn: Span(500),
             slow_turn: Span(250),
             tick: Span(20),
+            one_scheduler: false,
         }
     }
 }

@@ -105,6 +105,8 @@ pub(crate) struct Offers {
     extra_plans: PlanBudget,
     usage: UsageReading,
     last_full_round: Option<Monotonic>,
+    /// A round has left out the marks and tickets, so the next full one is due even if nothing waits.
+    pub(crate) is_plan_due: bool,
     /// The replicated state may be corrupt, so no new offers are made.
     stopped: bool,
 }
@@ -145,6 +147,7 @@ impl Offers {
             extra_plans: PlanBudget::default(),
             usage: UsageReading::default(),
             last_full_round: None,
+            is_plan_due: false,
             stopped: false,
         }
     }

@@ -7,6 +7,7 @@
 mod audit;
 mod candidates;
 mod compact;
+mod compare;
 mod cycles;
 mod displacement;
 mod domains;
@@ -15,8 +16,10 @@ mod exemptions;
 mod fair_share;
 mod history;
 mod idle_gpus;
+mod input;
 mod lapses;
 mod lookahead;
+pub(crate) mod marks;
 mod overcommit;
 mod overdue;
 mod passes;
@@ -24,6 +27,7 @@ mod planning;
 mod recheck;
 mod review;
 mod roles;
+mod scheduler;
 mod snapshot;
 mod super_gangs;
 mod verdicts;
@@ -83,6 +87,10 @@ pub(crate) struct Preemption {
     pub(crate) is_deferred: bool,
     /// The held placements whose tasks would be preempted at once.
     pub(crate) futile: Vec<Placement>,
+    pub(crate) marks: marks::Marks,
+    spending: scheduler::Spending,
+    /// Victims are about to be signalled, so the round plans whatever that costs.
+    pub(crate) is_evicting: bool,
 }
 
 /// When planning could next open a ticket, if the cluster does not change.
@@ -319,11 +327,14 @@ impl Preemption {
     }
 }
 
-/// Cancels tickets that can no longer start their gang or super-gang, whose node has room again, or
-/// whose victim does not end.
+/// Cancels tickets whose node has room again, or whose victim does not end.
+pub(crate) fn cancel_pointless(state: &State, now: Timestamp) -> impl Iterator<Item = Command> {
+    overcommit::cancel_resolved(state).chain(overdue::cancel_waiting(state, now))
+}
+
+/// Cancels those, and tickets that can no longer start their gang or super-gang.
 pub(crate) fn cancel_useless(state: &State, now: Timestamp) -> impl Iterator<Item = Command> {
     super_gangs::cancel_incomplete(state)
         .chain(lapses::cancel_too_small(state))
-        .chain(overcommit::cancel_resolved(state))
-        .chain(overdue::cancel_waiting(state, now))
+        .chain(cancel_pointless(state, now))
 }

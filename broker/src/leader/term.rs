@@ -242,7 +242,7 @@ impl LeaderTerm {
             .iter()
             .any(|it| matches!(it, Command::EvictTicket { .. }))
         {
-            self.shrink_tickets(state, now);
+            self.review_tickets(state, now);
         }
         for command in due {
             if let Command::ExpireFramework { framework, .. } = &command

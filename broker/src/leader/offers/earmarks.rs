@@ -74,7 +74,7 @@ impl Offers {
     }
 
     /// Offers the tickets' earmarked resources to their claims.
-    pub(super) fn offer_earmarks(&mut self, cx: Context<'_>) {
+    pub(crate) fn offer_earmarks(&mut self, cx: Context<'_>) {
         for id in std::mem::take(&mut self.earmarks.awake) {
             let ticket = cx.state.ticket(id).filter(|ticket| !ticket.phase.is_over());
             if let Some((ticket, claimant)) =

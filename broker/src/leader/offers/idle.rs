@@ -51,6 +51,7 @@ impl Offers {
     /// Whether the next iteration may have work, apart from a full round for waiting claims.
     pub(crate) fn is_busy(&self, state: &State) -> bool {
         self.published.is_stale
+            || self.is_plan_due
             || self.cache.is_dirty()
             || self.hold != Hold::None
             || !self.stale.is_empty()

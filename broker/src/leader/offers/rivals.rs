@@ -151,6 +151,7 @@ impl Offers {
         cx: Context<'_>,
     ) -> Vec<Placement> {
         if placements.is_empty()
+            || self.timing.one_scheduler
             || matches!(self.hold, Hold::Released(_))
             || !self.can_afford_plan(cx)
         {

@@ -4,11 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use mete_allocator::{
-    Limits, Placement, Round, Targets, View, Waiting, allocate_under, unavailable,
-};
+use mete_allocator::{Dirty, Limits, Placement, Round, Targets, View, Waiting, unavailable};
 use mete_model::quota::Charge;
-use mete_model::{ClaimId, FrameworkId, OfferId, Span};
+use mete_model::{AgentId, ClaimId, FrameworkId, OfferId, Span};
 use mete_proto::convert::write_offer;
 use mete_proto::framework::v1::Offer as WireOffer;
 use mete_state::State;
@@ -21,6 +19,7 @@ use super::caps::Budget;
 use super::rivals::Hold;
 use super::view::ViewSources;
 use super::{Context, Offers, slots};
+use crate::leader::clock::Now;
 use crate::leader::counters::Counters;
 
 /// Bounds the work of one round. The next round continues it.
@@ -45,18 +44,19 @@ pub(crate) enum RoundEnd {
 }
 
 impl Offers {
-    /// Updates the view and makes offers. `explain` refines the reason of each claim that still
+    /// Updates the view and makes the offers that `allocate` decides. `explain` refines the reason of each claim that still
     /// waits, given the targets, the view and the free capacity after this round's offers.
     pub(crate) fn round(
         &mut self,
         cx: Context<'_>,
+        allocate: impl FnOnce(&Self, (&Dirty, Limits, &Budget<'_>)) -> Round,
         explain: impl Fn(Waiting, (&Targets, &View, &Charge)) -> Waiting,
         counters: &mut Counters,
     ) -> RoundEnd {
         if self.is_holding() {
             self.hold = Hold::None;
         }
-        let end = self.make_offers(cx, explain, counters);
+        let end = self.make_offers(cx, allocate, explain, counters);
         if !self.is_holding() {
             self.hold = Hold::None;
             return end;
@@ -66,17 +66,41 @@ impl Offers {
         RoundEnd::Contested
     }
 
+    fn is_interval_over(&self, now: Now) -> bool {
+        let interval = self.timing.full_round.max(self.throttle.min_round_interval);
+        self.last_full_round
+            .is_none_or(|last| now.monotonic.since(last) >= interval.0)
+    }
+
+    /// Whether the next round is the periodic one, which considers everything.
+    pub(crate) fn is_full_round_due(&self, state: &State, now: Now) -> bool {
+        self.is_interval_over(now)
+            && (self.reasons.anything_waits()
+                || self.is_plan_due
+                || above_limit(state).next().is_some()
+                || self.overcommitted().next().is_some())
+    }
+
+    /// Makes the next round consider these agents.
+    pub(crate) fn revisit(&mut self, agents: impl Iterator<Item = AgentId>) {
+        self.cache.mark_dirty(agents);
+    }
+
+    /// Makes the next round consider the agents of the open tickets.
+    pub(crate) fn revisit_tickets(&mut self, state: &State) {
+        let places = state.open_tickets().flat_map(|it| &it.places);
+        self.revisit(places.map(|it| it.agent));
+    }
+
     fn make_offers(
         &mut self,
         cx: Context<'_>,
+        allocate: impl FnOnce(&Self, (&Dirty, Limits, &Budget<'_>)) -> Round,
         explain: impl Fn(Waiting, (&Targets, &View, &Charge)) -> Waiting,
         counters: &mut Counters,
     ) -> RoundEnd {
         self.cache.set_clock(cx.now.at);
-        let interval = self.timing.full_round.max(self.throttle.min_round_interval);
-        let full_is_due = self
-            .last_full_round
-            .is_none_or(|last| cx.now.monotonic.since(last) >= interval.0);
+        let full_is_due = self.is_interval_over(cx.now);
         if full_is_due {
             self.jobs.sweep(cx.state, &self.reasons, cx.now.at);
         }
@@ -89,14 +113,12 @@ impl Offers {
             self.renew_targets(cx.state, cx.now);
         }
         // Earmarks go first, so that their claims are not offered other resources.
-        self.offer_earmarks(cx);
-        self.patch(cx, PatchMode::MarkDirty);
+        if !self.timing.one_scheduler {
+            self.offer_earmarks(cx);
+            self.patch(cx, PatchMode::MarkDirty);
+        }
         let has_changes = self.cache.is_dirty();
-        if full_is_due
-            && (self.reasons.anything_waits()
-                || above_limit(cx.state).next().is_some()
-                || self.overcommitted().next().is_some())
-        {
+        if self.is_full_round_due(cx.state, cx.now) {
             self.cache.mark_all_dirty();
         }
         if !self.cache.is_dirty() {
@@ -119,7 +141,7 @@ impl Offers {
         }
         self.begin_throttled_round(cx.state);
         let budget = Budget::new(&self.jobs.caps, cx.state);
-        let mut round = allocate_under(self.cache.view(), &dirty, LIMITS, &budget);
+        let mut round = allocate(self, (&dirty, LIMITS, &budget));
         let refused = budget.into_refused();
         self.jobs.caps.recheck(refused);
         self.hold_round(&mut round.placements, cx);
@@ -177,6 +199,13 @@ impl Offers {
             }
         }
         self.published.is_stale |= !stale.is_empty();
+        if self.timing.one_scheduler {
+            self.is_plan_due |= !stale.is_empty();
+            // A ticket that has changed may give way to other claims now.
+            if stale.tickets {
+                self.revisit_tickets(cx.state);
+            }
+        }
         if stale.changes_quota(self.cache.view(), cx.state) {
             self.starts.roles_changed = cx.now.at;
         }

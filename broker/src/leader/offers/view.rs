@@ -382,6 +382,10 @@ impl ViewCache {
             || !dirty.frameworks.is_empty()
     }
 
+    pub(super) fn mark_dirty(&mut self, agents: impl Iterator<Item = AgentId>) {
+        self.dirty.agents.extend(agents);
+    }
+
     /// Makes the next round a full one.
     pub fn mark_all_dirty(&mut self) {
         self.dirty.all = true;

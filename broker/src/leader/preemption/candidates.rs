@@ -8,6 +8,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use mete_allocator::Caps as _;
 use mete_allocator::reclaim::{Pace, Rules};
+use mete_allocator::schedule::wants_room;
 use mete_model::quota::{Band, Charge, ReclaimPolicy, RoleQuota};
 use mete_model::{ClaimId, Code, FrameworkId, RolePath, Span, Timestamp};
 use mete_state::{ClaimRecord, QuotaKinds, SHARING_LEVEL, State, Ticket};
@@ -321,25 +322,8 @@ fn unserved(record: &ClaimRecord, offers: &Offers, state: &State) -> (u32, u32) 
     )
 }
 
-/// Reasons that preemption could lift.
-pub(super) fn wants_room(reason: Code) -> bool {
-    !matches!(
-        reason,
-        Code::Offered
-            | Code::FrameworkAway
-            | Code::Infeasible
-            | Code::Declined
-            | Code::NoAgents
-            | Code::Maintenance
-            | Code::Booking
-            | Code::Capped
-            | Code::NotDecided
-            | Code::NothingWaits
-    )
-}
-
 /// Whether the role's quota is reserved for earlier claims.
-fn goes_later(offers: &Offers, record: &ClaimRecord, task: &Charge) -> bool {
+pub(super) fn goes_later(offers: &Offers, record: &ClaimRecord, task: &Charge) -> bool {
     let mut with_first = offers
         .view()
         .reserved_before(record.framework, &record.claim.id);

@@ -9,7 +9,7 @@ use super::roles::Roles;
 use crate::leader::offers::Offers;
 
 /// A launch may follow an offer that was made this much earlier.
-const LAUNCH_DELAY: Span = Span(500);
+pub(super) const LAUNCH_DELAY: Span = Span(500);
 
 /// `runs` are those behind the cluster's units.
 pub(super) fn restrict_fair_share(

@@ -86,8 +86,12 @@ impl IdleGpus {
         commands
     }
 
-    fn is_overdue(&self, run: &Run) -> bool {
-        self.overdue.contains(&(run.framework, run.id.clone()))
+    pub(super) fn has_overdue(&self) -> bool {
+        !self.overdue.is_empty()
+    }
+
+    pub(super) fn is_overdue(&self, run: &Run) -> bool {
+        self.has_overdue() && self.overdue.contains(&(run.framework, run.id.clone()))
     }
 
     fn uses_gpus(&self, run: &Run) -> bool {

@@ -273,7 +273,7 @@ fn quota_of<'a>(state: &'a State, run: &Run) -> Option<&'a RoleQuota> {
 }
 
 /// The run's shape, if it is movable and its constraints exclude no node.
-fn movable_shape<'a>(state: &'a State, run: &Run) -> Option<&'a Shape> {
+pub(super) fn movable_shape<'a>(state: &'a State, run: &Run) -> Option<&'a Shape> {
     let constraints = &run.terms.constraints;
     let is_soft = (constraints.spread.as_ref())
         .is_some_and(|it| it.most == 0 && it.label == mete_model::constraints::NODE);

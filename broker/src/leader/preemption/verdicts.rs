@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use mete_allocator::reclaim::NoPlan;
-use mete_allocator::{Short, Targets, View, Waiting};
+use mete_allocator::schedule::wants_room;
+use mete_allocator::{Pass, Short, Targets, View, Waiting};
 use mete_model::quota::Charge;
 use mete_model::{ClaimId, Code};
 use mete_state::{State, TicketPhase};
 
 use super::Preemption;
-use super::candidates::{Class, wants_room};
+use super::candidates::Class;
 use super::fair_share::fair_wait;
 
 /// Why a class of claims got no ticket under each rule.
@@ -68,6 +69,7 @@ impl Preemption {
         waiting: Waiting,
         state: &State,
         cluster: (&Targets, &View, &Charge),
+        one_scheduler: bool,
     ) -> Waiting {
         let with = |waiting, reason, short, bound| Waiting {
             reason,
@@ -109,6 +111,7 @@ impl Preemption {
                 .filter(|it| code == Code::NoShape && it.kind == "tasks");
             with(waiting, code, short.or(of_gang), None)
         } else if matches!(waiting.reason, Code::NoCapacity | Code::NoShape)
+            && !(one_scheduler && waiting.pass == Pass::Owned)
             && let Some(bound) = fair_wait(record, together, cluster)
         {
             with(waiting, Code::FairWait, None, Some(bound))

@@ -24,7 +24,9 @@ impl LeaderTerm {
         self.started.at.0 = self.started.at.0.saturating_add_signed(by);
         self.propose_statuses();
         self.pending.clock_moved(by);
+        let marks = std::mem::take(&mut self.preemption.marks);
         self.preemption = Preemption::default();
+        self.preemption.marks = marks;
         self.offers.clock_moved(by);
         self.agents.clock_moved(by);
     }

@@ -1,6 +1,8 @@
 //! Runs an allocation round and, after a full one, proposes the tickets that preemption plans.
 
+use mete_allocator::allocate_under;
 use mete_common::metrics::{Histogram, start_timer};
+use mete_model::{FrameworkId, RolePath, RunId};
 use mete_state::{Command, State};
 
 use super::LeaderTerm;
@@ -18,11 +20,14 @@ static ROUND_DURATION: Histogram = Histogram::latency(
 impl LeaderTerm {
     /// Updates the view and makes offers. Returns whether another round should follow at once.
     pub fn round(&mut self, state: &State, now: Now) -> bool {
-        if self.offers.is_holding() && self.is_planning() {
+        if (self.offers.is_holding() || self.timing.one_scheduler) && self.is_planning() {
             return false;
         }
         for ticket in self.offers.take_declined_earmarks() {
             self.log_preemption(preemption::cancel_declined(ticket, state), state, now);
+        }
+        if self.timing.one_scheduler {
+            return !self.is_planning() && self.schedule(state, now);
         }
         let inputs = self.begin_idle_check(state, now);
         let cx = Context::new(&self.agents, &self.frameworks, state, now);
@@ -30,7 +35,8 @@ impl LeaderTerm {
         let (timer, rounds) = (start_timer(), self.counters.rounds);
         let end = self.offers.round(
             cx,
-            |waiting, cluster| preemption.explained(waiting, state, cluster),
+            |offers, (dirty, limits, caps)| allocate_under(offers.view(), dirty, limits, caps),
+            |waiting, cluster| preemption.explained(waiting, state, cluster, false),
             &mut self.counters,
         );
         if let Some(start) = timer.filter(|_| self.counters.rounds > rounds) {
@@ -56,6 +62,81 @@ impl LeaderTerm {
             RoundEnd::Unfinished => return true,
         }
         false
+    }
+
+    /// A round of the one scheduler: offers, and the changes of tickets that go with them.
+    fn schedule(&mut self, state: &State, now: Now) -> bool {
+        let is_due = self.offers.is_full_round_due(state, now) && !self.offers.is_stopped();
+        let inputs = self.begin_idle_check(state, now);
+        self.preemption.prepare(
+            &mut self.offers,
+            (state, now),
+            is_due,
+            self.timing.full_round,
+        );
+        let cx = Context::new(&self.agents, &self.frameworks, state, now);
+        let (preemption, mut decided, timer) = (&self.preemption, None, start_timer());
+        let end = self.offers.round(
+            cx,
+            |offers, scope| {
+                let schedule =
+                    decided.insert(preemption.schedule((offers, state, now), scope, is_due));
+                std::mem::take(&mut schedule.round)
+            },
+            |waiting, cluster| preemption.explained(waiting, state, cluster, true),
+            &mut self.counters,
+        );
+        let Some(schedule) = decided else {
+            self.offer_earmarks(state, now);
+            return false;
+        };
+        if let Some(start) = timer {
+            ROUND_DURATION.observe(&[], start.elapsed());
+        }
+        let withheld = schedule.withheld.clone();
+        let mut commands =
+            self.preemption
+                .conclude(schedule, (&mut self.offers, state, now.at), is_due);
+        if commands.is_empty() {
+            self.offer_earmarks(state, now);
+            commands.extend(preemption::cancel_pointless(state, now.at).filter(|_| is_due));
+        } else {
+            // What the new tickets leave of the withheld offers is offered once they hold their room.
+            self.offers.revisit(withheld.into_iter());
+        }
+        for command in commands {
+            self.pending.propose(command, now, Waiting::Preemption);
+        }
+        if matches!(end, RoundEnd::Full) {
+            self.end_idle_check(inputs, state, now);
+        }
+        matches!(end, RoundEnd::Unfinished)
+    }
+
+    /// Freed room is offered only once a plan has confirmed its ticket, since a claim that came later
+    /// may go first.
+    fn offer_earmarks(&mut self, state: &State, now: Now) {
+        if !self.offers.is_stopped() {
+            self.offers
+                .offer_earmarks(Context::new(&self.agents, &self.frameworks, state, now));
+        }
+    }
+
+    /// Checks the open tickets once more, before some of their victims are signalled.
+    pub(super) fn review_tickets(&mut self, state: &State, now: Now) {
+        if !self.timing.one_scheduler {
+            return self.shrink_tickets(state, now);
+        }
+        self.offers.revisit_tickets(state);
+        self.preemption.is_evicting = true;
+        self.round(state, now);
+        self.preemption.is_evicting = false;
+    }
+
+    /// The role whose guarantee covers a run, if the one scheduler has marked it as owned.
+    #[must_use]
+    pub fn mark(&self, framework: FrameworkId, run: &RunId) -> Option<&RolePath> {
+        self.preemption.marks.of(framework, run)
     }
 
     /// A plan must see the tickets of the previous one.
@@ -118,7 +199,7 @@ impl LeaderTerm {
     }
 
     /// Shrinks tickets that would give their roles more than their guarantees or limits.
-    pub(super) fn shrink_tickets(&mut self, state: &State, now: Now) {
+    fn shrink_tickets(&mut self, state: &State, now: Now) {
         for command in preemption::excess(state, &self.offers) {
             self.log_preemption(command, state, now);
         }

@@ -11,6 +11,7 @@ use crate::leader::clock::Now;
 use crate::leader::offers::declines::Declines;
 use crate::leader::offers::idle::RoundMemory;
 use crate::leader::preemption::Preemption;
+use crate::leader::preemption::marks::Marks;
 
 /// Simulated agents and frameworks send no heartbeats.
 const NEVER: Span = Span::days(1_000_000);
@@ -24,6 +25,7 @@ pub struct DryRunInput {
     agents: Vec<AgentId>,
     frameworks: Vec<FrameworkId>,
     declines: Declines,
+    marks: Marks,
     pub(crate) now: Now,
     /// Set if the copy is to continue as the leader would.
     pub(crate) memory: Option<Box<Memory>>,
@@ -62,6 +64,7 @@ impl LeaderTerm {
                 .filter(|id| self.frameworks.is_connected(*id))
                 .collect(),
             declines: self.offers.declines().clone(),
+            marks: self.preemption.marks.clone(),
         }
     }
 
@@ -94,6 +97,7 @@ impl LeaderTerm {
             }
         }
         term.offers.restore_declines(input.declines);
+        term.preemption.marks = input.marks;
         term
     }
 

@@ -1,0 +1,322 @@
+//! Describes the state to the scheduler: the running work, the open tickets and what each claim may do.
+
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use mete_allocator::schedule::{
+    self, Group, Overcommit, Progress, Rights, Rule, Running, Source, Work,
+};
+use mete_allocator::{AgentView, Placement};
+use mete_model::quota::{Cause, Charge, RoleQuota};
+use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Span, Timestamp};
+use mete_state::limits::EVICTION_GRACE;
+use mete_state::{AgentCondition, ClaimRecord, Run, State, Ticket, TicketPhase, VictimEnd};
+
+use super::cycles::Pause;
+use super::exemptions::LAUNCH_DELAY;
+use super::lapses::RecentLapses;
+use super::overdue::has_overdue_pod;
+use super::snapshot::movable_shape;
+use super::{Preemption, fair_share, overcommit};
+use crate::leader::offers::Offers;
+use crate::leader::offers::caps::Budget;
+
+/// The scheduler's input for one round.
+pub(super) struct Input<'a> {
+    pub(super) state: &'a State,
+    pub(super) offers: &'a Offers,
+    pub(super) preemption: &'a Preemption,
+    pub(super) caps: &'a Budget<'a>,
+    pub(super) now: Timestamp,
+    /// Without it, the round only makes offers.
+    pub(super) plans: bool,
+    pub(super) is_fair_round: bool,
+    pub(super) over_limit: Vec<RolePath>,
+    pub(super) lapses: RefCell<Option<RecentLapses<'a>>>,
+}
+
+impl Source for Input<'_> {
+    fn work(&self) -> Option<Work<'_>> {
+        self.plans.then_some(())?;
+        let (state, view, preemption) = (self.state, self.offers.view(), self.preemption);
+        let mut work = Work {
+            counted: state.root_quota().counted.clone(),
+            offers: self.open_offers(),
+            tickets: state.open_tickets().map(|it| self.ticket(it)).collect(),
+            over_limit: self.over_limit.clone(),
+            overcommitted: self.overcommitted(),
+            ..Work::default()
+        };
+        let mut spared = BTreeSet::new();
+        if self.is_fair_round {
+            let credits = preemption.lacking.credits();
+            let settled =
+                credits.filter(|it| preemption.lacking.is_settled(it.0, preemption.rounds));
+            work.credit = settled.map(|(role, it)| (role.clone(), it)).collect();
+            work.pace = fair_share::pace(state, &view.capacity(), self.now);
+            let moves = || fair_share::moves(state, &view.capacity(), self.now);
+            work.moves = state.roles().any(|it| it.quota.movable).then(moves);
+            let thrashing = preemption.past.thrashing(self.now).into_iter();
+            work.apart = thrashing
+                .flat_map(|(by, from)| [(by, from), (from, by)])
+                .collect();
+            spared = preemption.past.spared();
+        }
+        for (agent, seen) in view.agents() {
+            work.free.extend(state.free(agent).map(|it| (agent, it)));
+            let is_lost = state
+                .agent(agent)
+                .is_none_or(|it| it.condition != AgentCondition::Ready);
+            let keeps_pods = has_overdue_pod(state, agent, self.now);
+            for run in state.runs_on(agent) {
+                let mut task = self.running(run, seen);
+                task.is_lost = is_lost;
+                task.is_fixed |= keeps_pods && task.is_pod;
+                task.ends = task.ends.filter(|_| !task.is_fixed);
+                task.is_settling |=
+                    !spared.is_empty() && spared.contains(&(run.framework, run.id.task.clone()));
+                work.tasks.push(task);
+            }
+        }
+        Some(work)
+    }
+
+    fn rights(&self, framework: FrameworkId, claim: &ClaimId) -> Option<Rights> {
+        let (state, offers, preemption) = (self.state, self.offers, self.preemption);
+        let (record, key) = (state.claim(framework, claim)?, (framework, claim.clone()));
+        let grace = self.grace(record);
+        let pause = preemption.past.cycles.pause(&key);
+        // A framework at its offer cap must answer first.
+        let is_capped = offers
+            .reasons()
+            .get(framework, claim)
+            .is_some_and(|it| it.reason == Code::Offered)
+            && offers.book().offered_to(framework).is_some();
+        let mut lapses = self.lapses.borrow_mut();
+        let lapses = lapses.get_or_insert_with(|| RecentLapses::of(state, self.now));
+        if pause == Some(Pause::All)
+            || is_capped
+            || preemption.idle_gpus.pauses(record)
+            || record.claim.terms.job().is_some_and(|it| it.alternative)
+            || self.is_ending(record)
+            || super::candidates::goes_later(offers, record, &Charge::of_shape(&record.claim.shape))
+            || !lapses.may_preempt(record, grace)
+        {
+            return None;
+        }
+        let declined = offers.declines().of_framework(framework);
+        let declined = declined
+            .filter(|(key, _)| key.1 == record.claim.role)
+            .map(|(key, _)| key.2);
+        let promised: usize = state
+            .tickets_of_claim(framework, claim)
+            .map(Ticket::slots)
+            .sum();
+        Some(Rights {
+            may_borrow: pause.is_none(),
+            takes_idle_gpus: preemption.idle_gpus.are_open_to(record, state),
+            closed: declined
+                .chain(self.closed_at(record, self.now.after(grace)))
+                .collect(),
+            max_slots: (self.caps.room_beside(&key, true))
+                .saturating_add(u32::try_from(promised).unwrap_or(u32::MAX)),
+            waited: offers.reasons().waited(framework, claim, self.now),
+        })
+    }
+}
+
+impl<'a> Input<'a> {
+    fn grace(&self, record: &ClaimRecord) -> Span {
+        let role = self.state.role(&record.claim.role);
+        role.map_or_else(|| RoleQuota::default().grace, |it| it.quota.grace)
+    }
+
+    /// The agents on which the calendar does not let a claim start at a time.
+    fn closed_at(&self, record: &ClaimRecord, start: Timestamp) -> BTreeSet<AgentId> {
+        let state = self.state;
+        if !state.has_calendar() {
+            return BTreeSet::new();
+        }
+        let terms = state.terms_of(record.framework, &record.claim);
+        let is_open = state.open_nodes(&record.claim, &terms, start);
+        state
+            .agents()
+            .map(|it| it.id)
+            .filter(|it| !is_open(*it))
+            .collect()
+    }
+
+    /// Whether all tasks of a gang are under notice. More would be of no use to it.
+    fn is_ending(&self, record: &ClaimRecord) -> bool {
+        let (state, framework, claim) = (self.state, record.framework, &record.claim);
+        let members = state.members(framework, &claim.id) as usize;
+        let victims = state.open_tickets().flat_map(|it| state.notified_by(it));
+        let runs = victims.filter_map(|it| state.run(it.framework, &it.run));
+        let own =
+            runs.filter(|it| it.framework == framework && it.claim.as_ref() == Some(&claim.id));
+        claim.terms.is_gang() && members > 0 && own.count() == members
+    }
+
+    fn running(&self, run: &'a Run, agent: &AgentView) -> Running<'a> {
+        let (state, starts) = (self.state, self.offers.starts());
+        // Preemption cannot free a port that the node no longer offers.
+        let mut resources = Cow::Borrowed(&run.resources);
+        let ports = run.resources.ports().intersection(agent.total.ports());
+        if ports != *run.resources.ports() {
+            resources.to_mut().set_ports(ports);
+        }
+        let (age, cost) = (
+            self.now.since(run.started.unwrap_or(run.launched)),
+            run.preemption_cost(),
+        );
+        let named = cost
+            .and_then(|it| it.group.as_deref())
+            .map(|it| Group::Named(&run.role, it));
+        let gang = run.claim.as_ref().filter(|_| run.terms.min > 1);
+        let is_protected =
+            cost.is_some_and(|it| it.protected) && state.protect_for().is_none_or(|max| age < max);
+        let is_settling = || {
+            is_protected
+                || state
+                    .role(&run.role)
+                    .is_some_and(|it| age < it.quota.min_runtime)
+                || starts.was_reserved(run)
+        };
+        Running {
+            key: (run.framework, &run.id),
+            role: &run.role,
+            agent: run.agent,
+            resources,
+            band: run.terms.band,
+            mark: self.preemption.marks.of(run.framework, &run.id),
+            group: named.or(gang.map(|it| Group::Gang(it, run.terms.min))),
+            age,
+            sequence: run.grant.0,
+            cost,
+            ends: own_end(run),
+            notice: state
+                .ticket_of_run(run.framework, &run.id)
+                .map(|it| it.deadline),
+            is_stopping: run.kill.is_some(),
+            is_lost: false,
+            predates_owner: state.node_owner(run.agent).is_some() && state.host_of(run).is_none(),
+            no_reclaim: run.terms.no_reclaim,
+            is_fixed: run.is_overhead(),
+            is_exempt: !state.is_preemptible(&run.role, &run.terms),
+            is_settling: self.is_fair_round && is_settling(),
+            started_ago: (starts.is_recent(run, self.now))
+                .then(|| self.now.after(LAUNCH_DELAY).since(run.launched)),
+            has_idle_gpus: self.preemption.idle_gpus.is_overdue(run),
+            is_pod: state.is_pod(&run.spec),
+            moves: movable_shape(state, run),
+        }
+    }
+
+    fn open_offers(&self) -> Vec<Placement> {
+        let offers = self.offers.book().iter();
+        let plain = offers.filter(|it| !self.offers.earmarks().is_earmarked(it.offer.id));
+        let placements = plain.map(|it| Placement {
+            framework: it.offer.framework,
+            role: it.offer.role.clone(),
+            claim: it.offer.claim.clone(),
+            agent: it.offer.agent,
+            resources: it.offer.resources.clone(),
+            slots: it.offer.slots,
+        });
+        placements.collect()
+    }
+
+    fn ticket(&self, ticket: &Ticket) -> schedule::Ticket {
+        let claim = ticket
+            .claimant
+            .as_ref()
+            .map(|it| (it.framework, it.claim.clone()));
+        let record = claim.as_ref().and_then(|it| self.state.claim(it.0, &it.1));
+        let closed = record
+            .map(|it| self.closed_at(it, ticket.deadline.max(self.now)))
+            .unwrap_or_default();
+        let allowance = claim
+            .as_ref()
+            .and_then(|it| self.offers.jobs().caps.allowance(it.0, &it.1));
+        let allowed = allowance
+            .filter(|it| it.excess.is_some())
+            .map_or(usize::MAX, |it| it.tasks as usize);
+        let places = ticket
+            .places
+            .iter()
+            .filter(|it| !closed.contains(&it.agent));
+        let slots = places.flat_map(|it| it.slots.iter().map(|slot| (it.agent, slot.clone())));
+        let has_taken = ticket
+            .victims()
+            .any(|(_, it)| matches!(it.end, VictimEnd::HandedBack | VictimEnd::Evicted));
+        let is_chosen = |it: &mete_state::Answer| match &it.response {
+            mete_state::AnswerKind::Accept(runs) => !runs.is_empty(),
+            mete_state::AnswerKind::Counter(_) => true,
+            mete_state::AnswerKind::Decline(_) => false,
+        };
+        let progress = if ticket.phase >= TicketPhase::Releasing || has_taken {
+            Progress::Committed
+        } else if ticket.answers.iter().any(is_chosen) {
+            Progress::Answered
+        } else {
+            Progress::Planned
+        };
+        schedule::Ticket {
+            id: Some(ticket.id),
+            slots: slots.take(allowed).collect(),
+            offered: self.offers.earmarks().slots_of(&[ticket]),
+            victims: ticket
+                .live()
+                .map(|(_, it)| (it.framework, it.run.clone()))
+                .collect(),
+            progress,
+            claim,
+            ..schedule::Ticket::new(rule_of(ticket), ticket.deadline)
+        }
+    }
+
+    fn overcommitted(&self) -> Vec<Overcommit> {
+        let nodes = overcommit::unresolved(self.offers, self.state, self.now).into_iter();
+        let nodes = nodes.map(|node| {
+            let is_protected = |run: &Run| run.preemption_cost().is_some_and(|it| it.protected);
+            let runs = self.state.runs_on(node.agent);
+            let late = runs.filter(|it| !is_protected(it) && node.lost_race(self.state, it));
+            Overcommit {
+                lost_race: late.map(|it| (it.framework, it.id.clone())).collect(),
+                agent: node.agent,
+                grace: node.grace,
+                excess: node.excess,
+            }
+        });
+        nodes.collect()
+    }
+}
+
+fn rule_of(ticket: &Ticket) -> Rule {
+    match ticket.cause {
+        Cause::R1 | Cause::R1L => Rule::Guarantee,
+        Cause::R0 => Rule::Band,
+        Cause::R2 | Cause::R2L => Rule::FairShare,
+        Cause::Move => Rule::Move,
+        Cause::Limit if ticket.is_for_idle_gpus() => Rule::IdleGpus,
+        Cause::Limit | Cause::Drain => Rule::Limit,
+    }
+}
+
+/// The deadline of a ticket that would free a run's room no sooner than its kill or its time limit does.
+fn own_end(run: &Run) -> Option<Timestamp> {
+    let equivalent = |signal: Timestamp| {
+        Timestamp(
+            signal
+                .after(run.kill_grace())
+                .0
+                .saturating_sub(EVICTION_GRACE.0),
+        )
+    };
+    if let Some(kill) = &run.kill {
+        return Some(equivalent(kill.since));
+    }
+    let limit = run.started?.after(run.spec.time_limit?);
+    Some(equivalent(limit).max(limit))
+}

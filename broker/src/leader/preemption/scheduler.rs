@@ -1,0 +1,172 @@
+//! Runs the [scheduler](mete_allocator::schedule) for a round, and remembers what it needs next time.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use mete_allocator::schedule::{Schedule, schedule, wants_room};
+use mete_allocator::{Dirty, Limits};
+use mete_model::quota::{Charge, ReclaimPolicy};
+use mete_model::{RolePath, Span, Timestamp};
+use mete_state::{Command, State};
+
+use super::fair_share::ROUND_INTERVAL;
+use super::input::Input;
+use super::{Forecast, Preemption, compare};
+use crate::leader::clock::Now;
+use crate::leader::offers::Offers;
+use crate::leader::offers::caps::Budget;
+
+/// The tasks and agents that plans may visit between two full rounds. Beyond that, rounds only make
+/// offers until the next full one.
+const MAX_VISITS: usize = 50_000;
+
+/// Plans that may change tickets between two full rounds. Each change causes another round.
+const MAX_CHANGES: usize = 16;
+
+/// What plans have cost since the last full round that was due.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Spending {
+    interval: u64,
+    visits: usize,
+    changes: usize,
+}
+
+impl Preemption {
+    /// Whether anything could be marked or preempted. Most clusters without quota never plan.
+    fn is_contested(&self, offers: &Offers, state: &State) -> bool {
+        let view = offers.view();
+        let bands = || view.first_claims().map(|(_, _, claim, _)| claim.terms.band);
+        !offers.published().targets.guaranteed.is_empty()
+            || state.owned_nodes().next().is_some()
+            || state.open_tickets().next().is_some()
+            || !self.marks.is_empty()
+            || !self.over_limit.is_empty()
+            || offers.overcommitted().next().is_some()
+            || self.idle_gpus.has_overdue()
+            || bands()
+                .max()
+                .is_some_and(|top| state.runs_below(top) || bands().any(|it| it < top))
+    }
+
+    /// Decides a round. `is_due` says that it is the periodic one, on whose turn fair share depends.
+    pub(crate) fn schedule(
+        &self,
+        (offers, state, now): (&Offers, &State, Now),
+        (dirty, limits, caps): (&Dirty, Limits, &Budget<'_>),
+        is_due: bool,
+    ) -> Schedule {
+        let is_fair_round = is_due && self.rounds.is_multiple_of(ROUND_INTERVAL);
+        let may_move = || state.roles().any(|it| it.quota.movable);
+        let is_affordable =
+            self.spending.visits < MAX_VISITS && self.spending.changes < MAX_CHANGES;
+        let plans = (is_due || is_affordable || self.is_evicting)
+            && self.is_contested(offers, state)
+            || is_fair_round && (!self.lacking.is_empty() || may_move());
+        let over_limit = self.over_limit.iter().filter(|(role, since)| {
+            state
+                .role(role)
+                .is_some_and(|it| since.after(it.quota.limit_delay) <= now.at)
+        });
+        let input = Input {
+            state,
+            offers,
+            preemption: self,
+            caps,
+            now: now.at,
+            plans,
+            is_fair_round,
+            over_limit: over_limit.map(|(role, _)| role.clone()).collect(),
+            lapses: RefCell::new(None),
+        };
+        schedule(offers.view(), (dirty, limits), caps, &input)
+    }
+
+    /// Prepares a round. The periodic one reads the tickets that have ended.
+    pub(crate) fn prepare(
+        &mut self,
+        offers: &mut Offers,
+        (state, now): (&State, Now),
+        is_due: bool,
+        interval: Span,
+    ) {
+        let interval = now.monotonic.0 / interval.0.max(1);
+        if self.spending.interval != interval {
+            self.spending = Spending {
+                interval,
+                ..Spending::default()
+            };
+        }
+        if is_due {
+            self.begin_round(offers, state, now);
+            self.limits_passed(state, now);
+            self.note_lacking(offers, state, now.at);
+        }
+    }
+
+    /// Records a round's result, and returns the commands that bring the tickets in line with it.
+    pub(crate) fn conclude(
+        &mut self,
+        schedule: Schedule,
+        (offers, state, now): (&mut Offers, &State, Timestamp),
+        is_due: bool,
+    ) -> Vec<Command> {
+        if is_due {
+            self.forecast = self
+                .forecast
+                .and(Some(self.next_fair_round(&schedule, state)));
+        }
+        let Some(wanted) = schedule.tickets else {
+            offers.is_plan_due = self.is_contested(offers, state);
+            return Vec::new();
+        };
+        offers.is_plan_due = false;
+        let runs: usize = state.frameworks().map(|it| state.run_count(it.id)).sum();
+        self.spending.visits += runs + offers.view().agents().size_hint().0;
+        self.marks.update(schedule.marks, state);
+        self.lacking.spend(schedule.spent);
+        self.past
+            .displaced
+            .extend(schedule.displaced.iter().map(|it| (*it, now)));
+        let commands = compare::commands(
+            state,
+            (wanted, &schedule.displaced),
+            (now, offers.published().revision),
+        );
+        self.spending.changes += usize::from(!commands.is_empty());
+        commands
+    }
+
+    /// Lets the roles earn credit that wait for a task within their target.
+    fn note_lacking(&mut self, offers: &Offers, state: &State, now: Timestamp) {
+        let targets = &offers.published().targets;
+        let lacking = offers
+            .view()
+            .first_claims()
+            .filter(|(framework, id, claim, _)| {
+                let reason = offers.reasons().get(*framework, id);
+                state
+                    .role(&claim.role)
+                    .is_none_or(|it| it.quota.reclaim == ReclaimPolicy::Fair)
+                    && reason.is_some_and(|it| wants_room(it.reason))
+                    && targets.is_due(&claim.role, &Charge::of_shape(&claim.shape))
+            });
+        let roles: BTreeSet<&RolePath> = lacking.map(|(_, _, claim, _)| &claim.role).collect();
+        self.lacking.note(roles, targets, (self.rounds, now));
+    }
+
+    /// When fair share or a move could next open a ticket, if the cluster does not change.
+    fn next_fair_round(&self, schedule: &Schedule, state: &State) -> Forecast {
+        let is_idle = self.lacking.is_empty() && !state.roles().any(|it| it.quota.movable);
+        let has_tried =
+            self.rounds.is_multiple_of(ROUND_INTERVAL) && !self.lacking.has_unsettled(self.rounds);
+        let after = match schedule.credit_wait {
+            _ if !(is_idle || has_tried) => Span::ZERO,
+            Some(wait) => wait,
+            None => Span(u64::MAX),
+        };
+        Forecast::FairShare {
+            round: self.rounds,
+            after,
+        }
+    }
+}
