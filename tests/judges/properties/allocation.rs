@@ -5,13 +5,14 @@ use std::rc::Rc;
 use mete_model::quota::Kind;
 use mete_model::{AgentId, RolePath, fit};
 
-use super::history::{Frame, Job, Task, Tasks, Ticket};
+use super::history::{Frame, Job, Marks, Task, Tasks, Ticket};
 use super::site::Site;
 
 #[derive(Clone, Debug)]
 pub(super) struct Allocation<'a> {
     pub(super) site: &'a Site,
     pub(super) tasks: Tasks,
+    pub(super) marks: &'a Marks,
 }
 
 /// Whether a further task may join an allocation.
@@ -19,15 +20,21 @@ pub(super) type Filter<'a> = &'a dyn Fn(&Allocation<'_>, &Rc<Task>) -> bool;
 
 impl<'a> Allocation<'a> {
     pub(super) fn empty(site: &'a Site) -> Self {
+        static NONE: Marks = Marks::new();
         Self {
             site,
             tasks: Vec::new(),
+            marks: &NONE,
         }
     }
 
     /// The tasks of a frame that are not stopping.
     pub(super) fn of(frame: &'a Frame) -> Self {
-        Self::empty(&frame.site).with(&frame.running)
+        Self {
+            site: &frame.site,
+            tasks: frame.running.clone(),
+            marks: &frame.marks,
+        }
     }
 
     /// A frame once the selected tickets have been carried out.
@@ -40,16 +47,16 @@ impl<'a> Allocation<'a> {
 
     pub(super) fn with(&self, more: &[Rc<Task>]) -> Self {
         Self {
-            site: self.site,
             tasks: [&self.tasks, more].concat(),
+            ..*self
         }
     }
 
     pub(super) fn without(&self, ended: &[Rc<Task>]) -> Self {
         let tasks = self.tasks.iter().filter(|task| !ended.contains(task));
         Self {
-            site: self.site,
             tasks: tasks.cloned().collect(),
+            ..*self
         }
     }
 
@@ -168,13 +175,12 @@ impl<'a> Allocation<'a> {
     }
 
     /// Sets of victims to which `is_permitted` lets no further task be added. Each set starts from
-    /// `first` and then from another node, since a role's borrowed part can be taken anywhere.
+    /// another node, since a role can give up what it borrows anywhere.
     pub(super) fn victim_sets<'s>(
         &'s self,
-        first: &'s [Rc<Task>],
         is_permitted: impl Fn(&[Rc<Task>]) -> bool + 's,
     ) -> impl Iterator<Item = Tasks> + 's {
-        let mut candidates = self.without(first).tasks;
+        let mut candidates = self.tasks.clone();
         candidates.retain(|task| task.run.is_some());
         let mut is_exhaustive = false;
         self.site.nodes.keys().map_while(move |node| {
@@ -182,7 +188,7 @@ impl<'a> Allocation<'a> {
                 return None;
             }
             candidates.sort_by_key(|task| (task.node < *node, task.node));
-            let mut victims = first.to_vec();
+            let mut victims = Tasks::new();
             is_exhaustive = true;
             candidates.retain(|task| {
                 if victims.contains(task) {
@@ -193,7 +199,7 @@ impl<'a> Allocation<'a> {
                     victims = more;
                     return true;
                 }
-                let may_go_first = is_permitted(&[first, &self.group(task)].concat());
+                let may_go_first = is_permitted(&self.group(task));
                 is_exhaustive &= !may_go_first;
                 may_go_first
             });

@@ -1,4 +1,4 @@
-//! Random scenarios. They are written as scenario files, so `mete quota simulate` replays a finding.
+//! Random scenarios. They are written as scenario files, so that a finding can become a written scenario.
 
 use super::Property;
 use mete_simulator::random::Rng;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use mete_model::device::WHOLE;
 use mete_model::quota::{Cause, Charge, TicketId};
 use mete_model::{AgentId, ClaimId, Code, Resources, RolePath, RunId, Span, Timestamp};
 
@@ -52,6 +53,9 @@ pub(super) struct Task {
 
 pub(super) type Tasks = Vec<Rc<Task>>;
 
+/// The role that covers each owned task.
+pub(super) type Marks = BTreeMap<RunId, RolePath>;
+
 impl PartialEq for Task {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
@@ -67,6 +71,10 @@ impl Task {
             charge: Charge::of(&resources),
             resources,
         }
+    }
+
+    pub(super) fn has_fraction(&self) -> bool {
+        self.resources.devices.iter().any(|it| it.milli < WHOLE)
     }
 }
 
@@ -125,9 +133,12 @@ pub(super) struct Frame {
     pub(super) site: Rc<Site>,
     pub(super) running: Tasks,
     pub(super) stopping: Tasks,
+    pub(super) marks: Marks,
     /// In queue order.
     pub(super) waiting: Vec<Waiting>,
     pub(super) tickets: Vec<Ticket>,
+    /// The victims of the tickets without a claim.
+    pub(super) evicted: Tasks,
     /// Some ticket is open, perhaps one without a claim.
     pub(super) is_preempting: bool,
     /// The tasks of the previous frame that a ticket has signalled since.
@@ -139,18 +150,12 @@ impl Frame {
         self.waiting.iter().any(|it| it.job.id() == job.id())
     }
 
-    /// A ticket without the victims that an older one had already chosen, or that its own role gives up
-    /// for another.
+    /// A ticket without the victims that an older one had already chosen, or that end for no claim.
     pub(super) fn own_part(&self, ticket: &Ticket) -> Ticket {
+        let older = || self.tickets.iter().filter(|it| it.id < ticket.id);
         let mut own = ticket.clone();
         own.victims.retain(|victim| {
-            !self.tickets.iter().any(|it| {
-                (it.id < ticket.id
-                    || it.cause == Cause::R0
-                        && ticket.is_for_guarantee()
-                        && victim.job.role() == ticket.job.role())
-                    && it.victims.contains(victim)
-            })
+            !self.evicted.contains(victim) && !older().any(|it| it.victims.contains(victim))
         });
         own
     }

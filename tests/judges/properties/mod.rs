@@ -1,6 +1,6 @@
 //! Judges a scenario by the properties that the users of a shared cluster rely on.
 //!
-//! The scenario runs on the real master. The judges read only what users see: nodes, roles, tasks,
+//! The scenario runs on the real master. The judges read only what users see: nodes, roles, tasks, marks,
 //! tickets and waiting reasons. They know no targets and no rule of the planner. A finding rests on
 //! a concrete alternative, such as a placement without one victim. The searches for those are
 //! greedy, so they can miss a fault but not invent one.
@@ -9,10 +9,12 @@ mod allocation;
 mod comparisons;
 mod generate;
 mod history;
+mod marks;
 mod ownership;
 mod progress;
 mod recorder;
 mod returns;
+mod safety;
 mod site;
 mod stability;
 mod tests;
@@ -28,8 +30,12 @@ use mete_simulator::scenario::{Scenario, Stuck};
 pub(crate) enum Property {
     /// Preemption comes to an end, and nothing starts only to be preempted.
     Stability,
-    /// An owner gets what it owns on time, and keeps it.
+    /// An owner gets what it owns on time.
     Return,
+    /// Tasks are owned as far as the guarantees reach, and stay so.
+    Marks,
+    /// An owned task ends only as a last resort, or for a higher band of its own role.
+    Safety,
     /// Victims are chosen by ownership, then band, then protection, then the work lost.
     Order,
     /// Every victim is needed.
@@ -46,9 +52,11 @@ pub(crate) enum Property {
 
 impl Property {
     /// All of them, in order.
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Stability,
         Self::Return,
+        Self::Marks,
+        Self::Safety,
         Self::Order,
         Self::Necessity,
         Self::Splitting,
@@ -61,6 +69,8 @@ impl Property {
         Ok(match self {
             Self::Stability => stability::check(history),
             Self::Return => returns::check(history),
+            Self::Marks => marks::check(history),
+            Self::Safety => safety::check(history),
             Self::Order => victims::check_order(history),
             Self::Necessity => victims::check_necessity(history),
             Self::Splitting => comparisons::check_splitting(scenario, history)?,
@@ -112,6 +122,14 @@ pub(crate) fn trace(scenario: &Scenario) -> Result<String, Stuck> {
             waiting.map(|it| format!("{} from {} {}", it.len(), it[0].job.id(), it[0].reason));
         let parts = vec![
             format!("running {}", list(&frame.running)),
+            format!(
+                "owned {:?}",
+                frame
+                    .marks
+                    .iter()
+                    .map(|(run, role)| format!("{run} {role}"))
+                    .collect::<Vec<_>>()
+            ),
             format!("tickets {}", tickets.collect::<Vec<_>>().join("; ")),
             format!("waiting {}", waiting.collect::<Vec<_>>().join(", ")),
         ];

@@ -1,7 +1,7 @@
 //! Which tasks of an allocation are owned, and which are borrowed.
 //!
-//! A task is one or the other as a whole, by its leading kinds. Where those disagree, each judge
-//! takes the reading that favours the master.
+//! The master's marks say which running tasks are owned, and [`super::marks`] judges those. A new task
+//! is owned by its leading kinds. Where they disagree, each judge takes the reading that favours the master.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -11,7 +11,7 @@ use mete_model::device::WHOLE;
 use mete_model::quota::Kind;
 
 use super::allocation::Allocation;
-use super::history::Task;
+use super::history::{Job, Task, Tasks};
 use super::site::class_of;
 
 /// How fractions of devices are counted.
@@ -87,15 +87,69 @@ impl Allocation<'_> {
         self.counted(role, kind, fractions) - self.owned(role, kind, fractions)
     }
 
-    /// Whether one more task would be within the guarantee of `owner`, its role or an ancestor.
+    /// The role that covers a running task.
+    pub(super) fn mark(&self, task: &Task) -> Option<&RolePath> {
+        self.marks.get(&task.run.as_ref()?.0)
+    }
+
+    /// Whether no role below the ancestor that it shares with `claimant` covers a running task.
+    pub(super) fn is_borrowed(&self, task: &Task, claimant: &RolePath) -> bool {
+        self.mark(task).is_none_or(|mark| claimant.is_within(mark))
+    }
+
+    /// The tasks that work within the guarantee of `owner` may end without a swap.
+    pub(super) fn borrowed_from(&self, owner: &RolePath) -> Tasks {
+        let may_go = |task: &Rc<Task>| {
+            task.run.is_some()
+                && !task.job.role().is_within(owner)
+                && !task.job.work.claim.terms.no_reclaim
+                && self.is_borrowed(task, owner)
+        };
+        let whole = self
+            .tasks
+            .iter()
+            .filter(|it| self.group(it).iter().all(may_go));
+        // The further members of a gang go only as long as it keeps its minimum.
+        let mut left = self.clone();
+        let borrowed = whole.filter(|task| {
+            let can_go = left.group(task).iter().all(may_go);
+            left.tasks.retain(|it| !can_go || it != *task);
+            can_go
+        });
+        borrowed.cloned().collect()
+    }
+
+    /// The same for the nearest role whose guarantee has room for `count` tasks of a job.
+    pub(super) fn borrowed_for(&self, job: &Rc<Job>, count: usize) -> Tasks {
+        let mut owners = self.site.path(job.role()).map(|it| it.0);
+        let borrowed = owners.find_map(|owner| {
+            let borrowed = self.borrowed_from(owner);
+            let started = self
+                .without(&borrowed)
+                .start(job, count, &|all, it| all.is_entitled(owner, it));
+            (started.len() == count).then_some(borrowed)
+        });
+        borrowed.unwrap_or_default()
+    }
+
+    /// The allocation without what a role's subtree borrows.
+    pub(super) fn covered(&self, owner: &RolePath) -> Self {
+        let mut covered = self.clone();
+        covered.tasks.retain(|task| {
+            task.run.is_none()
+                || !task.job.role().is_within(owner)
+                || self.mark(task).is_some_and(|it| it.is_within(owner))
+        });
+        covered
+    }
+
+    /// Whether one more task would fit what is left of the guarantee of `owner`, its role or an ancestor.
     pub(super) fn is_entitled(&self, owner: &RolePath, task: &Rc<Task>) -> bool {
-        let (kinds, after) = (
-            self.leading_kinds(task),
-            self.with(std::slice::from_ref(task)),
-        );
+        let (kinds, before) = (self.leading_kinds(task), self.covered(owner));
+        let after = before.with(std::slice::from_ref(task));
         let is_covered = |kind: &&Kind| {
             let mut both = [Fractions::Exact, Fractions::Occupied].into_iter();
-            both.all(|it| after.borrowed(owner, kind, it) <= self.borrowed(owner, kind, it))
+            both.all(|it| after.borrowed(owner, kind, it) <= before.borrowed(owner, kind, it))
         };
         !kinds.is_empty() && kinds.iter().all(is_covered)
     }
@@ -127,16 +181,5 @@ impl Allocation<'_> {
         }
         losses.retain(|_, loss| *loss > 0);
         losses
-    }
-
-    /// Whether some role owns all of a group of equal tasks, in each leading kind.
-    pub(super) fn is_owned(&self, group: &[Rc<Task>], claimant: Option<&RolePath>) -> bool {
-        let losses = self.losses(group, claimant);
-        losses.keys().any(|(role, _)| {
-            self.leading_kinds(&group[0]).into_iter().all(|kind| {
-                let held: u64 = group.iter().map(|task| task.charge.get(kind)).sum();
-                losses.get(&(*role, kind)).is_some_and(|loss| *loss >= held)
-            })
-        })
     }
 }

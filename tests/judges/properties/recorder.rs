@@ -4,11 +4,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use mete_broker::config::Timing;
 use mete_broker::leader::dry_run::forecast_quota_change;
 use mete_model::{Code, FrameworkId, RunId, Span};
 use mete_state::{ChangeRoles, State};
 
-use super::history::{Frame, History, Job, Task, Ticket, Waiting};
+use super::history::{Frame, History, Job, Marks, Task, Ticket, Waiting};
 use super::site::Site;
 use mete_simulator::scenario::{Cluster, Scenario, ScenarioAction, Stuck};
 
@@ -18,12 +19,17 @@ struct Recorder {
     lost: BTreeSet<String>,
     live: BTreeMap<(FrameworkId, RunId), Rc<Task>>,
     epoch: usize,
-    /// The state's revision and the waiting reasons in the last frame.
-    recorded: Option<(u64, Vec<Code>)>,
+    /// The state's revision, the waiting reasons and the marks in the last frame.
+    recorded: Option<(u64, Vec<Code>, Marks)>,
 }
 
 pub(super) fn record(scenario: &Scenario) -> Result<History, Stuck> {
-    let (mut cluster, mut recorder) = (Cluster::starting_at(scenario.start)?, Recorder::default());
+    let timing = Timing {
+        one_scheduler: true,
+        ..Timing::default()
+    };
+    let mut cluster = Cluster::with_timing(timing, scenario.start)?;
+    let mut recorder = Recorder::default();
     for step in scenario.moments.iter().filter(|it| !it.actions.is_empty()) {
         cluster.advance_to(step.at, &mut |cluster| recorder.observe(cluster))?;
         recorder.observe(&cluster);
@@ -98,12 +104,17 @@ impl Recorder {
         };
         master.read_state(|state| {
             let reasons = leader.reasons().iter().map(|it| it.reason);
-            let current = Some((state.revision(), reasons.collect()));
+            let marks = state.all_runs().filter_map(|run| {
+                Some((run.id.clone(), leader.mark(run.framework, &run.id)?.clone()))
+            });
+            let marks: Marks = marks.collect();
+            let current = Some((state.revision(), reasons.collect(), marks.clone()));
             if self.recorded == current {
                 return;
             }
             self.recorded = current;
             let mut frame = self.frame(state, cluster.now());
+            frame.marks = marks;
             let records = state.frameworks().flat_map(|it| state.claims(it.id));
             for record in records.filter(|record| record.remaining() > 0) {
                 let reason = leader.reasons().get(record.framework, &record.claim.id);
@@ -164,6 +175,10 @@ impl Recorder {
             .open_tickets()
             .filter_map(|it| self.ticket(it, &frame));
         frame.tickets = tickets.collect();
+        let evictions = state.open_tickets().filter(|it| it.claimant.is_none());
+        let evicted = evictions.flat_map(mete_state::Ticket::live);
+        let evicted = evicted.filter_map(|(_, it)| self.live.get(&(it.framework, it.run.clone())));
+        frame.evicted = evicted.cloned().collect();
         frame.is_preempting = state.open_tickets().next().is_some();
         frame.epoch = self.epoch;
         frame

@@ -1,39 +1,18 @@
-//! Judges that owners get what they own on time, and keep it.
+//! Judges that owners get what they own on time.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
 
-use mete_model::quota::{Cause, Charge, ReclaimPolicy};
+use mete_model::quota::{Charge, ReclaimPolicy};
 use mete_model::{RolePath, Span};
 
 use super::allocation::Allocation;
-use super::history::{Frame, History, Job, Task, Tasks, Ticket, Waiting, describe, total};
+use super::history::{Frame, History, Job, Task, Tasks, Waiting, describe};
 use super::ownership::Fractions;
 
 pub(super) fn check(history: &History) -> Option<String> {
-    let lost = history
-        .new_tickets()
-        .find_map(|(frame, it)| takes_owned_work(frame, &frame.own_part(it)));
     let mut owners = history.frames.last()?.site.roles.keys();
-    lost.or_else(|| owners.find_map(|owner| late_return(history, owner)))
-}
-
-/// Only another owner may take work that is within a guarantee.
-fn takes_owned_work(frame: &Frame, ticket: &Ticket) -> Option<String> {
-    let is_by_borrower = !ticket.is_for_guarantee() && ticket.cause != Cause::Move;
-    if !is_by_borrower || !frame.site.guarantees_fit(&Charge::default()) {
-        return None;
-    }
-    let all = Allocation::of(frame);
-    let mut groups = ticket.victims.iter().map(|victim| all.group(victim));
-    let owned = groups.find(|group| all.is_owned(group, Some(ticket.job.role())))?;
-    Some(format!(
-        "at {}, {} preempts {} by rule {}, although that work is owned",
-        frame.at,
-        ticket.job.id(),
-        describe(&frame.site, &owned),
-        ticket.cause
-    ))
+    owners.find_map(|owner| late_return(history, owner))
 }
 
 /// A return is late if a role could have had more at some time, does not reach that amount within
@@ -57,7 +36,7 @@ fn late_return(history: &History, owner: &RolePath) -> Option<String> {
         let full = Allocation::of(first).with(tasks);
         let is_short = |frame: &Frame| {
             full.leading_kinds(&tasks[0]).into_iter().all(|kind| {
-                let owned = |all: &Allocation<'_>| all.owned(owner, kind, Fractions::Exact);
+                let owned = |all: &Allocation<'_>| all.covered(owner).owned(owner, kind, Fractions::Exact);
                 owned(&Allocation::of(frame)) < owned(&full)
             })
         };
@@ -79,6 +58,10 @@ fn late_return(history: &History, owner: &RolePath) -> Option<String> {
 fn due_tasks(frame: &Frame, owner: &RolePath, submitted: Span) -> Option<Tasks> {
     let site = &frame.site;
     if site.roles.get(owner)?.guarantee.is_zero() || !site.guarantees_fit(&Charge::default()) {
+        return None;
+    }
+    // A ticket whose node fails starts over.
+    if site.nodes.values().any(|it| it.is_silent) {
         return None;
     }
     let may_reclaim = |Waiting { job, .. }: &&Waiting| {
@@ -107,10 +90,10 @@ fn due_tasks(frame: &Frame, owner: &RolePath, submitted: Span) -> Option<Tasks> 
     if search.start(&foreign).is_empty() {
         return None;
     }
-    search.with_victims(&[]).or_else(|| {
-        let mut groups = foreign.iter().map(|task| search.all.group(task));
-        groups.find_map(|group| search.with_partly_borrowed(&group))
-    })
+    let by_borrowed = search.start(&search.all.borrowed_from(owner));
+    Some(by_borrowed)
+        .filter(|it| !it.is_empty())
+        .or_else(|| search.by_swap())
 }
 
 struct Search<'a> {
@@ -135,39 +118,18 @@ impl Search<'_> {
         started.collect()
     }
 
-    /// What starts if `first` ends, and any borrowed work with it.
-    fn with_victims(&self, first: &[Rc<Task>]) -> Option<Tasks> {
-        let accepted = self.all.losses(first, Some(self.owner));
-        let sets = self.all.victim_sets(first, |victims| {
-            victims.iter().all(|task| self.is_foreign(task))
-                && self.all.losses(victims, Some(self.owner)) == accepted
+    /// What starts if other roles give up tasks without which they still use their whole guarantees.
+    /// Only an owner that borrows nothing may ask for that.
+    fn by_swap(&self) -> Option<Tasks> {
+        let all = &self.all;
+        if all.covered(self.owner).tasks.len() < all.tasks.len() {
+            return None;
+        }
+        let sets = all.victim_sets(|victims| {
+            let may_go = |it: &Rc<Task>| self.is_foreign(it) && !it.job.work.claim.terms.no_reclaim;
+            victims.iter().all(may_go) && all.losses(victims, Some(self.owner)).is_empty()
         });
         sets.map(|victims| self.start(&victims))
             .find(|tasks| !tasks.is_empty())
-    }
-
-    /// A task or gang that partly borrows goes if the owner gains at least what its role loses.
-    fn with_partly_borrowed(&self, group: &[Rc<Task>]) -> Option<Tasks> {
-        let (site, job) = (self.all.site, &group[0].job);
-        let (losses, held) = (self.all.losses(group, Some(self.owner)), total(group));
-        if losses.is_empty()
-            || losses
-                .iter()
-                .any(|((_, kind), loss)| *loss >= held.get(kind))
-            || job.work.claim.terms.no_reclaim
-            || site
-                .path(job.role())
-                .any(|(_, role)| role.quota.strict_owner)
-        {
-            return None;
-        }
-        let tasks = self.with_victims(group)?;
-        let insists = tasks.iter().all(|task| site.roles[task.job.role()].insists);
-        let is_worth_it = losses.iter().all(|((_, kind), loss)| {
-            let owned = |all: &Allocation<'_>| all.owned(self.owner, kind, Fractions::Exact);
-            let gain = owned(&self.all.with(&tasks)) - owned(&self.all);
-            gain >= if insists { 1 } else { *loss }
-        });
-        is_worth_it.then_some(tasks)
     }
 }

@@ -11,8 +11,11 @@ use mete_state::{AgentCondition, State};
 pub(super) struct Node {
     pub(super) name: String,
     pub(super) inventory: Inventory,
+    pub(super) owner: Option<RolePath>,
     pub(super) is_reachable: bool,
     pub(super) is_schedulable: bool,
+    /// It is cut off, and the master cannot know yet.
+    pub(super) is_silent: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -20,7 +23,6 @@ pub(super) struct Role {
     pub(super) quota: RoleQuota,
     /// With the children's sum for kinds that are unset, and with models counted in their class.
     pub(super) guarantee: Charge,
-    pub(super) insists: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -53,6 +55,9 @@ impl Site {
             let mut node = Node {
                 name: agent.node_name.clone(),
                 inventory: Inventory::clone(&agent.inventory),
+                owner: state.node_owner(agent.id).cloned(),
+                is_silent: agent.condition == AgentCondition::Ready
+                    && lost.contains(&agent.node_name),
                 is_reachable: agent.condition == AgentCondition::Ready,
                 is_schedulable: agent.takes_new_work() && !lost.contains(&agent.node_name),
             };
@@ -70,7 +75,6 @@ impl Site {
             let quota = quota.unwrap_or_default();
             let role = Role {
                 guarantee: guarantee(&quota, &site.guaranteed_below(Some(&path))),
-                insists: state.insists(&path),
                 quota,
             };
             site.roles.insert(path, role);

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use mete_model::Code;
-use mete_model::quota::{Cause, Kind};
+use mete_model::quota::Cause;
 
 use super::history::History;
 use super::recorder::record;
@@ -58,17 +58,52 @@ fn late_return() {
     assert_found(Property::Return, &slow, "let owner start [2 of own");
 }
 
+/// The visitor owns its older task.
+fn with_two_owners() -> History {
+    history(&RECLAIM.replace("visitor = {}", "visitor.guarantee.cpu = 2"))
+}
+
 #[test]
-fn owned_work_taken_by_band() {
-    let mut history = history(RECLAIM);
-    for frame in &mut history.frames {
-        for (path, role) in &mut Rc::make_mut(&mut frame.site).roles {
-            let all = (path.as_str() == "visitor").then_some((Kind::Cpu, 4000));
-            role.guarantee = all.into_iter().collect();
+fn owned_victim() {
+    for (cause, expected) in [
+        (Cause::R2, "that work is owned"),
+        (Cause::R1, "borrowed work would do"),
+    ] {
+        let mut history = with_two_owners();
+        let old = history.frames[1].running.clone();
+        for ticket in history.frames.iter_mut().flat_map(|it| &mut it.tickets) {
+            (ticket.cause, ticket.victims) = (cause, old.clone());
         }
-        frame.tickets.iter_mut().for_each(|it| it.cause = Cause::R0);
+        assert_found(Property::Safety, &history, expected);
     }
-    assert_found(Property::Return, &history, "that work is owned");
+}
+
+#[test]
+fn wrong_marks() {
+    let mut history = with_two_owners();
+    history.frames.iter_mut().for_each(|it| it.marks.clear());
+    assert_found(Property::Marks, &history, "[1 of old on n-1] is borrowed");
+
+    let mut history = with_two_owners();
+    for frame in &mut history.frames {
+        let runs = frame
+            .running
+            .iter()
+            .filter_map(|it| Some((it.run.clone()?.0, it.job.role().clone())));
+        frame.marks = runs.collect();
+    }
+    assert_found(Property::Marks, &history, "beyond its guarantee");
+
+    let mut history = with_two_owners();
+    for frame in history.frames.iter_mut().filter(|it| it.running.len() == 2) {
+        let (run, _) = frame.running[1].run.clone().expect("a run");
+        frame.marks = [(run, frame.running[1].job.role().clone())].into();
+    }
+    assert_found(
+        Property::Marks,
+        &history,
+        "[1 of old on n-1] loses its mark",
+    );
 }
 
 #[test]

@@ -44,9 +44,9 @@ fn contradiction(frame: &Frame, Waiting { job, reason, .. }: &Waiting) -> Option
                 .values()
                 .any(|role| !role.quota.reserve.is_empty())
     };
-    let has_owner = || {
+    let has_strict_owner = || {
         let paths = all.tasks.iter().flat_map(|task| site.path(task.job.role()));
-        { paths }.any(|(path, role)| !role.guarantee.is_zero() && !job.role().is_within(path))
+        { paths }.any(|(_, role)| role.quota.strict_owner)
     };
     let reaches_limit = || {
         let task = Charge::of_shape(&job.work.claim.shape);
@@ -81,8 +81,8 @@ fn contradiction(frame: &Frame, Waiting { job, reason, .. }: &Waiting) -> Option
         ),
         unless(
             &[Code::LumpBlocked],
-            &has_owner,
-            "no possible victim has a guarantee",
+            &has_strict_owner,
+            "no possible victim is a strict owner",
         ),
         unless(
             &[Code::Reclaiming, Code::Earmarked],

@@ -8,7 +8,7 @@ use super::allocation::Allocation;
 use super::history::{Frame, History, Task, Tasks, Ticket, describe, total};
 
 /// Starts a ticket's tasks anywhere; `None` unless all fit. An owner's tasks must stay owned.
-fn serve(all: &mut Allocation<'_>, ticket: &Ticket) -> Option<Tasks> {
+pub(super) fn serve(all: &mut Allocation<'_>, ticket: &Ticket) -> Option<Tasks> {
     let tasks = all.start(&ticket.job, ticket.slots.len(), &|all, task| {
         let mut owners = all.site.path(task.job.role());
         !ticket.is_for_guarantee() || owners.any(|(owner, _)| all.is_entitled(owner, task))
@@ -22,7 +22,10 @@ pub(super) fn check_necessity(history: &History) -> Option<String> {
         let mut tickets: Vec<&Ticket> = before.tickets.iter().collect();
         tickets.sort_by_key(|ticket| ticket.deadline);
         frame.preempted.iter().find_map(|(victim, reclaimed)| {
-            before.ticket(reclaimed.ticket)?;
+            // The rest of a gang ends with its victims, also on a node that no ticket can wait for.
+            before
+                .ticket(reclaimed.ticket)
+                .filter(|it| it.victims.contains(victim))?;
             let spared = survivors(before, victim);
             // A killed task keeps its quota and licences while its node is unreachable.
             let mut stuck = before.stopping.clone();
@@ -74,7 +77,7 @@ fn survivors(frame: &Frame, victim: &Rc<Task>) -> Tasks {
         .collect()
 }
 
-/// An owner's ticket takes borrowed work before owned, lower bands first, and then the least work.
+/// An owner's ticket takes tasks that nobody covers first, then lower bands, then the least work.
 pub(super) fn check_order(history: &History) -> Option<String> {
     history.new_tickets().find_map(|(frame, ticket)| {
         if !ticket.is_for_guarantee() || !frame.site.guarantees_fit(&Charge::default()) {
@@ -111,43 +114,21 @@ pub(super) fn check_order(history: &History) -> Option<String> {
     })
 }
 
-/// Victims that are all borrowed where the ticket's are not, or in lower bands, or unprotected.
+/// Victims that come before the ticket's dearest one: by their marks, bands or protection.
 fn better_victims(
     all: &Allocation<'_>,
     ticket: &Ticket,
     would_do: impl Fn(&[Rc<Task>]) -> bool,
 ) -> Option<(&'static str, Tasks)> {
-    // A department that stays within its guarantee with the new tasks owns its other tasks too.
-    let full = all.with(&ticket.slots);
-    let takes_owned = ticket
-        .victims
-        .iter()
-        .any(|it| full.is_owned(&all.group(it), None));
-    let band = |task: &Rc<Task>| (task.job.work.claim.terms.band, task.job.cost().protected);
-    let highest = ticket.victims.iter().map(band).max()?;
-    let mut sets = all.victim_sets(&[], |victims| {
-        let is_better =
-            |it: &Rc<Task>| (takes_owned || band(it) < highest) && may_take(all, ticket, it);
-        victims.iter().all(is_better) && full.losses(victims, None).is_empty()
-    });
-    let better = sets.find(|it| !it.is_empty() && would_do(it))?;
-    Some((
-        if takes_owned {
-            "borrowed work"
-        } else {
-            "a lower band or unprotected work"
-        },
-        better,
-    ))
-}
-
-/// Whether a task lies outside a role whose guarantee covers all of the ticket's tasks.
-fn may_take(all: &Allocation<'_>, ticket: &Ticket, task: &Task) -> bool {
-    ticket.slots.split_last().is_some_and(|(last, others)| {
-        all.site.path(ticket.job.role()).any(|(owner, _)| {
-            !task.job.role().is_within(owner) && all.with(others).is_entitled(owner, last)
-        })
-    })
+    let rank = |task: &Rc<Task>| {
+        let band = task.job.work.claim.terms.band;
+        (all.mark(task).is_some(), band, task.job.cost().protected)
+    };
+    let dearest = ticket.victims.iter().map(rank).max()?;
+    let mut better = all.borrowed_for(&ticket.job, ticket.slots.len());
+    better.retain(|it| all.members(&it.job).all(|it| rank(it) < dearest));
+    (!better.is_empty() && would_do(&better))
+        .then_some(("uncovered work, a lower band or unprotected work", better))
 }
 
 /// The ticket's victims, with one replaced by younger work of its role that is no larger.
@@ -166,6 +147,7 @@ fn cheaper_victims(
         let is_cheaper = |task: &Rc<Task>| {
             let (terms, own) = (&task.job.work.claim.terms, &victim.job.work.claim.terms);
             task.job.role() == victim.job.role()
+                && all.mark(task) == all.mark(victim)
                 && terms.band <= own.band
                 && !terms.no_reclaim
                 && task.job.work.cost == victim.job.work.cost
@@ -189,8 +171,8 @@ fn cheaper_victims(
                         .filter(|it| !old.contains(it))
                         .cloned(),
                 );
-                let is_borrowed = all.losses(&victims, Some(ticket.job.role())).is_empty();
-                (is_borrowed && would_do(&victims)).then_some(victims)
+                let is_borrowed = |it: &Rc<Task>| all.is_borrowed(it, ticket.job.role());
+                (victims.iter().all(is_borrowed) && would_do(&victims)).then_some(victims)
             })
     });
     Some(("younger work", cheaper?))

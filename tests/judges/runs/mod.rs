@@ -3,4 +3,5 @@
 mod oracle;
 mod properties;
 mod quota;
+mod scheduler;
 mod skipping;

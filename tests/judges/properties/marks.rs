@@ -1,0 +1,178 @@
+//! Judges the marks that say which tasks are owned: they fit the guarantees, leave none of them
+//! unused, and stay where they are.
+
+use std::rc::Rc;
+
+use mete_model::RolePath;
+use mete_model::quota::Charge;
+
+use super::allocation::Allocation;
+use super::history::{Frame, History, SLACK, Task, Tasks, describe, total};
+
+pub(super) fn check(history: &History) -> Option<String> {
+    // In a shortage, guarantees shrink by rules that the judges do not know.
+    let changes = history.changes();
+    let mut changes = changes.filter(|(it, _)| it.site.guarantees_fit(&Charge::default()));
+    changes.find_map(|(frame, next)| {
+        let is_settled = next.at.0 - frame.at.0 > SLACK.0;
+        let fault = is_settled
+            .then(|| excess(frame).or_else(|| unused(frame)))
+            .flatten();
+        let fault = fault
+            .or_else(|| lost(frame, next))
+            .or_else(|| passed_over(frame, next))?;
+        Some(format!("at {}, {fault}", frame.at))
+    })
+}
+
+fn is_reachable(frame: &Frame, task: &Task) -> bool {
+    frame
+        .site
+        .nodes
+        .get(&task.node)
+        .is_some_and(|it| it.is_reachable)
+}
+
+fn is_noticed(frame: &Frame, task: &Rc<Task>) -> bool {
+    frame.tickets.iter().any(|it| it.victims.contains(task))
+}
+
+/// A role that covers more than its guarantee, in every kind by which it could own a task.
+fn excess(frame: &Frame) -> Option<String> {
+    let (all, site) = (Allocation::of(frame), &frame.site);
+    frame.running.iter().find_map(|task| {
+        let owner = all
+            .mark(task)
+            .filter(|it| site.nodes[&task.node].owner.as_ref() != Some(it))?;
+        let (leads, guarantee) = (all.leading_kinds(task), &site.roles[owner].guarantee);
+        // Tasks that are owned by other kinds may have started later.
+        let peers = frame.running.iter().filter(|it| {
+            all.mark(it).is_some_and(|mark| mark.is_within(owner))
+                && all.leading_kinds(it) == leads
+                && site.nodes[&it.node].owner.is_none()
+        });
+        let peers: Tasks = peers.cloned().collect();
+        let may_exceed = peers.iter().any(|it| {
+            it.job.work.claim.terms.no_reclaim
+                || site
+                    .path(it.job.role())
+                    .any(|(_, role)| role.quota.strict_owner)
+        });
+        let fits = leads
+            .iter()
+            .any(|kind| total(&peers).get(kind) <= guarantee.get(kind));
+        (!fits && !may_exceed).then(|| {
+            format!(
+                "{owner} covers {}, beyond its guarantee",
+                describe(site, &peers)
+            )
+        })
+    })
+}
+
+/// A borrowed task that fits what is left of a guarantee.
+fn unused(frame: &Frame) -> Option<String> {
+    let (all, site) = (Allocation::of(frame), &frame.site);
+    frame
+        .running
+        .iter()
+        .filter(|it| all.mark(it).is_none())
+        .find_map(|task| {
+            // The minimum of a gang has one mark, and is owned before any further member.
+            let members: Tasks = all.members(&task.job).cloned().collect();
+            let is_single = members.iter().any(|it| all.mark(it).is_some())
+                || task.job.work.claim.terms.min <= 1;
+            let unit = if is_single {
+                vec![Rc::clone(task)]
+            } else {
+                members
+            };
+            if unit
+                .iter()
+                .any(|it| !is_reachable(frame, it) || site.nodes[&it.node].owner.is_some())
+            {
+                return None;
+            }
+            let fits = |owner: &&RolePath| {
+                let mut left = all.without(&unit);
+                unit.iter().all(|task| {
+                    let is_entitled = left.is_entitled(owner, task);
+                    left.tasks.push(Rc::new(Task::new(
+                        &task.job,
+                        task.node,
+                        task.resources.clone(),
+                    )));
+                    is_entitled
+                })
+            };
+            let owner = site.path(task.job.role()).map(|it| it.0).find(fits)?;
+            Some(format!(
+                "{} is borrowed, but fits the guarantee of {owner}",
+                describe(site, &unit)
+            ))
+        })
+}
+
+/// A task that loses the mark of its own role, although no higher band has taken it.
+fn lost(frame: &Frame, next: &Frame) -> Option<String> {
+    let (before, after) = (Allocation::of(frame), Allocation::of(next));
+    let staying = frame.running.iter().filter(|it| next.running.contains(it));
+    staying
+        .filter(|_| Rc::ptr_eq(&frame.site, &next.site))
+        .find_map(|task| {
+            let (role, terms) = (task.job.role(), &task.job.work.claim.terms);
+            // A child's guarantee goes before its parent's own work, and a fraction counts as more when
+            // its neighbours leave.
+            let takes_mark = |it: &Rc<Task>| {
+                after.mark(it).is_some_and(|it| it.is_within(role))
+                    && (it.job.work.claim.terms.band > terms.band
+                        || it.job.work.claim.terms.no_reclaim
+                        || it.job.role() != role
+                        || it.has_fraction())
+            };
+            let is_lost = before.mark(task) == Some(role)
+                && after.mark(task) != Some(role)
+                && !task.has_fraction()
+                && is_reachable(next, task)
+                && before.members(&task.job).count() == after.members(&task.job).count()
+                && !next.running.iter().any(takes_mark);
+            is_lost.then(|| {
+                format!(
+                    "{} loses its mark",
+                    describe(&frame.site, std::slice::from_ref(task))
+                )
+            })
+        })
+}
+
+/// A guarantee that passes to a borrowed task, although an equal one has done more work.
+fn passed_over(frame: &Frame, next: &Frame) -> Option<String> {
+    let (before, after) = (Allocation::of(frame), Allocation::of(next));
+    let borrowed = frame.running.iter().filter(|it| {
+        before.mark(it).is_none()
+            && next.running.contains(it)
+            && it.job.work.claim.terms.min <= 1
+            && !it.has_fraction()
+            && is_reachable(next, it)
+            && next.site.nodes[&it.node].owner.is_none()
+    });
+    let (owned, others): (Vec<_>, Vec<_>) = borrowed.partition(|it| after.mark(it).is_some());
+    let started = |task: &Task| task.run.as_ref().map(|it| it.1);
+    owned.iter().find_map(|task| {
+        let older = others.iter().find(|it| {
+            (it.job.role(), it.job.work.claim.terms.band, &it.charge)
+                == (
+                    task.job.role(),
+                    task.job.work.claim.terms.band,
+                    &task.charge,
+                )
+                && started(it) < started(task)
+                && !is_noticed(frame, it)
+        })?;
+        Some(format!(
+            "{} becomes owned before the older {}",
+            task.job.id(),
+            older.job.id()
+        ))
+    })
+}
