@@ -61,6 +61,18 @@ impl<'a> Cluster<'a> {
         let top = self.ledger.row(path)?;
         let mut order: Vec<usize> = (0..self.tasks.len()).collect();
         order.retain(|it| self.ledger.is_within(self.tasks[*it].role, top));
+        // A victim on an unreachable node keeps its quota, but nothing more need end in its place.
+        let mut leaving = Charge::default();
+        order.retain(|index| {
+            let task = &self.tasks[*index];
+            let is_leaving = task
+                .running()
+                .is_some_and(|it| it.is_lost && (it.is_stopping || it.notice.is_some()));
+            if is_leaving {
+                leaving.add(&task.charge);
+            }
+            !is_leaving
+        });
         order.sort_by_cached_key(|index| {
             let (task, unit) = (&self.tasks[*index], self.ending_with(*index));
             let price = self.price(&[*index], task.role);
@@ -73,9 +85,10 @@ impl<'a> Cluster<'a> {
         });
         let excess = |cluster: &Self, _: &[usize]| {
             let role = &cluster.ledger.roles[top];
-            let limits = role.limit.iter();
-            let excess = limits
-                .map(|(kind, limit)| (kind.clone(), role.used.get(kind).saturating_sub(*limit)));
+            let excess = role.limit.iter().map(|(kind, limit)| {
+                let staying = role.used.get(kind).saturating_sub(leaving.get(kind));
+                (kind.clone(), staying.saturating_sub(*limit))
+            });
             excess.collect()
         };
         let grace = self.ledger.roles[top].quota(self.view).map(|it| it.grace);
