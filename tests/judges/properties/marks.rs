@@ -78,10 +78,11 @@ fn unused(frame: &Frame) -> Option<String> {
         .iter()
         .filter(|it| all.mark(it).is_none())
         .find_map(|task| {
-            // The minimum of a gang has one mark, and is owned before any further member.
+            // The minimum of a gang has one mark.
             let members: Tasks = all.members(&task.job).cloned().collect();
-            let is_single = members.iter().any(|it| all.mark(it).is_some())
-                || task.job.work.claim.terms.min <= 1;
+            let min = task.job.work.claim.terms.min as usize;
+            let is_single =
+                min <= 1 || members.iter().filter(|it| all.mark(it).is_some()).count() >= min;
             let unit = if is_single {
                 vec![Rc::clone(task)]
             } else {

@@ -86,12 +86,8 @@ impl Cluster<'_> {
     fn running_units(&mut self) -> Vec<Unit> {
         let mut tasks: Vec<usize> = (0..self.tasks.len()).collect();
         tasks.retain(|it| self.tasks[*it].stays() && self.tasks[*it].running().is_some());
-        // The members that hold a gang's mark remain its minimum.
-        tasks.sort_by_key(|it| {
-            self.tasks[*it]
-                .running()
-                .map(|it| (it.mark.is_none(), it.sequence))
-        });
+        // A gang's first members are its minimum.
+        tasks.sort_by_key(|it| self.tasks[*it].running().map(|it| it.sequence));
         let mut units = self.units(tasks);
         units.sort_by_cached_key(|unit| {
             let members = || unit.tasks.iter().map(|it| &self.tasks[*it]);
@@ -226,7 +222,11 @@ impl Cluster<'_> {
         let guarantee = &self.ledger.roles[role].guarantee;
         held.sort_by_cached_key(|unit| {
             let has_gpu = unit.charge.iter().any(|(kind, _)| is_gpu(kind));
-            (has_gpu, leading_kinds(guarantee, &unit.charge).len())
+            // If a strict owner's marks exceed its guarantee, it is the largest task that fits in part.
+            let size = self
+                .is_strict(unit.role, role)
+                .then(|| share(&unit.charge, self.capacity));
+            (has_gpu, leading_kinds(guarantee, &unit.charge).len(), size)
         });
         for test in [Self::fits, Self::takes] {
             for unit in held.iter_mut().filter(|it| it.cover != role) {
