@@ -200,16 +200,13 @@ def test_steps_with_an_earlier_release():
     """A step on a node of an earlier release works. It survives its agent, or its loss requeues the job."""
     if not (earlier := os.environ.get("METE_EARLIER")) or not sites.IS_ROOT:
         pytest.skip("needs root and METE_EARLIER, which the long suite sets")
+    if subprocess.run([earlier, "slurm", "--help"], capture_output=True, check=False).returncode:
+        pytest.skip("that release has no steps")
     with sites.start_mete() as shared:
         site = shared.in_new_directory()
         command, _ = site.cluster._commands["n2"]
         command[command.index(site.cluster.binary)] = earlier
-        # The first release has no flags to turn off what it cannot do.
-        usage = subprocess.check_output([earlier, "agent", "start", "--help"], text=True)
-        command[:] = [it for it in command if not str(it).endswith("=off") or f"{it.partition('=')[0]} " in usage]
         site.cluster.restart("n2")
-        if site.run("srun -w n2 true", check=False).returncode:
-            pytest.skip("that release has no steps")
         assert site.out("srun -N2 -w n1,n2 echo task") == "task\ntask"
         # In 0.1.0, the agent runs the steps itself, and they cannot use containers.
         is_supervised = subprocess.check_output([earlier, "--version"], text=True).split()[1] != "0.1.0"
