@@ -72,7 +72,7 @@ pub struct Running<'a> {
     pub age: Span,
     /// Orders tasks of equal age by their launch.
     pub sequence: u64,
-    /// What its framework says that it would lose.
+    /// Its preemption cost, if its framework has set one.
     pub cost: Option<&'a PreemptionCost>,
     /// The deadline of a ticket that would free its room no sooner than it ends by itself.
     pub ends: Option<Timestamp>,

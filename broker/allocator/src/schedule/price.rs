@@ -71,7 +71,7 @@ impl Price {
     }
 }
 
-/// The time of work that a task would lose, if its framework has said.
+/// The run time that a task would lose, in ms; `None` if it has no preemption cost.
 fn unsaved(running: &Running<'_>) -> Option<u64> {
     if running.has_idle_gpus {
         return Some(0);
