@@ -94,6 +94,7 @@ pub fn write_terms(terms: &Terms) -> Option<wire::ClaimTerms> {
                 qos: job.qos.clone(),
                 alternative: job.alternative,
                 waited_ms: job.waited.0,
+                waiting_since_ms: job.waiting_since.map_or(0, |it| it.0),
                 reservation: job.reservation.clone(),
             })
         }),
@@ -115,6 +116,7 @@ fn read_job(job: wire::JobTerms, at: At<'_>, faults: &mut Faults) -> Option<JobT
     read.reservation = super::read_text(job.reservation, 63, at.field("reservation"), faults)?;
     (read.user, read.partition, read.qos) = (job.user, job.partition, job.qos);
     (read.alternative, read.waited) = (job.alternative, Span(job.waited_ms));
+    read.waiting_since = (job.waiting_since_ms > 0).then_some(mete_model::Timestamp(job.waiting_since_ms));
     Some(read)
 }
 

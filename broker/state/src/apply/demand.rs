@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use mete_model::quota::Band;
-use mete_model::{Claim, ClaimId, Code, FrameworkId, RolePath};
+use mete_model::{Claim, ClaimId, Code, FrameworkId, RolePath, Timestamp};
 
 use super::roles::QUOTA_LEVEL;
 use super::validate::Faults;
@@ -29,7 +29,7 @@ pub(crate) struct Update<'a> {
 /// like a lower version, since the remedy is the same.
 pub(crate) fn update<'a>(
     state: &State,
-    framework: FrameworkId,
+    (framework, at): (FrameworkId, Timestamp),
     version: u64,
     upsert: &[Claim],
     remove: &'a [ClaimId],
@@ -77,7 +77,7 @@ pub(crate) fn update<'a>(
     }
     let puts: Vec<Claim> = upsert
         .iter()
-        .map(|claim| normalize(state, claim))
+        .map(|claim| with_wait(state, (framework, at), normalize(state, claim)))
         .filter(|claim| {
             let current = state.claim(framework, &claim.id);
             current.is_none_or(|current| current.claim != *claim)
@@ -174,6 +174,23 @@ fn normalize(state: &State, claim: &Claim) -> Claim {
         claim.terms = claim.terms.with_job(Some(job));
     }
     claim.shape.devices.sort();
+    claim
+}
+
+/// Turns the time at which a job began to wait into its wait so far. A declared claim keeps its own.
+fn with_wait(state: &State, (framework, at): (FrameworkId, Timestamp), mut claim: Claim) -> Claim {
+    let Some(mut job) = claim.terms.job().cloned() else {
+        return claim;
+    };
+    let Some(since) = job.waiting_since.take() else {
+        return claim;
+    };
+    if state.level() >= crate::SCHEDULER_LEVEL {
+        let declared = state.claim(framework, &claim.id);
+        let declared = declared.and_then(|it| it.claim.terms.job());
+        job.waited = declared.map_or(at.since(since), |it| it.waited);
+    }
+    claim.terms = claim.terms.with_job(Some(job));
     claim
 }
 

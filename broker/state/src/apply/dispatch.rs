@@ -41,7 +41,7 @@ macro_rules! plan {
             Command::UpdateFramework { caller, settings } =>
                 frameworks::update($state, caller.framework, settings)?,
             Command::UpdateDemand { caller, version, upsert, remove } =>
-                demand::update($state, caller.framework, *version, upsert, remove)?,
+                demand::update($state, (caller.framework, $at), *version, upsert, remove)?,
             Command::Suppress { caller, roles, suppressed } =>
                 frameworks::suppress($state, caller.framework, roles, *suppressed)?,
             Command::SuppressByOperator { framework, suppress, revive, persists, actor } =>

@@ -15,3 +15,4 @@ mod restore;
 mod sharing;
 mod size;
 mod tickets;
+mod waits;

@@ -122,6 +122,8 @@ pub(crate) struct Wait {
     pub is_infeasible: bool,
     /// How long it had waited when it got its claim.
     pub credit: Span,
+    /// `since` as of then. Unlike `credit`, it keeps its meaning however long the call takes.
+    pub claimed_since: Option<Timestamp>,
 }
 
 /// Which parts of a policy existed when a job was admitted. Without partitions or QOS, the job's

@@ -113,6 +113,7 @@ impl Job {
             qos: name(ScopeKind::Qos, &self.spec.qos, self.admitted.qos),
             alternative: target.is_alternative,
             waited_ms: self.wait.credit.0,
+            waiting_since_ms: self.wait.claimed_since.map_or(0, |it| it.0),
             reservation: self.spec.reservation.clone(),
         }
     }

@@ -61,12 +61,11 @@ impl Queue {
                 continue;
             }
             // A job that has started still has its claim, and with it its age.
-            if let Some(since) = job
-                .wait
-                .since
-                .filter(|_| was_backlog && job.started.is_none())
-            {
-                job.wait.credit = self.now.since(since);
+            if let Some(since) = job.wait.since.filter(|_| job.started.is_none()) {
+                job.wait.claimed_since = Some(since);
+                if was_backlog {
+                    job.wait.credit = self.now.since(since);
+                }
             }
             if was_backlog != is_backlog {
                 self.outbox.bump_revision();
@@ -96,7 +95,7 @@ impl Queue {
         job.wait.is_infeasible = false;
         self.window.remove(number);
         if job.blocked.is_some() && job.started.is_none() {
-            (job.wait.since, job.wait.credit) = Default::default();
+            (job.wait.since, job.wait.credit, job.wait.claimed_since) = Default::default();
         }
     }
 

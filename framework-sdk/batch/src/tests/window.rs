@@ -57,8 +57,8 @@ fn backlog_moves_up_with_its_age() {
     let job = site.queue.find("5").expect("a job");
     let claim = crate::launch::demand::claim(job, 1, false).expect("a claim");
     assert_eq!(
-        claim.terms.job().map(|it| it.waited),
-        Some(Span::minutes(1))
+        claim.terms.job().map(|it| (it.waited, it.waiting_since)),
+        Some((Span::minutes(1), Some(NOW)))
     );
     assert_eq!(job.row().waits, "");
 }
