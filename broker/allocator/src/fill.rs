@@ -11,6 +11,7 @@ mod booking;
 mod elastic;
 mod passes;
 mod sets;
+mod tiers;
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -106,6 +107,8 @@ pub(crate) struct Fill<'a> {
     elastic: Vec<(usize, usize)>,
     pass: Pass,
     stage: passes::Stage,
+    /// Set while only the higher tiers of jobs are served.
+    tiers: Option<tiers::Floor<'a>>,
     pub(crate) examined: Vec<ExaminedClaim<'a>>,
     /// Claims with a reservation that were served in this round, so their reservation is stale.
     pub(crate) served: Vec<(FrameworkId, &'a ClaimId)>,
@@ -148,6 +151,7 @@ impl<'a> Fill<'a> {
             elastic: Vec::new(),
             pass: Pass::Spill,
             stage: passes::Stage::Main,
+            tiers: None,
             examined: Vec::new(),
             served: Vec::new(),
             limits,
@@ -392,6 +396,9 @@ impl<'a> Fill<'a> {
     /// Sets the contender's head to its next claim that may still fit somewhere.
     fn advance(&mut self, index: usize) {
         while let Some((head, source)) = self.next(index) {
+            if self.is_below_floor(index, head.key) {
+                return;
+            }
             let dead = self.is_dead(index, &head);
             let Some(contender) = self.contenders.get(index) else {
                 return;

@@ -267,6 +267,7 @@ pub(crate) fn queue_order(
                 position,
                 queue_length: count(queue.len()),
                 band: write_band(terms.band).into(),
+                tier: rank.tier,
                 policy_priority: rank.priority,
                 usage_rank: count(levels.partition_point(|it| *it < rank.usage) + 1),
                 priority: record.claim.priority,

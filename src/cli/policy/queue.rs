@@ -28,6 +28,7 @@ view! {
         usage_rank: u32,
         priority: i32,
         waited_ms: u64,
+        tier: i32,
         cap: Option<CapUseView> =
             entry.cap.clone().and_then(read_cap_usage).as_ref().map(CapUseView::new),
         why: String = why.to_owned(),
@@ -113,6 +114,8 @@ fn why(entry: &QueueEntry, head: Option<&QueueEntry>) -> String {
         return "next in its role".to_owned();
     } else if head.band != entry.band {
         "is in a higher band"
+    } else if head.tier != entry.tier {
+        "is in a higher tier"
     } else if head.policy_priority != entry.policy_priority {
         "has a higher priority in the policy"
     } else if head.usage_rank < entry.usage_rank {

@@ -64,6 +64,7 @@ view! {
         band: Option<&'static str> = rules.band(None).map(|it| it.as_str()),
         preemptible: bool = rules.is_preemptible(),
         priority: i32 = rules.priority(),
+        tier: i32 = rules.tier(),
         tables: Vec<PolicyTableView> = tables,
     }
     struct PolicyTableView(scope: &Scope, rules: &Rules, refusal: Option<String>) {
@@ -227,6 +228,7 @@ impl Job<'_> {
                 rules.band(None).map_or("", |it| it.as_str()).to_owned(),
             ),
             ("preemptible", yes_no(rules.is_preemptible())),
+            ("tier", rules.tier().to_string()),
             ("priority", rules.priority().to_string()),
         ];
         let caps = rules.caps().into_iter().filter(|it| !it.1.is_empty());
@@ -289,7 +291,8 @@ fn overview(client: &Client, policy: &Policy, viewer: &Viewer, kind: ScopeKind) 
         .column("MAX-TIME", |it| time(it.1.time(Key::MaxTime)))
         .column("MAX-JOB", |it| amounts(it.1.limits(Key::MaxJob)))
         .column("CAP-PER-USER", |it| amounts(it.1.limits(Key::CapPerUser)))
-        .column("PRIORITY", |it| it.1.number(Key::Priority).unwrap_or(0));
+        .column("PRIORITY", |it| it.1.number(Key::Priority).unwrap_or(0))
+        .column("TIER", |it| it.1.number(Key::Tier).unwrap_or(0));
     Ok(table.finish(None).text(&client.style.as_table())? + "\n")
 }
 

@@ -48,6 +48,9 @@ impl<'a> Fill<'a> {
             if self.role_table.iter().any(|it| it.has_unused_ancestor()) {
                 self.run_stage(Stage::Ancestors);
             }
+        }
+        self.serve_higher_tiers();
+        if self.role_table.is_some() {
             self.run_pass(Pass::Shared);
             self.withhold_entitlement(Pass::Shared);
         }
@@ -66,7 +69,7 @@ impl<'a> Fill<'a> {
         self.stage = Stage::Main;
     }
 
-    fn run_pass(&mut self, pass: Pass) {
+    pub(super) fn run_pass(&mut self, pass: Pass) {
         if self.unfinished {
             return;
         }

@@ -22,11 +22,18 @@ pub(crate) fn urgency(claim: &ClaimView) -> Urgency {
     (Reverse(claim.terms.band), within_band)
 }
 
-pub(crate) type Urgency = (Reverse<Band>, (Reverse<i32>, i64, i64));
+pub(crate) type Urgency = (Reverse<Band>, (Reverse<Precedence>, i64, i64));
+
+/// Whether a job names a booking, its tier, and its priority.
+pub type Precedence = (bool, i32, i32);
 
 /// What the site policy and fair share between users say about a claim's place in its role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueRank {
+    /// Jobs that name a booking go before the holder's others.
+    pub is_booked: bool,
+    /// Higher first, also across roles.
+    pub tier: i32,
     /// Higher first.
     pub priority: i32,
     /// Lower first, among equal priorities.
@@ -36,13 +43,19 @@ pub struct QueueRank {
 }
 
 impl QueueRank {
+    /// What goes before usage and age; the highest first.
+    #[must_use]
+    pub fn precedence(self) -> Precedence {
+        (self.is_booked, self.tier, self.priority)
+    }
+
     /// The sort key of a claim within its band, given its own priority.
     #[must_use]
-    pub fn urgency(self, submitted: u64, priority: i32) -> (Reverse<i32>, i64, i64) {
+    pub fn urgency(self, submitted: u64, priority: i32) -> (Reverse<Precedence>, i64, i64) {
         let bonus = i64::from(priority).saturating_mul(PRIORITY_POINT_MS);
         let since = i64::try_from(submitted.saturating_sub(self.waited.0)).unwrap_or(i64::MAX);
         (
-            Reverse(self.priority),
+            Reverse(self.precedence()),
             self.usage,
             since.saturating_sub(bonus),
         )
@@ -58,6 +71,11 @@ pub(crate) struct QueueKey {
 }
 
 impl QueueKey {
+    pub(crate) fn tier(&self) -> i32 {
+        let (_, (Reverse((_, tier, _)), ..)) = self.urgency;
+        tier
+    }
+
     pub(crate) fn of(claim: &ClaimId, view: &ClaimView) -> Self {
         Self {
             urgency: urgency(view),

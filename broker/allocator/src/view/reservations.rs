@@ -293,6 +293,7 @@ impl View {
                 (is_owned(other), second.terms.band)
                     .cmp(&(is_owned(one), first.terms.band))
                     .then_with(|| self.compare_tiers(&second.role, &first.role))
+                    .then(second.rank.tier.cmp(&first.rank.tier))
                     .then(own.cmp(&others))
                     .then(by_age)
                     .is_lt()
@@ -722,7 +723,12 @@ impl View {
                 .filter(|own| requester.is(own));
             own.any(|own| self.starving_since(own).is_some() && self.goes_before(own, key))
         };
+        // An owner's reservation stands, since guarantees go before tiers.
+        let has_higher_tier = claim.rank.tier > head.rank.tier
+            && reservation.owner_grace.is_none()
+            && self.compare_tiers(requester.role, &head.role).is_ge();
         !is_bound
+            || has_higher_tier
             || claim.terms.band > head.terms.band
             || stop_time.is_some_and(|(stop, within)| stop <= within)
             || starves_first()

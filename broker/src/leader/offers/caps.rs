@@ -187,7 +187,7 @@ impl CappedClaims {
             let tickets = state.tickets_of_claim(key.0, &key.1);
             let promised = tickets.map(mete_state::Ticket::slots).sum::<usize>();
             let offered = book.slots_of(key.0, &key.1);
-            let priority = -i64::from(rank.priority);
+            let priority = std::cmp::Reverse(rank.precedence());
             Some(Entry {
                 request,
                 position: (priority, rank.usage, record.submitted, key.clone()),

@@ -72,12 +72,9 @@ impl Waiting {
             role: claim.role.clone(),
             group: (claim.priority <= 0).then(|| (job.user.as_str().into(), rules.weight())),
             rank: QueueRank {
-                // Jobs that name a booking go before the holder's others.
-                priority: rules.priority().saturating_add(
-                    state
-                        .booking_of(&claim.role, terms)
-                        .map_or(0, |_| i32::MAX / 2),
-                ),
+                is_booked: state.booking_of(&claim.role, terms).is_some(),
+                tier: rules.tier(),
+                priority: rules.priority(),
                 usage: 0,
                 waited: job.waited,
             },

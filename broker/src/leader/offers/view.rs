@@ -606,7 +606,7 @@ fn claim_view(sources: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) ->
         sources.jobs.ranks.get(framework, id),
     );
     if priority == i32::MAX {
-        (rank.priority, rank.usage) = (i32::MAX, 0);
+        (rank.is_booked, rank.priority, rank.usage) = (true, i32::MAX, 0);
     }
     let terms = sources.state.terms_of(framework, &record.claim);
     let (terms, waiting) = sources.jobs.calendar.restrict(record, terms, waiting);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mete_model::policy::{Cap, Limits, Policy};
+use mete_model::policy::{Cap, Key, Limits, Policy};
 use mete_model::quota::Charge;
 use mete_model::{Code, ExtendedSpec, FrameworkId, RolePath, Terms};
 
@@ -34,6 +34,9 @@ pub(crate) fn set<'a>(
     actor: &'a str,
 ) -> Result<SetPolicy<'a>, Rejection> {
     masters::require_level(state, POLICY_LEVEL, "a site policy")?;
+    if policy.tables.values().any(|it| it.has(Key::Tier)) {
+        masters::require_level(state, crate::SCHEDULER_LEVEL, "tiers of partitions and QOS")?;
+    }
     let mut faults = Faults::default();
     faults.short_text("actor", actor);
     for (field, fault) in policy.validate() {

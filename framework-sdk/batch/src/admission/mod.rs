@@ -126,12 +126,10 @@ fn by_preference<'a>(policy: &Policy, list: &'a str) -> Vec<&'a str> {
             names.push(name);
         }
     }
-    let priority = |name| {
-        policy
-            .get(ScopeKind::Partition, name)?
-            .number(Key::Priority)
-    };
-    names.sort_by_key(|name| Reverse(priority(*name).unwrap_or(0)));
+    names.sort_by_key(|name| {
+        let rules = policy.get(ScopeKind::Partition, name);
+        Reverse([Key::Tier, Key::Priority].map(|key| rules.and_then(|it| it.number(key)).unwrap_or(0)))
+    });
     names
 }
 

@@ -10,8 +10,8 @@ use super::setting::{Record, Setting};
 use super::site::Site;
 use super::values;
 
-/// Where factors become priorities, they add up to less than this, and a tier counts this much.
-const TIER_STEP: u32 = 1000;
+/// Where factors become priorities, the highest gets this many points.
+const MAX_POINTS: f64 = 499.0;
 /// Near its share, twice the usage costs a user about a quarter of the fair-share factor.
 const DOUBLINGS_PER_FAIR_SHARE: f64 = 4.0;
 const MAX_DOUBLINGS: f64 = 10.0;
@@ -99,11 +99,10 @@ impl Factor<'_> {
     }
 
     fn add_priority(&self, site: &mut Site<'_>, highest: f64) {
-        let points = (self.points / highest * f64::from(TIER_STEP / 2 - 1)).ceil();
+        let points = (self.points / highest * MAX_POINTS).ceil();
         let points = i32::try_from(values::round(points)).unwrap_or(0);
         let rules = site.policy.table(self.scope.clone());
-        let tier = rules.number(Key::Priority).unwrap_or(0);
-        rules.set(Key::Priority, Value::Number(tier + points));
+        rules.set(Key::Priority, Value::Number(points));
         self.note("it becomes a priority within the role, which no waiting time outweighs");
     }
 
@@ -126,7 +125,7 @@ pub(super) fn translate(site: &mut Site<'_>, partitions: &[Partition<'_>], qos: 
     // Without fair share, a weight would have no effect.
     let fair_share = factor_weight(conf, "PriorityWeightFairshare");
     let has_points = fair_share == 0 && !all.is_empty();
-    write_tiers(site, partitions, if has_points { TIER_STEP } else { 1 });
+    write_tiers(site, partitions);
     let highest = all.iter().map(|it| it.points).fold(0.0, f64::max);
     for factor in all {
         if has_points {
@@ -145,20 +144,13 @@ pub(super) fn translate(site: &mut Site<'_>, partitions: &[Partition<'_>], qos: 
     }
 }
 
-fn write_tiers(site: &mut Site<'_>, partitions: &[Partition<'_>], step: u32) {
+fn write_tiers(site: &mut Site<'_>, partitions: &[Partition<'_>]) {
     let tiers: Vec<u32> = partitions.iter().map(|it| tier(it.record)).collect();
     if tiers.iter().all(|it| *it == tiers[0]) {
         return;
     }
     for (partition, tier) in partitions.iter().zip(tiers) {
-        let priority = Value::Number(i32::try_from(tier * step).unwrap_or(i32::MAX));
-        site.policy
-            .table(partition.scope())
-            .set(Key::Priority, priority);
-        if let Some(setting) = partition.record.peek("Priority|PriorityTier")
-            && site.roles.len() > 1
-        {
-            setting.approximated("a priority orders jobs only within a role");
-        }
+        let tier = Value::Number(i32::try_from(tier).unwrap_or(i32::MAX));
+        site.policy.table(partition.scope()).set(Key::Tier, tier);
     }
 }

@@ -535,14 +535,14 @@ mod order {
         let it = site(conf, "", "");
         assert_eq!(
             it.table("partitions.top"),
-            "nodes = 'a'; priority = 9; band = 'production'"
+            "nodes = 'a'; tier = 9; band = 'production'"
         );
         assert_eq!(
             it.table("partitions.mid"),
-            "nodes = 'a'; priority = 5; preemptible = true"
+            "nodes = 'a'; tier = 5; preemptible = true"
         );
         it.assert_has("partitions.low", "band = 'spill'; preemptible = true");
-        assert_eq!(it.table("partitions.apart"), "nodes = 'b'; priority = 1");
+        assert_eq!(it.table("partitions.apart"), "nodes = 'b'; tier = 1");
         it.assert_has(
             "quota.root",
             "{ reclaim = 'guarantee', grace = '1m30s', max_band = 'production' }",

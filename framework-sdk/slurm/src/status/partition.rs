@@ -110,7 +110,8 @@ impl Terms {
     }
 
     pub(super) fn priority_tier(&self) -> Value {
-        number(self.rules.number(Key::Priority).unwrap_or(1))
+        let tier = self.rules.number(Key::Tier);
+        number(tier.or(self.rules.number(Key::Priority)).unwrap_or(1))
     }
 
     pub(super) fn max_cpus_per_node(&self) -> Value {

@@ -182,6 +182,8 @@ keys! {
     MaxArrayIndex "max_array_index" Number [];
     /// Jobs take all CPUs and GPUs of their nodes.
     WholeNodes "whole_nodes" Flag [];
+    /// Jobs of a higher tier get idle capacity first, in all roles; a QOS's replaces the partition's. 0 by default.
+    Tier "tier" Number [Partition Qos];
     /// Within a role, jobs with a higher sum of priorities start first, whatever their users' usage.
     Priority "priority" Number [Partition Qos User RoleUser];
     /// Divides the user's usage in the order of the queue; 1 by default.

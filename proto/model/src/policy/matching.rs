@@ -232,6 +232,12 @@ impl<'a> JobRules<'a> {
         self.first(Rules::flag, Key::Preemptible).unwrap_or(true)
     }
 
+    /// The tier of its QOS, or else of its partition.
+    #[must_use]
+    pub fn tier(&self) -> i32 {
+        self.first(Rules::number, Key::Tier).unwrap_or(0)
+    }
+
     /// The sum of its tables' priorities.
     #[must_use]
     pub fn priority(&self) -> i32 {

@@ -125,7 +125,7 @@ impl Policy {
         let require = |holds: bool, fault: &str| holds.then_some(()).ok_or(fault.to_owned());
         match value {
             Value::Flag(_) | Value::Band(_) => Ok(()),
-            Value::Number(_) if key == Key::Priority => Ok(()),
+            Value::Number(_) if matches!(key, Key::Priority | Key::Tier) => Ok(()),
             Value::Number(it) if key == Key::MaxArrayIndex => {
                 require(*it >= 0, "must not be negative")
             }
