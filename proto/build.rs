@@ -55,6 +55,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".mete.admin.v1.Node.task_usage")
         .boxed(".mete.admin.v1.Task.details")
         .boxed(".mete.admin.v1.Task.preemption_cost")
+        .boxed(".mete.admin.v1.Task.ownership")
         .boxed(".mete.batch.v1.JobSpec.requested_size")
         .boxed(".mete.batch.v1.Element.details")
         .boxed(".mete.batch.v1.EndedElement.details")

@@ -276,6 +276,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         | Command::MoveClock { .. }
         | Command::SetAgentTimeout(_)
         | Command::ChargeIdleGpus(_)
+        | Command::MarkRuns(_)
         | Command::Tick => Vec::new(),
     }
 }

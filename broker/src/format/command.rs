@@ -325,6 +325,7 @@ fn put(command: &Command) -> Stored {
             actor: actor.clone(),
         }),
         Command::SetAgentTimeout(timeout) => Stored::SetAgentTimeoutMs(timeout.0),
+        Command::MarkRuns(marks) => Stored::MarkRuns(super::marks::put_marks(marks)),
         Command::ChargeIdleGpus(times) => Stored::ChargeIdleGpus(put_idle_gpus(times)),
         Command::Tick => Stored::Tick(stored::StoredTick {}),
     }
@@ -622,6 +623,7 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
             actor: it.actor,
         },
         Stored::SetAgentTimeoutMs(timeout) => Command::SetAgentTimeout(Span(timeout)),
+        Stored::MarkRuns(it) => Command::MarkRuns(super::marks::read_marks(it, faults)?),
         Stored::ChargeIdleGpus(it) => Command::ChargeIdleGpus(read_idle_gpus(it, faults)?),
         Stored::Tick(stored::StoredTick {}) => Command::Tick,
     })

@@ -11,6 +11,7 @@ pub mod command;
 mod digest;
 mod edit;
 mod launch;
+mod marks;
 pub(crate) mod policy;
 mod read;
 mod recent_usage;

@@ -314,6 +314,7 @@ fn read_one_run(
         acknowledged: record.acknowledged,
         statuses,
         kill,
+        ownership: super::marks::read_mark(record.ownership, at, faults)?,
         resizing: match record.resize {
             None => Resizing::default(),
             size => Resizing::to(

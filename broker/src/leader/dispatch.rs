@@ -264,6 +264,7 @@ impl Dispatched {
             let event = framework_wire::Event {
                 revision,
                 waiting: Vec::new(),
+ownership: Vec::new(),
                 event: Some(framework_wire::event::Event::Status(
                     crate::preemption_text::status(state, record, status),
                 )),
@@ -297,6 +298,7 @@ impl Dispatched {
         let event = framework_wire::Event {
             revision,
             waiting: Vec::new(),
+ownership: Vec::new(),
             event: Some(framework_wire::event::Event::RunsReplaceable(notice)),
         };
         queued.push(ToFramework::Event(Box::new(event), None));
@@ -313,6 +315,7 @@ impl Dispatched {
         let event = framework_wire::Event {
             revision,
             waiting: Vec::new(),
+ownership: Vec::new(),
             event: Some(framework_wire::event::Event::Reclaim(
                 framework_wire::Reclaim {
                     ticket: id.to_string(),
@@ -346,6 +349,7 @@ impl Dispatched {
         let event = framework_wire::Event {
             revision,
             waiting: Vec::new(),
+ownership: Vec::new(),
             event: Some(event),
         };
         self.push_to_framework(framework, ToFramework::Event(Box::new(event), None));

@@ -330,6 +330,8 @@ pub enum Command {
     SetAgentTimeout(Span),
     /// Adds the time in which each account's GPUs were idle to the usage records.
     ChargeIdleGpus(Vec<(crate::account::Account, Span)>),
+    /// Records which live runs are owned and which are borrowed.
+    MarkRuns(Vec<Mark>),
     /// Records the time. Expires history, tombstones and temporary deactivations.
     Tick,
 }
@@ -456,6 +458,9 @@ enum Origin<'a> {
     Leader,
 }
 
+/// A run and its ownership; `None` while no role has a guarantee or nodes.
+pub type Mark = ((FrameworkId, RunId), Option<mete_model::quota::Ownership>);
+
 impl Command {
     /// The calling framework, if the command is a framework's call.
     #[must_use]
@@ -523,6 +528,7 @@ impl Command {
             | Self::WriteAccess(_)
             | Self::SetAgentTimeout(_)
             | Self::ChargeIdleGpus(_)
+            | Self::MarkRuns(_)
             | Self::Tick => Origin::Leader,
         }
     }

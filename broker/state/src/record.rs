@@ -281,6 +281,8 @@ pub struct Run {
     pub replacement: Replacement,
     /// A size that is not in force yet; until it is, `resources` hold the old one too.
     pub resizing: Resizing,
+    /// As the scheduler last marked it; `None` if it has not.
+    pub ownership: Option<mete_model::quota::Ownership>,
     /// The log index of the last change.
     pub revision: u64,
 }

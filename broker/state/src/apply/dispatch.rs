@@ -96,6 +96,7 @@ macro_rules! plan {
                 super::clock::move_by($state, *by, *outage, actor)?,
             Command::SetAgentTimeout(timeout) => super::unreachable::set_timeout($state, *timeout)?,
             Command::ChargeIdleGpus(times) => accounting::charge_idle_gpus($state, times)?,
+            Command::MarkRuns(marks) => super::marks::mark($state, marks)?,
             Command::Tick => tick::tick($state, $at),
         )
     };

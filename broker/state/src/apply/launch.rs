@@ -617,6 +617,7 @@ fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &Launc
         statuses: Vec::new(),
         kill: None,
         resizing: Resizing::default(),
+        ownership: None,
         replacement: Replacement::from(Places {
             replaces: task.replaces.clone(),
             ..Places::default()

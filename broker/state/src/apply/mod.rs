@@ -24,6 +24,7 @@ mod freed_quota;
 pub(crate) mod gangs;
 pub(crate) mod gates;
 pub(crate) mod kill;
+mod marks;
 pub(crate) mod launch;
 pub(crate) mod masters;
 pub(crate) mod owned_nodes;

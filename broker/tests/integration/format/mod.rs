@@ -470,6 +470,7 @@ fn run(rng: &mut Generator, spec: &Arc<ExtendedSpec>) -> Box<Run> {
                 reclaimed: None,
             })
         }),
+        ownership: None,
         resizing: rng
             .maybe(|rng| mete_state::Resizing::to(rng.next_u64(), rng.size()))
             .unwrap_or_default(),

@@ -3,6 +3,7 @@
 pub mod charge;
 pub mod extras;
 pub mod numbers;
+mod ownership;
 pub mod role;
 // Shared among mete's own crates; not a stable API, because its enums gain variants.
 #[doc(hidden)]
@@ -13,6 +14,7 @@ pub mod ticket;
 
 pub use charge::{Charge, CountedName, Kind};
 pub use extras::{ExtrasChange, ExtrasPatch, HUNDRED_PERCENT, Insist, Percentages, RoleExtras};
+pub use ownership::Ownership;
 pub use role::{
     Amounts, AmountsPatch, Band, ReclaimPolicy, RolePatch, RoleQuota, RootPatch, RootQuota,
 };
