@@ -137,9 +137,6 @@ pub struct Timing {
     pub slow_turn: Span,
     /// One tick of the replica.
     pub tick: Span,
-    /// Whether [`mete_allocator::schedule`] decides preemption, instead of the planner that follows each
-    /// full round. Only simulations set it, because its marks do not survive a failover yet.
-    pub one_scheduler: bool,
 }
 
 impl Default for Timing {
@@ -157,7 +154,6 @@ impl Default for Timing {
             due_turn: Span(500),
             slow_turn: Span(250),
             tick: Span(20),
-            one_scheduler: false,
         }
     }
 }

@@ -12,7 +12,8 @@ pub trait Caps {
 }
 
 /// No bounds.
-pub(crate) struct Uncapped;
+#[derive(Debug)]
+pub struct Uncapped;
 
 impl Caps for Uncapped {
     fn room(&self, _: FrameworkId, _: &ClaimId) -> u32 {

@@ -1,10 +1,10 @@
 //! The resource allocator: hierarchical quota, weighted Dominant Resource Fairness (DRF), backfill
-//! and preemption planning, as pure functions of a cluster view.
+//! and preemption, as pure functions of a cluster view.
 //!
-//! The caller keeps one [`View`], patches it on every change, and calls [`allocate`] for a
-//! [`Round`] of placements. The leader does so after each change and once a second, and `mete quota
+//! The caller keeps one [`View`], patches it on every change, and calls [`schedule::schedule`] for a
+//! [`Round`] of placements and for the preemptions. The leader does so after each change and once a second, and `mete quota
 //! plan` on a copy. [`explain()`] says why a claim waits, [`preview()`] forecasts a new one,
-//! [`Direct`] checks direct grants, and [`reclaim`] plans preemptions. The crate has no clock and
+//! and [`Direct`] checks direct grants. The crate has no clock and
 //! knows neither offer ids nor the state machine.
 //!
 //! A round has three passes ([`Pass`]): guarantees, fair-share targets, and spill. Without any
@@ -72,7 +72,6 @@ mod plain_offers;
 pub mod preview;
 pub mod quota;
 mod reasons;
-pub mod reclaim;
 pub mod reference;
 pub mod reservation;
 pub mod round;
@@ -86,7 +85,7 @@ pub mod usage;
 pub mod view;
 
 pub use allocate::{allocate, allocate_under};
-pub use caps::Caps;
+pub use caps::{Caps, Uncapped};
 pub use direct::{Direct, DirectRequest, Withheld};
 pub use explain::{Explanation, NodeGroup, explain};
 pub use preview::{Preview, preview};

@@ -246,14 +246,17 @@ pub fn accept_all(view: &mut View) {
 
 /// A xorshift generator, so that a seed gives the same cluster everywhere.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct XorShift(u64);
+pub struct XorShift(u64);
 
 impl XorShift {
-    pub(crate) fn new(seed: u64) -> Self {
+    /// A generator with this seed.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
     }
 
-    pub(crate) fn below(&mut self, limit: u64) -> u64 {
+    /// The next number below `limit`.
+    pub fn below(&mut self, limit: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -457,7 +460,9 @@ pub fn contested_kinds(roles: u32, seed: u64) -> View {
     view
 }
 
-fn framework_in(role: &RolePath) -> FrameworkView {
+/// A connected framework in one role, which holds nothing.
+#[must_use]
+pub fn framework_in(role: &RolePath) -> FrameworkView {
     FrameworkView {
         connected: true,
         plain_offers: false,

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_allocator::Targets;
 use mete_model::quota::{Charge, Kind, ReclaimPolicy};
 use mete_model::{AgentId, FrameworkId, RolePath, RunId};
 use mete_proto::convert::{At, Faults, read_agent, read_role, read_run_ref, read_shape, whole};
@@ -11,7 +12,7 @@ use mete_state::{Run, State};
 
 use super::{ReadError, list};
 use crate::handle::Handle;
-use crate::leader::guarantees::Guarantees;
+use crate::leader::preemption::marks::{Covered, Marks};
 
 const MAX_STEPS: usize = 10_000;
 const MAX_VICTIMS: usize = 100_000;
@@ -64,8 +65,11 @@ pub(crate) async fn check(
         ))
     })?;
     list::read_barrier(handle).await?;
-    let targets = handle.read(|master| Some(master.leader()?.published().targets.clone()));
-    let (targets, state) = (targets.await?.unwrap_or_default(), handle.state());
+    let quota = handle.read(|master| {
+        let leader = master.leader()?;
+        Some((leader.published().targets.clone(), leader.marks().clone()))
+    });
+    let ((targets, marks), state) = (quota.await?.unwrap_or_default(), handle.state());
     let found = state.role(&role);
     let quota = &found
         .ok_or_else(|| ReadError::not_found("role", role.as_str()))?
@@ -73,13 +77,20 @@ pub(crate) async fn check(
     let mut trial = Trial {
         state: &state,
         role: &role,
-        guarantees: Guarantees::of(&state, &targets, true),
+        targets: &targets,
+        marks: &marks,
+        covered: marks.covered().clone(),
         ended: BTreeSet::new(),
         placed: BTreeMap::new(),
     };
     for run in leaving.iter().filter_map(|it| state.run(it.0, &it.1)) {
-        if trial.ended.insert((run.framework, run.id.clone())) {
-            trial.guarantees.take(run);
+        if trial.ended.insert((run.framework, run.id.clone()))
+            && let Some(owner) = marks.of(run.framework, &run.id)
+            && state.host_of(run).is_none()
+        {
+            trial
+                .covered
+                .change(owner, &Charge::of(&run.resources), Charge::subtract);
         }
     }
     let may_go_on = quota.reclaim != ReclaimPolicy::Never && chosen.iter().all(|it| trial.take(it));
@@ -95,7 +106,9 @@ pub(crate) async fn check(
 struct Trial<'a> {
     state: &'a State,
     role: &'a RolePath,
-    guarantees: Guarantees<'a>,
+    targets: &'a Targets,
+    marks: &'a Marks,
+    covered: Covered,
     /// The victims, and the borrowers that make room for the new tasks.
     ended: BTreeSet<RunKey>,
     placed: BTreeMap<AgentId, Charge>,
@@ -114,9 +127,23 @@ impl Trial<'_> {
             Some(owner) => {
                 self.role.is_within(owner) && !victims.iter().any(|it| it.role.is_within(owner))
             }
-            None => self.guarantees.add_owned(self.role, &step.task, &victims),
+            None => self.add_owned(&step.task, &victims),
         };
         is_owned && victims.iter().all(|run| self.end(run)) && self.place(step)
+    }
+
+    /// Counts a new task, if the guarantee of the role or of an ancestor without victims covers it.
+    fn add_owned(&mut self, task: &Charge, victims: &[&Run]) -> bool {
+        let path = self
+            .role
+            .with_ancestors()
+            .filter_map(|it| RolePath::new(it).ok());
+        let owner = path
+            .filter(|role| !victims.iter().any(|it| it.role.is_within(role)))
+            .filter(|role| self.covered.tasks_left(self.targets, role, task) > 0)
+            .max();
+        let owner = owner.inspect(|it| self.covered.change(it, task, Charge::add));
+        owner.is_some()
     }
 
     /// Ends a run if it is borrowed from the role or already stopping.
@@ -128,7 +155,7 @@ impl Trial<'_> {
                 && !run.is_overhead()
                 && !run.terms.no_reclaim
                 && self.state.is_preemptible(&run.role, &run.terms)
-                && self.guarantees.take_borrowed_for(run, Some(self.role));
+                && self.marks.is_borrowed(run, Some(self.role));
         self.ended.extend(may_end.then_some(key));
         may_end
     }

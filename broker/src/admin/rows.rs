@@ -298,7 +298,10 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
         usage: last.and_then(|status| status.usage).map(write_usage),
         details: last.and_then(|status| write_status_details(&status.details)),
         preemption_cost: run.preemption_cost().map(write_cost).map(Box::new),
-        ownership: live.and(run.ownership.as_ref()).map(mete_proto::convert::write_ownership).map(Box::new),
+        ownership: live
+            .and(run.ownership.as_ref())
+            .map(mete_proto::convert::write_ownership)
+            .map(Box::new),
         pod: pod_name(run).unwrap_or_default(),
         grant_id: run.grant.0,
         agent_state: unready_agent

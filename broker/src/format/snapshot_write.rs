@@ -240,7 +240,10 @@ fn put_run(
         kill: run.kill.as_deref().map(put_kill),
         revision: run.revision,
         replacement: put_replacement(&run.replacement),
-        ownership: run.ownership.as_ref().map(mete_proto::convert::write_ownership),
+        ownership: run
+            .ownership
+            .as_ref()
+            .map(mete_proto::convert::write_ownership),
         resize: run.resizing.get().map(|(_, size)| write_size(size)),
         resized_at: run.resizing.get().map_or(0, |(number, _)| *number),
     }

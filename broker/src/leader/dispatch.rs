@@ -264,7 +264,7 @@ impl Dispatched {
             let event = framework_wire::Event {
                 revision,
                 waiting: Vec::new(),
-ownership: Vec::new(),
+                ownership: Vec::new(),
                 event: Some(framework_wire::event::Event::Status(
                     crate::preemption_text::status(state, record, status),
                 )),
@@ -298,7 +298,7 @@ ownership: Vec::new(),
         let event = framework_wire::Event {
             revision,
             waiting: Vec::new(),
-ownership: Vec::new(),
+            ownership: Vec::new(),
             event: Some(framework_wire::event::Event::RunsReplaceable(notice)),
         };
         queued.push(ToFramework::Event(Box::new(event), None));
@@ -315,7 +315,7 @@ ownership: Vec::new(),
         let event = framework_wire::Event {
             revision,
             waiting: Vec::new(),
-ownership: Vec::new(),
+            ownership: Vec::new(),
             event: Some(framework_wire::event::Event::Reclaim(
                 framework_wire::Reclaim {
                     ticket: id.to_string(),
@@ -349,7 +349,7 @@ ownership: Vec::new(),
         let event = framework_wire::Event {
             revision,
             waiting: Vec::new(),
-ownership: Vec::new(),
+            ownership: Vec::new(),
             event: Some(event),
         };
         self.push_to_framework(framework, ToFramework::Event(Box::new(event), None));

@@ -32,7 +32,6 @@ pub mod dispatch;
 pub mod dry_run;
 pub mod frameworks;
 pub(crate) mod gpu_loads;
-pub(crate) mod guarantees;
 mod losses;
 pub mod numbers;
 pub mod offers;

@@ -24,8 +24,7 @@ mod penalties;
 mod ports;
 pub mod reasons;
 mod rescind;
-pub(crate) mod reserves;
-mod rivals;
+mod reserves;
 pub(crate) mod round;
 pub(crate) mod slots;
 pub(crate) mod starts;
@@ -52,7 +51,6 @@ use jobs::JobOrder;
 use pacing::Pacing;
 use penalties::Penalties;
 use reasons::Reasons;
-use rivals::{Hold, PlanBudget};
 use starts::Starts;
 use targets::PublishedTargets;
 use usage::UsageReading;
@@ -101,8 +99,6 @@ pub(crate) struct Offers {
     published: PublishedTargets,
     reasons: Reasons,
     starts: Starts,
-    hold: Hold,
-    extra_plans: PlanBudget,
     usage: UsageReading,
     last_full_round: Option<Monotonic>,
     /// A round has left out the marks and tickets, so the next full one is due even if nothing waits.
@@ -143,8 +139,6 @@ impl Offers {
             published: PublishedTargets::begin(),
             reasons: Reasons::default(),
             starts: Starts::default(),
-            hold: Hold::None,
-            extra_plans: PlanBudget::default(),
             usage: UsageReading::default(),
             last_full_round: None,
             is_plan_due: false,

@@ -98,7 +98,7 @@ impl LeaderTerm {
             frameworks: Frameworks::begin(timing, now),
             orders: CallOrders::default(),
             offers: Offers::begin(term, timing, state),
-            preemption: Preemption::default(),
+            preemption: Preemption::begin(state),
             gpu_loads: GpuLoads::default(),
             losses: Losses::begin(now),
             teardowns: Teardowns::begin(state, now.monotonic),
@@ -203,6 +203,7 @@ impl LeaderTerm {
                     self.log_if_change(command, Waiting::Own, state, now);
                 }
             }
+            self.save_marks(state, now);
         }
         self.log_due_commands(state, now);
         if self.pending.in_flight().due == 0

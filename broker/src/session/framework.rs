@@ -301,7 +301,7 @@ fn transient_event(event: event::Event) -> Event {
     Event {
         revision: 0,
         waiting: Vec::new(),
-ownership: Vec::new(),
+        ownership: Vec::new(),
         event: Some(event),
     }
 }

@@ -13,7 +13,6 @@ pub mod calendar;
 pub mod claim;
 mod container;
 mod cost;
-mod ownership;
 mod counters;
 mod details;
 pub mod device;
@@ -22,6 +21,7 @@ pub mod faults;
 pub mod ids;
 pub mod inventory;
 pub mod offer;
+mod ownership;
 #[doc(hidden)]
 pub mod policy;
 mod ports;
@@ -41,7 +41,6 @@ pub mod topology;
 pub use claim::{read_claim, read_claims, write_claim};
 pub use container::{read_group, write_container, write_group};
 pub use cost::{read_cost, write_cost};
-pub use ownership::{read_ownership, write_ownership};
 pub use details::{
     complete_status_details, read_exec_failure, read_extended_spec, read_extended_status,
     read_status_details, write_exec_failure, write_extended_spec, write_extended_status,
@@ -59,6 +58,7 @@ pub use ids::{
 };
 pub use inventory::{read_enforcement, read_inventory, write_enforcement, write_inventory};
 pub use offer::{offer_topology, write_offer};
+pub use ownership::{read_ownership, write_ownership};
 pub use ports::write_ports;
 pub use quantity::{read_amount, read_count, read_span};
 pub use quota::{

@@ -19,6 +19,10 @@ pub fn read_ownership(it: &wire::Ownership, at: At<'_>, faults: &mut Faults) -> 
 #[must_use]
 pub fn write_ownership(it: &Ownership) -> wire::Ownership {
     wire::Ownership {
-        owner: it.owner.as_ref().map(ToString::to_string).unwrap_or_default(),
+        owner: it
+            .owner
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
     }
 }

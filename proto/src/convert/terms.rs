@@ -116,7 +116,8 @@ fn read_job(job: wire::JobTerms, at: At<'_>, faults: &mut Faults) -> Option<JobT
     read.reservation = super::read_text(job.reservation, 63, at.field("reservation"), faults)?;
     (read.user, read.partition, read.qos) = (job.user, job.partition, job.qos);
     (read.alternative, read.waited) = (job.alternative, Span(job.waited_ms));
-    read.waiting_since = (job.waiting_since_ms > 0).then_some(mete_model::Timestamp(job.waiting_since_ms));
+    read.waiting_since =
+        (job.waiting_since_ms > 0).then_some(mete_model::Timestamp(job.waiting_since_ms));
     Some(read)
 }
 

@@ -217,7 +217,7 @@ fn gangs() -> Vec<Sample> {
     let event = framework::v1::Event {
         revision: 0,
         waiting: Vec::new(),
-ownership: Vec::new(),
+        ownership: Vec::new(),
         event: Some(framework::v1::event::Event::Offers(offers)),
     };
     let accept = framework::v1::AcceptRequest {
@@ -259,7 +259,7 @@ fn partition_policy() -> Vec<Sample> {
     let event = framework::v1::Event {
         revision: 88_214,
         waiting: Vec::new(),
-ownership: Vec::new(),
+        ownership: Vec::new(),
         event: Some(framework::v1::event::Event::RunsReplaceable(replaceable)),
     };
     let accept = framework::v1::AcceptRequest {
@@ -283,7 +283,7 @@ ownership: Vec::new(),
     let snapshot = framework::v1::Event {
         revision: 88_215,
         waiting: Vec::new(),
-ownership: Vec::new(),
+        ownership: Vec::new(),
         event: Some(framework::v1::event::Event::Snapshot(snapshot)),
     };
     let beacon = agent::v1::MasterBeacon {
@@ -350,7 +350,7 @@ fn core_messages() -> Vec<Sample> {
     let event = framework::v1::Event {
         revision: 88_213,
         waiting: Vec::new(),
-ownership: Vec::new(),
+        ownership: Vec::new(),
         event: Some(framework::v1::event::Event::Status(status.clone())),
     };
     let hello = agent::v1::AgentMessage {

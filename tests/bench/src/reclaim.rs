@@ -1,15 +1,17 @@
-//! `mete bench reclaim`: times the preemption planner for a gang that reclaims its guarantee, and
+//! `mete bench reclaim`: times the scheduler for a gang that reclaims its guarantee, and
 //! compares it with a naive planner.
+
+mod cluster;
 
 use std::time::Instant;
 
 use clap::Args;
-use mete_allocator::reclaim::{Claimant, Plan, Planner, Problem, Rules, reference};
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::figures::{Figures, decimal};
 use mete_model::Code;
 
 use super::percentile;
+use cluster::Cluster;
 
 /// Gang members that the naive planner places; its total time is extrapolated from these.
 const SAMPLE: u32 = 64;
@@ -38,35 +40,27 @@ pub fn run(size: &Reclaim) -> Outcome<Figures> {
             "--agents, --gang and --rounds must be at least 1",
         ));
     }
-    let (cluster, claim) = reference::scenario(size.agents, size.gang, 1);
+    let cluster = Cluster::new(size.agents, size.gang);
     let sampled = size.gang.min(SAMPLE);
-    let part = Claimant {
-        count: sampled,
-        min: sampled,
-        ..claim.clone()
-    };
     let (mut setup, mut planning, mut naive) = (Vec::new(), Vec::new(), Vec::new());
-    let mut plan = Plan::default();
+    let mut victims = 0;
     for _ in 0..size.rounds {
-        let copy = cluster.clone();
+        // A round in which the gang may not preempt has only the work that any plan has.
         let began = Instant::now();
-        let planner = Planner::new(copy);
-        setup.push(began.elapsed().as_secs_f64() * 1000.0);
+        std::hint::black_box(cluster.plan(false));
+        let once = began.elapsed();
+        setup.push(once.as_secs_f64() * 1000.0);
 
         let began = Instant::now();
-        let found = planner.and_then(|planner| planner.plan(&claim, Rules::Guarantee));
-        planning.push(began.elapsed().as_secs_f64() * 1000.0);
-        plan = found.map_err(|why| {
-            let message = format!("the gang does not fit: {why:?}; increase --agents");
-            CliError::new(Code::Usage, message)
-        })?;
+        victims = cluster.plan(true);
+        planning.push(began.elapsed().saturating_sub(once).as_secs_f64() * 1000.0);
+        if victims == 0 {
+            let message = "the gang does not fit; increase --agents";
+            return Err(CliError::new(Code::Usage, message));
+        }
 
-        let problem = Problem {
-            cluster: &cluster,
-            claim: &part,
-        };
         let began = Instant::now();
-        std::hint::black_box(reference::naive(problem));
+        std::hint::black_box(cluster.naive(sampled));
         let times = f64::from(size.gang) / f64::from(sampled);
         naive.push(began.elapsed().as_secs_f64() * 1000.0 * times);
     }
@@ -82,7 +76,7 @@ pub fn run(size: &Reclaim) -> Outcome<Figures> {
         decimal(naive_ms / plan_ms.max(f64::MIN_POSITIVE)),
     );
     figures.put("once_a_round_ms", decimal(percentile(&mut setup, 50)));
-    figures.put("units", cluster.units.len());
-    figures.put("victims", plan.victims.len());
+    figures.put("units", cluster.tasks());
+    figures.put("victims", victims);
     Ok(figures)
 }

@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use mete_broker::config::Timing;
 use mete_broker::leader::dry_run::forecast_quota_change;
 use mete_model::{Code, FrameworkId, RunId, Span};
 use mete_state::{ChangeRoles, State};
@@ -24,11 +23,7 @@ struct Recorder {
 }
 
 pub(super) fn record(scenario: &Scenario) -> Result<History, Stuck> {
-    let timing = Timing {
-        one_scheduler: true,
-        ..Timing::default()
-    };
-    let mut cluster = Cluster::with_timing(timing, scenario.start)?;
+    let mut cluster = Cluster::starting_at(scenario.start)?;
     let mut recorder = Recorder::default();
     for step in scenario.moments.iter().filter(|it| !it.actions.is_empty()) {
         cluster.advance_to(step.at, &mut |cluster| recorder.observe(cluster))?;

@@ -3,5 +3,4 @@
 mod oracle;
 mod properties;
 mod quota;
-mod scheduler;
 mod skipping;

@@ -52,7 +52,14 @@ impl<'a> Contender<'a> {
         window.extend(std::iter::from_fn(|| self.take(open)).take(WINDOW));
         let claim = |next: &Next<'_>| view.claim(self.framework, &next.key.claim);
         let rank = |next: &Next<'_>| {
-            claim(next).map(|it| (it.terms.band, it.rank.precedence(), it.rank.usage, it.priority))
+            claim(next).map(|it| {
+                (
+                    it.terms.band,
+                    it.rank.precedence(),
+                    it.rank.usage,
+                    it.priority,
+                )
+            })
         };
         for equals in window.chunk_by_mut(|one, other| rank(one) == rank(other)) {
             equals.sort_by_cached_key(|next| {

@@ -41,7 +41,9 @@ impl<'a> Fill<'a> {
             return;
         };
         while tier > lowest {
-            let served = self.waiting_tiers(BTreeSet::first).filter(|it| it.1 >= tier);
+            let served = self
+                .waiting_tiers(BTreeSet::first)
+                .filter(|it| it.1 >= tier);
             self.tiers = Some(Floor {
                 tier,
                 roles: served.map(|it| it.0).collect(),

@@ -9,7 +9,6 @@ use mete_model::{
     Timestamp,
 };
 
-use crate::reclaim::{Credit, Pace};
 use crate::round::{Placement, Round};
 
 /// Identifies a running task.
@@ -49,6 +48,24 @@ pub struct Work<'a> {
     pub moves: Option<Pace>,
     /// Pairs of roles between which fair share is paused, in both orders.
     pub apart: BTreeSet<(&'a RolePath, &'a RolePath)>,
+}
+
+/// The rate limit on fair-share preemption or on moves.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pace {
+    /// By kind, what may still be taken.
+    pub left: Charge,
+    /// Nothing was preempted recently, so one task or gang may exceed the budget.
+    pub is_rested: bool,
+}
+
+/// An amount of work that grows with time, as a [`share`](super::share) of the cluster × ms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Credit {
+    /// The amount now.
+    pub balance: u128,
+    /// Its growth per ms.
+    pub rate: u128,
 }
 
 /// A live task.
@@ -226,6 +243,8 @@ pub struct Schedule {
     pub round: Round,
     /// The marks that change, each with the role that now covers the task.
     pub marks: Vec<(RunKey, Option<RolePath>)>,
+    /// What each role with a guarantee or nodes covers, apart from the tasks on its nodes.
+    pub covered: BTreeMap<RolePath, Charge>,
     /// All tickets for claims, and the new ones without a claim. `None` if the work was not read.
     pub tickets: Option<Vec<Ticket>>,
     /// The open tickets that give all their room to other claims.

@@ -108,6 +108,15 @@ impl<'a> Ledger<'a> {
         ledger
     }
 
+    /// What each role with a guarantee or nodes covers.
+    pub(super) fn covered(&self) -> BTreeMap<RolePath, Charge> {
+        let owners = self.roles.iter();
+        let owners = owners.filter(|it| it.has_nodes || !it.guarantee.is_zero());
+        owners
+            .filter_map(|it| Some((it.path?.clone(), it.covered.clone())))
+            .collect()
+    }
+
     /// The row of a role with its descendants.
     pub(super) fn row(&self, path: &RolePath) -> Option<usize> {
         self.by_path.get(path.as_str()).copied()

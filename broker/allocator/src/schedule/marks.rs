@@ -12,8 +12,8 @@ use mete_model::quota::{Band, Charge};
 use super::cluster::{Cluster, Task, Tenure};
 use super::input::RunKey;
 use super::ledger::ROOT;
+use super::price::share;
 use crate::quota::ownership::{is_gpu, leading_kinds};
-use crate::reclaim::share;
 
 /// Tasks that have one mark: a single task, a group, or the minimum of a gang.
 #[derive(Debug)]

@@ -31,9 +31,12 @@ mod stages;
 mod tickets;
 
 pub use input::{
-    Group, Overcommit, Progress, Rights, Rule, RunKey, Running, Schedule, Source, Ticket, Work,
+    Credit, Group, Overcommit, Pace, Progress, Rights, Rule, RunKey, Running, Schedule, Source,
+    Ticket, Work,
 };
+pub use price::share;
 pub use reasons::wants_room;
+pub use stages::MOVE_AFTER;
 
 use crate::{Caps, Dirty, Limits, View, allocate_under, targets};
 use cluster::Cluster;
@@ -56,7 +59,7 @@ pub fn schedule(
     let mut cluster = Cluster::load(view, &targets, &work);
 
     cluster.mark_running();
-    let marks = cluster.changed_marks();
+    let (marks, covered) = (cluster.changed_marks(), cluster.ledger.covered());
 
     // Open tickets go before new plans, so that they keep their victims and deadlines.
     cluster.keep_tickets();
@@ -76,6 +79,7 @@ pub fn schedule(
     Schedule {
         round,
         marks,
+        covered,
         withheld,
         spent: cluster.spent(),
         displaced: cluster.displaced_tickets(),

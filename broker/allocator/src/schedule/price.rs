@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::RolePath;
-use mete_model::quota::{Band, Charge};
+use mete_model::quota::{Band, Charge, Kind};
 
 use super::cluster::{Cluster, Loss, Origin, Task};
-use super::input::{Rule, Running};
+use super::input::{Credit, Rule, Running};
 use super::ledger::ROOT;
-use crate::reclaim::{Credit, share};
+use crate::quota::ownership::parent_class;
 
 /// The work that a task is assumed to lose if its framework states no cost: an hour, in ms.
 const UNSTATED_LOSS: u64 = 3_600_000;
@@ -69,6 +69,21 @@ impl Price {
             && self.size <= cheapest.size
             && self.loss / 2 <= cheapest.loss
     }
+}
+
+/// The dominant share of CPUs, memory, disk or devices, in parts of 2⁶². The shares of equal tasks
+/// add up without rounding.
+#[must_use]
+pub fn share(amounts: &Charge, capacity: &Charge) -> u128 {
+    let shares = amounts.iter().filter_map(|(kind, amount)| {
+        let is_part =
+            matches!(kind, Kind::Counted(_) | Kind::PinnedCpu) || parent_class(kind).is_some();
+        let unit = (1_u64 << 62)
+            .checked_div(capacity.get(kind).max(1))
+            .filter(|_| !is_part)?;
+        Some(u128::from(unit).saturating_mul(amount.into()))
+    });
+    shares.max().unwrap_or(0)
 }
 
 /// The run time that a task would lose, in ms; `None` if it has no preemption cost.

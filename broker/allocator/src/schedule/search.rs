@@ -12,8 +12,7 @@ use mete_model::{Resources, fit_on};
 use super::cluster::{Cluster, Origin, Task, Tenure};
 use super::input::Rule;
 use super::ledger::ROOT;
-use super::price::Price;
-use crate::reclaim::share;
+use super::price::{Price, share};
 
 /// The steps that a search may take beyond its first descent.
 const EXTRA_STEPS: usize = 96;

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::cluster::{Cluster, Fate};
 use super::input::Progress;
 use super::ledger::Bounds;
+use super::price::share;
 use super::search::Goal;
-use crate::reclaim::share;
 
 /// The dearest victims for which slots may move.
 const MAX_VICTIMS: usize = 64;

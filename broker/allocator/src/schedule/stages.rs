@@ -10,12 +10,11 @@ use mete_model::{AgentId, ClaimId, FrameworkId, RolePath, Span, Timestamp};
 
 use super::claims::{Reach, Stage};
 use super::cluster::{Checkpoint, ClaimKey, Cluster, Fate, Request};
-use super::input::{Rule, Source};
+use super::input::{Credit, Pace, Rule, Source};
 use super::placement::Market;
 use super::reasons::{Outcome, wants_room};
 use super::search::Goal;
 use crate::Caps;
-use crate::reclaim::{Credit, Pace};
 use crate::round::Round;
 use crate::view::QueueKey;
 
@@ -26,7 +25,7 @@ const MAX_SLOTS: u32 = 1024;
 const MAX_AVOIDED: usize = 4;
 
 /// How long a claim waits before other tasks are moved for it.
-const MOVE_AFTER: Span = Span::minutes(1);
+pub const MOVE_AFTER: Span = Span::minutes(1);
 
 /// The order of the rules. Siblings divide a parent's guarantee by weight before one takes more of it.
 const STAGES: [Stage; 9] = [

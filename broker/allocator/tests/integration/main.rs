@@ -6,7 +6,6 @@ mod gangs;
 mod gpus;
 mod layout;
 mod properties;
-mod reclaim;
 mod rounds;
 mod scripts;
 mod targets;

@@ -96,12 +96,7 @@ impl Cluster {
 
     /// The same, with the first step at this time.
     pub fn starting_at(start: Option<Timestamp>) -> Result<Self, Stuck> {
-        Self::with_timing(Timing::default(), start)
-    }
-
-    /// The same, with these settings of the master.
-    pub fn with_timing(timing: Timing, start: Option<Timestamp>) -> Result<Self, Stuck> {
-        let mut cluster = Self::open(timing, start.unwrap_or(DEFAULT_START))?;
+        let mut cluster = Self::open(Timing::default(), start.unwrap_or(DEFAULT_START))?;
         cluster.next_heartbeat = HEARTBEAT_INTERVAL;
         cluster.advance(WARM_UP, &mut |_| ())?;
         Ok(cluster)

@@ -65,21 +65,13 @@ pub fn play(scenario: &Scenario, on_step: impl FnMut(Step)) -> Result<(), Stuck>
 ///
 /// # Errors
 /// As [`play`].
-pub fn play_at(pace: Pace, scenario: &Scenario, on_step: impl FnMut(Step)) -> Result<(), Stuck> {
-    let mut cluster = Cluster::starting_at(scenario.start)?;
-    cluster.pace = pace;
-    play_on(cluster, scenario, on_step)
-}
-
-/// Like [`play`], on a new cluster that starts when the scenario does.
-///
-/// # Errors
-/// As [`play`].
-pub fn play_on(
-    mut cluster: Cluster,
+pub fn play_at(
+    pace: Pace,
     scenario: &Scenario,
     mut on_step: impl FnMut(Step),
 ) -> Result<(), Stuck> {
+    let mut cluster = Cluster::starting_at(scenario.start)?;
+    cluster.pace = pace;
     for (number, moment) in scenario.moments.iter().enumerate() {
         cluster.advance_to(moment.at, &mut |cluster| {
             report_changes(cluster, &mut on_step)

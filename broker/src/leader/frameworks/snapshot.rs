@@ -79,7 +79,7 @@ impl SnapshotSource {
         Step::Event(Box::new(Event {
             revision: self.part.revision(),
             waiting: Vec::new(),
-ownership: Vec::new(),
+            ownership: Vec::new(),
             event: Some(event),
         }))
     }

@@ -21,7 +21,7 @@ fn need_of(ticket: &Ticket) -> Charge {
 
 /// What each ticket at or below a role needs beyond what its victims there hold. Older tickets draw on
 /// a shared victim first.
-pub(crate) fn net_needs<'a>(state: &'a State, top: &RolePath) -> Vec<(&'a Ticket, Charge)> {
+fn net_needs<'a>(state: &'a State, top: &RolePath) -> Vec<(&'a Ticket, Charge)> {
     let mut leftovers = BTreeMap::new();
     let tickets = state
         .open_tickets()

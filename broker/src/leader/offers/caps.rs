@@ -26,7 +26,12 @@ use super::book::OfferBook;
 type ClaimKey = (FrameworkId, ClaimId);
 
 /// Approximates the order of the queue.
-pub(crate) type Position = (std::cmp::Reverse<mete_allocator::view::Precedence>, i64, Timestamp, ClaimKey);
+pub(crate) type Position = (
+    std::cmp::Reverse<mete_allocator::view::Precedence>,
+    i64,
+    Timestamp,
+    ClaimKey,
+);
 
 /// Held claims that are checked when a task under their cap ends.
 const CHECKED_PER_RELEASE: usize = 8;

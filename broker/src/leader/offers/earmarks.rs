@@ -105,10 +105,6 @@ impl Offers {
         if !parts.is_empty() && self.uses_reserve(ticket, &parts, cx) {
             return self.wake_ticket(ticket.id);
         }
-        self.hold_contested(&mut parts, cx);
-        if parts.len() < tickets.len() {
-            return self.wake_ticket(ticket.id);
-        }
         self.released_ports.exchange(&mut parts, cx.state, |agent| {
             self.free_on(agent, cx.state).ports().clone()
         });

@@ -8,7 +8,6 @@ use mete_state::State;
 
 use super::Offers;
 use super::balance::above_limit;
-use super::rivals::Hold;
 use crate::event::Monotonic;
 use crate::leader::clock::Now;
 
@@ -53,7 +52,6 @@ impl Offers {
         self.published.is_stale
             || self.is_plan_due
             || self.cache.is_dirty()
-            || self.hold != Hold::None
             || !self.stale.is_empty()
             || self.jobs.is_behind(state)
             || !self.book.is_empty()

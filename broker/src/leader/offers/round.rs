@@ -16,7 +16,6 @@ use super::balance::above_limit;
 use super::book::OfferSpec;
 use super::calendar::Upcoming;
 use super::caps::Budget;
-use super::rivals::Hold;
 use super::view::ViewSources;
 use super::{Context, Offers, slots};
 use crate::leader::clock::Now;
@@ -39,33 +38,9 @@ pub(crate) enum RoundEnd {
     Full,
     /// It reached its work limit. Another round should follow at once.
     Unfinished,
-    /// It has held back offers. The planner should run, and then the round again.
-    Contested,
 }
 
 impl Offers {
-    /// Updates the view and makes the offers that `allocate` decides. `explain` refines the reason of each claim that still
-    /// waits, given the targets, the view and the free capacity after this round's offers.
-    pub(crate) fn round(
-        &mut self,
-        cx: Context<'_>,
-        allocate: impl FnOnce(&Self, (&Dirty, Limits, &Budget<'_>)) -> Round,
-        explain: impl Fn(Waiting, (&Targets, &View, &Charge)) -> Waiting,
-        counters: &mut Counters,
-    ) -> RoundEnd {
-        if self.is_holding() {
-            self.hold = Hold::None;
-        }
-        let end = self.make_offers(cx, allocate, explain, counters);
-        if !self.is_holding() {
-            self.hold = Hold::None;
-            return end;
-        }
-        self.extra_plans.used += 1;
-        self.renew_targets(cx.state, cx.now);
-        RoundEnd::Contested
-    }
-
     fn is_interval_over(&self, now: Now) -> bool {
         let interval = self.timing.full_round.max(self.throttle.min_round_interval);
         self.last_full_round
@@ -92,7 +67,9 @@ impl Offers {
         self.revisit(places.map(|it| it.agent));
     }
 
-    fn make_offers(
+    /// Updates the view and makes the offers that `allocate` decides. `explain` refines the reason of
+    /// each claim that still waits, given the targets, the view and the free capacity after those offers.
+    pub(crate) fn round(
         &mut self,
         cx: Context<'_>,
         allocate: impl FnOnce(&Self, (&Dirty, Limits, &Budget<'_>)) -> Round,
@@ -111,11 +88,6 @@ impl Offers {
         // A new guarantee may contest this round's offers.
         if self.starts.roles_changed == cx.now.at {
             self.renew_targets(cx.state, cx.now);
-        }
-        // Earmarks go first, so that their claims are not offered other resources.
-        if !self.timing.one_scheduler {
-            self.offer_earmarks(cx);
-            self.patch(cx, PatchMode::MarkDirty);
         }
         let has_changes = self.cache.is_dirty();
         if self.is_full_round_due(cx.state, cx.now) {
@@ -141,13 +113,9 @@ impl Offers {
         }
         self.begin_throttled_round(cx.state);
         let budget = Budget::new(&self.jobs.caps, cx.state);
-        let mut round = allocate(self, (&dirty, LIMITS, &budget));
+        let round = allocate(self, (&dirty, LIMITS, &budget));
         let refused = budget.into_refused();
         self.jobs.caps.recheck(refused);
-        self.hold_round(&mut round.placements, cx);
-        if self.is_holding() {
-            self.cache.restore_dirty(dirty.clone());
-        }
         counters.rounds = counters.rounds.saturating_add(1);
         let examined = u64::try_from(round.agents_examined).unwrap_or(u64::MAX);
         counters.agents_examined = counters.agents_examined.saturating_add(examined);
@@ -199,12 +167,10 @@ impl Offers {
             }
         }
         self.published.is_stale |= !stale.is_empty();
-        if self.timing.one_scheduler {
-            self.is_plan_due |= !stale.is_empty();
-            // A ticket that has changed may give way to other claims now.
-            if stale.tickets {
-                self.revisit_tickets(cx.state);
-            }
+        self.is_plan_due |= !stale.is_empty();
+        // A ticket that has changed may give way to other claims now.
+        if stale.tickets {
+            self.revisit_tickets(cx.state);
         }
         if stale.changes_quota(self.cache.view(), cx.state) {
             self.starts.roles_changed = cx.now.at;

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_allocator::reclaim::{Credit, Pace, share};
+use mete_allocator::schedule::{Credit, Pace, share};
 use mete_allocator::{Bound, Targets, View};
 use mete_model::quota::{Cause, Charge, Kind};
 use mete_model::{RolePath, Span, Timestamp};
@@ -24,9 +24,6 @@ pub(super) const WINDOW: Span = Span::minutes(1);
 
 /// The sliding window of the move budget.
 pub(super) const MOVE_WINDOW: Span = Span::minutes(60);
-
-/// How long a claim waits before other tasks are moved for it.
-pub(crate) const MOVE_AFTER: Span = Span::minutes(1);
 
 /// Each budget is the cluster's capacity divided by this.
 const BUDGET_DIVISOR: u64 = 50;
@@ -132,12 +129,6 @@ impl BelowTarget {
         let since = self.roles.get(role);
         since.is_some_and(|(since, _)| round.saturating_sub(*since) >= SETTLE_ROUNDS)
     }
-}
-
-/// Whether the budget allows preempting for one such task.
-pub(super) fn is_within(pace: &Pace, task: &Charge) -> bool {
-    let fits = |(kind, amount): (&_, u64)| amount <= pace.left.get(kind);
-    pace.is_rested || task.iter().all(fits)
 }
 
 /// The remaining fair-share budget.

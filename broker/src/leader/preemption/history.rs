@@ -11,9 +11,7 @@ use mete_model::{FrameworkId, RolePath, Span, TaskId, Timestamp};
 use mete_state::{Claimant, State, Ticket};
 
 use super::cycles::Cycles;
-use super::lapses::is_lapse;
-use super::planning::Cancellation;
-use super::super_gangs::are_one;
+use super::lapses::{are_one, is_lapse};
 
 pub(super) const MEMORY: Span = Span::minutes(60);
 
@@ -74,8 +72,7 @@ impl History {
         let is_news = !new.is_empty() || !self.logged.is_empty();
         for ticket in new.into_iter().rev() {
             self.add(ticket, state);
-            let gave_way = self.displaced.contains_key(&ticket.id)
-                || ticket.reason == Cancellation::NotEntitled.message();
+            let gave_way = self.displaced.contains_key(&ticket.id);
             self.cycles.add(ticket, gave_way, state);
         }
         self.displaced.retain(|_, at| at.after(MEMORY) > now);

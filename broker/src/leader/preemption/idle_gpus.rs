@@ -3,13 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::gpu_room::{is_gpu, wanted_gpus};
-use mete_allocator::reclaim::Cluster;
 use mete_model::{DeviceShare, FrameworkId, RunId, Span, Timestamp};
-use mete_state::{ClaimRecord, Command, Run, State};
+use mete_state::{ClaimRecord, Command, Run, State, TicketPhase};
 
 use super::ClaimKey;
-use super::excess::shrink;
-use super::review::is_revisable;
 use crate::leader::gpu_loads::Reports;
 
 #[derive(Clone, Debug, Default)]
@@ -72,12 +69,14 @@ impl IdleGpus {
             let until = now.after(limit.unwrap_or_default());
             self.paused
                 .extend(victims().filter_map(|it| Some((claim_of(it)?, until))));
-            if is_revisable(ticket) && victims().any(|it| it.kill.is_none() && self.uses_gpus(it)) {
-                commands.push(shrink(
-                    ticket,
-                    0,
-                    "its victims' GPUs no longer count as idle",
-                ));
+            let is_busy = |run: &Run| run.kill.is_none() && self.uses_gpus(run);
+            if ticket.phase < TicketPhase::Releasing && victims().any(is_busy) {
+                commands.push(Command::CancelTicket {
+                    ticket: ticket.id,
+                    keep: 0,
+                    reason: "its victims' GPUs no longer count as idle".to_owned(),
+                    actor: String::new(),
+                });
                 for claim in victims().filter_map(claim_of) {
                     self.paused.remove(&claim);
                 }
@@ -113,30 +112,5 @@ impl IdleGpus {
             && self
                 .paused
                 .contains_key(&(record.framework, record.claim.id.clone()))
-    }
-
-    /// Marks the idle units, and makes them the cheapest victims under every rule. A gang is idle only
-    /// if all its GPUs are. `runs` are those behind the cluster's units.
-    pub(super) fn mark(&self, cluster: &mut Cluster<'_>, runs: &[&Run]) {
-        if self.overdue.is_empty() {
-            return;
-        }
-        let mut groups = BTreeMap::<_, Vec<usize>>::new();
-        for (index, unit) in cluster.units.iter().enumerate().take(runs.len()) {
-            groups
-                .entry(unit.gang.ok_or(index))
-                .or_default()
-                .push(index);
-        }
-        let idle = groups.into_values().filter(|group| {
-            let members = || group.iter().map(|it| runs[*it]);
-            members().any(|it| self.is_overdue(it)) && !members().any(|it| self.uses_gpus(it))
-        });
-        cluster.idle_gpus = idle.flatten().collect();
-        for &index in &cluster.idle_gpus {
-            let unit = &mut cluster.units[index];
-            (unit.states_cost, unit.unsaved) = (true, 0);
-            (unit.protected, unit.priority) = (false, i32::MIN);
-        }
     }
 }

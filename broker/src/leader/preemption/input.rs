@@ -9,18 +9,19 @@ use mete_allocator::schedule::{
 };
 use mete_allocator::{AgentView, Placement};
 use mete_model::quota::{Cause, Charge, RoleQuota};
-use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Span, Timestamp};
+use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Shape, Span, Timestamp};
 use mete_state::limits::EVICTION_GRACE;
 use mete_state::{AgentCondition, ClaimRecord, Run, State, Ticket, TicketPhase, VictimEnd};
 
 use super::cycles::Pause;
-use super::exemptions::LAUNCH_DELAY;
 use super::lapses::RecentLapses;
 use super::overdue::has_overdue_pod;
-use super::snapshot::movable_shape;
 use super::{Preemption, fair_share, overcommit};
 use crate::leader::offers::Offers;
 use crate::leader::offers::caps::Budget;
+
+/// A launch may follow an offer that was made this much earlier.
+const LAUNCH_DELAY: Span = Span(500);
 
 /// The scheduler's input for one round.
 pub(super) struct Input<'a> {
@@ -100,7 +101,7 @@ impl Source for Input<'_> {
             || preemption.idle_gpus.pauses(record)
             || record.claim.terms.job().is_some_and(|it| it.alternative)
             || self.is_ending(record)
-            || super::candidates::goes_later(offers, record, &Charge::of_shape(&record.claim.shape))
+            || goes_later(offers, record, &Charge::of_shape(&record.claim.shape))
             || !lapses.may_preempt(record, grace)
         {
             return None;
@@ -319,4 +320,30 @@ fn own_end(run: &Run) -> Option<Timestamp> {
     }
     let limit = run.started?.after(run.spec.time_limit?);
     Some(equivalent(limit).max(limit))
+}
+
+/// Whether the role's quota is reserved for earlier claims.
+fn goes_later(offers: &Offers, record: &ClaimRecord, task: &Charge) -> bool {
+    let mut with_first = offers
+        .view()
+        .reserved_before(record.framework, &record.claim.id);
+    if with_first.is_zero() {
+        return false;
+    }
+    with_first.add(task);
+    let (targets, role) = (&offers.published().targets, &record.claim.role);
+    targets.permits(role, task) && !targets.permits(role, &with_first)
+}
+
+/// The run's shape, if it is movable and its constraints exclude no node.
+fn movable_shape<'a>(state: &'a State, run: &Run) -> Option<&'a Shape> {
+    let constraints = &run.terms.constraints;
+    let is_soft = (constraints.spread.as_ref())
+        .is_some_and(|it| it.most == 0 && it.label == mete_model::constraints::NODE);
+    let is_free = state.role(&run.role)?.quota.movable && constraints.len() == usize::from(is_soft);
+    let claim = run
+        .claim
+        .as_ref()
+        .filter(|_| is_free && state.is_preemptible(&run.role, &run.terms))?;
+    Some(&state.claim(run.framework, claim)?.claim.shape)
 }

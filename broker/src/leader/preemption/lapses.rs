@@ -9,8 +9,6 @@ use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, Span, Timestamp};
 use mete_state::{ClaimRecord, Command, State, Ticket, TicketPhase};
 
-use super::super_gangs::are_one;
-
 /// The reason of a ticket whose earmark was declined. It is stored and compared, so it must not
 /// change.
 const DECLINED: &str = "the claim declined what was set aside for it";
@@ -91,17 +89,6 @@ fn is_too_small(ticket: &Ticket, state: &State) -> bool {
     })
 }
 
-/// Cancels such tickets. They would preempt in vain, and delay the one that the gang needs.
-pub(super) fn cancel_too_small(state: &State) -> impl Iterator<Item = Command> {
-    let small = state.open_tickets().filter(|it| is_too_small(it, state));
-    small.map(|ticket| Command::CancelTicket {
-        ticket: ticket.id,
-        keep: 0,
-        reason: TOO_SMALL.to_owned(),
-        actor: String::new(),
-    })
-}
-
 /// Cancels a ticket whose offer was declined. A gang that cannot use the offer is not penalised.
 pub(crate) fn cancel_declined(ticket: TicketId, state: &State) -> Command {
     let reason = match state.ticket(ticket) {
@@ -120,4 +107,15 @@ pub(crate) fn cancel_declined(ticket: TicketId, state: &State) -> Command {
 pub(super) fn is_lapse(ticket: &Ticket) -> bool {
     let is_declined = ticket.phase == TicketPhase::Cancelled && ticket.reason == DECLINED;
     ticket.phase == TicketPhase::Expired || is_declined
+}
+
+/// Whether two tickets were opened together for one super-gang, and so count as one lapse.
+pub(super) fn are_one(tickets: [&Ticket; 2], state: &State) -> bool {
+    let [one, other] = tickets.map(|ticket| {
+        let claimant = ticket.claimant.as_ref()?;
+        let claim = &state.claim(claimant.framework, &claimant.claim)?.claim;
+        let sets = claim.terms.sets.as_ref()?;
+        Some((claimant.framework, &claim.role, sets, ticket.deadline))
+    });
+    one.is_some() && one == other
 }

@@ -39,7 +39,7 @@ impl Preemption {
         !offers.published().targets.guaranteed.is_empty()
             || state.owned_nodes().next().is_some()
             || state.open_tickets().next().is_some()
-            || !self.marks.is_empty()
+            || self.marks.has_owners()
             || !self.over_limit.is_empty()
             || offers.overcommitted().next().is_some()
             || self.idle_gpus.has_overdue()
@@ -98,7 +98,7 @@ impl Preemption {
         }
         if is_due {
             self.begin_round(offers, state, now);
-            self.limits_passed(state, now);
+            self.note_limits(state, now);
             self.note_lacking(offers, state, now.at);
         }
     }
@@ -122,7 +122,7 @@ impl Preemption {
         offers.is_plan_due = false;
         let runs: usize = state.frameworks().map(|it| state.run_count(it.id)).sum();
         self.spending.visits += runs + offers.view().agents().size_hint().0;
-        self.marks.update(schedule.marks, state);
+        self.marks.update(schedule.marks, schedule.covered, state);
         self.lacking.spend(schedule.spent);
         self.past
             .displaced

@@ -50,10 +50,15 @@ impl LeaderTerm {
                         self.offers.released_ports.note(run, now.monotonic);
                     }
                 }
-                // A framework's key-value store has no influence on its offers.
-                let is_store_write = matches!(done.command, Command::WriteStore { .. });
+                // Neither a framework's key-value store nor the stored copy of the marks affects offers.
+                let is_marks = matches!(done.command, Command::MarkRuns(_));
+                let affects_offers =
+                    !is_marks && !matches!(done.command, Command::WriteStore { .. });
+                if is_marks {
+                    self.preemption.marks.saved = done.revision;
+                }
                 for change in &outcome.changes {
-                    if !is_store_write {
+                    if affects_offers {
                         self.offers.note_change(change);
                     }
                     if let Change::Claim(framework, claim) = change {

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use mete_allocator::View;
 use mete_allocator::reservation::idle::{Fingerprint, thresholds};
+use mete_allocator::schedule::MOVE_AFTER;
 use mete_model::{Span, Timestamp};
 use mete_state::limits::TICKETS_IN_HISTORY;
 use mete_state::{Run, State};
@@ -17,7 +18,7 @@ use super::LeaderTerm;
 use crate::event::Monotonic;
 use crate::leader::clock::Now;
 use crate::leader::offers::starts::SETTLE_TIME;
-use crate::leader::preemption::{MOVE_AFTER, TICKET_WINDOWS};
+use crate::leader::preemption::TICKET_WINDOWS;
 
 #[derive(Debug, Default)]
 pub(super) struct Idle {

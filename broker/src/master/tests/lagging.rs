@@ -13,7 +13,7 @@ fn filler() -> wire::Event {
     wire::Event {
         revision: 1,
         waiting: Vec::new(),
-ownership: Vec::new(),
+        ownership: Vec::new(),
         event: Some(event::Event::AgentChanged(wire::AgentChanged {
             node: "x".repeat(OUTBOX_BYTES),
             ..wire::AgentChanged::default()

@@ -114,7 +114,7 @@ fn resend_is_complete_and_lazy() {
     let filler = wire::Event {
         revision: 1,
         waiting: Vec::new(),
-ownership: Vec::new(),
+        ownership: Vec::new(),
         event: Some(event::Event::AgentChanged(wire::AgentChanged {
             node: "x".repeat(OUTBOX_BYTES),
             ..wire::AgentChanged::default()

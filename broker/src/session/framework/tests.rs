@@ -11,7 +11,7 @@ fn status(sequence: u64) -> Event {
     Event {
         revision: sequence,
         waiting: Vec::new(),
-ownership: Vec::new(),
+        ownership: Vec::new(),
         event: Some(event::Event::Status(Status {
             sequence,
             message: "m".repeat(100),
@@ -65,7 +65,7 @@ fn sources_precede_queued_events() {
     let event = |revision| Event {
         revision,
         waiting: Vec::new(),
-ownership: Vec::new(),
+        ownership: Vec::new(),
         event: None,
     };
     assert!(queue.push_durable(status(9), None).queued);
@@ -97,7 +97,7 @@ fn offers_overtake_statuses_but_not_snapshot() {
     queue.open(Box::new(Slow(vec![Event {
         revision: 9,
         waiting: Vec::new(),
-ownership: Vec::new(),
+        ownership: Vec::new(),
         event: Some(event::Event::SnapshotEnd(Default::default())),
     }])));
     for sequence in 1..=5 {

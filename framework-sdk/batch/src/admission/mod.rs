@@ -128,7 +128,9 @@ fn by_preference<'a>(policy: &Policy, list: &'a str) -> Vec<&'a str> {
     }
     names.sort_by_key(|name| {
         let rules = policy.get(ScopeKind::Partition, name);
-        Reverse([Key::Tier, Key::Priority].map(|key| rules.and_then(|it| it.number(key)).unwrap_or(0)))
+        Reverse(
+            [Key::Tier, Key::Priority].map(|key| rules.and_then(|it| it.number(key)).unwrap_or(0)),
+        )
     });
     names
 }

@@ -236,7 +236,7 @@ impl Stream {
         let event = fw::Event {
             revision,
             waiting: Vec::new(),
-ownership: Vec::new(),
+            ownership: Vec::new(),
             event: Some(event),
         };
         // The test itself checks whether the client has disconnected.

@@ -24,7 +24,9 @@ pub(super) fn read(key: Key, value: &text_file::Value<'_>, source: &str) -> Resu
     let bound = || text().and_then(bounded);
     Ok(match key.value_type() {
         ValueType::Flag => Value::Flag(flag(&text()?)?),
-        ValueType::Number if matches!(key, Key::Priority | Key::Tier) => Value::Number(number(&text()?)?),
+        ValueType::Number if matches!(key, Key::Priority | Key::Tier) => {
+            Value::Number(number(&text()?)?)
+        }
         ValueType::Number => Value::Number(number(&bound()?)?),
         ValueType::Weight => Value::Weight(values::weight(&text()?)?),
         ValueType::Time => Value::Time(time(&bound()?)?),
