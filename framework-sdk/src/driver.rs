@@ -364,6 +364,11 @@ impl Driver {
             for waiting in event.waiting.into_iter().filter_map(wire::waiting_from) {
                 self.core.events.push(Event::Waiting(waiting));
             }
+            let marks = event.ownership.into_iter().filter_map(wire::ownership_from);
+            let changed = self.core.view().mark(marks);
+            if !changed.is_empty() {
+                self.core.events.push(Event::Ownership(changed));
+            }
             // An event type from a newer release decodes as `None`.
             if let Some(message) = event.event {
                 return Ok((event.revision, message));

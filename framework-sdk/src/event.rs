@@ -123,4 +123,6 @@ pub enum Event {
     Closed(Error),
     /// Why a claim waits. See [`crate::Session::open_with_waiting`].
     Waiting(Waiting),
+    /// [`crate::Session::ownership`] has changed for these runs. It comes like [`Event::Waiting`].
+    Ownership(Vec<mete_model::RunId>),
 }

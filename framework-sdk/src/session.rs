@@ -56,7 +56,8 @@ impl Session {
         Self::start(config, false)
     }
 
-    /// Like [`Session::open`], with [`crate::Event::Waiting`] events. Older masters send none.
+    /// Like [`Session::open`], with [`crate::Event::Waiting`] and [`crate::Event::Ownership`] events.
+    /// Older masters send none.
     ///
     /// # Errors
     /// As [`Session::open`].
@@ -168,6 +169,13 @@ impl Session {
     #[must_use]
     pub fn started(&self, run: &RunId) -> Option<mete_model::Timestamp> {
         self.core.view().started(run)
+    }
+
+    /// Whether a live run is owned or borrowed. It needs [`Session::open_with_waiting`], and is `None` for
+    /// about a second after the launch, or while no role has a guarantee or nodes.
+    #[must_use]
+    pub fn ownership(&self, run: &RunId) -> Option<mete_model::quota::Ownership> {
+        self.core.view().ownership(run).cloned()
     }
 
     /// Looks up a run that is live, or whose acknowledged end has not reached the master yet.

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
+use mete_model::quota::Ownership;
 use mete_model::{
     ClaimId, Code, PreemptionCost, RunId, Shape, StatusDetails, StatusSource, TaskPhase, Timestamp,
 };
@@ -36,6 +37,7 @@ struct Run {
     started: Option<Timestamp>,
     /// The preemption cost that the masters are known to have.
     cost: Option<PreemptionCost>,
+    ownership: Option<Ownership>,
     /// The highest sequence number received.
     received: u64,
     /// Highest sequence whose handler returned.
@@ -247,6 +249,30 @@ impl View {
 
     pub(crate) fn started(&self, run: &RunId) -> Option<Timestamp> {
         self.runs.get(run)?.started
+    }
+
+    pub(crate) fn ownership(&self, run: &RunId) -> Option<&Ownership> {
+        self.runs
+            .get(run)
+            .filter(|it| !it.ended)?
+            .ownership
+            .as_ref()
+    }
+
+    /// Records reported marks, and returns the runs for which they are new.
+    pub(crate) fn mark(
+        &mut self,
+        marks: impl Iterator<Item = (RunId, Option<Ownership>)>,
+    ) -> Vec<RunId> {
+        let changed = marks.filter_map(|(id, ownership)| {
+            let known = self
+                .runs
+                .get_mut(&id)
+                .filter(|it| it.ownership != ownership)?;
+            known.ownership = ownership;
+            Some(id)
+        });
+        changed.collect()
     }
 
     pub(crate) fn cost(&self, run: &RunId) -> Option<&PreemptionCost> {
@@ -524,6 +550,7 @@ impl Run {
             info,
             started: None,
             cost: None,
+            ownership: None,
             received: 0,
             handled: 0,
             details: BTreeMap::new(),

@@ -167,6 +167,16 @@ pub(crate) fn run_status_from(wire: fw::RunStatus) -> Result<SnapshotRun> {
     })
 }
 
+pub(crate) fn ownership_from(
+    wire: fw::RunOwnership,
+) -> Option<(RunId, Option<mete_model::quota::Ownership>)> {
+    let ownership = wire.ownership.map(|it| RolePath::new(&it.owner).ok());
+    Some((
+        run_from(wire.run).ok()?,
+        ownership.map(mete_model::quota::Ownership::new),
+    ))
+}
+
 pub(crate) fn agent_changed_from(wire: fw::AgentChanged) -> Result<AgentChanged> {
     Ok(AgentChanged {
         agent: agent_from(&wire.agent_id)

@@ -229,6 +229,8 @@ view! {
         gpu_usage: Option<GpuUsageView> = complete_status_details(task.details.as_deref(), &task.reason, &task.message)
             .gpu_usage.as_deref().map(GpuUsageView::new),
         preemption_cost: Option<PreemptionCostView> = task.preemption_cost.as_deref().map(PreemptionCostView::new),
+        borrowed: Option<bool> = task.ownership.as_ref().map(|it| it.owner.is_empty()),
+        owner: Option<String> = task.ownership.as_ref().map(|it| it.owner.clone()).filter(|it| !it.is_empty()),
     }
 }
 
@@ -261,6 +263,7 @@ pub fn listing(revision: u64, objects: Vec<Object>) -> Listing {
         .column("MESSAGE", |task| &task.message)
         .column("CORES", |task| resources(task).cores)
         .column("COMMAND", |task| task.command.join(" "))
+        .column("QUOTA", tasks::ownership)
         .problem(problem)
         .finish(revision)
 }
@@ -373,6 +376,7 @@ fn sheet(task: &Task) -> String {
         ("pod", task.pod.clone()),
         ("framework", framework),
         ("role", task.role.clone()),
+        ("quota", tasks::ownership(task)),
         ("claim", task.claim.clone()),
         ("node", node),
         ("phase", display::phase(task.phase())),

@@ -1,6 +1,6 @@
 //! Compares a claim with its role's quota before it is declared.
 
-use mete_allocator::{View, targets};
+use mete_allocator::targets;
 use mete_model::quota::{Band, Charge};
 use mete_model::{Claim, Code, RolePath};
 use mete_proto::convert::{At, read_claim, whole};
@@ -9,6 +9,7 @@ use mete_state::State;
 
 use super::{ReadError, list};
 use crate::handle::Handle;
+use crate::leader::LeaderTerm;
 
 /// Returns warnings for the user who submits the claim.
 ///
@@ -28,9 +29,8 @@ pub async fn check(
         check_band(&handle.state(), &claim.role, claim.terms.band)?;
     }
     let warning = handle.read(move |master| {
-        let view = master.leader()?.view();
-        master
-            .read_state(|state| above_limit(state, &claim).or_else(|| borrows(state, view, &claim)))
+        let leader = master.leader()?;
+        master.read_state(|state| above_limit(state, &claim).or_else(|| borrows(leader, &claim)))
     });
     let warnings = warning.await?.into_iter().collect();
     Ok(wire::CheckClaimResponse { warnings })
@@ -71,40 +71,50 @@ fn above_limit(state: &State, claim: &Claim) -> Option<String> {
     })
 }
 
-/// A gang exceeds what is left of its role's guarantee, in a kind that some role owns.
-fn borrows(state: &State, view: &View, claim: &Claim) -> Option<String> {
-    if !claim.terms.is_gang() {
-        return None;
-    }
+/// Some of the claim's tasks would be borrowed now, in a kind that an owner could ask back.
+fn borrows(leader: &LeaderTerm, claim: &Claim) -> Option<String> {
     let (role, task) = (&claim.role, Charge::of_shape(&claim.shape));
-    // The published targets lag behind a change of the quota.
-    let targets = targets(view);
-    let gang = task
-        .iter()
-        .map(|(kind, each)| (kind.clone(), each.saturating_mul(claim.terms.min.into())));
-    if targets
-        .roles
-        .get(role)
-        .is_some_and(|it| !it.nodes.is_zero())
-        && targets.owns(role, &gang.collect())
-    {
+    if claim.terms.no_reclaim || !leader.marks().has_owners() {
         return None;
     }
-    let used = state.used_by_role(role);
-    targets.guaranteed.iter().find_map(|kind| {
-        let owned = targets
-            .roles
-            .get(role)
-            .map_or(0, |it| it.guarantee.get(kind));
-        let left = owned.saturating_sub(used.get(kind));
-        let want = task.get(kind).saturating_mul(claim.terms.min.into());
-        (want > left).then(|| {
+    // The published targets lag behind a change of the quota.
+    let targets = targets(leader.view());
+    let path = || {
+        role.with_ancestors()
+            .filter_map(|it| RolePath::new(it).ok())
+    };
+    let min = claim.terms.min.max(1);
+    let together = task
+        .iter()
+        .map(|(kind, each)| (kind.clone(), each.saturating_mul(min.into())));
+    let has_nodes = |it: RolePath| targets.roles.get(&it).is_some_and(|it| !it.nodes.is_zero());
+    if path().any(has_nodes) && targets.owns(role, &together.collect()) {
+        return None;
+    }
+    let kind = targets.guaranteed.iter().find(|kind| task.get(kind) > 0)?;
+    let covered = leader.marks().covered();
+    let owned = path()
+        .map(|it| covered.tasks_left(&targets, &it, &task))
+        .max()?;
+    let amount = |tasks: u32| kind.amount(task.get(kind).saturating_mul(tasks.into()));
+    if owned < min && claim.terms.is_gang() {
+        Some(format!(
+            "the gang needs {}, but role '{role}' has {} of its guarantee left: it will be \
+             borrowed, and can be preempted whole",
+            amount(min),
+            amount(owned)
+        ))
+    } else if owned == 0 {
+        Some(format!(
+            "role '{role}' has no guarantee left for it: it will be borrowed, and an owner may preempt it"
+        ))
+    } else {
+        (owned < claim.count).then(|| {
             format!(
-                "the gang needs {}, but role '{role}' has {} of its guarantee left: it borrows \
-                 the rest and can be preempted whole",
-                kind.amount(want),
-                kind.amount(left)
+                "the guarantee of role '{role}' covers {owned} of its {} tasks at a time: any others \
+                 will be borrowed, and an owner may preempt them",
+                claim.count
             )
         })
-    })
+    }
 }

@@ -9,6 +9,7 @@ pub(super) mod constraints;
 mod fair_share;
 mod others;
 mod overhead;
+mod ownership;
 pub(super) mod preemption;
 mod quota;
 pub(crate) mod report;

@@ -10,7 +10,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use mete_model::{OfferId, RunId};
-use mete_proto::framework::v1::{ClaimWaiting, Event, Heartbeat, Moved, Offers, Rescinded, event};
+use mete_proto::framework::v1::{
+    ClaimWaiting, Event, Heartbeat, Moved, Offers, Rescinded, RunOwnership, event,
+};
 use prost::Message as _;
 
 use super::outbox::{Outbox, Popped, Queue};
@@ -149,11 +151,12 @@ impl FrameworkQueue {
         !self.ended && self.bytes.saturating_add(bytes) <= self.max_bytes / 2
     }
 
-    /// Queues changed waiting reasons. They are never dropped, so ask [`Self::has_space`] first.
-    pub fn push_waiting(&mut self, waiting: Vec<ClaimWaiting>) {
-        if !waiting.is_empty() {
+    /// Queues changed waiting reasons and marks. They are never dropped, so ask [`Self::has_space`] first.
+    pub fn push_report(&mut self, waiting: Vec<ClaimWaiting>, ownership: Vec<RunOwnership>) {
+        if !(waiting.is_empty() && ownership.is_empty()) {
             let event = Event {
                 waiting,
+                ownership,
                 ..Event::default()
             };
             let bytes = event.encoded_len();

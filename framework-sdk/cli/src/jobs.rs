@@ -301,6 +301,17 @@ fn size_line(spec: &JobSpec) -> (&'static str, String) {
     ("executors", range)
 }
 
+/// `owned`, `borrowed`, or how many of the running elements are which. Empty if that is not known.
+#[must_use]
+pub fn ownership(row: &JobRow) -> String {
+    match (row.owned, row.borrowed) {
+        (0, 0) => String::new(),
+        (_, 0) => "owned".to_owned(),
+        (0, _) => "borrowed".to_owned(),
+        (owned, borrowed) => format!("owned:{owned},borrowed:{borrowed}"),
+    }
+}
+
 /// The job's settings and progress, as names and values.
 pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
     let (row, spec, elements) = (&job.row, &job.spec, &job.elements);
@@ -330,6 +341,7 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
         ("exit", exit(row)),
         ("user", row.user.clone()),
         ("role", row.role.clone()),
+        ("quota", ownership(row)),
         ("partition", row.partition.clone()),
         ("qos", row.qos.clone()),
         ("reservation", spec.reservation.clone()),

@@ -44,3 +44,14 @@ pub async fn find(client: &Client, name: &str) -> Outcome<(u64, Task)> {
     let missing = || CliError::new(Code::NotFound, format!("no task '{name}'"));
     Ok((revision, of(object).ok_or_else(missing)?))
 }
+
+/// `borrowed`, or whose guarantee covers the task. Empty if that is not known.
+#[must_use]
+pub fn ownership(task: &Task) -> String {
+    match task.ownership.as_ref().map(|it| it.owner.as_str()) {
+        None => String::new(),
+        Some("") => "borrowed".to_owned(),
+        Some(owner) if owner == task.role => "owned".to_owned(),
+        Some(owner) => format!("owned by {owner}"),
+    }
+}

@@ -46,6 +46,7 @@ mod kubelet;
 pub mod manifests;
 mod masters;
 mod orphans;
+mod ownership;
 mod patch;
 mod placement;
 pub mod pod;

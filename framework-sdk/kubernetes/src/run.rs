@@ -99,6 +99,7 @@ async fn run_until(
         Some(result) = tasks.join_next() => result.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = Box::pin(quota::run(shared)) => Ok(()),
         () = Box::pin(costs::run(shared)) => Ok(()),
+        () = Box::pin(crate::ownership::run(shared)) => Ok(()),
         () = Arc::clone(&backend).run() => Ok(()),
         result = startup => result,
     };

@@ -202,7 +202,7 @@ impl<F: Framework> Handlers<F> {
                 tracing::info!(framework = session.name(), why, "stream lost; reconnecting");
                 call_handler("disconnected", self.framework.disconnected(session, why)).await
             }
-            Event::Closed(_) => return,
+            Event::Ownership(_) | Event::Closed(_) => return,
         };
         self.recover_from_panic(&outcome);
     }

@@ -76,6 +76,8 @@ view! {
         array: bool,
         is_session: bool,
         in_session: Option<String>,
+        owned: u32,
+        borrowed: u32,
     }
     struct JobView(row: &JobRow, waits: &Waits, starts: &Starts) as "JobList" {
         #[serde(flatten)]
@@ -178,6 +180,9 @@ fn listing(jobs: &[JobRow], waits: &Waits, starts: &Starts, is_wide: bool) -> Li
     }
     if jobs.iter().any(|job| starts.of(&job.job) > 0) {
         table = table.column("STARTS", |job| starts::remaining(starts.of(&job.job)));
+    }
+    if jobs.iter().any(|job| job.owned > 0 || job.borrowed > 0) {
+        table = table.column("QUOTA", jobs::ownership);
     }
     table
         .problem(|job| problem(job.state(), &reason(job)))

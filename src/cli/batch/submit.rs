@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use clap::Args;
 use mete_cli::client::completions;
-use mete_cli::client::preflight::check_claim;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::jobs::submission::{needs_trial, send_with};
@@ -136,10 +135,10 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     // A user who does not see the id might submit the job again.
     print_id(client, &answer)
         .map_err(|error| error.detail(format!("job {job} was submitted anyway")))?;
-    if let Some(claim) = &answer.claim {
+    if answer.claim.is_some() {
         let warnings = async {
             if !is_checked {
-                let _only_advice = check_claim(&client.cluster, claim).await;
+                mete_cli::jobs::submission::advise(client, &answer).await;
             }
             dry_run::warn_if_infeasible(client, &answer).await;
         };

@@ -504,6 +504,7 @@ pub(super) async fn job(
         Some(stuck) if task::is_stuck(&stuck) => answer.reasons.insert(0, stuck),
         fault => answer.reasons.extend(fault),
     }
+    answer.reasons.extend(runs.marks.reason());
     if let Some((at, ticket)) = runs.last_preemption {
         let text = format!(
             "{} preempted so far, the last by {ticket}",
@@ -609,6 +610,7 @@ struct JobRuns {
     /// Second and later attempts.
     repeated: u64,
     preempted: usize,
+    marks: super::ownership::Tally,
     /// When the last preempted run ended, and for which ticket.
     last_preemption: Option<(Timestamp, String)>,
     /// The fault of the first task that is stuck or has lost a part of its grant.
@@ -629,6 +631,7 @@ async fn runs_of(state: &State, job: &str) -> JobRuns {
         let count = runs.by_phase.entry(run.phase.word()).or_default();
         *count = count.saturating_add(1);
         runs.repeated = runs.repeated.saturating_add(u64::from(run.id.attempt > 1));
+        runs.marks.add(run);
         runs.fault = runs.fault.take().or_else(|| task::fault(run));
         let is_preempted = run.kill.as_ref().is_some_and(|it| it.reclaimed.is_some());
         if let Some(ended) = run.ended.filter(|_| is_preempted) {

@@ -1,4 +1,4 @@
-//! Tells frameworks why their claims wait, from the decisions that `mete why` reads.
+//! Tells frameworks why their claims wait and which runs are owned, from the decisions that `mete why` reads.
 //!
 //! One task per stream compares the leader's reasons with those that it has sent. A reason that
 //! names a constraint or a node needs a pass over all nodes. All streams share a budget for such
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 
 use super::others::unavailable_nodes;
+use super::ownership::Cursor;
 use super::{constraints, detail_of, overhead};
 use crate::event::Monotonic;
 use crate::handle::Handle;
@@ -59,7 +60,7 @@ impl Reporter {
         framework: FrameworkId,
         outbox: Arc<FrameworkOutbox>,
     ) {
-        let sent = Arc::new(Mutex::new(BTreeMap::new()));
+        let sent = Arc::new(Mutex::new((BTreeMap::new(), Cursor::default())));
         let interval = Duration::from_millis(INTERVAL_MS);
         while tokio::time::timeout(interval, handle.clone().ended())
             .await
@@ -70,10 +71,14 @@ impl Reporter {
             let report = handle.read(move |master| {
                 let leader = master.leader()?;
                 outbox.put(|queue| queue.has_space(REPORT_BYTES)).then(|| {
-                    let changes = master.read_state(|state| {
-                        reporter.changes(framework, &mut sent.lock(), (state, leader, master.now()))
+                    let (reasons, marks) = &mut *sent.lock();
+                    let (waiting, ownership) = master.read_state(|state| {
+                        (
+                            reporter.changes(framework, reasons, (state, leader, master.now())),
+                            marks.next(state, framework, leader.marks().saved),
+                        )
                     });
-                    outbox.put(|queue| queue.push_waiting(changes));
+                    outbox.put(|queue| queue.push_report(waiting, ownership));
                 })
             });
             // If the event loop is busy, the next interval tries again.

@@ -50,6 +50,10 @@ pub(super) async fn run(
                 run.role
             );
             reasons.push(reason("OK", "role", text));
+        } else {
+            let mut marks = super::ownership::Tally::default();
+            marks.add(run);
+            reasons.extend(marks.reason());
         }
     }
     let status_name = if run.phase.is_terminal() {

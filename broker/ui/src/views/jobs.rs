@@ -265,7 +265,7 @@ fn row(job: &JobRow, waits: &Waits, has_partitions: bool) -> (String, Vec<Markup
         },
         badge(&jobs::state_name(job.state())),
         text(&job.user),
-        text(&job.role),
+        html! { (job.role) @if job.owned > 0 || job.borrowed > 0 { small { (jobs::ownership(job)) } } },
         html! { (job.partition) @if !job.qos.is_empty() { small { "QOS\u{a0}" (job.qos) } } },
         html! { @if job.cpu_milli > 0 { (MilliCpu(job.cpu_milli)) } },
         html! { @if job.gpu_milli > 0 { (MilliCpu(job.gpu_milli)) } },

@@ -44,6 +44,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     let details = [
         ("user", task.user.clone()),
         ("role", task.role.clone()),
+        ("quota", tasks::ownership(&task)),
         ("pod", task.pod.clone()),
         ("claim", task.claim.clone()),
         (

@@ -295,6 +295,7 @@ impl EventLoop {
             Event::Reclaim(notice) => self.on_reclaim(&notice),
             Event::AgentChanged(change) => self.mark_unreachable(Some(change.agent)),
             Event::Waiting(waiting) => self.on_waiting(&waiting),
+            Event::Ownership(runs) => self.on_ownership(&runs),
             Event::Rescinded(_) => {}
             // The enum may grow: an event of a newer SDK means nothing to this queue.
             _ => {}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Reclaim, Session};
+use mete_sdk::{Reclaim, RunId, Session};
 use tokio::time::{Instant, sleep};
 
 use super::EventLoop;
@@ -18,6 +18,16 @@ const COST_INTERVAL: Duration = Duration::from_secs(1);
 const REFUSED_COST_RETRY: Duration = Duration::from_secs(60);
 
 impl EventLoop {
+    pub(super) fn on_ownership(&self, runs: &[RunId]) {
+        let marks = runs.iter().map(|run| (run, self.session.ownership(run)));
+        let marks: Vec<_> = marks.collect();
+        self.shared.change(|queue| {
+            for (run, mark) in marks {
+                queue.set_owned(run, mark.map(|it| it.is_owned()));
+            }
+        });
+    }
+
     /// Schedules warnings for the victims and drains the executors among them. They run until the
     /// deadline, since many finish before it.
     pub(super) fn on_reclaim(&self, notice: &Reclaim) {

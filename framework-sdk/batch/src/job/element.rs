@@ -103,6 +103,8 @@ pub(crate) struct Attempt {
     pub nodes: Vec<AllocatedNode>,
     /// Its partition of the site policy, if it has one.
     pub partition: String,
+    /// Whether a guarantee covers it, if the masters have said so. It is not stored.
+    pub is_owned: Option<bool>,
 }
 
 /// An element that has never been launched.

@@ -545,7 +545,15 @@ impl Job {
             0
         };
         let elements = u32::try_from(self.elements.len()).unwrap_or(u32::MAX);
+        let marked = |is_owned| {
+            let running = touched.iter().filter(|it| it.state == State::Running);
+            let attempts = running.filter_map(|it| it.current.as_deref());
+            let count = attempts.filter(|it| it.is_owned == Some(is_owned)).count();
+            u32::try_from(count).unwrap_or(u32::MAX)
+        };
         wire::JobRow {
+            owned: marked(true),
+            borrowed: marked(false),
             job: self.name.clone(),
             state: self.state().into(),
             user: self.spec.user.clone(),

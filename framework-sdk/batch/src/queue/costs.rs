@@ -1,4 +1,4 @@
-//! The present preemption costs of the queue's runs.
+//! How the queue's runs stand to preemption: what they would cost, and whether they are owned.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,17 @@ use crate::job::table::JobTable;
 use crate::sessions::Sessions;
 
 impl Queue {
+    /// Records whether a run is owned. The first run of a multi-node allocation stands for all.
+    pub(crate) fn set_owned(&mut self, run: &RunId, is_owned: Option<bool>) {
+        if self.jobs.is_running(run)
+            && let Some((number, at)) = self.jobs.locate(run)
+            && let Some(attempt) = self.jobs.attempt_mut(number, at)
+        {
+            attempt.is_owned = is_owned;
+            self.outbox.bump_revision();
+        }
+    }
+
     /// The runs whose cost may have changed. `known` holds each job's cost as of the last call.
     pub(crate) fn changed_costs(
         &self,

@@ -64,6 +64,14 @@ pub fn needs_trial(spec: &JobSpec) -> bool {
     spec.gang || spec.band != 0 || names_policy(spec) || !spec.reservation.is_empty()
 }
 
+/// Prints the leader's warnings about a submitted job that had no trial, unless they are slow to come.
+pub async fn advise(client: &Client, answer: &SubmitResponse) {
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+    if let Some(claim) = &answer.claim {
+        let _only_advice = tokio::time::timeout(TIMEOUT, check_claim(&client.cluster, claim)).await;
+    }
+}
+
 fn names_policy(spec: &JobSpec) -> bool {
     !spec.partition.is_empty() || !spec.qos.is_empty()
 }

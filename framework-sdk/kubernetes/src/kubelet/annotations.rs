@@ -19,7 +19,14 @@ use crate::util::PREFIX;
 const FOR_CORES: [&str; 3] = ["exclusive-cores", "smt", "spread"];
 const FOR_PLACEMENT: [&str; 3] = ["align", "gang", "gang-size"];
 /// Those that the framework writes.
-const WRITTEN: [&str; 5] = ["attempt", "granted", "restarts", "retry", "uid"];
+const WRITTEN: [&str; 6] = [
+    "attempt",
+    "granted",
+    "ownership",
+    "restarts",
+    "retry",
+    "uid",
+];
 
 /// The names of a pod's annotations after mete's prefix.
 fn names(pod: &Pod) -> impl Iterator<Item = &str> {

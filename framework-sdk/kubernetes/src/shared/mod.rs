@@ -78,7 +78,7 @@ impl Shared {
         client: Client,
         policy: Arc<dyn PodPolicy>,
     ) -> Result<(Arc<Self>, Events), Error> {
-        let (session, events) = Session::open(config.session.clone())?;
+        let (session, events) = Session::open_with_waiting(config.session.clone())?;
         let reporter = Reporter {
             controller: "mete".to_owned(),
             instance: Some(config.session.name.clone()),

@@ -46,7 +46,13 @@ class Resources:
 
 @dataclass(frozen=True, order=True)
 class Run:
-    """One attempt of a task at one moment. Runs are equal if `task` and `attempt` are."""
+    """One attempt of a task at one moment. Runs are equal if `task` and `attempt` are.
+
+    Attributes:
+        borrowed: Whether no guarantee covers it, so that an owner may preempt it. It is `None` for about a second
+            after the launch, or while no role has a guarantee or nodes.
+        owner: The role whose guarantee covers it, if any.
+    """
 
     task: str
     attempt: int = 1
@@ -62,6 +68,8 @@ class Run:
     agent_condition: str = field(default="ready", compare=False, repr=False)
     replaceable: bool = field(default=False, compare=False, repr=False)
     replaces: Run | None = field(default=None, compare=False, repr=False)
+    borrowed: bool | None = field(default=None, compare=False, repr=False)
+    owner: str = field(default="", compare=False, repr=False)
 
     def __str__(self) -> str:
         return f"{self.task}#{self.attempt}"

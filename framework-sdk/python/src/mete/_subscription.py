@@ -135,6 +135,9 @@ class Subscription:
         view, inbox = self._view, self._inbox
         for waiting in event.waiting:
             inbox.push("waiting", Waiting(waiting.claim, waiting.code, waiting.detail, waiting.infeasible))
+        for mark in event.ownership:
+            owner = mark.ownership.owner
+            view.amend(read_run(mark.run), owner=owner, borrowed=not owner if mark.HasField("ownership") else None)
         match event.WhichOneof("event"):
             case "offers":
                 inbox.offer(event.offers.offers)

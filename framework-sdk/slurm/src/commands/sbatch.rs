@@ -64,6 +64,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         client.globals.dry_run = true;
         return Box::pin(forecast(&client, spec)).await.map(|()| 0);
     }
+    let is_checked = submission::needs_trial(&spec);
     let answer = match Box::pin(submit(&client, spec)).await {
         Ok(answer) => answer,
         Err(error) => {
@@ -84,6 +85,10 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
             (false, true) => format!("Submitted batch job {id} on cluster mete\n"),
         };
         out(&line).map_err(|error| error.detail(format!("job {id} was submitted anyway")))?;
+    }
+    // Programs that ask for `--parsable` often read both streams as one.
+    if !is_quiet && !is_checked && !options.has("parsable") {
+        submission::advise(&client, &answer).await;
     }
     if options.has("wait") {
         return wait(&client, &answer.job).await;

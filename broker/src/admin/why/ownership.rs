@@ -1,0 +1,94 @@
+//! Says whether running tasks are owned or borrowed: in `mete why`, and on frameworks' streams.
+
+use std::ops::Bound;
+
+use mete_model::quota::Ownership;
+use mete_model::{FrameworkId, RunId};
+use mete_proto::convert::{write_ownership, write_run};
+use mete_proto::explain::v1 as wire;
+use mete_proto::framework::v1::RunOwnership;
+use mete_state::{Run, State};
+
+use super::reason;
+
+/// The runs in one report. The next one continues it.
+const MAX_RUNS: usize = 1024;
+
+/// Counts the owned and the borrowed among some runs.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    owned: u64,
+    borrowed: u64,
+    /// The role that covers the first owned one.
+    first: Option<Ownership>,
+}
+
+impl Tally {
+    pub(super) fn add(&mut self, run: &Run) {
+        match run.ownership.as_ref().filter(|_| !run.phase.is_terminal()) {
+            Some(it) if it.is_owned() => {
+                self.owned = self.owned.saturating_add(1);
+                self.first.get_or_insert_with(|| it.clone());
+            }
+            Some(_) => self.borrowed = self.borrowed.saturating_add(1),
+            None => {}
+        }
+    }
+
+    /// What the marks mean for the user, if there are any.
+    pub(super) fn reason(&self) -> Option<wire::Reason> {
+        let owner = self.first.as_ref().and_then(|it| it.owner.as_ref());
+        let text = match (owner, self.borrowed) {
+            (None, 0) => return None,
+            (None, _) => "borrowed: no guarantee covers it, so an owner may preempt it".to_owned(),
+            (Some(owner), 0) => format!("owned: covered by the guarantee of role '{owner}'"),
+            (Some(owner), borrowed) => format!(
+                "{} owned, by the guarantee of role '{owner}', and {borrowed} borrowed, \
+                 which an owner may preempt",
+                self.owned
+            ),
+        };
+        Some(reason("OK", "quota", text))
+    }
+}
+
+/// How far a framework's stream has been told of the marks.
+#[derive(Debug, Default)]
+pub(super) struct Cursor {
+    /// It knows those up to this revision.
+    known: u64,
+    /// An unfinished pass over the runs: the revision at which it began, and its last run.
+    pass: Option<(u64, RunId)>,
+}
+
+impl Cursor {
+    /// The next marks to send. `saved` is the revision at which any last changed.
+    pub(super) fn next(
+        &mut self,
+        state: &State,
+        framework: FrameworkId,
+        saved: u64,
+    ) -> Vec<RunOwnership> {
+        let (began, from) = match self.pass.take() {
+            Some((began, last)) => (began, Bound::Excluded(last)),
+            None if saved > self.known => (state.revision(), Bound::Unbounded),
+            None => return Vec::new(),
+        };
+        let is_news = |run: &&Run| {
+            run.revision > self.known
+                && !run.phase.is_terminal()
+                && (run.ownership.is_some() || self.known > 0)
+        };
+        let runs = state.runs_from(framework, from).filter(is_news);
+        let runs: Vec<&Run> = runs.take(MAX_RUNS).collect();
+        match runs.last().filter(|_| runs.len() == MAX_RUNS) {
+            Some(last) => self.pass = Some((began, last.id.clone())),
+            None => self.known = began,
+        }
+        let reports = runs.into_iter().map(|run| RunOwnership {
+            run: Some(write_run(&run.id)),
+            ownership: run.ownership.as_ref().map(write_ownership),
+        });
+        reports.collect()
+    }
+}
