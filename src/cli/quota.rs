@@ -210,16 +210,19 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
     };
     let call = |channel| async { admin(channel).change_roles(request.clone()).await };
     let response = client.cluster.call(call).await?;
-    if flags.sharing_flags.sets_nodes()
+    let (patch, sets_nodes) = (
+        &flags.setting_flags.0.settings.patch,
+        flags.sharing_flags.sets_nodes(),
+    );
+    let lacks_grace = patch.grace.is_none() && patch.guarantee.keys().any(warnings::is_gpu);
+    if (sets_nodes || lacks_grace)
         && !request.dry_run
         && let Ok((_, object)) = client.cluster.get(Kind::Role, &path).await
+        && let Some(role) = role_of(object)
     {
-        warnings::print(
-            role_of(object)
-                .iter()
-                .filter_map(warnings::of_nodes)
-                .collect(),
-        );
+        let nodes = warnings::of_nodes(&role).filter(|_| sets_nodes);
+        let grace = warnings::of_grace(&path, role.quota.as_ref()).filter(|_| lacks_grace);
+        warnings::print(nodes.into_iter().chain(grace).collect());
     }
     text += client.word(" ", " would be ");
     text += if response.created { "created" } else { "set" };

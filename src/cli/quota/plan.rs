@@ -150,6 +150,7 @@ pub(super) async fn apply(client: &Client, plan: &str, unseen: &[PlannedReclaim]
         response => response?,
     };
     warnings::print(warnings::of_named_nodes(client, &response.edits).await);
+    warnings::print(warnings::of_graces(&response.edits));
     let word = client.word("applied", "would be applied");
     let mut text = format!("plan {plan} {word}\n");
     if response.edits.is_empty() && response.calendar.is_none() {

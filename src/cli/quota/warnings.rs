@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use mete_cli::command::Client;
 use mete_cli::output::{display, note};
 pub use mete_client::quota::warnings::{kinds, of_changes, of_role};
+use mete_model::quota::RoleQuota;
 use mete_proto::admin::v1::object::Object;
 use mete_proto::admin::v1::{Filter, Kind, Role, RoleEdit};
+use mete_proto::types::v1 as types;
 
 use super::sharing;
 
@@ -19,6 +21,38 @@ pub(super) fn of_nodes(role: &Role) -> Option<String> {
              names and pool with `mete node list`"
         )
     })
+}
+
+/// Suggests a grace for a role that owns GPUs and has the default one.
+pub(super) fn of_grace(path: &str, quota: Option<&types::RoleQuota>) -> Option<String> {
+    let (quota, default) = (quota?, RoleQuota::default().grace);
+    (owns_gpus(quota) && quota.grace_ms.is_none_or(|it| it == default.0)).then(|| {
+        format!(
+            "jobs that borrow the GPUs of role {path} get {default} to return them, too little to \
+             finish or write a checkpoint; consider `mete quota set {path} --grace 10m`"
+        )
+    })
+}
+
+/// The same for the roles that get their first guarantee of GPUs.
+pub(super) fn of_graces(edits: &[RoleEdit]) -> Vec<String> {
+    let new = edits
+        .iter()
+        .filter(|it| !it.before.as_ref().is_some_and(owns_gpus));
+    new.filter_map(|it| of_grace(&it.path, it.after.as_ref()))
+        .collect()
+}
+
+fn owns_gpus(quota: &types::RoleQuota) -> bool {
+    let kinds = quota.guarantee.iter().filter(|it| it.amount > Some(0));
+    kinds
+        .filter_map(|it| it.kind.parse().ok())
+        .any(|it| is_gpu(&it))
+}
+
+/// Whether a kind is GPUs, or a model of them.
+pub(super) fn is_gpu(kind: &mete_model::quota::Kind) -> bool {
+    matches!(kind, mete_model::quota::Kind::Device(it) if it.as_str().split('/').next() == Some("gpu"))
 }
 
 /// A warning for each node that a changed role names and the cluster lacks.

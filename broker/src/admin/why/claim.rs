@@ -280,7 +280,7 @@ fn build_response(
     if let Some(ahead) = &details.ahead {
         first.detail += &format!("; {name}/{ahead} is ahead in the queue for freed capacity");
     }
-    if let Some(text) = fair_share::obstacle((state, now), &record.claim, code, &details.numbers) {
+    if let Some(text) = fair_share::obstacle((state, now), record, code, &details.numbers) {
         first.detail += &format!("; {text}");
     }
     if let Some(other) = &details.role_ahead

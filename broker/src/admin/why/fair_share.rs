@@ -2,7 +2,7 @@
 
 use mete_model::quota::{Charge, ReclaimPolicy};
 use mete_model::{Claim, Code, RolePath, Timestamp};
-use mete_state::{Run, State};
+use mete_state::{ClaimRecord, Run, State};
 
 use crate::leader::numbers::ByRole;
 
@@ -25,10 +25,11 @@ pub(super) fn excludes(claim: &Claim, code: Code) -> bool {
 /// The rule that holds back a claim with this reason, if one is evident.
 pub(super) fn obstacle(
     (state, now): (&State, Timestamp),
-    claim: &Claim,
+    record: &ClaimRecord,
     code: Code,
     numbers: &ByRole,
 ) -> Option<&'static str> {
+    let claim = &record.claim;
     if excludes(claim, code) {
         return Some("with no_reclaim it starts only within its role's guarantee or nodes");
     }
@@ -47,7 +48,7 @@ pub(super) fn obstacle(
             figures.is_some_and(|it| it.used > it.target)
         })
     };
-    let (mut protected, mut costly) = (false, false);
+    let (mut protected, mut costly, mut has_younger) = (false, false, false);
     for run in state.all_runs() {
         if run.phase.is_terminal() || run.role == claim.role || !is_above_target(run) {
             continue;
@@ -60,9 +61,21 @@ pub(super) fn obstacle(
             return None;
         } else {
             costly = true;
+            has_younger |= age < now.since(record.submitted);
         }
     }
-    if costly {
+    // Credit grows by the role's shortfall, and the victims' cost by at least this claim's size.
+    let tasks = u64::from(claim.terms.min.max(1));
+    let earns_more = task.iter().any(|(kind, need)| {
+        let own = numbers.get(&claim.role).and_then(|kinds| kinds.get(kind));
+        own.is_some_and(|it| it.target.saturating_sub(it.used) > need.saturating_mul(tasks))
+    });
+    if costly && !has_younger && !earns_more {
+        Some(
+            "it will not preempt, because the work that it would end always outweighs its wait; \
+             a guarantee or a higher band would preempt after the grace",
+        )
+    } else if costly {
         Some("fair share preempts only once the role's wait outweighs the work lost")
     } else {
         protected.then_some("the tasks of roles above their share are protected (see protect_for)")
