@@ -1,6 +1,6 @@
 //! Hierarchical quota: computes each role's current entitlement (its *target*) per resource kind.
 //!
-//! Offer order, the preemption planner and the figures shown to users all come from this one
+//! Offer order, preemption and the figures shown to users all come from this one
 //! computation; see [`targets()`].
 
 mod budget;

@@ -195,15 +195,8 @@ pub(super) fn reason_message(code: Code, short: Option<&Short>, behind: Option<&
         );
     }
     if code == Code::LumpBlocked {
-        return numbers.map_or_else(
-            || {
-                "preemption would take more from other roles' guarantees than this claim gains"
-                    .to_owned()
-            },
-            |(loss, gain)| {
-                format!("preemption would take {loss} from other roles' guarantees to gain {gain}")
-            },
-        );
+        return "a strict owner's task holds the room, although it only partly fits that role's guarantee"
+            .to_owned();
     }
     fixed_text(code)
 }

@@ -465,7 +465,7 @@ fn helps(
             ),
             help(
                 "admin",
-                "give the role a reserve, which is never lent",
+                "turn off the other role's --strict-owner, or give this one a reserve",
                 show,
             ),
         ];

@@ -47,9 +47,6 @@ const MAX_ROUNDS: usize = 500;
 /// Rounds without a change after which the cluster has settled. Some rules wait three rounds.
 const QUIET_ROUNDS: usize = 4;
 
-/// Claims that the preemption planner considers in one round.
-const CLAIMS_PER_ROUND: usize = 128;
-
 /// Limit for commands that trigger further commands within one round.
 const MAX_PASSES: usize = 100;
 
@@ -112,7 +109,7 @@ struct DryRun {
     stopping: BTreeSet<(FrameworkId, RunId)>,
     /// Roles above their limit whose `limit_delay` has been simulated.
     waited_for: BTreeSet<RolePath>,
-    /// By claim: the next attempts of its preempted tasks, which start first. The planner counts a task's attempts.
+    /// By claim: the next attempts of its preempted tasks, which start first. Fair share counts a task's preemptions.
     requeued: BTreeMap<(FrameworkId, ClaimId), BTreeSet<RunId>>,
 }
 
@@ -221,8 +218,7 @@ impl DryRun {
                 continue;
             }
             quiet = quiet.saturating_add(1);
-            let others = self.term.reasons().waiting().div_ceil(CLAIMS_PER_ROUND);
-            if quiet < QUIET_ROUNDS.saturating_add(others) {
+            if quiet < QUIET_ROUNDS {
                 continue;
             }
             if !self.wait() {

@@ -364,19 +364,6 @@ impl State {
         &self.meta.root_extras
     }
 
-    /// Whether the role insists on its guarantee. The nearest of the role, its ancestors and the
-    /// root that sets `insist` decides.
-    #[must_use]
-    pub fn insists(&self, role: &RolePath) -> bool {
-        let path = role.as_str();
-        let ancestors = path
-            .rmatch_indices('/')
-            .filter_map(|(end, _)| path.get(..end));
-        let own = |path| self.role(&RolePath::new(path).ok()?)?.extras.insist.own();
-        let nearest = std::iter::once(path).chain(ancestors).find_map(own);
-        nearest.or(self.meta.root_extras.insist.own()) == Some(true)
-    }
-
     /// The usage of a role and its descendants.
     #[must_use]
     pub fn used_by_role(&self, path: &RolePath) -> Charge {

@@ -1,7 +1,7 @@
 //! Judges a scenario by the properties that the users of a shared cluster rely on.
 //!
 //! The scenario runs on the real master. The judges read only what users see: nodes, roles, tasks, marks,
-//! tickets and waiting reasons. They know no targets and no rule of the planner. A finding rests on
+//! tickets and waiting reasons. They know no targets and no rule of the scheduler. A finding rests on
 //! a concrete alternative, such as a placement without one victim. The searches for those are
 //! greedy, so they can miss a fault but not invent one.
 

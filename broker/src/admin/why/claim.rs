@@ -34,7 +34,7 @@ const MAX_CLAIMS: usize = 50;
 /// Maximum number of earlier reasons shown.
 const MAX_EARLIER_REASONS: usize = 3;
 
-/// For this long after a reason has arisen, the planner may not have considered the claim.
+/// For this long after a reason has arisen, the scheduler may not have considered the claim.
 const PLANNING_DELAY: Span = Span::seconds(3);
 
 /// The leader's in-memory details of a claim.

@@ -1,6 +1,6 @@
 //! Grants recently released ports last, because their connections may still be in `TIME_WAIT`.
 //!
-//! The allocator and the preemption planner pick the highest free ports. Ports that are not fixed
+//! Offers and tickets get the highest free ports. Ports that are not fixed
 //! are interchangeable, so they are exchanged here, before an offer or a direct grant is made.
 
 use std::collections::BTreeMap;

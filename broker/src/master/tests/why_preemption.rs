@@ -102,7 +102,7 @@ async fn preemption_is_forecast_before_ticket() {
     assert_eq!(reason, expected);
     assert_eq!(commands, ["mete ticket list"]);
 
-    // This takes the full round that is due, so the planner does not see the next claim yet.
+    // This takes the full round that is due, so the scheduler does not see the next claim yet.
     cluster.want(claim("huge", "b", 99_000, 1));
     cluster.world.pass(20);
     cluster.want(claim("back", "b", 1000, 2));

@@ -13,8 +13,8 @@ use crate::RolePath;
 /// 100%, in thousandths of a percent.
 pub const HUNDRED_PERCENT: u64 = 100_000;
 
-/// Whether a role that reclaims its guarantee preempts a whole task or gang that only partly
-/// borrows. Victims whose role is `strict_owner` are exempt.
+/// A setting that is stored and shown, but has no effect: every owner preempts a whole task or gang that
+/// does not fit its own guarantee.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Insist {
     /// The nearest ancestor that sets it decides; off if none does.

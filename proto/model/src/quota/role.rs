@@ -71,7 +71,7 @@ pub struct RoleQuota {
     pub reclaim: ReclaimPolicy,
     /// The highest band its claims may use.
     pub max_band: Band,
-    /// Preempting an indivisible victim never takes this role below its guarantee.
+    /// A task or gang that only partly fits the guarantee is owned.
     pub strict_owner: bool,
     /// Its tasks may be preempted and restarted elsewhere to make room for a larger one.
     pub movable: bool,

@@ -84,19 +84,11 @@ pub const SETTINGS: &[RoleSetting] = &[
         .help("The highest band its claims may use: spill, batch, production, system")
         .label("highest band"),
     scalar!("strict_owner", Switch, patch.strict_owner, QUOTAS)
-        .help(
-            "Never take the role below its guarantee by preempting a task or gang that only \
-             partly borrows",
-        )
+        .help("Count a task or gang that only partly fits the guarantee as owned")
         .label("strict owner")
-        .on_text(
-            "yes: preempting a task or gang that partly borrows never takes it below its guarantee",
-        ),
+        .on_text("yes: a task or gang that only partly fits its guarantee is owned"),
     scalar!("insist", Insist, extras.insist, INSIST_AND_PERCENTAGES)
-        .help(
-            "To reclaim its guarantee, preempt a whole task or gang that only partly borrows: \
-             true, false, or inherit from the parent",
-        )
+        .help("No effect: every owner preempts a task or gang that does not fit its own guarantee")
         .label("insist")
         .listed_on_creation(),
     scalar!("movable", Switch, patch.movable, QUOTAS)

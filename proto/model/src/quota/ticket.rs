@@ -38,11 +38,11 @@ pub enum Cause {
     R0,
     /// A role below its guarantee.
     R1,
-    /// Like R1, but the only victim is indivisible and takes its role below its own guarantee.
+    /// Like R1, but a borrowed victim partly fitted its role's guarantee.
     R1L,
     /// A role below its fair share.
     R2,
-    /// Like R2, for a large claim that has waited long.
+    /// Like R2, for a large claim that has waited long. Only earlier releases open such tickets.
     R2L,
     /// The limit of the role itself was lowered.
     #[serde(rename = "LIMIT")]

@@ -513,12 +513,6 @@ impl Script {
                     .collect();
                 format!("used {}", used.join(" "))
             }
-            "insists" => {
-                let paths = args
-                    .rest()
-                    .map(|path| format!("{path} {}", state.insists(&role(path))));
-                paths.collect::<Vec<_>>().join(", ")
-            }
             "quotas" => {
                 let lines = state.roles().map(|role| {
                     let quota = &role.quota;
