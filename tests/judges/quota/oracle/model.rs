@@ -139,10 +139,6 @@ impl World {
         job.task[kind] * capacity[lead] > job.task[lead] * capacity[kind]
     }
 
-    pub(super) fn insists(&self, role: usize) -> bool {
-        self.path(role).find_map(|role| self.roles[role].insist) == Some(true)
-    }
-
     /// The roles that protect a task of `victim` against `claimant`: those that do not contain it.
     pub(super) fn branch(
         &self,

@@ -30,7 +30,10 @@ pub(super) fn fault(
     peers: &[Notice],
     states: [&Observation; 2],
 ) -> Option<String> {
-    if notice.grace < world.roles[world.jobs[notice.job].role].grace {
+    // A task under notice keeps its deadline when it passes to another ticket.
+    let had_notice = |task: &Task| states[0].notices.iter().any(|it| it.victims.contains(task));
+    let inherits = notice.victims.iter().chain(&notice.preempted).all(had_notice);
+    if !inherits && notice.grace < world.roles[world.jobs[notice.job].role].grace {
         return Some("the ticket's grace period is shorter than the role's".to_owned());
     }
     let opening = Opening::new(world, notice, states);
@@ -109,7 +112,7 @@ impl<'a> Opening<'a> {
 
     fn fault(&self, task: Task) -> Option<String> {
         let (world, victim) = (self.world, &self.world.jobs[task.job]);
-        if self.is_by_guarantee() && self.leads(victim).is_empty() && !self.replaces_borrowed(task)
+        if self.is_by_guarantee() && self.leads(victim).is_empty()
         {
             return Some(format!("no guarantee justifies preempting {victim:?}"));
         }
@@ -120,12 +123,19 @@ impl<'a> Opening<'a> {
             world
                 .branch(victim.role, self.job.role)
                 .filter(|role| world.lead(*role, victim) == Some(kind))
-                .all(|role| self.loss(role, kind) <= self.max_loss(victim, kind))
+                .all(|role| self.loss(role, kind) == 0)
         };
-        if self.before.is_borrowed(world, task.job, self.job.role) && all_kinds().all(may_lose) {
+        let is_borrowed = |it: &Observation| it.borrowed(world, task, self.job.role) > 0;
+        let is_own_band = self.notice.cause == Cause::R0 && victim.role == self.job.role;
+        // A task that came and went between two observations has no mark.
+        let is_unseen = self.earlier.marks.iter().all(|it| it.0 != task) && self.notice.preempted.contains(&task);
+        if is_borrowed(self.earlier) || is_borrowed(self.observed) || is_own_band || is_unseen {
             return None;
         }
-        if !all_kinds().any(|kind| self.may_yield(task, kind) && may_lose(kind)) {
+        let is_swap = self.is_by_guarantee()
+            && self.before.is_borrowed(world, task.job, self.job.role)
+            && all_kinds().all(may_lose);
+        if !is_swap && !all_kinds().any(|kind| self.may_yield(task, kind) && may_lose(kind)) {
             return Some(format!(
                 "preempting {victim:?} violates its role's guarantee"
             ));
@@ -137,19 +147,6 @@ impl<'a> Opening<'a> {
         Some(format!(
             "{victim:?} is owned, and the borrowed {others:?} would do"
         ))
-    }
-
-    /// Whether the ticket's tasks are owned, and a task is one that their own role borrows for another job.
-    fn replaces_borrowed(&self, task: Task) -> bool {
-        let (world, role, victim) = (self.world, self.job.role, &self.world.jobs[task.job]);
-        victim.role == role
-            && task.job != self.notice.job
-            && world
-                .lead(role, victim)
-                .is_none_or(|kind| self.before.borrows(world, role, kind))
-            && world
-                .lead(role, self.job)
-                .is_some_and(|kind| self.covers(role, kind, self.notice.slots.len()))
     }
 
     fn is_by_guarantee(&self) -> bool {
@@ -171,6 +168,15 @@ impl<'a> Opening<'a> {
     /// Whether a role's guarantee of a kind covers so many of the ticket's tasks.
     fn covers(&self, role: usize, kind: usize, tasks: usize) -> bool {
         let (world, earlier) = (self.world, self.earlier.staying.iter());
+        // Its borrowed tasks use none of it, and neither do the victims of any ticket.
+        let owned = |observed: &Observation| {
+            let mut staying = observed.staying.clone();
+            let owned = observed.marks.iter().filter(|(task, owner)| {
+                let at = staying.iter().position(|it| it == task);
+                owner.is_some_and(|it| world.is_under(it, role)) && at.map(|it| staying.remove(it)).is_some()
+            });
+            Usage::of(world, owned.map(|it| &it.0))
+        };
         let stable = Usage::of(
             world,
             earlier.filter(|it| self.observed.staying.contains(it)),
@@ -186,7 +192,7 @@ impl<'a> Opening<'a> {
                 .iter()
                 .take(waiting(self.earlier).saturating_sub(waiting(self.observed)) as usize)
         });
-        [stable, self.after.with(world, [], started)]
+        [stable, self.after.with(world, [], started), owned(self.earlier), owned(self.observed)]
             .into_iter()
             .any(|usage| {
                 let slots = self.notice.slots.iter().take(tasks);
@@ -268,24 +274,5 @@ impl<'a> Opening<'a> {
             .with(world, [], led)
             .committed(world, Some(role), kind);
         world.guarantee(role, kind).saturating_sub(left)
-    }
-
-    /// What an indivisible victim may cost its role: all that the claimant's waiting jobs can gain.
-    fn max_loss(&self, victim: &Job, kind: usize) -> u64 {
-        let (world, cause) = (self.world, self.notice.cause);
-        if world.roles[victim.role].strict_owner || cause != Cause::R1L {
-            return 0;
-        }
-        if world.insists(self.job.role) && self.owns(victim, kind) {
-            return u64::MAX;
-        }
-        let waiting = world.jobs.iter().enumerate().filter(|(number, job)| {
-            let waits = |it: &Observation| it.waiting.get(*number).is_some_and(|tasks| *tasks > 0);
-            *number == self.notice.job
-                || job.role == self.job.role && (waits(self.earlier) || waits(self.observed))
-        });
-        waiting
-            .map(|(_, job)| job.task[kind] * u64::from(job.count))
-            .sum()
     }
 }

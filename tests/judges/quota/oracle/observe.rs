@@ -1,5 +1,6 @@
 //! A cluster's externally visible state (tasks, waiting jobs and tickets), and totals over it.
 
+use mete_broker::leader::LeaderTerm;
 use mete_model::Span;
 use mete_model::quota::{Cause, TicketId};
 use mete_state::{Run, State, Ticket, VictimEnd};
@@ -37,6 +38,8 @@ pub(super) struct Observation {
     pub(super) notices: Vec<Notice>,
     /// By job: how many tasks wait.
     pub(super) waiting: Vec<u32>,
+    /// Every live task, with the role that covers it.
+    pub(super) marks: Vec<(Task, Option<usize>)>,
 }
 
 fn task(state: &State, run: &Run) -> Option<Task> {
@@ -92,14 +95,24 @@ pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
     })
 }
 
+pub(super) fn marks(world: &World, state: &State, leader: &LeaderTerm) -> Vec<(Task, Option<usize>)> {
+    let live = state.all_runs().filter(|run| !run.phase.is_terminal());
+    let marks = live.filter_map(|run| {
+        let owner = leader.mark(run.framework, &run.id).map(|it| it.as_str());
+        Some((task(state, run)?, world.roles.iter().position(|it| Some(&*it.path) == owner)))
+    });
+    marks.collect()
+}
+
 impl Observation {
-    pub(super) fn of(world: &World, state: &State) -> Self {
+    pub(super) fn of(world: &World, state: &State, leader: &LeaderTerm) -> Self {
         let mut observed = Self {
             notices: state
                 .open_tickets()
                 .filter_map(|it| notice(state, it))
                 .collect(),
             waiting: vec![0; world.jobs.len()],
+            marks: marks(world, state, leader),
             ..Self::default()
         };
         for run in state.all_runs().filter(|run| !run.phase.is_terminal()) {
@@ -117,6 +130,13 @@ impl Observation {
             observed.waiting[index(record.claim.id.as_str())] = record.remaining();
         }
         observed
+    }
+
+    /// How many such tasks are borrowed from an owner that invokes the guarantee of `scope`.
+    pub(super) fn borrowed(&self, world: &World, task: Task, scope: usize) -> usize {
+        let is_shared = |cover: usize| cover != scope && world.is_under(scope, cover);
+        let marks = self.marks.iter().filter(|it| it.0 == task);
+        marks.filter(|it| it.1.is_none_or(is_shared)).count()
     }
 
     /// Every task that holds resources.
@@ -196,6 +216,12 @@ impl Usage {
             self.committed(world, Some(child), kind).max(reserve)
         });
         children.sum::<u64>() + role.map_or(self.unowned[kind], |role| self.own[role][kind])
+    }
+
+    /// The same without reserves.
+    pub(super) fn used(&self, world: &World, top: usize, kind: usize) -> u64 {
+        let roles = (0..world.roles.len()).filter(|it| world.is_under(*it, top));
+        roles.map(|it| self.own[it][kind]).sum()
     }
 
     /// Whether a role uses more of a kind than it owns.

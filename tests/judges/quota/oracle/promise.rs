@@ -16,6 +16,7 @@ pub(super) struct Witness {
 /// The cluster as one waiting job finds it.
 struct Query<'a> {
     world: &'a World,
+    observed: &'a Observation,
     job: &'a Job,
     /// The job's own tasks.
     members: Vec<Task>,
@@ -28,7 +29,7 @@ struct Query<'a> {
     /// The usage that counts against the guarantees of victims.
     charged: Usage,
     capacity: Amounts,
-    /// Only wholly borrowed tasks may be victims.
+    /// Only borrowed tasks may be victims.
     spares_owners: bool,
 }
 
@@ -61,7 +62,7 @@ pub(super) fn witness(world: &World, observed: &Observation, number: usize) -> O
     search(Stage::Before).filter(holds)
 }
 
-/// Wholly borrowed victims that would start a job's next task in place of its tickets.
+/// Borrowed victims that would start a job's next task in place of its tickets.
 pub(super) fn borrowed_victims(
     world: &World,
     observed: &Observation,
@@ -121,7 +122,7 @@ fn search(query: &Query<'_>, observed: &Observation, number: usize) -> Option<Wi
 }
 
 impl<'a> Query<'a> {
-    fn new(world: &'a World, observed: &Observation, number: usize, stage: Stage) -> Self {
+    fn new(world: &'a World, observed: &'a Observation, number: usize, stage: Stage) -> Self {
         let (own, others): (Vec<_>, Vec<_>) =
             observed.notices.iter().partition(|it| it.job == number);
         let mut staying = observed.staying.clone();
@@ -160,6 +161,7 @@ impl<'a> Query<'a> {
             .filter(|task| task.job == number);
         Self {
             world,
+            observed,
             job: &world.jobs[number],
             members: members.collect(),
             slots: own.iter().flat_map(|it| it.slots.clone()).collect(),
@@ -274,7 +276,8 @@ impl<'a> Query<'a> {
             .filter(|group| {
                 let role = world.jobs[group[0].job].role;
                 !world.is_under(role, contest.scope)
-                    && (self.is_borrowed(group[0].job)
+                    && (self.observed.borrowed(world, group[0], contest.scope) > 0
+|| self.is_borrowed(group[0].job)
                         || self.yields(
                             contest,
                             group[0],
@@ -340,69 +343,42 @@ impl<'a> Query<'a> {
     }
 
     fn is_permitted(&self, contest: &Contest<'_>, victims: &[Task]) -> bool {
-        let world = self.world;
-        let Some(units) = self.units(victims) else {
-            return false;
-        };
-        if self.short(contest.tasks, victims) != [false; 3] {
-            return false;
-        }
-        let after = self.charged.with(world, [], victims);
-        let mut lost = vec![[0; 3]; world.roles.len()];
-        for task in victims
-            .iter()
-            .filter(|it| !self.yields(contest, **it, &after))
-        {
-            if !self.is_borrowed(task.job) {
-                return false;
-            }
-            let (victim, mut is_strict) = (&world.jobs[task.job], self.spares_owners);
-            for role in world.branch(victim.role, self.job.role) {
-                is_strict |= world.roles[role].strict_owner;
-                let Some(kind) = world.lead(role, victim) else {
-                    continue;
-                };
-                let left = after.committed(world, Some(role), kind);
-                let loss = world.guarantee(role, kind).saturating_sub(left);
-                let is_indivisible = units.iter().any(|&(job, tasks)| {
-                    let job = &world.jobs[job];
-                    world.is_under(job.role, role) && job.task[kind] * tasks > loss
-                });
-                if loss > 0 && (is_strict || !contest.owned[kind] || !is_indivisible) {
-                    return false;
-                }
-                lost[role][kind] = loss;
-            }
-        }
-        let gain = |kind: usize| self.job.task[kind] * contest.tasks.len() as u64;
-        world.insists(self.job.role)
-            || all_kinds().all(|kind| self.loss(&lost, None, kind) <= gain(kind))
+        let after = self.charged.with(self.world, [], victims);
+        let mut groups = victims.chunk_by(|one, other| one == other);
+        self.leaves_gangs_whole(victims)
+            && self.short(contest.tasks, victims) == [false; 3]
+            && groups.all(|group| {
+                group.len() <= self.borrowed(group[0], contest.scope)
+                    || self.is_swap(contest, group[0], &after)
+                    || self.yields(contest, group[0], &after)
+            })
     }
 
-    /// The loss of guarantees in a role's subtree. A loss shared by a parent and its children
-    /// counts once.
-    fn loss(&self, lost: &[Amounts], role: Option<usize>, kind: usize) -> u64 {
-        let children = self.world.children(role);
-        let below: u64 = children
-            .map(|child| self.loss(lost, Some(child), kind))
-            .sum();
-        below.max(role.map_or(0, |role| lost[role][kind]))
+    /// How many such tasks stay and are borrowed. The victims of other tickets may be the borrowed ones.
+    fn borrowed(&self, task: Task, scope: usize) -> usize {
+        let all = self.observed.marks.iter().filter(|it| it.0 == task).count();
+        let leaving = all - self.staying.iter().filter(|it| **it == task).count();
+        self.observed.borrowed(self.world, task, scope).saturating_sub(leaving)
     }
 
-    /// Each job with victims and how many of them end as one unit; `None` if a gang would be left
-    /// below its minimum.
-    fn units(&self, victims: &[Task]) -> Option<Vec<(usize, u64)>> {
-        let jobs = victims
-            .chunk_by(|one, other| one.job == other.job)
-            .map(|own| {
-                let job = own[0].job;
-                let all = self.staying.iter().filter(|task| task.job == job).count();
-                let (left, min) = (all - own.len(), self.world.jobs[job].min as usize);
-                match left {
-                    0 => Some((job, min.min(all) as u64)),
-                    _ => (left >= min).then_some((job, 1)),
-                }
-            });
-        jobs.collect()
+    /// Whether the owner borrows nothing, and an owned victim's roles still use their whole guarantees.
+    fn is_swap(&self, contest: &Contest<'_>, task: Task, after: &Usage) -> bool {
+        let (world, victim) = (self.world, &self.world.jobs[task.job]);
+        let is_within = |role: usize| world.is_under(role, contest.scope);
+        let mut own = self.observed.marks.iter().filter(|it| is_within(world.jobs[it.0.job].role));
+        !self.spares_owners
+            && own.all(|it| it.1.is_some_and(is_within))
+            && world.branch(victim.role, self.job.role).all(|role| {
+                world.lead(role, victim).is_none_or(|kind| after.used(world, role, kind) >= world.guarantee(role, kind))
+            })
+    }
+
+    /// Whether each job keeps its minimum, or no task.
+    fn leaves_gangs_whole(&self, victims: &[Task]) -> bool {
+        victims.chunk_by(|one, other| one.job == other.job).all(|own| {
+            let all = self.staying.iter().filter(|it| it.job == own[0].job);
+            let left = all.count() - own.len();
+            left == 0 || left >= self.world.jobs[own[0].job].min as usize
+        })
     }
 }

@@ -6,7 +6,7 @@ use mete_state::{State, Ticket};
 
 use super::model::{Event, Layout, World, all_kinds};
 use super::notice::fault;
-use super::observe::{Notice, Observation, Task, Usage, notice};
+use super::observe::{Notice, Observation, Task, Usage, marks, notice};
 use super::promise::{Witness, witness};
 use crate::quota::SeedResult;
 use mete_simulator::Violation;
@@ -114,10 +114,13 @@ impl<'a> Watch<'a> {
         for refused in cluster.take_refused() {
             self.violated("refused", refused.detail);
         }
-        cluster.master().read_state(|state| {
-            if state.revision() != self.revision {
+        let master = cluster.master();
+        master.read_state(|state| {
+            if let Some(leader) = master.leader()
+                && (state.revision() != self.revision || marks(self.world, state, leader) != self.observed.marks)
+            {
                 self.revision = state.revision();
-                self.changed(state, at);
+                self.changed(state, Observation::of(self.world, state, leader), at);
             }
         });
         let world = self.world;
@@ -147,8 +150,8 @@ impl<'a> Watch<'a> {
         }
     }
 
-    fn changed(&mut self, state: &State, at: Span) {
-        let (world, observed) = (self.world, Observation::of(self.world, state));
+    fn changed(&mut self, state: &State, observed: Observation, at: Span) {
+        let world = self.world;
         let tickets = || state.closed_tickets().chain(state.open_tickets());
         let new: Vec<&Ticket> = tickets().filter(|it| it.id > self.last_ticket).collect();
         let (mut booked, seen) = (Vec::new(), self.last_ticket);
@@ -205,9 +208,9 @@ impl<'a> Watch<'a> {
                 .map(|it| (it.id.0, it.slots.len()))
                 .collect();
             let tasks: Vec<_> = observed
-                .running()
+                .marks
                 .iter()
-                .map(|it| (it.job, it.node))
+                .map(|(it, owner)| (it.job, it.node, owner.map_or(-1, usize::cast_signed)))
                 .collect();
             format!(
                 "{at}   running {tasks:?}, waiting {:?}, tickets {open:?}",
