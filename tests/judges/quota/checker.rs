@@ -277,7 +277,9 @@ impl<'a> Checker<'a> {
         // A task under notice keeps its deadline when it passes to another ticket.
         let inherits = ticket.victims().all(|(_, victim)| {
             let older = state.closed_tickets().chain(state.open_tickets());
-            let mut named = older.filter(|it| it.id < ticket.id).flat_map(Ticket::victims);
+            let mut named = older
+                .filter(|it| it.id < ticket.id)
+                .flat_map(Ticket::victims);
             named.any(|(_, it)| (it.framework, &it.run) == (victim.framework, &victim.run))
         });
         if !inherits && ticket.deadline.since(ticket.opened) < owner.grace {

@@ -32,7 +32,11 @@ pub(super) fn fault(
 ) -> Option<String> {
     // A task under notice keeps its deadline when it passes to another ticket.
     let had_notice = |task: &Task| states[0].notices.iter().any(|it| it.victims.contains(task));
-    let inherits = notice.victims.iter().chain(&notice.preempted).all(had_notice);
+    let inherits = notice
+        .victims
+        .iter()
+        .chain(&notice.preempted)
+        .all(had_notice);
     if !inherits && notice.grace < world.roles[world.jobs[notice.job].role].grace {
         return Some("the ticket's grace period is shorter than the role's".to_owned());
     }
@@ -112,8 +116,7 @@ impl<'a> Opening<'a> {
 
     fn fault(&self, task: Task) -> Option<String> {
         let (world, victim) = (self.world, &self.world.jobs[task.job]);
-        if self.is_by_guarantee() && self.leads(victim).is_empty()
-        {
+        if self.is_by_guarantee() && self.leads(victim).is_empty() {
             return Some(format!("no guarantee justifies preempting {victim:?}"));
         }
         if self.notice.cause == Cause::R0 && victim.band >= self.job.band {
@@ -128,7 +131,8 @@ impl<'a> Opening<'a> {
         let is_borrowed = |it: &Observation| it.borrowed(world, task, self.job.role) > 0;
         let is_own_band = self.notice.cause == Cause::R0 && victim.role == self.job.role;
         // A task that came and went between two observations has no mark.
-        let is_unseen = self.earlier.marks.iter().all(|it| it.0 != task) && self.notice.preempted.contains(&task);
+        let is_unseen = self.earlier.marks.iter().all(|it| it.0 != task)
+            && self.notice.preempted.contains(&task);
         if is_borrowed(self.earlier) || is_borrowed(self.observed) || is_own_band || is_unseen {
             return None;
         }
@@ -173,7 +177,8 @@ impl<'a> Opening<'a> {
             let mut staying = observed.staying.clone();
             let owned = observed.marks.iter().filter(|(task, owner)| {
                 let at = staying.iter().position(|it| it == task);
-                owner.is_some_and(|it| world.is_under(it, role)) && at.map(|it| staying.remove(it)).is_some()
+                owner.is_some_and(|it| world.is_under(it, role))
+                    && at.map(|it| staying.remove(it)).is_some()
             });
             Usage::of(world, owned.map(|it| &it.0))
         };
@@ -192,12 +197,17 @@ impl<'a> Opening<'a> {
                 .iter()
                 .take(waiting(self.earlier).saturating_sub(waiting(self.observed)) as usize)
         });
-        [stable, self.after.with(world, [], started), owned(self.earlier), owned(self.observed)]
-            .into_iter()
-            .any(|usage| {
-                let slots = self.notice.slots.iter().take(tasks);
-                !usage.with(world, slots, []).borrows(world, role, kind)
-            })
+        [
+            stable,
+            self.after.with(world, [], started),
+            owned(self.earlier),
+            owned(self.observed),
+        ]
+        .into_iter()
+        .any(|usage| {
+            let slots = self.notice.slots.iter().take(tasks);
+            !usage.with(world, slots, []).borrows(world, role, kind)
+        })
     }
 
     /// The kinds by which the ticket's tasks are owned against a victim.

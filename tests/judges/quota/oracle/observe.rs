@@ -95,11 +95,18 @@ pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
     })
 }
 
-pub(super) fn marks(world: &World, state: &State, leader: &LeaderTerm) -> Vec<(Task, Option<usize>)> {
+pub(super) fn marks(
+    world: &World,
+    state: &State,
+    leader: &LeaderTerm,
+) -> Vec<(Task, Option<usize>)> {
     let live = state.all_runs().filter(|run| !run.phase.is_terminal());
     let marks = live.filter_map(|run| {
         let owner = leader.mark(run.framework, &run.id).map(|it| it.as_str());
-        Some((task(state, run)?, world.roles.iter().position(|it| Some(&*it.path) == owner)))
+        Some((
+            task(state, run)?,
+            world.roles.iter().position(|it| Some(&*it.path) == owner),
+        ))
     });
     marks.collect()
 }

@@ -277,7 +277,7 @@ impl<'a> Query<'a> {
                 let role = world.jobs[group[0].job].role;
                 !world.is_under(role, contest.scope)
                     && (self.observed.borrowed(world, group[0], contest.scope) > 0
-|| self.is_borrowed(group[0].job)
+                        || self.is_borrowed(group[0].job)
                         || self.yields(
                             contest,
                             group[0],
@@ -358,27 +358,37 @@ impl<'a> Query<'a> {
     fn borrowed(&self, task: Task, scope: usize) -> usize {
         let all = self.observed.marks.iter().filter(|it| it.0 == task).count();
         let leaving = all - self.staying.iter().filter(|it| **it == task).count();
-        self.observed.borrowed(self.world, task, scope).saturating_sub(leaving)
+        self.observed
+            .borrowed(self.world, task, scope)
+            .saturating_sub(leaving)
     }
 
     /// Whether the owner borrows nothing, and an owned victim's roles still use their whole guarantees.
     fn is_swap(&self, contest: &Contest<'_>, task: Task, after: &Usage) -> bool {
         let (world, victim) = (self.world, &self.world.jobs[task.job]);
         let is_within = |role: usize| world.is_under(role, contest.scope);
-        let mut own = self.observed.marks.iter().filter(|it| is_within(world.jobs[it.0.job].role));
+        let mut own = self
+            .observed
+            .marks
+            .iter()
+            .filter(|it| is_within(world.jobs[it.0.job].role));
         !self.spares_owners
             && own.all(|it| it.1.is_some_and(is_within))
             && world.branch(victim.role, self.job.role).all(|role| {
-                world.lead(role, victim).is_none_or(|kind| after.used(world, role, kind) >= world.guarantee(role, kind))
+                world
+                    .lead(role, victim)
+                    .is_none_or(|kind| after.used(world, role, kind) >= world.guarantee(role, kind))
             })
     }
 
     /// Whether each job keeps its minimum, or no task.
     fn leaves_gangs_whole(&self, victims: &[Task]) -> bool {
-        victims.chunk_by(|one, other| one.job == other.job).all(|own| {
-            let all = self.staying.iter().filter(|it| it.job == own[0].job);
-            let left = all.count() - own.len();
-            left == 0 || left >= self.world.jobs[own[0].job].min as usize
-        })
+        victims
+            .chunk_by(|one, other| one.job == other.job)
+            .all(|own| {
+                let all = self.staying.iter().filter(|it| it.job == own[0].job);
+                let left = all.count() - own.len();
+                left == 0 || left >= self.world.jobs[own[0].job].min as usize
+            })
     }
 }

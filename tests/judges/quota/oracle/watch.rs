@@ -117,7 +117,8 @@ impl<'a> Watch<'a> {
         let master = cluster.master();
         master.read_state(|state| {
             if let Some(leader) = master.leader()
-                && (state.revision() != self.revision || marks(self.world, state, leader) != self.observed.marks)
+                && (state.revision() != self.revision
+                    || marks(self.world, state, leader) != self.observed.marks)
             {
                 self.revision = state.revision();
                 self.changed(state, Observation::of(self.world, state, leader), at);
