@@ -113,14 +113,22 @@ fn log_survives_failed_maintenance() {
         propose(&mut replica, 512 << 10);
     }
     until(&mut replica, &|replica| live(replica) > 1);
-    let before = live(&replica);
-    disk.take_all_but(4 << 20, "filler");
-    for _ in 0..40 {
-        propose(&mut replica, 1_000);
-    }
-    until(&mut replica, &|replica| {
-        !replica.maintenance_failures().is_empty()
-    });
+    // sled returns space in the background, which can leave room for a snapshot after all.
+    let mut fillers = Vec::new();
+    let before = loop {
+        let (before, filler) = (live(&replica), format!("filler-{}", fillers.len()));
+        disk.take_all_but(4 << 20, &filler);
+        fillers.push(filler);
+        for _ in 0..40 {
+            propose(&mut replica, 1_000);
+        }
+        until(&mut replica, &|replica| {
+            live(replica) > before || !replica.maintenance_failures().is_empty()
+        });
+        if live(&replica) == before {
+            break before;
+        }
+    };
     let failures = replica.maintenance_failures();
     let errors = failures.iter().map(|failure| &failure.why);
     assert!(
@@ -134,7 +142,7 @@ fn log_survives_failed_maintenance() {
     assert_eq!(live(&replica), before);
     propose(&mut replica, 1_000);
 
-    disk.give_back("filler");
+    fillers.iter().for_each(|it| disk.give_back(it));
     until(&mut replica, &|replica| {
         live(replica) > before && replica.maintenance_failures().is_empty()
     });
