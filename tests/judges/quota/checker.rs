@@ -333,7 +333,7 @@ impl<'a> Checker<'a> {
         // Capacity that became idle at this instant came too late to shrink the ticket, and the
         // ticket may also have shrunk at this instant.
         let (held, incoming) = self.previous.get(role).copied().unwrap_or_default();
-        let gets = held.min(stable_usage(state, role));
+        let gets = held.min(stable_usage(state, role).saturating_sub(borrowed(state, role)));
         let gets = gets.saturating_add(incoming.min(promised(state, role, None)));
         let gets = gets.saturating_sub(gained_by_fairness(state, role));
         // Against outsiders, a team may invoke all that its department owns.
@@ -430,6 +430,15 @@ fn stable_usage(state: &State, role: &RolePath) -> u64 {
     let runs = state.all_runs().filter(|run| {
         let is_victim = || state.ticket_of_run(run.framework, &run.id).is_some();
         run.role == *role && !run.phase.is_terminal() && run.kill.is_none() && !is_victim()
+    });
+    runs.map(|run| run.resources.cpu.0).sum()
+}
+
+/// What a role's borrowed tasks hold. They use none of its guarantee.
+fn borrowed(state: &State, role: &RolePath) -> u64 {
+    let runs = state.all_runs().filter(|run| {
+        let is_borrowed = run.ownership.as_ref().is_some_and(|it| !it.is_owned());
+        run.role == *role && !run.phase.is_terminal() && is_borrowed
     });
     runs.map(|run| run.resources.cpu.0).sum()
 }

@@ -93,9 +93,9 @@ fn guarantees_hold() {
 
 #[test]
 fn regression_seeds_pass() {
-    for seed in REGRESSION_SEEDS {
-        assert_passed(seed, &run_quota_seed(seed, None, false));
-    }
+    let run = |seed| broken(seed, &run_quota_seed(seed, None, false));
+    let broken: Vec<String> = REGRESSION_SEEDS.into_iter().filter_map(run).collect();
+    assert_eq!(broken, [""; 0]);
 }
 
 #[test]

@@ -128,7 +128,12 @@ impl<'a> Opening<'a> {
                 .filter(|role| world.lead(*role, victim) == Some(kind))
                 .all(|role| self.loss(role, kind) == 0)
         };
-        let is_borrowed = |it: &Observation| it.borrowed(world, task, self.job.role) > 0;
+        let is_borrowed = |observed: &Observation| {
+            let is_shared =
+                |cover| victim.role != self.job.role && world.is_under(self.job.role, cover);
+            let mut marks = observed.marks.iter();
+            marks.any(|it| it.0 == task && it.1.is_none_or(is_shared))
+        };
         let is_own_band = self.notice.cause == Cause::R0 && victim.role == self.job.role;
         // A task that came and went between two observations has no mark.
         let is_unseen = self.earlier.marks.iter().all(|it| it.0 != task)

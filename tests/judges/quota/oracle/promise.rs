@@ -331,10 +331,14 @@ impl<'a> Query<'a> {
                 && !world.exceeds_proportion(self.job, task.node, kind, contest.lead)
         };
         let gives = |kind: usize| {
-            branch().all(|role| {
-                self.charged.borrows(world, role, kind)
-                    && after.committed(world, Some(role), kind) >= world.guarantee(role, kind)
-            })
+            // In the kind by which it is owned, it goes only by a swap.
+            world
+                .path(victim.role)
+                .all(|role| world.lead(role, victim) != Some(kind))
+                && branch().all(|role| {
+                    self.charged.borrows(world, role, kind)
+                        && after.committed(world, Some(role), kind) >= world.guarantee(role, kind)
+                })
         };
         let held = || all_kinds().filter(|kind| contest.short[*kind] && victim.task[*kind] > 0);
         !self.spares_owners
