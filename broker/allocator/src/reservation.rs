@@ -10,6 +10,7 @@
 
 mod counted;
 mod depth;
+mod drain;
 mod fair_share;
 pub mod idle;
 mod quota;
@@ -159,7 +160,9 @@ fn put(view: &mut View, key: Key, reservation: Option<Reservation>, released: &m
     let left = before.into_iter().flat_map(|before| before.places.keys());
     let remains = |agent: &AgentId| {
         let now = reservation.as_ref();
-        now.is_some_and(|now| now.places.contains_key(agent))
+        let is_pausing =
+            |now: &Reservation| now.is_paused && before.is_some_and(|it| !it.is_paused);
+        now.is_some_and(|now| now.places.contains_key(agent) && !is_pausing(now))
     };
     released.extend(left.filter(|agent| !remains(agent)));
     view.patch(Change::Reservation(key.0, key.1, reservation));
@@ -376,7 +379,11 @@ impl<'a> Reserver<'a> {
         } else {
             Vec::new()
         };
-        let yields = (hold.binds == Binds::Borrowers)
+        // Room that an owner cannot use yet is lent, since it can take it back.
+        let is_lent = start.is_none() && self.will_own(&head, &charge);
+        let binds = if is_lent { Binds::Role } else { hold.binds };
+        let is_paused = start.is_none() && !drain::phase(Timestamp(claim.submitted), view.now).0;
+        let yields = (binds == Binds::Borrowers)
             .then(|| self.yields(view, &head, status.stage))
             .flatten();
         let reserved = |(agent, tasks): (AgentId, u32)| {
@@ -391,8 +398,9 @@ impl<'a> Reserver<'a> {
             due,
             in_role,
             counted,
-            binds: hold.binds,
+            binds,
             yields,
+            is_paused,
             bound: hold.bound,
             owner_grace: self
                 .input

@@ -2,14 +2,14 @@
 
 use mete_model::{AgentId, Span, Timestamp};
 
-use super::{Key, starvation};
+use super::{Key, drain, starvation};
 use crate::quota::Targets;
 use crate::view::{Binds, Change, View, Yields};
 
 /// What one computation of the reservations passes on to the next, apart from times.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Fingerprint {
-    reservations: Vec<(Key, Binds, Option<Yields>)>,
+    reservations: Vec<(Key, Binds, Option<Yields>, bool)>,
     places: Vec<(AgentId, u32)>,
     waits: Vec<(Key, [bool; 3])>,
     cooldowns: usize,
@@ -29,7 +29,9 @@ impl Fingerprint {
         Self {
             reservations: view
                 .reservations()
-                .map(|(framework, id, it)| ((framework, id.clone()), it.binds, it.yields))
+                .map(|(framework, id, it)| {
+                    ((framework, id.clone()), it.binds, it.yields, it.is_paused)
+                })
                 .collect(),
             places: places.map(|(agent, slots)| (*agent, slots.tasks)).collect(),
             waits: waits.collect(),
@@ -72,6 +74,11 @@ pub fn thresholds(view: &View, unlimited: &[Timestamp], add: &mut dyn FnMut(Time
         .cooldowns
         .values()
         .for_each(|it| add(it.until.max(view.now.after(Span(1)))));
+    for (framework, id, _) in view.reservations().filter(|it| it.2.start.is_none()) {
+        if let Some(claim) = view.claim(framework, id) {
+            add(drain::phase(Timestamp(claim.submitted), view.now).1);
+        }
+    }
     for ((framework, id), wait) in &view.waits.claims {
         let Some((claim, role)) = view.claim(*framework, id).zip(view.role(&wait.role)) else {
             continue;

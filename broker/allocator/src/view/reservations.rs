@@ -40,6 +40,8 @@ pub struct Reservation {
     pub(crate) binds: Binds,
     /// The exceptions to `binds`, for the sake of fair share.
     pub(crate) yields: Option<Yields>,
+    /// Between two drains towards an unknown start it keeps its place, but holds nobody back.
+    pub(crate) is_paused: bool,
     /// What `in_role` is reserved under.
     pub(crate) bound: QuotaBound,
 }
@@ -325,7 +327,7 @@ impl View {
                 .is_some_and(|own| Some(own) < self.usage_rank(role)),
             Some(Yields::Always) => false,
         };
-        reservation.role == *role || binds_other()
+        !reservation.is_paused && (reservation.role == *role || binds_other())
     }
 
     /// When a reservation's tasks will end, if they belong to `role`. That role's later claims are
@@ -685,7 +687,7 @@ impl View {
 
     /// Whether a requester may ignore a reservation, because it has precedence or will end in time.
     fn may_ignore(&self, requester: &Requester<'_>, key: &Key, reservation: &Reservation) -> bool {
-        let waits = |head: &&ClaimView| head.remaining > 0;
+        let waits = |head: &&ClaimView| head.remaining > 0 && !reservation.is_paused;
         let Some(head) = self.claim(key.0, &key.1).filter(waits) else {
             return true;
         };

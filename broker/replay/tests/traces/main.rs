@@ -6,6 +6,7 @@ mod policy;
 mod results;
 mod runs;
 mod sacct;
+mod sharing;
 mod skipping;
 
 use std::path::Path;

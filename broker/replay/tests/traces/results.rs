@@ -11,7 +11,7 @@ use crate::{cluster, trace};
 const NODE: &str = "nodes.n = { cpus = 16, gpus = 8 }\n";
 const OWNER: &str = "[roles.owner]\nguarantee = { gpu = '100%' }\ngrace = '10m'\n";
 
-fn replay(tables: &[&str], jobs: &str) -> ReplayView {
+pub(crate) fn replay(tables: &[&str], jobs: &str) -> ReplayView {
     let trace = trace(jobs);
     let schedule = engine::replay(&trace.jobs, &cluster(&tables.concat()), Pace::Skip);
     ReplayView::new("jobs", &trace, &schedule.expect("a schedule"))
@@ -48,14 +48,14 @@ fn waits_and_utilization() {
 
 #[test]
 fn preemption_loses_work() {
-    // The ticket opens at the next tick, so the guest loses 3,600.5 s on 8 GPUs. The owner's second
-    // job exceeds the guarantee when it arrives. The guest waits for both.
+    // The guest loses an hour on 8 GPUs. The owner's second job
+    // exceeds the guarantee when it arrives. The guest waits for both.
     let jobs = "submit,runtime,role,gpus\n0,2h,guest,8\n50m,1h,owner,8\n70m,1h,owner,8";
     let report = replay(&[NODE, OWNER], jobs);
     let total = &report.total;
     assert_eq!(
         (total.owner_wait.jobs, total.owner_wait.p99_ms),
-        (1, Some(600_500))
+        (1, Some(600_000))
     );
     assert_eq!((total.preemptions, total.late_returns), (1, 0));
     let rules: Vec<_> = report
@@ -64,7 +64,7 @@ fn preemption_loses_work() {
         .map(|it| (it.name.as_str(), it.preemptions, &it.lost_hours))
         .collect();
     assert_eq!(rules, [("R1", 1, &total.lost_hours)]);
-    assert_eq!(report.roles[0].lost_hours["gpu"], 8.0011);
+    assert_eq!(report.roles[0].lost_hours["gpu"], 8.0);
     assert_eq!(report.roles[0].wait.mean_ms, Some(7_200_000));
     let gpus = &report.resources[0];
     assert_eq!((gpus.utilization, gpus.useful_utilization), (1.0, 0.8));
@@ -116,7 +116,7 @@ fn whole_gang_is_lost() {
     let jobs = "submit,runtime,role,gpus\n0,2h,guest,16\n50m,1h,owner,1";
     let report = replay(&[nodes, OWNER], jobs);
     assert_eq!((report.completed, report.total.preemptions), (2, 1));
-    assert_eq!(report.resources[0].lost_hours, 16.0022);
+    assert_eq!(report.resources[0].lost_hours, 16.0);
 }
 
 #[test]
