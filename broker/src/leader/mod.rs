@@ -36,7 +36,7 @@ mod losses;
 pub mod numbers;
 pub mod offers;
 mod pending;
-mod preemption;
+pub(crate) mod preemption;
 mod preflight;
 mod teardowns;
 mod term;

@@ -93,6 +93,23 @@ def test_invalid_cost(fields):
         mete.PreemptionCost(**fields)
 
 
+def test_runs_are_owned_or_borrowed(cluster):
+    recorder = Recorder(FOREVER)
+    hint = cluster.run("quota", "set", "lab", "--guarantee", "cpu=4").stderr
+    assert "--grace" not in hint
+    with running(recorder, role="lab") as session:
+        session.want("c", mete.Claim(cpus=4, count=2))
+        recorder.reached("running", 2)
+        marks = {(False, "lab"), (True, "")}
+        wait_until(lambda: {(run.borrowed, run.owner) for run in session.runs} == marks, "both marks")
+        for run in session.runs:
+            word = "borrowed" if run.borrowed else "owned"
+            task = f"{session.name}/{run.task}"
+            assert word in cluster.run("task", "show", task).stdout
+            assert f"{word}: " in cluster.run("why", "task", task).stdout
+    cluster.run("quota", "set", "lab", "--guarantee", "cpu=0")
+
+
 def test_reclaim_notice_and_answers(cluster):
     borrower, owner = Recorder(FOREVER), Recorder(FOREVER)
     cluster.run("quota", "set", "owner", "--guarantee", "cpu=4", "--grace", "10m")

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use mete_model::device::WHOLE;
 use mete_model::quota::{Charge, Kind, RoleQuota};
 
-use super::cluster::{Booking, ClaimKey, Cluster, Origin, Request};
-use super::input::{Progress, Rule};
+use super::cluster::{Booking, ClaimKey, Cluster, Origin, Request, Task};
+use super::input::{Group, Progress, Rule};
 use super::ledger::ROOT;
 use crate::quota::ownership::{leading_kinds, owned_tasks};
 
@@ -108,7 +108,11 @@ impl<'a> Cluster<'a> {
                     (Reach::Own | Reach::Part | Reach::Ancestors, _) => Vec::new(),
                 }
             }
-            Rule::Guarantee | Rule::Swap => self.scopes(task, reach, count),
+            Rule::Guarantee | Rule::Swap => {
+                let mut scopes = self.scopes(task, reach, count);
+                scopes.retain(|it| !self.grows_borrowed_gang(request, *it));
+                scopes
+            }
             Rule::FairShare | Rule::Move if !role.is_due(&request.charge, count) => Vec::new(),
             Rule::IdleGpus
             | Rule::Band
@@ -117,6 +121,29 @@ impl<'a> Cluster<'a> {
             | Rule::IdleRoom
             | Rule::Limit => vec![request.role],
         }
+    }
+
+    /// Whether a request adds to a running gang whose minimum `scope` does not cover. It must not
+    /// preempt for that: the new member would be owned and shield the gang, whose lender would end
+    /// another member, and the request would take that room back, without end.
+    fn grows_borrowed_gang(&self, request: &Request<'a>, scope: usize) -> bool {
+        let (framework, id) = request.key;
+        let min = request.claim.terms.min;
+        let agents = self.view.members(framework, id).into_iter().flatten();
+        let nodes = agents.filter_map(|(agent, _)| self.node_of(*agent));
+        let tasks = nodes
+            .flat_map(|it| &self.nodes[it].tasks)
+            .map(|it| &self.tasks[*it]);
+        let members = tasks.filter(|task| {
+            let running = task
+                .running()
+                .filter(|it| it.key.0 == framework && !it.is_stopping);
+            running.is_some_and(|it| it.group == Some(Group::Gang(id, min)))
+        });
+        let is_covered = |it: &&Task<'_>| self.ledger.is_within(it.cover, scope);
+        min > 1
+            && members.clone().filter(is_covered).count() < min as usize
+            && members.count() >= min as usize
     }
 
     /// All roles whose guarantee a request may invoke, nearest first.

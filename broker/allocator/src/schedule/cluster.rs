@@ -12,6 +12,7 @@ use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RunId, Timestamp};
 
 use super::input::{Progress, Rights, Rule, Running, Work};
 use super::ledger::{Bounds, Ledger, ROOT};
+use crate::gpu_room::{GpuRoom, Room};
 use crate::view::{ClaimView, View, Want};
 
 pub(super) type ClaimKey<'a> = (FrameworkId, &'a ClaimId);
@@ -100,6 +101,11 @@ impl<'a> Task<'a> {
 
     pub(super) fn weight(&self) -> &Charge {
         self.weight.as_ref().unwrap_or(&self.charge)
+    }
+
+    /// Its weight, and whether it runs.
+    pub(super) fn usage(&self) -> (&Charge, bool) {
+        (self.weight(), self.running().is_some())
     }
 
     pub(super) fn stays(&self) -> bool {
@@ -312,6 +318,9 @@ impl<'a> Cluster<'a> {
         }
         if task.tenure == Tenure::Counted {
             ledger.change(task.role, |it| &mut it.counted, (task.weight(), is_added));
+            if task.running().is_some() {
+                ledger.change(task.role, |it| &mut it.running, (task.weight(), is_added));
+            }
         }
         self.charge_cover(index, is_added);
     }
@@ -473,7 +482,34 @@ impl<'a> Cluster<'a> {
     pub(super) fn is_feasible(&self, node: usize) -> bool {
         self.start_times(node).into_iter().all(|at| {
             let (free, taken) = self.balance(node, at);
-            free.contains(&taken)
+            free.contains(&taken) && self.leaves_gpu_room(node, at)
+        })
+    }
+
+    /// The room that a node keeps for its GPUs at a time, if that binds a claim.
+    pub(super) fn gpu_room(&self, want: &Want, node: usize, at: Timestamp) -> Option<GpuRoom<'a>> {
+        let room = self.view.gpu_room(self.nodes[node].agent, want.yields)?;
+        let tasks = self.nodes[node].tasks.iter().map(|it| &self.tasks[*it]);
+        let yielding = tasks.filter(|it| {
+            it.band == Band::Spill
+                && it.is_in_way(at)
+                && !it.running().is_some_and(|it| it.no_reclaim)
+        });
+        let lent = Room::sum(yielding.map(|it| &*it.resources));
+        Some(GpuRoom { lent, ..room })
+    }
+
+    fn leaves_gpu_room(&self, node: usize, at: Timestamp) -> bool {
+        let tasks = self.staying(&self.nodes[node].tasks);
+        let mut due = tasks.map(|it| &self.tasks[it]).filter(|it| it.starts <= at);
+        due.all(|slot| {
+            let want = slot.booking().map(|it| &self.bookings[it].request.want);
+            want.and_then(|it| self.gpu_room(it, node, at))
+                .is_none_or(|room| {
+                    let (mut left, taken) = self.balance(node, at);
+                    left.saturating_subtract(&taken);
+                    room.admits(&slot.charge, &left)
+                })
         })
     }
 }

@@ -108,7 +108,7 @@ impl<'a> Cluster<'a> {
                     cluster.end(&unit, deadline, Some(booking));
                     is_settled || cluster.is_lawful(booking, &unit, &short)
                 });
-            is_swap |= is_taken && is_owned;
+            is_swap |= is_taken && is_owned && self.bookings[booking].rule == Rule::Swap;
         }
         let is_committed = ticket.progress == Progress::Committed;
         for (node, resources) in slots {
@@ -147,7 +147,7 @@ impl<'a> Cluster<'a> {
         if by.rule == Rule::Band && ticket.rule != Rule::Band && !ends_anything() {
             return 0;
         }
-        if is_swap && by.rule == Rule::Swap {
+        if is_swap {
             self.promote();
         }
         self.slots(booking).count()

@@ -36,6 +36,8 @@ pub(super) struct Role<'a> {
     pub(super) used: Charge,
     /// What counts against its guarantee, owned or not.
     pub(super) counted: Charge,
+    /// The part of that which runs.
+    pub(super) running: Charge,
     /// What it or a descendant covers.
     pub(super) covered: Charge,
     /// What the slots of tickets will take.
@@ -182,6 +184,11 @@ impl<'a> Ledger<'a> {
         }
     }
 
+    /// Whether a row or an ancestor has a reserve.
+    pub(super) fn is_reserving(&self, role: usize) -> bool {
+        self.path(role).any(|it| !self.roles[it].reserve.is_zero())
+    }
+
     /// The unused reserves of a row's descendants.
     pub(super) fn idle_reserves(&self, top: usize, kind: &Kind) -> u64 {
         let children = self.reserving.iter().copied();
@@ -298,13 +305,19 @@ impl<'a> Role<'a> {
     }
 
     /// Whether it uses no less of its guarantee of a kind now than it did with a task that has left.
-    pub(super) fn does_without(&self, kind: &Kind, left: &Charge) -> bool {
-        self.gain(kind, &self.counted, left) == 0
+    /// Tasks that may never start do not make up for one that ran.
+    pub(super) fn does_without(&self, kind: &Kind, (left, has_run): (&Charge, bool)) -> bool {
+        let usage = if has_run {
+            &self.running
+        } else {
+            &self.counted
+        };
+        self.gain(kind, usage, left) == 0
     }
 
     /// The same in all kinds by which it could own that task.
-    pub(super) fn keeps_guarantee(&self, left: &Charge) -> bool {
-        let mut leads = leading_kinds(&self.guarantee, left).into_iter();
+    pub(super) fn keeps_guarantee(&self, left: (&Charge, bool)) -> bool {
+        let mut leads = leading_kinds(&self.guarantee, left.0).into_iter();
         leads.all(|lead| self.does_without(lead, left))
     }
 

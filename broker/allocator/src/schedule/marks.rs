@@ -3,6 +3,7 @@
 //! A task keeps its mark, so work that started within a guarantee is not put at risk by what
 //! colleagues start later. Room in a guarantee passes to the borrowed task with the most work done.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -185,8 +186,18 @@ impl Cluster<'_> {
         }
     }
 
+    /// The idle reserves of a role's descendants are a part of its guarantee too.
     fn fits(&self, role: usize, unit: &Unit) -> bool {
-        self.ledger.roles[role].fits(&unit.charge, &unit.weight)
+        let mut weight = Cow::Borrowed(&unit.weight);
+        for (kind, _) in unit.charge.iter() {
+            let idle = self.ledger.idle_reserves(role, kind);
+            if idle > 0 {
+                weight
+                    .to_mut()
+                    .add(&Charge::from_iter([(kind.clone(), idle)]));
+            }
+        }
+        self.ledger.roles[role].fits(&unit.charge, &weight)
     }
 
     /// Whether `strict_owner` is set on the way from a task's role up to `top`.

@@ -75,7 +75,7 @@ pub fn schedule(
 
     let tickets = cluster.tickets();
     let withheld = cluster.withhold_displaced(&mut round);
-    outcome.explain(&mut round, &cluster);
+    outcome.explain(&mut round, &cluster, &tickets);
     Schedule {
         round,
         marks,

@@ -121,12 +121,12 @@ impl<'a> Cluster<'a> {
             domains.retain(|it, _| *it != [None] && taken.as_ref().is_none_or(|taken| taken == it));
             allowed = domains.into_values().collect();
         }
-        if count == 1 && allowed.len() == 1 {
+        let max_switches = self.view.max_switches(request.claim);
+        if count == 1 && allowed.len() == 1 && max_switches.is_none() {
             return allowed.pop();
         }
         let (price, agents, nodes) = self.cheapest_domain(goal, count, allowed)?;
 
-        let max_switches = self.view.max_switches(request.claim);
         let span = |agents: &[AgentId]| self.view.span(agents.iter().copied()).last().copied();
         let is_accepted = max_switches.is_none() || span(&agents) <= max_switches;
         let preferred = constraints.together.iter().take_while(|it| !it.required);

@@ -7,7 +7,7 @@ use mete_model::quota::Charge;
 use mete_model::{Code, FrameworkId, Span};
 
 use super::cluster::{Cluster, Request};
-use super::input::Rule;
+use super::input::{Rule, Ticket};
 use super::ledger::ROOT;
 use super::search::Goal;
 use crate::quota::ownership::leading_kinds;
@@ -42,8 +42,10 @@ pub(super) struct Outcome<'a> {
 
 impl Outcome<'_> {
     /// Refines the reasons of the claims that the round leaves waiting.
-    pub(super) fn explain(&self, round: &mut Round, cluster: &Cluster<'_>) {
+    pub(super) fn explain(&self, round: &mut Round, cluster: &Cluster<'_>, tickets: &[Ticket]) {
         let ending = cluster.awaiting_ends();
+        let claims = tickets.iter().filter_map(|it| it.claim.as_ref());
+        let reclaiming: BTreeSet<_> = claims.map(|it| (it.0, &it.1)).collect();
         for waiting in round.waiting.iter_mut().filter(|it| wants_room(it.reason)) {
             let (framework, id) = (waiting.framework, &waiting.claim);
             let blocked = || {
@@ -51,7 +53,9 @@ impl Outcome<'_> {
                 let mut lines = self.blocked.iter();
                 Some(lines.find(|it| it.0 == framework && it.1.contains(&key))?.2)
             };
-            let reason = if ending.contains(&(framework, id)) {
+            let reason = if reclaiming.contains(&(framework, id)) {
+                Some(Code::Reclaiming)
+            } else if ending.contains(&(framework, id)) {
                 Some(Code::Ending)
             } else {
                 // The allocator's reason names the limit.

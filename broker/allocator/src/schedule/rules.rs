@@ -144,7 +144,7 @@ impl<'a> Cluster<'a> {
     pub(super) fn keeps_guarantee(&self, by: &Booking<'_>, task: &Task<'_>) -> bool {
         let mut branch = self.ledger.branch(task.role, by.request.role);
         task.tenure != Tenure::Counted
-            || branch.all(|role| self.ledger.roles[role].keeps_guarantee(task.weight()))
+            || branch.all(|role| self.ledger.roles[role].keeps_guarantee(task.usage()))
     }
 
     /// An owned task may go if its role borrows as much elsewhere, and the claimant borrows nothing.
@@ -173,7 +173,7 @@ impl<'a> Cluster<'a> {
                 .saturating_add(task.weight().get(kind));
             let is_owned_by_it = task_leads.iter().any(|lead| is_within(kind, lead))
                 && with_task <= cover.guarantee.get(kind).max(task.weight().get(kind));
-            !is_owned_by_it && branch().all(|role| role.does_without(kind, task.weight()))
+            !is_owned_by_it && branch().all(|role| role.does_without(kind, task.usage()))
         };
         let claim_owns = |kind: &Kind| {
             let need = by.request.charge.get(kind);

@@ -129,7 +129,11 @@ impl<'a> Cluster<'a> {
     /// One slot out of `room`. If the quota depends on its devices, each model is tried alone.
     pub(super) fn fit(&self, booking: usize, node: usize, room: &Resources) -> Option<Task<'a>> {
         let (request, agent) = (&self.bookings[booking].request, self.nodes[node].agent);
-        let usable = self.view.usable(&request.want, agent, Cow::Borrowed(room));
+        let unkept = match self.gpu_room(&request.want, node, self.bookings[booking].deadline) {
+            Some(kept) => kept.limit(&request.claim.shape, Cow::Borrowed(room)),
+            None => Cow::Borrowed(room),
+        };
+        let usable = self.view.suitable(&request.claim.terms, agent, unkept);
         let carve = |room: &Resources| {
             let resources = fit_on(&request.claim.shape, room, self.view.topology(agent)).ok()?;
             Some(self.slot(booking, node, resources))

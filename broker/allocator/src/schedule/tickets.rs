@@ -11,6 +11,23 @@ use super::input::{Rule, RunKey, Ticket};
 use super::ledger::{Bounds, Ledger};
 use super::price::Standing;
 
+/// The room that no ticket has drawn on so far.
+#[derive(Default)]
+struct Leftovers {
+    /// By victim.
+    victims: BTreeMap<usize, Resources>,
+    /// By node.
+    idle: BTreeMap<usize, Resources>,
+}
+
+/// Moves as much as possible out of both. Returns whether that was anything.
+fn draw(need: &mut Resources, left: &mut Resources) -> bool {
+    let wanted = need.clone();
+    need.saturating_subtract(left);
+    left.saturating_subtract(&wanted);
+    *need != wanted
+}
+
 impl<'a> Cluster<'a> {
     pub(super) fn keys(&self, tasks: impl IntoIterator<Item = usize>) -> Vec<RunKey> {
         let running = tasks.into_iter().filter_map(|it| self.tasks[it].running());
@@ -73,7 +90,7 @@ impl<'a> Cluster<'a> {
                 ledger.change(task.role, |it| &mut it.used, (&task.charge, !task.stays()));
             }
         }
-        let mut leftovers = BTreeMap::new();
+        let mut leftovers = Leftovers::default();
         let mut drafts = Vec::new();
         for booking in bookings {
             let own = victims_of.remove(&booking).unwrap_or_default();
@@ -87,7 +104,7 @@ impl<'a> Cluster<'a> {
     /// The victims whose room a booking's slots use. Like the state, it draws on victims before idle
     /// room, and on those of an open ticket in their order. Of others the latest go first, which leaves
     /// the rest to tickets with earlier deadlines.
-    fn draw_room(&self, booking: usize, leftovers: &mut BTreeMap<usize, Resources>) -> Vec<usize> {
+    fn draw_room(&self, booking: usize, leftovers: &mut Leftovers) -> Vec<usize> {
         let mut needs = BTreeMap::<usize, (Resources, Timestamp)>::new();
         for slot in self.slots(booking).map(|it| &self.tasks[it]) {
             let (need, starts) = needs.entry(slot.node).or_default();
@@ -96,8 +113,7 @@ impl<'a> Cluster<'a> {
         }
         // Only the booking that has chosen a victim may be allowed to, so it names it in any case.
         // That right passes to a booking that displaces one of its slots.
-        let mut slots = self.bookings[booking].slots.iter();
-        let names_own = !slots.any(|it| matches!(self.tasks[*it].fate, Fate::Dropped(Some(_))));
+        let names_own = !self.has_given_way(booking);
         let mut drawn = Vec::new();
         for (node, (mut need, starts)) in needs {
             need.counted.clear();
@@ -114,19 +130,49 @@ impl<'a> Cluster<'a> {
                     Reverse((task.ends_for() == Some(booking), task.leaves())),
                 )
             });
-            for index in victims {
-                let left = leftovers
-                    .entry(index)
-                    .or_insert_with(|| self.tasks[index].resources.clone().into_owned());
-                let wanted = need.clone();
-                need.saturating_subtract(left);
-                left.saturating_subtract(&wanted);
-                if need != wanted || names_own && self.tasks[index].ends_for() == Some(booking) {
-                    drawn.push(index);
+            // An open ticket keeps the idle room that it holds. It could not name a victim whose
+            // notice another ticket has yet to give.
+            let is_own = |it: usize| self.tasks[it].ends_for() == Some(booking);
+            let is_open = self.bookings[booking].ticket.is_some();
+            let (last, first): (Vec<usize>, Vec<usize>) = victims.into_iter().partition(|it| {
+                is_open
+                    && !is_own(*it)
+                    && self.tasks[*it]
+                        .running()
+                        .is_some_and(|it| it.notice.is_none())
+            });
+            for victims in [first, last] {
+                for index in victims {
+                    let left = leftovers.victims.entry(index);
+                    let left =
+                        left.or_insert_with(|| self.tasks[index].resources.clone().into_owned());
+                    if draw(&mut need, left) || names_own && is_own(index) {
+                        drawn.push(index);
+                    }
                 }
+                let idle = leftovers.idle.entry(node);
+                draw(&mut need, idle.or_insert_with(|| self.idle(node)));
             }
         }
         drawn
+    }
+
+    /// Whether another booking has displaced one of this one's slots.
+    fn has_given_way(&self, booking: usize) -> bool {
+        let mut slots = self.bookings[booking].slots.iter();
+        slots.any(|it| matches!(self.tasks[*it].fate, Fate::Dropped(Some(_))))
+    }
+
+    /// What is free on a node now, and not offered.
+    fn idle(&self, node: usize) -> Resources {
+        let mut idle = self.nodes[node].free.clone();
+        let tasks = self.nodes[node].tasks.iter().map(|it| &self.tasks[*it]);
+        for offer in
+            tasks.filter(|it| it.stays() && it.running().is_none() && it.booking().is_none())
+        {
+            idle.saturating_subtract(&offer.resources);
+        }
+        idle
     }
 
     /// Adds the victims whose quota a booking's slots use, and returns the kinds.
@@ -163,6 +209,15 @@ impl<'a> Cluster<'a> {
                 }
             }
             kinds.insert(kind.clone());
+        }
+        // A victim's end can leave its role's reserve idle, which a further victim then makes up for.
+        let leaves_reserve = |it: &usize| ledger.is_reserving(self.tasks[*it].role);
+        if own.iter().any(leaves_reserve) && !self.has_given_way(booking) {
+            let further = own
+                .iter()
+                .filter(|it| is_named(&self.tasks[**it]) && !victims.contains(it));
+            victims.extend(further.collect::<Vec<_>>());
+            kinds.extend(need.iter().map(|(kind, _)| kind.clone()));
         }
         kinds.into_iter().collect()
     }
@@ -210,8 +265,13 @@ impl<'a> Cluster<'a> {
         let ends = tasks()
             .filter_map(Task::leaves)
             .chain(slots().map(|it| it.starts));
-        let deadline = ends.chain([self.view.now()]).max().unwrap_or(by.deadline);
-        let is_borrowed = |it: &&Task<'_>| self.standing(it, by.scope) != Standing::Owned;
+        // A victim whose quota it needs may have a later deadline from another ticket.
+        let deadline = ends
+            .max()
+            .unwrap_or_default()
+            .min(by.deadline)
+            .max(self.view.now());
+        let is_borrowed = |it: &&Task<'_>| self.standing(it, by.request.role) != Standing::Owned;
         Ticket {
             id: by.ticket,
             claim: Some((by.request.key.0, by.request.key.1.clone())),

@@ -367,11 +367,6 @@ impl ViewCache {
         std::mem::take(&mut self.dirty)
     }
 
-    /// Puts them back, for a round that must be repeated.
-    pub(super) fn restore_dirty(&mut self, dirty: Dirty) {
-        self.dirty = dirty;
-    }
-
     /// Whether a round has anything to consider.
     #[must_use]
     pub fn is_dirty(&self) -> bool {

@@ -454,3 +454,52 @@ fn caps_and_usage_survive_restart() {
         assert!((user.cpu_equivalents - 2.0).abs() < 0.1, "{user:?}");
     });
 }
+
+/// Role `a` fills the node and has used more, so without a tier its job would start last.
+#[test]
+fn tiers_order_lent_capacity_across_roles() {
+    for (tier, guarantee, order) in [
+        (0, 0, ["b", "i"]),
+        (100, 0, ["i", "b"]),
+        (100, 1, ["b", "i"]),
+    ] {
+        let mut site = Site::new(1, vec![(partition("fast"), Key::Tier, Value::Number(tier))]);
+        assert_eq!(site.submit(vec![job("a", "u1", 1)]), "a");
+        site.submit(vec![of("u2", "p", claim("b", "b", 1000, 1))]);
+        // Long enough for `b` to starve, and so to reserve the node.
+        site.world.change_role(
+            "b",
+            RolePatch {
+                reclaim: Some(mete_model::quota::ReclaimPolicy::Never),
+                guarantee: cores(guarantee * 1000),
+                ..RolePatch::default()
+            },
+        );
+        site.pass(700);
+        site.submit(vec![of("u1", "fast", claim("i", "a", 1000, 1))]);
+        site.pass(60);
+        assert_eq!(site.victims(), 0);
+        assert_eq!(
+            [site.finish(), site.finish()],
+            order,
+            "tier {tier}, guarantee {guarantee}"
+        );
+    }
+}
+
+#[test]
+fn tiers_order_a_roles_jobs() {
+    let rules = vec![
+        (partition("high"), Key::Tier, Value::Number(5)),
+        (partition("low"), Key::Tier, Value::Number(-1)),
+        (partition("low"), Key::Priority, Value::Number(9)),
+    ];
+    let mut site = Site::new(1, rules);
+    assert_eq!(site.submit(vec![job("a", "u1", 1)]), "a");
+    site.submit(vec![
+        of("u1", "low", claim("l", "a", 1000, 1)),
+        of("u2", "p", claim("m", "b", 1000, 1)),
+        of("u1", "high", claim("h", "a", 1000, 1)),
+    ]);
+    assert_eq!([(); 3].map(|()| site.finish()), ["h", "m", "l"]);
+}

@@ -28,6 +28,8 @@ fn unservable_claim_blocks_and_logs_nothing() {
         world.demand(&mut other, vec![demand]);
         world.pass(100);
         assert_eq!(world.take(&mut other, name), 1, "{name}");
+        // The task's mark is stored a moment later.
+        world.pass(1500);
     };
     // The owner needs a whole node, and each has a task that is within its role's guarantee.
     launch_on(&mut world, "first", "n1");

@@ -346,3 +346,40 @@ fn urgent_claim_preempts_once() {
     assert_eq!((ended, started), (2, 2), "{:?}", shared.tickets());
     assert_eq!((shared.running("a"), shared.running("b")), (15, 5));
 }
+
+/// The old task has done less work than the large one, so marks that began anew would go to the latter.
+#[test]
+fn marks_survive_failover() {
+    let mut world = World::new();
+    let mut agent = world.agent("n1", 20_000);
+    guarantee(&mut world, "a", 8000);
+    let mut lab = world.framework("lab", &["a"]);
+    for (name, milli) in [("old", 1000), ("large", 8000)] {
+        world.demand(&mut lab, vec![claim(name, "a", milli, 1)]);
+        let offer = lab.offers()[0].0;
+        world.accept(&mut lab, &[offer], vec![launch(name, name, milli)]);
+        world.pass_alive(5000, &mut [&mut agent]);
+    }
+    let owned = |world: &World| {
+        world.read(|state| {
+            ["old", "large"].map(|name| {
+                let run = state.all_runs().find(|it| it.id == run(name)).unwrap();
+                run.ownership.as_ref().map(|it| it.is_owned())
+            })
+        })
+    };
+    assert_eq!(owned(&world), [Some(true), Some(false)]);
+
+    let mut world = world.restart();
+    let held = world.held_by("n1");
+    let mut agent = world.reconnect_agent(agent, 20_000, held);
+    world.pass_alive(5000, &mut [&mut agent]);
+    assert_eq!(owned(&world), [Some(true), Some(false)]);
+
+    world.report(&agent, lab.id, "old", TaskPhase::Finished);
+    world.pass_alive(3000, &mut [&mut agent]);
+    assert_eq!(owned(&world)[1], Some(true), "the guarantee passes on");
+    guarantee(&mut world, "a", 0);
+    world.pass_alive(3000, &mut [&mut agent]);
+    assert_eq!(owned(&world)[1], None, "nobody owns anything");
+}

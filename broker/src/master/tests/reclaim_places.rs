@@ -144,9 +144,9 @@ fn restarted_gang_preempts_for_all_members() {
     assert_eq!((tickets[0].slots(), tickets[0].live().count()), (4, 3));
 }
 
-/// Another claim's ticket must not take these resources meanwhile.
+/// Their room becomes free bit by bit, and must not be lent meanwhile.
 #[test]
-fn stopping_tasks_are_earmarked_for_gang() {
+fn stopping_tasks_are_kept_for_gang() {
     let mut world = World::new();
     let mut agent = world.agent("n1", 8000);
     let mut borrower = world.framework("borrower", &["a"]);
@@ -167,9 +167,14 @@ fn stopping_tasks_are_earmarked_for_gang() {
     let mut owner = world.framework("owner", &["b"]);
     let gang = gang_claim("gang", "b", 4);
     world.demand(&mut owner, vec![gang]);
-    world.pass_alive(3000, &mut [&mut agent]);
-    let tickets = tickets(&world);
-    assert_eq!(tickets.len(), 1, "{tickets:?}");
-    let victims: BTreeSet<_> = tickets[0].live().map(|(_, it)| it.run.clone()).collect();
-    assert_eq!(victims, ending.into_iter().collect());
+    world.demand(&mut borrower, vec![claim("more", "a", 1000, 4)]);
+    for run in &ending {
+        world.pass_alive(1000, &mut [&mut agent]);
+        let victims = tickets(&world).iter().flat_map(Ticket::live).count();
+        assert_eq!(victims, 0);
+        assert_eq!(world.take(&mut borrower, "more"), 0);
+        world.report(&agent, of, run.task.as_str(), TaskPhase::Killed);
+    }
+    world.pass_alive(1000, &mut [&mut agent]);
+    assert_eq!(world.take(&mut owner, "gang"), 4);
 }

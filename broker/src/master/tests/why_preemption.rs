@@ -102,11 +102,10 @@ async fn preemption_is_forecast_before_ticket() {
     assert_eq!(reason, expected);
     assert_eq!(commands, ["mete ticket list"]);
 
-    // This takes the full round that is due, so the scheduler does not see the next claim yet.
-    cluster.want(claim("huge", "b", 99_000, 1));
-    cluster.world.pass(20);
     cluster.want(claim("back", "b", 1000, 2));
     let (reason, commands) = cluster.why(Subject::Claim, "owner/back").await;
+    let expected =
+        "RECLAIMING: ticket t-1 preempts 2 tasks of role a in 30s to start 2 tasks: guarantee (R1)";
     assert_eq!(reason, expected);
     assert!(!commands.concat().contains("agent start"), "{commands:?}");
 }
@@ -213,7 +212,8 @@ async fn check_covers_guarantee_limit_and_band() {
         min,
         ..ClaimTerms::default()
     };
-    assert_eq!(cluster.check(gang(2)).await.unwrap(), "");
+    let warning = cluster.check(gang(2)).await.unwrap();
+    assert!(warning.contains("covers 2 of its 8 tasks"), "{warning}");
     let warning = cluster.check(gang(3)).await.unwrap();
     assert!(warning.ends_with("can be preempted whole"), "{warning}");
     let warning = cluster.check(gang(4)).await.unwrap();

@@ -4,12 +4,18 @@ use mete_state::timeline::Timeline;
 
 use super::*;
 
-pub(super) fn samples() -> [(&'static str, Stamped); 3] {
+pub(super) fn samples() -> [(&'static str, Stamped); 4] {
     let account = mete_state::accounting::Account {
         user: "u1".into(),
         role: "ml".parse().unwrap(),
     };
     let at = Timestamp(9);
+    let run = (
+        mete_model::FrameworkId(uuid::Uuid::from_u128(1)),
+        mete_model::RunId::new("t".parse().unwrap(), 1),
+    );
+    let owners = [Some(Some("ml".parse().unwrap())), Some(None), None];
+    let marks = owners.map(|it| (run.clone(), it.map(mete_model::quota::Ownership::new)));
     let step = Command::MoveClock {
         by: -5,
         outage: true,
@@ -17,6 +23,7 @@ pub(super) fn samples() -> [(&'static str, Stamped); 3] {
     };
     [
         ("move-clock", step),
+        ("mark-runs", Command::MarkRuns(marks.into())),
         ("agent-timeout", Command::SetAgentTimeout(Span(3))),
         (
             "idle-gpus",

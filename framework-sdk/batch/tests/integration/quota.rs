@@ -253,3 +253,23 @@ async fn backlog_reclaims_in_one_grace_period() {
     assert_eq!(site.job("job31-").await.running, 1);
     assert_eq!(site.job("job39-").await.waits, "ORDER");
 }
+
+#[tokio::test(start_paused = true)]
+async fn jobs_show_what_is_owned() {
+    let site = Site::new(8, 3, 4).await;
+    site.submit("array", 5, Duration::from_secs(3600), false)
+        .await;
+    site.until_used(5, 0).await;
+    site.broker.advance(Duration::from_secs(3)).await;
+    let row = site.job("array").await;
+    assert_eq!((row.owned, row.borrowed), (3, 2));
+
+    let patch = RolePatch {
+        guarantee: BTreeMap::from([(Kind::Cpu, Some(4000))]),
+        ..RolePatch::default()
+    };
+    site.broker.change_role("science", &patch).await;
+    site.broker.advance(Duration::from_secs(3)).await;
+    let row = site.job("array").await;
+    assert_eq!((row.owned, row.borrowed), (4, 1));
+}
