@@ -199,6 +199,8 @@ async fn cancel(client: &Client, ticket: String, reason: Option<String>) -> Outc
     let answer = client.cluster.call(call).await?;
     let id = &request.ticket;
     let word = client.word("cancelled", "would be cancelled");
-    let text = format!("ticket {id} {word}; victims that are not yet stopping keep running");
+    let text = format!(
+        "ticket {id} {word}; victims that are not yet stopping keep running, but a job that still needs their room gets a new ticket and grace"
+    );
     TicketCancelledView::new(id, id, request.dry_run).print(&client.style, answer.revision, &text)
 }

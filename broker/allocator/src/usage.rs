@@ -238,8 +238,16 @@ pub fn role_ahead<'v>(
         .values()
         .flatten()
         .filter(|it| it.served && is_ahead(&it.path));
-    let shapes =
-        queues.flat_map(|queue| queue.sources.iter().map(move |it| (&queue.path, it.shape)));
+    // Between different tiers of partitions or QOS, usage decides nothing.
+    let shapes = queues.flat_map(|queue| {
+        let sources = queue.sources.iter();
+        let peers = sources.filter(|it| {
+            it.keys
+                .first()
+                .is_some_and(|key| key.tier() == claim.rank.tier)
+        });
+        peers.map(move |it| (&queue.path, it.shape))
+    });
     let waiting = shapes.take(MAX_COMPARED).find_map(|(role, shape)| {
         let want = view.shapes.key(shape)?;
         let both = [(&claim.shape, &claim.terms), (&want.shape, &want.terms)];

@@ -30,7 +30,9 @@ pub async fn check(
     }
     let warning = handle.read(move |master| {
         let leader = master.leader()?;
-        master.read_state(|state| above_limit(state, &claim).or_else(|| borrows(leader, &claim)))
+        master.read_state(|state| {
+            above_limit(state, &claim).or_else(|| borrows(leader, state, &claim))
+        })
     });
     let warnings = warning.await?.into_iter().collect();
     Ok(wire::CheckClaimResponse { warnings })
@@ -72,7 +74,7 @@ fn above_limit(state: &State, claim: &Claim) -> Option<String> {
 }
 
 /// Some of the claim's tasks would be borrowed now, in a kind that an owner could ask back.
-fn borrows(leader: &LeaderTerm, claim: &Claim) -> Option<String> {
+fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> {
     let (role, task) = (&claim.role, Charge::of_shape(&claim.shape));
     if claim.terms.no_reclaim || !leader.marks().has_owners() {
         return None;
@@ -92,7 +94,18 @@ fn borrows(leader: &LeaderTerm, claim: &Claim) -> Option<String> {
         return None;
     }
     let kind = targets.guaranteed.iter().find(|kind| task.get(kind) > 0)?;
-    let covered = leader.marks().covered();
+    // The claim may have started already, and it would take the marks of its role's lower bands.
+    let mut covered = leader.marks().covered().clone();
+    for run in state
+        .all_runs()
+        .filter(|it| it.role == *role && !it.phase.is_terminal())
+    {
+        let yields = run.claim.as_ref() == Some(&claim.id)
+            || run.terms.band < claim.terms.band && !run.terms.no_reclaim;
+        if let Some(owner) = leader.marks().of(run.framework, &run.id).filter(|_| yields) {
+            covered.change(owner, &Charge::of(&run.resources), Charge::subtract);
+        }
+    }
     let owned = path()
         .map(|it| covered.tasks_left(&targets, &it, &task))
         .max()?;

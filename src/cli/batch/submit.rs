@@ -122,7 +122,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
         ),
     };
     slurm_names::apply(client, &mut spec, flags.job.needs.role.is_some()).await?;
-    let is_checked = needs_trial(&spec);
+    let (is_checked, throttle) = (needs_trial(&spec), spec.throttle);
     let answer = send(client, spec, input).await?;
     if is_dry_run && answer.claim.is_none() {
         note(&format!("{} tasks would be accepted", answer.elements));
@@ -138,7 +138,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     if answer.claim.is_some() {
         let warnings = async {
             if !is_checked {
-                mete_cli::jobs::submission::advise(client, &answer).await;
+                mete_cli::jobs::submission::advise(client, &answer, throttle).await;
             }
             dry_run::warn_if_infeasible(client, &answer).await;
         };

@@ -65,10 +65,17 @@ pub fn needs_trial(spec: &JobSpec) -> bool {
 }
 
 /// Prints the leader's warnings about a submitted job that had no trial, unless they are slow to come.
-pub async fn advise(client: &Client, answer: &SubmitResponse) {
+/// At most `throttle` of its elements run at once, unless that is zero.
+pub async fn advise(client: &Client, answer: &SubmitResponse, throttle: u32) {
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
-    if let Some(claim) = &answer.claim {
-        let _only_advice = tokio::time::timeout(TIMEOUT, check_claim(&client.cluster, claim)).await;
+    if let Some(mut claim) = answer.claim.clone() {
+        // The claim of an array is that of one element.
+        let at_once = if throttle == 0 { u32::MAX } else { throttle };
+        claim.count = claim
+            .count
+            .saturating_mul(answer.elements.min(at_once).max(1));
+        let _only_advice =
+            tokio::time::timeout(TIMEOUT, check_claim(&client.cluster, &claim)).await;
     }
 }
 

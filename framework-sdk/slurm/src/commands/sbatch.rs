@@ -64,7 +64,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         client.globals.dry_run = true;
         return Box::pin(forecast(&client, spec)).await.map(|()| 0);
     }
-    let is_checked = submission::needs_trial(&spec);
+    let (is_checked, throttle) = (submission::needs_trial(&spec), spec.throttle);
     let answer = match Box::pin(submit(&client, spec)).await {
         Ok(answer) => answer,
         Err(error) => {
@@ -88,7 +88,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     }
     // Programs that ask for `--parsable` often read both streams as one.
     if !is_quiet && !is_checked && !options.has("parsable") {
-        submission::advise(&client, &answer).await;
+        submission::advise(&client, &answer, throttle).await;
     }
     if options.has("wait") {
         return wait(&client, &answer.job).await;
