@@ -122,16 +122,19 @@ impl<'a> Cluster<'a> {
             allowed = domains.into_values().collect();
         }
         let max_switches = self.view.max_switches(request.claim);
-        if count == 1 && allowed.len() == 1 && max_switches.is_none() {
+        let preferred = constraints.together.iter().take_while(|it| !it.required);
+        let network = (0..self.view.placement().levels.len()).map(Level::Network);
+        let levels = preferred.map(|it| Level::Label(&it.label)).chain(network);
+        let divides = |level| self.domains(level, &nodes).len() > 1;
+        let has_choice = (count > 1 || max_switches.is_some()) && levels.clone().any(divides);
+        if allowed.len() == 1 && !has_choice {
             return allowed.pop();
         }
         let (price, agents, nodes) = self.cheapest_domain(goal, count, allowed)?;
 
         let span = |agents: &[AgentId]| self.view.span(agents.iter().copied()).last().copied();
         let is_accepted = max_switches.is_none() || span(&agents) <= max_switches;
-        let preferred = constraints.together.iter().take_while(|it| !it.required);
-        let network = (0..self.view.placement().levels.len()).map(Level::Network);
-        for level in preferred.map(|it| Level::Label(&it.label)).chain(network) {
+        for level in levels {
             let first = self.domain(level, *agents.first()?);
             if agents.iter().all(|it| self.domain(level, *it) == first) {
                 continue;

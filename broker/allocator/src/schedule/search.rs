@@ -17,6 +17,9 @@ use super::price::{Price, share};
 /// The steps that a search may take beyond its first descent.
 const EXTRA_STEPS: usize = 96;
 
+/// The same over all nodes, so that a large cluster settles for the greedy answer.
+const EXTRA_STEPS_IN_ALL: usize = 20_000;
+
 /// What a slot on a node costs, compared field by field.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Quote {
@@ -241,6 +244,10 @@ impl<'a> Cluster<'a> {
             };
             let victims = search.chosen.clone();
             search.best = Some(Opening { quote, victims });
+            let share = EXTRA_STEPS_IN_ALL.checked_div(self.nodes.len());
+            if let Some(share) = share.filter(|it| *it < EXTRA_STEPS) {
+                search.steps = search.steps.min(share);
+            }
             return;
         }
         let request = &self.bookings[booking].request;
