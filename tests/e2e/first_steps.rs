@@ -454,7 +454,8 @@ fn demo_succeeds() {
     let mut rest = text.as_str();
     for part in [
         "$ mete quota set research --guarantee gpu=4",
-        "$ sbatch --account=research --array=1-8 train.sh Submitted batch job 1",
+        "$ sbatch --account=research --array=1-8 train.sh warning: the guarantee of role",
+        "Submitted batch job 1",
         "research 4 8 4 0 - 0 borrows from product",
         "$ mete service start",
         "product 4 4 0 0 - 0 |- research 4 4 0 0 - 4",

@@ -121,8 +121,8 @@ impl Story {
         print_line(&format!(
             "\n1. Two teams own {OWNED} GPUs each. A team is a role, which Slurm calls an account."
         ))?;
-        for (role, grace) in [(BORROWER, ""), (LENDER, " --grace 3s")] {
-            let line = format!("mete quota set {role} --guarantee gpu={OWNED}{grace}");
+        for (role, grace) in [(BORROWER, "10m"), (LENDER, "3s")] {
+            let line = format!("mete quota set {role} --guarantee gpu={OWNED} --grace {grace}");
             self.terminal.show(&line).await?;
         }
         // The batch framework learns of new roles a moment later.
@@ -152,9 +152,9 @@ impl Story {
             std::fs::read_to_string(file).is_ok_and(|it| it.contains("started"))
         };
         until("every job runs and research borrows", || async {
-            let borrowed = numbers(&self.cluster, BORROWER, GPU).await?.borrowed;
+            let role = numbers(&self.cluster, BORROWER, GPU).await?;
             let runs = self.holds(BORROWER, GPUS).await? && (1..=GPUS).all(has_started);
-            Ok((runs && borrowed == milli(OWNED)).then_some(()))
+            Ok((runs && role.borrowed == milli(OWNED) && role.waiting == 0).then_some(()))
         })
         .await?;
         self.terminal.show(QUOTA).await?;

@@ -76,6 +76,10 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         print_notes("sbatch", &answer);
     }
     let id = answer.job.rsplit('-').next().unwrap_or_default();
+    // Programs often read both streams as one, and expect the id last, or alone with `--parsable`.
+    if !is_quiet && !is_checked && !options.has("parsable") {
+        submission::advise(&client, &answer, throttle).await;
+    }
     if !is_quiet {
         let names_cluster = options.get("clusters").is_some_and(|it| !it.is_empty());
         let line = match (options.has("parsable"), names_cluster) {
@@ -85,10 +89,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
             (false, true) => format!("Submitted batch job {id} on cluster mete\n"),
         };
         out(&line).map_err(|error| error.detail(format!("job {id} was submitted anyway")))?;
-    }
-    // Programs that ask for `--parsable` often read both streams as one.
-    if !is_quiet && !is_checked && !options.has("parsable") {
-        submission::advise(&client, &answer, throttle).await;
     }
     if options.has("wait") {
         return wait(&client, &answer.job).await;
