@@ -11,7 +11,7 @@ fn wait(level: u32, times: &[u64]) -> Span {
     let mut job = JobTerms::default();
     (job.waited, job.waiting_since) = (Span(5), Some(Timestamp(1_000)));
     let claim = |count| Claim {
-        id: "job".parse().unwrap(),
+        id: "job".parse().expect("an id"),
         role: role("a"),
         shape: mete_model::Shape {
             cpu: mete_model::MilliCpu(1_000),
@@ -40,10 +40,12 @@ fn wait(level: u32, times: &[u64]) -> Span {
     let mut state = State::default();
     for (index, (at, command)) in (1..).zip(setup.map(|it| (0, it)).into_iter().chain(updates)) {
         let at = Timestamp(at);
-        state.apply(index, &Stamped { at, command }).unwrap();
+        state
+            .apply(index, &Stamped { at, command })
+            .expect("it applies");
     }
-    let record = state.claims(framework_id(1)).next().unwrap();
-    let stored = record.claim.terms.job().unwrap();
+    let record = state.claims(framework_id(1)).next().expect("the claim");
+    let stored = record.claim.terms.job().expect("its job terms");
     assert_eq!(stored.waiting_since, None);
     stored.waited
 }
