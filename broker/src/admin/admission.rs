@@ -76,7 +76,7 @@ fn above_limit(state: &State, claim: &Claim) -> Option<String> {
 /// Some of the claim's tasks would be borrowed now, in a kind that an owner could ask back.
 fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> {
     let (role, task) = (&claim.role, Charge::of_shape(&claim.shape));
-    if claim.terms.no_reclaim || !leader.marks().has_owners() {
+    if claim.terms.no_reclaim || state.roles().all(|it| it.quota.guarantee.is_empty()) {
         return None;
     }
     // The published targets lag behind a change of the quota.

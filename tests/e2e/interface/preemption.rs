@@ -40,7 +40,7 @@ fn follow_advice(site: &Site, job: &str) -> String {
 fn reported_from_forecast_to_end() {
     let site = cluster();
     let loan = "submit --role a --name loan --gang 2 --cpus 4 --band spill -- sleep 9999";
-    let warning = "it borrows the rest and can be preempted whole";
+    let warning = "it will be borrowed, and can be preempted whole";
     assert!(mete(&site, &format!("--dry-run {loan}")).contains(warning));
     mete(
         &site,
