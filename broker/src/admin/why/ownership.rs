@@ -52,7 +52,7 @@ impl Tally {
     }
 }
 
-/// How far a framework's stream has been told of the marks.
+/// Tracks which changes of task ownership have been sent on a framework's stream.
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
     /// It knows those up to this revision.

@@ -347,7 +347,7 @@ fn urgent_claim_preempts_once() {
     assert_eq!((shared.running("a"), shared.running("b")), (15, 5));
 }
 
-/// The old task has done less work than the large one, so marks that began anew would go to the latter.
+/// The large task has done more work, so it would become the owned one if a failover lost ownership.
 #[test]
 fn marks_survive_failover() {
     let mut world = World::new();

@@ -103,7 +103,7 @@ pub(crate) struct Attempt {
     pub nodes: Vec<AllocatedNode>,
     /// Its partition of the site policy, if it has one.
     pub partition: String,
-    /// Whether a guarantee covers it, if the masters have said so. It is not stored.
+    /// Whether a guarantee covers it; `None` until the leader reports that. Not persisted.
     pub is_owned: Option<bool>,
 }
 
