@@ -81,7 +81,9 @@ def test_file_keys_match_protobuf(cluster, tmp_path):
     assert keys, refusal
     assert set(keys[0].split(", ")) - {"remove"} == ROLE
     file.write_text("[root]\nzzzzzzzz = 1\n")
-    assert set(re.findall(r"(?<!{) (\w+) = ", output_of("quota", "plan", "-f", file))) == ROOT
+    keys = re.search(r"overcommit = .*", output_of("quota", "plan", "-f", file))
+    assert keys
+    assert {key.split(" = ")[0] for key in keys[0].split(", ")} == ROOT
 
 
 def test_samples_cover_every_setting():

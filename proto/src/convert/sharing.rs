@@ -1,7 +1,8 @@
 //! Converts the settings for defaults, owned nodes and usage. Unused ones add no bytes to a message.
 
 use mete_model::constraints::Predicate;
-use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey, SharingPatch};
+use mete_model::quota::settings::optional;
+use mete_model::quota::sharing::{Inheritable, Sharing, SharingPatch};
 
 use super::faults::{At, Faults};
 use super::quota::{
@@ -72,7 +73,7 @@ pub(super) fn read_sharing_patch(
         patch.set.explicit.clear();
         patch.unset = read_list(
             &it.unset,
-            SharingKey::named,
+            |text| optional().map(|it| it.key).find(|key| *key == text),
             at.field("sharing.unset"),
             faults,
         )?;
@@ -114,7 +115,7 @@ pub(super) fn write_sharing(sharing: &Sharing) -> Option<Box<wire::SharingSettin
 pub fn write_sharing_patch(patch: &SharingPatch) -> Option<Box<wire::SharingSettings>> {
     (!patch.is_empty()).then(|| {
         Box::new(wire::SharingSettings {
-            unset: patch.unset.iter().map(|it| it.name().to_owned()).collect(),
+            unset: patch.unset.iter().map(|it| (*it).to_owned()).collect(),
             ..message(&patch.set)
         })
     })

@@ -11,7 +11,7 @@ pub use mete_client::quota::{Change, RoleChange, amount_of, amounts_of};
 use mete_common::values;
 use mete_model::quota::Kind;
 pub use mete_model::quota::settings::AmountSetting;
-use mete_model::quota::settings::{Feature, required_feature};
+use mete_model::quota::settings::{Feature, Scope, required_feature};
 use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::GetRaftRequest;
 use mete_proto::convert::{write_sharing_patch, write_tree_change};
@@ -75,9 +75,11 @@ pub fn add_flags(change: &mut Change, path: &str, flags: &RoleFlags) -> Outcome 
     root.default_grace = patch.grace.take().or(root.default_grace);
     root.default_max_band = patch.max_band.take().or(root.default_max_band);
     if role != RoleChange::default() {
-        let message = "the root accepts only --overcommit, --count, --insist, --defaults, \
-                       --protect-for, --usage-half-life, --usage-weights, --topology, --keep-per-gpu, \
-                       --idle-gpu-warn and --idle-gpu-preempt; other flags need a role";
+        let flags = mete_client::quota::sharing::keys(Scope::Root).join(", --");
+        let message = format!(
+            "the root accepts only --overcommit, --count, --insist, --{}; other flags need a role",
+            flags.replace('_', "-")
+        );
         return Err(CliError::new(Code::Usage, message));
     }
     change.root.overcommit = flags.overcommit.or(change.root.overcommit);

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use mete_model::quota::settings::{SETTINGS, ValueType};
-use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey};
+use mete_model::quota::settings::{ValueType, optional, required};
+use mete_model::quota::sharing::{Inheritable, Sharing};
 use mete_model::quota::{Kind as Counted, RoleQuota};
 use mete_proto::admin::v1::RoleEdit;
 use mete_proto::convert::read_scalar_settings;
@@ -33,7 +33,7 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
     });
     let scalars = [before, after].map(read_scalar_settings);
     let sharing = [before, after].map(|it| sharing::read(it.sharing.as_deref()));
-    let mut settings = SETTINGS.to_vec();
+    let mut settings = Vec::from_iter(required().copied());
     settings.retain(|it| it.is_listed_on_creation || edit.before.is_some());
     settings.sort_by_key(|it| !it.is_listed_on_creation);
     for setting in &settings {
@@ -59,9 +59,9 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
 }
 
 fn sharing_changes(versions: &[Sharing; 2]) -> Vec<String> {
-    let changes = SharingKey::ALL.iter().filter_map(|key| {
-        let text = |it: &Sharing| sharing::text(it, *key).unwrap_or_else(|| "unset".to_owned());
-        transition(key.name(), text(&versions[0]), text(&versions[1]))
+    let changes = optional().filter_map(|setting| {
+        let text = |it: &Sharing| sharing::text(it, setting).unwrap_or_else(|| "unset".to_owned());
+        transition(setting.key, text(&versions[0]), text(&versions[1]))
     });
     changes.collect()
 }

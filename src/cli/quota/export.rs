@@ -7,16 +7,17 @@ use mete_cli::error::Outcome;
 use mete_cli::objects::root_row;
 use mete_cli::output::{View, view};
 use mete_client::calendar::{Calendar, Draft, KEYS, nodes_text};
+use mete_model::MilliCpu;
 use mete_model::calendar::{Entry, Running};
-use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey};
-use mete_model::quota::{Kind, RoleQuota};
-use mete_model::{MilliCpu, Span};
+use mete_model::quota::settings::{SettingValue, optional};
+use mete_model::quota::sharing::{Inheritable, Sharing};
+use mete_model::quota::{Amounts, Kind, RoleQuota};
 use mete_proto::convert::write_role_quota;
 use mete_proto::types::v1 as types;
 use serde_json::Value;
 
 use super::change::{AmountSetting, amount_of, amounts_of};
-use super::settings::RoleQuotaView;
+use super::settings::{RoleQuotaView, value_json};
 use super::{insist_of, list_roles, sharing, warnings};
 use crate::values::quota_kind;
 
@@ -154,35 +155,26 @@ fn calendar_table(entry: &Entry) -> String {
 }
 
 fn sharing_lines(settings: &Sharing) -> String {
-    let time = |span: Option<Span>| span.map(|span| with_unit(span.0, &TIME_UNITS));
-    let lines = SharingKey::ALL.iter().filter_map(|&setting| {
-        let text = sharing::text(settings, setting)?;
-        let value = match setting {
-            SharingKey::DefaultReclaim | SharingKey::DefaultMaxBand => {
-                Value::from(text).to_string()
-            }
-            SharingKey::DefaultGrace => time(settings.default_grace)?,
-            SharingKey::ProtectFor => time(settings.protect_for)?,
-            SharingKey::UsageHalfLife => time(settings.usage_half_life)?,
-            SharingKey::IdleGpuWarn => time(settings.idle_gpu_warn)?,
-            SharingKey::IdleGpuPreempt => time(settings.idle_gpu_preempt)?,
-            SharingKey::KeepPerGpu => {
-                let kept = settings.keep_per_gpu.iter();
-                let kept = kept.map(|(kind, it)| format!("{kind} = {}", amount(kind, *it)));
-                return Some(inline_table(setting.name(), kept.collect()));
-            }
-            SharingKey::Nodes | SharingKey::Pool | SharingKey::Topology => {
-                text.split(',').collect::<Value>().to_string()
-            }
-            SharingKey::PoolNodes => text,
-            SharingKey::UsageWeights => {
-                let weights = settings.usage_weights.iter().map(|(kind, milli)| {
-                    format!("{} = {}", key(&kind.to_string()), MilliCpu(*milli))
-                });
-                return Some(inline_table(setting.name(), weights.collect()));
-            }
+    let lines = optional().filter_map(|setting| {
+        let table = |entries: &Amounts, write: fn(&Kind, u64) -> String| {
+            let entries = entries
+                .iter()
+                .map(|(kind, it)| (kind.to_string(), write(kind, *it)));
+            let entries = entries.map(|(kind, it)| format!("{} = {it}", key(&kind)));
+            inline_table(setting.key, entries.collect())
         };
-        Some(format!("{} = {value}\n", setting.name()))
+        let value = setting.value_in(settings)?;
+        Some(
+            if let SettingValue::Time(span) | SettingValue::Delay(span) = value {
+                format!("{} = {}\n", setting.key, with_unit(span.0, &TIME_UNITS))
+            } else if let SettingValue::PerGpu(kept) = &value {
+                table(kept, amount)
+            } else if let SettingValue::Weights(weights) = &value {
+                table(weights, |_, it| MilliCpu(it).to_string())
+            } else {
+                format!("{} = {}\n", setting.key, value_json(value))
+            },
+        )
     });
     lines.collect()
 }

@@ -1,18 +1,18 @@
 //! Derives flags, text and JSON from the table of role settings, by the type of each value.
 
 use std::borrow::Cow;
-use std::str::FromStr as _;
 
 use clap::builder::{BoolValueParser, TypedValueParser as _, ValueParser};
-use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use mete_cli::output::display;
 use mete_cli::output::view::{Counts, to_json};
+use mete_client::quota::sharing::parse;
 use mete_client::quota::{RoleChange, amounts_of};
 use mete_common::values::{self, QuotaEntry};
+use mete_model::MilliCpu;
 use mete_model::quota::settings::{
-    AmountSetting, RoleSetting, SETTINGS, SettingValue, SettingsPatch, ValueType,
+    AmountSetting, RoleSetting, SettingValue, SettingsPatch, ValueType, required,
 };
-use mete_model::{MilliCpu, Span};
 use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1::{Amount, RoleQuota};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -27,7 +27,7 @@ pub struct SettingFlags(pub RoleChange);
 
 impl Args for SettingFlags {
     fn augment_args(command: Command) -> Command {
-        let mut settings = SETTINGS.to_vec();
+        let mut settings = Vec::from_iter(required().copied());
         // The help lists the weight first.
         settings.sort_by_key(|it| it.value_type != ValueType::Weight);
         command.args(settings.iter().map(flag))
@@ -46,37 +46,48 @@ impl FromArgMatches for SettingFlags {
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        for setting in SETTINGS {
+        for setting in required() {
             if let ValueType::Amounts(amounts) = setting.value_type {
                 let entries = matches.get_many::<QuotaEntry>(setting.key);
                 for entry in entries.into_iter().flatten() {
                     self.0.set(amounts, entry.clone());
                 }
             } else if let Some(value) = matches.get_one::<SettingValue>(setting.key) {
-                self.0.settings.set(setting, *value);
+                self.0.settings.set(setting, value.clone());
             }
         }
         Ok(())
     }
 }
 
+pub(super) fn value_name(value_type: ValueType) -> &'static str {
+    match value_type {
+        ValueType::Amounts(_) | ValueType::PerGpu => "KIND=AMOUNT",
+        ValueType::Weight | ValueType::Integer | ValueType::Count => "NUMBER",
+        ValueType::Time | ValueType::Delay => "TIME",
+        ValueType::Switch | ValueType::Insist => "YES",
+        ValueType::Reclaim => "POLICY",
+        ValueType::Band => "BAND",
+        ValueType::Nodes => "NAMES",
+        ValueType::Labels => "LABELS",
+        ValueType::Conditions => "CONDITION",
+        ValueType::Weights => "KIND=WEIGHT",
+    }
+}
+
 fn flag(setting: &RoleSetting) -> Arg {
-    use SettingValue as V;
-    let (value_name, parser): (&'static str, ValueParser) = match setting.value_type {
-        ValueType::Amounts(_) => ("KIND=AMOUNT", ValueParser::new(values::quota_entry)),
-        ValueType::Weight => ("NUMBER", values::weight.map(V::Weight).into()),
-        ValueType::Integer => ("NUMBER", value_parser!(i32).map(V::Integer).into()),
-        ValueType::Count => ("NUMBER", value_parser!(u32).map(V::Count).into()),
-        ValueType::Time => ("TIME", Span::from_str.map(V::Time).into()),
-        ValueType::Switch => ("YES", BoolValueParser::new().map(V::Switch).into()),
-        ValueType::Reclaim => ("POLICY", values::reclaim_policy.map(V::Reclaim).into()),
-        ValueType::Band => ("BAND", values::band.map(V::Band).into()),
-        ValueType::Insist => ("YES", values::insist.map(V::Insist).into()),
+    let value_type = setting.value_type;
+    let parser = if let ValueType::Amounts(_) = value_type {
+        ValueParser::new(values::quota_entry)
+    } else if value_type == ValueType::Switch {
+        BoolValueParser::new().map(SettingValue::Switch).into()
+    } else {
+        ValueParser::new(move |text: &str| parse(value_type, text))
     };
     let arg = Arg::new(setting.key)
         .long(setting.key.replace('_', "-"))
         .help(setting.help)
-        .value_name(value_name)
+        .value_name(value_name(value_type))
         .value_parser(parser)
         .action(ArgAction::Set);
     if let ValueType::Amounts(_) = setting.value_type {
@@ -91,32 +102,99 @@ fn flag(setting: &RoleSetting) -> Arg {
 /// A single value for display; empty if it is unset.
 pub(super) fn value_text(values: &SettingsPatch, setting: &RoleSetting) -> String {
     match values.get(setting) {
-        None => String::new(),
-        Some(SettingValue::Weight(milli)) => MilliCpu(u64::from(milli)).to_string(),
-        Some(SettingValue::Integer(number)) => number.to_string(),
-        Some(SettingValue::Count(number)) => number.to_string(),
         Some(SettingValue::Time(span)) => display::span(span.0),
-        Some(SettingValue::Switch(is_on)) => is_on.to_string(),
-        Some(SettingValue::Reclaim(policy)) => policy.as_str().to_owned(),
-        Some(SettingValue::Band(band)) => band.as_str().to_owned(),
-        Some(SettingValue::Insist(insist)) => insist_text(insist.own()),
+        value => value.map(|it| items(&it).join(",")).unwrap_or_default(),
     }
+}
+
+/// A value as its flag takes it, but with rounded times. A list or table has an item for each entry.
+pub(super) fn items(value: &SettingValue) -> Vec<String> {
+    let text = match value {
+        SettingValue::Weight(milli) => MilliCpu(u64::from(*milli)).to_string(),
+        SettingValue::Integer(number) => number.to_string(),
+        SettingValue::Count(number) => number.to_string(),
+        SettingValue::Time(span) | SettingValue::Delay(span) => span.to_string(),
+        SettingValue::Switch(is_on) => is_on.to_string(),
+        SettingValue::Reclaim(policy) => policy.as_str().to_owned(),
+        SettingValue::Band(band) => band.as_str().to_owned(),
+        SettingValue::Insist(insist) => insist_text(insist.own()),
+        SettingValue::Nodes(names) => return names.iter().cloned().collect(),
+        SettingValue::Labels(labels) => return labels.clone(),
+        SettingValue::Conditions(all) => return all.iter().map(ToString::to_string).collect(),
+        SettingValue::Weights(weights) => {
+            let weights = weights
+                .iter()
+                .map(|(kind, it)| format!("{kind}={}", MilliCpu(*it)));
+            return weights.collect();
+        }
+        SettingValue::PerGpu(kept) => {
+            let kept = kept
+                .iter()
+                .map(|(kind, it)| (kind, super::export::amount(kind, *it)));
+            return kept
+                .map(|(kind, it)| format!("{kind}={}", it.trim_matches('"')))
+                .collect();
+        }
+    };
+    vec![text]
 }
 
 pub(super) fn insist_text(insist: Option<bool>) -> String {
     insist.map_or_else(|| "inherit".to_owned(), |it| it.to_string())
 }
 
-fn value_json(value: SettingValue) -> Value {
+pub(super) fn value_json(value: SettingValue) -> Value {
     match value {
         SettingValue::Weight(number) | SettingValue::Count(number) => number.into(),
         SettingValue::Integer(number) => number.into(),
-        SettingValue::Time(span) => span.0.into(),
+        SettingValue::Time(span) | SettingValue::Delay(span) => span.0.into(),
         SettingValue::Switch(is_on) => is_on.into(),
         SettingValue::Reclaim(policy) => policy.as_str().into(),
         SettingValue::Band(band) => band.as_str().into(),
         SettingValue::Insist(insist) => insist.own().into(),
+        SettingValue::Nodes(_) | SettingValue::Labels(_) | SettingValue::Conditions(_) => {
+            items(&value).into()
+        }
+        SettingValue::Weights(amounts) | SettingValue::PerGpu(amounts) => {
+            let amounts = amounts.iter().map(|(kind, it)| (kind.to_string(), *it));
+            to_json(&amounts.collect::<Counts>())
+        }
     }
+}
+
+/// A setting's key in JSON, which names the unit.
+pub(super) fn json_key(setting: &RoleSetting) -> String {
+    let unit = if matches!(setting.value_type, ValueType::Time | ValueType::Delay) {
+        "_ms"
+    } else if matches!(setting.value_type, ValueType::Weight | ValueType::Weights) {
+        "_milli"
+    } else {
+        ""
+    };
+    setting.key.replace("defaults.", "default_") + unit
+}
+
+pub(super) fn schema(value_type: ValueType, generator: &mut SchemaGenerator) -> Value {
+    let schema = match value_type {
+        ValueType::Amounts(_) | ValueType::Weights | ValueType::PerGpu => {
+            generator.subschema_for::<Counts>()
+        }
+        ValueType::Weight | ValueType::Count => generator.subschema_for::<Option<u32>>(),
+        ValueType::Integer => generator.subschema_for::<Option<i32>>(),
+        ValueType::Time | ValueType::Delay => generator.subschema_for::<Option<u64>>(),
+        ValueType::Switch | ValueType::Insist => generator.subschema_for::<Option<bool>>(),
+        ValueType::Reclaim | ValueType::Band => generator.subschema_for::<Option<String>>(),
+        ValueType::Nodes | ValueType::Labels | ValueType::Conditions => {
+            generator.subschema_for::<Vec<String>>()
+        }
+    };
+    schema.to_value()
+}
+
+/// The schema of an object that has all these properties.
+pub(super) fn object_schema(properties: Map<String, Value>) -> Schema {
+    let required: Vec<String> = properties.keys().cloned().collect();
+    json_schema!({ "type": "object", "properties": properties, "required": required })
 }
 
 /// The amounts by kind, without the kinds that are unset.
@@ -129,18 +207,9 @@ pub(super) fn set_amounts(amounts: &[Amount]) -> Counts {
 
 /// The settings with their JSON keys, oldest feature first.
 fn json_fields() -> impl Iterator<Item = (String, RoleSetting)> {
-    let mut settings = SETTINGS.to_vec();
+    let mut settings = Vec::from_iter(required().copied());
     settings.sort_by_key(|it| it.feature);
-    settings.into_iter().map(|setting| {
-        let unit = if setting.value_type == ValueType::Time {
-            "_ms"
-        } else if setting.value_type == ValueType::Weight {
-            "_milli"
-        } else {
-            ""
-        };
-        (format!("{}{unit}", setting.key), setting)
-    })
+    settings.into_iter().map(|it| (json_key(&it), it))
 }
 
 fn percent_key(setting: AmountSetting) -> String {
@@ -181,19 +250,10 @@ impl JsonSchema for RoleQuotaView {
         let percentages = AmountSetting::ALL.map(|it| (percent_key(it), ValueType::Amounts(it)));
         let mut properties = Map::new();
         for (key, value_type) in fields.chain(percentages) {
-            let schema = match value_type {
-                ValueType::Amounts(_) => generator.subschema_for::<Counts>(),
-                ValueType::Weight | ValueType::Count => generator.subschema_for::<Option<u32>>(),
-                ValueType::Integer => generator.subschema_for::<Option<i32>>(),
-                ValueType::Time => generator.subschema_for::<Option<u64>>(),
-                ValueType::Switch | ValueType::Insist => generator.subschema_for::<Option<bool>>(),
-                ValueType::Reclaim | ValueType::Band => generator.subschema_for::<Option<String>>(),
-            };
-            properties.insert(key, schema.to_value());
+            properties.insert(key, schema(value_type, generator));
         }
         let sharing = generator.subschema_for::<SharingView>();
         properties.insert("sharing".to_owned(), sharing.to_value());
-        let required: Vec<String> = properties.keys().cloned().collect();
-        json_schema!({ "type": "object", "properties": properties, "required": required })
+        object_schema(properties)
     }
 }

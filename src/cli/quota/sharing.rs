@@ -1,86 +1,109 @@
-//! Flags, text and JSON of the settings for defaults, owned nodes and usage.
+//! Derives flags, text and JSON of the optional settings from the table of settings.
 
-use clap::Args;
+use std::borrow::Cow;
+
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
-use mete_cli::output::view;
-use mete_cli::output::view::Counts;
+use mete_model::Code;
 use mete_model::quota::Kind;
-use mete_model::quota::sharing::{Sharing, SharingKey, SharingPatch};
-use mete_model::{Code, MilliCpu, Span};
+use mete_model::quota::settings::{RoleSetting, Scope, ValueType, optional};
+use mete_model::quota::sharing::{Sharing, SharingPatch};
 use mete_proto::admin::v1 as admin;
 use mete_proto::convert::{At, Faults, read_sharing};
 use mete_proto::types::v1::SharingSettings;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
 
-/// The flags for defaults, owned nodes and usage.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
-pub struct SharingFlags {
-    /// The reclaim, grace and max_band of roles in this subtree that do not set their own
-    #[arg(long, value_name = "KEY=VALUE")]
-    defaults: Vec<String>,
-    /// Drop the role's own reclaim, grace or max_band, so that the defaults apply
-    #[arg(long, value_name = "KEY")]
-    inherit: Vec<String>,
-    /// Nodes that the role owns, comma-separated; replaces the stored list
-    #[arg(long, value_name = "NAMES")]
-    nodes: Vec<String>,
-    /// How many nodes the role owns from its pool, beside the named ones
-    #[arg(long, value_name = "NUMBER")]
-    pool_nodes: Option<String>,
-    /// Label conditions that define the pool, such as rack=a; by default any node
-    #[arg(long, value_name = "CONDITION")]
-    pool: Vec<String>,
-    /// Root only: the age up to which fair share spares protected tasks; by default always
-    #[arg(long, value_name = "TIME")]
-    protect_for: Option<String>,
-    /// Root only: the half-life of past usage, by default 7d; 0 turns usage ranking off
-    #[arg(long, value_name = "TIME")]
-    usage_half_life: Option<String>,
-    /// Root only: the weight of one CPU, GiB or device in usage; by default the dominant share
-    #[arg(long, value_name = "KIND=WEIGHT")]
-    usage_weights: Vec<String>,
-    /// Root only: the node labels that name the levels of the network, narrowest first; by default
-    /// rack,zone
-    #[arg(long, value_name = "LABELS")]
-    topology: Vec<String>,
-    /// Root only: the cpu and mem that a node keeps for each free GPU, and lends to the spill band
-    #[arg(long, value_name = "KIND=AMOUNT")]
-    keep_per_gpu: Vec<String>,
-    /// Root only: warn a task once all its GPUs have been idle for this long
-    #[arg(long, value_name = "TIME")]
-    idle_gpu_warn: Option<String>,
-    /// Root only: this long after the warning, any job that waits for GPUs may preempt the task
-    #[arg(long, value_name = "TIME")]
-    idle_gpu_preempt: Option<String>,
+use super::settings::{items, json_key, object_schema, schema, value_json, value_name};
+
+/// The text of each flag that is given for an optional setting, by its key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SharingFlags(Vec<(String, String)>);
+
+fn is_list(value_type: ValueType) -> bool {
+    matches!(
+        value_type,
+        ValueType::Nodes | ValueType::Labels | ValueType::Conditions
+    )
+}
+
+fn is_table(value_type: ValueType) -> bool {
+    matches!(value_type, ValueType::Weights | ValueType::PerGpu)
+}
+
+fn flags() -> impl Iterator<Item = Arg> {
+    let flag = |key: &'static str, value_name: &'static str, help: String| {
+        let arg = Arg::new(key).long(key.replace('_', "-")).help(help);
+        arg.value_name(value_name).action(ArgAction::Append)
+    };
+    let own = optional()
+        .filter(|it| it.scope != Scope::Any)
+        .map(move |it| {
+            let scope = if it.scope == Scope::Root {
+                "Root only: "
+            } else {
+                ""
+            };
+            let arg = flag(
+                it.key,
+                value_name(it.value_type),
+                format!("{scope}{}", it.help),
+            );
+            if is_list(it.value_type) || is_table(it.value_type) {
+                arg
+            } else {
+                arg.action(ArgAction::Set)
+            }
+        });
+    let defaults =
+        "The reclaim, grace and max_band of roles in this subtree that do not set their own";
+    let inherit = "Drop the role's own reclaim, grace or max_band, so that the defaults apply";
+    let defaults = flag("defaults", "KEY=VALUE", defaults.to_owned());
+    [defaults, flag("inherit", "KEY", inherit.to_owned())]
+        .into_iter()
+        .chain(own)
+}
+
+impl Args for SharingFlags {
+    fn augment_args(command: Command) -> Command {
+        command.args(flags())
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for SharingFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let given = flags().filter_map(|flag| {
+            let key = flag.get_id().to_string();
+            let values = Vec::from_iter(matches.get_many::<String>(&key)?.cloned());
+            Some((key, values.join(",")))
+        });
+        Ok(Self(given.collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.extend(Self::from_arg_matches(matches)?.0);
+        Ok(())
+    }
 }
 
 impl SharingFlags {
     pub(super) fn sets_nodes(&self) -> bool {
-        !self.nodes.is_empty() || self.pool_nodes.is_some() || !self.pool.is_empty()
+        let mut keys = self.0.iter().map(|it| it.0.as_str());
+        keys.any(|it| matches!(it, "nodes" | "pool_nodes" | "pool"))
     }
 
     pub(super) fn add_to(&self, patch: &mut SharingPatch) -> Outcome {
-        for (key, values) in [
-            ("defaults", self.defaults.as_slice()),
-            ("inherit", self.inherit.as_slice()),
-            ("nodes", self.nodes.as_slice()),
-            ("pool_nodes", self.pool_nodes.as_slice()),
-            ("pool", self.pool.as_slice()),
-            ("protect_for", self.protect_for.as_slice()),
-            ("usage_half_life", self.usage_half_life.as_slice()),
-            ("usage_weights", self.usage_weights.as_slice()),
-            ("topology", self.topology.as_slice()),
-            ("keep_per_gpu", self.keep_per_gpu.as_slice()),
-            ("idle_gpu_warn", self.idle_gpu_warn.as_slice()),
-            ("idle_gpu_preempt", self.idle_gpu_preempt.as_slice()),
-        ] {
-            if !values.is_empty() {
-                mete_client::quota::sharing::set(patch, key, &values.join(",")).map_err(|bad| {
-                    CliError::new(Code::Usage, format!("--{}: {bad}", key.replace('_', "-")))
-                })?;
-            }
-        }
-        Ok(())
+        self.0.iter().try_for_each(|(key, text)| {
+            mete_client::quota::sharing::set(patch, key, text).map_err(|bad| {
+                CliError::new(Code::Usage, format!("--{}: {bad}", key.replace('_', "-")))
+            })
+        })
     }
 }
 
@@ -128,60 +151,59 @@ pub(super) fn read(message: Option<&SharingSettings>) -> Sharing {
 }
 
 /// A setting as its flag takes it, but with rounded times; `None` if it is unset.
-pub(super) fn text(sharing: &Sharing, key: SharingKey) -> Option<String> {
-    let time = |span: Option<Span>| span.map(|span| span.to_string());
-    let items: Vec<String> = match key {
-        SharingKey::DefaultReclaim => vec![sharing.default_reclaim?.as_str().to_owned()],
-        SharingKey::DefaultGrace => vec![time(sharing.default_grace)?],
-        SharingKey::DefaultMaxBand => vec![sharing.default_max_band?.as_str().to_owned()],
-        SharingKey::Nodes => sharing.nodes.iter().cloned().collect(),
-        SharingKey::PoolNodes => vec![sharing.pool_nodes.to_string()],
-        SharingKey::Pool => sharing.pool.iter().map(ToString::to_string).collect(),
-        SharingKey::ProtectFor => vec![time(sharing.protect_for)?],
-        SharingKey::UsageHalfLife => vec![time(sharing.usage_half_life)?],
-        SharingKey::Topology => sharing.topology.clone(),
-        SharingKey::KeepPerGpu => (sharing.keep_per_gpu.iter())
-            .map(|(kind, it)| {
-                format!(
-                    "{kind}={}",
-                    super::export::amount(kind, *it).trim_matches('"')
-                )
-            })
-            .collect(),
-        SharingKey::IdleGpuWarn => vec![time(sharing.idle_gpu_warn)?],
-        SharingKey::IdleGpuPreempt => vec![time(sharing.idle_gpu_preempt)?],
-        SharingKey::UsageWeights => (sharing.usage_weights.iter())
-            .map(|(kind, milli)| format!("{kind}={}", MilliCpu(*milli)))
-            .collect(),
-    };
-    sharing.has(key).then(|| items.join(","))
+pub(super) fn text(sharing: &Sharing, setting: &RoleSetting) -> Option<String> {
+    Some(items(&setting.value_in(sharing)?).join(","))
 }
 
 /// The name and text of each setting that is set.
 pub(super) fn lines(sharing: &Sharing) -> Vec<(&'static str, String)> {
-    let keys = SharingKey::ALL.iter();
-    keys.filter_map(|key| Some((key.name(), text(sharing, *key)?)))
-        .collect()
+    let lines = optional().filter_map(|it| Some((it.key, text(sharing, it)?)));
+    lines.collect()
 }
 
-view! {
-    struct SharingView(sharing: &Sharing) {
-        default_reclaim: Option<String> = text(sharing, SharingKey::DefaultReclaim),
-        default_grace_ms: Option<u64> = sharing.default_grace.map(|span| span.0),
-        default_max_band: Option<String> = text(sharing, SharingKey::DefaultMaxBand),
-        inherited: Vec<String> = sharing.inherited.iter().map(|it| it.name().to_owned()).collect(),
-        explicit: Vec<String> = sharing.explicit.iter().map(|it| it.name().to_owned()).collect(),
-        nodes: Vec<String> = sharing.nodes.iter().cloned().collect(),
-        pool_nodes: u32 = sharing.pool_nodes,
-        pool: Vec<String> = sharing.pool.iter().map(ToString::to_string).collect(),
-        protect_for_ms: Option<u64> = sharing.protect_for.map(|span| span.0),
-        usage_half_life_ms: Option<u64> = sharing.usage_half_life.map(|span| span.0),
-        usage_weights_milli: Counts =
-            sharing.usage_weights.iter().map(|(kind, it)| (kind.to_string(), *it)).collect(),
-        topology: Vec<String> = sharing.topology.clone(),
-        keep_per_gpu: Counts =
-            sharing.keep_per_gpu.iter().map(|(kind, it)| (kind.to_string(), *it)).collect(),
-        idle_gpu_warn_ms: Option<u64> = sharing.idle_gpu_warn.map(|span| span.0),
-        idle_gpu_preempt_ms: Option<u64> = sharing.idle_gpu_preempt.map(|span| span.0),
+/// The optional settings as a JSON object.
+#[derive(Clone, Debug, Serialize)]
+#[serde(transparent)]
+pub struct SharingView(Map<String, Value>);
+
+/// The keys that list which of a role's settings are not its own, and which are.
+const ORIGINS: [&str; 2] = ["inherited", "explicit"];
+
+impl SharingView {
+    pub(super) fn new(sharing: &Sharing) -> Self {
+        let settings = optional().map(|setting| {
+            let unset = || match setting.value_type {
+                it if is_list(it) => json!([]),
+                it if is_table(it) => json!({}),
+                it => (it == ValueType::Count).then_some(0).into(),
+            };
+            let value = setting.value_in(sharing).map_or_else(unset, value_json);
+            (json_key(setting), value)
+        });
+        let origins = ORIGINS
+            .into_iter()
+            .zip([&sharing.inherited, &sharing.explicit]);
+        let origins =
+            origins.map(|(key, it)| (key.to_owned(), it.iter().map(|it| it.name()).collect()));
+        Self(settings.chain(origins).collect())
+    }
+}
+
+impl JsonSchema for SharingView {
+    fn schema_name() -> Cow<'static, str> {
+        "SharingView".into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        let settings = optional().map(|it| (json_key(it), it.value_type));
+        let origins = ORIGINS.map(|key| (key.to_owned(), ValueType::Labels));
+        let properties =
+            settings
+                .chain(origins)
+                .map(|(key, value_type)| match value_type == ValueType::Count {
+                    true => (key, generator.subschema_for::<u32>().to_value()),
+                    false => (key, schema(value_type, generator)),
+                });
+        object_schema(properties.collect())
     }
 }

@@ -5,7 +5,7 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::objects::{ROOT, role_of, root_row};
 use mete_cli::output::view::Counts;
 use mete_cli::output::{Listing, Table, View, display, note, view};
-use mete_model::quota::settings::{SETTINGS, SettingValue, ValueType};
+use mete_model::quota::settings::{SettingValue, ValueType, required};
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::{Filter, Kind, Object, Role};
 use mete_proto::convert::read_scalar_settings;
@@ -129,7 +129,7 @@ fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
     scalars.patch.grace.get_or_insert(Span::ZERO);
     let sharing = sharing::read(quota.sharing.as_deref());
     let mut lines = vec![("role", role.path.clone())];
-    lines.extend(SETTINGS.iter().filter_map(|setting| {
+    lines.extend(required().filter_map(|setting| {
         let text = match (setting.value_type, scalars.get(setting)) {
             (ValueType::Amounts(amounts), _) => amounts_text(amounts_of(amounts, quota)),
             (ValueType::Insist, _) => insist.clone(),

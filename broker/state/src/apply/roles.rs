@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use mete_model::constraints::{MOST_CONSTRAINTS, NODE, Predicate};
 use mete_model::quota::settings::{
-    QUOTAS, SETTINGS, SettingValue, SettingsPatch, required_feature,
+    QUOTAS, Scope, SettingValue, SettingsPatch, required, required_feature,
 };
-use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey, SharingPatch};
+use mete_model::quota::sharing::{Inheritable, Sharing, SharingPatch};
 use mete_model::quota::{
     HUNDRED_PERCENT, Kind, Percentages, RoleExtras, RolePatch, RoleQuota, RootQuota,
 };
@@ -231,14 +231,18 @@ fn check_sharing(
     sharing: &SharingPatch,
     faults: &mut Faults,
 ) {
-    let field = |key: SharingKey| format!("{role}: {}", key.name());
-    for key in sharing.keys() {
-        if let Some(fault) = key.misplaced(patch.is_none()) {
-            faults.add(field(key), fault);
+    for setting in sharing.settings() {
+        let field = format!("{role}: {}", setting.key);
+        match (setting.scope, patch) {
+            (Scope::Role, None) => faults.add(field.clone(), "needs a role"),
+            (Scope::Root, Some(_)) => faults.add(field.clone(), "applies only to the root, '/'"),
+            (Scope::Role | Scope::Root | Scope::Any, _) => {}
+        }
+        if let Some(value) = setting.value_in(&sharing.set) {
+            check_value(&value, &field, faults);
         }
     }
-    let set = &sharing.set;
-    for setting in &set.inherited {
+    for setting in &sharing.set.inherited {
         let fault = match patch {
             None => "needs a role".to_owned(),
             Some(it) if setting.is_set_by(it) => {
@@ -248,69 +252,69 @@ fn check_sharing(
         };
         faults.add(format!("{role}: inherit"), fault);
     }
-    for (key, span) in [
-        (SharingKey::DefaultGrace, set.default_grace),
-        (SharingKey::ProtectFor, set.protect_for),
-        (SharingKey::UsageHalfLife, set.usage_half_life),
-        (SharingKey::IdleGpuWarn, set.idle_gpu_warn),
-        (SharingKey::IdleGpuPreempt, set.idle_gpu_preempt),
-    ] {
-        if span > Some(MAX_QUOTA_SPAN) {
-            faults.add(field(key), format!("must be at most {MAX_QUOTA_SPAN}"));
+}
+
+fn check_value(value: &SettingValue, field: &str, faults: &mut Faults) {
+    match value {
+        SettingValue::Time(span) | SettingValue::Delay(span) if *span > MAX_QUOTA_SPAN => {
+            faults.add(field, format!("must be at most {MAX_QUOTA_SPAN}"));
         }
-    }
-    check_placement(set, field, faults);
-    faults.list(&field(SharingKey::Nodes), set.nodes.len(), NAMED_NODES);
-    for bad in set.nodes.iter().filter_map(|it| check_node_name(it).err()) {
-        faults.add(field(SharingKey::Nodes), bad.to_string());
-    }
-    faults.list(&field(SharingKey::Pool), set.pool.len(), MOST_CONSTRAINTS);
-    let (weights, name) = (&set.usage_weights, field(SharingKey::UsageWeights));
-    faults.list(&name, weights.len(), KINDS_OF_A_ROLE);
-    let allowed = 1..=u64::from(LARGEST_WEIGHT_MILLI);
-    if weights
-        .values()
-        .max()
-        .is_some_and(|it| !allowed.contains(it))
-    {
-        let max = LARGEST_WEIGHT_MILLI / 1000;
-        faults.add(name, format!("must be at most {max}, and not all 0"));
+        SettingValue::Delay(span) if *span < Span::seconds(1) => {
+            faults.add(field, "must be at least 1s");
+        }
+        SettingValue::Nodes(names) => {
+            faults.list(field, names.len(), NAMED_NODES);
+            for bad in names.iter().filter_map(|it| check_node_name(it).err()) {
+                faults.add(field, bad.to_string());
+            }
+        }
+        SettingValue::Conditions(all) => faults.list(field, all.len(), MOST_CONSTRAINTS),
+        SettingValue::Labels(labels) => check_levels(labels, field, faults),
+        SettingValue::Weights(weights) => {
+            faults.list(field, weights.len(), KINDS_OF_A_ROLE);
+            let allowed = 1..=u64::from(LARGEST_WEIGHT_MILLI);
+            if !weights
+                .values()
+                .max()
+                .is_some_and(|it| allowed.contains(it))
+            {
+                let max = LARGEST_WEIGHT_MILLI / 1000;
+                faults.add(field, format!("must be at most {max}, and not all 0"));
+            }
+        }
+        SettingValue::PerGpu(kept) => {
+            if kept
+                .keys()
+                .any(|it| !matches!(it, Kind::Cpu | Kind::Memory))
+            {
+                faults.add(field, "takes only cpu and mem");
+            }
+        }
+        SettingValue::Weight(_)
+        | SettingValue::Integer(_)
+        | SettingValue::Count(_)
+        | SettingValue::Time(_)
+        | SettingValue::Delay(_)
+        | SettingValue::Switch(_)
+        | SettingValue::Reclaim(_)
+        | SettingValue::Band(_)
+        | SettingValue::Insist(_) => {}
     }
 }
 
-/// Checks the settings for topology and GPUs.
-fn check_placement(set: &Sharing, field: impl Fn(SharingKey) -> String, faults: &mut Faults) {
+fn check_levels(labels: &[String], field: &str, faults: &mut Faults) {
     const MAX_LEVELS: usize = 10;
-    let name = field(SharingKey::Topology);
-    faults.list(&name, set.topology.len(), MAX_LEVELS);
+    faults.list(field, labels.len(), MAX_LEVELS);
     let mut seen = std::collections::BTreeSet::new();
-    for label in set.topology.iter().take(MAX_LEVELS) {
-        if label == NODE
-            || !label
-                .parse::<Predicate>()
-                .is_ok_and(|it| it.label == *label)
-        {
-            faults.add(
-                name.clone(),
-                format!("'{label:.80}' is not a label that nodes share, such as rack"),
-            );
+    for label in labels.iter().take(MAX_LEVELS) {
+        let is_label = label
+            .parse::<Predicate>()
+            .is_ok_and(|it| it.label == *label);
+        if label == NODE || !is_label {
+            let fault = format!("'{label:.80}' is not a label that nodes share, such as rack");
+            faults.add(field, fault);
         } else if !seen.insert(label) {
-            faults.add(name.clone(), format!("'{label}' is given twice"));
-        }
-    }
-    if set
-        .keep_per_gpu
-        .keys()
-        .any(|it| !matches!(it, Kind::Cpu | Kind::Memory))
-    {
-        faults.add(field(SharingKey::KeepPerGpu), "takes only cpu and mem");
-    }
-    for (key, span) in [
-        (SharingKey::IdleGpuWarn, set.idle_gpu_warn),
-        (SharingKey::IdleGpuPreempt, set.idle_gpu_preempt),
-    ] {
-        if span.is_some_and(|it| it < Span::seconds(1)) {
-            faults.add(field(key), "must be at least 1s");
+            faults.add(field, format!("'{label}' is given twice"));
         }
     }
 }
@@ -397,7 +401,7 @@ fn check_ranges(role: &str, patch: &RolePatch, faults: &mut Faults) {
 
 fn check_durations(role: &RolePath, settings: &SettingsPatch, faults: &mut Faults) {
     let Span(max) = MAX_QUOTA_SPAN;
-    for setting in SETTINGS {
+    for setting in required() {
         if let Some(SettingValue::Time(Span(span))) = settings.get(setting)
             && span > max
         {

@@ -1,6 +1,6 @@
 //! Tests subtree defaults, owned nodes and recent usage.
 
-use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey};
+use mete_model::quota::sharing::{Inheritable, Sharing};
 use mete_model::quota::{Kind, ReclaimPolicy, RolePatch};
 use mete_model::{Code, Span, TaskPhase, Timestamp};
 use mete_state::command::Launch;
@@ -137,7 +137,7 @@ fn nearest_default_wins() {
         ["guarantee", "guarantee", "never", "never"]
     );
     let mut change = ChangeRoles::default();
-    change.root_sharing.unset.insert(SharingKey::DefaultReclaim);
+    change.root_sharing.unset.insert("defaults.reclaim");
     pass(cluster, Command::ChangeRoles(change));
     assert_eq!(
         policies(cluster),

@@ -2,7 +2,7 @@
 //! preemption costs and ticket revisions.
 
 use mete_model::PreemptionCost;
-use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey};
+use mete_model::quota::sharing::{Inheritable, Sharing};
 use mete_state::NodeOwner;
 use mete_state::command::TicketRevision;
 use mete_state::recent_usage::{RoleUsage, UsageDecay};
@@ -36,7 +36,7 @@ pub(super) fn samples() -> [(&'static str, Stamped); 3] {
     let rng = &mut Generator::new(3);
     let mut roles = extras::command().command;
     if let Command::ChangeRoles(change) = &mut roles {
-        change.root_sharing.unset.insert(SharingKey::ProtectFor);
+        change.root_sharing.unset.insert("protect_for");
         for patch in change.extras.roles.values_mut() {
             patch.sharing.set = sharing();
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mete_common::suggest::nearest;
 use mete_common::text_file::{DeTable, Mistakes, Parser, Value, in_order, named};
 use mete_model::policy::{Key, Policy, Scope, ScopeKind};
-use mete_model::quota::settings::SETTINGS;
+use mete_model::quota::settings::required;
 
 use super::values;
 use crate::quota::{self, Change};
@@ -159,7 +159,7 @@ fn header(kind: ScopeKind) -> &'static str {
 
 /// The error for a key that this table cannot have, with what was probably meant.
 fn misplaced(scope: &Scope, name: &str, value: &Value<'_>) -> String {
-    if scope.kind == ScopeKind::Role && SETTINGS.iter().any(|it| it.key == name) {
+    if scope.kind == ScopeKind::Role && required().any(|it| it.key == name) {
         return format!("a role's {name} is a quota setting; put it under [quota.{scope}]");
     }
     if let Some(key) = Key::named(name) {

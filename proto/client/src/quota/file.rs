@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 
 use mete_common::text_file::{DeTable, Mistakes, Parser, Value, boolean, in_order, named, plain};
 use mete_common::values::{self, QuotaValue};
-use mete_model::quota::settings::{AmountSetting, RoleSetting, SETTINGS, SettingValue, ValueType};
+use mete_model::RolePath;
+use mete_model::quota::settings::{
+    AmountSetting, RoleSetting, Scope, SettingValue, ValueType, required,
+};
 use mete_model::quota::{AmountsPatch, Kind};
-use mete_model::{RolePath, Span};
 
 use super::{Change, RoleChange, sharing};
 use crate::calendar::{self, Draft};
@@ -96,16 +98,15 @@ pub fn calendar(
 fn role(mistakes: &mut Mistakes<'_>, table: &DeTable<'_>) -> Option<RoleChange> {
     let mut role = RoleChange::default();
     let mut removed = false;
-    let keys: Vec<&str> = SETTINGS
-        .iter()
+    let keys: Vec<&str> = required()
         .map(|it| it.key)
-        .chain(sharing::ROLE_KEYS)
+        .chain(sharing::keys(Scope::Role))
         .chain(["remove"])
         .collect();
     mistakes.keys(table, &keys, |_, key, value| {
-        match SETTINGS.iter().find(|it| it.key == key) {
+        match required().find(|it| it.key == key) {
             Some(setting) => read_setting(value, setting, &mut role)?,
-            None if sharing::ROLE_KEYS.contains(&key) => {
+            None if sharing::keys(Scope::Role).contains(&key) => {
                 sharing::set(&mut role.settings.extras.sharing, key, &flag_text(value)?)?;
             }
             None if key == "remove" => removed = boolean(value)?,
@@ -121,21 +122,13 @@ fn read_setting(
     setting: &RoleSetting,
     role: &mut RoleChange,
 ) -> Result<(), String> {
-    let text = || plain(value.get_ref());
-    let not_whole = "expected a whole number";
-    let parsed = match setting.value_type {
-        ValueType::Amounts(amounts) => return entries(value, amounts, role),
-        ValueType::Weight => SettingValue::Weight(values::weight(&text()?)?),
-        ValueType::Integer => SettingValue::Integer(text()?.parse::<i32>().map_err(|_| not_whole)?),
-        ValueType::Count => SettingValue::Count(text()?.parse::<u32>().map_err(|_| not_whole)?),
-        // The master bounds these times, not the length of a scenario.
-        ValueType::Time => {
-            SettingValue::Time(text()?.parse::<Span>().map_err(|error| error.to_string())?)
-        }
-        ValueType::Switch => SettingValue::Switch(boolean(value)?),
-        ValueType::Reclaim => SettingValue::Reclaim(values::reclaim_policy(&text()?)?),
-        ValueType::Band => SettingValue::Band(values::band(&text()?)?),
-        ValueType::Insist => SettingValue::Insist(values::insist(&text()?)?),
+    if let ValueType::Amounts(amounts) = setting.value_type {
+        return entries(value, amounts, role);
+    }
+    let parsed = if setting.value_type == ValueType::Switch {
+        SettingValue::Switch(boolean(value)?)
+    } else {
+        sharing::parse(setting.value_type, &plain(value.get_ref())?)?
     };
     role.settings.set(setting, parsed);
     Ok(())
@@ -146,10 +139,10 @@ fn read_setting(
 /// # Errors
 /// The first error in the table.
 pub fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
-    let form = "expected keys such as overcommit = true, insist = true, count = { licence = 10 }, \
-                defaults = { reclaim = \"never\" }, protect_for = \"1d\", usage_half_life = \"7d\", \
-                usage_weights = { gpu = 1 }, topology = [\"rack\"], keep_per_gpu = { cpu = 4 }, \
-                idle_gpu_warn = \"30m\" or idle_gpu_preempt = \"30m\"";
+    let form = &format!(
+        "expected keys such as overcommit = true, insist = true, count = {{ licence = 10 }}, {}",
+        sharing::keys(Scope::Root).join(", ")
+    );
     let root = &mut change.root;
     for (key, value) in value.get_ref().as_table().ok_or(form)? {
         let key: &str = key.get_ref().as_ref();
@@ -164,7 +157,7 @@ pub fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
                     root.counted.insert(kind, amount);
                 }
             }
-            _ if sharing::ROOT_KEYS.contains(&key) => {
+            _ if sharing::keys(Scope::Root).contains(&key) => {
                 sharing::set(&mut change.root_sharing, key, &flag_text(value)?)
                     .map_err(|error| format!("{key}: {error}"))?;
             }

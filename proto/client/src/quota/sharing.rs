@@ -1,26 +1,20 @@
-//! Parses the settings for defaults, owned nodes and usage, which flags and files spell alike.
+//! Parses the values of settings, which flags and files spell alike.
 
-use mete_common::values;
+use mete_common::{hostlist, values};
 use mete_model::Span;
 use mete_model::constraints::Predicate;
-use mete_model::quota::Kind;
-use mete_model::quota::sharing::{Inheritable, Sharing, SharingKey, SharingPatch};
+use mete_model::quota::settings::{Scope, SettingValue, ValueType, optional};
+use mete_model::quota::sharing::{Inheritable, SharingPatch};
+use mete_model::quota::{Amounts, Kind};
 use mete_model::text::check_node_name;
 
-/// The keys of a role's table.
-pub const ROLE_KEYS: [&str; 5] = ["defaults", "inherit", "nodes", "pool_nodes", "pool"];
-
-/// The keys of the root's table.
-pub const ROOT_KEYS: [&str; 8] = [
-    "defaults",
-    "protect_for",
-    "usage_half_life",
-    "usage_weights",
-    "topology",
-    "keep_per_gpu",
-    "idle_gpu_warn",
-    "idle_gpu_preempt",
-];
+/// The keys for the optional settings of a role, or of the root.
+#[must_use]
+pub fn keys(scope: Scope) -> Vec<&'static str> {
+    let own = optional().filter(|it| it.scope == scope).map(|it| it.key);
+    let inherit = (scope == Scope::Role).then_some("inherit");
+    ["defaults"].into_iter().chain(inherit).chain(own).collect()
+}
 
 /// Adds one key to `patch`. Lists and tables are comma-separated, and `none` unsets a setting.
 ///
@@ -55,74 +49,80 @@ pub fn set(patch: &mut SharingPatch, key: &str, text: &str) -> Result<(), String
             }
         }
         _ => {
-            let key = SharingKey::named(key).ok_or_else(|| format!("unknown setting '{key}'"))?;
-            patch.put(key, &parse(key, text)?);
+            let setting = optional().find(|it| it.key == key);
+            let setting = setting.ok_or_else(|| format!("unknown setting '{key}'"))?;
+            let value = (text != "none").then(|| parse(setting.value_type, text));
+            patch.put(setting, value.transpose()?);
         }
     }
     Ok(())
 }
 
-/// Settings in which only `key` has a value.
-fn parse(key: SharingKey, text: &str) -> Result<Sharing, String> {
-    let mut it = Sharing::default();
-    if text == "none" {
-        return Ok(it);
+/// Reads a value other than amounts.
+///
+/// # Errors
+/// The text is no such value.
+pub fn parse(value_type: ValueType, text: &str) -> Result<SettingValue, String> {
+    use SettingValue as V;
+    let (items, not_whole) = (text.split(','), "expected a whole number");
+    Ok(match value_type {
+        ValueType::Amounts(_) => return Err("expected amounts".to_owned()),
+        ValueType::Weight => V::Weight(values::weight(text)?),
+        ValueType::Integer => V::Integer(text.parse().map_err(|_| not_whole)?),
+        ValueType::Count => V::Count(text.parse().map_err(|_| not_whole)?),
+        // The master bounds these times, not the length of a scenario.
+        ValueType::Time => V::Time(text.parse::<Span>().map_err(|bad| bad.to_string())?),
+        ValueType::Delay => {
+            V::Delay(values::some_time(text).map_err(|bad| format!("{bad}; none turns it off"))?)
+        }
+        ValueType::Switch => V::Switch(text.parse().map_err(|_| "expected true or false")?),
+        ValueType::Reclaim => V::Reclaim(values::reclaim_policy(text)?),
+        ValueType::Band => V::Band(values::band(text)?),
+        ValueType::Insist => V::Insist(values::insist(text)?),
+        ValueType::Labels => V::Labels(items.map(|it| it.trim().to_owned()).collect()),
+        ValueType::Nodes if text.parse::<u32>().is_ok() => {
+            let fault = "expected node names; a number belongs in --pool-nodes or pool_nodes";
+            return Err(fault.to_owned());
+        }
+        ValueType::Nodes => {
+            let names = match text.contains('[') {
+                true => hostlist::expand(text)?,
+                false => items.map(str::to_owned).collect(),
+            };
+            let names = names
+                .into_iter()
+                .map(|it| check_node_name(&it).map(|()| it));
+            V::Nodes(
+                names
+                    .collect::<Result<_, _>>()
+                    .map_err(|bad| bad.to_string())?,
+            )
+        }
+        ValueType::Conditions => {
+            let conditions = items.map(|it| it.parse::<Predicate>().map_err(|bad| bad.to_string()));
+            V::Conditions(conditions.collect::<Result<_, _>>()?)
+        }
+        ValueType::Weights => V::Weights(items.map(kind_weight).collect::<Result<_, _>>()?),
+        ValueType::PerGpu => V::PerGpu(per_gpu(text)?),
+    })
+}
+
+fn kind_weight(entry: &str) -> Result<(Kind, u64), String> {
+    let form = "expected KIND=WEIGHT, such as gpu=10";
+    let (kind, weight) = entry.split_once('=').ok_or(form)?;
+    let weight = u64::from(values::weight(weight)?);
+    Ok((values::quota_kind(kind)?, weight))
+}
+
+fn per_gpu(text: &str) -> Result<Amounts, String> {
+    let mut kept = Amounts::new();
+    for entry in text.split(',') {
+        let form = "expected amounts such as cpu=4,mem=32GiB, or none";
+        let (kind, amount) = values::quota_amount(entry.trim()).map_err(|_| form)?;
+        if kind == Kind::Memory && amount.is_some_and(|it| (1..1 << 20).contains(&it)) {
+            return Err("mem needs a unit, such as 32GiB".to_owned());
+        }
+        kept.extend(amount.filter(|it| *it > 0).map(|it| (kind, it)));
     }
-    let time = || text.parse::<Span>().map_err(|bad| bad.to_string());
-    let idle_time = || values::some_time(text).map_err(|bad| format!("{bad}; none turns it off"));
-    match key {
-        SharingKey::DefaultReclaim => it.default_reclaim = Some(values::reclaim_policy(text)?),
-        SharingKey::DefaultGrace => it.default_grace = Some(time()?),
-        SharingKey::DefaultMaxBand => it.default_max_band = Some(values::band(text)?),
-        SharingKey::ProtectFor => it.protect_for = Some(time()?),
-        SharingKey::UsageHalfLife => it.usage_half_life = Some(time()?),
-        SharingKey::IdleGpuWarn => it.idle_gpu_warn = Some(idle_time()?),
-        SharingKey::IdleGpuPreempt => it.idle_gpu_preempt = Some(idle_time()?),
-        SharingKey::Topology => {
-            it.topology = text.split(',').map(|it| it.trim().to_owned()).collect()
-        }
-        SharingKey::KeepPerGpu => {
-            for entry in text.split(',') {
-                let form = "expected amounts such as cpu=4,mem=32GiB, or none";
-                let (kind, amount) = values::quota_amount(entry.trim()).map_err(|_| form)?;
-                if kind == Kind::Memory && amount.is_some_and(|it| (1..1 << 20).contains(&it)) {
-                    return Err("mem needs a unit, such as 32GiB".to_owned());
-                }
-                it.keep_per_gpu
-                    .extend(amount.filter(|it| *it > 0).map(|it| (kind, it)));
-            }
-        }
-        SharingKey::PoolNodes => {
-            it.pool_nodes = text.parse::<u32>().map_err(|_| "expected a whole number")?;
-        }
-        SharingKey::Nodes if text.parse::<u32>().is_ok() => {
-            return Err(
-                "expected node names; a number belongs in --pool-nodes or pool_nodes".into(),
-            );
-        }
-        SharingKey::Nodes => {
-            for name in text.split(',') {
-                check_node_name(name).map_err(|bad| bad.to_string())?;
-                it.nodes.insert(name.to_owned());
-            }
-        }
-        SharingKey::Pool => {
-            for condition in text.split(',') {
-                it.pool.push(
-                    condition
-                        .parse::<Predicate>()
-                        .map_err(|bad| bad.to_string())?,
-                );
-            }
-        }
-        SharingKey::UsageWeights => {
-            for entry in text.split(',') {
-                let form = "expected KIND=WEIGHT, such as gpu=10";
-                let (kind, weight) = entry.split_once('=').ok_or(form)?;
-                let weight = u64::from(values::weight(weight)?);
-                it.usage_weights.insert(values::quota_kind(kind)?, weight);
-            }
-        }
-    }
-    Ok(it)
+    Ok(kept)
 }

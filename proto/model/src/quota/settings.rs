@@ -1,10 +1,13 @@
-//! The table of role settings. Flags, file keys, output, feature levels and the rights of a
+//! The table of the settings of roles and of the root. Flags, file keys, output, feature levels and the rights of a
 //! subtree's operator all follow from [`SETTINGS`].
 
-use super::sharing::SharingPatch;
+use std::collections::BTreeSet;
+
+use super::sharing::{Sharing, SharingPatch};
 use super::{
     Amounts, AmountsPatch, Band, ExtrasChange, ExtrasPatch, Insist, ReclaimPolicy, RolePatch,
 };
+use crate::constraints::Predicate;
 use crate::time::Span;
 
 /// A group of settings that every master must support before one can be set.
@@ -42,18 +45,42 @@ const PLACEMENT: Feature = Feature {
 macro_rules! scalar {
     ($key:literal, $type:ident, $part:ident.$field:ident, $feature:expr) => {
         RoleSetting {
-            get: |settings| settings.$part.$field.map(SettingValue::$type),
-            set: |settings, value| {
-                if let SettingValue::$type(value) = value {
-                    settings.$part.$field = Some(value);
-                }
+            field: Field::Patch {
+                get: |settings| settings.$part.$field.map(SettingValue::$type),
+                set: |settings, value| {
+                    if let SettingValue::$type(value) = value {
+                        settings.$part.$field = Some(value);
+                    }
+                },
             },
             ..RoleSetting::new($key, ValueType::$type, $feature)
         }
     };
 }
 
-/// Every role setting.
+/// A row that can be unset: key, [`ValueType`], field of [`Sharing`], feature and [`Scope`].
+macro_rules! optional {
+    ($key:literal, $type:ident, $field:ident, $feature:expr, $scope:ident) => {
+        RoleSetting {
+            scope: Scope::$scope,
+            field: Field::Sharing {
+                get: |it| {
+                    let value = Option::from(it.$field.clone()).map(SettingValue::$type);
+                    value.filter(|_| it.$field != Sharing::default().$field)
+                },
+                set: |it, value| {
+                    it.$field = match value {
+                        Some(SettingValue::$type(value)) => value.into(),
+                        _ => Default::default(),
+                    };
+                },
+            },
+            ..RoleSetting::new($key, ValueType::$type, $feature)
+        }
+    };
+}
+
+/// Every setting.
 pub const SETTINGS: &[RoleSetting] = &[
     RoleSetting::amounts(AmountSetting::Guarantee)
         .help("Resources that the role owns; the unused part is lent and reclaimed within --grace")
@@ -99,7 +126,65 @@ pub const SETTINGS: &[RoleSetting] = &[
         .help("Make a backfill reservation for a claim that has waited this long"),
     scalar!("reserve_depth", Count, patch.reserve_depth, QUOTAS)
         .help("Maximum backfill reservations among its claims that compete for the same nodes"),
+    optional!("defaults.reclaim", Reclaim, default_reclaim, SHARING, Any),
+    optional!("defaults.grace", Time, default_grace, SHARING, Any),
+    optional!("defaults.max_band", Band, default_max_band, SHARING, Any),
+    optional!("nodes", Nodes, nodes, SHARING, Role)
+        .help("Nodes that the role owns, comma-separated; replaces the stored list"),
+    optional!("pool_nodes", Count, pool_nodes, SHARING, Role)
+        .help("How many nodes the role owns from its pool, beside the named ones"),
+    optional!("pool", Conditions, pool, SHARING, Role)
+        .help("Label conditions that define the pool, such as rack=a; by default any node"),
+    optional!("protect_for", Time, protect_for, SHARING, Root)
+        .help("the age up to which fair share spares protected tasks; by default always"),
+    optional!("usage_half_life", Time, usage_half_life, SHARING, Root)
+        .help("the half-life of past usage, by default 7d; 0 turns usage ranking off"),
+    optional!("usage_weights", Weights, usage_weights, SHARING, Root)
+        .help("the weight of one CPU, GiB or device in usage; by default the dominant share"),
+    optional!("topology", Labels, topology, PLACEMENT, Root).help(
+        "the node labels that name the levels of the network, narrowest first; by default rack,zone",
+    ),
+    optional!("keep_per_gpu", PerGpu, keep_per_gpu, PLACEMENT, Root)
+        .help("the cpu and mem that a node keeps for each free GPU, and lends to the spill band"),
+    optional!("idle_gpu_warn", Delay, idle_gpu_warn, PLACEMENT, Root)
+        .help("warn a task once all its GPUs have been idle for this long"),
+    optional!("idle_gpu_preempt", Delay, idle_gpu_preempt, PLACEMENT, Root)
+        .help("this long after the warning, any job that waits for GPUs may preempt the task"),
 ];
+
+/// The rows that every role has a value for.
+pub fn required() -> impl Iterator<Item = &'static RoleSetting> {
+    SETTINGS.iter().filter(|it| !it.is_optional())
+}
+
+/// The rows that can be unset. [`Sharing`] holds them.
+pub fn optional() -> impl Iterator<Item = &'static RoleSetting> {
+    SETTINGS.iter().filter(|it| it.is_optional())
+}
+
+/// Who can have a setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// A role.
+    Role,
+    /// The root.
+    Root,
+    /// Both.
+    Any,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Field {
+    Amounts,
+    Patch {
+        get: fn(&SettingsPatch) -> Option<SettingValue>,
+        set: fn(&mut SettingsPatch, SettingValue),
+    },
+    Sharing {
+        get: fn(&Sharing) -> Option<SettingValue>,
+        set: fn(&mut Sharing, Option<SettingValue>),
+    },
+}
 
 /// A row of [`SETTINGS`].
 #[derive(Clone, Copy, Debug)]
@@ -120,11 +205,33 @@ pub struct RoleSetting {
     pub is_listed_on_creation: bool,
     /// Whether a subtree's operator may set it. It must not affect roles outside the subtree.
     pub is_delegated: bool,
-    get: fn(&SettingsPatch) -> Option<SettingValue>,
-    set: fn(&mut SettingsPatch, SettingValue),
+    /// Who can have it.
+    pub scope: Scope,
+    field: Field,
 }
 
 impl RoleSetting {
+    /// Whether it can be unset.
+    #[must_use]
+    pub fn is_optional(&self) -> bool {
+        matches!(self.field, Field::Sharing { .. })
+    }
+
+    /// Its value, if it is optional and set.
+    #[must_use]
+    pub fn value_in(&self, sharing: &Sharing) -> Option<SettingValue> {
+        match self.field {
+            Field::Sharing { get, .. } => get(sharing),
+            Field::Amounts | Field::Patch { .. } => None,
+        }
+    }
+
+    pub(super) fn store_in(&self, sharing: &mut Sharing, value: Option<SettingValue>) {
+        if let Field::Sharing { set, .. } = self.field {
+            set(sharing, value);
+        }
+    }
+
     const fn new(key: &'static str, value_type: ValueType, feature: Feature) -> Self {
         Self {
             key,
@@ -135,8 +242,8 @@ impl RoleSetting {
             on_text: "yes",
             is_listed_on_creation: false,
             is_delegated: false,
-            get: |_| None,
-            set: |_, _| {},
+            scope: Scope::Role,
+            field: Field::Amounts,
         }
     }
 
@@ -207,7 +314,7 @@ macro_rules! value_types {
         }
 
         /// The value of a setting other than amounts.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum SettingValue {
             $($(#[$doc])* $name($type),)*
         }
@@ -231,6 +338,18 @@ value_types! {
     Band(Band),
     /// The value of `insist`.
     Insist(Insist),
+    /// A duration of at least a second.
+    Delay(Span),
+    /// Names of nodes.
+    Nodes(BTreeSet<String>),
+    /// Names of node labels.
+    Labels(Vec<String>),
+    /// Conditions on a node's labels.
+    Conditions(Vec<Predicate>),
+    /// A weight for each kind, in thousandths.
+    Weights(Amounts),
+    /// CPUs and memory.
+    PerGpu(Amounts),
 }
 
 /// Both parts of a change to one role.
@@ -246,13 +365,18 @@ impl SettingsPatch {
     /// Returns `None` if the setting is unchanged or has amounts.
     #[must_use]
     pub fn get(&self, setting: &RoleSetting) -> Option<SettingValue> {
-        (setting.get)(self)
+        match setting.field {
+            Field::Patch { get, .. } => get(self),
+            Field::Amounts | Field::Sharing { .. } => setting.value_in(&self.extras.sharing.set),
+        }
     }
 
     /// Sets a value, which must have the setting's type.
     pub fn set(&mut self, setting: &RoleSetting, value: SettingValue) {
-        (setting.set)(self, value);
-        debug_assert_eq!(self.get(setting), Some(value), "{}", setting.key);
+        match setting.field {
+            Field::Patch { set, .. } => set(self, value),
+            Field::Amounts | Field::Sharing { .. } => self.extras.sharing.put(setting, Some(value)),
+        }
     }
 
     /// The amounts and the percentages of a setting.
@@ -285,24 +409,23 @@ impl SettingsPatch {
 /// The newest feature that a change needs beyond [`QUOTAS`].
 #[must_use]
 pub fn required_feature(change: &ExtrasChange, root: &SharingPatch) -> Option<Feature> {
-    let has_sharing = !root.is_empty() || change.roles.values().any(|it| !it.sharing.is_empty());
+    let patches = || change.roles.values().map(|it| &*it.sharing).chain([root]);
+    let has_sharing = patches().any(|it| !it.is_empty());
     let features = change.roles.values().flat_map(|extras| {
         let settings = SettingsPatch {
             extras: extras.clone(),
             ..SettingsPatch::default()
         };
-        SETTINGS
-            .iter()
-            .filter_map(move |it| settings.get(it).map(|_| it.feature))
+        required().filter_map(move |it| settings.get(it).map(|_| it.feature))
     });
-    // Percentages and the root's `insist` have no rows of their own.
+    // Percentages, `inherit` and the root's `insist` have no rows of their own.
     features
         .chain((!change.is_empty()).then_some(INSIST_AND_PERCENTAGES))
         .chain(has_sharing.then_some(SHARING))
         .chain(
-            root.keys()
-                .any(|it| it >= super::sharing::SharingKey::Topology)
-                .then_some(PLACEMENT),
+            patches()
+                .flat_map(SharingPatch::settings)
+                .map(|it| it.feature),
         )
         .max()
 }

@@ -1,9 +1,8 @@
-//! The settings for subtree defaults, owned nodes, fair share over time, topology and GPUs.
-//!
-//! Unlike those in [`SETTINGS`](super::settings::SETTINGS), they can be unset, and the root has some.
+//! Holds the [settings](super::settings) that can be unset, and the changes to them.
 
 use std::collections::BTreeSet;
 
+use super::settings::{RoleSetting, SettingValue, optional};
 use super::{Amounts, Band, ReclaimPolicy, RolePatch, RoleQuota};
 use crate::constraints::Predicate;
 use crate::time::Span;
@@ -67,108 +66,40 @@ impl Inheritable {
     }
 }
 
-macro_rules! sharing_settings {
-    ($($(#[$doc:meta])* $key:ident $name:literal $field:ident: $type:ty,)*) => {
-        /// Names one setting of [`Sharing`].
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum SharingKey {
-            $($(#[$doc])* $key,)*
-        }
-
-        impl SharingKey {
-            /// All of them.
-            pub const ALL: &'static [Self] = &[$(Self::$key,)*];
-
-            /// The dotted key in files.
-            #[must_use]
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(Self::$key => $name,)*
-                }
-            }
-        }
-
-        /// The settings of a role or of the root. A field with its default value is unset.
-        #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-        pub struct Sharing {
-            $($(#[$doc])* pub $field: $type,)*
-            /// Settings of the role's own that have the built-in value.
-            pub explicit: BTreeSet<Inheritable>,
-            /// Inherited settings that differ from the built-in value. In a patch, the settings
-            /// that the role is to inherit again.
-            pub inherited: BTreeSet<Inheritable>,
-        }
-
-        impl Sharing {
-            /// Whether the setting has a value.
-            #[must_use]
-            pub fn has(&self, key: SharingKey) -> bool {
-                let unset = Self::default();
-                match key {
-                    $(SharingKey::$key => self.$field != unset.$field,)*
-                }
-            }
-
-            fn copy(&mut self, key: SharingKey, from: &Self) {
-                match key {
-                    $(SharingKey::$key => self.$field.clone_from(&from.$field),)*
-                }
-            }
-        }
-    };
-}
-
-sharing_settings! {
+/// The settings of a role or of the root. A field with its default value is unset.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Sharing {
     /// The `reclaim` of the role and its descendants, unless they set their own.
-    DefaultReclaim "defaults.reclaim" default_reclaim: Option<ReclaimPolicy>,
+    pub default_reclaim: Option<ReclaimPolicy>,
     /// The same for `grace`.
-    DefaultGrace "defaults.grace" default_grace: Option<Span>,
+    pub default_grace: Option<Span>,
     /// The same for `max_band`.
-    DefaultMaxBand "defaults.max_band" default_max_band: Option<Band>,
+    pub default_max_band: Option<Band>,
     /// The nodes that the role owns by name.
-    Nodes "nodes" nodes: BTreeSet<String>,
+    pub nodes: BTreeSet<String>,
     /// How many more nodes it owns, from its pool.
-    PoolNodes "pool_nodes" pool_nodes: u32,
+    pub pool_nodes: u32,
     /// The conditions that every node of the pool meets.
-    Pool "pool" pool: Vec<Predicate>,
+    pub pool: Vec<Predicate>,
     /// The age up to which fair share spares protected tasks; unset = always.
-    ProtectFor "protect_for" protect_for: Option<Span>,
+    pub protect_for: Option<Span>,
     /// The time in which past usage loses half its weight; zero turns usage ranking off.
-    UsageHalfLife "usage_half_life" usage_half_life: Option<Span>,
+    pub usage_half_life: Option<Span>,
     /// The weight of one CPU, GiB, device or licence, in thousandths; unset = dominant share.
-    UsageWeights "usage_weights" usage_weights: Amounts,
+    pub usage_weights: Amounts,
     /// The node labels that name the levels of the network, narrowest first.
-    Topology "topology" topology: Vec<String>,
+    pub topology: Vec<String>,
     /// The CPU and memory that a node keeps for each of its free GPUs.
-    KeepPerGpu "keep_per_gpu" keep_per_gpu: Amounts,
+    pub keep_per_gpu: Amounts,
     /// A task is warned once all its GPUs have been idle for this long.
-    IdleGpuWarn "idle_gpu_warn" idle_gpu_warn: Option<Span>,
+    pub idle_gpu_warn: Option<Span>,
     /// This long after the warning, any claim for GPUs may preempt the task.
-    IdleGpuPreempt "idle_gpu_preempt" idle_gpu_preempt: Option<Span>,
-}
-
-impl SharingKey {
-    /// The setting with this dotted key.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|it| it.name() == name)
-    }
-
-    /// Why the root, or else a role, cannot have this setting.
-    #[must_use]
-    pub fn misplaced(self, is_root: bool) -> Option<&'static str> {
-        match self {
-            Self::DefaultReclaim | Self::DefaultGrace | Self::DefaultMaxBand => None,
-            Self::Nodes | Self::PoolNodes | Self::Pool => is_root.then_some("needs a role"),
-            Self::ProtectFor
-            | Self::UsageHalfLife
-            | Self::UsageWeights
-            | Self::Topology
-            | Self::KeepPerGpu
-            | Self::IdleGpuWarn
-            | Self::IdleGpuPreempt => (!is_root).then_some("applies only to the root, '/'"),
-        }
-    }
+    pub idle_gpu_preempt: Option<Span>,
+    /// Settings of the role's own that have the built-in value.
+    pub explicit: BTreeSet<Inheritable>,
+    /// Inherited settings that differ from the built-in value. In a patch, the settings
+    /// that the role is to inherit again.
+    pub inherited: BTreeSet<Inheritable>,
 }
 
 impl Sharing {
@@ -212,8 +143,8 @@ impl Sharing {
 pub struct SharingPatch {
     /// The new values.
     pub set: Sharing,
-    /// The settings to unset, unless `set` has them.
-    pub unset: BTreeSet<SharingKey>,
+    /// The keys of the settings to unset, unless `set` has them.
+    pub unset: BTreeSet<&'static str>,
 }
 
 impl SharingPatch {
@@ -224,18 +155,17 @@ impl SharingPatch {
     }
 
     /// The settings that it sets or unsets.
-    pub fn keys(&self) -> impl Iterator<Item = SharingKey> {
-        let keys = SharingKey::ALL.iter().copied();
-        keys.filter(move |key| self.set.has(*key) || self.unset.contains(key))
+    pub fn settings(&self) -> impl Iterator<Item = &'static RoleSetting> {
+        optional().filter(move |it| it.value_in(&self.set).is_some() || self.unset.contains(it.key))
     }
 
-    /// Sets one setting to its value in `from`, which may be unset.
-    pub fn put(&mut self, key: SharingKey, from: &Sharing) {
-        self.set.copy(key, from);
-        if from.has(key) {
-            self.unset.remove(&key);
+    /// Sets an optional setting. No value, or an empty one, unsets it.
+    pub fn put(&mut self, setting: &RoleSetting, value: Option<SettingValue>) {
+        setting.store_in(&mut self.set, value);
+        if setting.value_in(&self.set).is_some() {
+            self.unset.remove(setting.key);
         } else {
-            self.unset.insert(key);
+            self.unset.insert(setting.key);
         }
     }
 
@@ -243,8 +173,8 @@ impl SharingPatch {
     #[must_use]
     pub fn applied_to(&self, before: &Sharing) -> Sharing {
         let mut after = before.clone();
-        for key in self.keys() {
-            after.copy(key, &self.set);
+        for setting in self.settings() {
+            setting.store_in(&mut after, setting.value_in(&self.set));
         }
         after
     }
