@@ -69,6 +69,7 @@ fn due_tasks(frame: &Frame, owner: &RolePath, submitted: Span) -> Option<Tasks> 
             && job.submitted <= submitted
             && site.roles[job.role()].quota.reclaim != ReclaimPolicy::Never
             && (job.role() == owner || !job.work.claim.terms.no_reclaim)
+            && !is_borrowed_gang(frame, job, owner)
     };
     let queue: Vec<&Waiting> = frame.waiting.iter().filter(may_reclaim).collect();
     let overtakes = |job: &Job| {
@@ -94,6 +95,13 @@ fn due_tasks(frame: &Frame, owner: &RolePath, submitted: Span) -> Option<Tasks> 
     Some(by_borrowed)
         .filter(|it| !it.is_empty())
         .or_else(|| search.by_swap())
+}
+
+/// Whether a job is a running gang whose minimum `owner` does not cover. Stability goes before its
+/// growth: a higher band would end a borrowed member, and the gang would take that room back.
+fn is_borrowed_gang(frame: &Frame, job: &Job, owner: &RolePath) -> bool {
+    let (all, min) = (Allocation::of(frame), job.work.claim.terms.min as usize);
+    min > 1 && all.members(job).count() >= min && all.covered(owner).members(job).count() < min
 }
 
 struct Search<'a> {

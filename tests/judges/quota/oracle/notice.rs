@@ -30,14 +30,22 @@ pub(super) fn fault(
     peers: &[Notice],
     states: [&Observation; 2],
 ) -> Option<String> {
-    // A task under notice keeps its deadline when it passes to another ticket.
-    let had_notice = |task: &Task| states[0].notices.iter().any(|it| it.victims.contains(task));
+    // A task under notice keeps its deadline when it passes to another ticket, and its gang ends with it.
+    let had_notice = |task: &Task| {
+        let mut noticed = states[0].notices.iter().flat_map(|it| &it.victims);
+        noticed.any(|it| it == task || it.job == task.job && world.jobs[it.job].min > 1)
+    };
     let inherits = notice
         .victims
         .iter()
         .chain(&notice.preempted)
         .all(had_notice);
-    if !inherits && notice.grace < world.roles[world.jobs[notice.job].role].grace {
+    // The notice may also be that of a ticket which has opened since the last observation.
+    let is_new =
+        |it: &&Notice| it.id != notice.id && states[0].notices.iter().all(|old| old.id != it.id);
+    let graces = peers.iter().filter(is_new).map(|it| it.grace);
+    let shortest = graces.fold(world.roles[world.jobs[notice.job].role].grace, Ord::min);
+    if !inherits && notice.grace < shortest {
         return Some("the ticket's grace period is shorter than the role's".to_owned());
     }
     let opening = Opening::new(world, notice, states);
