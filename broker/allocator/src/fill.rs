@@ -684,11 +684,8 @@ impl<'a> Fill<'a> {
         examined: usize,
         permitted: u32,
     ) -> u32 {
-        let Some(contender) = self
-            .contenders
-            .get_mut(index)
-            .filter(|_| self.view.has_reservations())
-        else {
+        let contender = self.contenders.get_mut(index);
+        let Some(contender) = contender.filter(|it| self.view.may_hold_back(&it.queue.path)) else {
             return permitted;
         };
         let Some(examined) = self.examined.get_mut(examined) else {

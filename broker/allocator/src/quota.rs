@@ -112,6 +112,20 @@ impl Targets {
         })
     }
 
+    /// Whether `no_reclaim` work needs more at once than its role's whole guarantee. Where no role owns
+    /// GPUs, such work relies on the guarantee of its other kinds.
+    #[must_use]
+    pub fn exceeds_guarantee(&self, role: &RolePath, need: &Charge) -> bool {
+        let managed = need
+            .iter()
+            .filter(|(kind, _)| self.guaranteed.contains(kind));
+        let need: Charge = managed.map(|(kind, it)| (kind.clone(), it)).collect();
+        let covers = |it: &RoleTargets| ownership::owned_tasks(&it.guarantee, &need, &|_| 0) > 0;
+        !self.guaranteed.is_empty()
+            && self.path(role).all(|it| it.nodes.is_zero())
+            && !self.roles.get(role).is_some_and(covers)
+    }
+
     /// Whether the role stays within its own target after adding `more`. Its ancestors are ignored,
     /// since a sibling may hold the missing amount.
     #[must_use]
@@ -141,7 +155,7 @@ impl Targets {
         })
     }
 
-    fn path<'a>(&'a self, role: &'a RolePath) -> impl Iterator<Item = &'a RoleTargets> {
+    pub(crate) fn path<'a>(&'a self, role: &'a RolePath) -> impl Iterator<Item = &'a RoleTargets> {
         role.with_ancestors()
             .filter_map(|path| self.roles.get(&RolePath::new(path).ok()?))
     }

@@ -352,7 +352,11 @@ impl<'a> Reserver<'a> {
                 .filter(|_| !status.was_served),
             fits: &RefCell::default(),
         };
-        if !self.may_hold(view, &head, status) {
+        let charge = times(&Charge::of_shape(&claim.shape), head.min_tasks);
+        let targets = self.input.targets;
+        if claim.terms.no_reclaim && targets.exceeds_guarantee(&claim.role, &charge)
+            || !self.may_hold(view, &head, status)
+        {
             return None;
         }
         let Found {
@@ -363,8 +367,10 @@ impl<'a> Reserver<'a> {
         if !hold.has_agents {
             placement.clear();
         }
-        let (due, soon) = (hold.due, view.now.after(quota.grace));
-        let charge = times(&Charge::of_shape(&claim.shape), head.min_tasks);
+        let is_known = hold.has_quota && at.max(hold.due) < NEVER;
+        let beside = is_known.then(|| self.beside_owners(view, &head)).flatten();
+        let (beside_owners, due) = beside.unwrap_or_default();
+        let (due, soon) = (due.max(hold.due), view.now.after(quota.grace));
         let start = Some(at.max(due)).filter(|start| *start < NEVER);
         // Without declared ends, only tasks that end within the grace may backfill.
         let [at, due] = [at, due].map(|it| if it == NEVER { soon } else { it });
@@ -397,6 +403,7 @@ impl<'a> Reserver<'a> {
             start,
             due,
             in_role,
+            beside_owners,
             counted,
             binds,
             yields,

@@ -3,6 +3,7 @@
 //! The rank decides what cannot be divided. Serving everything in that order would make roles of
 //! about equal usage alternate, so divisible capacity follows the corrected weights instead.
 
+use std::cmp::Ordering;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -215,38 +216,51 @@ fn median<'s, 'a>(sorted: &'s [Sibling<'a>]) -> Option<&'s Sibling<'a>> {
     })
 }
 
-/// A role that usage puts before a borrowing claim: it waits for the same agents, or keeps more
+/// Why free room is lent to another role first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Precedence {
+    /// Its tier is higher.
+    RoleTier,
+    /// Its job's partition or QOS has a higher tier.
+    JobTier,
+    /// It has used less.
+    Usage,
+}
+
+/// A role that goes before a borrowing claim: it waits for the same agents, or usage lets it keep more
 /// than its target. It scans every agent, so rounds do not use it.
 #[must_use]
 pub fn role_ahead<'v>(
     view: &'v View,
     framework: FrameworkId,
     id: &ClaimId,
-) -> Option<&'v RolePath> {
+) -> Option<(&'v RolePath, Precedence)> {
     let claim = view.claim(framework, id)?;
-    let rank = view.usage_rank(&claim.role)?;
+    let rank = view.usage_rank(&claim.role);
     let (task, targets) = (Charge::of_shape(&claim.shape), crate::quota::targets(view));
     if targets.owns(&claim.role, &task) {
         return None;
     }
-    let is_ahead = |role: &RolePath| {
-        view.usage_rank(role).is_some_and(|it| it < rank)
-            && view.compare_tiers(role, &claim.role).is_eq()
+    let precedence = |role: &RolePath, tier| {
+        let has_used_less = view.usage_rank(role).is_some_and(|it| Some(it) < rank);
+        match (
+            view.compare_tiers(role, &claim.role),
+            claim.rank.tier.cmp(&tier),
+        ) {
+            (Ordering::Greater, _) => Some(Precedence::RoleTier),
+            (Ordering::Equal, Ordering::Less) => Some(Precedence::JobTier),
+            (Ordering::Equal, Ordering::Equal) => has_used_less.then_some(Precedence::Usage),
+            (Ordering::Less | Ordering::Equal, _) => None,
+        }
     };
-    let queues = view
-        .queues
-        .values()
-        .flatten()
-        .filter(|it| it.served && is_ahead(&it.path));
-    // Between different tiers of partitions or QOS, usage decides nothing.
+    let is_ahead = |role: &RolePath| precedence(role, claim.rank.tier) == Some(Precedence::Usage);
+    let queues = view.queues.values().flatten();
+    let queues = queues.filter(|it| it.served && it.path != claim.role);
     let shapes = queues.flat_map(|queue| {
-        let sources = queue.sources.iter();
-        let peers = sources.filter(|it| {
-            it.keys
-                .first()
-                .is_some_and(|key| key.tier() == claim.rank.tier)
-        });
-        peers.map(move |it| (&queue.path, it.shape))
+        queue.sources.iter().filter_map(move |it| {
+            let why = precedence(&queue.path, it.keys.first()?.tier())?;
+            Some(((&queue.path, why), it.shape))
+        })
     });
     let waiting = shapes.take(MAX_COMPARED).find_map(|(role, shape)| {
         let want = view.shapes.key(shape)?;
@@ -267,6 +281,9 @@ pub fn role_ahead<'v>(
                 .any(|(kind, _)| it.held.get(kind) > it.target.get(kind))
                 && is_ahead(role)
         })?;
-        targets.is_due(&claim.role, &task).then_some(role)
+        targets
+            .is_due(&claim.role, &task)
+            .then_some(role)
+            .map(|role| (role, Precedence::Usage))
     })
 }

@@ -30,6 +30,7 @@ pub(crate) use feasible::{fits, has_classes, runs_when_empty};
 pub(crate) use patch::classes_of;
 pub use queues::{Precedence, QueueRank};
 pub(crate) use queues::{Queue, QueueKey, ShapeEntry, Urgency, urgency};
+pub(crate) use reservations::owners::BesideOwners;
 pub(crate) use reservations::{
     Binds, QuotaBound, QuotaReservation, Requester, ReservedQuota, Yields, rank_in_role,
 };

@@ -30,7 +30,7 @@ impl<'a> ExaminedClaim<'a> {
         };
         Exclusions {
             refused: view.refusals_of(self.framework, &self.claim.role),
-            requester: view.has_reservations().then_some(requester),
+            requester: view.may_hold_back(&self.claim.role).then_some(requester),
             budget: None,
             access: None,
         }

@@ -42,6 +42,13 @@ impl RoleTable {
                 .all(|(kind, need)| *need <= self.ceiling(view, row, *kind))
     }
 
+    /// A role's guarantee of a kind, and what limits, other owners and higher tiers leave to it.
+    pub(crate) fn room_to_borrow(&self, view: &View, role: usize, kind: usize) -> Option<[u64; 2]> {
+        let row = self.row(role)?;
+        let room = self.ceiling(view, row, kind);
+        (room < amount(&self.capacity, kind)).then(|| [self.guarantee.get(row, kind), room])
+    }
+
     fn ceiling(&self, view: &View, row: usize, kind: usize) -> u64 {
         let parent = self.parent(row);
         let all = match parent {

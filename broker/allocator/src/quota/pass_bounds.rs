@@ -144,7 +144,7 @@ impl RoleTable {
         (requester, served): (&Requester<'_>, &[(FrameworkId, &ClaimId)]),
         (role, task): (usize, &[(usize, u64)]),
     ) -> u32 {
-        if !view.has_reserved_quota() {
+        if !view.has_reserved_quota() && view.waits.started.is_empty() {
             return u32::MAX;
         }
         let reserved =
@@ -153,7 +153,14 @@ impl RoleTable {
             view.reserved_quota((requester, served), requester.role, QuotaBound::Target);
         let under_target = self.under_target(role, task, &of_target);
         let all = |path: &RolePath| view.total_reserved_quota(path);
-        under_target.min(self.under_limits(view, (role, task), (all, reserved)))
+        let beside_owners = view.beside_owners(requester).filter_map(|bound| {
+            let (kind, want) = *task.iter().find(|it| it.0 == bound.kind)?;
+            let held = self.held.get(self.row(role)?, kind);
+            let left = reserved(requester.role).left(kind, bound.room, held);
+            u32::try_from(left.checked_div(want)?).ok()
+        });
+        let under_limits = self.under_limits(view, (role, task), (all, &reserved));
+        beside_owners.fold(under_target.min(under_limits), u32::min)
     }
 
     /// Tasks within a role's target, after the quota that earlier claims have reserved.

@@ -29,11 +29,16 @@ pub(super) fn phase(submitted: Timestamp, now: Timestamp) -> (bool, Timestamp) {
 }
 
 impl Reserver<'_> {
-    /// Whether a claim can preempt for `need` once its role's running work has ended.
+    /// Whether a claim can preempt for `need` once its role's running work has ended. An ancestor's
+    /// guarantee gives no right against siblings, so it counts only while they have no work.
     pub(super) fn will_own(&self, head: &Head<'_>, need: &Charge) -> bool {
-        let role = self.input.targets.of_work(&head.claim.role);
+        let (targets, role) = (self.input.targets, &head.claim.role);
+        let demand = targets.of_work(role).map(|it| &it.demand);
         head.quota.reclaim != ReclaimPolicy::Never
-            && role.is_some_and(|it| owned_tasks(&it.effective_guarantee(), need, &|_| 0) > 0)
+            && targets.path(role).any(|it| {
+                Some(&it.demand) == demand
+                    && owned_tasks(&it.effective_guarantee(), need, &|_| 0) > 0
+            })
     }
 }
 

@@ -13,6 +13,7 @@ pub struct Fingerprint {
     places: Vec<(AgentId, u32)>,
     waits: Vec<(Key, [bool; 3])>,
     cooldowns: usize,
+    started: usize,
 }
 
 impl Fingerprint {
@@ -36,6 +37,7 @@ impl Fingerprint {
             places: places.map(|(agent, slots)| (*agent, slots.tasks)).collect(),
             waits: waits.collect(),
             cooldowns: view.waits.cooldowns.len(),
+            started: view.waits.started.len(),
         }
     }
 }

@@ -8,7 +8,8 @@ use mete_model::{AgentId, RolePath, Timestamp};
 
 use super::starvation::{Stage, Status};
 use super::{End, Head, NEVER, Reserver, role_path};
-use crate::view::{Binds, QuotaBound, QuotaReservation, View};
+use crate::quota::RoleTable;
+use crate::view::{BesideOwners, Binds, QuotaBound, QuotaReservation, View};
 
 /// What a reservation withholds, and from whom.
 pub(super) struct Hold {
@@ -130,6 +131,44 @@ impl<'a> Reserver<'a> {
             }
         }
         Some(due)
+    }
+
+    /// What the other owners leave to a claim that borrows, and when it fits there.
+    pub(super) fn beside_owners(
+        &mut self,
+        view: &View,
+        head: &Head<'_>,
+    ) -> Option<(Vec<BesideOwners>, Timestamp)> {
+        let role = &head.claim.role;
+        let (_, number) = view.role_entries.find(role).filter(|_| view.has_quota())?;
+        let role_table = self.role_table.get_or_init(|| RoleTable::of(view));
+        let bounds = head.shape.entry.charge.iter().filter_map(|&(kind, task)| {
+            let need = task.saturating_mul(u64::from(head.min_tasks));
+            let now = role_table.room_to_borrow(view, number, kind);
+            let now = now.filter(|[owned, room]| *owned < need && need <= *room);
+            let now = now.map(|[owned, room]| BesideOwners {
+                kind,
+                need,
+                room,
+                lasts: head.claim.lasts.is_some() && room < need.saturating_add(owned),
+            });
+            // Their tasks end, but they start others.
+            let before = head.before.iter().flat_map(|it| &it.beside_owners);
+            let before = before.filter(|it| (it.kind, it.need) == (kind, need));
+            before.copied().chain(now).min_by_key(|it| it.room)
+        });
+        let bounds: Vec<BesideOwners> = bounds.collect();
+        let excess = bounds.iter().filter_map(|it| {
+            let then = self.held_by(number, it.kind).saturating_add(it.need);
+            let excess = then.checked_sub(it.room).filter(|it| *it > 0)?;
+            Some((view.kind_name(it.kind)?, excess))
+        });
+        let excess: Vec<(&Kind, u64)> = excess.collect();
+        let due = match excess.is_empty() {
+            true => view.now,
+            false => self.free_at(role, excess, |_| true)?,
+        };
+        (due < NEVER).then_some((bounds, due))
     }
 
     /// When the role's ending runs will have freed `excess`.

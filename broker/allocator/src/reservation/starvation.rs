@@ -58,7 +58,15 @@ pub(super) fn advance(view: &mut View, targets: &Targets) {
             };
             waits.cooldowns.insert(wait.role.clone(), cooldown);
         }
+        if !still_waits && !wait.lasting.is_empty() {
+            let started = ((*framework, id.clone()), std::mem::take(&mut wait.lasting));
+            waits.started.insert(wait.role.clone(), started);
+        }
         still_waits
+    });
+    waits.started.retain(|role, (_, bounds)| {
+        let held = |kind| Some(view.held(role).get(view.kind_name(kind)?));
+        bounds.iter().all(|it| held(it.kind) >= Some(it.need))
     });
     waits.cooldowns.retain(|role, cooldown| {
         cooldown
@@ -158,7 +166,10 @@ impl Reserver<'_> {
             Stage::Waiting
         };
 
+        let reservation = view.reservation(first.0, &first.1).into_iter();
+        let bounds = reservation.flat_map(|it| &it.beside_owners);
         let wait = Wait {
+            lasting: bounds.filter(|it| it.lasts).copied().collect(),
             role: claim.role.clone(),
             first_seen,
             remaining: claim.remaining,

@@ -2,6 +2,7 @@
 //! [`crate::reservation`] computes them.
 
 mod counted;
+pub(crate) mod owners;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +33,9 @@ pub struct Reservation {
     pub(crate) due: Timestamp,
     /// The role quota that is reserved in addition to the agents.
     pub(crate) in_role: Vec<QuotaReservation>,
-    /// The same for the cluster's counted resources.
+    /// Empty unless its tasks borrow and their start is known.
+    pub(crate) beside_owners: Vec<owners::BesideOwners>,
+    /// Like `in_role`, for the cluster's counted resources.
     pub(crate) counted: Vec<QuotaReservation>,
     /// Set if the role owns the capacity: its grace period. A borrower that can stop within it may
     /// backfill.
@@ -619,7 +622,9 @@ impl View {
         let would_delay = |key: &&Key| self.would_delay(requester, key);
         let mut of_role = self.reservations_of(requester.role);
         let first = of_role.find(would_delay);
-        first.or_else(|| self.reservations.by_claim.keys().find(would_delay))
+        first
+            .or_else(|| Some(&self.waits.started.get(requester.role)?.0))
+            .or_else(|| self.reservations.by_claim.keys().find(would_delay))
     }
 
     /// Like [`Self::subtract_reserved`], but the requester is not blamed for kinds that it does not

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use mete_model::quota::Kind;
 use mete_model::{ClaimId, FrameworkId, RolePath, Timestamp};
 
+use super::reservations::owners::BesideOwners;
 use super::store::View;
 
 /// Only [`crate::reservation::compute`] adds and removes records.
@@ -13,6 +14,8 @@ use super::store::View;
 pub(crate) struct Waits {
     pub(crate) claims: BTreeMap<(FrameworkId, ClaimId), Wait>,
     pub(crate) cooldowns: BTreeMap<RolePath, Cooldown>,
+    /// The claim that each role has started by a reservation, while its bounds last.
+    pub(crate) started: BTreeMap<RolePath, ((FrameworkId, ClaimId), Vec<BesideOwners>)>,
 }
 
 /// A claim within its role's `reserve_depth`. The record ends when one of its tasks is offered.
@@ -29,6 +32,8 @@ pub(crate) struct Wait {
     pub(crate) starving_since: Option<Timestamp>,
     /// If it is wider than its role's target: the kind in which it is widest, and its need.
     pub(crate) width: Option<(Kind, u64)>,
+    /// The bounds of its reservation that last while it runs.
+    pub(crate) lasting: Vec<BesideOwners>,
 }
 
 /// The time for which a role's wide claims wait after one of them has started.

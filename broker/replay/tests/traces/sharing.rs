@@ -41,8 +41,10 @@ fn fair_share_spares_role_within_target() {
 #[test]
 fn room_that_owner_cannot_use_is_lent() {
     let jobs = "submit,runtime,user,role,gpus\n0,100h,long,b,8\n1m,1h,gang,b,16\n22m,10m,guest,a,4";
-    let report = replay(&[NODES, "roles.b.guarantee.gpu = 16\n"], jobs);
-    assert_eq!(fate(&report, "guest"), (Span::ZERO, 0));
+    for child in ["", "roles.\"b/idle\".weight = 2\n"] {
+        let report = replay(&[NODES, "roles.b.guarantee.gpu = 16\n", child], jobs);
+        assert_eq!(fate(&report, "guest"), (Span::ZERO, 0), "{child}");
+    }
 }
 
 #[test]
@@ -55,4 +57,17 @@ fn drain_pauses_and_succeeds_later() {
         ["early", "second", "between", "gang"].map(minutes),
         [20, 10, 0, 299]
     );
+}
+
+#[test]
+fn wide_gang_leaves_room_for_other_owner() {
+    let mut jobs = "submit,runtime,user,role,gpus,time_limit\n3h,2h,wide,a,24,2h\n".to_owned();
+    for at in (0..600).step_by(40) {
+        jobs += &format!("{at}m,170m,sa,a,2,3h\n{}m,130m,sb,b,2,3h\n", at + 7);
+    }
+    let nodes = "nodes.n = { count = 4, cpus = 64, gpus = 8 }\n";
+    let report = replay(&[nodes, TWO_OWNERS], &jobs);
+    let (wait, preemptions) = fate(&report, "wide");
+    assert!(wait <= Span::minutes(200), "{wait}");
+    assert_eq!((preemptions, fate(&report, "sb")), (0, (Span::ZERO, 0)));
 }
