@@ -46,6 +46,8 @@ pub(crate) struct Preemption {
     forecast: Option<Forecast>,
     pub(crate) marks: marks::Marks,
     spending: scheduler::Spending,
+    /// The last plan had no claim to serve by guarantee or band.
+    is_quiet: bool,
     /// Victims are about to be signalled, so the round plans whatever that costs.
     pub(crate) is_evicting: bool,
 }

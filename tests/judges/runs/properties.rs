@@ -1,6 +1,6 @@
 //! Runs the property judges on the scenarios in `scenarios` and on random ones.
 //!
-//! `METE_SCENARIOS` sets the number of seeds.
+//! `METE_SCENARIOS` sets the number of seeds, and `METE_SCENARIO` runs only that one.
 //! The timeline of a failure is written to `target/tmp`.
 
 use std::fs;
@@ -40,7 +40,8 @@ fn judge(files: impl Iterator<Item = PathBuf>, properties: &[Property]) {
 fn judge_seeds(workload: Workload, count: u64, known: &[u64]) {
     let count = env_number("METE_SCENARIOS").unwrap_or(count);
     let seeds = (0..count).chain(known.iter().copied().filter(|it| *it >= count));
-    let files = seeds.map(|seed| {
+    let seeds: Vec<u64> = env_number("METE_SCENARIO").map_or(seeds.collect(), |it| vec![it]);
+    let files = seeds.into_iter().map(|seed| {
         let name = format!("{workload:?}-{seed}.toml").to_lowercase();
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
         fs::write(&path, generate(workload, seed)).expect("a writable directory");
@@ -69,8 +70,9 @@ fn calendar_scenarios() {
 fn owners() {
     // Seeds that once violated a property.
     let known = [
-        77, 107, 112, 119, 120, 132, 158, 165, 207, 224, 231, 234, 247, 280, 305, 346, 395, 550,
-        621, 670, 793, 839, 841, 898, 951, 992,
+        77, 107, 112, 119, 120, 132, 158, 165, 207, 224, 231, 234, 247, 280, 294, 305, 346, 360,
+        395, 532, 538, 550, 558, 572, 594, 599, 619, 621, 670, 793, 826, 839, 841, 874, 879, 883,
+        898, 951, 952, 954, 991, 992,
     ];
     judge_seeds(Workload::Owners, 60, &known);
 }

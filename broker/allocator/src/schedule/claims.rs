@@ -123,7 +123,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Whether a request adds to a running gang whose minimum `scope` does not cover. It must not
+    /// Whether a request adds to a gang whose minimum ends, or is not covered by `scope`. It must not
     /// preempt for that: the new member would be owned and shield the gang, whose lender would end
     /// another member, and the request would take that room back, without end.
     fn grows_borrowed_gang(&self, request: &Request<'a>, scope: usize) -> bool {
@@ -140,7 +140,8 @@ impl<'a> Cluster<'a> {
                 .filter(|it| it.key.0 == framework && !it.is_stopping);
             running.is_some_and(|it| it.group == Some(Group::Gang(id, min)))
         });
-        let is_covered = |it: &&Task<'_>| self.ledger.is_within(it.cover, scope);
+        let members = members.chain(self.starting(request.key).map(|it| &self.tasks[it]));
+        let is_covered = |it: &&Task<'_>| it.stays() && self.ledger.is_within(it.cover, scope);
         min > 1
             && members.clone().filter(is_covered).count() < min as usize
             && members.count() >= min as usize

@@ -7,8 +7,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use mete_model::device::WHOLE;
 use mete_model::quota::{Band, Charge, TicketId};
-use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RunId, Timestamp};
+use mete_model::{AgentId, ClaimId, DeviceId, FrameworkId, Resources, RunId, Timestamp};
 
 use super::input::{Progress, Rights, Rule, Running, Work};
 use super::ledger::{Bounds, Ledger, ROOT};
@@ -101,6 +102,13 @@ impl<'a> Task<'a> {
 
     pub(super) fn weight(&self) -> &Charge {
         self.weight.as_ref().unwrap_or(&self.charge)
+    }
+
+    /// The device whose weight a running task shares with its role's other fractions.
+    pub(super) fn shared_device(&self) -> Option<&DeviceId> {
+        self.running().and(self.weight.as_ref())?;
+        let mut shares = self.resources.devices.iter();
+        shares.find(|it| it.milli < WHOLE).map(|it| &it.id)
     }
 
     /// Its weight, and whether it runs.

@@ -16,8 +16,8 @@ pub type RunKey = (FrameworkId, RunId);
 
 /// Supplies what is too costly to keep in the view.
 pub trait Source {
-    /// The running work and the open tickets. Without them, a round only makes offers.
-    fn work(&self) -> Option<Work<'_>>;
+    /// The running work and the open tickets. Without them, `round` only makes its offers.
+    fn work(&self, round: &Round) -> Option<Work<'_>>;
 
     /// What a waiting claim may do; `None` if it may preempt nobody for now.
     fn rights(&self, framework: FrameworkId, claim: &ClaimId) -> Option<Rights>;
@@ -255,6 +255,8 @@ pub struct Schedule {
     pub spent: Vec<(RolePath, u128)>,
     /// The time until some role's credit pays for its victims.
     pub credit_wait: Option<Span>,
+    /// No waiting claim has a guarantee or a higher band to invoke, so only a change could give it one.
+    pub is_quiet: bool,
 }
 
 impl Schedule {

@@ -12,18 +12,26 @@ use super::price::Standing;
 use super::search::missing;
 
 impl<'a> Cluster<'a> {
-    /// Enters the open tickets. Those without a claim go first, since any other may count on their victims.
+    /// Enters the open tickets. Those without a claim go first, since any other may count on their victims,
+    /// and then those that can no longer change.
     pub(super) fn keep_tickets(&mut self) {
-        let (evictions, others): (Vec<_>, Vec<_>) =
-            self.work.tickets.iter().partition(|it| it.claim.is_none());
-        evictions
-            .into_iter()
-            .chain(others)
-            .for_each(|it| self.keep(it));
+        let is_settled = |it: &&Ticket| it.claim.is_none() || it.progress == Progress::Committed;
+        let (mut settled, others): (Vec<_>, Vec<_>) =
+            self.work.tickets.iter().partition(is_settled);
+        settled.sort_by_key(|it| it.claim.is_some());
+        settled.iter().for_each(|it| _ = self.keep(it, true));
+        if settled.iter().any(|it| it.claim.is_some()) {
+            self.ledger.accept_short_reserves();
+        }
+        // A ticket may count on a victim that only a later one has the right to end.
+        let tickets = others.into_iter();
+        let deferred: Vec<&Ticket> = tickets.filter(|it| !self.keep(it, false)).collect();
+        deferred.into_iter().for_each(|it| _ = self.keep(it, true));
     }
 
     /// Books as much of an open ticket as its rule still allows. Its other tasks wait like any others.
-    fn keep(&mut self, ticket: &'a Ticket) {
+    /// Unless this is the last try, it books nothing and returns false if a later ticket may help.
+    fn keep(&mut self, ticket: &'a Ticket, is_last_try: bool) -> bool {
         let victims = ticket.victims.iter();
         let victims: Vec<usize> = victims
             .filter_map(|it| self.noticed.get(&(it.0, &it.1)).copied())
@@ -32,10 +40,11 @@ impl<'a> Cluster<'a> {
             let reachable = victims
                 .into_iter()
                 .filter(|it| self.tasks[*it].tenure != Tenure::Lost);
-            return self.end(&reachable.collect::<Vec<_>>(), ticket.deadline, None);
+            self.end(&reachable.collect::<Vec<_>>(), ticket.deadline, None);
+            return true;
         };
         let Some(request) = self.request(*framework, id, Rights::default()) else {
-            return;
+            return true;
         };
         let is_committed = ticket.progress == Progress::Committed;
         let count = if is_committed && ticket.offered > 0 {
@@ -71,16 +80,21 @@ impl<'a> Cluster<'a> {
             let start = self.checkpoint();
             let kept = self.restore(booking, ticket, &victims);
             if kept == ticket.slots.len() && kept >= count as usize {
-                return;
+                return true;
             }
             self.roll_back(start);
             if kept > best.0 && kept >= count as usize {
                 best = (kept, Some(booking));
             }
         }
+        let mut later = self.work.tickets.iter().filter(|it| it.id > ticket.id);
+        if !is_last_try && later.any(|it| it.victims.iter().any(|it| ticket.victims.contains(it))) {
+            return false;
+        }
         if let (_, Some(booking)) = best {
             self.restore(booking, ticket, &victims);
         }
+        true
     }
 
     /// Ends those of a ticket's victims that a booking may take, and adds the slots that then fit.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use mete_model::RolePath;
 use mete_model::quota::{Amounts, Charge, Kind, RoleQuota};
 
-use crate::quota::ownership::{leading_kinds, owned, owned_tasks};
+use crate::quota::ownership::{is_within, leading_kinds, owned, owned_tasks};
 use crate::quota::{RoleTargets, Targets};
 use crate::view::View;
 
@@ -172,6 +172,11 @@ impl<'a> Ledger<'a> {
     pub(super) fn open(&mut self, free: &Charge) {
         self.capacity = self.roles[ROOT].used.clone();
         self.capacity.add(free);
+        self.accept_short_reserves();
+    }
+
+    /// Records by how much the reserves are short now, so that no plan has to make up for that.
+    pub(super) fn accept_short_reserves(&mut self) {
         let kinds = self
             .reserving
             .iter()
@@ -180,8 +185,30 @@ impl<'a> Ledger<'a> {
         for top in self.reserving.clone().into_iter().chain([ROOT]) {
             let short = |kind: &Kind| (kind.clone(), self.overrun(top, kind, Bounds::All));
             let unfilled: BTreeMap<Kind, u64> = kinds.iter().map(short).collect();
-            self.roles[top].unfilled = unfilled.into_iter().collect();
+            self.roles[top]
+                .unfilled
+                .add(&unfilled.into_iter().collect());
         }
+    }
+
+    /// Whether a guarantee on a role's path has more left for such tasks than the cluster has idle.
+    pub(super) fn is_owed_more_than_idle(&self, role: usize, task: &Charge) -> bool {
+        let root = &self.roles[ROOT];
+        let idle = |kind| {
+            let all = root.limit.get(kind).copied();
+            let all = all.unwrap_or_else(|| self.capacity.get(kind));
+            all.saturating_sub(root.used.get(kind))
+        };
+        self.path(role).map(|it| &self.roles[it]).any(|role| {
+            role.guarantee.iter().any(|(kind, amount)| {
+                task.iter().any(|(asked, _)| is_within(kind, asked))
+                    && amount.saturating_sub(role.covered.get(kind)) > idle(kind)
+            })
+        })
+    }
+
+    pub(super) fn has_reserves(&self) -> bool {
+        !self.reserving.is_empty()
     }
 
     /// Whether a row or an ancestor has a reserve.
@@ -197,7 +224,33 @@ impl<'a> Ledger<'a> {
         idle.fold(0, u64::saturating_add)
     }
 
-    /// The same with the row's own.
+    /// What the reserves below `top` and off a role's path have yet to cover.
+    pub(super) fn reserved_beside(&self, role: usize, top: usize, kind: &Kind) -> u64 {
+        let beside = self.reserving.iter().filter(|it| {
+            let parent = self.roles[**it].parent.unwrap_or(ROOT);
+            self.is_within(parent, top)
+                && self.is_within(role, parent)
+                && !self.is_within(role, **it)
+        });
+        let left = beside.map(|it| self.uncovered_reserve(*it, kind));
+        left.fold(0, u64::saturating_add)
+    }
+
+    fn uncovered_reserve(&self, row: usize, kind: &Kind) -> u64 {
+        let role = &self.roles[row];
+        let own = role
+            .reserve
+            .get(kind)
+            .saturating_sub(role.covered.get(kind));
+        let children = self
+            .reserving
+            .iter()
+            .filter(|it| self.roles[**it].parent == Some(row));
+        let below = children.map(|it| self.uncovered_reserve(*it, kind));
+        own.max(below.fold(0, u64::saturating_add))
+    }
+
+    /// The unused reserves of a row and its descendants.
     pub(super) fn idle_reserve(&self, top: usize, kind: &Kind) -> u64 {
         let role = &self.roles[top];
         let own = role.reserve.get(kind).saturating_sub(role.used.get(kind));
@@ -209,22 +262,23 @@ impl<'a> Ledger<'a> {
         self.overrun_with(top, (kind, 0), bounds)
     }
 
-    /// The first row on a role's path that would exceed a bound, if the role took more of a kind.
+    /// The first row on a role's path that would exceed a bound, if the role took more of a kind, and
+    /// by how much.
     pub(super) fn exceeded_by(
         &self,
         role: usize,
         (kind, more): (&Kind, u64),
         bounds: Bounds,
-    ) -> Option<usize> {
+    ) -> Option<(usize, u64)> {
         let mut more = more;
-        self.path(role).find(|top| {
-            let is_exceeded = self.overrun_with(*top, (kind, more), bounds) > 0;
+        self.path(role).find_map(|top| {
+            let excess = self.overrun_with(top, (kind, more), bounds);
             // What it takes of this row's reserve, the rows above have counted already.
             more = more.saturating_sub(
-                self.idle_reserve(*top, kind)
-                    .saturating_sub(self.idle_reserves(*top, kind)),
+                self.idle_reserve(top, kind)
+                    .saturating_sub(self.idle_reserves(top, kind)),
             );
-            is_exceeded
+            (excess > 0).then_some((top, excess))
         })
     }
 
@@ -297,6 +351,19 @@ impl<'a> Role<'a> {
     pub(super) fn fits_in_part(&self, task: &Charge) -> bool {
         let mut leads = leading_kinds(&self.guarantee, task).into_iter();
         leads.any(|lead| self.gain(lead, &self.covered, task) > 0)
+    }
+
+    /// Whether its running tasks leave some of its reserve to a task.
+    pub(super) fn has_idle_reserve_for(&self, task: &Charge) -> bool {
+        let mut reserve = self.reserve.iter();
+        reserve.any(|(kind, amount)| task.get(kind) > 0 && self.running.get(kind) < amount)
+    }
+
+    /// Whether it covers more than its guarantee in all kinds by which it could own a task.
+    pub(super) fn covers_too_much(&self, task: &Charge) -> bool {
+        let leads = leading_kinds(&self.guarantee, task);
+        let is_exceeded = |it: &&Kind| self.covered.get(it) > self.guarantee.get(it);
+        !leads.is_empty() && leads.iter().all(is_exceeded)
     }
 
     /// How many more such tasks the guarantee covers, if they get the models that it names.

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::RolePath;
 use mete_model::quota::{Band, Charge};
@@ -16,7 +16,8 @@ use super::ledger::ROOT;
 use super::price::share;
 use crate::quota::ownership::{is_gpu, leading_kinds};
 
-/// Tasks that have one mark: a single task, a group, or the minimum of a gang.
+/// Tasks that have one mark: a single task, a group, the minimum of a gang, or the fractions that
+/// count as one device.
 #[derive(Debug)]
 struct Unit {
     tasks: Vec<usize>,
@@ -117,9 +118,18 @@ impl Cluster<'_> {
     fn units(&mut self, tasks: Vec<usize>) -> Vec<Unit> {
         let mut groups: Vec<Vec<usize>> = Vec::new();
         let mut of_gang = vec![None; self.gangs.len()];
+        let mut of_device = BTreeMap::new();
         for index in tasks {
-            let Some(gang) = self.tasks[index].gang else {
-                groups.push(vec![index]);
+            let task = &self.tasks[index];
+            let Some(gang) = task.gang else {
+                let first = task.shared_device().map(|device| {
+                    let key = (task.node, device, task.role, task.band);
+                    *of_device.entry(key).or_insert(groups.len())
+                });
+                match first.and_then(|it| groups.get_mut(it)) {
+                    Some(group) => group.push(index),
+                    None => groups.push(vec![index]),
+                }
                 continue;
             };
             let first = *of_gang[gang].get_or_insert(groups.len());

@@ -52,7 +52,7 @@ pub fn schedule(
 ) -> Schedule {
     // Idle room goes to owners first, and the rest is lent.
     let mut round = allocate_under(view, dirty, limits, caps);
-    let Some(work) = source.work() else {
+    let Some(work) = source.work(&round) else {
         return Schedule::offers_only(round);
     };
     let targets = targets(view);
@@ -85,5 +85,6 @@ pub fn schedule(
         displaced: cluster.displaced_tickets(),
         tickets: Some(evictions.into_iter().chain(tickets).collect()),
         credit_wait: outcome.credit_wait,
+        is_quiet: outcome.is_quiet,
     }
 }

@@ -2,20 +2,23 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use mete_model::fit_on;
 use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, Resources};
 
-use super::cluster::{Cluster, Request};
+use super::cluster::{Cluster, Request, Task};
 use super::input::Rule;
 use super::price::{Price, Standing};
-use super::search::{Goal, Opening, Quote};
+use super::search::{Goal, Opening, Quote, Victims};
 use crate::view::Location;
 
 /// Nodes that may turn out to lack quota before a placement gives up. Quota rarely depends on the node.
 const MAX_QUOTA_FAILURES: usize = 4;
+
+/// Up to this many nodes, a claim that finds no room by a swap starts again from each.
+const MAX_RESTARTS: usize = 8;
 
 /// The nodes that a claim may use, by their last quote. A quote can only have risen since, unless a
 /// task on the node has ended, so only the cheapest node is searched again for the next slot.
@@ -175,10 +178,32 @@ impl<'a> Cluster<'a> {
 
     /// Books `count` slots or none, within `domain` unless that is empty.
     fn fill(&mut self, goal: Goal, count: u32, market: &mut Market, domain: &[usize]) -> bool {
-        self.attempt(|cluster| {
-            (0..count).all(|placed| {
+        let from = |cluster: &mut Self, first: u32, market: &mut Market| {
+            (first..count).all(|placed| {
                 let wanted = goal.wanted.saturating_sub(placed);
                 cluster.place_one(Goal { wanted, ..goal }, market, domain)
+            })
+        };
+        if self.attempt(|cluster| from(cluster, 0, market)) {
+            return true;
+        }
+        let by = &self.bookings[goal.booking];
+        if (by.rule, goal.victims) != (Rule::Swap, Victims::Any) || self.nodes.len() > MAX_RESTARTS
+        {
+            return false;
+        }
+        // The cheapest first victims may have used up what a role can spare, where one larger swap would
+        // have done. So it starts again from a swap on each node.
+        let mut nodes = self.open_nodes(&by.request);
+        nodes.retain(|it| domain.is_empty() || domain.contains(it));
+        let victims = Victims::Covered;
+        nodes.iter().any(|node| {
+            self.attempt(|cluster| {
+                cluster.place_one(
+                    Goal { victims, ..goal },
+                    &mut Market::of(&[*node]),
+                    &[*node],
+                ) && from(cluster, 1, &mut Market::of(&nodes))
             })
         })
     }
@@ -247,43 +272,97 @@ impl<'a> Cluster<'a> {
             self.bookings[booking].deadline,
             self.bookings[booking].scope,
         );
+        let mut swaps = self.swaps_of(booking);
         self.end(&opening.victims, deadline, Some(booking));
         let Some(slot) = self.fit(booking, node, &self.room(node, deadline)) else {
             return false;
         };
-        for (kind, need) in slot.charge.iter() {
-            while let Some(top) = self
-                .ledger
-                .exceeded_by(slot.role, (kind, need), slot.bounds())
-            {
-                if !self.free_quota(goal, top, kind) {
-                    return false;
-                }
+        let is_owned = |cluster: &Self, victim: &usize| {
+            cluster.bookings[booking].rule == Rule::Swap
+                && cluster.standing(&cluster.tasks[*victim], scope) == Standing::Owned
+        };
+        // An owned task that yields its CPUs must not bring a licence that it would not yield. Its
+        // role would take that back, without end. So the quota must be within reach without it.
+        let yields = |it: &usize| is_owned(self, it) && !self.is_swap(booking, &self.tasks[*it]);
+        if opening.victims.iter().any(yields) {
+            self.roll_back(start);
+            let has_quota = self.find_quota(goal, &slot);
+            self.roll_back(start);
+            if !has_quota {
+                return false;
             }
+            self.end(&opening.victims, deadline, Some(booking));
+        }
+        swaps.extend(self.swaps_of(booking));
+        if !self.find_quota(goal, &slot) {
+            return false;
         }
         self.add(slot);
         self.reprieve(&self.victims_since(start));
 
+        // Borrowed victims must not take what has made up for a swap.
+        let is_undone = |it: &usize| {
+            let (task, by) = (&self.tasks[*it], &self.bookings[booking]);
+            !task.stays() && !self.keeps_guarantee(by, task, true)
+        };
+        if swaps.iter().any(is_undone) {
+            return false;
+        }
         let victims = self.victims_since(start);
         if self.bookings[booking].rule == Rule::Move && !self.fit_elsewhere(&victims, node) {
             return false;
         }
-        let is_owned = |it: &usize| self.standing(&self.tasks[*it], scope) == Standing::Owned;
-        if self.bookings[booking].rule == Rule::Swap && victims.iter().any(is_owned) {
+        if victims.iter().any(|it| is_owned(self, it)) {
             self.promote();
         }
         true
     }
 
+    /// The owned tasks that a booking ends because their roles borrow as much elsewhere.
+    fn swaps_of(&self, booking: usize) -> Vec<usize> {
+        let by = &self.bookings[booking];
+        let tasks = self
+            .tasks
+            .iter()
+            .enumerate()
+            .take_while(|_| by.rule == Rule::Swap);
+        let swaps = tasks.filter(|(_, task)| {
+            task.ends_for() == Some(booking)
+                && self.standing(task, by.scope) == Standing::Owned
+                && self.keeps_guarantee(by, task, true)
+        });
+        swaps.map(|(index, _)| index).collect()
+    }
+
+    /// Ends tasks until a slot is within all limits. Returns whether that succeeded.
+    fn find_quota(&mut self, goal: Goal, slot: &Task<'_>) -> bool {
+        slot.charge.iter().all(|need| {
+            while let Some((top, _)) = self.ledger.exceeded_by(slot.role, need, slot.bounds()) {
+                if !self.free_quota(goal, top, (slot, need.0)) {
+                    return false;
+                }
+            }
+            true
+        })
+    }
+
     /// Ends the cheapest task on any node that frees a kind under the limit of `top`.
-    fn free_quota(&mut self, goal: Goal, top: usize, kind: &Kind) -> bool {
+    fn free_quota(&mut self, goal: Goal, top: usize, (slot, kind): (&Task<'_>, &Kind)) -> bool {
         self.effort = self.effort.saturating_sub(self.tasks.len() / 8);
         let (booking, deadline) = (goal.booking, self.bookings[goal.booking].deadline);
+        let frees =
+            |task: &Task<'_>| task.charge.get(kind) > 0 && self.ledger.is_within(task.role, top);
+        // A slot's quota may come from victims on any node.
+        let unyielding = self.tasks.iter().enumerate().filter_map(|(index, task)| {
+            let other = task.ends_for().filter(|_| frees(task))?;
+            (!self.may_inherit(booking, other, index)).then_some(other)
+        });
+        let unyielding: BTreeSet<usize> = unyielding.collect();
         let holders = (0..self.tasks.len()).filter(|index| {
             let task = &self.tasks[*index];
             task.stays()
-                && task.charge.get(kind) > 0
-                && self.ledger.is_within(task.role, top)
+                && frees(task)
+                && task.booking().is_none_or(|it| !unyielding.contains(&it))
                 && goal.reaches(task)
                 && self.may_take(booking, *index)
         });
@@ -294,8 +373,9 @@ impl<'a> Cluster<'a> {
         let short: Charge = std::iter::once((kind.clone(), 1)).collect();
         // What a role with a reserve frees may only refill that reserve.
         let load = |cluster: &Self| {
-            let used = cluster.ledger.roles[top].used.get(kind);
-            used.saturating_add(cluster.ledger.idle_reserves(top, kind))
+            let need = (kind, slot.charge.get(kind));
+            let excess = cluster.ledger.exceeded_by(slot.role, need, slot.bounds());
+            excess.filter(|it| it.0 == top).map(|it| it.1)
         };
         holders.into_iter().any(|index| {
             let (unit, before) = (self.ending_with(index), load(self));

@@ -9,7 +9,7 @@ use mete_model::{Code, FrameworkId, Span};
 use super::cluster::{Cluster, Request};
 use super::input::{Rule, Ticket};
 use super::ledger::ROOT;
-use super::search::Goal;
+use super::search::{Goal, Victims};
 use crate::quota::ownership::leading_kinds;
 use crate::round::{Pass, Round};
 use crate::view::QueueKey;
@@ -38,6 +38,7 @@ pub(super) struct Outcome<'a> {
     /// The lines of owners for which no victims make room, and the reason to give.
     pub(super) blocked: Vec<(FrameworkId, &'a BTreeSet<QueueKey>, Code)>,
     pub(super) credit_wait: Option<Span>,
+    pub(super) is_quiet: bool,
 }
 
 impl Outcome<'_> {
@@ -106,7 +107,7 @@ impl<'a> Cluster<'a> {
             let goal = Goal {
                 booking: self.book(request, (Rule::Guarantee, scope), count),
                 wanted: count,
-                only_offers: false,
+                victims: Victims::Any,
             };
             self.place(goal, count, &mut None)
         });

@@ -6,8 +6,8 @@
 use mete_model::fraction::Fraction;
 use mete_model::quota::{Charge, Kind};
 
-use super::cluster::{Booking, Cluster, Origin, Request, Task, Tenure};
-use super::input::{Rule, Running};
+use super::cluster::{Booking, Cluster, Fate, Origin, Request, Task, Tenure};
+use super::input::{Progress, Rule, Running};
 use super::ledger::ROOT;
 use super::price::{Standing, is_protected};
 use crate::gpu_room::gpus_in;
@@ -68,21 +68,29 @@ impl<'a> Cluster<'a> {
                     || it.is_lost)
             }
             Origin::Offer | Origin::Placement(_) => true,
-            // The victims on a displaced slot's node pass to the booking that takes its room, so
-            // they must be borrowed from it.
             Origin::Slot(other) => {
-                let mut on_node = self.nodes[task.node].tasks.iter().copied();
+                let mut on_node = self.nodes[task.node].tasks.iter();
+                // Slots that start later do not fill a reserve in the meantime.
+                let mut branch = self
+                    .ledger
+                    .branch(task.role, self.bookings[booking].request.role);
+                let fills_reserve = self.bookings[other].progress == Progress::Committed
+                    && branch.any(|it| self.ledger.roles[it].has_idle_reserve_for(&task.charge));
                 other != booking
-                    && on_node.all(|index| {
-                        let victim = &self.tasks[index];
-                        victim.ends_for() != Some(other)
-                            || victim.running().is_some_and(|it| it.is_stopping)
-                            || self.may_take(booking, index)
-                                && self.standing(victim, self.bookings[booking].scope)
-                                    != Standing::Owned
-                    })
+                    && !fills_reserve
+                    && on_node.all(|it| self.may_inherit(booking, other, *it))
             }
         }
+    }
+
+    /// The victims of a displaced slot pass to the booking that takes its room or its quota, so they
+    /// must be borrowed from that booking. Any task that is no victim of `other` passes this test.
+    pub(super) fn may_inherit(&self, booking: usize, other: usize, index: usize) -> bool {
+        let victim = &self.tasks[index];
+        victim.ends_for() != Some(other)
+            || victim.running().is_some_and(|it| it.is_stopping)
+            || self.may_take(booking, index)
+                && self.standing(victim, self.bookings[booking].scope) != Standing::Owned
     }
 
     /// Whether a `no_reclaim` task still has the guarantee on which it started. Where no role owns
@@ -127,7 +135,7 @@ impl<'a> Cluster<'a> {
         match by.rule {
             Rule::Swap => tasks.all(|task| {
                 self.standing(task, by.scope) != Standing::Owned
-                    || self.is_swap(by, task)
+                    || self.is_swap(booking, task)
                     || self.yields(by, task, short)
             }),
             Rule::FairShare => tasks.all(|task| self.keeps_target(by, task, short)),
@@ -141,16 +149,31 @@ impl<'a> Cluster<'a> {
     }
 
     /// Whether a victim's role and its ancestors use as much of their guarantees without it.
-    pub(super) fn keeps_guarantee(&self, by: &Booking<'_>, task: &Task<'_>) -> bool {
+    pub(super) fn keeps_guarantee(&self, by: &Booking<'_>, task: &Task<'_>, has_run: bool) -> bool {
         let mut branch = self.ledger.branch(task.role, by.request.role);
         task.tenure != Tenure::Counted
-            || branch.all(|role| self.ledger.roles[role].keeps_guarantee(task.usage()))
+            || branch.all(|role| self.ledger.roles[role].keeps_guarantee((task.weight(), has_run)))
     }
 
     /// An owned task may go if its role borrows as much elsewhere, and the claimant borrows nothing.
-    fn is_swap(&self, by: &Booking<'_>, task: &Task<'_>) -> bool {
+    ///
+    /// Tasks that have yet to start make up for it only in a plan that displaces one of them. That one
+    /// would otherwise start, allow the swap, and be preempted at once.
+    pub(super) fn is_swap(&self, booking: usize, task: &Task<'_>) -> bool {
+        let by = &self.bookings[booking];
+        let mut slots = self
+            .bookings
+            .iter()
+            .flat_map(|it| &it.slots)
+            .map(|it| &self.tasks[*it]);
+        let is_displaced = |slot: &Task<'_>| {
+            slot.fate == Fate::Dropped(Some(booking))
+                && self.ledger.is_within(slot.role, task.cover)
+        };
         self.ledger.roles[by.scope].borrows_nothing(&by.request.charge)
-            && self.keeps_guarantee(by, task)
+            && (self.keeps_guarantee(by, task, task.running().is_some())
+                || self.keeps_guarantee(by, task, false)
+                    && (by.ticket.is_some() || slots.any(is_displaced)))
     }
 
     /// An owned task gives up a kind that its role borrows, such as the CPUs of a task that is owned by
@@ -183,16 +206,21 @@ impl<'a> Cluster<'a> {
         let total = total.map(|it| Charge::of(&it.total)).unwrap_or_default();
         let hoarding = |kind: &Kind| {
             let of_task = hoards(&task.charge, &task_leads, kind, &total);
-            of_task.zip(hoards(&by.request.charge, &claim_leads, kind, &total))
+            let of_claim = hoards(&by.request.charge, &claim_leads, kind, &total);
+            // A claim is always in proportion to its own leading kind, so it must own that.
+            of_task.zip(of_claim.filter(|_| !claim_leads.contains(&kind)))
         };
 
         let contested = || {
             let held = task.charge.iter().map(|(kind, _)| kind);
             held.filter(|kind| short.get(kind) > 0)
         };
-        // If only the claim hoards a kind, the task would take it straight back.
-        contested()
-            .any(|it| is_borrowed(it) && (claim_owns(it) || hoarding(it) == Some((true, false))))
+        // The task would take its room straight back by a swap, if the claim's role uses its whole
+        // guarantee already, or by this rule, if only the claim hoards a kind.
+        !scope.keeps_guarantee((&by.request.charge, false))
+            && contested().any(|it| {
+                is_borrowed(it) && (claim_owns(it) || hoarding(it) == Some((true, false)))
+            })
             && contested()
                 .all(|it| claim_owns(it) || is_borrowed(it) && hoarding(it) != Some((false, true)))
     }

@@ -44,13 +44,26 @@ pub(super) struct Goal {
     pub(super) booking: usize,
     /// How many such tasks the claim's role could use. They share the price of a large victim.
     pub(super) wanted: u32,
-    /// Only offers may give way, and no running task or slot.
-    pub(super) only_offers: bool,
+    pub(super) victims: Victims,
+}
+
+/// Which of the tasks that its rule allows a search may end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Victims {
+    Any,
+    /// No running task or slot.
+    Offers,
+    /// Those that some role covers.
+    Covered,
 }
 
 impl Goal {
     pub(super) fn reaches(self, task: &Task<'_>) -> bool {
-        !self.only_offers || matches!(task.origin, Origin::Offer | Origin::Placement(_))
+        match self.victims {
+            Victims::Any => true,
+            Victims::Offers => matches!(task.origin, Origin::Offer | Origin::Placement(_)),
+            Victims::Covered => task.cover != ROOT,
+        }
     }
 }
 
@@ -89,18 +102,12 @@ impl<'a> Cluster<'a> {
         task
     }
 
-    /// An ancestor's guarantee must also hold the idle reserves of the task's siblings.
+    /// An ancestor's guarantee must also hold the reserves beside the task's role.
     fn has_room_in_guarantee(&self, role: usize, task: &Task<'_>) -> bool {
         let reserved = task.charge.iter().map(|(kind, _)| {
-            let below = self
-                .ledger
-                .path(task.role)
-                .take_while(|it| *it != role)
-                .last();
-            let own = below.map_or(0, |child| self.ledger.idle_reserve(child, kind));
             (
                 kind.clone(),
-                self.ledger.idle_reserves(role, kind).saturating_sub(own),
+                self.ledger.reserved_beside(task.role, role, kind),
             )
         });
         let mut weight: Charge = reserved.collect();

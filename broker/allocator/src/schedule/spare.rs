@@ -6,11 +6,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::{Cluster, Fate};
-use super::input::Progress;
-use super::ledger::Bounds;
+use super::cluster::{Cluster, Fate, Task};
+use super::input::{Progress, Rule};
+use super::ledger::{Bounds, ROOT};
 use super::price::share;
-use super::search::Goal;
+use super::search::{Goal, Victims};
 
 /// The dearest victims for which slots may move.
 const MAX_VICTIMS: usize = 64;
@@ -105,6 +105,25 @@ impl Cluster<'_> {
             let mut overruns = self.ledger.overruns(task.role, &task.charge, Bounds::All);
             self.is_feasible(task.node)
                 && overruns.all(|(top, kind)| self.ledger.roles[top].promised.get(kind) == 0)
+                && !self.disowns_slot(task)
+        })
+    }
+
+    /// Whether an owner's slot has got the part of a guarantee that a task would keep.
+    fn disowns_slot(&self, task: &Task<'_>) -> bool {
+        let is_owner = |it: &usize| matches!(self.bookings[*it].rule, Rule::Guarantee | Rule::Swap);
+        let slots = || {
+            (0..self.bookings.len())
+                .filter(is_owner)
+                .flat_map(|it| self.slots(it))
+        };
+        let mut covers = self.ledger.path(task.cover).filter(|it| *it != ROOT);
+        covers.any(|cover| {
+            self.ledger.roles[cover].covers_too_much(&task.charge)
+                && slots().any(|it| {
+                    self.tasks[it].cover == cover
+                        && self.ledger.roles[cover].covers_too_much(&self.tasks[it].charge)
+                })
         })
     }
 
@@ -162,7 +181,7 @@ impl Cluster<'_> {
             let goal = Goal {
                 booking,
                 wanted: count,
-                only_offers: true,
+                victims: Victims::Offers,
             };
             self.place(goal, count, &mut None)
         })

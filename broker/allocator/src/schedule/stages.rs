@@ -6,14 +6,14 @@ use std::rc::Rc;
 
 use mete_model::fraction::Fraction;
 use mete_model::quota::{Band, Charge, ReclaimPolicy};
-use mete_model::{AgentId, ClaimId, FrameworkId, RolePath, Span, Timestamp};
+use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Span, Timestamp};
 
 use super::claims::{Reach, Stage};
 use super::cluster::{Checkpoint, ClaimKey, Cluster, Fate, Request};
 use super::input::{Credit, Pace, Rule, Source};
 use super::placement::Market;
 use super::reasons::{Outcome, wants_room};
-use super::search::Goal;
+use super::search::{Goal, Victims};
 use crate::Caps;
 use crate::round::Round;
 use crate::view::QueueKey;
@@ -48,6 +48,7 @@ struct Line<'a> {
     charge: Charge,
     keys: &'a BTreeSet<QueueKey>,
     tasks: u64,
+    is_owed_more_than_idle: bool,
 }
 
 /// What the quotes of a search depend on.
@@ -57,6 +58,7 @@ struct SearchTerms {
     stage: Stage,
     scope: usize,
     band: Band,
+    victims: Victims,
     closed: BTreeSet<AgentId>,
 }
 
@@ -65,7 +67,7 @@ pub(super) struct Stages<'s, 'a> {
     caps: &'s dyn Caps,
     source: &'s dyn Source,
     /// The claims that this round has found to wait for something other than room.
-    stuck: BTreeSet<(FrameworkId, &'s ClaimId)>,
+    stuck: BTreeMap<(FrameworkId, &'s ClaimId), Code>,
     lines: Vec<Line<'a>>,
     lowest_band: Option<Band>,
     has_idle_gpus: bool,
@@ -98,10 +100,15 @@ impl<'s, 'a> Stages<'s, 'a> {
                 .filter(|it| it.served && may_preempt(&it.path))
             {
                 lines.extend(queue.sources.iter().filter_map(|source| {
+                    let role = cluster.ledger.leaf(&queue.path)?;
+                    let charge = Charge::of_shape(&view.shapes.key(source.shape)?.shape);
                     Some(Line {
+                        is_owed_more_than_idle: cluster
+                            .ledger
+                            .is_owed_more_than_idle(role, &charge),
                         framework,
-                        role: cluster.ledger.leaf(&queue.path)?,
-                        charge: Charge::of_shape(&view.shapes.key(source.shape)?.shape),
+                        role,
+                        charge,
                         keys: &source.keys,
                         tasks: source.remaining,
                     })
@@ -111,7 +118,9 @@ impl<'s, 'a> Stages<'s, 'a> {
         let stuck = round.waiting.iter().filter(|it| !wants_room(it.reason));
         let moves = work.moves.clone().map(|it| (Rule::Move, it));
         Self {
-            stuck: stuck.map(|it| (it.framework, &it.claim)).collect(),
+            stuck: stuck
+                .map(|it| ((it.framework, &it.claim), it.reason))
+                .collect(),
             lowest_band: cluster.tasks.iter().map(|it| it.band).min(),
             has_idle_gpus: work.tasks.iter().any(|it| it.has_idle_gpus),
             slots_left: MAX_SLOTS,
@@ -131,6 +140,10 @@ impl<'s, 'a> Stages<'s, 'a> {
     }
 
     pub(super) fn run(mut self) -> Outcome<'a> {
+        let mut of_right = STAGES
+            .into_iter()
+            .filter(|it| !matches!(it.0, Rule::FairShare | Rule::Move));
+        let is_quiet = of_right.all(|stage| self.lines.iter().all(|it| !self.applies(stage, it)));
         STAGES.into_iter().for_each(|stage| self.serve_lines(stage));
         self.serve_super_gangs();
         let blocked = self.blocked.iter().filter_map(|(line, request)| {
@@ -142,6 +155,7 @@ impl<'s, 'a> Stages<'s, 'a> {
         Outcome {
             blocked: blocked.collect(),
             credit_wait: self.credit_wait,
+            is_quiet,
         }
     }
 
@@ -210,6 +224,17 @@ impl<'s, 'a> Stages<'s, 'a> {
         }
     }
 
+    /// Whether a claim waits for something other than room. An owner at its offer cap will also lack
+    /// room if less is idle than its guarantee has left, and must claim it before others start there.
+    fn is_stuck(&self, (line, key): (usize, ClaimKey<'a>), rule: Rule) -> bool {
+        self.stuck.get(&key).is_some_and(|reason| {
+            !matches!(
+                (*reason, rule),
+                (Code::Offered, Rule::Guarantee | Rule::Swap)
+            ) || !self.lines[line].is_owed_more_than_idle
+        })
+    }
+
     /// A claim's request, unless it may not preempt.
     fn request(&self, (framework, id): ClaimKey<'a>) -> Option<Rc<Request<'a>>> {
         let rights = self.source.rights(framework, id)?;
@@ -224,7 +249,7 @@ impl<'s, 'a> Stages<'s, 'a> {
         (line, key): (usize, ClaimKey<'a>),
         tasks: u64,
     ) -> bool {
-        if self.stuck.contains(&key) || self.cluster.view.missing_sets(key.0, key.1) > 1 {
+        if self.is_stuck((line, key), stage.0) || self.cluster.view.missing_sets(key.0, key.1) > 1 {
             return false;
         }
         let remaining = self
@@ -240,6 +265,12 @@ impl<'s, 'a> Stages<'s, 'a> {
             return true;
         };
         let mut bookings = BTreeMap::new();
+        // The idle room of a claim at its offer cap is booked apart, or it would wait for the victims.
+        let mut victims = if self.stuck.contains_key(&key) {
+            Victims::Offers
+        } else {
+            Victims::Any
+        };
         loop {
             let (served, count) = (self.cluster.served(key), self.cluster.next_size(&request));
             let is_growth = request.claim.terms.is_gang()
@@ -270,8 +301,17 @@ impl<'s, 'a> Stages<'s, 'a> {
                 let booking = bookings.entry(*scope);
                 let booking = *booking
                     .or_insert_with(|| self.cluster.book(&request, (stage.0, *scope), count));
-                self.step((line, stage), booking, (count, wanted))
+                let goal = Goal {
+                    booking,
+                    wanted,
+                    victims,
+                };
+                self.step((line, stage), goal, count)
             });
+            if !is_booked && std::mem::replace(&mut victims, Victims::Any) == Victims::Offers {
+                bookings.clear();
+                continue;
+            }
             if !is_booked {
                 if stage.0 == Rule::Swap && !scopes.is_empty() {
                     self.blocked.insert(line, Rc::clone(&request));
@@ -304,12 +344,8 @@ impl<'s, 'a> Stages<'s, 'a> {
     }
 
     /// Adds `count` slots to a booking, if their victims are worth it.
-    fn step(
-        &mut self,
-        (line, stage): (usize, Stage),
-        booking: usize,
-        (count, wanted): (u32, u32),
-    ) -> bool {
+    fn step(&mut self, (line, stage): (usize, Stage), mut goal: Goal, count: u32) -> bool {
+        let booking = goal.booking;
         let by = &self.cluster.bookings[booking];
         let (request, scope) = (Rc::clone(&by.request), by.scope);
         let valid_for = Some(SearchTerms {
@@ -317,21 +353,16 @@ impl<'s, 'a> Stages<'s, 'a> {
             stage,
             scope,
             band: request.claim.terms.band,
+            victims: goal.victims,
             closed: request.rights.closed.clone(),
         });
         if self.market.0 != valid_for {
             self.market = (valid_for, None);
         }
         let owned = self.cluster.ledger.roles[scope].tasks_left(&request.charge);
-        let goal = Goal {
-            booking,
-            wanted: if matches!(stage.0, Rule::Guarantee | Rule::Swap) {
-                wanted.min(owned.max(count))
-            } else {
-                wanted
-            },
-            only_offers: false,
-        };
+        if matches!(stage.0, Rule::Guarantee | Rule::Swap) {
+            goal.wanted = goal.wanted.min(owned.max(count));
+        }
         let start = self.cluster.checkpoint();
         while self.cluster.bookings[booking].avoided.len() < MAX_AVOIDED
             && self.cluster.place(goal, count, &mut self.market.1)
@@ -379,7 +410,7 @@ impl<'s, 'a> Stages<'s, 'a> {
                     let goal = Goal {
                         booking,
                         wanted: count,
-                        only_offers: false,
+                        victims: Victims::Any,
                     };
                     cluster.place(goal, count, &mut None)
                 });
@@ -476,7 +507,7 @@ impl<'s, 'a> Stages<'s, 'a> {
     }
 
     fn serve_set(&mut self, line: usize, key: ClaimKey<'a>) -> bool {
-        let Some(request) = self.request(key).filter(|_| !self.stuck.contains(&key)) else {
+        let Some(request) = self.request(key).filter(|_| !self.stuck.contains_key(&key)) else {
             return false;
         };
         let count = self.cluster.next_size(&request);
@@ -501,7 +532,12 @@ impl<'s, 'a> Stages<'s, 'a> {
                     .into_iter()
                     .any(|scope| {
                         let booking = self.cluster.book(&request, (stage.0, scope), count);
-                        self.step((line, stage), booking, (count, count))
+                        let goal = Goal {
+                            booking,
+                            wanted: count,
+                            victims: Victims::Any,
+                        };
+                        self.step((line, stage), goal, count)
                     })
             })
     }

@@ -18,6 +18,8 @@ struct Leftovers {
     victims: BTreeMap<usize, Resources>,
     /// By node.
     idle: BTreeMap<usize, Resources>,
+    /// By victim, and by the role and kind of a limit.
+    quota: BTreeMap<(usize, usize, Kind), u64>,
 }
 
 /// Moves as much as possible out of both. Returns whether that was anything.
@@ -36,9 +38,15 @@ impl<'a> Cluster<'a> {
 
     /// The bookings that have slots, in the order in which the state will have their tickets.
     fn live_bookings(&self) -> Vec<usize> {
-        (0..self.bookings.len())
-            .filter(|it| self.slots(*it).next().is_some())
-            .collect()
+        let mut live = Vec::from_iter(0..self.bookings.len());
+        live.retain(|it| self.slots(*it).next().is_some());
+        live.sort_by_key(|it| {
+            (
+                self.bookings[*it].ticket.is_none(),
+                self.bookings[*it].ticket,
+            )
+        });
+        live
     }
 
     /// Starts each booking's slots as early as their room is free, so that it waits for no victim that
@@ -95,7 +103,8 @@ impl<'a> Cluster<'a> {
         for booking in bookings {
             let own = victims_of.remove(&booking).unwrap_or_default();
             let mut victims = self.draw_room(booking, &mut leftovers);
-            let frees_quota = self.draw_quota(booking, &mut ledger, &own, &mut victims);
+            let frees_quota =
+                self.draw_quota(booking, (&mut ledger, &mut leftovers), &own, &mut victims);
             drafts.push((booking, self.draft(booking, victims, frees_quota)));
         }
         self.with_victims(drafts)
@@ -179,7 +188,7 @@ impl<'a> Cluster<'a> {
     fn draw_quota(
         &self,
         booking: usize,
-        ledger: &mut Ledger<'a>,
+        (ledger, leftovers): (&mut Ledger<'a>, &mut Leftovers),
         own: &[usize],
         victims: &mut Vec<usize>,
     ) -> Vec<Kind> {
@@ -189,30 +198,32 @@ impl<'a> Cluster<'a> {
         ledger.change(role, |it| &mut it.used, (&need, true));
         let mut kinds = BTreeSet::new();
         for (top, kind) in ledger.overruns(role, &need, Bounds::All) {
-            let frees = |it: &usize| {
-                let task = &self.tasks[*it];
-                if ledger.is_within(task.role, top) {
-                    task.charge.get(kind)
-                } else {
-                    0
-                }
-            };
-            let wanted = need.get(kind).min(ledger.overrun(top, kind, Bounds::All));
+            let mut wanted = need.get(kind).min(ledger.overrun(top, kind, Bounds::All));
             let others = (0..self.tasks.len()).filter(|it| is_named(&self.tasks[*it]));
-            for index in own.iter().copied().chain(others) {
-                let is_enough = victims.iter().map(frees).fold(0, u64::saturating_add) >= wanted;
-                if is_enough && !own.contains(&index) {
-                    break;
+            for index in [victims.as_slice(), own].concat().into_iter().chain(others) {
+                let task = &self.tasks[index];
+                let (held, is_own) = (task.charge.get(kind), task.ends_for() == Some(booking));
+                if held == 0 || wanted == 0 && !is_own || !ledger.is_within(task.role, top) {
+                    continue;
                 }
-                if frees(&index) > 0 && !victims.contains(&index) {
+                let left = leftovers.quota.entry((index, top, kind.clone()));
+                let left = left.or_insert(held);
+                let drawn = wanted.min(*left);
+                (wanted, *left) = (wanted.saturating_sub(drawn), left.saturating_sub(drawn));
+                if (drawn > 0 || is_own) && !victims.contains(&index) {
                     victims.push(index);
                 }
             }
             kinds.insert(kind.clone());
         }
         // A victim's end can leave its role's reserve idle, which a further victim then makes up for.
-        let leaves_reserve = |it: &usize| ledger.is_reserving(self.tasks[*it].role);
-        if own.iter().any(leaves_reserve) && !self.has_given_way(booking) {
+        let leaves_reserve =
+            |it: &Task<'_>| matches!(it.fate, Fate::Ends(..)) && ledger.is_reserving(it.role);
+        if !own.is_empty()
+            && ledger.has_reserves()
+            && self.tasks.iter().any(leaves_reserve)
+            && !self.has_given_way(booking)
+        {
             let further = own
                 .iter()
                 .filter(|it| is_named(&self.tasks[**it]) && !victims.contains(it));
@@ -282,7 +293,7 @@ impl<'a> Cluster<'a> {
             takes_partly_owned: is_owner
                 && tasks()
                     .filter(is_borrowed)
-                    .any(|it| !self.keeps_guarantee(by, it)),
+                    .any(|it| !self.keeps_guarantee(by, it, true)),
             frees_quota: if victims.is_empty() {
                 Vec::new()
             } else {

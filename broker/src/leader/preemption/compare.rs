@@ -47,10 +47,12 @@ impl Changes<'_> {
         true
     }
 
-    fn open(&mut self, want: &schedule::Ticket, targets: u64) {
+    fn open(&mut self, want: &schedule::Ticket, targets: u64) -> bool {
+        let before = self.commands.len();
         for open in openings(self.state, want, targets) {
             self.push(Command::OpenTicket(open));
         }
+        self.commands.len() > before
     }
 
     /// A ticket that keeps no slot is cancelled.
@@ -88,7 +90,9 @@ pub(super) fn commands(
     // Tickets for claims may count on the victims of those without one.
     let (wanted, evictions): (Vec<_>, Vec<_>) =
         wanted.into_iter().partition(|it| it.claim.is_some());
-    evictions.iter().for_each(|it| changes.open(it, targets));
+    evictions
+        .iter()
+        .for_each(|it| _ = changes.open(it, targets));
 
     let (mut shrunk, mut changed, mut new) = (Vec::new(), Vec::new(), Vec::new());
     for want in wanted {
@@ -135,15 +139,21 @@ pub(super) fn commands(
         .iter()
         .map(|(open, want)| revision(state, open, want))
         .collect();
-    if !revisions.is_empty() && !changes.push(Command::ReviseTickets(revisions.clone())) {
-        for ((open, want), revision) in changed.into_iter().zip(revisions) {
-            if !changes.push(Command::ReviseTickets(vec![revision])) {
-                changes.shrink(open.id, 0, REPLACED);
-                new.push(want);
-            }
+    let mut refused: Vec<_> = changed.into_iter().zip(revisions.clone()).collect();
+    if revisions.is_empty() || changes.push(Command::ReviseTickets(revisions)) {
+        refused.clear();
+    }
+    refused.retain(|(_, it)| !changes.push(Command::ReviseTickets(vec![it.clone()])));
+    // A revision may count on a victim to which a new ticket gives notice, and a new ticket on room
+    // that a replaced one leaves.
+    new.retain(|it| refused.is_empty() || !changes.open(it, targets));
+    for ((open, want), revision) in refused {
+        if !changes.push(Command::ReviseTickets(vec![revision])) {
+            changes.shrink(open.id, 0, REPLACED);
+            new.push(want);
         }
     }
-    new.iter().for_each(|it| changes.open(it, targets));
+    new.iter().for_each(|it| _ = changes.open(it, targets));
     changes.commands
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use mete_allocator::schedule::{
     self, Group, Overcommit, Progress, Rights, Rule, Running, Source, Work,
 };
-use mete_allocator::{AgentView, Placement};
+use mete_allocator::{AgentView, Placement, Round};
 use mete_model::quota::{Cause, Charge, RoleQuota};
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Shape, Span, Timestamp};
 use mete_state::limits::EVICTION_GRACE;
@@ -23,6 +23,17 @@ use crate::leader::offers::caps::Budget;
 /// A launch may follow an offer that was made this much earlier.
 const LAUNCH_DELAY: Span = Span(500);
 
+/// When a round reads the running work, which takes most of its time. Otherwise it only makes offers.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Plans {
+    Never,
+    /// Nothing else has changed since a plan that had nothing to do.
+    IfOffering,
+    /// New tasks can get their marks in the periodic round.
+    IfAnyWaits,
+    Always,
+}
+
 /// The scheduler's input for one round.
 pub(super) struct Input<'a> {
     pub(super) state: &'a State,
@@ -30,16 +41,24 @@ pub(super) struct Input<'a> {
     pub(super) preemption: &'a Preemption,
     pub(super) caps: &'a Budget<'a>,
     pub(super) now: Timestamp,
-    /// Without it, the round only makes offers.
-    pub(super) plans: bool,
+    pub(super) plans: Plans,
     pub(super) is_fair_round: bool,
     pub(super) over_limit: Vec<RolePath>,
     pub(super) lapses: RefCell<Option<RecentLapses<'a>>>,
 }
 
 impl Source for Input<'_> {
-    fn work(&self) -> Option<Work<'_>> {
-        self.plans.then_some(())?;
+    fn work(&self, round: &Round) -> Option<Work<'_>> {
+        match self.plans {
+            Plans::Never => return None,
+            Plans::IfOffering if round.placements.is_empty() => return None,
+            Plans::IfAnyWaits
+                if round.waiting.is_empty() && !self.offers.reasons().anything_waits() =>
+            {
+                return None;
+            }
+            Plans::IfOffering | Plans::IfAnyWaits | Plans::Always => {}
+        }
         let (state, view, preemption) = (self.state, self.offers.view(), self.preemption);
         let mut work = Work {
             counted: state.root_quota().counted.clone(),

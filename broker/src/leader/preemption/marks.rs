@@ -77,6 +77,11 @@ impl Marks {
         self.judged.is_some()
     }
 
+    /// Whether a plan has seen a run.
+    pub(crate) fn has_judged(&self, run: &Run) -> bool {
+        self.judged.is_some_and(|it| run.launched_at <= it)
+    }
+
     /// Whether a run is borrowed from a role's point of view: no role covers it, or one that includes
     /// that role does. A run that has yet to be judged is not.
     pub(crate) fn is_borrowed(&self, run: &Run, claimant: Option<&RolePath>) -> bool {
@@ -121,8 +126,9 @@ impl Marks {
             return None;
         }
         let changes = state.all_runs().filter_map(|run| {
-            let is_judged = self.judged.is_some_and(|it| run.launched_at <= it);
-            let owner = is_judged.then(|| self.of(run.framework, &run.id));
+            let owner = self
+                .has_judged(run)
+                .then(|| self.of(run.framework, &run.id));
             let stored = run.ownership.as_ref().map(|it| it.owner.as_ref());
             (owner != stored && !run.phase.is_terminal()).then(|| {
                 let ownership = owner.map(|it| Ownership::new(it.cloned()));

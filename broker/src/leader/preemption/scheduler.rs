@@ -10,7 +10,7 @@ use mete_model::{RolePath, Span, Timestamp};
 use mete_state::{Command, State};
 
 use super::fair_share::ROUND_INTERVAL;
-use super::input::Input;
+use super::input::{Input, Plans};
 use super::{Forecast, Preemption, compare};
 use crate::leader::clock::Now;
 use crate::leader::offers::Offers;
@@ -32,17 +32,22 @@ pub(super) struct Spending {
 }
 
 impl Preemption {
+    /// Whether a ticket is open, or one without a claim could be due.
+    fn is_under_way(&self, offers: &Offers, state: &State) -> bool {
+        state.open_tickets().next().is_some()
+            || !self.over_limit.is_empty()
+            || offers.overcommitted().next().is_some()
+            || self.idle_gpus.has_overdue()
+    }
+
     /// Whether anything could be marked or preempted. Most clusters without quota never plan.
     fn is_contested(&self, offers: &Offers, state: &State) -> bool {
         let view = offers.view();
         let bands = || view.first_claims().map(|(_, _, claim, _)| claim.terms.band);
         !offers.published().targets.guaranteed.is_empty()
             || state.owned_nodes().next().is_some()
-            || state.open_tickets().next().is_some()
             || self.marks.has_owners()
-            || !self.over_limit.is_empty()
-            || offers.overcommitted().next().is_some()
-            || self.idle_gpus.has_overdue()
+            || self.is_under_way(offers, state)
             || bands()
                 .max()
                 .is_some_and(|top| state.runs_below(top) || bands().any(|it| it < top))
@@ -59,9 +64,21 @@ impl Preemption {
         let may_move = || state.roles().any(|it| it.quota.movable);
         let is_affordable =
             self.spending.visits < MAX_VISITS && self.spending.changes < MAX_CHANGES;
-        let plans = (is_due || is_affordable || self.is_evicting)
-            && self.is_contested(offers, state)
-            || is_fair_round && (!self.lacking.is_empty() || may_move());
+        let plans = if is_fair_round && (!self.lacking.is_empty() || may_move()) {
+            Plans::Always
+        } else if !(is_due || is_affordable || self.is_evicting)
+            || !self.is_contested(offers, state)
+        {
+            Plans::Never
+        } else if self.is_under_way(offers, state) {
+            Plans::Always
+        } else if self.is_quiet && !offers.is_plan_due {
+            Plans::IfOffering
+        } else if is_due {
+            Plans::Always
+        } else {
+            Plans::IfAnyWaits
+        };
         let over_limit = self.over_limit.iter().filter(|(role, since)| {
             state
                 .role(role)
@@ -116,10 +133,11 @@ impl Preemption {
                 .and(Some(self.next_fair_round(&schedule, state)));
         }
         let Some(wanted) = schedule.tickets else {
-            offers.is_plan_due = self.is_contested(offers, state);
+            offers.is_plan_due =
+                (offers.is_plan_due || !self.is_quiet) && self.is_contested(offers, state);
             return Vec::new();
         };
-        offers.is_plan_due = false;
+        (offers.is_plan_due, self.is_quiet) = (false, schedule.is_quiet);
         let runs: usize = state.frameworks().map(|it| state.run_count(it.id)).sum();
         self.spending.visits += runs + offers.view().agents().size_hint().0;
         self.marks.update(schedule.marks, schedule.covered, state);

@@ -9,7 +9,7 @@ use mete_model::{ClaimId, Code, FrameworkId, RunId};
 use super::launch::refused;
 use crate::command::{LaunchTask, LaunchTogether};
 use crate::effect::LaunchVerdict;
-use crate::record::ClaimRecord;
+use crate::record::{ClaimRecord, Run};
 use crate::rejection::Rejection;
 use crate::state::State;
 use crate::ticket::Claimant;
@@ -111,15 +111,8 @@ pub(crate) fn stranded_members(
     let broken: BTreeMap<(FrameworkId, &ClaimId), u32> = broken.collect();
     let mut left = Vec::new();
     for ((framework, claim), min) in broken {
-        let agents = state
-            .members_by_agent(framework, claim)
-            .into_iter()
-            .flatten();
-        let members = agents.flat_map(|(agent, _)| state.runs_on(*agent));
-        let stay = members.filter(|run| {
-            let is_member = run.framework == framework && run.claim.as_ref() == Some(claim);
-            is_member && run.kill.is_none() && !ending.contains(&(framework, run.id.clone()))
-        });
+        let stay = members(state, framework, claim)
+            .filter(|run| run.kill.is_none() && !ending.contains(&(framework, run.id.clone())));
         let stay: Vec<_> = stay.map(|run| (framework, run.id.clone())).collect();
         if u32::try_from(stay.len()).is_ok_and(|stay| stay < min) {
             left.push(stay);
@@ -128,9 +121,27 @@ pub(crate) fn stranded_members(
     left
 }
 
+fn members<'a>(
+    state: &'a State,
+    framework: FrameworkId,
+    claim: &'a ClaimId,
+) -> impl Iterator<Item = &'a Run> {
+    let agents = state.members_by_agent(framework, claim);
+    let runs = (agents.into_iter().flatten()).flat_map(|(agent, _)| state.runs_on(*agent));
+    runs.filter(move |run| run.framework == framework && run.claim.as_ref() == Some(claim))
+}
+
+/// Whether the master is evicting other members of this run's gang.
+fn is_beside_eviction(state: &State, (framework, id): &(FrameworkId, RunId)) -> bool {
+    let claim = state.run(*framework, id).and_then(|it| it.claim.as_ref());
+    let mut runs = (claim.into_iter()).flat_map(|it| members(state, *framework, it));
+    runs.any(|it| it.kill.as_ref().is_some_and(|it| it.by == Code::Evicted))
+}
+
 /// Like [`stranded_members`] for victims that a framework kills. Returns a gang's remaining members
 /// only if all are victims of other tickets, since they do no useful work until then. If some are
-/// in the same ticket, the framework is still stopping them in its own order.
+/// in the same ticket, the framework is still stopping them in its own order, unless it has counted
+/// on members that are being evicted.
 pub(crate) fn stranded_victims(
     state: &State,
     ending: &[(FrameworkId, &RunId)],
@@ -148,8 +159,10 @@ pub(crate) fn stranded_victims(
         .collect();
     let mut left = stranded_members(state, &ending);
     left.retain(|gang| {
+        let has_miscounted = state.level() >= crate::SHARING_LEVEL
+            && gang.first().is_some_and(|it| is_beside_eviction(state, it));
         let mut tickets = gang.iter().map(|(of, run)| ticket_of(*of, run));
-        tickets.all(|ticket| ticket.is_some_and(|ticket| !handed_back.contains(&ticket)))
+        tickets.all(|ticket| ticket.is_some_and(|it| has_miscounted || !handed_back.contains(&it)))
     });
     left.into_iter().flatten().collect()
 }

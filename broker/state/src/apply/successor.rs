@@ -12,7 +12,7 @@ use super::answer::{admits, rules, topology};
 use crate::SHARING_LEVEL;
 use crate::record::ClaimRecord;
 use crate::state::State;
-use crate::ticket::{Claimant, Ticket, TicketPhase};
+use crate::ticket::{Claimant, Ticket};
 
 /// Gives a taken-out ticket to the first claim in its role's queue that can use its slots.
 pub(super) fn pass_on(state: &State, ticket: &mut Ticket) {
@@ -21,7 +21,6 @@ pub(super) fn pass_on(state: &State, ticket: &mut Ticket) {
     };
     if state.level() < SHARING_LEVEL
         || !matches!(ticket.cause, Cause::R1 | Cause::R1L)
-        || ticket.phase >= TicketPhase::Earmarked
         || ticket.slots() == 0
         || state
             .claim(framework, &claim)

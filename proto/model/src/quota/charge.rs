@@ -199,8 +199,10 @@ impl Charge {
     /// Adds another charge.
     pub fn add(&mut self, other: &Self) {
         for (kind, amount) in &other.0 {
-            let sum = self.0.entry(kind.clone()).or_default();
-            *sum = sum.saturating_add(*amount);
+            match self.0.get_mut(kind) {
+                Some(sum) => *sum = sum.saturating_add(*amount),
+                None => _ = self.0.insert(kind.clone(), *amount),
+            }
         }
     }
 

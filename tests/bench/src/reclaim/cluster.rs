@@ -193,7 +193,7 @@ struct Input<'a> {
 }
 
 impl Source for Input<'_> {
-    fn work(&self) -> Option<Work<'_>> {
+    fn work(&self, _: &mete_allocator::Round) -> Option<Work<'_>> {
         let (cluster, mut work) = (self.cluster, Work::default());
         for (agent, tasks) in &cluster.agents {
             work.free.insert(*agent, &cluster.none);
