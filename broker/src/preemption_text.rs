@@ -16,6 +16,9 @@ use mete_state::{Run, State, Ticket};
 pub(crate) fn ticket(ticket: &Ticket) -> String {
     let subject = match (&ticket.role, &ticket.claimant) {
         (Some(role), Some(claimant)) => format!(" for role {role}, claim {}", claimant.claim),
+        (Some(role), None) if ticket.is_for_conflict() => {
+            format!(" for role {role}, whose pod conflicts with it by host port or anti-affinity")
+        }
         (Some(role), None) => format!(" of role {role}"),
         (None, _) => String::new(),
     };

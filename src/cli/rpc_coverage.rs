@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 67] = [
+const REACHED: [(&str, &str); 69] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     ("AccountingService.ListGpus", "mete node gpus"),
     (
@@ -73,6 +73,8 @@ const REACHED: [(&str, &str); 67] = [
     ("AdminService.ReactivateNode", "mete node reactivate n1"),
     ("AdminService.DrainNode", "mete node drain n1 --deadline 5m"),
     ("AdminService.CordonNode", "mete kube start --mode kubelet"),
+    ("AdminService.ReclaimRuns", "mete kube start --mode kubelet"),
+    ("AdminService.SpareRuns", "mete kube start --mode kubelet"),
     ("AdminService.CancelTicket", "mete ticket cancel t-17"),
     ("PolicyService.GetPolicy", "mete policy export"),
     (

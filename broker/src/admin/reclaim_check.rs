@@ -1,14 +1,15 @@
-//! Answers `CheckReclaim`: whether a role's guarantee entitles it to end certain runs.
+//! Decides whether a role's guarantee entitles it to end runs that a framework names, and makes their ticket.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::Targets;
-use mete_model::quota::{Charge, Kind, ReclaimPolicy};
-use mete_model::{AgentId, FrameworkId, RolePath, RunId};
+use mete_model::quota::{Cause, Charge, Kind, ReclaimPolicy};
+use mete_model::{AgentId, Code, FrameworkId, RolePath, RunId, Span};
 use mete_proto::convert::{At, Faults, read_agent, read_role, read_run_ref, read_shape, whole};
 use mete_proto::explain::v1 as wire;
 use mete_proto::types::v1::RunRef;
-use mete_state::{Run, State};
+use mete_state::limits::EVICTION_GRACE;
+use mete_state::{OpenTicket, PlacePlan, QuotaKinds, Run, SCHEDULER_LEVEL, State};
 
 use super::{ReadError, list};
 use crate::handle::Handle;
@@ -98,6 +99,61 @@ pub(crate) async fn check(
     Ok(wire::CheckReclaimResponse {
         allowed: allowed.collect(),
         grace_ms: quota.grace.0,
+    })
+}
+
+/// The ticket for the victims of steps that are allowed one after another.
+///
+/// # Errors
+/// As [`check`]; `CONFLICT` if they are not allowed; `UNSUPPORTED` while a master is too old.
+pub(crate) async fn ticket(
+    handle: &Handle,
+    role: String,
+    mut chosen: Vec<wire::ReclaimStep>,
+) -> Result<OpenTicket, ReadError> {
+    let (path, steps) = whole(|faults| {
+        let path = read_role(&role, At::root("role"), faults)?;
+        Some((path, read_steps(chosen.clone(), At::root("steps"), faults)?))
+    })?;
+    let request = wire::CheckReclaimRequest {
+        role,
+        options: Vec::from_iter(chosen.pop()),
+        chosen,
+        leaving: Vec::new(),
+    };
+    let answer = check(handle, request).await?;
+    let (now, state) = (handle.read(|it| it.now().at).await?, handle.state());
+    if state.level() < SCHEDULER_LEVEL {
+        let why = "tickets for conflicts need a newer release on every master";
+        return Err(ReadError::refused(Code::Unsupported, why));
+    }
+    if answer.allowed != [true] {
+        let why = format!("the guarantee of {path} does not entitle it to these victims");
+        return Err(ReadError::refused(Code::Conflict, why));
+    }
+    let mut places = BTreeMap::<AgentId, BTreeSet<RunKey>>::new();
+    for key in steps.into_iter().flat_map(|it| it.victims) {
+        if let Some(run) = state
+            .run(key.0, &key.1)
+            .filter(|it| !it.phase.is_terminal())
+        {
+            places.entry(run.agent).or_default().insert(key);
+        }
+    }
+    let places = places.into_iter().map(|(agent, victims)| PlacePlan {
+        agent,
+        slots: Vec::new(),
+        victims: victims.into_iter().collect(),
+    });
+    Ok(OpenTicket {
+        cause: Cause::R1,
+        claimant: None,
+        role: Some(path),
+        places: places.collect(),
+        frees_quota: QuotaKinds::default(),
+        deadline: now.after(Span(answer.grace_ms)),
+        kill_grace: EVICTION_GRACE,
+        targets: 0,
     })
 }
 

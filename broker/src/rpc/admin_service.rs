@@ -28,7 +28,7 @@ use crate::admin::filter::Filter;
 use crate::admin::plans::Plans;
 use crate::admin::role_watch::WatchRoles;
 use crate::admin::watch::{Watch, cut};
-use crate::admin::{Feed, ReadError, calendar, cluster, list, object, role_history};
+use crate::admin::{Feed, ReadError, calendar, cluster, list, object, reclaim_check, role_history};
 use crate::handle::Handle;
 use crate::request::{Reply, Request as LoopRequest};
 use crate::security::{identity, objects, review};
@@ -88,6 +88,15 @@ pub(super) fn with_actor<T>(request: Request<T>) -> (Caller, String, T) {
         |it| it.identity.clone(),
     );
     (caller, actor, request.into_inner())
+}
+
+fn read_ticket(text: &str) -> Result<TicketId, Status> {
+    validate(|faults| {
+        let ticket = text.parse::<TicketId>();
+        ticket
+            .map_err(|bad| faults.add(At::root("ticket"), bad))
+            .ok()
+    })
 }
 
 /// Reads a change of the role tree. Its actor is left empty.
@@ -475,20 +484,43 @@ impl AdminService for Admin {
         request: Request<wire::CancelTicketRequest>,
     ) -> Result<Response<wire::CancelTicketResponse>, Status> {
         let (caller, actor, request) = with_actor(request);
-        let ticket = validate(|faults| {
-            let ticket = request.ticket.parse::<TicketId>();
-            ticket
-                .map_err(|bad| faults.add(At::root("ticket"), bad))
-                .ok()
-        })?;
         let command = Command::CancelTicket {
-            ticket,
+            ticket: read_ticket(&request.ticket)?,
             keep: 0,
             reason: request.reason,
             actor,
         };
         let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
         Ok(Response::new(wire::CancelTicketResponse { revision }))
+    }
+
+    async fn reclaim_runs(
+        &self,
+        request: Request<wire::ReclaimRunsRequest>,
+    ) -> Result<Response<wire::ReclaimRunsResponse>, Status> {
+        let (caller, request) = (Caller::of(&request), request.into_inner());
+        let open = reclaim_check::ticket(&self.handle, request.role, request.steps).await?;
+        let command = Command::OpenTicket(open);
+        let (_, Verdict::TicketOpened(ticket)) = self.apply(&caller, command, false).await? else {
+            return Err(wrong_reply());
+        };
+        let ticket = ticket.to_string();
+        Ok(Response::new(wire::ReclaimRunsResponse { ticket }))
+    }
+
+    async fn spare_runs(
+        &self,
+        request: Request<wire::SpareRunsRequest>,
+    ) -> Result<Response<wire::SpareRunsResponse>, Status> {
+        let (caller, actor, request) = with_actor(request);
+        let command = Command::CancelTicket {
+            ticket: read_ticket(&request.ticket)?,
+            keep: 0,
+            reason: "the owner no longer needs these victims, or may no longer take them".into(),
+            actor,
+        };
+        let (revision, _) = self.apply(&caller, command, false).await?;
+        Ok(Response::new(wire::SpareRunsResponse { revision }))
     }
 
     async fn drain_node(

@@ -70,8 +70,24 @@ pub(crate) fn check_command(
             }
         });
     }
+    let is_own = |framework| owns(state, &rights, framework) == Some(true);
+    if let Command::OpenTicket(open) = command
+        && open
+            .places
+            .iter()
+            .flat_map(|it| &it.victims)
+            .all(|it| is_own(it.0))
+    {
+        return Ok(());
+    }
+    if let Command::CancelTicket { ticket, .. } = command
+        && let Some(ticket) = state.ticket(*ticket).filter(|it| it.is_for_conflict())
+        && ticket.victims().all(|(_, it)| is_own(it.framework))
+    {
+        return Ok(());
+    }
     if let Command::RemoveFramework { framework, .. } = command
-        && owns(state, &rights, *framework) == Some(true)
+        && is_own(*framework)
     {
         return Ok(());
     }

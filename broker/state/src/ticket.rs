@@ -16,7 +16,7 @@ pub struct Ticket {
     pub id: TicketId,
     /// The rule behind it.
     pub cause: Cause,
-    /// The claim that it serves; `None` for a lowered limit or a drain.
+    /// The claim that it serves; `None` for a lowered limit, a drain or a conflict.
     pub claimant: Option<Claimant>,
     /// The claimant's role, or the one above its limit.
     pub role: Option<RolePath>,
@@ -276,6 +276,12 @@ impl Ticket {
         self.cause == Cause::Limit && self.role.is_none()
     }
 
+    /// Whether a framework has named the victims, which conflict with an owner's task.
+    #[must_use]
+    pub fn is_for_conflict(&self) -> bool {
+        self.cause == Cause::R1 && self.claimant.is_none()
+    }
+
     /// Whether it gives a claim the GPUs of tasks that have exceeded the limit on idle time.
     #[must_use]
     pub fn is_for_idle_gpus(&self) -> bool {
@@ -322,6 +328,7 @@ impl Ticket {
     pub fn because(&self) -> String {
         let purpose = match (&self.claimant, &self.role, self.cause) {
             (Some(claimant), Some(role), _) => format!("claim '{}' of {role}", claimant.claim),
+            (_, Some(role), Cause::R1) => format!("it conflicts with a task that {role} would own"),
             (_, Some(role), _) => format!("the limit of {role}"),
             (_, _, Cause::Drain) => "its node is drained".to_owned(),
             _ => return format!("{} ({})", self.id, self.cause),

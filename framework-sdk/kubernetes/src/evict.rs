@@ -98,7 +98,7 @@ pub(crate) fn delete_within(pod: &Pod, max_seconds: Option<u32>) -> DeleteParams
 }
 
 /// Evicts a pod so that it is gone by the deadline. Returns `false` if that must be retried.
-pub(crate) async fn evict(shared: &Shared, pod: &Pod, deadline: Option<Instant>) -> bool {
+async fn evict(shared: &Shared, pod: &Pod, deadline: Option<Instant>) -> bool {
     let left = deadline.map(|at| at.saturating_duration_since(Instant::now() + KUBELET_DELAY));
     let max_seconds = left.and_then(|left| u32::try_from(left.as_secs()).ok());
     let (namespace, name) = namespace_and_name(pod);

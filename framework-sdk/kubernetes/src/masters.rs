@@ -1,6 +1,7 @@
 //! Queries of the masters' admin and explain APIs.
 
 use mete_client::admin::{self, Cluster};
+use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
@@ -35,13 +36,20 @@ pub(crate) async fn is_connected(
 
 /// A client of the master with which the framework has its session.
 pub(crate) async fn explainer(shared: &Shared) -> Result<ExplainServiceClient<Channel>, String> {
+    channel(shared).await.map(ExplainServiceClient::new)
+}
+
+/// The same for its admin service.
+pub(crate) async fn admin(shared: &Shared) -> Result<AdminServiceClient<Channel>, String> {
+    channel(shared).await.map(AdminServiceClient::new)
+}
+
+async fn channel(shared: &Shared) -> Result<Channel, String> {
     let Connection::Connected { address } = shared.session.connection().borrow().clone() else {
         return Err("the framework cannot reach the masters".to_owned());
     };
     let channel = shared.config.session.dial.dial(&address).await;
-    Ok(ExplainServiceClient::new(
-        channel.map_err(|error| error.to_string())?,
-    ))
+    channel.map_err(|error| error.to_string())
 }
 
 pub(crate) async fn within_timeout<T>(

@@ -59,6 +59,8 @@ fn through_host_port(bed: &Bed) {
         .cli("quota set ml --guarantee cpu=3 --grace 5s")
         .done();
     until_running(bed, "first");
+    let tickets = bed.site.cli("ticket list --all -o json").done();
+    assert!(tickets.contains("R1"), "{tickets}");
     // The other server is owned, so several passes later it still runs.
     let started = std::time::Instant::now();
     bed.until("pod/second", "to keep waiting", |pod| {

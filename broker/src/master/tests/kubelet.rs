@@ -214,6 +214,25 @@ async fn reclaim_check_follows_guarantees() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn conflict_ticket_takes_only_borrowers() {
+    let mut node = Node::with(&[("guest", "guest", 1000), ("owned", "owner", 1000)]);
+    let (agent, framework) = (node.world.id_of(&node.agent), node.framework.id);
+    let mut ticket = async |victim: &str| {
+        let step = wire::ReclaimStep {
+            agent_id: agent.to_string(),
+            shape: Some(write_shape(&claim("c", "owner", 1000, 1).shape)),
+            victims: vec![write_run_ref(framework, &run(victim))],
+        };
+        let call = async |handle| reclaim_check::ticket(&handle, "owner".into(), vec![step]).await;
+        serve(&mut node.world, call).await
+    };
+    assert!(ticket("owned").await.is_err());
+    let open = ticket("guest").await.unwrap();
+    node.world.operate(Command::OpenTicket(open)).unwrap();
+    assert_eq!(node.victims(), "guest");
+}
+
 #[test]
 fn adopted_pod_overrides_limits_and_offers() {
     let mut node = Node::with(&[]);

@@ -33,7 +33,7 @@ use crate::util::{format_time, ignore_stale};
 const STATUS_LAG: Duration = Duration::from_secs(2);
 
 /// A stopped pod's grace in seconds, so that it ends within ten like any preempted task.
-pub(super) const STOP_GRACE: u32 = 8;
+const STOP_GRACE: u32 = 8;
 
 struct Controller {
     backend: Arc<KubeletBackend>,

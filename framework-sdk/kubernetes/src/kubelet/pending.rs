@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use mete_sdk::Code;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -176,13 +176,20 @@ fn nominated_node(pod: &Pod) -> Option<&str> {
     pod.status.as_ref()?.nominated_node_name.as_deref()
 }
 
+fn refusal(pod: &Pod) -> Option<&PodCondition> {
+    let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
+    conditions
+        .find(|it| it.type_ == "PodScheduled" && it.reason.as_deref() == Some("Unschedulable"))
+}
+
+pub(super) fn is_unschedulable(pod: &Pod) -> bool {
+    refusal(pod).is_some()
+}
+
 /// For an unschedulable pod, whether the scheduler's last attempt got as far as the extender. If its
 /// own filters leave no node, it makes no call, and its message has none of mete's reason codes.
 pub(super) fn reached_extender(pod: &Pod) -> Option<bool> {
-    let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
-    let failed = conditions
-        .find(|it| it.type_ == "PodScheduled" && it.reason.as_deref() == Some("Unschedulable"))?;
-    let mut codes = failed
+    let mut codes = refusal(pod)?
         .message
         .as_ref()?
         .split(' ')

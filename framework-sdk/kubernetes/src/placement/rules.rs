@@ -38,6 +38,11 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
+    /// Whether another pod could keep this one off a node.
+    pub(crate) fn may_conflict(&self) -> bool {
+        !(self.ports.is_empty() && self.anti_affinity.is_empty() && self.repelled_by.is_empty())
+    }
+
     /// `terms` are the anti-affinity terms of all pods.
     pub(crate) fn of(
         pod: &Pod,

@@ -1,10 +1,11 @@
 //! `squeue`: lists waiting and running jobs, or their steps.
 
 use mete_cli::command::Client;
-use mete_cli::error::{Outcome, exit};
+use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::jobs::starts::{LONG_WAIT, SHORT_WAIT};
 use mete_cli::output::{display, note, out};
+use mete_model::Code;
 
 use super::syntax::{
     FEDERATION, JSON, SIBLING, Syntax, YAML, print_document, print_settings, table, wants_document,
@@ -93,7 +94,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     }
     print_settings(&options, SETTINGS)?;
     match query::print_report(&options, || report(&client, &options, &filter)).await {
-        Err(error) if error.message == query::INVALID_ID => {
+        Err(error) if error.is(Code::NotFound) => {
             note(&format!("slurm_load_jobs error: {}", error.message));
             Ok(exit::FAILED)
         }
@@ -193,7 +194,7 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
                 .await?
                 .is_empty()
         {
-            return Err(usage(query::INVALID_ID));
+            return Err(CliError::new(Code::NotFound, query::INVALID_ID));
         }
     }
     if lists_steps {

@@ -79,7 +79,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         (ACCESS, "ListBlocked") | ("mete.explain.v1.ExplainService", "CheckReclaim") => {
             (Daemon(&[Framework]), Refusals)
         }
-        (ADMIN, "CordonNode") => (Daemon(&[Framework]), All),
+        (ADMIN, "CordonNode" | "ReclaimRuns" | "SpareRuns") => (Daemon(&[Framework]), All),
         ("mete.batch.v1.ExecutorService", "Attach") => (Task, Refusals),
 
         (ADMIN, "GetStatus" | "List" | "Get" | "Watch" | "GetRoleHistory" | "WatchRoles")

@@ -1,8 +1,8 @@
 //! Reclaims a guarantee from borrowed pods that block an owner's pod through a host port or
-//! anti-affinity. The masters see neither, so they only confirm who owns and who borrows.
+//! anti-affinity. The masters see neither, so the framework names the victims of their ticket.
 //!
-//! The victims are evicted as for a ticket. The owner's pod is nominated, which keeps their
-//! replacements away. If it then lacks resources too, its claim gets them.
+//! The owner's pod is nominated, which keeps the victims' replacements away. If it then lacks resources
+//! too, its claim gets them.
 
 mod plan;
 
@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use self::plan::Plan;
 use super::KubeletBackend;
-use super::controller::{STOP_GRACE, disrupt};
+use super::assumed::{rules_of, with_cluster};
 use super::needs::Needs;
-use crate::evict::evict;
+use super::pending::is_unschedulable;
 use crate::pod::fields::{name_of, uid_of};
 use crate::pod_group::{self, Group, Minimums};
 use crate::shared::Shared;
@@ -38,7 +38,7 @@ const MAX_ATTEMPTS: usize = 2;
 struct Controller {
     minimums: Minimums,
     /// The plans whose pods are still nominated.
-    active: Vec<Arc<Plan>>,
+    active: Vec<Plan>,
     /// By UID, the nodes that a pending pod has had cleared.
     tried: HashMap<String, BTreeSet<String>>,
     /// By the claims of its pods, when a unit last got no plan.
@@ -54,13 +54,25 @@ pub(super) async fn run(backend: &Arc<KubeletBackend>) {
     }
 }
 
-/// Whether the scheduler has refused some node for a host port or anti-affinity.
-fn has_met_conflict(pod: &Pod) -> bool {
-    let conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
-    let mut messages = conditions
-        .filter(|it| it.type_ == "PodScheduled")
-        .flat_map(|it| &it.message);
-    messages.any(|it| it.contains("free ports") || it.contains("anti-affinity"))
+/// The UIDs of the pods that the scheduler has refused, and that conflict with a pod on some node.
+fn in_conflict(shared: &Shared, pods: &[Arc<Pod>]) -> BTreeSet<String> {
+    let refused = pods
+        .iter()
+        .filter(|it| shared.is_ours(it) && is_unschedulable(it));
+    let refused = refused.map(|it| (uid_of(it), rules_of(shared, it)));
+    let refused = Vec::from_iter(refused.filter(|(_, rules)| rules.may_conflict()));
+    if refused.is_empty() {
+        return BTreeSet::new();
+    }
+    with_cluster(shared, &[], |cluster| {
+        // The pods of one workload have equal rules.
+        let mut known = HashMap::new();
+        let blocked = refused.iter().filter(|(_, rules)| {
+            let verdict = known.entry(serde_json::to_string(rules).unwrap_or_default());
+            *verdict.or_insert_with(|| !cluster.conflicts(rules).is_empty())
+        });
+        blocked.map(|(uid, _)| (*uid).to_owned()).collect()
+    })
 }
 
 impl Controller {
@@ -69,7 +81,14 @@ impl Controller {
         (self.tried).retain(|uid, _| shared.pods.get(uid).is_some_and(|it| shared.is_ours(&it)));
         let nominated = backend.nominations.active(shared);
         let is_nominated = |pod: &Pod| nominated.iter().any(|it| uid_of(&it.0) == uid_of(pod));
-        (self.active).retain(|plan| plan.places.iter().any(|it| is_nominated(&it.0)));
+        for plan in std::mem::take(&mut self.active) {
+            let stands = plan.review(shared).await;
+            if stands.is_err()
+                || stands == Ok(true) && plan.places.iter().any(|it| is_nominated(&it.0))
+            {
+                self.active.push(plan);
+            }
+        }
         let units = self.blocked_units(backend).await.into_iter().map(|unit| {
             let claims = unit.iter().filter_map(|pod| Needs::of(shared, pod).ok());
             (Vec::from_iter(claims.map(|it| it.claim)), unit)
@@ -90,15 +109,21 @@ impl Controller {
                 continue;
             }
             searches += 1;
-            let found = plan::find(backend, &unit, &self.active, &self.tried).await;
-            let found = found.inspect_err(|why| {
+            let found = async {
+                let mut found = plan::find(backend, &unit, &self.active, &self.tried).await?;
+                if let Some(plan) = &mut found {
+                    plan.open_ticket(shared).await?;
+                }
+                Ok::<_, String>(found)
+            };
+            let found = found.await.inspect_err(|why| {
                 tracing::warn!(
                     why,
                     "cannot reclaim through a host port or anti-affinity; retrying"
                 );
             });
             match found {
-                Ok(Some(plan)) => self.carry_out(backend, Arc::new(plan)),
+                Ok(Some(plan)) => self.nominate(backend, plan),
                 Ok(None) | Err(_) => drop(self.failed.insert(claims, Instant::now())),
             }
             tokio::task::yield_now().await;
@@ -119,7 +144,8 @@ impl Controller {
                 && !backend.gangs.is_starting(uid_of(pod))
                 && !nominated.iter().any(|(it, _)| uid_of(it) == uid_of(pod))
         };
-        let is_blocked = |pod: &Pod| has_met_conflict(pod) && is_waiting(pod);
+        let in_conflict = in_conflict(shared, &pods);
+        let is_blocked = |pod: &Pod| in_conflict.contains(uid_of(pod)) && is_waiting(pod);
         if !pods.iter().any(|pod| is_blocked(pod)) {
             return Vec::new();
         }
@@ -148,13 +174,13 @@ impl Controller {
         units
     }
 
-    fn carry_out(&mut self, backend: &KubeletBackend, plan: Arc<Plan>) {
+    fn nominate(&mut self, backend: &KubeletBackend, plan: Plan) {
         let shared = &backend.shared;
         let Some((owner, _)) = plan.places.first() else {
             return;
         };
         for (pod, node) in &plan.places {
-            // The pod may need a ticket afterwards, with a grace of its own.
+            // The pod's claim may need a ticket afterwards, with a grace of its own.
             let duration = plan.grace.saturating_mul(2);
             backend.nominations.insert(uid_of(pod), node, duration);
             let tried = self.tried.entry(uid_of(pod).to_owned()).or_default();
@@ -162,50 +188,11 @@ impl Controller {
         }
         shared.requests.notify();
         let names = Vec::from_iter(plan.victims.iter().map(|it| name_of(it))).join(", ");
-        let text = format!("reclaiming its guarantee from conflicting pods: {names}");
+        let text = format!(
+            "{} reclaims its guarantee from conflicting pods: {names}",
+            plan.ticket
+        );
         shared.publish_event(owner, ("Preempting", &text), false);
-        let deadline = Instant::now() + plan.grace;
-        for victim in plan.victims.clone() {
-            let (shared, plan) = (Arc::clone(shared), Arc::clone(&plan));
-            mete_client::spawn(async move { remove(&shared, &victim, &plan, deadline).await });
-        }
         self.active.push(plan);
     }
-}
-
-/// Evicts a victim as its disruption budget permits, and deletes it at the deadline if the plan is still
-/// allowed. Gives up if the owner's pod no longer waits.
-async fn remove(shared: &Shared, victim: &Pod, plan: &Plan, deadline: Instant) {
-    let Some((owner, _)) = plan.places.first() else {
-        return;
-    };
-    let message = format!(
-        "preempted by pod {}, which is within its guarantee and conflicts with this pod's host \
-         port or anti-affinity, or with its gang's",
-        name_of(owner)
-    );
-    shared.publish_event(victim, ("Preempted", &message), false);
-    while (shared.pods.get(uid_of(owner))).is_some_and(|it| shared.is_ours(&it)) {
-        shared.runs.set_cause(uid_of(victim), Some(&message));
-        let is_done = if Instant::now() < deadline {
-            // The client repeats a refused eviction by itself.
-            timeout_at(deadline, evict(shared, victim, Some(deadline))).await == Ok(true)
-        } else if let Ok(is_allowed) = plan.is_allowed(shared).await {
-            let delete = disrupt(
-                shared,
-                victim,
-                "TerminationByMete",
-                &message,
-                Some(STOP_GRACE),
-            );
-            !is_allowed || delete.await.is_ok()
-        } else {
-            false
-        };
-        if is_done || shared.pods.get(uid_of(victim)).is_none() {
-            return;
-        }
-        sleep(INTERVAL / 2).await;
-    }
-    shared.runs.set_cause(uid_of(victim), None);
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use mete_proto::admin::v1::{ReclaimRunsRequest, SpareRunsRequest};
 use mete_proto::convert::{write_run_ref, write_shape};
 use mete_proto::explain::v1::{CheckReclaimRequest, ReclaimStep};
 use mete_proto::types::v1::RunRef;
@@ -16,7 +17,7 @@ use crate::kubelet::filter::pair;
 use crate::kubelet::gang::is_gang_run;
 use crate::kubelet::needs::Needs;
 use crate::kubelet::pods::is_overhead;
-use crate::masters::{explainer, within_timeout};
+use crate::masters::{admin, explainer, within_timeout};
 use crate::pod::fields::{is_finished, node_of, uid_of};
 use crate::pod_group::Group;
 use crate::shared::Shared;
@@ -32,11 +33,45 @@ pub(super) struct Plan {
     pub(super) grace: Duration,
     /// For each place.
     steps: Vec<ReclaimStep>,
+    /// Empty until it is opened.
+    pub(super) ticket: String,
 }
 
 impl Plan {
+    /// Has the masters give the victims notice.
+    pub(super) async fn open_ticket(&mut self, shared: &Shared) -> Result<(), String> {
+        let role = self.places.first().map(|it| shared.role_for(&it.0));
+        let request = ReclaimRunsRequest {
+            role: role.unwrap_or_default().to_owned(),
+            steps: self.steps.clone(),
+        };
+        self.ticket = within_timeout(admin(shared).await?.reclaim_runs(request))
+            .await?
+            .ticket;
+        Ok(())
+    }
+
+    /// Cancels the ticket if the owner's pod no longer waits, or may no longer have the victims.
+    /// Returns whether the plan still stands.
+    pub(super) async fn review(&self, shared: &Shared) -> Result<bool, String> {
+        let waits =
+            |pod: &Pod| (shared.pods.get(uid_of(pod))).is_some_and(|it| shared.is_ours(&it));
+        let stays = |pod: &Arc<Pod>| {
+            let pod = shared.pods.get(uid_of(pod));
+            pod.is_some_and(|it| it.metadata.deletion_timestamp.is_none() && !is_finished(&it))
+        };
+        if !self.victims.iter().any(stays)
+            || self.places.iter().any(|it| waits(&it.0)) && self.is_allowed(shared).await?
+        {
+            return Ok(true);
+        }
+        let ticket = self.ticket.clone();
+        within_timeout(admin(shared).await?.spare_runs(SpareRunsRequest { ticket })).await?;
+        Ok(false)
+    }
+
     /// Asks the masters again, since the victims may have become owned.
-    pub(super) async fn is_allowed(&self, shared: &Shared) -> Result<bool, String> {
+    async fn is_allowed(&self, shared: &Shared) -> Result<bool, String> {
         let (Some((last, chosen)), Some((pod, _))) = (self.steps.split_last(), self.places.first())
         else {
             return Ok(false);
@@ -54,11 +89,7 @@ impl Plan {
 
 /// What the plans in progress mean for the next one of a role: the steps of its own nominated pods, and the
 /// runs of all pods that are leaving.
-fn request_after(
-    backend: &KubeletBackend,
-    role: &str,
-    active: &[Arc<Plan>],
-) -> CheckReclaimRequest {
+fn request_after(backend: &KubeletBackend, role: &str, active: &[Plan]) -> CheckReclaimRequest {
     let shared = &backend.shared;
     let nominated = backend.nominations.active(shared);
     let places = active.iter().flat_map(|it| it.places.iter().zip(&it.steps));
@@ -97,7 +128,7 @@ struct Choice {
 pub(super) async fn find(
     backend: &KubeletBackend,
     unit: &[Arc<Pod>],
-    active: &[Arc<Plan>],
+    active: &[Plan],
     tried: &HashMap<String, BTreeSet<String>>,
 ) -> Result<Option<Plan>, String> {
     let shared = &backend.shared;
