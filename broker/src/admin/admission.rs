@@ -76,7 +76,7 @@ fn above_limit(state: &State, claim: &Claim) -> Option<String> {
 /// Some of the claim's tasks would be borrowed now, in a kind that an owner could ask back.
 fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> {
     let (role, task) = (&claim.role, Charge::of_shape(&claim.shape));
-    if claim.terms.no_reclaim || state.roles().all(|it| it.quota.guarantee.is_empty()) {
+    if state.roles().all(|it| it.quota.guarantee.is_empty()) {
         return None;
     }
     // The published targets lag behind a change of the quota.
@@ -89,8 +89,20 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
     let together = task
         .iter()
         .map(|(kind, each)| (kind.clone(), each.saturating_mul(min.into())));
+    let together: Charge = together.collect();
+    if claim.terms.no_reclaim {
+        return targets.exceeds_guarantee(role, &together).then(|| {
+            format!(
+                "it needs more at once than the guarantee of role '{role}', and with no_reclaim it \
+                 cannot borrow: it cannot start until the guarantee is raised"
+            )
+        });
+    }
+    if !state.is_preemptible(role, &claim.terms) {
+        return None;
+    }
     let has_nodes = |it: RolePath| targets.roles.get(&it).is_some_and(|it| !it.nodes.is_zero());
-    if path().any(has_nodes) && targets.owns(role, &together.collect()) {
+    if path().any(has_nodes) && targets.owns(role, &together) {
         return None;
     }
     let kind = targets.guaranteed.iter().find(|kind| task.get(kind) > 0)?;
@@ -104,6 +116,16 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
             || run.terms.band < claim.terms.band && !run.terms.no_reclaim;
         if let Some(owner) = leader.marks().of(run.framework, &run.id).filter(|_| yields) {
             covered.change(owner, &Charge::of(&run.resources), Charge::subtract);
+        }
+        // Jobs that were submitted just before have no marks yet.
+        let task = Charge::of(&run.resources);
+        if !yields
+            && !leader.marks().has_judged(run)
+            && let Some(owner) = path()
+                .filter(|it| covered.tasks_left(&targets, it, &task) > 0)
+                .max()
+        {
+            covered.change(&owner, &task, Charge::add);
         }
     }
     let owned = path()

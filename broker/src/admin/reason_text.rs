@@ -51,10 +51,7 @@ pub(super) fn detail_of(record: &Record) -> String {
     if let Some(bound) = bound.filter(|_| of_quota.contains(&record.reason)) {
         return quota_text(record.reason, bound);
     }
-    let behind = record
-        .behind
-        .as_ref()
-        .map(|(framework, claim)| format!("{framework}/{claim}"));
+    let behind = record.behind.as_ref().map(|(_, claim)| claim.to_string());
     reason_message(record.reason, record.short.as_ref(), behind.as_deref())
 }
 
@@ -179,7 +176,7 @@ pub(super) fn reason_message(code: Code, short: Option<&Short>, behind: Option<&
     if code == Code::NoCapacity {
         return numbers.map_or_else(
             || "the cluster has too little free capacity".to_owned(),
-            |(want, have)| format!("one task wants {want}; the cluster has {have} free"),
+            |(want, have)| format!("it needs {want} at once; the cluster has {have} free"),
         );
     }
     if code == Code::Order {

@@ -42,6 +42,8 @@ fn reported_from_forecast_to_end() {
     let loan = "submit --role a --name loan --gang 2 --cpus 4 --band spill -- sleep 9999";
     let warning = "it will be borrowed, and can be preempted whole";
     assert!(mete(&site, &format!("--dry-run {loan}")).contains(warning));
+    let firm = "--dry-run submit --role b --gang 4 --cpus 2 --no-reclaim -- true";
+    assert!(mete(&site, firm).contains("cannot start until the guarantee is raised"));
     mete(
         &site,
         "submit --role a --name loan --array 0-7 --cpus 1 --band spill -- sleep 9999",

@@ -2,7 +2,7 @@
 
 use mete_allocator::explain::{Explanation, ahead, explain};
 use mete_allocator::gpu_room::wanted_gpus;
-use mete_allocator::usage::role_ahead;
+use mete_allocator::usage::{Precedence, role_ahead};
 use mete_allocator::{Reservation, Short};
 use mete_common::shell::quote;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Span, TaskPhase, Timestamp};
@@ -54,8 +54,10 @@ struct ClaimDetails {
     position: Option<(usize, usize)>,
     /// An earlier claim of its queue that waits for the same nodes.
     ahead: Option<ClaimId>,
-    /// A role that recent usage puts before it.
-    role_ahead: Option<RolePath>,
+    /// The running claim of its role for whose sake it waits.
+    protected: Option<ClaimId>,
+    /// A role to which free room is lent first.
+    role_ahead: Option<(RolePath, Precedence)>,
     /// The claim's backfill reservation, unless the claim ahead may take that capacity.
     shadow: Option<Reservation>,
     /// The preemption that the leader is about to begin for it.
@@ -138,8 +140,11 @@ async fn details(
                 .collect(),
             position: view.position(framework, &claim),
             ahead,
+            protected: (record.as_ref().and_then(|it| it.behind.clone()))
+                .filter(|it| view.holds_back_while_running(it))
+                .map(|it| it.1),
             role_ahead: waits_for_capacity(code)
-                .then(|| role_ahead(view, framework, &claim).cloned())
+                .then(|| role_ahead(view, framework, &claim).map(|(role, why)| (role.clone(), why)))
                 .flatten(),
             shadow: view
                 .reservation(framework, &claim)
@@ -250,6 +255,12 @@ fn build_response(
             reason_message(code, short.as_ref(), None),
         ),
     };
+    if let Some(earlier) = &details.protected {
+        first.detail = format!(
+            "the free capacity is left to other owners, who would otherwise preempt {earlier}, an \
+             earlier job of its role"
+        );
+    }
     if let Some(explanation) = explanation.filter(|_| constraints::may_cause(code, short.as_ref()))
     {
         first.detail = constraints::named(first.detail, &record.claim, explanation);
@@ -283,10 +294,15 @@ fn build_response(
     if let Some(text) = fair_share::obstacle((state, now), record, code, &details.numbers) {
         first.detail += &format!("; {text}");
     }
-    if let Some(other) = &details.role_ahead
+    if let Some((other, why)) = &details.role_ahead
         && !record.claim.terms.no_reclaim
     {
-        first.detail += &format!("; role '{other}' goes first because of its lower recent usage");
+        let why = match why {
+            Precedence::RoleTier => "its higher tier",
+            Precedence::JobTier => "the higher tier of its job's partition or QOS",
+            Precedence::Usage => "its lower recent usage",
+        };
+        first.detail += &format!("; role '{other}' goes first because of {why}");
     }
     first.amounts = quota::arithmetic(short.as_ref(), bound);
     first.since_ms = details.record.as_ref().map_or(0, |record| record.since.0);
@@ -331,7 +347,9 @@ fn build_response(
     reasons.extend(others((state, now), record, &details, &name));
     let mut answer = response(state.revision(), title, "waiting", reasons);
     answer.helps = advice;
-    let shadow = details.shadow.as_ref().filter(|_| !preempts);
+    // A higher tier passes the reservation.
+    let is_passed = (details.role_ahead.as_ref()).is_some_and(|it| it.1 != Precedence::Usage);
+    let shadow = details.shadow.as_ref().filter(|_| !preempts && !is_passed);
     answer
         .helps
         .splice(0..0, shadow.map(|it| expected(it, now)));
@@ -631,7 +649,7 @@ async fn runs_of(state: &State, job: &str) -> JobRuns {
         let count = runs.by_phase.entry(run.phase.word()).or_default();
         *count = count.saturating_add(1);
         runs.repeated = runs.repeated.saturating_add(u64::from(run.id.attempt > 1));
-        runs.marks.add(run);
+        runs.marks.add(state, run);
         runs.fault = runs.fault.take().or_else(|| task::fault(run));
         let is_preempted = run.kill.as_ref().is_some_and(|it| it.reclaimed.is_some());
         if let Some(ended) = run.ended.filter(|_| is_preempted) {

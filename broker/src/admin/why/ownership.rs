@@ -19,18 +19,23 @@ const MAX_RUNS: usize = 1024;
 pub(super) struct Tally {
     owned: u64,
     borrowed: u64,
+    /// The site policy forbids preempting the borrowed ones.
+    is_exempt: bool,
     /// The role that covers the first owned one.
     first: Option<Ownership>,
 }
 
 impl Tally {
-    pub(super) fn add(&mut self, run: &Run) {
+    pub(super) fn add(&mut self, state: &State, run: &Run) {
         match run.ownership.as_ref().filter(|_| !run.phase.is_terminal()) {
             Some(it) if it.is_owned() => {
                 self.owned = self.owned.saturating_add(1);
                 self.first.get_or_insert_with(|| it.clone());
             }
-            Some(_) => self.borrowed = self.borrowed.saturating_add(1),
+            Some(_) => {
+                self.borrowed = self.borrowed.saturating_add(1);
+                self.is_exempt = !state.is_preemptible(&run.role, &run.terms);
+            }
             None => {}
         }
     }
@@ -40,6 +45,9 @@ impl Tally {
         let owner = self.first.as_ref().and_then(|it| it.owner.as_ref());
         let text = match (owner, self.borrowed) {
             (None, 0) => return None,
+            (None, _) if self.is_exempt => {
+                "borrowed, but the site policy forbids preempting it".to_owned()
+            }
             (None, _) => "borrowed: no guarantee covers it, so an owner may preempt it".to_owned(),
             (Some(owner), 0) => format!("owned: covered by the guarantee of role '{owner}'"),
             (Some(owner), borrowed) => format!(

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mete_model::quota::Cause;
 use mete_model::{ClaimId, Code, FrameworkId, Span, Timestamp};
 use mete_proto::explain::v1 as wire;
 use mete_state::{Run, State, Ticket, TicketPhase, Victim};
@@ -57,7 +58,20 @@ fn when(left: Span) -> String {
     }
 }
 
-fn finding(ticket: &Ticket, detail: String) -> Finding {
+fn finding(state: &State, ticket: &Ticket, mut detail: String) -> Finding {
+    let is_owned = |run: &Run| {
+        let owner = run.ownership.as_ref().and_then(|it| it.owner.as_ref());
+        owner
+            .zip(ticket.role.as_ref())
+            .is_some_and(|(owner, role)| !role.is_within(owner))
+    };
+    let mut runs = ticket
+        .live()
+        .filter_map(|(_, victim)| run_of(state, victim));
+    if matches!(ticket.cause, Cause::R1 | Cause::R1L) && runs.any(is_owned) {
+        detail +=
+            "; no borrowed tasks make room, so it takes owned ones of a role that borrows (swap)";
+    }
     let mut reason = reason(Code::Reclaiming.as_str(), "quota", detail);
     reason.since_ms = ticket.opened.0;
     let show = format!("mete ticket show {}", ticket.id);
@@ -82,7 +96,7 @@ pub(super) fn in_progress<'a>(
             tasks(ticket.slots()),
             crate::preemption_text::rule(ticket),
         );
-        finding(ticket, detail)
+        finding(state, ticket, detail)
     });
     findings.collect()
 }
@@ -147,7 +161,7 @@ pub(super) fn notices(
                 when(ticket.deadline.since(now)),
                 preemption_text::ticket(ticket)
             );
-            finding(ticket, detail)
+            finding(state, ticket, detail)
         })
     });
     findings.take(MAX_TICKETS).collect()

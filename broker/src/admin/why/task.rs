@@ -52,7 +52,7 @@ pub(super) async fn run(
             reasons.push(reason("OK", "role", text));
         } else {
             let mut marks = super::ownership::Tally::default();
-            marks.add(run);
+            marks.add(&state, run);
             reasons.extend(marks.reason());
         }
     }

@@ -39,7 +39,7 @@ async fn lone_role_lacks_capacity() {
     let (reason, _) = why(&mut world, "f/c").await;
     assert_eq!(
         reason,
-        "NO_CAPACITY: one task wants 1 cpu; the cluster has 0 cpu free"
+        "NO_CAPACITY: it needs 1 cpu at once; the cluster has 0 cpu free"
     );
 }
 
