@@ -58,8 +58,9 @@ impl<'a> Cluster<'a> {
             let running = cluster.tasks[index].running();
             let noticed = running.filter(|it| it.notice.is_some());
             cluster.noticed.extend(noticed.map(|it| (it.key, index)));
-            // A signalled task keeps its quota while its node is unreachable.
-            if let Some(it) = running.filter(|it| it.is_stopping && !it.is_lost) {
+            // A signalled task keeps its room and quota while its node is unreachable, or its kubelet
+            // stops no pods.
+            if let Some(it) = running.filter(|it| it.is_stopping && !it.is_lost && !it.is_fixed) {
                 cluster.set_fate(index, Fate::Ends(it.ends.unwrap_or_default(), None));
             }
         }
