@@ -31,19 +31,21 @@ pub(super) fn fault(
     states: [&Observation; 2],
 ) -> Option<String> {
     // A task under notice keeps its deadline when it passes to another ticket, and its gang ends with it.
-    let had_notice = |task: &Task| {
-        let mut noticed = states[0].notices.iter().flat_map(|it| &it.victims);
-        noticed.any(|it| it == task || it.job == task.job && world.jobs[it.job].min > 1)
+    let ends = |ticket: &Notice, task: &Task| {
+        let mut victims = ticket.victims.iter();
+        victims.any(|it| it == task || it.job == task.job && world.jobs[it.job].min > 1)
     };
-    let inherits = notice
-        .victims
-        .iter()
-        .chain(&notice.preempted)
-        .all(had_notice);
+    let victims = || notice.victims.iter().chain(&notice.preempted);
+    let inherits = victims().all(|task| states[0].notices.iter().any(|it| ends(it, task)));
     // The notice may also be that of a ticket which has opened since the last observation.
     let is_new =
         |it: &&Notice| it.id != notice.id && states[0].notices.iter().all(|old| old.id != it.id);
-    let graces = peers.iter().filter(is_new).map(|it| it.grace);
+    // It has passed the victim on, so it is now seen with no victim or with others of that job.
+    let is_source = |it: &&Notice| {
+        let has_job = |task: &Task| it.victims.iter().any(|it| it.job == task.job);
+        it.victims.is_empty() || victims().any(has_job)
+    };
+    let graces = (peers.iter().filter(is_new).filter(is_source)).map(|it| it.grace);
     let shortest = graces.fold(world.roles[world.jobs[notice.job].role].grace, Ord::min);
     if !inherits && notice.grace < shortest {
         return Some("the ticket's grace period is shorter than the role's".to_owned());
