@@ -262,7 +262,8 @@ impl<'a> Watch<'a> {
 
     /// Whether a higher band of a job's role has taken its slot on some node. Stability comes before
     /// return: the task would have been preempted at once, and then waited for another grace.
-    /// `booked` has the slots of the new tickets, which may have closed already.
+    /// The same holds if a new ticket took the slot and has closed already, as when three owners each
+    /// have a right to the next one's room. `booked` has the slots of the new tickets.
     fn has_given_way(&self, job: usize, observed: &Observation, booked: &[Task]) -> bool {
         let held = |observed: &Observation, job: usize, node: usize| {
             let slots = observed.notices.iter().flat_map(|it| &it.slots);
@@ -275,12 +276,27 @@ impl<'a> Watch<'a> {
         let jobs = &self.world.jobs;
         let outranks =
             |it: &usize| jobs[*it].role == jobs[job].role && jobs[*it].band > jobs[job].band;
+        let is_renewed = |slot: &Task| {
+            let mut old = self
+                .observed
+                .notices
+                .iter()
+                .filter(|it| it.slots.contains(slot));
+            booked.contains(slot)
+                && old.any(|old| observed.notices.iter().all(|it| it.id != old.id))
+        };
         let mut slots = self.observed.notices.iter().flat_map(|it| &it.slots);
         slots.any(|slot| {
             slot.job == job
-                && change(job, slot.node).is_lt()
-                && (0..jobs.len()).filter(outranks).any(|it| {
-                    change(it, slot.node).is_gt() || booked.contains(&Task { job: it, ..*slot })
+                && (change(job, slot.node).is_lt() || is_renewed(slot))
+                && (0..jobs.len()).filter(|it| *it != job).any(|it| {
+                    let has_gained = change(it, slot.node).is_gt();
+                    let has_booked = booked.contains(&Task { job: it, ..*slot });
+                    if has_gained {
+                        outranks(&it)
+                    } else {
+                        has_booked
+                    }
                 })
         })
     }
