@@ -47,6 +47,8 @@ impl<'a> Cluster<'a> {
             gang: (count > 1).then(|| self.new_gang(count as usize)),
             named: Vec::new(),
             avoided: Vec::new(),
+            tried: BTreeSet::new(),
+            spared: BTreeSet::new(),
             slots: Vec::new(),
         };
         self.bookings.push(booking);

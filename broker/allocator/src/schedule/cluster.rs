@@ -187,6 +187,10 @@ pub(super) struct Booking<'a> {
     pub(super) named: Vec<usize>,
     /// Nodes on which an owner would at once preempt its tasks.
     pub(super) avoided: Vec<usize>,
+    /// The victims of its last try at a placement, whether or not that succeeded.
+    pub(super) tried: BTreeSet<usize>,
+    /// The tasks that this try leaves alone.
+    pub(super) spared: BTreeSet<usize>,
     /// Its slots, including dropped ones.
     pub(super) slots: Vec<usize>,
 }
@@ -337,7 +341,7 @@ impl<'a> Cluster<'a> {
         let task = &self.tasks[index];
         if task.stays() && task.tenure == Tenure::Counted && task.cover != ROOT {
             let weight = (task.weight(), is_added);
-            self.ledger.change(task.cover, |it| &mut it.covered, weight);
+            self.ledger.cover(task.role, task.cover, weight);
         }
     }
 

@@ -40,6 +40,8 @@ pub(super) struct Role<'a> {
     pub(super) running: Charge,
     /// What it or a descendant covers.
     pub(super) covered: Charge,
+    /// If it has a reserve: its owned tasks, by the role that covers them.
+    owned: BTreeMap<usize, Charge>,
     /// What the slots of tickets will take.
     pub(super) promised: Charge,
 }
@@ -168,6 +170,21 @@ impl<'a> Ledger<'a> {
         }
     }
 
+    /// Adds or subtracts what `cover` covers of a role's tasks.
+    pub(super) fn cover(&mut self, role: usize, cover: usize, (amount, is_added): (&Charge, bool)) {
+        self.change(cover, |it| &mut it.covered, (amount, is_added));
+        let apply = if is_added {
+            Charge::add
+        } else {
+            Charge::subtract
+        };
+        for &row in &self.reserving {
+            if self.is_within(role, row) {
+                apply(self.roles[row].owned.entry(cover).or_default(), amount);
+            }
+        }
+    }
+
     /// Records the room that can be offered, once all running tasks are charged.
     pub(super) fn open(&mut self, free: &Charge) {
         self.capacity = self.roles[ROOT].used.clone();
@@ -224,7 +241,7 @@ impl<'a> Ledger<'a> {
         idle.fold(0, u64::saturating_add)
     }
 
-    /// What the reserves below `top` and off a role's path have yet to cover.
+    /// What `top` has yet to cover of the reserves below it and off a role's path.
     pub(super) fn reserved_beside(&self, role: usize, top: usize, kind: &Kind) -> u64 {
         let beside = self.reserving.iter().filter(|it| {
             let parent = self.roles[**it].parent.unwrap_or(ROOT);
@@ -232,21 +249,21 @@ impl<'a> Ledger<'a> {
                 && self.is_within(role, parent)
                 && !self.is_within(role, **it)
         });
-        let left = beside.map(|it| self.uncovered_reserve(*it, kind));
+        let left = beside.map(|it| self.uncovered_reserve(*it, top, kind));
         left.fold(0, u64::saturating_add)
     }
 
-    fn uncovered_reserve(&self, row: usize, kind: &Kind) -> u64 {
+    fn uncovered_reserve(&self, row: usize, top: usize, kind: &Kind) -> u64 {
         let role = &self.roles[row];
-        let own = role
-            .reserve
-            .get(kind)
-            .saturating_sub(role.covered.get(kind));
+        let covered = role.owned.iter().filter(|it| self.is_within(*it.0, top));
+        let own = covered.fold(role.reserve.get(kind), |left, (_, it)| {
+            left.saturating_sub(it.get(kind))
+        });
         let children = self
             .reserving
             .iter()
             .filter(|it| self.roles[**it].parent == Some(row));
-        let below = children.map(|it| self.uncovered_reserve(*it, kind));
+        let below = children.map(|it| self.uncovered_reserve(*it, top, kind));
         own.max(below.fold(0, u64::saturating_add))
     }
 

@@ -8,7 +8,7 @@
 //! | Which tasks are owned? | `marks` |
 //! | In which order are claims served? | `stages`, `claims` |
 //! | Whom may a claim end? | `rules` |
-//! | Which of those go? | `price`, `search`, `placement` |
+//! | Which of those go? | `price`, `search`, `placement`, `take` |
 //!
 //! A task that has not started is a victim like any other, but costs nothing: an offer is withheld,
 //! or a ticket loses a slot. So nothing starts that a waiting claim would at once preempt.
@@ -28,6 +28,7 @@ mod rules;
 mod search;
 mod spare;
 mod stages;
+mod take;
 mod tickets;
 
 pub use input::{

@@ -1,24 +1,23 @@
 //! Places the slots of a booking, one after another, each on the node where it costs least.
 
-use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use mete_model::fit_on;
-use mete_model::quota::{Charge, Kind};
-use mete_model::{AgentId, Resources};
+use mete_model::AgentId;
 
-use super::cluster::{Cluster, Request, Task};
+use super::cluster::{Booking, Cluster, Request};
 use super::input::Rule;
-use super::price::{Price, Standing};
-use super::search::{Goal, Opening, Quote, Victims};
+use super::price::Price;
+use super::search::{Goal, Quote, Victims};
 use crate::view::Location;
 
 /// Nodes that may turn out to lack quota before a placement gives up. Quota rarely depends on the node.
 const MAX_QUOTA_FAILURES: usize = 4;
 
-/// Up to this many nodes, a claim that finds no room by a swap starts again from each.
-const MAX_RESTARTS: usize = 8;
+/// Up to this many nodes, a swap that finds no room tries again with other victims.
+const MAX_NODES_FOR_RETRIES: usize = 8;
+
+const MAX_RETRIES: usize = 32;
 
 /// The nodes that a claim may use, by their last quote. A quote can only have risen since, unless a
 /// task on the node has ended, so only the cheapest node is searched again for the next slot.
@@ -178,34 +177,67 @@ impl<'a> Cluster<'a> {
 
     /// Books `count` slots or none, within `domain` unless that is empty.
     fn fill(&mut self, goal: Goal, count: u32, market: &mut Market, domain: &[usize]) -> bool {
-        let from = |cluster: &mut Self, first: u32, market: &mut Market| {
-            (first..count).all(|placed| {
-                let wanted = goal.wanted.saturating_sub(placed);
-                cluster.place_one(Goal { wanted, ..goal }, market, domain)
+        let try_once = |cluster: &mut Self, market: &mut Market| {
+            cluster.bookings[goal.booking].tried.clear();
+            cluster.attempt(|cluster| {
+                (0..count).all(|placed| {
+                    let wanted = goal.wanted.saturating_sub(placed);
+                    cluster.place_one(Goal { wanted, ..goal }, market, domain)
+                })
             })
         };
-        if self.attempt(|cluster| from(cluster, 0, market)) {
+        if try_once(self, market) {
             return true;
         }
         let by = &self.bookings[goal.booking];
-        if (by.rule, goal.victims) != (Rule::Swap, Victims::Any) || self.nodes.len() > MAX_RESTARTS
+        if (by.rule, goal.victims) != (Rule::Swap, Victims::Any)
+            || self.nodes.len() > MAX_NODES_FOR_RETRIES
         {
             return false;
         }
-        // The cheapest first victims may have used up what a role can spare, where one larger swap would
-        // have done. So it starts again from a swap on each node.
+        // A role can spare only so much, so a cheap victim can rule out the one that would have done.
+        // Each failure therefore leads to further tries, which each spare one more of its victims.
         let mut nodes = self.open_nodes(&by.request);
         nodes.retain(|it| domain.is_empty() || domain.contains(it));
-        let victims = Victims::Covered;
-        nodes.iter().any(|node| {
-            self.attempt(|cluster| {
-                cluster.place_one(
-                    Goal { victims, ..goal },
-                    &mut Market::of(&[*node]),
-                    &[*node],
-                ) && from(cluster, 1, &mut Market::of(&nodes))
-            })
-        })
+        let mut choices = self.ways_to_spare(goal.booking);
+        for next in 0..MAX_RETRIES {
+            let Some(spared) = choices.get(next) else {
+                break;
+            };
+            self.bookings[goal.booking].spared.clone_from(spared);
+            let is_filled = try_once(self, &mut Market::of(&nodes));
+            let mut further = self.ways_to_spare(goal.booking);
+            self.bookings[goal.booking].spared.clear();
+            if is_filled {
+                *market = Market::of(&nodes);
+                return true;
+            }
+            further.retain(|it| !choices.contains(it));
+            choices.append(&mut further);
+        }
+        false
+    }
+
+    /// The tasks that a booking could spare next, to take one fewer of some sort than in its last try.
+    fn ways_to_spare(&self, booking: usize) -> Vec<BTreeSet<usize>> {
+        let Booking { tried, spared, .. } = &self.bookings[booking];
+        let sort = |index: usize| {
+            let task = &self.tasks[index];
+            (
+                task.role,
+                task.cover,
+                task.running().is_some(),
+                &task.charge,
+            )
+        };
+        let ways = tried.iter().map(|victim| {
+            let on_node = self.nodes[self.tasks[*victim].node].tasks.iter().copied();
+            let equal = on_node.filter(|it| sort(*it) == sort(*victim));
+            let (taken, others): (Vec<_>, Vec<_>) = equal.partition(|it| tried.contains(it));
+            let more = taken.last().into_iter().chain(&others);
+            spared.iter().chain(more).copied().collect()
+        });
+        Vec::from_iter(BTreeSet::from_iter(ways))
     }
 
     fn place_one(&mut self, goal: Goal, market: &mut Market, domain: &[usize]) -> bool {
@@ -228,15 +260,17 @@ impl<'a> Cluster<'a> {
                 continue;
             }
             let start = self.checkpoint();
-            if !self.attempt(|cluster| cluster.take(goal, node, &opening)) {
+            let is_taken = self.take(goal, node, &opening);
+            let victims = self.victims_since(start);
+            let tried = &mut self.bookings[goal.booking].tried;
+            tried.extend(opening.victims.iter().chain(&victims));
+            if !is_taken {
+                self.roll_back(start);
                 failures = failures.saturating_add(1);
                 continue;
             }
             // The other nodes of a victim's gang have become cheaper.
-            let freed = self
-                .victims_since(start)
-                .into_iter()
-                .map(|it| self.tasks[it].node);
+            let freed = victims.into_iter().map(|it| self.tasks[it].node);
             let is_usable = |it: &usize| {
                 self.is_open(&request, *it)
                     && (domain.is_empty() || domain.binary_search(it).is_ok())
@@ -262,150 +296,6 @@ impl<'a> Cluster<'a> {
                 .into_iter()
                 .filter(|it| domain(*it) == own);
             own.is_some() && neighbours.count() < spread.most as usize
-        })
-    }
-
-    /// Ends the victims of an opening and books its slot, with the quota that the slot needs.
-    fn take(&mut self, goal: Goal, node: usize, opening: &Opening) -> bool {
-        let (start, booking) = (self.checkpoint(), goal.booking);
-        let (deadline, scope) = (
-            self.bookings[booking].deadline,
-            self.bookings[booking].scope,
-        );
-        let mut swaps = self.swaps_of(booking);
-        self.end(&opening.victims, deadline, Some(booking));
-        let Some(slot) = self.fit(booking, node, &self.room(node, deadline)) else {
-            return false;
-        };
-        let is_owned = |cluster: &Self, victim: &usize| {
-            cluster.bookings[booking].rule == Rule::Swap
-                && cluster.standing(&cluster.tasks[*victim], scope) == Standing::Owned
-        };
-        // An owned task that yields its CPUs must not bring a licence that it would not yield. Its
-        // role would take that back, without end. So the quota must be within reach without it.
-        let yields = |it: &usize| is_owned(self, it) && !self.is_swap(booking, &self.tasks[*it]);
-        if opening.victims.iter().any(yields) {
-            self.roll_back(start);
-            let has_quota = self.find_quota(goal, &slot);
-            self.roll_back(start);
-            if !has_quota {
-                return false;
-            }
-            self.end(&opening.victims, deadline, Some(booking));
-        }
-        swaps.extend(self.swaps_of(booking));
-        if !self.find_quota(goal, &slot) {
-            return false;
-        }
-        self.add(slot);
-        self.reprieve(&self.victims_since(start));
-
-        // Borrowed victims must not take what has made up for a swap.
-        let is_undone = |it: &usize| {
-            let (task, by) = (&self.tasks[*it], &self.bookings[booking]);
-            !task.stays() && !self.keeps_guarantee(by, task, true)
-        };
-        if swaps.iter().any(is_undone) {
-            return false;
-        }
-        let victims = self.victims_since(start);
-        if self.bookings[booking].rule == Rule::Move && !self.fit_elsewhere(&victims, node) {
-            return false;
-        }
-        if victims.iter().any(|it| is_owned(self, it)) {
-            self.promote();
-        }
-        true
-    }
-
-    /// The owned tasks that a booking ends because their roles borrow as much elsewhere.
-    fn swaps_of(&self, booking: usize) -> Vec<usize> {
-        let by = &self.bookings[booking];
-        let tasks = self
-            .tasks
-            .iter()
-            .enumerate()
-            .take_while(|_| by.rule == Rule::Swap);
-        let swaps = tasks.filter(|(_, task)| {
-            task.ends_for() == Some(booking)
-                && self.standing(task, by.scope) == Standing::Owned
-                && self.keeps_guarantee(by, task, true)
-        });
-        swaps.map(|(index, _)| index).collect()
-    }
-
-    /// Ends tasks until a slot is within all limits. Returns whether that succeeded.
-    fn find_quota(&mut self, goal: Goal, slot: &Task<'_>) -> bool {
-        slot.charge.iter().all(|need| {
-            while let Some((top, _)) = self.ledger.exceeded_by(slot.role, need, slot.bounds()) {
-                if !self.free_quota(goal, top, (slot, need.0)) {
-                    return false;
-                }
-            }
-            true
-        })
-    }
-
-    /// Ends the cheapest task on any node that frees a kind under the limit of `top`.
-    fn free_quota(&mut self, goal: Goal, top: usize, (slot, kind): (&Task<'_>, &Kind)) -> bool {
-        self.effort = self.effort.saturating_sub(self.tasks.len() / 8);
-        let (booking, deadline) = (goal.booking, self.bookings[goal.booking].deadline);
-        let frees =
-            |task: &Task<'_>| task.charge.get(kind) > 0 && self.ledger.is_within(task.role, top);
-        // A slot's quota may come from victims on any node.
-        let unyielding = self.tasks.iter().enumerate().filter_map(|(index, task)| {
-            let other = task.ends_for().filter(|_| frees(task))?;
-            (!self.may_inherit(booking, other, index)).then_some(other)
-        });
-        let unyielding: BTreeSet<usize> = unyielding.collect();
-        let holders = (0..self.tasks.len()).filter(|index| {
-            let task = &self.tasks[*index];
-            task.stays()
-                && frees(task)
-                && task.booking().is_none_or(|it| !unyielding.contains(&it))
-                && goal.reaches(task)
-                && self.may_take(booking, *index)
-        });
-        let mut holders: Vec<usize> = holders.collect();
-        holders.sort_by_cached_key(|it| {
-            self.price(&self.ending_with(*it), self.bookings[booking].scope)
-        });
-        let short: Charge = std::iter::once((kind.clone(), 1)).collect();
-        // What a role with a reserve frees may only refill that reserve.
-        let load = |cluster: &Self| {
-            let need = (kind, slot.charge.get(kind));
-            let excess = cluster.ledger.exceeded_by(slot.role, need, slot.bounds());
-            excess.filter(|it| it.0 == top).map(|it| it.1)
-        };
-        holders.into_iter().any(|index| {
-            let (unit, before) = (self.ending_with(index), load(self));
-            self.may_take_all(booking, &unit)
-                && self.attempt(|cluster| {
-                    cluster.end(&unit, deadline, Some(booking));
-                    load(cluster) < before && cluster.is_lawful(booking, &unit, &short)
-                })
-        })
-    }
-
-    /// Whether each of some victims could restart at once on another node.
-    fn fit_elsewhere(&self, victims: &[usize], from: usize) -> bool {
-        let mut left: BTreeMap<usize, Resources> = BTreeMap::new();
-        victims.iter().all(|index| {
-            let shape = self.tasks[*index].running().and_then(|it| it.moves);
-            let mut others =
-                (0..self.nodes.len()).filter(|it| *it != from && self.nodes[*it].is_schedulable);
-            others.any(|node| {
-                let room = left.get(&node).map(Cow::Borrowed);
-                let room = room.unwrap_or_else(|| Cow::Owned(self.room(node, self.view.now())));
-                let topology = self.view.topology(self.nodes[node].agent);
-                let Some(task) = shape.and_then(|it| fit_on(it, &room, topology).ok()) else {
-                    return false;
-                };
-                let mut room = room.into_owned();
-                room.saturating_subtract(&task);
-                left.insert(node, room);
-                true
-            })
         })
     }
 }

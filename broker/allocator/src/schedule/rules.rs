@@ -25,7 +25,7 @@ impl<'a> Cluster<'a> {
     /// Whether the rule of a booking reaches a task.
     pub(super) fn may_take(&self, booking: usize, index: usize) -> bool {
         let (by, task) = (&self.bookings[booking], &self.tasks[index]);
-        if !self.can_give_way(booking, task) {
+        if by.spared.contains(&index) || !self.can_give_way(booking, task) {
             return false;
         }
         let (request, running) = (&by.request, task.running());
@@ -36,7 +36,13 @@ impl<'a> Cluster<'a> {
         let is_borrowed = is_outside && self.standing(task, by.scope) != Standing::Owned;
         match by.rule {
             Rule::Guarantee => is_borrowed,
-            Rule::Swap => is_borrowed || is_outside && task.tenure == Tenure::Counted,
+            Rule::Swap => {
+                // Owners of different kinds can each have a right to the next one's room, in a circle.
+                let has_ticket = |it: usize| self.bookings[it].ticket.is_some();
+                let may_circle =
+                    request.rights.has_given_way && task.booking().is_some_and(has_ticket);
+                is_borrowed || is_outside && task.tenure == Tenure::Counted && !may_circle
+            }
             Rule::Band => {
                 task.band < request.claim.terms.band
                     && (is_borrowed || is_own && !self.would_launder(request, task))

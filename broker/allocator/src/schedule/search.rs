@@ -53,8 +53,6 @@ pub(super) enum Victims {
     Any,
     /// No running task or slot.
     Offers,
-    /// Those that some role covers.
-    Covered,
 }
 
 impl Goal {
@@ -62,7 +60,6 @@ impl Goal {
         match self.victims {
             Victims::Any => true,
             Victims::Offers => matches!(task.origin, Origin::Offer | Origin::Placement(_)),
-            Victims::Covered => task.cover != ROOT,
         }
     }
 }

@@ -161,8 +161,16 @@ impl Cluster<'_> {
             })
     }
 
-    /// Places some slots again without a new victim.
+    /// Places some slots again without a new victim. None may lose its mark to a later booking, since
+    /// the next plan enters the tickets in their order, and would give the mark back.
     fn place_again(&mut self, slots: &[usize], is_largest_first: bool) -> bool {
+        let is_owned = |it: &&Task<'_>| it.stays() && it.cover != ROOT;
+        let owned = slots
+            .iter()
+            .map(|it| &self.tasks[*it])
+            .filter(is_owned)
+            .count();
+        let first = self.tasks.len();
         let mut counts = BTreeMap::<usize, u32>::new();
         for &slot in slots {
             if let Some(booking) = self.tasks[slot].booking() {
@@ -184,6 +192,21 @@ impl Cluster<'_> {
                 victims: Victims::Offers,
             };
             self.place(goal, count, &mut None)
+        }) && self.tasks[first..].iter().filter(is_owned).count() >= owned
+            && self.tasks[first..]
+                .iter()
+                .all(|it| self.has_right_to_room(it))
+    }
+
+    /// Whether each victim on a slot's node is one that the slot's booking may end, or that its own
+    /// booking still has a use for.
+    fn has_right_to_room(&self, slot: &Task<'_>) -> bool {
+        self.nodes[slot.node].tasks.iter().all(|victim| {
+            let bookings = slot.booking().zip(self.tasks[*victim].ends_for());
+            bookings.is_none_or(|(own, other)| {
+                self.slots(other).any(|it| self.tasks[it].node == slot.node)
+                    || self.may_inherit(own, other, *victim)
+            })
         })
     }
 }

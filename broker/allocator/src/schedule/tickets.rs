@@ -7,7 +7,7 @@ use mete_model::quota::{Charge, Kind, TicketId};
 use mete_model::{Resources, Timestamp};
 
 use super::cluster::{ClaimKey, Cluster, Fate, Task};
-use super::input::{Rule, RunKey, Ticket};
+use super::input::{Progress, Rule, RunKey, Ticket};
 use super::ledger::{Bounds, Ledger};
 use super::price::Standing;
 
@@ -84,7 +84,14 @@ impl<'a> Cluster<'a> {
             }
         }
         for &booking in &bookings {
-            let victims = victims_of.get(&booking).into_iter().flatten();
+            // A ticket that can no longer be revised waits for its victims even if room is idle.
+            let by = &self.bookings[booking];
+            let awaited = (by.named.iter()).filter(|_| by.progress == Progress::Committed);
+            let victims = victims_of
+                .get(&booking)
+                .into_iter()
+                .flatten()
+                .chain(awaited);
             self.hasten(
                 booking,
                 victims.filter_map(|it| self.tasks[*it].leaves()).max(),

@@ -15,8 +15,10 @@ use super::ClaimKey;
 
 /// How often a claim may lose tasks after a win by band or fair share.
 const MAX_LOSSES: u32 = 2;
-/// How many tickets in a row a claim may lose whole.
+/// How often in a row a claim may win, and then lose all that a ticket has brought.
 const MAX_WASTED: u32 = 4;
+/// A win has lasted once this many later ones stand too. A cycle may involve several tickets of a claim.
+const RECENT_WINS: usize = 3;
 /// How often in a row a claim's tickets for a band or fair share may give way.
 const MAX_DISPLACED: u32 = 4;
 pub(super) const MEMORY: Span = Span::minutes(60);
@@ -35,8 +37,10 @@ struct ClaimHistory {
     /// It has won room by band or fair share, and lost none since.
     has_won: bool,
     losses: u32,
-    /// When its last ticket was open, and how many of the tasks launched then were not preempted.
-    last_win: Option<(RangeInclusive<Timestamp>, u32)>,
+    /// When its recent tickets were open, and how many of the tasks launched then were not preempted.
+    wins: Vec<(RangeInclusive<Timestamp>, u32)>,
+    /// It has won since it last lost a whole ticket.
+    has_recovered: bool,
     wasted: u32,
     displaced: u32,
     last_displaced: Option<Timestamp>,
@@ -49,8 +53,10 @@ impl ClaimHistory {
     fn win(&mut self, ticket: &Ticket, at: Timestamp) {
         self.has_won |= ticket.cause == Cause::R0 || ticket.cause.is_fair();
         self.displaced = 0;
-        let win = (ticket.opened..=at, ticket.launched);
-        if self.last_win.replace(win).is_some() {
+        self.has_recovered = true;
+        self.wins.push((ticket.opened..=at, ticket.launched));
+        if self.wins.len() > RECENT_WINS {
+            self.wins.remove(0);
             self.wasted = 0;
         }
         if self.pause().is_none() {
@@ -63,16 +69,15 @@ impl ClaimHistory {
             self.losses = self.losses.saturating_add(1);
             self.changed = at;
         }
-        if let Some((open, left)) = &mut self.last_win
-            && open.contains(&run.launched)
-        {
+        let mut wins = self.wins.iter_mut().rev();
+        if let Some((_, left)) = wins.find(|(open, _)| open.contains(&run.launched)) {
             *left = left.saturating_sub(1);
-            if *left == 0 {
-                self.last_win = None;
+            if *left == 0 && std::mem::take(&mut self.has_recovered) {
                 self.wasted = self.wasted.saturating_add(1);
                 self.changed = at;
             }
         }
+        self.wins.retain(|(_, left)| *left > 0);
     }
 
     /// Tickets that were open together count once. One that has preempted already loses what it won.

@@ -141,6 +141,10 @@ impl Source for Input<'_> {
                 .collect(),
             max_slots: (self.caps.room_beside(&key, true))
                 .saturating_add(u32::try_from(promised).unwrap_or(u32::MAX)),
+            has_given_way: preemption
+                .past
+                .gave_way(&key, state)
+                .is_some_and(|at| self.now <= at.after(grace)),
             waited: offers.reasons().waited(framework, claim, self.now),
         })
     }
