@@ -4,6 +4,7 @@
 //! computation; see [`targets()`].
 
 mod budget;
+mod build;
 mod ceiling;
 mod classes;
 mod divide;
@@ -24,8 +25,8 @@ pub(crate) use budget::{Budget, subclass_of};
 pub(crate) use classes::Classes;
 pub(crate) use guarantees::{Models, Reach};
 pub(crate) use owned_nodes::{Access, Nodes};
-pub(crate) use pass_bounds::{Allowance, PassKey, RoleTask};
-pub(crate) use role_table::RoleTable;
+pub(crate) use pass_bounds::{Allowance, PassKey};
+pub(crate) use role_table::{RoleTable, RoleTask};
 
 use crate::view::View;
 

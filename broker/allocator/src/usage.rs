@@ -11,8 +11,9 @@ use mete_model::quota::Charge;
 use mete_model::{ClaimId, FrameworkId, RolePath, Span};
 
 use crate::unavailable::tasks_when_empty;
+use crate::view::UsagePriority;
 use crate::view::View;
-use crate::view::priorities::{UsagePriority, corrected};
+use crate::view::priorities::corrected;
 
 /// A weight changes by one step for each such part of the median usage by which a role differs.
 const STEPS_PER_MEDIAN: i128 = 8;

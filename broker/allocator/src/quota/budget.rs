@@ -8,7 +8,8 @@ use std::borrow::Cow;
 use mete_model::quota::Kind;
 use mete_model::{ClassPath, Resources, Shape, Topology, fit_on};
 
-use super::{Reach, RoleTable, RoleTask};
+use super::guarantees::Reach;
+use super::role_table::{RoleTable, RoleTask};
 use crate::round::Pass;
 use crate::view::View;
 

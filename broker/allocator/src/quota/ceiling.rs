@@ -3,8 +3,7 @@
 use mete_model::ClaimTerms;
 
 use super::guarantees::Models;
-use super::pass_bounds::RoleTask;
-use super::role_table::RoleTable;
+use super::role_table::{RoleTable, RoleTask};
 use crate::view::View;
 use crate::view::kinds::amount;
 

@@ -8,8 +8,8 @@ use std::cmp::Reverse;
 use mete_model::quota::Kind;
 use mete_model::{ClassPath, Resources, Shape, Topology};
 
-use super::RoleTable;
 use super::budget::{Budget, carve_with};
+use super::role_table::RoleTable;
 use crate::view::View;
 
 /// One subclass, with amounts in thousandths of devices.

@@ -6,18 +6,8 @@
 use mete_model::quota::Kind;
 
 use super::ownership::{is_gpu, parent_class};
-use super::role_table::RoleTable;
+use super::role_table::{Lead, RoleTable};
 use crate::view::View;
-
-/// A kind's precedence as the leading kind of a task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Lead {
-    /// Never leads.
-    Model,
-    Space,
-    Other,
-    Gpu,
-}
 
 impl Lead {
     pub(super) fn of(kind: &Kind) -> Self {
@@ -145,6 +135,17 @@ impl RoleTable {
             (0..self.kinds).any(|kind| self.counted(row, kind) < self.effective(row, kind))
                 && self.held.row(row) != self.demand.row(row)
         })
+    }
+
+    /// The amount that no sibling can reclaim from a row: its effective guarantee or, for own work,
+    /// the part of the role's guarantee that its children do not own.
+    pub(super) fn protected(&self, row: usize, kind: usize) -> u64 {
+        let Some(role) = self.parent(row).filter(|_| self.is_own_work(row)) else {
+            return self.effective(row, kind);
+        };
+        let children = self.children(Some(role));
+        let children = children.map(|child| self.guarantee.get(child, kind));
+        children.fold(self.guarantee.get(role, kind), u64::saturating_sub)
     }
 
     /// The guaranteed amount, reduced in a shortage.

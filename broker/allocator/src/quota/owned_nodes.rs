@@ -5,28 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, RolePath};
 
-use super::pass_bounds::RoleTask;
-use super::role_table::{RoleTable, Rows};
+use super::role_table::{RoleTable, RoleTask, Rows, TenancySums};
 use crate::round::Pass;
 use crate::view::View;
-use crate::view::kinds::{Amounts, Sums, add, amount};
-
-/// Sums over subtrees. They are empty while no agent is owned or unreachable.
-#[derive(Clone, Debug, Default)]
-pub(super) struct TenancySums {
-    /// The capacity of owned nodes.
-    pub(super) capacity: Rows,
-    /// What their owners hold of it.
-    pub(super) used: Rows,
-    /// Usage on owned or unreachable nodes.
-    pub(super) uncounted: Rows,
-    /// The part of it on nodes of the user's role or its ancestors.
-    pub(super) resident: Rows,
-    /// By kind: what is free on owned nodes.
-    free: Amounts,
-    /// Owners that will use their free room once they have answered their offers.
-    closed: BTreeSet<RolePath>,
-}
+use crate::view::kinds::{Sums, add, amount};
 
 /// The owned nodes that a claim may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,9 +3,8 @@
 
 use mete_model::{ClaimId, ClaimTerms, FrameworkId, RolePath, Span};
 
-use super::guarantees::{Lead, Models, Reach};
-use super::reserves::Reserves;
-use super::role_table::{RoleTable, Rows};
+use super::guarantees::{Models, Reach};
+use super::role_table::{Lead, Reserves, RoleTable, RoleTask, Rows};
 use crate::round::{Bound, Pass};
 use crate::share::Share;
 use crate::view::kinds::{Sums, add, amount};
@@ -49,9 +48,6 @@ impl Allowance {
 /// A role's sort key in a pass, smallest first: whether it must go last, its share, and the claim's
 /// age.
 pub(crate) type PassKey = (bool, Share, u64);
-
-/// A role's index in the view, and one task's charge by kind.
-pub(crate) type RoleTask<'a> = (usize, &'a [(usize, u64)]);
 
 impl RoleTable {
     /// Whether a pass bounds this kind.

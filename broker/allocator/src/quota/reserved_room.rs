@@ -10,32 +10,11 @@ use std::ops::ControlFlow;
 use mete_model::quota::Kind;
 use mete_model::{AgentId, Resources};
 
-use super::guarantees::Lead;
 use super::owned_nodes::tasks_within;
-use super::pass_bounds::RoleTask;
-use super::role_table::RoleTable;
+use super::role_table::{Lead, Piece, ReservedRoom, RoleTable, RoleTask};
 use crate::view::View;
 use crate::view::free::Free;
 use crate::view::kinds::{Amounts, add, amount, set};
-
-/// The part of a row's reserve on one agent.
-#[derive(Clone, Debug)]
-struct Piece {
-    row: usize,
-    /// The kind that brings the others along.
-    kind: usize,
-    amounts: Amounts,
-}
-
-/// Where the idle reserves are.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ReservedRoom {
-    pieces: BTreeMap<AgentId, Vec<Piece>>,
-    /// What was booked since the view was patched.
-    taken: BTreeMap<AgentId, Amounts>,
-    /// The total of the reserves when they were located.
-    total: Amounts,
-}
 
 impl ReservedRoom {
     pub(super) fn take(&mut self, agent: AgentId, amounts: impl Iterator<Item = (usize, u64)>) {

@@ -3,20 +3,9 @@
 //! A role may use the reserves on its own path. The amounts of all others stay free, both in the
 //! cluster and under every limit above them. [`super::reserved_room`] chooses their agents.
 
-use super::role_table::{RoleTable, Rows};
+use super::role_table::{Reserves, RoleTable, Rows};
 use crate::view::View;
 use crate::view::kinds::{Amounts, add, amount};
-
-/// The idle reserves of a role tree, by row and kind.
-#[derive(Clone, Debug)]
-pub(super) struct Reserves {
-    /// The part of the role's own reserve that is neither used nor reserved further down.
-    pub(super) unused: Rows,
-    /// The sum of `unused` over the role's subtree.
-    idle: Rows,
-    /// The sum of `unused` over all roles.
-    pub(super) total: Amounts,
-}
 
 /// What a role may take of `available`, of which `idle` is reserved and `own` of that for the role.
 pub(crate) fn after_reserves(available: u64, idle: u64, own: u64) -> u64 {

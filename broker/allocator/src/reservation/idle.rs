@@ -46,7 +46,7 @@ impl Fingerprint {
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
     reservations: Vec<Change>,
-    waits: crate::view::waits::Waits,
+    waits: crate::view::Waits,
 }
 
 impl Checkpoint {

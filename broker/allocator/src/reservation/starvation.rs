@@ -12,7 +12,7 @@ use crate::place;
 use crate::quota::{RoleTable, Targets};
 use crate::share::Share;
 use crate::view::View;
-use crate::view::waits::{Cooldown, Wait};
+use crate::view::{Cooldown, Wait};
 
 /// A cooldown ends at the latest after this many times the run time of the claim that caused it.
 const MAX_COOLDOWN_FACTOR: u64 = 16;

@@ -3,18 +3,10 @@
 use mete_model::quota::Kind;
 use mete_model::{ClaimId, Counts, FrameworkId};
 
+use super::indexes::ShapeEntry;
 use super::kinds::Sums;
-use super::queues::ShapeEntry;
+use super::records::CountedView;
 use super::store::View;
-
-/// Cluster-wide counted resources.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CountedView {
-    /// As set at the root of the role tree.
-    pub total: Counts,
-    /// Not granted, offered or earmarked for a ticket.
-    pub free: Counts,
-}
 
 impl View {
     /// The cluster-wide counted resources.

@@ -2,10 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::Resources;
 use mete_model::quota::{Charge, Kind};
-
-use super::store::View;
 
 /// Every kind that the view has seen. Indexes are never reused.
 #[derive(Clone, Debug, Default)]
@@ -59,51 +56,6 @@ impl Kinds {
     /// All kinds with their numbers, in the order of kinds.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Kind, usize)> {
         self.numbers.iter().map(|(kind, number)| (kind, *number))
-    }
-}
-
-impl View {
-    /// A charge by kind index, without unknown kinds.
-    pub(crate) fn pairs(&self, charge: &Charge) -> impl Iterator<Item = (usize, u64)> {
-        charge
-            .iter()
-            .filter_map(|(kind, amount)| Some((self.number(kind)?, amount)))
-    }
-
-    /// The charge of named resources, by kind index.
-    pub(crate) fn charge_of_named(&self, resources: &Resources) -> Vec<(usize, u64)> {
-        let amounts = [
-            (Kind::Cpu, resources.cpu.0),
-            (Kind::Memory, resources.memory.0),
-            (Kind::Disk, resources.disk.0),
-            (Kind::PinnedCpu, u64::from(resources.cores.len())),
-        ];
-        let amounts = amounts.into_iter().filter(|(_, amount)| *amount > 0);
-        let pair = |(kind, amount): (Kind, u64)| Some((self.kinds.find(&kind)?, amount));
-        let mut charge: Vec<(usize, u64)> = amounts.filter_map(pair).collect();
-        for shares in resources
-            .devices
-            .chunk_by(|one, next| one.class == next.class)
-        {
-            let milli = shares.iter().map(|share| u64::from(share.milli)).sum();
-            let Some(share) = shares.first() else {
-                continue;
-            };
-            // A device counts in every class above its own.
-            let is_counted = |kind: &Kind| {
-                if let Kind::Device(class) = kind {
-                    share.class.is_within(class)
-                } else {
-                    false
-                }
-            };
-            let kinds = self.kinds.iter().filter(|(kind, _)| is_counted(kind));
-            charge.extend(kinds.map(|(_, number)| (number, milli)));
-        }
-        let counted = resources.counted.iter();
-        let counted = counted.map(|(name, amount)| (Kind::Counted(name.clone()), amount));
-        charge.extend(counted.filter_map(pair));
-        charge
     }
 }
 

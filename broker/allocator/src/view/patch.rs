@@ -7,7 +7,8 @@ use mete_model::{AgentId, ClaimId, ClassPath, FrameworkId, Resources, RolePath};
 
 use super::agent_tree::Entry;
 use super::free::Free;
-use super::store::{AgentEntry, FrameworkEntry, View};
+use super::indexes::{AgentEntry, FrameworkEntry};
+use super::store::View;
 use super::{AgentView, Change, ClaimView, FrameworkView, RefusalView, RoleView, Site};
 
 type Held = BTreeMap<RolePath, Vec<(usize, u64)>>;

@@ -4,20 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_model::RolePath;
 
-use super::View;
-
-/// A step multiplies a weight by about √2.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct UsagePriority {
-    /// The position of the role's own work among all roles, from 1; 0 if it is not ranked.
-    pub(crate) rank: u32,
-    /// For the role among its siblings.
-    pub(crate) steps: i8,
-    /// For its own work among its children.
-    pub(crate) own_steps: i8,
-    /// For its own work, summed over all levels.
-    pub(crate) total_steps: i8,
-}
+use super::{UsagePriority, View};
 
 /// A weight in thousandths after so many steps. It is zero only if it was.
 pub(crate) fn corrected(weight_milli: u32, steps: i8) -> u32 {

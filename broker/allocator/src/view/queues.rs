@@ -1,124 +1,16 @@
 //! The queues of waiting claims, one per framework and role, grouped by shape and sorted by
 //! urgency. Patches maintain them, so a round need not rebuild them.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use mete_model::quota::{Band, Charge};
-use mete_model::{ClaimId, FrameworkId, RolePath, Span};
+use mete_model::quota::Charge;
+use mete_model::{ClaimId, FrameworkId, RolePath};
 
 use super::free::Free;
+use super::indexes::{Queue, QueueKey, ShapeEntry, Source};
 use super::kinds::{Amounts, add};
 use super::store::View;
 use super::{ClaimView, Want};
-
-/// The waiting time, in milliseconds, that equals one point of priority.
-const PRIORITY_POINT_MS: i64 = 10 * 60 * 1000;
-
-/// A claim's urgency within its role; the smallest goes first. All claims age at the same rate, so
-/// their order never changes while they wait.
-pub(crate) fn urgency(claim: &ClaimView) -> Urgency {
-    let within_band = claim.rank.urgency(claim.submitted, claim.priority);
-    (Reverse(claim.terms.band), within_band)
-}
-
-pub(crate) type Urgency = (Reverse<Band>, (Reverse<Precedence>, i64, i64));
-
-/// Whether a job names a booking, its tier, and its priority.
-pub type Precedence = (bool, i32, i32);
-
-/// What the site policy and fair share between users say about a claim's place in its role.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct QueueRank {
-    /// Jobs that name a booking go before the holder's others.
-    pub is_booked: bool,
-    /// Higher first, also across roles.
-    pub tier: i32,
-    /// Higher first.
-    pub priority: i32,
-    /// Lower first, among equal priorities.
-    pub usage: i64,
-    /// Counts as waiting time before the claim's submission.
-    pub waited: Span,
-}
-
-impl QueueRank {
-    /// What goes before usage and age; the highest first.
-    #[must_use]
-    pub fn precedence(self) -> Precedence {
-        (self.is_booked, self.tier, self.priority)
-    }
-
-    /// The sort key of a claim within its band, given its own priority.
-    #[must_use]
-    pub fn urgency(self, submitted: u64, priority: i32) -> (Reverse<Precedence>, i64, i64) {
-        let bonus = i64::from(priority).saturating_mul(PRIORITY_POINT_MS);
-        let since = i64::try_from(submitted.saturating_sub(self.waited.0)).unwrap_or(i64::MAX);
-        (
-            Reverse(self.precedence()),
-            self.usage,
-            since.saturating_sub(bonus),
-        )
-    }
-}
-
-/// A claim's sort key in its framework's queue.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct QueueKey {
-    pub(crate) urgency: Urgency,
-    pub(crate) submitted: u64,
-    pub(crate) claim: ClaimId,
-}
-
-impl QueueKey {
-    pub(crate) fn tier(&self) -> i32 {
-        let (_, (Reverse((_, tier, _)), ..)) = self.urgency;
-        tier
-    }
-
-    pub(crate) fn of(claim: &ClaimId, view: &ClaimView) -> Self {
-        Self {
-            urgency: urgency(view),
-            submitted: view.submitted,
-            claim: claim.clone(),
-        }
-    }
-}
-
-/// Data shared by all waiting claims of one shape.
-#[derive(Clone, Debug)]
-pub(crate) struct ShapeEntry {
-    pub(crate) need: Free,
-    pub(crate) charge: Vec<(usize, u64)>,
-    /// The counted resources in the charge.
-    pub(crate) counted: Vec<(usize, u64)>,
-    /// The number of queues that have such claims.
-    pub(super) queues: usize,
-}
-
-/// The waiting claims of one framework in one role. Never empty.
-#[derive(Clone, Debug)]
-pub(crate) struct Queue {
-    pub(crate) path: RolePath,
-    /// The role's number.
-    pub(crate) role: usize,
-    /// The framework is connected, and not suppressed in this role.
-    pub(crate) served: bool,
-    /// What the framework holds in this role.
-    pub(crate) held: Amounts,
-    /// In the order of shapes.
-    pub(crate) sources: Vec<Source>,
-}
-
-/// Waiting claims of one shape.
-#[derive(Clone, Debug)]
-pub(crate) struct Source {
-    /// The shape's number.
-    pub(crate) shape: usize,
-    /// Their total number of waiting tasks.
-    pub(crate) remaining: u64,
-    pub(crate) keys: BTreeSet<QueueKey>,
-}
 
 impl View {
     /// The queue of a framework in a role, if anything waits there.

@@ -2,7 +2,7 @@
 //! [`crate::reservation`] computes them.
 
 mod counted;
-pub(crate) mod owners;
+mod owners;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,147 +13,11 @@ use mete_model::{
     AgentId, ClaimId, FrameworkId, Resources, RolePath, Shape, Span, Terms, Timestamp,
 };
 
-use super::kinds::{Amounts, add, amount, set};
+use super::kinds::{Amounts, add};
+use super::reserved::{Binds, Key, QuotaBound, Reservation, Reservations, ReservedQuota, Yields};
 use super::{ClaimView, View, urgency};
 use crate::gpu_room;
 use crate::round::Pass;
-
-/// A claim's backfill reservation: the agents and time at which its next tasks will start.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reservation {
-    /// The role that is charged.
-    pub role: RolePath,
-    /// The agents on which the tasks will start.
-    pub places: BTreeMap<AgentId, ReservedSlots>,
-    /// When all tasks fit on the agents and in the role's quota, by declared run times.
-    pub until: Timestamp,
-    /// Like `until`, or `None` if that depends on a run without a declared end.
-    pub start: Option<Timestamp>,
-    /// When the tasks fit in the role's quota.
-    pub(crate) due: Timestamp,
-    /// The role quota that is reserved in addition to the agents.
-    pub(crate) in_role: Vec<QuotaReservation>,
-    /// Empty unless its tasks borrow and their start is known.
-    pub(crate) beside_owners: Vec<owners::BesideOwners>,
-    /// Like `in_role`, for the cluster's counted resources.
-    pub(crate) counted: Vec<QuotaReservation>,
-    /// Set if the role owns the capacity: its grace period. A borrower that can stop within it may
-    /// backfill.
-    pub owner_grace: Option<Span>,
-    pub(crate) binds: Binds,
-    /// The exceptions to `binds`, for the sake of fair share.
-    pub(crate) yields: Option<Yields>,
-    /// Between two drains towards an unknown start it keeps its place, but holds nobody back.
-    pub(crate) is_paused: bool,
-    /// What `in_role` is reserved under.
-    pub(crate) bound: QuotaBound,
-}
-
-/// Which other roles may ignore a reservation whose tasks would exceed its role's target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Yields {
-    /// All but those that recent usage ranks behind its role.
-    ByRank,
-    Always,
-}
-
-/// Whom a reservation holds back, besides the later claims of its role. It never holds back other
-/// roles' guarantees or higher bands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Binds {
-    /// Nobody.
-    Role,
-    /// Roles beyond their targets.
-    Borrowers,
-    /// All roles that are not in a higher tier.
-    Peers,
-    /// Both of these.
-    PeersAndBorrowers,
-}
-
-/// A bound under which quota is reserved.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum QuotaBound {
-    /// The limits on the role's path.
-    Limit,
-    /// The role's target as well.
-    Target,
-}
-
-/// The role quota of one kind that a reservation holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct QuotaReservation {
-    /// The view's number of the kind.
-    pub(crate) kind: usize,
-    /// The need of the claim's tasks.
-    pub(crate) wanted: u64,
-    /// The part of the role's usage that ends before they start.
-    pub(crate) ended: u64,
-}
-
-/// The quota that reservations hold in a role.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ReservedQuota {
-    wanted: Amounts,
-    /// The part of the role's usage that ends before the first reservation starts.
-    ended: Amounts,
-}
-
-impl ReservedQuota {
-    /// How much of `max` remains for tasks that still run when the reservations start.
-    pub(crate) fn left(&self, kind: usize, max: u64, held: u64) -> u64 {
-        let then = held.saturating_sub(amount(&self.ended, kind));
-        let taken = then.saturating_add(amount(&self.wanted, kind));
-        max.saturating_sub(taken)
-    }
-
-    pub(crate) fn has(&self, kind: usize) -> bool {
-        amount(&self.wanted, kind) > 0
-    }
-
-    /// The reserved amount that ending runs do not cover.
-    fn beyond_ends(&self, kind: usize) -> u64 {
-        amount(&self.wanted, kind).saturating_sub(amount(&self.ended, kind))
-    }
-
-    fn count(&mut self, reservation: &Reservation) {
-        for part in &reservation.in_role {
-            let before = amount(&self.ended, part.kind);
-            let is_first = !self.has(part.kind);
-            let ended = if is_first {
-                part.ended
-            } else {
-                part.ended.min(before)
-            };
-            set(&mut self.ended, part.kind, ended);
-            add(&mut self.wanted, part.kind, part.wanted);
-        }
-    }
-}
-
-/// A reservation's part on one agent.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReservedSlots {
-    /// Tasks that will start there.
-    pub tasks: u32,
-    /// Resources in use now that will be free by then.
-    pub freed: Resources,
-}
-
-type Key = (FrameworkId, ClaimId);
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Reservations {
-    by_claim: BTreeMap<Key, Reservation>,
-    /// By agent, earliest first.
-    by_agent: BTreeMap<AgentId, BTreeSet<(Timestamp, Key)>>,
-    by_role: BTreeMap<RolePath, BTreeSet<Key>>,
-    with_counted: BTreeSet<Key>,
-    /// The total reserved quota of each role's subtree, if it has any.
-    in_roles: BTreeMap<RolePath, Amounts>,
-    /// Roles whose reservations may be out of date.
-    stale: BTreeSet<RolePath>,
-}
 
 /// The framework, claim and pass on whose behalf a placement is checked.
 #[derive(Clone, Copy, Debug)]

@@ -2,64 +2,11 @@
 //! ancestors.
 
 use mete_model::quota::{Amounts as Set, Kind, RoleQuota};
-use mete_model::{ClassPath, RolePath, Span};
+use mete_model::{ClassPath, RolePath};
 
-use super::kinds::{Amounts, Sums};
+use super::indexes::{QuotaSettings, RoleEntry};
 use super::store::View;
 use crate::share::Weight;
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct RoleEntry {
-    pub(crate) weight: Weight,
-    pub(crate) priority: super::priorities::UsagePriority,
-    /// `None` if it sets nothing but a weight.
-    pub(crate) settings: Option<Box<QuotaSettings>>,
-    /// The parent's index.
-    pub(crate) parent: Option<usize>,
-    /// The number of children.
-    pub(crate) children: usize,
-    /// Whether the role is configured, and not only implied.
-    is_configured: bool,
-    /// The usage of its own frameworks.
-    sums: Sums,
-    /// `sums`, saturated to 64 bits.
-    pub(crate) held: Amounts,
-    /// The number of its queues.
-    pub(crate) queues: usize,
-}
-
-/// A role's quota by kind index. An absent kind is unset.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct QuotaSettings {
-    pub(crate) guarantee: Vec<(usize, u64)>,
-    pub(crate) reserve: Vec<(usize, u64)>,
-    pub(crate) limit: Vec<(usize, u64)>,
-    pub(crate) tier: i32,
-    /// The time within which a lent guarantee must be returned.
-    pub(crate) grace: Span,
-}
-
-impl RoleEntry {
-    pub(super) fn sums(&self) -> &Sums {
-        &self.sums
-    }
-
-    /// The role's limit; `u64::MAX` if unset.
-    pub(crate) fn limit(&self, kind: usize) -> u64 {
-        let limits = self.settings.iter().flat_map(|settings| &settings.limit);
-        let mut limits = limits.filter(|(limited, _)| *limited == kind);
-        limits.next().map_or(u64::MAX, |(_, limit)| *limit)
-    }
-
-    /// Whether anything is held or wanted in the role itself.
-    pub(crate) fn has_work(&self) -> bool {
-        self.queues > 0 || !self.sums.is_zero()
-    }
-
-    fn is_idle(&self) -> bool {
-        !self.is_configured && self.children == 0 && !self.has_work()
-    }
-}
 
 /// A role's precedence for idle capacity among its siblings. Weight zero is below every tier.
 pub(crate) fn tier(entry: Option<&RoleEntry>) -> Option<i32> {

@@ -23,28 +23,6 @@ const MEMORY: u64 = 4;
 /// The agents of each group on which a claim's constraints are tested.
 const SAMPLED_AGENTS: usize = 8;
 
-/// Recent requests, in thousandths of GPUs.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ModelDemand {
-    all: u64,
-    by_model: BTreeMap<ClassPath, u64>,
-    /// The number of MIG instances of each class.
-    instances: BTreeMap<ClassPath, usize>,
-}
-
-impl ModelDemand {
-    /// Adds or removes an agent's devices.
-    pub(super) fn count(&mut self, total: &Resources, is_added: bool) {
-        for device in total.devices.iter().filter(|it| it.is_mig_instance()) {
-            let count = self.instances.entry(device.class.clone()).or_default();
-            *count = count.saturating_add_signed(if is_added { 1 } else { -1 });
-            if *count == 0 {
-                self.instances.remove(&device.class);
-            }
-        }
-    }
-}
-
 /// The step of each model for one round. A model without an entry has step 0.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scarcity<'a>(BTreeMap<&'a ClassPath, u8>);

@@ -3,37 +3,10 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use mete_model::quota::sharing::Sharing;
 use mete_model::{AgentId, Resources, Shape, Timestamp};
 
-use super::{ClaimView, View, Want};
-use crate::gpu_room::{GpuRoom, Room};
-
-/// The root's settings that affect placement.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlacementSettings {
-    /// The node labels that name the levels of the network, narrowest first.
-    pub levels: Vec<String>,
-    /// See [`crate::gpu_room`].
-    pub keep_per_gpu: Room,
-}
-
-impl PlacementSettings {
-    /// Reads them from the root's settings.
-    #[must_use]
-    pub fn of(root: &Sharing) -> Self {
-        Self {
-            levels: root.levels().into_iter().map(str::to_owned).collect(),
-            keep_per_gpu: Room::of(&root.keep_per_gpu),
-        }
-    }
-}
-
-impl Default for PlacementSettings {
-    fn default() -> Self {
-        Self::of(&Sharing::default())
-    }
-}
+use super::{ClaimView, PlacementSettings, View, Want};
+use crate::gpu_room::GpuRoom;
 
 /// A network domain: the values of its own and all wider levels, widest first. Nodes that lack a
 /// label form one domain.

@@ -5,104 +5,16 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::constraints::{NODE, TAINT};
+use mete_model::constraints::TAINT;
 use mete_model::{
-    AgentId, ClaimId, ClaimTerms, DeviceId, DeviceShare, FrameworkId, Inventory, Resources, Shape,
-    Terms, Topology,
+    AgentId, ClaimId, ClaimTerms, DeviceShare, FrameworkId, Resources, Shape, Topology,
 };
 
-use super::{Change, ClaimView, View};
+use super::records::Attributes;
+use super::{Change, ClaimView, Site, View};
 use crate::round::Placement;
 
-type Attributes = BTreeMap<String, String>;
-
 static NONE: Attributes = BTreeMap::new();
-
-/// One agent as constraints see it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Site {
-    /// The node's labels, including its name.
-    pub labels: Attributes,
-    /// Attributes of its devices.
-    pub devices: BTreeMap<DeviceId, Attributes>,
-    /// The hardware topology, if known.
-    pub topology: Option<Arc<Topology>>,
-    /// The same with weighted links between the GPUs.
-    pub linked: Option<Arc<Topology>>,
-}
-
-impl Site {
-    /// The site of a node.
-    #[must_use]
-    pub fn of(node: &str, inventory: &Inventory) -> Self {
-        let mut labels = inventory.labels.clone();
-        labels.insert(NODE.to_owned(), node.to_owned());
-        let devices = inventory.devices.iter();
-        let devices = devices.map(|device| (device.id.clone(), device.attributes.clone()));
-        Self {
-            labels,
-            devices: devices.collect(),
-            topology: inventory.topology.clone(),
-            linked: inventory.linked_topology(),
-        }
-    }
-
-    /// The topology by which cores and devices are picked.
-    #[must_use]
-    pub fn for_picking(&self) -> Option<&Arc<Topology>> {
-        self.linked.as_ref().or(self.topology.as_ref())
-    }
-
-    /// Whether it still matches a node, apart from the calendar's labels. This is cheaper than
-    /// rebuilding it.
-    #[must_use]
-    pub fn is_of(&self, node: &str, inventory: &Inventory) -> bool {
-        let is_name = |name: &str| name == NODE || mete_model::calendar::read_label(name).is_some();
-        let own = inventory.labels.iter().filter(|(name, _)| !is_name(name));
-        let known = self.labels.iter().filter(|(name, _)| !is_name(name));
-        self.labels.get(NODE).is_some_and(|name| name == node)
-            && own.eq(known)
-            && self.topology == inventory.topology
-            && self.devices.len() == inventory.devices.len()
-            && inventory.devices.iter().all(|device| {
-                let known = self.devices.get(&device.id);
-                known == Some(&device.attributes)
-            })
-    }
-
-    /// Whether some of its CPUs are for exclusive use only.
-    pub(super) fn has_isolated(&self) -> bool {
-        let cores = self.topology.iter().flat_map(|topology| &topology.cores);
-        cores.into_iter().any(|core| core.isolated)
-    }
-}
-
-/// One task's requirements of an agent. Claims with equal ones share a round's search results.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Want {
-    pub(crate) shape: Shape,
-    /// The default terms for unconstrained claims of independent tasks.
-    pub(crate) terms: Terms,
-    /// It may borrow the room that is kept for GPUs.
-    pub(crate) yields: bool,
-}
-
-impl Want {
-    pub(crate) fn of(claim: &ClaimView) -> Self {
-        let terms = &claim.terms;
-        let is_constrained =
-            !terms.are_usual() && (terms.mind_others() || !terms.constraints.is_empty());
-        Self {
-            shape: claim.shape.clone(),
-            yields: crate::gpu_room::yields(terms),
-            terms: if is_constrained {
-                terms.clone()
-            } else {
-                Terms::default()
-            },
-        }
-    }
-}
 
 impl View {
     /// The part of [`View::audit`] that is about sites and members.

@@ -2,21 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::device::WHOLE;
 use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, ClaimId, ClassPath, FrameworkId, Resources, RolePath, Shape, Timestamp};
 
-use super::agent_tree::Tree;
-use super::counted::CountedView;
-use super::free::Free;
-use super::kinds::{Amounts, Kinds, Sums, amount};
+use super::indexes::{
+    AgentEntry, CpuPerDevice, FrameworkEntry, Group, ModelDemand, Queue, RoleEntry, ShapeEntry,
+    Taints, Tenancies, UsagePriority, Want,
+};
+use super::kinds::{Kinds, Sums, amount};
 use super::numbered::Numbered;
-use super::queues::{Queue, ShapeEntry};
-use super::reservations::Reservations;
-use super::roles::RoleEntry;
-use super::site::{Site, Want};
-use super::taints::Taints;
-use super::{AgentView, ClaimView, FrameworkView, RefusalView, RoleView};
+use super::records::{
+    AgentView, ClaimView, CountedView, FrameworkView, PlacementSettings, Promised, RefusalView,
+    RoleView, Site,
+};
+use super::reserved::{Reservations, Waits};
 use crate::round::Short;
 
 /// The weight of an unconfigured role, in thousandths.
@@ -31,16 +30,16 @@ pub struct View {
     pub(crate) claims: BTreeMap<FrameworkId, BTreeMap<ClaimId, ClaimView>>,
     pub(super) refusals: BTreeMap<(FrameworkId, RolePath), BTreeMap<AgentId, RefusalView>>,
     pub(super) sites: BTreeMap<AgentId, Site>,
-    pub(crate) tenancies: super::tenancy::Tenancies,
+    pub(crate) tenancies: Tenancies,
     pub(super) members: BTreeMap<(FrameworkId, ClaimId), BTreeMap<AgentId, u32>>,
     pub(super) reservations: Reservations,
-    pub(crate) waits: super::waits::Waits,
-    pub(crate) priorities: BTreeMap<RolePath, super::priorities::UsagePriority>,
+    pub(crate) waits: Waits,
+    pub(crate) priorities: BTreeMap<RolePath, UsagePriority>,
     pub(super) counted: CountedView,
-    pub(super) settings: super::PlacementSettings,
+    pub(super) settings: PlacementSettings,
     pub(super) lent: BTreeMap<AgentId, crate::gpu_room::Room>,
-    pub(super) demand: super::scarcity::ModelDemand,
-    pub(crate) promised: super::Promised,
+    pub(super) demand: ModelDemand,
+    pub(crate) promised: Promised,
     /// When each agent's next maintenance window begins.
     pub(crate) maintenance: BTreeMap<AgentId, Timestamp>,
     /// How many more tasks each framework may be offered. Those not listed have no such limit.
@@ -80,65 +79,6 @@ pub struct View {
     pub(super) queue_count: usize,
     /// The frameworks that take plain offers, by role.
     pub(crate) takers: BTreeSet<(RolePath, FrameworkId)>,
-}
-
-/// Devices in use, in thousandths, and the CPU in use on the same agents.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CpuPerDevice {
-    devices: u128,
-    cpu_milli: u128,
-}
-
-impl CpuPerDevice {
-    /// Adds or removes an agent.
-    pub(super) fn count(&mut self, total: &Free, free: &Free, is_added: bool) {
-        if total.devices == 0 {
-            return;
-        }
-        let devices = u128::from(total.devices.saturating_sub(free.devices));
-        let cpu = u128::from(total.cpu.saturating_sub(free.cpu));
-        if is_added {
-            self.devices = self.devices.saturating_add(devices);
-            self.cpu_milli = self.cpu_milli.saturating_add(cpu);
-        } else {
-            self.devices = self.devices.saturating_sub(devices);
-            self.cpu_milli = self.cpu_milli.saturating_sub(cpu);
-        }
-    }
-
-    /// The milli-CPU in use per whole device; `None` if there is too little usage to estimate it.
-    pub(crate) fn cpu_of_device(&self) -> Option<u64> {
-        let whole = u128::from(WHOLE);
-        let cpu = self.cpu_milli.saturating_mul(whole);
-        let cpu = cpu
-            .checked_div(self.devices)
-            .filter(|_| self.devices >= whole)?;
-        u64::try_from(cpu).ok().filter(|cpu| *cpu > 0)
-    }
-}
-
-/// An agent with a small index, so that a round can keep per-agent data in an array.
-#[derive(Clone, Debug)]
-pub(crate) struct AgentEntry {
-    pub(crate) slot: usize,
-    pub(crate) view: AgentView,
-}
-
-/// A framework with its charges by kind index.
-#[derive(Clone, Debug)]
-pub(crate) struct FrameworkEntry {
-    pub(crate) view: FrameworkView,
-    pub(crate) held: BTreeMap<RolePath, Vec<(usize, u64)>>,
-    pub(crate) offered: Amounts,
-}
-
-/// Agents with the same classes of devices.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Group {
-    /// Schedulable agents by free resources.
-    pub(crate) free: Tree,
-    /// Active agents by total resources.
-    pub(crate) total: Tree,
 }
 
 impl View {
@@ -453,5 +393,50 @@ impl View {
 
     pub(crate) fn number(&self, kind: &Kind) -> Option<usize> {
         self.kinds.find(kind)
+    }
+}
+
+impl View {
+    /// A charge by kind index, without unknown kinds.
+    pub(crate) fn pairs(&self, charge: &Charge) -> impl Iterator<Item = (usize, u64)> {
+        charge
+            .iter()
+            .filter_map(|(kind, amount)| Some((self.number(kind)?, amount)))
+    }
+
+    /// The charge of named resources, by kind index.
+    pub(crate) fn charge_of_named(&self, resources: &Resources) -> Vec<(usize, u64)> {
+        let amounts = [
+            (Kind::Cpu, resources.cpu.0),
+            (Kind::Memory, resources.memory.0),
+            (Kind::Disk, resources.disk.0),
+            (Kind::PinnedCpu, u64::from(resources.cores.len())),
+        ];
+        let amounts = amounts.into_iter().filter(|(_, amount)| *amount > 0);
+        let pair = |(kind, amount): (Kind, u64)| Some((self.kinds.find(&kind)?, amount));
+        let mut charge: Vec<(usize, u64)> = amounts.filter_map(pair).collect();
+        for shares in resources
+            .devices
+            .chunk_by(|one, next| one.class == next.class)
+        {
+            let milli = shares.iter().map(|share| u64::from(share.milli)).sum();
+            let Some(share) = shares.first() else {
+                continue;
+            };
+            // A device counts in every class above its own.
+            let is_counted = |kind: &Kind| {
+                if let Kind::Device(class) = kind {
+                    share.class.is_within(class)
+                } else {
+                    false
+                }
+            };
+            let kinds = self.kinds.iter().filter(|(kind, _)| is_counted(kind));
+            charge.extend(kinds.map(|(_, number)| (number, milli)));
+        }
+        let counted = resources.counted.iter();
+        let counted = counted.map(|(name, amount)| (Kind::Counted(name.clone()), amount));
+        charge.extend(counted.filter_map(pair));
+        charge
     }
 }

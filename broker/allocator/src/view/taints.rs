@@ -8,42 +8,8 @@ use mete_model::constraints::TAINT;
 use mete_model::quota::Charge;
 
 use super::View;
-use super::kinds::{Amounts, Sums, add};
-
-type TaintSet = BTreeMap<String, String>;
-
-#[derive(Clone, Debug, Default)]
-pub(super) struct Taints {
-    of_agent: BTreeMap<AgentId, TaintSet>,
-    /// What is free on schedulable agents, by their taints. No entry is zero.
-    free: BTreeMap<TaintSet, Sums>,
-}
-
-impl Taints {
-    pub(super) fn is_empty(&self) -> bool {
-        self.of_agent.is_empty()
-    }
-
-    pub(super) fn contains(&self, agent: &AgentId) -> bool {
-        self.of_agent.contains_key(agent)
-    }
-
-    /// Adds or subtracts a schedulable agent's free resources.
-    pub(super) fn count(&mut self, agent: AgentId, free: &[(usize, u64)], is_added: bool) {
-        let Some(taints) = self.of_agent.get(&agent) else {
-            return;
-        };
-        let sums = self.free.entry(taints.clone()).or_default();
-        if is_added {
-            sums.add(free);
-        } else {
-            sums.subtract(free);
-        }
-        if sums.is_zero() {
-            self.free.remove(taints);
-        }
-    }
-}
+use super::indexes::TaintSet;
+use super::kinds::{Amounts, add};
 
 impl View {
     /// Records the taints among an agent's labels.

@@ -1,41 +1,13 @@
 //! Owned and unreachable agents. Work on them does not count against guaranteed amounts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use mete_model::quota::Charge;
 use mete_model::{AgentId, RolePath};
 
-use super::View;
+use super::indexes::OwnedNodes;
+use super::{Tenancy, View};
 use crate::round::Placement;
-
-/// An agent that is owned or unreachable.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tenancy {
-    /// The role that owns it.
-    pub owner: Option<RolePath>,
-    /// By role: the grants and offers there that do not count against guaranteed amounts.
-    pub uncounted: BTreeMap<RolePath, Charge>,
-}
-
-/// The active agents of one owner.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct OwnedNodes {
-    pub(crate) agents: BTreeSet<AgentId>,
-    pub(crate) capacity: Charge,
-    pub(crate) free: Charge,
-    /// What the owner's subtree holds there.
-    pub(crate) used: Charge,
-}
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Tenancies {
-    of_agent: BTreeMap<AgentId, Tenancy>,
-    pub(crate) owners: BTreeMap<RolePath, OwnedNodes>,
-    /// The sum over all agents.
-    pub(crate) uncounted: BTreeMap<RolePath, Charge>,
-    /// The part of it on active agents of the role or its ancestors.
-    pub(crate) resident: BTreeMap<RolePath, Charge>,
-}
 
 impl View {
     /// Whether any role owns nodes or sets more than a weight.

@@ -2,9 +2,10 @@
 
 use mete_model::{ClaimId, FrameworkId};
 
-use super::{Key, Requester};
+use super::Requester;
 use crate::view::View;
 use crate::view::kinds::Sums;
+use crate::view::reserved::Key;
 
 impl View {
     /// The most tasks that leave each reservation what it needs, and the tightest reservation.

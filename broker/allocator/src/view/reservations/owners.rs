@@ -5,20 +5,8 @@
 
 use mete_model::{ClaimId, FrameworkId, RolePath};
 
-use super::{Requester, View, rank_in_role};
-
-/// What the other owners leave to a claim's role in one kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct BesideOwners {
-    pub(crate) kind: usize,
-    /// Of the claim's tasks.
-    pub(crate) need: u64,
-    /// The least that they have left during the claim's wait.
-    pub(crate) room: u64,
-    /// The bound stays while the tasks run. They have a time limit, and the role's owned tasks could
-    /// leave them as the only victims.
-    pub(crate) lasts: bool,
-}
+use super::{Requester, rank_in_role};
+use crate::view::{BesideOwners, View};
 
 impl View {
     /// Whether a reservation, or a claim that has started by one, could bind a role's claims.

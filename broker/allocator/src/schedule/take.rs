@@ -1,0 +1,158 @@
+//! Takes an opening: ends its victims, finds the quota that the slot needs, and books the slot.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use mete_model::quota::{Charge, Kind};
+use mete_model::{Resources, fit_on};
+
+use super::cluster::{Cluster, Task};
+use super::input::Rule;
+use super::price::Standing;
+use super::search::{Goal, Opening};
+
+impl Cluster<'_> {
+    /// Returns whether the slot was booked. If not, the caller rolls back.
+    pub(super) fn take(&mut self, goal: Goal, node: usize, opening: &Opening) -> bool {
+        let (start, booking) = (self.checkpoint(), goal.booking);
+        let (deadline, scope) = (
+            self.bookings[booking].deadline,
+            self.bookings[booking].scope,
+        );
+        let mut swaps = self.swaps_of(booking);
+        self.end(&opening.victims, deadline, Some(booking));
+        let Some(slot) = self.fit(booking, node, &self.room(node, deadline)) else {
+            return false;
+        };
+        let is_owned = |cluster: &Self, victim: &usize| {
+            cluster.bookings[booking].rule == Rule::Swap
+                && cluster.standing(&cluster.tasks[*victim], scope) == Standing::Owned
+        };
+        // An owned task that yields its CPUs must not bring a licence that it would not yield. Its
+        // role would take that back, without end. So the quota must be within reach without it.
+        let yields = |it: &usize| is_owned(self, it) && !self.is_swap(booking, &self.tasks[*it]);
+        if opening.victims.iter().any(yields) {
+            self.roll_back(start);
+            let has_quota = self.find_quota(goal, &slot);
+            self.roll_back(start);
+            if !has_quota {
+                return false;
+            }
+            self.end(&opening.victims, deadline, Some(booking));
+        }
+        swaps.extend(self.swaps_of(booking));
+        if !self.find_quota(goal, &slot) {
+            return false;
+        }
+        self.add(slot);
+        self.reprieve(&self.victims_since(start));
+
+        // Borrowed victims must not take what has made up for a swap.
+        let is_undone = |it: &usize| {
+            let (task, by) = (&self.tasks[*it], &self.bookings[booking]);
+            !task.stays() && !self.keeps_guarantee(by, task, true)
+        };
+        if swaps.iter().any(is_undone) {
+            return false;
+        }
+        let victims = self.victims_since(start);
+        if self.bookings[booking].rule == Rule::Move && !self.fit_elsewhere(&victims, node) {
+            return false;
+        }
+        if victims.iter().any(|it| is_owned(self, it)) {
+            self.promote();
+        }
+        true
+    }
+
+    /// The owned tasks that a booking ends because their roles borrow as much elsewhere.
+    fn swaps_of(&self, booking: usize) -> Vec<usize> {
+        let by = &self.bookings[booking];
+        let tasks = self
+            .tasks
+            .iter()
+            .enumerate()
+            .take_while(|_| by.rule == Rule::Swap);
+        let swaps = tasks.filter(|(_, task)| {
+            task.ends_for() == Some(booking)
+                && self.standing(task, by.scope) == Standing::Owned
+                && self.keeps_guarantee(by, task, true)
+        });
+        swaps.map(|(index, _)| index).collect()
+    }
+
+    /// Ends tasks until a slot is within all limits. Returns whether that succeeded.
+    fn find_quota(&mut self, goal: Goal, slot: &Task<'_>) -> bool {
+        slot.charge.iter().all(|need| {
+            while let Some((top, _)) = self.ledger.exceeded_by(slot.role, need, slot.bounds()) {
+                if !self.free_quota(goal, top, (slot, need.0)) {
+                    return false;
+                }
+            }
+            true
+        })
+    }
+
+    /// Ends the cheapest task on any node that frees a kind under the limit of `top`.
+    fn free_quota(&mut self, goal: Goal, top: usize, (slot, kind): (&Task<'_>, &Kind)) -> bool {
+        self.effort = self.effort.saturating_sub(self.tasks.len() / 8);
+        let (booking, deadline) = (goal.booking, self.bookings[goal.booking].deadline);
+        let frees =
+            |task: &Task<'_>| task.charge.get(kind) > 0 && self.ledger.is_within(task.role, top);
+        // A slot's quota may come from victims on any node.
+        let unyielding = self.tasks.iter().enumerate().filter_map(|(index, task)| {
+            let other = task.ends_for().filter(|_| frees(task))?;
+            (!self.may_inherit(booking, other, index)).then_some(other)
+        });
+        let unyielding: BTreeSet<usize> = unyielding.collect();
+        let holders = (0..self.tasks.len()).filter(|index| {
+            let task = &self.tasks[*index];
+            task.stays()
+                && frees(task)
+                && task.booking().is_none_or(|it| !unyielding.contains(&it))
+                && goal.reaches(task)
+                && self.may_take(booking, *index)
+        });
+        let mut holders: Vec<usize> = holders.collect();
+        holders.sort_by_cached_key(|it| {
+            self.price(&self.ending_with(*it), self.bookings[booking].scope)
+        });
+        let short: Charge = std::iter::once((kind.clone(), 1)).collect();
+        // What a role with a reserve frees may only refill that reserve.
+        let load = |cluster: &Self| {
+            let need = (kind, slot.charge.get(kind));
+            let excess = cluster.ledger.exceeded_by(slot.role, need, slot.bounds());
+            excess.filter(|it| it.0 == top).map(|it| it.1)
+        };
+        holders.into_iter().any(|index| {
+            let (unit, before) = (self.ending_with(index), load(self));
+            self.may_take_all(booking, &unit)
+                && self.attempt(|cluster| {
+                    cluster.end(&unit, deadline, Some(booking));
+                    load(cluster) < before && cluster.is_lawful(booking, &unit, &short)
+                })
+        })
+    }
+
+    /// Whether each of some victims could restart at once on another node.
+    fn fit_elsewhere(&self, victims: &[usize], from: usize) -> bool {
+        let mut left: BTreeMap<usize, Resources> = BTreeMap::new();
+        victims.iter().all(|index| {
+            let shape = self.tasks[*index].running().and_then(|it| it.moves);
+            let mut others =
+                (0..self.nodes.len()).filter(|it| *it != from && self.nodes[*it].is_schedulable);
+            others.any(|node| {
+                let room = left.get(&node).map(Cow::Borrowed);
+                let room = room.unwrap_or_else(|| Cow::Owned(self.room(node, self.view.now())));
+                let topology = self.view.topology(self.nodes[node].agent);
+                let Some(task) = shape.and_then(|it| fit_on(it, &room, topology).ok()) else {
+                    return false;
+                };
+                let mut room = room.into_owned();
+                room.saturating_subtract(&task);
+                left.insert(node, room);
+                true
+            })
+        })
+    }
+}
