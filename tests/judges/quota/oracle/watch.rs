@@ -158,6 +158,12 @@ impl<'a> Watch<'a> {
         let (mut booked, seen) = (Vec::new(), self.last_ticket);
         for notice in new.iter().filter_map(|ticket| notice(state, ticket)) {
             booked.extend_from_slice(&notice.slots);
+            // A ticket that has been served already no longer shows its slots.
+            let served = observed
+                .running()
+                .into_iter()
+                .filter(|it| it.job == notice.job);
+            booked.extend(served.filter(|_| notice.slots.is_empty()));
             self.last_ticket = self.last_ticket.max(notice.id);
             self.result.tickets += 1;
             self.tickets += 1;
@@ -260,10 +266,10 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Whether a higher band of a job's role has taken its slot on some node. Stability comes before
+    /// Whether a higher band has taken a job's slot on some node: one of its own role, or of a role to
+    /// which the task would be borrowed. Stability comes before
     /// return: the task would have been preempted at once, and then waited for another grace.
-    /// The same holds if a new ticket took the slot and has closed already, as when three owners each
-    /// have a right to the next one's room. `booked` has the slots of the new tickets.
+    /// `booked` has the slots of the new tickets, which may have closed already.
     fn has_given_way(&self, job: usize, observed: &Observation, booked: &[Task]) -> bool {
         let held = |observed: &Observation, job: usize, node: usize| {
             let slots = observed.notices.iter().flat_map(|it| &it.slots);
@@ -274,8 +280,12 @@ impl<'a> Watch<'a> {
         };
         let change = |job, node| held(observed, job, node).cmp(&held(&self.observed, job, node));
         let jobs = &self.world.jobs;
-        let outranks =
-            |it: &usize| jobs[*it].role == jobs[job].role && jobs[*it].band > jobs[job].band;
+        let outranks = |it: &usize| {
+            let mut protectors = self.world.branch(jobs[job].role, jobs[*it].role);
+            jobs[*it].band > jobs[job].band
+                && protectors.all(|role| self.world.lead(role, &jobs[job]).is_none())
+        };
+        // It may have got the slot back since, by a new ticket.
         let is_renewed = |slot: &Task| {
             let mut old = self
                 .observed
@@ -289,14 +299,8 @@ impl<'a> Watch<'a> {
         slots.any(|slot| {
             slot.job == job
                 && (change(job, slot.node).is_lt() || is_renewed(slot))
-                && (0..jobs.len()).filter(|it| *it != job).any(|it| {
-                    let has_gained = change(it, slot.node).is_gt();
-                    let has_booked = booked.contains(&Task { job: it, ..*slot });
-                    if has_gained {
-                        outranks(&it)
-                    } else {
-                        has_booked
-                    }
+                && (0..jobs.len()).filter(outranks).any(|it| {
+                    change(it, slot.node).is_gt() || booked.contains(&Task { job: it, ..*slot })
                 })
         })
     }
