@@ -34,6 +34,9 @@ pub(super) fn compact<'c>(
     request: &PlacementRequest<'_>,
     all: &[&'c Candidate],
 ) -> Vec<&'c Candidate> {
+    if view.is_flat() {
+        return all.to_vec();
+    }
     let terms = &request.shape.want.terms;
     let max_per_agent = match &terms.constraints.spread {
         None => u32::MAX,

@@ -238,6 +238,10 @@ pub(crate) fn choose_by_capacity(
             tasks: *tasks,
         })
     };
+    // A reservation asks this for many times, and most have too little room.
+    if candidates.iter().map(|it| u64::from(it.1)).sum::<u64>() < request.min_tasks.into() {
+        return None;
+    }
     let candidates: Vec<Candidate> = candidates.iter().filter_map(candidate).collect();
     let chosen = choose_among(view, request, &candidates).ok()?.into_iter();
     Some(
@@ -273,6 +277,25 @@ pub(crate) fn starts_when_empty(view: &View, shape: &ShapeState<'_>) -> Result<(
     let trees = view.groups.values().enumerate();
     let trees = trees.filter(|(at, _)| shape.groups.contains(at));
     let trees = trees.map(|(at, group)| (at, &group.total));
+    if !shape.want.terms.constraints.mind_others() {
+        // Any agents will do, so the scan can stop once it has enough.
+        let mut have = 0_u32;
+        for (_, tree) in trees {
+            tree.scan(&shape.entry.need, |entry| {
+                if have >= min_tasks {
+                    return ControlFlow::Break(());
+                }
+                have = have.saturating_add(tasks(entry).unwrap_or(0));
+                ControlFlow::Continue(())
+            });
+        }
+        let is_short = have < min_tasks;
+        return if is_short {
+            Err(GangShortfall::tasks(min_tasks, have))
+        } else {
+            Ok(())
+        };
+    }
     let (candidates, _) = candidates(trees, shape, tasks);
     let chosen = choose_among(view, &request, &candidates).map(|_| ());
     chosen.map_err(|have| GangShortfall::tasks(min_tasks, have))

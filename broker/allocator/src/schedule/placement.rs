@@ -125,7 +125,8 @@ impl<'a> Cluster<'a> {
         }
         let max_switches = self.view.max_switches(request.claim);
         let preferred = constraints.together.iter().take_while(|it| !it.required);
-        let network = (0..self.view.placement().levels.len()).map(Level::Network);
+        let network = (0..self.view.placement().levels.len()).filter(|_| !self.view.is_flat());
+        let network = network.map(Level::Network);
         let levels = preferred.map(|it| Level::Label(&it.label)).chain(network);
         let divides = |level| self.domains(level, &nodes).len() > 1;
         let has_choice = (count > 1 || max_switches.is_some()) && levels.clone().any(divides);

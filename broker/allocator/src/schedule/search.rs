@@ -9,10 +9,11 @@ use std::collections::BTreeSet;
 use mete_model::quota::{Charge, Kind};
 use mete_model::{Resources, fit_on};
 
-use super::cluster::{Cluster, Origin, Task, Tenure};
+use super::cluster::{Booking, Cluster, Origin, Task, Tenure};
 use super::input::Rule;
 use super::ledger::ROOT;
 use super::price::{Price, share};
+use crate::view::free::Free;
 
 /// The steps that a search may take beyond its first descent.
 const EXTRA_STEPS: usize = 96;
@@ -171,13 +172,16 @@ impl<'a> Cluster<'a> {
     pub(super) fn cheapest_on(&mut self, goal: Goal, node: usize) -> Option<Opening> {
         self.effort = self.effort.checked_sub(1)?;
         let by = &self.bookings[goal.booking];
-        let room = self.room(node, by.deadline);
         let mut candidates = self.nodes[node].tasks.clone();
         candidates.retain(|index| {
             let task = &self.tasks[*index];
             task.is_in_way(by.deadline) && goal.reaches(task) && self.may_take(goal.booking, *index)
         });
-        // Most nodes are ruled out here, before any search.
+        // Most nodes are ruled out here, before any search: by sums, or else by names and layout.
+        if !self.has_amounts(by, node, &candidates) {
+            return None;
+        }
+        let room = self.room(node, by.deadline);
         let mut most = room.clone();
         candidates
             .iter()
@@ -223,6 +227,28 @@ impl<'a> Cluster<'a> {
         };
         self.descend(&mut search, 0, Price::default());
         search.best
+    }
+
+    /// Whether a node would have the CPUs and the devices for one task, without some victims.
+    fn has_amounts(&self, by: &Booking<'_>, node: usize, victims: &[usize]) -> bool {
+        let has = |need: u64, amount: fn(&Resources) -> u64| {
+            let (mut free, mut taken) = (amount(self.nodes[node].free), 0_u64);
+            for task in self.nodes[node].tasks.iter().map(|it| &self.tasks[*it]) {
+                if task.running().is_some() && !task.is_in_way(by.deadline) {
+                    free = free.saturating_add(amount(&task.resources));
+                } else if task.running().is_none() && task.stays() && task.starts <= by.deadline {
+                    taken = taken.saturating_add(amount(&task.resources));
+                }
+            }
+            let freed = victims.iter().map(|it| amount(&self.tasks[*it].resources));
+            freed.fold(free.saturating_sub(taken), u64::saturating_add) >= need
+        };
+        let need = Free::need(&by.request.claim.shape);
+        (need.devices == 0
+            || has(need.devices, |it| {
+                it.devices.iter().map(|it| u64::from(it.milli)).sum()
+            }))
+            && has(need.cpu, |it| it.cpu.0)
     }
 
     /// The price of tasks that end together, for one of the tasks that they make room for.

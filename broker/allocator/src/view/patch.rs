@@ -75,6 +75,12 @@ impl View {
     }
 
     fn patch_site(&mut self, id: AgentId, site: Option<Site>) {
+        for (site, change) in [(self.sites.get(&id), -1), (site.as_ref(), 1)] {
+            for label in site.iter().flat_map(|it| it.labels.keys()) {
+                let count = self.label_counts.entry(label.clone()).or_default();
+                *count = count.saturating_add_signed(change);
+            }
+        }
         self.set_taints(id, site.as_ref().map(|site| &site.labels));
         self.isolated.remove(&id);
         if let Some(site) = site {

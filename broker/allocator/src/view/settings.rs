@@ -26,6 +26,12 @@ impl View {
         labels.map(|it| self.label(agent, it)).collect()
     }
 
+    /// Whether no agent has the label of any level, so that all are in one domain.
+    pub(crate) fn is_flat(&self) -> bool {
+        let mut levels = self.settings.levels.iter();
+        levels.all(|it| self.label_counts.get(it).is_none_or(|count| *count == 0))
+    }
+
     /// How many domains some agents span at each level, widest first.
     pub fn span(&self, agents: impl Iterator<Item = AgentId> + Clone) -> Vec<usize> {
         let count = |level| {

@@ -49,6 +49,8 @@ pub struct View {
 
     // The remaining fields are derived from those above.
     pub(super) tainted: Taints,
+    /// How many sites have each label.
+    pub(super) label_counts: BTreeMap<String, usize>,
     /// Agents with isolated CPUs, on which amounts alone do not decide what fits.
     pub(super) isolated: BTreeSet<AgentId>,
     /// The number of agents whose devices share counters, so that not all can be granted together.
