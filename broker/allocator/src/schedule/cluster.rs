@@ -24,6 +24,8 @@ pub(super) struct Node<'a> {
     /// What no running task holds.
     pub(super) free: &'a Resources,
     pub(super) is_schedulable: bool,
+    /// No waiting claim tolerates it, so it is capacity only as far as tasks use it.
+    pub(super) is_shunned: bool,
     pub(super) owner: Option<usize>,
     pub(super) tasks: Vec<usize>,
 }
@@ -221,6 +223,8 @@ pub(super) struct Cluster<'a> {
     pub(super) bookings: Vec<Booking<'a>>,
     /// The running tasks that are under notice.
     pub(super) noticed: BTreeMap<(FrameworkId, &'a RunId), usize>,
+    /// The victims that count as ending until an open ticket shows its right to them.
+    pub(super) assumed: BTreeSet<usize>,
     /// The nodes and tasks that searches may still examine. This bounds the time of a round.
     pub(super) effort: usize,
     /// Each claim's placements and slots, including dropped ones.
@@ -247,6 +251,7 @@ impl<'a> Cluster<'a> {
             gangs: Vec::new(),
             bookings: Vec::new(),
             noticed: BTreeMap::new(),
+            assumed: BTreeSet::new(),
             effort: MAX_EFFORT,
             of_claim: BTreeMap::new(),
             journal: Vec::new(),
@@ -325,6 +330,9 @@ impl<'a> Cluster<'a> {
             return;
         }
         ledger.change(task.role, |it| &mut it.used, (&task.charge, is_added));
+        if self.nodes[task.node].is_shunned {
+            ledger.change_capacity(&task.charge, is_added);
+        }
         if task.booking().is_some() {
             ledger.change(task.role, |it| &mut it.promised, (&task.charge, is_added));
         }

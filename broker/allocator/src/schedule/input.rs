@@ -152,8 +152,6 @@ pub struct Rights {
     pub closed: BTreeSet<AgentId>,
     /// The most slots that its tickets may have under the caps.
     pub max_slots: u32,
-    /// One of its tickets has given way to another claim within the last grace.
-    pub has_given_way: bool,
     /// How long it has waited.
     pub waited: Span,
 }

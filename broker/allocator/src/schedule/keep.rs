@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mete_model::quota::Charge;
 use mete_model::{Resources, Timestamp};
 
-use super::cluster::{Cluster, Tenure};
+use super::cluster::{Cluster, Fate, Tenure};
 use super::input::{Progress, Rights, Rule, Ticket};
 use super::ledger::Bounds;
 use super::price::Standing;
@@ -20,22 +20,58 @@ impl<'a> Cluster<'a> {
             self.work.tickets.iter().partition(is_settled);
         settled.sort_by_key(|it| it.claim.is_some());
         settled.iter().for_each(|it| _ = self.keep(it, true));
-        if settled.iter().any(|it| it.claim.is_some()) {
-            self.ledger.accept_short_reserves();
-        }
+        let shortages = settled
+            .iter()
+            .any(|it| it.claim.is_some())
+            .then(|| self.ledger.accept_short_reserves());
         // A ticket may count on a victim that only a later one has the right to end.
         let tickets = others.into_iter();
         let deferred: Vec<&Ticket> = tickets.filter(|it| !self.keep(it, false)).collect();
-        deferred.into_iter().for_each(|it| _ = self.keep(it, true));
+        if deferred.len() < 2 || !self.attempt(|cluster| cluster.keep_together(&deferred)) {
+            deferred.into_iter().for_each(|it| _ = self.keep(it, true));
+        }
+        // What their victims make up for is not short, and no new booking may use it.
+        if let Some(shortages) = shortages {
+            self.ledger.review_short_reserves(&shortages);
+        }
+        // The victims of later tickets may have left room in a guarantee to the slots that came first.
+        let bookings = 0..self.bookings.len();
+        let committed = bookings.filter(|it| self.bookings[*it].progress == Progress::Committed);
+        self.mark_unstarted(committed.flat_map(|it| self.slots(it)).collect());
+    }
+
+    /// Keeps tickets that count on each other's victims. It assumes that all those end, and returns
+    /// whether some ticket then has the right to end each.
+    fn keep_together(&mut self, tickets: &[&'a Ticket]) -> bool {
+        for ticket in tickets {
+            let mut victims = self.victims_of(ticket);
+            victims.retain(|it| self.tasks[*it].stays() && self.tasks[*it].tenure != Tenure::Lost);
+            self.end(&victims, ticket.deadline, None);
+            self.assumed.extend(victims);
+        }
+        let are_kept = tickets.iter().all(|it| self.keep(it, false));
+        let assumed = std::mem::take(&mut self.assumed);
+        are_kept
+            && assumed
+                .iter()
+                .all(|it| self.tasks[*it].ends_for().is_some())
+    }
+
+    fn is_assumed(&self, victim: usize) -> bool {
+        self.assumed.contains(&victim) && self.tasks[victim].ends_for().is_none()
+    }
+
+    fn victims_of(&self, ticket: &'a Ticket) -> Vec<usize> {
+        let victims = ticket.victims.iter();
+        victims
+            .filter_map(|it| self.noticed.get(&(it.0, &it.1)).copied())
+            .collect()
     }
 
     /// Books as much of an open ticket as its rule still allows. Its other tasks wait like any others.
-    /// Unless this is the last try, it books nothing and returns false if a later ticket may help.
+    /// Unless this is the last try, it books nothing and returns false if another ticket may help.
     fn keep(&mut self, ticket: &'a Ticket, is_last_try: bool) -> bool {
-        let victims = ticket.victims.iter();
-        let victims: Vec<usize> = victims
-            .filter_map(|it| self.noticed.get(&(it.0, &it.1)).copied())
-            .collect();
+        let victims = self.victims_of(ticket);
         let Some((framework, id)) = &ticket.claim else {
             let reachable = victims
                 .into_iter()
@@ -87,8 +123,9 @@ impl<'a> Cluster<'a> {
                 best = (kept, Some(booking));
             }
         }
-        let mut later = self.work.tickets.iter().filter(|it| it.id > ticket.id);
-        if !is_last_try && later.any(|it| it.victims.iter().any(|it| ticket.victims.contains(it))) {
+        let mut others = self.work.tickets.iter().filter(|it| it.id != ticket.id);
+        if !is_last_try && others.any(|it| it.victims.iter().any(|it| ticket.victims.contains(it)))
+        {
             return false;
         }
         if let (_, Some(booking)) = best {
@@ -110,18 +147,23 @@ impl<'a> Cluster<'a> {
         victims.sort_by_key(|it| self.standing(&self.tasks[*it], scope));
         let mut is_swap = false;
         for index in victims {
-            let task = &self.tasks[index];
-            if !task.stays() && !task.is_in_way(deadline) || task.tenure == Tenure::Lost {
+            let (task, is_assumed) = (&self.tasks[index], self.is_assumed(index));
+            let has_ended = !task.stays() && !is_assumed;
+            if has_ended && !task.is_in_way(deadline) || task.tenure == Tenure::Lost {
                 continue;
             }
             let is_owned = self.standing(task, scope) == Standing::Owned;
-            let is_settled = ticket.progress > Progress::Planned || !task.stays();
-            let unit = self.ending_with(index);
-            let is_taken = (is_settled || self.may_take_all(booking, &unit))
-                && self.attempt(|cluster| {
+            let is_settled = ticket.progress > Progress::Planned || has_ended;
+            let is_taken = self.attempt(|cluster| {
+                if is_assumed {
+                    cluster.set_fate(index, Fate::Stays);
+                }
+                let unit = cluster.ending_with(index);
+                (is_settled || cluster.may_take_all(booking, &unit)) && {
                     cluster.end(&unit, deadline, Some(booking));
                     is_settled || cluster.is_lawful(booking, &unit, &short)
-                });
+                }
+            });
             is_swap |= is_taken && is_owned && self.bookings[booking].rule == Rule::Swap;
         }
         let is_committed = ticket.progress == Progress::Committed;

@@ -3,6 +3,7 @@
 //! Roles are rows, parents first. The cluster is the row [`ROOT`], which covers the tasks that no
 //! guarantee does. Work that is charged to a role with children has a row of its own below that role.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use mete_model::RolePath;
@@ -38,6 +39,8 @@ pub(super) struct Role<'a> {
     pub(super) counted: Charge,
     /// The part of that which runs.
     pub(super) running: Charge,
+    /// What its offers will add to `counted`, until they are entered as tasks.
+    pub(super) offered: Charge,
     /// What it or a descendant covers.
     pub(super) covered: Charge,
     /// If it has a reserve: its owned tasks, by the role that covers them.
@@ -161,11 +164,7 @@ impl<'a> Ledger<'a> {
     ) {
         let mut next = Some(role);
         while let Some(role) = next.map(|row| &mut self.roles[row]) {
-            if is_added {
-                sum(role).add(amount);
-            } else {
-                sum(role).subtract(amount);
-            }
+            apply(sum(role), (amount, is_added));
             next = role.parent;
         }
     }
@@ -173,14 +172,12 @@ impl<'a> Ledger<'a> {
     /// Adds or subtracts what `cover` covers of a role's tasks.
     pub(super) fn cover(&mut self, role: usize, cover: usize, (amount, is_added): (&Charge, bool)) {
         self.change(cover, |it| &mut it.covered, (amount, is_added));
-        let apply = if is_added {
-            Charge::add
-        } else {
-            Charge::subtract
-        };
         for &row in &self.reserving {
             if self.is_within(role, row) {
-                apply(self.roles[row].owned.entry(cover).or_default(), amount);
+                apply(
+                    self.roles[row].owned.entry(cover).or_default(),
+                    (amount, is_added),
+                );
             }
         }
     }
@@ -192,8 +189,14 @@ impl<'a> Ledger<'a> {
         self.accept_short_reserves();
     }
 
+    pub(super) fn change_capacity(&mut self, amount: &Charge, is_added: bool) {
+        apply(&mut self.capacity, (amount, is_added));
+    }
+
     /// Records by how much the reserves are short now, so that no plan has to make up for that.
-    pub(super) fn accept_short_reserves(&mut self) {
+    /// Returns what that has added, by row.
+    pub(super) fn accept_short_reserves(&mut self) -> Vec<(usize, Charge)> {
+        let mut added = Vec::new();
         let kinds = self
             .reserving
             .iter()
@@ -201,11 +204,19 @@ impl<'a> Ledger<'a> {
         let kinds: Vec<Kind> = kinds.map(|(kind, _)| kind.clone()).collect();
         for top in self.reserving.clone().into_iter().chain([ROOT]) {
             let short = |kind: &Kind| (kind.clone(), self.overrun(top, kind, Bounds::All));
-            let unfilled: BTreeMap<Kind, u64> = kinds.iter().map(short).collect();
-            self.roles[top]
-                .unfilled
-                .add(&unfilled.into_iter().collect());
+            let unfilled: Charge = kinds.iter().map(short).collect();
+            self.roles[top].unfilled.add(&unfilled);
+            added.push((top, unfilled));
         }
+        added
+    }
+
+    /// Replaces some accepted shortages by what is still short.
+    pub(super) fn review_short_reserves(&mut self, accepted: &[(usize, Charge)]) {
+        accepted
+            .iter()
+            .for_each(|(top, it)| self.roles[*top].unfilled.subtract(it));
+        self.accept_short_reserves();
     }
 
     /// Whether a guarantee on a role's path has more left for such tasks than the cluster has idle.
@@ -226,6 +237,11 @@ impl<'a> Ledger<'a> {
 
     pub(super) fn has_reserves(&self) -> bool {
         !self.reserving.is_empty()
+    }
+
+    /// Whether any limit or reserve applies to a role's tasks.
+    pub(super) fn is_bounded(&self, role: usize) -> bool {
+        self.has_reserves() || self.path(role).any(|it| !self.roles[it].limit.is_empty())
     }
 
     /// Whether a row or an ancestor has a reserve.
@@ -388,21 +404,33 @@ impl<'a> Role<'a> {
         owned_tasks(&self.guarantee, task, &|kind| self.covered.get(kind))
     }
 
-    /// Whether it uses no less of its guarantee of a kind now than it did with a task that has left.
-    /// Tasks that may never start do not make up for one that ran.
-    pub(super) fn does_without(&self, kind: &Kind, (left, has_run): (&Charge, bool)) -> bool {
-        let usage = if has_run {
+    /// Whether it uses no less of its guarantee of a kind now than it did with a task that has left,
+    /// if `idle` of that kind counts as used. Tasks that may never start do not make up for one that ran.
+    pub(super) fn does_without(
+        &self,
+        (kind, idle): (&Kind, u64),
+        (left, has_run): (&Charge, bool),
+    ) -> bool {
+        let mut usage = Cow::Borrowed(if has_run {
             &self.running
         } else {
             &self.counted
-        };
-        self.gain(kind, usage, left) == 0
+        });
+        if idle > 0 {
+            usage
+                .to_mut()
+                .add(&Charge::from_iter([(kind.clone(), idle)]));
+        }
+        if !has_run && !self.offered.is_zero() {
+            usage.to_mut().add(&self.offered);
+        }
+        self.gain(kind, &usage, left) == 0
     }
 
     /// The same in all kinds by which it could own that task.
     pub(super) fn keeps_guarantee(&self, left: (&Charge, bool)) -> bool {
         let mut leads = leading_kinds(&self.guarantee, left.0).into_iter();
-        leads.all(|lead| self.does_without(lead, left))
+        leads.all(|lead| self.does_without((lead, 0), left))
     }
 
     /// Whether it covers all that it holds of the kinds by which it would own a task.
@@ -417,5 +445,13 @@ impl<'a> Role<'a> {
             let need = need.saturating_mul(count.into());
             self.used.get(kind).saturating_add(need) <= self.target.get(kind)
         })
+    }
+}
+
+fn apply(sum: &mut Charge, (amount, is_added): (&Charge, bool)) {
+    if is_added {
+        sum.add(amount);
+    } else {
+        sum.subtract(amount);
     }
 }

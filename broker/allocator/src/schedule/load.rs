@@ -1,6 +1,7 @@
 //! Fills the working copy with the running tasks and the offers.
 
 use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -17,12 +18,18 @@ use crate::round::{Placement, Round};
 use crate::view::{View, Want};
 
 impl<'a> Cluster<'a> {
-    pub(super) fn load(view: &'a View, targets: &'a Targets, work: &'a Work<'a>) -> Self {
+    pub(super) fn load(
+        view: &'a View,
+        targets: &'a Targets,
+        work: &'a Work<'a>,
+        round: &Round,
+    ) -> Self {
         let ledger = Ledger::new(view, targets, &work.counted);
         let nodes = work.free.iter().map(|(&agent, &free)| Node {
             agent,
             free,
             is_schedulable: view.agent(agent).is_some_and(|it| it.schedulable),
+            is_shunned: false,
             owner: view.owner(agent).and_then(|it| ledger.row(it)),
             tasks: Vec::new(),
         });
@@ -38,22 +45,18 @@ impl<'a> Cluster<'a> {
         cluster.state_losses(&mut tasks);
         tasks.into_iter().for_each(|task| _ = cluster.add(task));
 
-        let mut free = Charge::default();
-        // Room that no waiting claim tolerates is no reserve.
-        let is_usable = |agent| {
-            !view.is_tainted(agent)
-                || view
-                    .first_claims()
-                    .any(|it| view.admits(&it.2.terms, agent))
-        };
-        for node in cluster
-            .nodes
-            .iter()
-            .filter(|it| it.is_schedulable && is_usable(it.agent))
+        cluster.open_ledger(round);
+        // A role whose task has just ended must not seem to need its owned ones while it starts the next.
+        let offers = work.offers.iter().chain(&round.placements);
+        for offer in offers.filter(|it| !work.tickets.is_empty() && view.owner(it.agent).is_none())
         {
-            free.add(&Charge::of(node.free));
+            if let Some(role) = cluster.ledger.leaf(&offer.role) {
+                let charge = Charge::of(&offer.resources);
+                cluster
+                    .ledger
+                    .change(role, |it| &mut it.offered, (&charge, true));
+            }
         }
-        cluster.ledger.open(&free);
         for index in 0..cluster.tasks.len() {
             let running = cluster.tasks[index].running();
             let noticed = running.filter(|it| it.notice.is_some());
@@ -65,6 +68,37 @@ impl<'a> Cluster<'a> {
             }
         }
         cluster
+    }
+
+    /// Enters the free room that could fill a reserve. On a tainted node, that takes a claim that
+    /// tolerates it and will still wait after this round.
+    fn open_ledger(&mut self, round: &Round) {
+        let (view, mut room) = (self.view, Charge::default());
+        let waiting = LazyCell::new(|| {
+            let mut placed = BTreeMap::<_, u64>::new();
+            for it in &round.placements {
+                let claim = it
+                    .claim
+                    .as_ref()
+                    .and_then(|id| view.claim(it.framework, id));
+                let tasks = placed
+                    .entry((it.framework, &it.role, claim.map(Want::of)))
+                    .or_default();
+                *tasks = tasks.saturating_add(it.slots.into());
+            }
+            let waiting = view.first_claims().filter(|(framework, _, claim, tasks)| {
+                placed.get(&(*framework, &claim.role, Some(Want::of(claim)))) < Some(tasks)
+            });
+            Vec::from_iter(waiting.map(|(_, _, claim, _)| &claim.terms))
+        });
+        for node in self.nodes.iter_mut().filter(|it| it.is_schedulable) {
+            node.is_shunned = view.is_tainted(node.agent)
+                && !waiting.iter().any(|it| view.admits(it, node.agent));
+            if !node.is_shunned {
+                room.add(&Charge::of(node.free));
+            }
+        }
+        self.ledger.open(&room);
     }
 
     fn running(
@@ -170,6 +204,10 @@ impl<'a> Cluster<'a> {
 
     /// Adds the unanswered offers and this round's placements, with the marks that they would get.
     pub(super) fn add_offers(&mut self, placements: &[Placement]) {
+        self.ledger
+            .roles
+            .iter_mut()
+            .for_each(|it| it.offered = Charge::default());
         let (first, mut gangs) = (self.tasks.len(), BTreeMap::new());
         let offers = self.work.offers.iter().map(|it| (it, Origin::Offer));
         let placements = placements.iter().enumerate();

@@ -30,6 +30,8 @@ struct Unit {
     previous: usize,
     /// Nothing can end it, so it takes the guarantee first and keeps it.
     is_fixed: bool,
+    /// For a further member of an elastic gang: a task of its minimum.
+    minimum: Option<usize>,
     cover: usize,
 }
 
@@ -138,6 +140,8 @@ impl Cluster<'_> {
                 Some(_) | None => groups.push(vec![index]),
             }
         }
+        let first_member = |it: &Option<usize>| it.map(|it| groups[it][0]);
+        let first_members: Vec<Option<usize>> = of_gang.iter().map(first_member).collect();
         let mut units = Vec::new();
         for tasks in groups {
             // One member on another role's node makes the whole unit borrowed.
@@ -148,6 +152,10 @@ impl Cluster<'_> {
                 continue;
             }
             let mut unit = self.unit(tasks);
+            let first = self.tasks[unit.tasks[0]]
+                .gang
+                .and_then(|it| first_members[it]);
+            unit.minimum = first.filter(|it| *it != unit.tasks[0]);
             if unit.charge.is_zero() {
                 let role = unit.role;
                 self.cover(&mut unit, role);
@@ -167,6 +175,7 @@ impl Cluster<'_> {
             weight: Charge::default(),
             previous: ROOT,
             is_fixed: false,
+            minimum: None,
             cover: ROOT,
             tasks,
         };
@@ -207,7 +216,16 @@ impl Cluster<'_> {
                     .add(&Charge::from_iter([(kind.clone(), idle)]));
             }
         }
-        self.ledger.roles[role].fits(&unit.charge, &weight)
+        self.has_minimum(role, unit) && self.ledger.roles[role].fits(&unit.charge, &weight)
+    }
+
+    /// A member ends with its gang's minimum, so it is no safer than that. With a better mark it would
+    /// only shield the gang from its lenders.
+    fn has_minimum(&self, role: usize, unit: &Unit) -> bool {
+        unit.minimum.map(|it| &self.tasks[it]).is_none_or(|it| {
+            it.cover != ROOT
+                && (it.tenure != Tenure::Counted || self.ledger.is_within(it.cover, role))
+        })
     }
 
     /// Whether `strict_owner` is set on the way from a task's role up to `top`.
@@ -224,6 +242,7 @@ impl Cluster<'_> {
     fn takes(&self, role: usize, unit: &Unit) -> bool {
         self.fits(role, unit)
             || (unit.is_fixed || self.is_strict(unit.role, role))
+                && self.has_minimum(role, unit)
                 && self.ledger.roles[role].fits_in_part(&unit.charge)
     }
 

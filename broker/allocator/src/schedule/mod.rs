@@ -57,7 +57,7 @@ pub fn schedule(
         return Schedule::offers_only(round);
     };
     let targets = targets(view);
-    let mut cluster = Cluster::load(view, &targets, &work);
+    let mut cluster = Cluster::load(view, &targets, &work, &round);
 
     cluster.mark_running();
     let (marks, covered) = (cluster.changed_marks(), cluster.ledger.covered());

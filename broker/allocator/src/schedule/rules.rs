@@ -36,13 +36,7 @@ impl<'a> Cluster<'a> {
         let is_borrowed = is_outside && self.standing(task, by.scope) != Standing::Owned;
         match by.rule {
             Rule::Guarantee => is_borrowed,
-            Rule::Swap => {
-                // Owners of different kinds can each have a right to the next one's room, in a circle.
-                let has_ticket = |it: usize| self.bookings[it].ticket.is_some();
-                let may_circle =
-                    request.rights.has_given_way && task.booking().is_some_and(has_ticket);
-                is_borrowed || is_outside && task.tenure == Tenure::Counted && !may_circle
-            }
+            Rule::Swap => is_borrowed || is_outside && task.tenure == Tenure::Counted,
             Rule::Band => {
                 task.band < request.claim.terms.band
                     && (is_borrowed || is_own && !self.would_launder(request, task))
@@ -75,16 +69,24 @@ impl<'a> Cluster<'a> {
             }
             Origin::Offer | Origin::Placement(_) => true,
             Origin::Slot(other) => {
-                let mut on_node = self.nodes[task.node].tasks.iter();
+                let on_node = self.nodes[task.node].tasks.iter();
                 // Slots that start later do not fill a reserve in the meantime.
                 let mut branch = self
                     .ledger
                     .branch(task.role, self.bookings[booking].request.role);
                 let fills_reserve = self.bookings[other].progress == Progress::Committed
                     && branch.any(|it| self.ledger.roles[it].has_idle_reserve_for(&task.charge));
+                // The slot may itself have displaced another, whose victims it has inherited.
+                let displaced = on_node.clone().map(|it| &self.tasks[*it]);
+                let displaced = displaced.filter(|it| it.fate == Fate::Dropped(Some(other)));
+                let mut sources = displaced.filter_map(Task::booking).chain([other]);
                 other != booking
                     && !fills_reserve
-                    && on_node.all(|it| self.may_inherit(booking, other, *it))
+                    && sources.all(|from| {
+                        on_node
+                            .clone()
+                            .all(|it| self.may_inherit(booking, from, *it))
+                    })
             }
         }
     }
@@ -186,10 +188,14 @@ impl<'a> Cluster<'a> {
     /// its GPU. The claimant must own that kind, or use less of it than the node's proportion where
     /// the task uses more.
     fn yields(&self, by: &Booking<'_>, task: &Task<'_>, short: &Charge) -> bool {
-        let branch = || {
-            let rows = self.ledger.branch(task.role, by.request.role);
-            rows.map(|it| &self.ledger.roles[it])
-        };
+        // Owners of different kinds can each have a right to the next one's room, in a circle. So a task
+        // that has a ticket starts first, and the tickets do not replace each other without end.
+        if task
+            .booking()
+            .is_some_and(|it| self.bookings[it].ticket.is_some())
+        {
+            return false;
+        }
         let cover = &self.ledger.roles[task.cover];
         let task_leads = leading_kinds(&cover.guarantee, &task.charge);
         let scope = &self.ledger.roles[by.scope];
@@ -202,7 +208,12 @@ impl<'a> Cluster<'a> {
                 .saturating_add(task.weight().get(kind));
             let is_owned_by_it = task_leads.iter().any(|lead| is_within(kind, lead))
                 && with_task <= cover.guarantee.get(kind).max(task.weight().get(kind));
-            !is_owned_by_it && branch().all(|role| role.does_without(kind, task.usage()))
+            let mut branch = self.ledger.branch(task.role, by.request.role);
+            !is_owned_by_it
+                && branch.all(|row| {
+                    let reserved = (kind, self.ledger.idle_reserves(row, kind));
+                    self.ledger.roles[row].does_without(reserved, task.usage())
+                })
         };
         let claim_owns = |kind: &Kind| {
             let need = by.request.charge.get(kind);

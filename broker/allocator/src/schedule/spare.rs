@@ -6,6 +6,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_model::Timestamp;
+
 use super::cluster::{Cluster, Fate, Task};
 use super::input::{Progress, Rule};
 use super::ledger::{Bounds, ROOT};
@@ -40,7 +42,12 @@ impl Cluster<'_> {
         for index in self.dearest_first(tasks) {
             if self.is_sparable(index) {
                 let unit = self.surviving_with(index);
-                self.attempt(|cluster| cluster.revive(&unit) && cluster.has_room_beside(&unit));
+                let leaves = self.tasks[index].leaves();
+                self.attempt(|cluster| {
+                    cluster.revive(&unit)
+                        && cluster.has_room_beside(&unit)
+                        && cluster.has_quota_by(leaves, index)
+                });
             }
         }
     }
@@ -102,11 +109,35 @@ impl Cluster<'_> {
     /// Whether all slots have their room and their quota, although these tasks stay.
     fn has_room_beside(&self, unit: &[usize]) -> bool {
         unit.iter().map(|it| &self.tasks[*it]).all(|task| {
-            let mut overruns = self.ledger.overruns(task.role, &task.charge, Bounds::All);
-            self.is_feasible(task.node)
-                && overruns.all(|(top, kind)| self.ledger.roles[top].promised.get(kind) == 0)
-                && !self.disowns_slot(task)
+            self.is_feasible(task.node) && self.has_quota_beside(task) && !self.disowns_slot(task)
         })
+    }
+
+    /// Whether the slots that start when a spared task would have left have their quota by then. The
+    /// ledger knows no times, and would let them count on a victim with a later deadline.
+    fn has_quota_by(&mut self, at: Option<Timestamp>, spared: usize) -> bool {
+        let task = &self.tasks[spared];
+        let is_noticed = task.running().is_some_and(|it| it.notice.is_some());
+        let Some(at) = at.filter(|_| is_noticed && self.ledger.is_bounded(task.role)) else {
+            return true;
+        };
+        let start = self.checkpoint();
+        for index in 0..self.tasks.len() {
+            let task = &self.tasks[index];
+            if task.ends_for().is_some() && task.is_in_way(at) {
+                self.set_fate(index, Fate::Stays);
+            } else if task.stays() && task.booking().is_some() && task.starts > at {
+                self.set_fate(index, Fate::Dropped(None));
+            }
+        }
+        let has_quota = self.has_quota_beside(&self.tasks[spared]);
+        self.roll_back(start);
+        has_quota
+    }
+
+    fn has_quota_beside(&self, task: &Task<'_>) -> bool {
+        let mut overruns = self.ledger.overruns(task.role, &task.charge, Bounds::All);
+        overruns.all(|(top, kind)| self.ledger.roles[top].promised.get(kind) == 0)
     }
 
     /// Whether an owner's slot has got the part of a guarantee that a task would keep.
@@ -129,7 +160,7 @@ impl Cluster<'_> {
 
     /// Spares a victim by moving slots to idle room and to what other victims leave over.
     fn move_away_from(&mut self, victim: usize) -> bool {
-        let unit = self.surviving_with(victim);
+        let (unit, leaves) = (self.surviving_with(victim), self.tasks[victim].leaves());
         let is_movable = |slot: &usize| {
             let booking = self.tasks[*slot].booking();
             booking.is_some_and(|it| self.bookings[it].progress == Progress::Planned)
@@ -157,6 +188,7 @@ impl Cluster<'_> {
                         cluster.revive(&unit)
                             && cluster.place_again(slots, is_largest_first)
                             && cluster.has_room_beside(&unit)
+                            && cluster.has_quota_by(leaves, victim)
                     })
             })
     }
@@ -204,7 +236,12 @@ impl Cluster<'_> {
         self.nodes[slot.node].tasks.iter().all(|victim| {
             let bookings = slot.booking().zip(self.tasks[*victim].ends_for());
             bookings.is_none_or(|(own, other)| {
-                self.slots(other).any(|it| self.tasks[it].node == slot.node)
+                let gang = self.tasks[*victim]
+                    .gang
+                    .iter()
+                    .flat_map(|it| &self.gangs[*it].members);
+                let mut nodes = gang.chain([victim]).map(|it| self.tasks[*it].node);
+                nodes.any(|node| self.slots(other).any(|it| self.tasks[it].node == node))
                     || self.may_inherit(own, other, *victim)
             })
         })

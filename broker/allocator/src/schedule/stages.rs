@@ -317,7 +317,10 @@ impl<'s, 'a> Stages<'s, 'a> {
                     self.blocked.insert(line, Rc::clone(&request));
                 }
                 // Its obstacle is its own, and no obstacle for an equal claim.
-                return request.claim.terms.no_reclaim || !request.rights.closed.is_empty();
+                return request.claim.terms.no_reclaim
+                    || !request.rights.closed.is_empty()
+                    || request.claim.terms.constraints.mind_others()
+                        && !self.cluster.members(&request).is_empty();
             }
             self.slots_left = self.slots_left.saturating_sub(count);
             self.caps

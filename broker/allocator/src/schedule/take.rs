@@ -30,8 +30,10 @@ impl Cluster<'_> {
         };
         // An owned task that yields its CPUs must not bring a licence that it would not yield. Its
         // role would take that back, without end. So the quota must be within reach without it.
-        let yields = |it: &usize| is_owned(self, it) && !self.is_swap(booking, &self.tasks[*it]);
-        if opening.victims.iter().any(yields) {
+        let yields = |cluster: &Self, it: &usize| {
+            is_owned(cluster, it) && !cluster.is_swap(booking, &cluster.tasks[*it])
+        };
+        if opening.victims.iter().any(|it| yields(self, it)) {
             self.roll_back(start);
             let has_quota = self.find_quota(goal, &slot);
             self.roll_back(start);
@@ -41,6 +43,8 @@ impl Cluster<'_> {
             self.end(&opening.victims, deadline, Some(booking));
         }
         swaps.extend(self.swaps_of(booking));
+        let mut swapped = opening.victims.clone();
+        swapped.retain(|it| is_owned(self, it) && !yields(self, it));
         if !self.find_quota(goal, &slot) {
             return false;
         }
@@ -52,7 +56,9 @@ impl Cluster<'_> {
             let (task, by) = (&self.tasks[*it], &self.bookings[booking]);
             !task.stays() && !self.keeps_guarantee(by, task, true)
         };
-        if swaps.iter().any(is_undone) {
+        // A swap may also have relied on displacing a slot that has turned out to be in nobody's way.
+        let is_groundless = |it: &usize| !self.tasks[*it].stays() && yields(self, it);
+        if swaps.iter().any(is_undone) || swapped.iter().any(is_groundless) {
             return false;
         }
         let victims = self.victims_since(start);
@@ -97,18 +103,24 @@ impl Cluster<'_> {
     fn free_quota(&mut self, goal: Goal, top: usize, (slot, kind): (&Task<'_>, &Kind)) -> bool {
         self.effort = self.effort.saturating_sub(self.tasks.len() / 8);
         let (booking, deadline) = (goal.booking, self.bookings[goal.booking].deadline);
-        let frees =
-            |task: &Task<'_>| task.charge.get(kind) > 0 && self.ledger.is_within(task.role, top);
-        // A slot's quota may come from victims on any node.
+        let frees = |task: &Task<'_>, top| {
+            task.charge.get(kind) > 0 && self.ledger.is_within(task.role, top)
+        };
+        // A slot's quota may come from victims on any node, and under any limit above this one.
+        let limits = self
+            .ledger
+            .path(top)
+            .filter(|it| self.ledger.roles[*it].limit.contains_key(kind));
+        let widest = limits.last().unwrap_or(top);
         let unyielding = self.tasks.iter().enumerate().filter_map(|(index, task)| {
-            let other = task.ends_for().filter(|_| frees(task))?;
+            let other = task.ends_for().filter(|_| frees(task, widest))?;
             (!self.may_inherit(booking, other, index)).then_some(other)
         });
         let unyielding: BTreeSet<usize> = unyielding.collect();
         let holders = (0..self.tasks.len()).filter(|index| {
             let task = &self.tasks[*index];
             task.stays()
-                && frees(task)
+                && frees(task, top)
                 && task.booking().is_none_or(|it| !unyielding.contains(&it))
                 && goal.reaches(task)
                 && self.may_take(booking, *index)

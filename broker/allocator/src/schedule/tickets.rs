@@ -106,20 +106,26 @@ impl<'a> Cluster<'a> {
             }
         }
         let mut leftovers = Leftovers::default();
-        let mut drafts = Vec::new();
-        for booking in bookings {
-            let own = victims_of.remove(&booking).unwrap_or_default();
-            let mut victims = self.draw_room(booking, &mut leftovers);
-            let frees_quota =
-                self.draw_quota(booking, (&mut ledger, &mut leftovers), &own, &mut victims);
-            drafts.push((booking, self.draft(booking, victims, frees_quota)));
+        let mut drawn: Vec<_> = (bookings.into_iter())
+            .map(|it| (it, self.draw_room(it, &mut leftovers), Vec::new()))
+            .collect();
+        // A ticket that can no longer be revised cannot name further victims, so it has its quota first.
+        let mut in_turn = Vec::from_iter(&mut drawn);
+        in_turn.sort_by_key(|it| self.bookings[it.0].progress != Progress::Committed);
+        for (booking, victims, frees_quota) in in_turn {
+            let own = victims_of.remove(booking).unwrap_or_default();
+            *frees_quota = self.draw_quota(*booking, (&mut ledger, &mut leftovers), &own, victims);
         }
+        let drafts = drawn.into_iter().map(|(booking, victims, frees_quota)| {
+            (booking, self.draft(booking, victims, frees_quota))
+        });
+        let drafts = drafts.collect();
         self.with_victims(drafts)
     }
 
     /// The victims whose room a booking's slots use. Like the state, it draws on victims before idle
-    /// room, and on those of an open ticket in their order. Of others the latest go first, which leaves
-    /// the rest to tickets with earlier deadlines.
+    /// room. The latest go first, which leaves the rest to tickets with earlier deadlines. A ticket that
+    /// will not be revised keeps its order.
     fn draw_room(&self, booking: usize, leftovers: &mut Leftovers) -> Vec<usize> {
         let mut needs = BTreeMap::<usize, (Resources, Timestamp)>::new();
         for slot in self.slots(booking).map(|it| &self.tasks[it]) {
@@ -141,9 +147,12 @@ impl<'a> Cluster<'a> {
                     .iter()
                     .position(|it| it == index)
                     .unwrap_or(usize::MAX);
+                let is_fixed = self.bookings[booking].progress > Progress::Planned;
+                let is_own = task.ends_for() == Some(booking);
                 (
+                    is_fixed.then_some(position),
+                    Reverse((is_own, task.leaves())),
                     position,
-                    Reverse((task.ends_for() == Some(booking), task.leaves())),
                 )
             });
             // An open ticket keeps the idle room that it holds. It could not name a victim whose
@@ -206,7 +215,10 @@ impl<'a> Cluster<'a> {
         let mut kinds = BTreeSet::new();
         for (top, kind) in ledger.overruns(role, &need, Bounds::All) {
             let mut wanted = need.get(kind).min(ledger.overrun(top, kind, Bounds::All));
+            // Naming a victim that ends after this deadline would cut its notice short.
             let others = (0..self.tasks.len()).filter(|it| is_named(&self.tasks[*it]));
+            let mut others: Vec<usize> = others.collect();
+            others.sort_by_key(|it| self.tasks[*it].is_in_way(self.bookings[booking].deadline));
             for index in [victims.as_slice(), own].concat().into_iter().chain(others) {
                 let task = &self.tasks[index];
                 let (held, is_own) = (task.charge.get(kind), task.ends_for() == Some(booking));

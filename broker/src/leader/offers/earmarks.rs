@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::Placement;
 use mete_model::quota::{Charge, TicketId};
-use mete_model::{AgentId, OfferId, Resources};
+use mete_model::{AgentId, OfferId, Resources, RolePath};
 use mete_state::{ClaimRecord, Claimant, Ticket};
 
 use super::book::{OfferBook, OfferOutcome, OfferSpec};
@@ -102,7 +102,9 @@ impl Offers {
             self.earmarks_of(ticket, record, cx)
         };
         let (tickets, mut parts): (Vec<TicketId>, Vec<Placement>) = parts.into_iter().unzip();
-        if !parts.is_empty() && self.uses_reserve(ticket, &parts, cx) {
+        if !parts.is_empty()
+            && (exceeds_limit(role, &parts, cx) || self.uses_reserve(ticket, &parts, cx))
+        {
             return self.wake_ticket(ticket.id);
         }
         self.released_ports.exchange(&mut parts, cx.state, |agent| {
@@ -216,4 +218,26 @@ impl Offers {
         }
         ready.into_iter().flatten().collect()
     }
+}
+
+/// Whether launches would be refused for now. A ticket may count on the quota of a task that is
+/// stopping by itself, and its claim would be penalised for the offer that it could not use.
+fn exceeds_limit(role: &RolePath, parts: &[Placement], cx: Context<'_>) -> bool {
+    let mut limited = cx
+        .state
+        .roles_above(role)
+        .filter(|it| !it.quota.limit.is_empty());
+    limited.any(|above| {
+        let mut need = Charge::default();
+        parts
+            .iter()
+            .for_each(|it| need.add(&Charge::of(&it.resources)));
+        let used = cx.state.used_by_role(&above.path);
+        let mut limits = above
+            .quota
+            .limit
+            .iter()
+            .filter(|(kind, _)| need.get(kind) > 0);
+        limits.any(|(kind, limit)| used.get(kind).saturating_add(need.get(kind)) > *limit)
+    })
 }

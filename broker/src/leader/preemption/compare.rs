@@ -184,12 +184,17 @@ fn is_same(state: &State, open: &Ticket, want: &schedule::Ticket) -> bool {
         return open.slots() == want.slots.len();
     }
     let victims: BTreeSet<_> = open.live().map(|(_, it)| (it.framework, &it.run)).collect();
-    let has_slots = |place: &PlacePlan| {
+    // The order of the victims decides what each leaves to other tickets.
+    let is_equal = |place: &PlacePlan| {
         let open = open.places.iter().find(|it| it.agent == place.agent);
-        open.is_some_and(|it| it.slots == place.slots)
+        let victims = place.victims.iter().map(|it| (it.0, &it.1));
+        open.is_some_and(|open| {
+            let live = open.live().map(|it| (it.framework, &it.run));
+            open.slots == place.slots && (want.progress == Progress::Answered || live.eq(victims))
+        })
     };
     open.slots() == want.slots.len()
-        && places(state, want).iter().all(has_slots)
+        && places(state, want).iter().all(is_equal)
         && victims == want.victims.iter().map(|it| (it.0, &it.1)).collect()
         && want
             .frees_quota

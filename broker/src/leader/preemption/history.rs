@@ -10,7 +10,6 @@ use mete_model::quota::TicketId;
 use mete_model::{FrameworkId, RolePath, Span, TaskId, Timestamp};
 use mete_state::{Claimant, State, Ticket};
 
-use super::ClaimKey;
 use super::cycles::Cycles;
 use super::lapses::{are_one, is_lapse};
 
@@ -108,20 +107,6 @@ impl History {
                 is_fair: ticket.cause.is_fair(),
             });
         }
-    }
-
-    /// When a ticket of a claim last gave way to another claim.
-    pub(super) fn gave_way(
-        &self,
-        (framework, claim): &ClaimKey,
-        state: &State,
-    ) -> Option<Timestamp> {
-        let is_own = |id: TicketId| {
-            let claimant = state.ticket(id).and_then(|it| it.claimant.as_ref());
-            claimant.is_some_and(|it| it.framework == *framework && it.claim == *claim)
-        };
-        let own = self.displaced.iter().filter(|(id, _)| is_own(**id));
-        own.map(|(_, at)| *at).max()
     }
 
     /// Tasks that are exempt from fair share because they were preempted too often.

@@ -15,7 +15,7 @@ use mete_state::{AgentCondition, ClaimRecord, Run, State, Ticket, TicketPhase, V
 
 use super::cycles::Pause;
 use super::lapses::RecentLapses;
-use super::overdue::has_overdue_pod;
+use super::overdue::is_overdue_pod;
 use super::{Preemption, fair_share, overcommit};
 use crate::leader::offers::Offers;
 use crate::leader::offers::caps::Budget;
@@ -88,8 +88,9 @@ impl Source for Input<'_> {
             let is_lost = state
                 .agent(agent)
                 .is_none_or(|it| it.condition != AgentCondition::Ready);
-            let keeps_pods = has_overdue_pod(state, agent, self.now);
-            for run in state.runs_on(agent) {
+            let runs: Vec<&Run> = state.runs_on(agent).collect();
+            let keeps_pods = runs.iter().any(|it| is_overdue_pod(state, it, self.now));
+            for run in runs {
                 let mut task = self.running(run, seen);
                 task.is_lost = is_lost;
                 task.is_fixed |= keeps_pods && task.is_pod;
@@ -141,10 +142,6 @@ impl Source for Input<'_> {
                 .collect(),
             max_slots: (self.caps.room_beside(&key, true))
                 .saturating_add(u32::try_from(promised).unwrap_or(u32::MAX)),
-            has_given_way: preemption
-                .past
-                .gave_way(&key, state)
-                .is_some_and(|at| self.now <= at.after(grace)),
             waited: offers.reasons().waited(framework, claim, self.now),
         })
     }

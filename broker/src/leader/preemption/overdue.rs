@@ -1,25 +1,25 @@
 //! Gives up on the pods of a kubelet that does not stop one, so that claims take other victims.
 
-use mete_model::{AgentId, Span, Timestamp};
+use mete_model::{Span, Timestamp};
 use mete_state::{Command, Run, State, Ticket};
 
 /// How long a pod may outlast its kill grace.
 const TIMEOUT: Span = Span(30_000);
 
-/// Whether an agent has a pod that should have ended by now. Only the framework can delete a pod, so
-/// the time counts from when that connected.
-pub(super) fn has_overdue_pod(state: &State, agent: AgentId, now: Timestamp) -> bool {
-    let due = |run: &Run| {
+/// Whether a run is a pod that should have ended by now. Only the framework can delete a pod, so the
+/// time counts from when that connected.
+pub(super) fn is_overdue_pod(state: &State, run: &Run, now: Timestamp) -> bool {
+    let due = || {
         let killed = run.kill.as_ref().filter(|_| state.is_pod(&run.spec))?.since;
         let framework = state.framework(run.framework)?;
         let since = killed.max(framework.subscribed);
         let due = since.after(run.kill_grace()).after(TIMEOUT);
         framework.away.is_none().then_some(due)
     };
-    state.runs_on(agent).filter_map(due).any(|due| due <= now)
+    due().is_some_and(|due| due <= now)
 }
 
-/// Cancels the claims' tickets that wait for a pod of such an agent.
+/// Cancels the claims' tickets that wait for a pod of an agent with such a run.
 pub(super) fn cancel_waiting(state: &State, now: Timestamp) -> impl Iterator<Item = Command> {
     let tickets = state.open_tickets().filter(|it| it.claimant.is_some());
     tickets.filter_map(move |ticket| {
@@ -27,7 +27,10 @@ pub(super) fn cancel_waiting(state: &State, now: Timestamp) -> impl Iterator<Ite
             .live()
             .filter_map(|(_, it)| state.run(it.framework, &it.run));
         let mut pods = victims.filter(|run| state.is_pod(&run.spec));
-        let agent = pods.find(|it| has_overdue_pod(state, it.agent, now))?.agent;
+        let is_overdue = |run| is_overdue_pod(state, run, now);
+        let agent = pods
+            .find(|it| state.runs_on(it.agent).any(is_overdue))?
+            .agent;
         if has_given_up(state, ticket) {
             return None;
         }
