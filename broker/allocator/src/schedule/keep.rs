@@ -83,11 +83,14 @@ impl<'a> Cluster<'a> {
             return true;
         };
         let is_committed = ticket.progress == Progress::Committed;
-        let count = if is_committed && ticket.offered > 0 {
-            1
-        } else {
-            self.next_size(&request)
-        };
+        // A gang's minimum may be in an earlier ticket, which is entered after this one.
+        let mut earlier = self.work.tickets.iter().filter(|it| it.id < ticket.id);
+        let count =
+            if is_committed && (ticket.offered > 0 || earlier.any(|it| it.claim == ticket.claim)) {
+                1
+            } else {
+                self.next_size(&request)
+            };
         let mut choices = Vec::new();
         if matches!(ticket.rule, Rule::Guarantee | Rule::Swap) && !is_committed {
             choices.extend(

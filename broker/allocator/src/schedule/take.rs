@@ -103,24 +103,26 @@ impl Cluster<'_> {
     fn free_quota(&mut self, goal: Goal, top: usize, (slot, kind): (&Task<'_>, &Kind)) -> bool {
         self.effort = self.effort.saturating_sub(self.tasks.len() / 8);
         let (booking, deadline) = (goal.booking, self.bookings[goal.booking].deadline);
-        let frees = |task: &Task<'_>, top| {
-            task.charge.get(kind) > 0 && self.ledger.is_within(task.role, top)
+        let frees =
+            |task: &Task<'_>| task.charge.get(kind) > 0 && self.ledger.is_within(task.role, top);
+        // A slot's quota may come from victims on any node, under this limit or another.
+        let shares_limit = |task: &Task<'_>| {
+            let rows = self
+                .ledger
+                .path(slot.role)
+                .filter(|it| self.ledger.is_within(task.role, *it));
+            let mut kinds = rows.flat_map(|it| self.ledger.roles[it].limit.keys());
+            frees(task) || kinds.any(|it| task.charge.get(it).min(slot.charge.get(it)) > 0)
         };
-        // A slot's quota may come from victims on any node, and under any limit above this one.
-        let limits = self
-            .ledger
-            .path(top)
-            .filter(|it| self.ledger.roles[*it].limit.contains_key(kind));
-        let widest = limits.last().unwrap_or(top);
         let unyielding = self.tasks.iter().enumerate().filter_map(|(index, task)| {
-            let other = task.ends_for().filter(|_| frees(task, widest))?;
+            let other = task.ends_for().filter(|_| shares_limit(task))?;
             (!self.may_inherit(booking, other, index)).then_some(other)
         });
         let unyielding: BTreeSet<usize> = unyielding.collect();
         let holders = (0..self.tasks.len()).filter(|index| {
             let task = &self.tasks[*index];
             task.stays()
-                && frees(task, top)
+                && frees(task)
                 && task.booking().is_none_or(|it| !unyielding.contains(&it))
                 && goal.reaches(task)
                 && self.may_take(booking, *index)
