@@ -240,6 +240,17 @@ impl<'a> Cluster<'a> {
             });
             short.add(&over.collect());
         }
+        // The unanswered offers are not entered yet, and the idle room may be theirs.
+        needs.retain(|_, _| short.is_zero());
+        for (node, mut need) in needs {
+            let offers = self
+                .work
+                .offers
+                .iter()
+                .filter(|it| it.agent == self.nodes[node].agent);
+            offers.for_each(|it| need.add(&Charge::of(&it.resources)));
+            short.add(&missing(&need, &Charge::of(&self.room(node, by.deadline))));
+        }
         if short.is_zero() { all } else { short }
     }
 }

@@ -269,6 +269,22 @@ impl<'a> Ledger<'a> {
         left.fold(0, u64::saturating_add)
     }
 
+    /// Whether `top` covers more than its guarantee leaves beside those reserves, in all kinds by which
+    /// it could own a role's task.
+    pub(super) fn covers_too_much(&self, top: usize, (role, task): (usize, &Charge)) -> bool {
+        let Role {
+            guarantee, covered, ..
+        } = &self.roles[top];
+        let leads = leading_kinds(guarantee, task);
+        let is_exceeded = |it: &&Kind| {
+            covered
+                .get(it)
+                .saturating_add(self.reserved_beside(role, top, it))
+                > guarantee.get(it)
+        };
+        !leads.is_empty() && leads.iter().all(is_exceeded)
+    }
+
     fn uncovered_reserve(&self, row: usize, top: usize, kind: &Kind) -> u64 {
         let role = &self.roles[row];
         let covered = role.owned.iter().filter(|it| self.is_within(*it.0, top));
@@ -390,13 +406,6 @@ impl<'a> Role<'a> {
     pub(super) fn has_idle_reserve_for(&self, task: &Charge) -> bool {
         let mut reserve = self.reserve.iter();
         reserve.any(|(kind, amount)| task.get(kind) > 0 && self.running.get(kind) < amount)
-    }
-
-    /// Whether it covers more than its guarantee in all kinds by which it could own a task.
-    pub(super) fn covers_too_much(&self, task: &Charge) -> bool {
-        let leads = leading_kinds(&self.guarantee, task);
-        let is_exceeded = |it: &&Kind| self.covered.get(it) > self.guarantee.get(it);
-        !leads.is_empty() && leads.iter().all(is_exceeded)
     }
 
     /// How many more such tasks the guarantee covers, if they get the models that it names.

@@ -150,11 +150,12 @@ impl Cluster<'_> {
         };
         let mut covers = self.ledger.path(task.cover).filter(|it| *it != ROOT);
         covers.any(|cover| {
-            self.ledger.roles[cover].covers_too_much(&task.charge)
-                && slots().any(|it| {
-                    self.tasks[it].cover == cover
-                        && self.ledger.roles[cover].covers_too_much(&self.tasks[it].charge)
-                })
+            let is_excess =
+                |it: &Task<'_>| self.ledger.covers_too_much(cover, (it.role, &it.charge));
+            is_excess(task)
+                && slots()
+                    .map(|it| &self.tasks[it])
+                    .any(|it| it.cover == cover && is_excess(it))
         })
     }
 

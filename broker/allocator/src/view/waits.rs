@@ -22,7 +22,10 @@ impl View {
 
 #[cfg(test)]
 mod tests {
+    use mete_model::RolePath;
+
     use super::*;
+    use crate::view::Cooldown;
 
     #[test]
     fn cooldown_follows_clock() {
