@@ -66,6 +66,17 @@ fn wait_for_releases(site: &Site, releases: &str) {
     });
 }
 
+/// The name and the deadline of the only open ticket.
+fn open_ticket(site: &Site) -> [serde_json::Value; 2] {
+    until("one open ticket", || {
+        let tickets = site.json_on("client", &["ticket", "list"]);
+        let [ticket] = tickets.items() else {
+            return Err(tickets.0.to_string());
+        };
+        Ok(["name", "deadline"].map(|key| ticket.get(key).expect(key).clone()))
+    })
+}
+
 #[test]
 fn upgrade_under_load_preserves_tasks() {
     let Ok(earlier) = std::env::var("METE_EARLIER") else {
@@ -77,7 +88,11 @@ fn upgrade_under_load_preserves_tasks() {
     for name in ["n1", "n2", "n3"] {
         site.start_agent(name, SHARE);
     }
-    site.start_batch();
+    site.until_done(&["quota", "set", "/", "--count", "seat=1"]);
+    let owner = "quota set owner --guarantee count/seat=1 --grace 1h";
+    site.until_done(&Vec::from_iter(owner.split(' ')));
+    spawn(site, "batch", "batch start --role batch --role owner", &[]);
+    site.wait_for_batch();
     start_service(site, "");
     let submit = |name: &str, flags: &str, script: &str| {
         let line = format!("submit --cpus 0.1 --no-requeue {flags} -- sh -c");
@@ -86,15 +101,16 @@ fn upgrade_under_load_preserves_tasks() {
         run_on(site, "client", &args).done()
     };
     let (short, last) = ("[ -e end ] || sleep 1", ELEMENTS - 1);
+    let long = "until [ -e end ]; do sleep 0.5; done";
     let jobs = [
-        submit(
-            "long",
-            "--array 0-7",
-            "until [ -e end ]; do sleep 0.5; done",
-        ),
+        submit("long", "--array 0-7", long),
         submit("plain", &format!("--array 0-{last}%2"), short),
         submit("reuse", &format!("--array 0-{last} --reuse 2"), short),
+        submit("borrower", "--array 0-0 --licence seat", long),
     ];
+    wait_for_lines(site, "borrower", 1);
+    submit("owner", "--array 0-0 --licence seat --role owner", "true");
+    let ticket = open_ticket(site);
     spawn(
         site,
         "client",
@@ -145,19 +161,32 @@ fn upgrade_under_load_preserves_tasks() {
         assert!(program.expect(host).starts_with(METE.as_bytes()), "{host}");
     }
 
+    until("the feature level to rise", || {
+        let level = trio.raft(1).map(|it| it.level);
+        holds(level == Some(mete_state::LEVEL), || format!("{level:?}"))
+    });
+    let site = &mut trio.site;
+    until("the new scheduler to mark the borrower", || {
+        let answer = site.mete(&["batch", "show", &jobs[3]]);
+        holds(answer.stdout.contains("borrowed"), || answer.to_string())
+    });
+    assert_eq!(open_ticket(site), ticket);
+
     touch(site, "end");
     within(Duration::from_secs(300), "the jobs to end", || {
         site.daemon("client").status().ok_or_else(String::new)
     });
     site.daemon("client").exits(0);
-    for (name, count) in [("long", 8), ("plain", ELEMENTS), ("reuse", ELEMENTS)] {
+    for (name, count) in [
+        ("long", 8),
+        ("borrower", 1),
+        ("plain", ELEMENTS),
+        ("reuse", ELEMENTS),
+    ] {
         assert_each_once(site, name, count);
     }
     assert_eq!(read(site, "replicas"), "+++");
-    until("the feature level to rise", || {
-        let level = trio.raft(1).map(|it| it.level);
-        holds(level == Some(mete_state::LEVEL), || format!("{level:?}"))
-    });
+    wait_for_lines(site, "owner", 1);
 }
 
 #[test]
