@@ -215,10 +215,14 @@ impl<'a> Cluster<'a> {
         let mut kinds = BTreeSet::new();
         for (top, kind) in ledger.overruns(role, &need, Bounds::All) {
             let mut wanted = need.get(kind).min(ledger.overrun(top, kind, Bounds::All));
-            // Naming a victim that ends after this deadline would cut its notice short.
+            // Naming a victim that ends after this deadline would cut its notice short. Of the rest the
+            // latest go first, as for room.
             let others = (0..self.tasks.len()).filter(|it| is_named(&self.tasks[*it]));
             let mut others: Vec<usize> = others.collect();
-            others.sort_by_key(|it| self.tasks[*it].is_in_way(self.bookings[booking].deadline));
+            others.sort_by_key(|it| {
+                let (task, deadline) = (&self.tasks[*it], self.bookings[booking].deadline);
+                (task.is_in_way(deadline), Reverse(task.leaves()))
+            });
             for index in [victims.as_slice(), own].concat().into_iter().chain(others) {
                 let task = &self.tasks[index];
                 let (held, is_own) = (task.charge.get(kind), task.ends_for() == Some(booking));
