@@ -88,8 +88,8 @@ fn upgrade_under_load_preserves_tasks() {
     for name in ["n1", "n2", "n3"] {
         site.start_agent(name, SHARE);
     }
-    site.until_done(&["quota", "set", "/", "--count", "seat=1"]);
-    let owner = "quota set owner --guarantee count/seat=1 --grace 1h";
+    site.until_done(&["quota", "set", "/", "--count", "matlab=1"]);
+    let owner = "quota set owner --guarantee count/matlab=1 --grace 1h";
     site.until_done(&Vec::from_iter(owner.split(' ')));
     spawn(site, "batch", "batch start --role batch --role owner", &[]);
     site.wait_for_batch();
@@ -106,10 +106,10 @@ fn upgrade_under_load_preserves_tasks() {
         submit("long", "--array 0-7", long),
         submit("plain", &format!("--array 0-{last}%2"), short),
         submit("reuse", &format!("--array 0-{last} --reuse 2"), short),
-        submit("borrower", "--array 0-0 --licence seat", long),
+        submit("borrower", "--array 0-0 --licence matlab", long),
     ];
     wait_for_lines(site, "borrower", 1);
-    submit("owner", "--array 0-0 --licence seat --role owner", "true");
+    submit("owner", "--array 0-0 --licence matlab --role owner", "true");
     let ticket = open_ticket(site);
     spawn(
         site,
