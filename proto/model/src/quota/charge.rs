@@ -4,11 +4,10 @@
 //! counts in its class and in every ancestor class, so limits on "any GPU" and on one model each
 //! compare a single number.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use crate::counts::CountedName;
 use crate::counts::Counts;
@@ -90,15 +89,24 @@ impl fmt::Display for Kind {
 }
 
 /// Amounts by kind; a kind that is absent counts zero.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Charge(BTreeMap<Kind, u64>);
+///
+/// A plan adds up the charges of all tasks, so the common kinds need no search and no allocation.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Charge {
+    /// The amounts of [`COMMON`].
+    common: [u64; 3],
+    /// Sorted by kind.
+    others: Vec<(Kind, u64)>,
+}
+
+static COMMON: [Kind; 3] = [Kind::Cpu, Kind::Memory, Kind::Disk];
 
 impl Charge {
     /// The charge for `resources`.
     #[must_use]
     pub fn of(resources: &Resources) -> Self {
         let mut charge = Self::base(resources.cpu.0, resources.memory.0, resources.disk.0);
-        charge.count(Kind::PinnedCpu, u64::from(resources.cores.len()));
+        charge.count(&Kind::PinnedCpu, u64::from(resources.cores.len()));
         let classes = resources.devices.chunk_by(|a, b| a.class == b.class);
         for shares in classes {
             let milli = shares.iter().map(|share| u64::from(share.milli)).sum();
@@ -115,7 +123,7 @@ impl Charge {
     #[must_use]
     pub fn of_shape(shape: &Shape) -> Self {
         let mut charge = Self::base(shape.cpu_in_all().0, shape.memory.0, shape.disk.0);
-        charge.count(Kind::PinnedCpu, u64::from(shape.cores));
+        charge.count(&Kind::PinnedCpu, u64::from(shape.cores));
         for want in &shape.devices {
             let milli = u64::from(want.count).saturating_mul(u64::from(want.milli));
             charge.count_class(&want.class, milli);
@@ -125,24 +133,41 @@ impl Charge {
     }
 
     fn base(cpu: u64, memory: u64, disk: u64) -> Self {
-        let amounts = [(Kind::Cpu, cpu), (Kind::Memory, memory), (Kind::Disk, disk)];
-        Self(
-            amounts
-                .into_iter()
-                .filter(|(_, amount)| *amount > 0)
-                .collect(),
-        )
+        Self {
+            common: [cpu, memory, disk],
+            others: Vec::new(),
+        }
     }
 
-    fn count(&mut self, kind: Kind, amount: u64) {
+    /// The amount of a kind, which is entered if it is absent.
+    fn entry(&mut self, kind: &Kind) -> &mut u64 {
+        let [cpu, memory, disk] = &mut self.common;
+        match kind {
+            Kind::Cpu => cpu,
+            Kind::Memory => memory,
+            Kind::Disk => disk,
+            Kind::Device(_) | Kind::PinnedCpu | Kind::Counted(_) => {
+                let known = self.others.iter().position(|it| it.0 == *kind);
+                let at = known.unwrap_or_else(|| {
+                    let at = self.others.partition_point(|it| it.0 < *kind);
+                    self.others.insert(at, (kind.clone(), 0));
+                    at
+                });
+                &mut self.others[at].1
+            }
+        }
+    }
+
+    fn count(&mut self, kind: &Kind, amount: u64) {
         if amount > 0 {
-            self.0.insert(kind, amount);
+            let sum = self.entry(kind);
+            *sum = sum.saturating_add(amount);
         }
     }
 
     fn count_counted(&mut self, counts: &Counts) {
         for (name, amount) in counts.iter() {
-            self.count(Kind::Counted(name.clone()), amount);
+            self.count(&Kind::Counted(name.clone()), amount);
         }
     }
 
@@ -151,7 +176,7 @@ impl Charge {
         if resources.counters.left().is_none() {
             return;
         }
-        for (kind, amount) in &mut self.0 {
+        for (kind, amount) in &mut self.others {
             if let Kind::Device(class) = kind {
                 let together = resources.counters.together(&resources.devices, class);
                 *amount = together.unwrap_or(*amount);
@@ -161,22 +186,29 @@ impl Charge {
 
     fn count_class(&mut self, class: &ClassPath, milli: u64) {
         let text = class.as_str();
-        let ends = text
-            .match_indices('/')
-            .map(|(at, _)| at)
-            .chain([text.len()]);
-        for end in ends {
-            if let Ok(ancestor) = ClassPath::new(text.get(..end).unwrap_or(text)) {
-                let sum = self.0.entry(Kind::Device(ancestor)).or_default();
-                *sum = sum.saturating_add(milli);
-            }
+        let ancestors = (text.bytes().enumerate())
+            .filter(|(_, byte)| *byte == b'/')
+            .filter_map(|(end, _)| ClassPath::new(text.get(..end)?).ok());
+        for class in ancestors.chain([class.clone()]) {
+            let sum = self.entry(&Kind::Device(class));
+            *sum = sum.saturating_add(milli);
         }
     }
 
     /// The amount of one kind.
     #[must_use]
+    #[inline]
     pub fn get(&self, kind: &Kind) -> u64 {
-        self.0.get(kind).copied().unwrap_or(0)
+        let [cpu, memory, disk] = self.common;
+        match kind {
+            Kind::Cpu => cpu,
+            Kind::Memory => memory,
+            Kind::Disk => disk,
+            Kind::Device(_) | Kind::PinnedCpu | Kind::Counted(_) => {
+                let mut others = self.others.iter();
+                others.find(|it| it.0 == *kind).map_or(0, |it| it.1)
+            }
+        }
     }
 
     /// The cluster-wide counted resources in this charge.
@@ -186,36 +218,39 @@ impl Charge {
     }
 
     /// Kinds with an amount above zero, in order.
+    #[inline]
     pub fn iter(&self) -> impl Iterator<Item = (&Kind, u64)> {
-        self.0.iter().map(|(kind, amount)| (kind, *amount))
+        let common = COMMON.iter().zip(self.common.iter().copied());
+        let others = self.others.iter().map(|(kind, amount)| (kind, *amount));
+        common.filter(|it| it.1 > 0).chain(others)
     }
 
     /// Whether nothing is charged.
     #[must_use]
     pub fn is_zero(&self) -> bool {
-        self.0.is_empty()
+        self.common == [0; 3] && self.others.is_empty()
     }
 
     /// Adds another charge.
     pub fn add(&mut self, other: &Self) {
-        for (kind, amount) in &other.0 {
-            match self.0.get_mut(kind) {
-                Some(sum) => *sum = sum.saturating_add(*amount),
-                None => _ = self.0.insert(kind.clone(), *amount),
-            }
+        for (sum, amount) in self.common.iter_mut().zip(other.common) {
+            *sum = sum.saturating_add(amount);
+        }
+        for (kind, amount) in &other.others {
+            let sum = self.entry(kind);
+            *sum = sum.saturating_add(*amount);
         }
     }
 
     /// Subtracts another charge, saturating at zero, and drops the kinds that reach zero.
     pub fn subtract(&mut self, other: &Self) {
-        for (kind, amount) in &other.0 {
-            if let Some(sum) = self.0.get_mut(kind) {
-                *sum = sum.saturating_sub(*amount);
-                if *sum == 0 {
-                    self.0.remove(kind);
-                }
-            }
+        for (sum, amount) in self.common.iter_mut().zip(other.common) {
+            *sum = sum.saturating_sub(amount);
         }
+        self.others.retain_mut(|(kind, sum)| {
+            *sum = sum.saturating_sub(other.get(kind));
+            *sum > 0
+        });
     }
 
     /// The largest share of any kind: `max_r self_r / capacity_r`.
@@ -239,11 +274,34 @@ fn counted((kind, amount): (&Kind, u64)) -> Option<(CountedName, u64)> {
 impl FromIterator<(Kind, u64)> for Charge {
     /// Drops zeros. For a repeated kind, the last amount wins.
     fn from_iter<I: IntoIterator<Item = (Kind, u64)>>(amounts: I) -> Self {
-        Self(
-            amounts
-                .into_iter()
-                .filter(|(_, amount)| *amount > 0)
-                .collect(),
-        )
+        let mut charge = Self::default();
+        for (kind, amount) in amounts.into_iter().filter(|it| it.1 > 0) {
+            *charge.entry(&kind) = amount;
+        }
+        charge
+    }
+}
+
+/// The form in which a charge is stored and printed.
+mod stored {
+    #[derive(Debug, serde::Serialize, serde::Deserialize)]
+    pub(super) struct Charge<K: Ord>(pub(super) std::collections::BTreeMap<K, u64>);
+}
+
+impl fmt::Debug for Charge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        stored::Charge(self.iter().collect()).fmt(f)
+    }
+}
+
+impl Serialize for Charge {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        stored::Charge(self.iter().collect()).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Charge {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        stored::Charge::deserialize(deserializer).map(|it| it.0.into_iter().collect())
     }
 }

@@ -1,5 +1,6 @@
 //! Tests topology-aware fitting with worked cases and properties.
 
+mod charges;
 mod counters;
 mod layout;
 mod links;
