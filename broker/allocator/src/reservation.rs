@@ -442,7 +442,7 @@ impl<'a> Reserver<'a> {
             .agents
             .map_or_else(|| large_enough(view, head, scratch), <[_]>::to_vec);
         open.retain(|it| !is_closed(it));
-        self.search(view, head, &closest(view, head, open, &[]))
+        self.search(view, head, &closest(view, head, open, &[]), NEVER)
     }
 
     /// The best placement: on the agents that the claim has reserved, or on the closest ones.
@@ -462,7 +462,7 @@ impl<'a> Reserver<'a> {
                 .is_none_or(|it| it.binary_search(agent).is_ok())
         };
         let before: Vec<AgentId> = before.filter(is_open).collect();
-        let found = self.search(view, head, &before);
+        let found = self.search(view, head, &before, NEVER);
         let soon = view.now.after(head.quota.grace);
         let left = if scope.is_extra {
             &mut self.extra_searches_left
@@ -476,19 +476,19 @@ impl<'a> Reserver<'a> {
         let agents = scope
             .agents
             .map_or_else(|| large_enough(view, head, scratch), <[_]>::to_vec);
-        let other = self.search(view, head, &closest(view, head, agents, &before));
-        match (found, other) {
-            (Some(found), Some(other)) => {
-                let keeps_agents = if other.at == NEVER {
-                    // Moving would give up what has drained so far.
-                    found.at < NEVER || reservation.is_some_and(|it| it.binds != Binds::Borrowers)
-                } else {
-                    (found.at, found.idle) <= (other.at, other.idle)
-                };
-                Some(if keeps_agents { found } else { other })
-            }
-            (found, other) => found.or(other),
-        }
+        let moves_freely =
+            reservation.is_none_or(|it| it.binds == Binds::Borrowers && !it.is_paused);
+        let latest = match found.as_ref().map_or(NEVER, |it| it.at) {
+            // Moving would give up what has drained so far, unless that makes the start known.
+            NEVER if found.is_some() && !moves_freely => Timestamp(NEVER.0.saturating_sub(1)),
+            at => at,
+        };
+        let other = self.search(view, head, &closest(view, head, agents, &before), latest);
+        let is_better = |other: &Found| {
+            let is_worse = |it: &Found| (it.at, it.idle) > (other.at, other.idle);
+            other.at == NEVER || found.as_ref().is_none_or(is_worse)
+        };
+        other.filter(is_better).or(found)
     }
 
     /// Whether targets bound a kind.
@@ -500,8 +500,14 @@ impl<'a> Reserver<'a> {
         self.held.get(role).map_or(0, |held| amount(held, kind))
     }
 
-    /// The earliest time and placement at which the tasks fit on these agents.
-    fn search(&mut self, view: &View, head: &Head<'_>, agents: &[AgentId]) -> Option<Found> {
+    /// The earliest time, up to `latest`, and the placement at which the tasks fit on these agents.
+    fn search(
+        &mut self,
+        view: &View,
+        head: &Head<'_>,
+        agents: &[AgentId],
+        latest: Timestamp,
+    ) -> Option<Found> {
         let mut times = vec![view.now];
         for agent in agents {
             let ends = self.ends.entry(*agent).or_insert_with(|| {
@@ -515,6 +521,7 @@ impl<'a> Reserver<'a> {
                 .filter(|it| view.goes_before(it, head.key));
             times.extend(before.filter_map(|it| view.planned_end(it, &head.claim.role)));
         }
+        times.retain(|it| *it <= latest);
         times.sort_unstable();
         times.dedup();
         let last = *times.last()?;
