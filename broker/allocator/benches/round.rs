@@ -54,7 +54,7 @@ fn main() {
     let started = Instant::now();
     let limits = Limits {
         placements: SAMPLE,
-        agents: usize::MAX,
+        ..Limits::NONE
     };
     let naive = reference::naive(&view, limits).placements.len().max(1);
     let tasks = usize::try_from(slots).unwrap_or(usize::MAX);

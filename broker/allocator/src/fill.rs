@@ -416,13 +416,22 @@ impl<'a> Fill<'a> {
                 }
                 return;
             }
-            if is_last && head.domain == Domain::All {
-                if let Some(examined) = self.examine(index, head) {
-                    self.finish(examined);
-                }
-            } else if !is_touched && let Some(contender) = self.contenders.get_mut(index) {
+            let is_explained = is_last && head.domain == Domain::All;
+            if is_explained && let Some(examined) = self.examine(index, head) {
+                self.finish(examined);
+            }
+            // Behind a reservation, a shorter claim of the same shape may still start.
+            let is_hopeless = !dead || self.shapes.get(head.shape).is_some_and(|it| it.dead);
+            let is_end = !is_explained || self.limits.explains_first_only && is_hopeless;
+            if is_end
+                && !is_touched
+                && let Some(contender) = self.contenders.get_mut(index)
+            {
                 // The rest of this source has the same shape, so its earlier reasons still apply.
                 contender.close(source, &self.open);
+                contender
+                    .window
+                    .retain(|it| it.source != source || !is_hopeless);
             }
         }
     }

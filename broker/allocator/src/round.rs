@@ -13,6 +13,9 @@ pub struct Limits {
     pub placements: usize,
     /// Agents examined.
     pub agents: usize,
+    /// Of equal claims that cannot start, only the first gets a waiting reason. A deep queue then costs
+    /// no more than a short one.
+    pub explains_first_only: bool,
 }
 
 impl Limits {
@@ -20,6 +23,7 @@ impl Limits {
     pub const NONE: Self = Self {
         placements: usize::MAX,
         agents: usize::MAX,
+        explains_first_only: false,
     };
 }
 

@@ -105,6 +105,8 @@ pub(crate) struct Offers {
     pub(crate) is_plan_due: bool,
     /// The replicated state may be corrupt, so no new offers are made.
     stopped: bool,
+    /// It only forecasts start times, and nobody reads its waiting reasons.
+    is_forecast: bool,
 }
 
 impl Offers {
@@ -143,6 +145,7 @@ impl Offers {
             last_full_round: None,
             is_plan_due: false,
             stopped: false,
+            is_forecast: false,
         }
     }
 

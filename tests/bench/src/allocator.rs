@@ -63,7 +63,7 @@ pub fn run(size: Allocator) -> Outcome<Figures> {
 
     let limits = Limits {
         placements: SAMPLE,
-        agents: usize::MAX,
+        ..Limits::NONE
     };
     let began = Instant::now();
     let sampled = reference::naive(&view, limits).placements.len().max(1);

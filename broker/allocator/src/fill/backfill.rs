@@ -48,27 +48,26 @@ impl<'a> Contender<'a> {
         let Some(gap) = gap.filter(|_| self.front.is_none()).map(|it| it.1) else {
             return Some(next);
         };
-        let mut window = vec![next];
-        window.extend(std::iter::from_fn(|| self.take(open)).take(WINDOW));
-        let claim = |next: &Next<'_>| view.claim(self.framework, &next.key.claim);
-        let rank = |next: &Next<'_>| {
-            claim(next).map(|it| {
+        let framework = self.framework;
+        let later = std::iter::from_fn(|| self.take(open)).take(WINDOW);
+        let window = std::iter::once(next).chain(later).map(|next| {
+            let claim = view.claim(framework, &next.key.claim);
+            let rank = claim.map(|it| {
                 (
                     it.terms.band,
                     it.rank.precedence(),
                     it.rank.usage,
                     it.priority,
                 )
-            })
-        };
-        for equals in window.chunk_by_mut(|one, other| rank(one) == rank(other)) {
-            equals.sort_by_cached_key(|next| {
-                let runtime = claim(next).and_then(ClaimView::min_runtime);
-                runtime.is_none_or(|runtime| runtime > gap)
             });
+            let runtime = claim.and_then(ClaimView::min_runtime);
+            (rank, runtime.is_none_or(|it| it > gap), next)
+        });
+        let mut window: Vec<_> = window.collect();
+        for equals in window.chunk_by_mut(|one, other| one.0 == other.0) {
+            equals.sort_by_key(|(_, is_too_long, _)| *is_too_long);
         }
-        window.reverse();
-        self.window = window;
+        self.window = window.into_iter().rev().map(|(.., next)| next).collect();
         self.window.pop()
     }
 }

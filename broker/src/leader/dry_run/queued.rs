@@ -126,6 +126,8 @@ pub(super) struct Queue {
     /// The jobs that have had a running task. A dependency on any other is not met.
     started: BTreeSet<String>,
     began: Timestamp,
+    /// The revision that was last read, and the next begin time then.
+    read: Option<(u64, Option<Timestamp>)>,
 }
 
 impl Queue {
@@ -154,6 +156,7 @@ impl Queue {
             window: Window::default(),
             started: BTreeSet::new(),
             began: now,
+            read: None,
         }
     }
 
@@ -215,6 +218,10 @@ impl Queue {
         now: Timestamp,
     ) -> (Vec<Claim>, Vec<ClaimId>) {
         let (mut upsert, mut remove) = (Vec::new(), Vec::new());
+        let read = Some((state.revision(), self.next_begin(now)));
+        if std::mem::replace(&mut self.read, read) == read {
+            return (upsert, remove);
+        }
         let (tasks, none) = (tasks_by_job(state, self.framework), Tasks::default());
         self.mark_ready(&tasks, now);
         for (number, job) in (0..).zip(&self.jobs) {

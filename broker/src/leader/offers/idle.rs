@@ -45,6 +45,7 @@ impl Offers {
     /// Restores the timers that the first round has reset.
     pub(crate) fn restore_timers(&mut self, memory: RoundMemory) {
         (self.usage, self.last_full_round) = (memory.usage, memory.last_full_round);
+        self.is_forecast = true;
     }
 
     /// Whether the next iteration may have work, apart from a full round for waiting claims.

@@ -25,6 +25,7 @@ use crate::leader::counters::Counters;
 const LIMITS: Limits = Limits {
     placements: 5_000,
     agents: 500_000,
+    ..Limits::NONE
 };
 
 /// Approximate size limit of one event with offers.
@@ -113,7 +114,11 @@ impl Offers {
         }
         self.begin_throttled_round(cx.state);
         let budget = Budget::new(&self.jobs.caps, cx.state);
-        let round = allocate(self, (&dirty, LIMITS, &budget));
+        let limits = Limits {
+            explains_first_only: self.is_forecast,
+            ..LIMITS
+        };
+        let round = allocate(self, (&dirty, limits, &budget));
         let refused = budget.into_refused();
         self.jobs.caps.recheck(refused);
         counters.rounds = counters.rounds.saturating_add(1);

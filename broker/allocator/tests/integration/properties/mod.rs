@@ -189,12 +189,22 @@ proptest! {
     }
 
     #[test]
+    fn fewer_reasons_change_no_placement(changes in changes()) {
+        let view = view_of(&changes);
+        let limits = Limits { explains_first_only: true, ..Limits::NONE };
+        let (brief, whole) = (allocate(&view, &everything(), limits), full_round(&view));
+        prop_assert_eq!(brief.placements, whole.placements);
+        prop_assert!(brief.waiting.iter().all(|it| whole.waiting.contains(it)));
+        prop_assert_eq!(brief.waiting.is_empty(), whole.waiting.is_empty());
+    }
+
+    #[test]
     fn work_limit_leaves_round_unfinished(
         changes in changes(),
         max_placements in 1_usize..4,
     ) {
         let mut view = view_of(&changes);
-        let limits = Limits { placements: max_placements, agents: usize::MAX };
+        let limits = Limits { placements: max_placements, ..Limits::NONE };
         for _ in 0..200 {
             let round = allocate(&view, &everything(), limits);
             check_placements(&view, &round);
