@@ -21,6 +21,9 @@ impl Reserves {
             return Vec::new();
         }
         let mut held = tree.held.clone();
+        for (row, kind, amount) in tree.cells(view, &view.promised.earmarked) {
+            held.add(row, kind, amount);
+        }
         let mut all = vec![Self::with_usage(tree, &held)];
         let changes = [
             (&view.promised.leaving, u64::saturating_sub as fn(_, _) -> _),

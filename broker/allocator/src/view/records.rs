@@ -136,10 +136,12 @@ impl RefusalView {
 pub struct Promised {
     /// By role with a limit: the amount under it that their claims will need.
     pub under_limits: BTreeMap<RolePath, Charge>,
+    /// By role with a reserve: the idle room that their tickets hold. It is a part of that reserve.
+    pub earmarked: BTreeMap<RolePath, Charge>,
     /// By role with a reserve: what their victims hold of it. The reserve is idle once these leave.
     pub leaving: BTreeMap<RolePath, Charge>,
-    /// By role with a reserve: what their claims will take. Other claims cannot use that reserve
-    /// too.
+    /// By role with a reserve: what else their claims will take. Other claims cannot use that
+    /// reserve too.
     pub arriving: BTreeMap<RolePath, Charge>,
 }
 

@@ -10,6 +10,8 @@ use mete_model::RolePath;
 use mete_model::quota::Charge;
 use mete_state::{Role, State, Ticket};
 
+use super::view::ViewSources;
+
 fn need_of(ticket: &Ticket) -> Charge {
     let mut need = Charge::default();
     ticket
@@ -45,8 +47,8 @@ fn net_needs<'a>(state: &'a State, top: &RolePath) -> Vec<(&'a Ticket, Charge)> 
 }
 
 /// What open tickets count on under limits, and which reserves they will leave idle or use.
-pub(super) fn promised(state: &State) -> Promised {
-    let mut promised = Promised::default();
+pub(super) fn promised(sources: ViewSources<'_>) -> Promised {
+    let (state, mut promised) = (sources.state, Promised::default());
     for ticket in state.open_tickets() {
         for top in ticket
             .role
@@ -64,35 +66,51 @@ pub(super) fn promised(state: &State) -> Promised {
         for run in state
             .notified_by(ticket)
             .filter_map(|it| state.run(it.framework, &it.run))
+            .filter(|it| is_reserving(state, &it.role))
         {
-            add_to_reserving(
-                state,
+            add_along_path(
                 &mut promised.leaving,
                 &run.role,
                 &Charge::of(&run.resources),
             );
         }
-        if let Some(role) = ticket.role.as_ref().filter(|_| ticket.slots() > 0) {
-            add_to_reserving(state, &mut promised.arriving, role, &need_of(ticket));
+        let role = ticket.role.as_ref().filter(|it| is_reserving(state, it));
+        if let Some(role) = role.filter(|_| ticket.slots() > 0) {
+            let (mut need, earmarked) = (need_of(ticket), unoffered_earmarks(sources, ticket));
+            need.subtract(&earmarked);
+            add_along_path(&mut promised.earmarked, role, &earmarked);
+            add_along_path(&mut promised.arriving, role, &need);
         }
     }
     promised
 }
 
-/// Adds an amount for a role and its ancestors, if one of them has a reserve.
-fn add_to_reserving(
-    state: &State,
-    sums: &mut BTreeMap<RolePath, Charge>,
-    role: &RolePath,
-    amount: &Charge,
-) {
-    if (state.roles_above(role)).any(|it| !state.quota_of(it).reserve.is_empty()) {
-        // A parent reserves at least what its children do.
-        let path = role
-            .with_ancestors()
-            .filter_map(|it| RolePath::new(it).ok());
-        path.for_each(|it| sums.entry(it).or_default().add(amount));
+/// The idle room that a ticket holds. What is offered of that counts as held already.
+fn unoffered_earmarks(sources: ViewSources<'_>, ticket: &Ticket) -> Charge {
+    let mut sum = Charge::default();
+    for agent in ticket.places.iter().map(|it| it.agent) {
+        let mut earmarks = sources.state.earmarked_on(agent).into_iter();
+        if let Some((_, mut room)) = earmarks.find(|it| it.0.id == ticket.id) {
+            let offered = (sources.offered_of_ticket)(ticket.id, agent);
+            offered
+                .into_iter()
+                .for_each(|it| room.saturating_subtract(it));
+            sum.add(&Charge::of(&room));
+        }
     }
+    sum
+}
+
+fn is_reserving(state: &State, role: &RolePath) -> bool {
+    (state.roles_above(role)).any(|it| !state.quota_of(it).reserve.is_empty())
+}
+
+/// Adds an amount for a role and its ancestors, since a parent reserves at least what its children do.
+fn add_along_path(sums: &mut BTreeMap<RolePath, Charge>, role: &RolePath, amount: &Charge) {
+    let path = role
+        .with_ancestors()
+        .filter_map(|it| RolePath::new(it).ok());
+    path.for_each(|it| sums.entry(it).or_default().add(amount));
 }
 
 /// Roles that hold more than their limit.

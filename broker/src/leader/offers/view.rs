@@ -194,8 +194,9 @@ impl ViewCache {
     fn update(&mut self, stale: Stale, sources: ViewSources<'_>) -> Dirty {
         let mut better = Dirty::default();
         let mut claims = stale.claims;
-        if stale.tickets || !stale.roles.is_empty() {
-            self.view.patch(Patch::Promised(promised(sources.state)));
+        let is_earmarking = |it: &AgentId| sources.state.tickets_on(*it).next().is_some();
+        if stale.tickets || !stale.roles.is_empty() || stale.agents.iter().any(is_earmarking) {
+            self.view.patch(Patch::Promised(promised(sources)));
         }
         for role in stale.roles {
             let value = role_view(sources, &role);
@@ -403,7 +404,7 @@ pub fn all_patches(sources: ViewSources<'_>) -> Vec<Patch> {
     let mut patches = vec![
         Patch::Counted(counted_view(sources)),
         Patch::Settings(PlacementSettings::of(sources.state.root_sharing())),
-        Patch::Promised(promised(sources.state)),
+        Patch::Promised(promised(sources)),
     ];
     for role in sources.state.roles() {
         patches.push(Patch::Role(
