@@ -23,7 +23,8 @@ pub(super) enum Reach {
 pub(super) type Stage = (Rule, Reach);
 
 impl<'a> Cluster<'a> {
-    /// A new booking without slots, for `count` tasks that start together.
+    /// A new booking without slots, for `count` tasks that start together. Its victims are signalled after
+    /// the grace of the claim's role.
     pub(super) fn book(
         &mut self,
         request: &Rc<Request<'a>>,

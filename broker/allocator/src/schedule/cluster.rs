@@ -12,7 +12,7 @@ use mete_model::quota::{Band, Charge, TicketId};
 use mete_model::{AgentId, ClaimId, DeviceId, FrameworkId, Resources, RunId, Timestamp};
 
 use super::input::{Progress, Rights, Rule, Running, Work};
-use super::ledger::{Bounds, Ledger, ROOT};
+use super::ledger::{Bounds, Ledger, ROOT, share};
 use crate::gpu_room::{GpuRoom, Room};
 use crate::view::{ClaimView, View, Want};
 
@@ -23,7 +23,8 @@ pub(super) struct Node<'a> {
     pub(super) agent: AgentId,
     /// What no running task holds.
     pub(super) free: &'a Resources,
-    pub(super) is_schedulable: bool,
+    /// Slots may be placed on it.
+    pub(super) is_open: bool,
     /// No waiting claim tolerates it, so it is capacity only as far as tasks use it.
     pub(super) is_shunned: bool,
     pub(super) owner: Option<usize>,
@@ -54,6 +55,18 @@ pub(super) enum Tenure {
     Lost,
 }
 
+/// How a victim stands to a claimant, cheapest first. It is borrowed unless it is `Owned`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Standing {
+    /// No guarantee covers it.
+    #[default]
+    Uncovered,
+    /// An ancestor of both covers it.
+    Shared,
+    /// A role below their common ancestor covers it.
+    Owned,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Stays,
@@ -74,12 +87,14 @@ pub(super) struct Task<'a> {
     pub(super) node: usize,
     pub(super) resources: Cow<'a, Resources>,
     pub(super) charge: Charge,
+    /// Its share of the cluster.
+    pub(super) size: u128,
     /// What it uses of a guarantee, if that is not its charge.
     pub(super) weight: Option<Charge>,
     pub(super) band: Band,
     pub(super) gang: Option<usize>,
     pub(super) tenure: Tenure,
-    /// The role that covers it.
+    /// Its mark: the role that covers it, or [`ROOT`] if no guarantee does.
     pub(super) cover: usize,
     /// When it takes its room, unless it runs.
     pub(super) starts: Timestamp,
@@ -270,6 +285,17 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// How a task stands to a claimant that invokes the guarantee of `scope`.
+    pub(super) fn standing(&self, task: &Task<'_>, scope: usize) -> Standing {
+        if task.cover == ROOT {
+            Standing::Uncovered
+        } else if self.ledger.is_above(task.cover, scope) {
+            Standing::Shared
+        } else {
+            Standing::Owned
+        }
+    }
+
     /// A task that is not added yet, and that nobody covers.
     pub(super) fn task(
         &self,
@@ -277,12 +303,14 @@ impl<'a> Cluster<'a> {
         (role, node): (usize, usize),
         resources: Cow<'a, Resources>,
     ) -> Task<'a> {
+        let charge = Charge::of(&resources);
         Task {
             origin,
             claim: None,
             role,
             node,
-            charge: Charge::of(&resources),
+            size: share(&charge, self.capacity),
+            charge,
             resources,
             weight: None,
             band: Band::default(),
@@ -317,10 +345,15 @@ impl<'a> Cluster<'a> {
     pub(super) fn add(&mut self, task: Task<'a>) -> usize {
         let index = self.tasks.len();
         self.tasks.push(task);
-        self.lists(index).for_each(|list| list.push(index));
-        self.charge(index, true);
+        self.enter(index);
         self.journal.push(Edit::Added);
         index
+    }
+
+    /// Enters a new task in its lists and in the ledger.
+    pub(super) fn enter(&mut self, index: usize) {
+        self.lists(index).for_each(|list| list.push(index));
+        self.charge(index, true);
     }
 
     /// Enters a task in the ledger or takes it out. Only tasks that stay count.

@@ -210,6 +210,8 @@ pub struct Ticket {
     pub takes_partly_owned: bool,
     /// Kinds in which the victims must leave, even if enough room is free.
     pub frees_quota: Vec<Kind>,
+    /// How long it has been open.
+    pub age: Span,
     /// When the victims are signalled.
     pub deadline: Timestamp,
     /// How far it has come.
@@ -230,6 +232,7 @@ impl Ticket {
             victims: Vec::new(),
             takes_partly_owned: false,
             frees_quota: Vec::new(),
+            age: Span::ZERO,
             deadline,
             progress: Progress::Planned,
         }

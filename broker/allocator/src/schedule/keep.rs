@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use mete_model::quota::Charge;
-use mete_model::{Resources, Timestamp};
+use mete_model::{Resources, Span, Timestamp};
 
-use super::cluster::{Cluster, Fate, Tenure};
+use super::cluster::{Cluster, Fate, Standing, Tenure};
 use super::input::{Progress, Rights, Rule, Ticket};
 use super::ledger::Bounds;
-use super::price::Standing;
 use super::search::missing;
 
 impl<'a> Cluster<'a> {
@@ -144,7 +143,7 @@ impl<'a> Cluster<'a> {
         let slots: Vec<(usize, &Resources)> = slots
             .filter_map(|(agent, it)| Some((self.node_of(*agent)?, it)))
             .collect();
-        let short = self.shortage_of(booking, &slots);
+        let short = self.shortage_of(booking, &slots, ticket.age);
         let scope = self.bookings[booking].scope;
         let mut victims = victims.to_vec();
         victims.sort_by_key(|it| self.standing(&self.tasks[*it], scope));
@@ -212,15 +211,21 @@ impl<'a> Cluster<'a> {
         self.slots(booking).count()
     }
 
-    /// The kinds that some slots lack before any victim ends.
-    fn shortage_of(&self, booking: usize, slots: &[(usize, &Resources)]) -> Charge {
+    /// The kinds that a ticket's slots lack before any victim ends. Tasks that have started beside the
+    /// victims since it opened do not count, or they could take away its right to those victims.
+    fn shortage_of(&self, booking: usize, slots: &[(usize, &Resources)], age: Span) -> Charge {
         let (by, mut needs) = (&self.bookings[booking], BTreeMap::<usize, Charge>::new());
         for (node, slot) in slots {
             needs.entry(*node).or_default().add(&Charge::of(slot));
         }
         let (mut short, mut all) = (Charge::default(), Charge::default());
         for (node, need) in &needs {
-            short.add(&missing(need, &Charge::of(&self.room(*node, by.deadline))));
+            let mut room = Charge::of(&self.room(*node, by.deadline));
+            let tasks = self.nodes[*node].tasks.iter().map(|it| &self.tasks[*it]);
+            let later =
+                tasks.filter(|it| it.stays() && it.running().is_some_and(|it| it.age < age));
+            later.for_each(|it| room.add(&it.charge));
+            short.add(&missing(need, &room));
             all.add(need);
         }
         let roles = self

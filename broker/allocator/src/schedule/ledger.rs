@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use mete_model::RolePath;
 use mete_model::quota::{Amounts, Charge, Kind, RoleQuota};
 
-use crate::quota::ownership::{is_within, leading_kinds, owned, owned_tasks};
+use crate::quota::ownership::{is_within, leading_kinds, owned, owned_tasks, parent_class};
 use crate::quota::{RoleTargets, Targets};
 use crate::view::View;
 
@@ -455,6 +455,21 @@ impl<'a> Role<'a> {
             self.used.get(kind).saturating_add(need) <= self.target.get(kind)
         })
     }
+}
+
+/// The dominant share of CPUs, memory, disk or devices, in parts of 2⁶². The shares of equal tasks
+/// add up without rounding.
+#[must_use]
+pub fn share(amounts: &Charge, capacity: &Charge) -> u128 {
+    let shares = amounts.iter().filter_map(|(kind, amount)| {
+        let is_part =
+            matches!(kind, Kind::Counted(_) | Kind::PinnedCpu) || parent_class(kind).is_some();
+        let unit = (1_u64 << 62)
+            .checked_div(capacity.get(kind).max(1))
+            .filter(|_| !is_part)?;
+        Some(u128::from(unit).saturating_mul(amount.into()))
+    });
+    shares.max().unwrap_or(0)
 }
 
 fn apply(sum: &mut Charge, (amount, is_added): (&Charge, bool)) {

@@ -17,6 +17,9 @@ use crate::quota::Targets;
 use crate::round::{Placement, Round};
 use crate::view::{View, Want};
 
+/// Room for the offers and slots of most plans, so that the running tasks are not copied.
+const SPARE_TASKS: usize = 256;
+
 impl<'a> Cluster<'a> {
     pub(super) fn load(
         view: &'a View,
@@ -28,7 +31,7 @@ impl<'a> Cluster<'a> {
         let nodes = work.free.iter().map(|(&agent, &free)| Node {
             agent,
             free,
-            is_schedulable: view.agent(agent).is_some_and(|it| it.schedulable),
+            is_open: view.agent(agent).is_some_and(|it| it.schedulable),
             is_shunned: false,
             owner: view.owner(agent).and_then(|it| ledger.row(it)),
             tasks: Vec::new(),
@@ -37,13 +40,12 @@ impl<'a> Cluster<'a> {
         let mut cluster = Self::new((view, work), &targets.capacity, ledger, nodes);
 
         let mut gangs = BTreeMap::new();
-        let tasks = work.tasks.iter();
-        let mut tasks: Vec<Task<'a>> = tasks
-            .filter_map(|it| cluster.running(it, &mut gangs))
-            .collect();
+        let mut tasks = Vec::with_capacity(work.tasks.len().saturating_add(SPARE_TASKS));
+        tasks.extend((work.tasks.iter()).filter_map(|it| cluster.running(it, &mut gangs)));
         cluster.weigh_fractions(&mut tasks);
         cluster.state_losses(&mut tasks);
-        tasks.into_iter().for_each(|task| _ = cluster.add(task));
+        cluster.tasks = tasks;
+        (0..cluster.tasks.len()).for_each(|it| cluster.enter(it));
 
         cluster.open_ledger(round);
         // A role whose task has just ended must not seem to need its owned ones while it starts the next.
@@ -91,7 +93,7 @@ impl<'a> Cluster<'a> {
             });
             Vec::from_iter(waiting.map(|(_, _, claim, _)| &claim.terms))
         });
-        for node in self.nodes.iter_mut().filter(|it| it.is_schedulable) {
+        for node in self.nodes.iter_mut().filter(|it| it.is_open) {
             node.is_shunned = view.is_tainted(node.agent)
                 && !waiting.iter().any(|it| view.admits(it, node.agent));
             if !node.is_shunned {

@@ -2,6 +2,7 @@
 //!
 //! A task keeps its mark, so work that started within a guarantee is not put at risk by what
 //! colleagues start later. Room in a guarantee passes to the borrowed task with the most work done.
+//! A task that fits only in part is borrowed as a whole, unless nothing can end it or `strict_owner` is set.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -11,9 +12,8 @@ use mete_model::RolePath;
 use mete_model::quota::{Band, Charge};
 
 use super::cluster::{Cluster, Task, Tenure};
-use super::input::RunKey;
-use super::ledger::ROOT;
-use super::price::share;
+use super::input::{Progress, Rule, RunKey};
+use super::ledger::{ROOT, share};
 use crate::quota::ownership::{is_gpu, leading_kinds};
 
 /// Tasks that have one mark: a single task, a group, the minimum of a gang, or the fractions that
@@ -30,6 +30,7 @@ struct Unit {
     previous: usize,
     /// Nothing can end it, so it takes the guarantee first and keeps it.
     is_fixed: bool,
+    is_noticed: bool,
     /// For a further member of an elastic gang: a task of its minimum.
     minimum: Option<usize>,
     cover: usize,
@@ -38,19 +39,18 @@ struct Unit {
 impl Cluster<'_> {
     /// Marks the running tasks.
     pub(super) fn mark_running(&mut self) {
-        let mut units = self.running_units();
-        // Children go first. A parent covers only what they leave of its guarantee.
-        for role in self.owners() {
-            self.renew_marks(role, &mut units);
-            self.pass_on(role, &mut units);
+        for (owners, mut units) in self.running_units() {
+            for role in owners {
+                self.renew_marks(role, &mut units);
+                self.pass_on(role, &mut units);
+            }
         }
     }
 
     /// Passes on the guarantee that an owned victim leaves.
     pub(super) fn promote(&mut self) {
-        let mut units = self.running_units();
-        for role in self.owners() {
-            self.pass_on(role, &mut units);
+        for (owners, mut units) in self.running_units() {
+            owners.iter().for_each(|it| self.pass_on(*it, &mut units));
         }
     }
 
@@ -79,20 +79,36 @@ impl Cluster<'_> {
         changed.collect()
     }
 
-    /// The roles with a guarantee, children before their parents.
-    fn owners(&self) -> Vec<usize> {
-        let roles = self.ledger.roles.iter().enumerate().rev();
-        let owners = roles.filter(|(_, it)| !it.guarantee.is_zero());
-        owners.map(|(row, _)| row).collect()
+    /// For each top-level role that has work: the roles with a guarantee in it, and its running units.
+    /// Children go first, since a parent covers only what they leave of its guarantee.
+    fn running_units(&mut self) -> Vec<(Vec<usize>, Vec<Unit>)> {
+        let ledger = &self.ledger;
+        let top = |row: usize| ledger.branch(row, ROOT).last().unwrap_or(ROOT);
+        let mut trees = vec![(Vec::new(), Vec::new()); ledger.roles.len()];
+        for (row, role) in ledger.roles.iter().enumerate().rev() {
+            trees[top(row)]
+                .0
+                .extend((!role.guarantee.is_zero()).then_some(row));
+        }
+        for (index, task) in self.tasks.iter().enumerate().filter(|it| it.1.stays()) {
+            let top = top(task.role);
+            let (owners, tasks) = &mut trees[top];
+            if !owners.is_empty() || ledger.roles[top].has_nodes || task.charge.is_zero() {
+                tasks.extend(task.running().map(|it| (it.sequence, index)));
+            }
+        }
+        let trees = trees.into_iter().filter(|(_, tasks)| !tasks.is_empty());
+        let trees = trees.map(|(owners, mut tasks)| {
+            // A gang's first members are its minimum.
+            tasks.sort_unstable();
+            let units = self.units(tasks.into_iter().map(|it| it.1).collect());
+            (owners, self.in_order(units))
+        });
+        trees.collect()
     }
 
-    /// The running units, in the order in which they get a guarantee.
-    fn running_units(&mut self) -> Vec<Unit> {
-        let mut tasks: Vec<usize> = (0..self.tasks.len()).collect();
-        tasks.retain(|it| self.tasks[*it].stays() && self.tasks[*it].running().is_some());
-        // A gang's first members are its minimum.
-        tasks.sort_by_key(|it| self.tasks[*it].running().map(|it| it.sequence));
-        let mut units = self.units(tasks);
+    /// The order in which units get a guarantee.
+    fn in_order(&self, mut units: Vec<Unit>) -> Vec<Unit> {
         units.sort_by_cached_key(|unit| {
             let members = || unit.tasks.iter().map(|it| &self.tasks[*it]);
             let work = members()
@@ -113,13 +129,13 @@ impl Cluster<'_> {
 
     fn work_done(&self, task: &Task<'_>) -> u128 {
         let age = task.running().map_or(0, |it| it.age.0);
-        share(&task.charge, self.capacity).saturating_mul(age.into())
+        task.size.saturating_mul(age.into())
     }
 
     /// Groups tasks into the units that need a guaranteed amount, and marks those that need none.
     fn units(&mut self, tasks: Vec<usize>) -> Vec<Unit> {
         let mut groups: Vec<Vec<usize>> = Vec::new();
-        let mut of_gang = vec![None; self.gangs.len()];
+        let mut of_gang = BTreeMap::new();
         let mut of_device = BTreeMap::new();
         for index in tasks {
             let task = &self.tasks[index];
@@ -134,14 +150,13 @@ impl Cluster<'_> {
                 }
                 continue;
             };
-            let first = *of_gang[gang].get_or_insert(groups.len());
+            let first = *of_gang.entry(gang).or_insert(groups.len());
             match groups.get_mut(first) {
                 Some(group) if group.len() < self.gangs[gang].min => group.push(index),
                 Some(_) | None => groups.push(vec![index]),
             }
         }
-        let first_member = |it: &Option<usize>| it.map(|it| groups[it][0]);
-        let first_members: Vec<Option<usize>> = of_gang.iter().map(first_member).collect();
+        of_gang.values_mut().for_each(|it| *it = groups[*it][0]);
         let mut units = Vec::new();
         for tasks in groups {
             // One member on another role's node makes the whole unit borrowed.
@@ -152,9 +167,7 @@ impl Cluster<'_> {
                 continue;
             }
             let mut unit = self.unit(tasks);
-            let first = self.tasks[unit.tasks[0]]
-                .gang
-                .and_then(|it| first_members[it]);
+            let first = self.tasks[unit.tasks[0]].gang.map(|it| of_gang[&it]);
             unit.minimum = first.filter(|it| *it != unit.tasks[0]);
             if unit.charge.is_zero() {
                 let role = unit.role;
@@ -175,6 +188,7 @@ impl Cluster<'_> {
             weight: Charge::default(),
             previous: ROOT,
             is_fixed: false,
+            is_noticed: false,
             minimum: None,
             cover: ROOT,
             tasks,
@@ -186,6 +200,7 @@ impl Cluster<'_> {
             unit.cover = task.cover;
             if let Some(running) = task.running() {
                 unit.is_fixed |= running.no_reclaim || running.is_fixed;
+                unit.is_noticed |= running.notice.is_some();
                 let previous = running.mark.and_then(|it| self.ledger.row(it));
                 unit.previous = previous.unwrap_or(unit.previous);
             }
@@ -216,7 +231,34 @@ impl Cluster<'_> {
                     .add(&Charge::from_iter([(kind.clone(), idle)]));
             }
         }
+        // A new mark would cancel a notice, and be lost again when a descendant's ticket starts.
+        if unit.is_noticed && unit.previous != role {
+            weight.to_mut().add(&self.arriving_below(role));
+        }
         self.has_minimum(role, unit) && self.ledger.roles[role].fits(&unit.charge, &weight)
+    }
+
+    /// The slots of the descendants' tickets whose victims have been signalled, unless those are booked.
+    fn arriving_below(&self, role: usize) -> Charge {
+        let mut arriving = Charge::default();
+        for ticket in self
+            .work
+            .tickets
+            .iter()
+            .filter(|_| self.bookings.is_empty())
+        {
+            let claim = ticket
+                .claim
+                .as_ref()
+                .and_then(|it| self.view.claim(it.0, &it.1));
+            let row = claim.and_then(|it| self.ledger.row(&it.role));
+            if (ticket.rule, ticket.progress) == (Rule::Guarantee, Progress::Committed)
+                && row.is_some_and(|it| self.ledger.is_above(role, it))
+            {
+                (ticket.slots.iter()).for_each(|it| arriving.add(&Charge::of(&it.1)));
+            }
+        }
+        arriving
     }
 
     /// A member ends with its gang's minimum, so it is no safer than that. With a better mark it would

@@ -9,6 +9,7 @@
 //! | In which order are claims served? | `stages`, `claims` |
 //! | Whom may a claim end? | `rules` |
 //! | Which of those go? | `price`, `search`, `placement`, `take` |
+//! | When do they end? | `claims::book`, `tickets` |
 //!
 //! A task that has not started is a victim like any other, but costs nothing: an offer is withheld,
 //! or a ticket loses a slot. So nothing starts that a waiting claim would at once preempt.
@@ -35,7 +36,7 @@ pub use input::{
     Credit, Group, Overcommit, Pace, Progress, Rights, Rule, RunKey, Running, Schedule, Source,
     Ticket, Work,
 };
-pub use price::share;
+pub use ledger::share;
 pub use reasons::wants_room;
 pub use stages::MOVE_AFTER;
 

@@ -8,7 +8,7 @@ use mete_model::AgentId;
 use super::cluster::{Booking, Cluster, Request};
 use super::input::Rule;
 use super::price::Price;
-use super::search::{Goal, Quote, Victims};
+use super::search::{Goal, Opening, Quote, Victims};
 use crate::view::Location;
 
 /// Nodes that may turn out to lack quota before a placement gives up. Quota rarely depends on the node.
@@ -19,7 +19,7 @@ const MAX_NODES_FOR_RETRIES: usize = 8;
 
 const MAX_RETRIES: usize = 32;
 
-/// The nodes that a claim may use, by their last quote. A quote can only have risen since, unless a
+/// The nodes that a claim may use, by their last quote or a lower bound. A quote can only have risen since, unless a
 /// task on the node has ended, so only the cheapest node is searched again for the next slot.
 #[derive(Debug)]
 pub(super) struct Market(BinaryHeap<Reverse<(Quote, usize)>>);
@@ -36,6 +36,16 @@ impl Market {
 
     fn revisit(&mut self, node: usize) {
         self.0.push(Reverse((Quote::default(), node)));
+    }
+
+    /// Succeeds if no other node has a lower quote, and otherwise puts this one back.
+    fn lead(&mut self, quote: Quote, node: usize) -> Option<()> {
+        let quoted = Reverse((quote, node));
+        if self.0.peek().is_some_and(|next| *next > quoted) {
+            self.0.push(quoted);
+            return None;
+        }
+        Some(())
     }
 }
 
@@ -66,7 +76,7 @@ impl<'a> Cluster<'a> {
 
     fn is_open(&self, request: &Request<'_>, node: usize) -> bool {
         let agent = self.nodes[node].agent;
-        self.nodes[node].is_schedulable
+        self.nodes[node].is_open
             && self.view.admits(&request.claim.terms, agent)
             && !request.rights.closed.contains(&agent)
     }
@@ -252,14 +262,9 @@ impl<'a> Cluster<'a> {
             {
                 continue;
             }
-            let Some(opening) = self.cheapest_on(goal, node) else {
+            let Some(opening) = self.opening_unless_undercut(goal, node, market) else {
                 continue;
             };
-            let quoted = Reverse((opening.quote, node));
-            if market.0.peek().is_some_and(|next| *next > quoted) {
-                market.0.push(quoted);
-                continue;
-            }
             let start = self.checkpoint();
             let is_taken = self.take(goal, node, &opening);
             let victims = self.victims_since(start);
@@ -284,6 +289,22 @@ impl<'a> Cluster<'a> {
             return true;
         }
         false
+    }
+
+    /// The cheapest opening on a node. If another node may be cheaper, this one returns to the market.
+    fn opening_unless_undercut(
+        &mut self,
+        goal: Goal,
+        node: usize,
+        market: &mut Market,
+    ) -> Option<Opening> {
+        self.effort = self.effort.checked_sub(1)?;
+        let candidates = self.candidates(goal, node);
+        let least = self.least_quote(goal, node, &candidates)?;
+        market.lead(least, node)?;
+        let opening = self.cheapest_on(goal, node, (candidates, least))?;
+        market.lead(opening.quote, node)?;
+        Some(opening)
     }
 
     /// Whether one more task on a node keeps a claim's spread.

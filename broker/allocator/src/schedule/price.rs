@@ -3,25 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::RolePath;
-use mete_model::quota::{Band, Charge, Kind};
+use mete_model::quota::{Band, Charge};
 
-use super::cluster::{Cluster, Loss, Origin, Task};
+use super::cluster::{Cluster, Loss, Origin, Standing, Task};
 use super::input::{Credit, Rule, Running};
-use super::ledger::ROOT;
-use crate::quota::ownership::parent_class;
 
 /// The work that a task is assumed to lose if its framework states no cost: an hour, in ms.
 const UNSTATED_LOSS: u64 = 3_600_000;
-
-/// How a victim stands to the claimant, cheapest first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
-    #[default]
-    Uncovered,
-    /// An ancestor of both covers it.
-    Shared,
-    Owned,
-}
 
 /// What no saved work outweighs: a victim's standing, its band, and whether it is protected.
 pub(super) type Severity = (Standing, Option<Band>, bool);
@@ -55,12 +43,47 @@ impl Price {
 
     /// The part of the price that falls on each of the tasks that the victims make room for.
     pub(super) fn per_task(self, tasks: u32) -> Self {
-        let part = |all: u128| all.div_ceil(tasks.max(1).into());
+        if tasks <= 1 {
+            return self;
+        }
+        let part = |all: u128| all.div_ceil(tasks.into());
         Self {
             loss: part(self.loss),
             size: part(self.size),
             ..self
         }
+    }
+
+    /// A lower bound on the price of victims that hold `need`, as if a part of one could be taken. Each
+    /// comes with the amount that it holds. `None` if all together hold less.
+    pub(super) fn at_least(need: u64, victims: impl Iterator<Item = (u64, Self)>) -> Option<Self> {
+        let mut least = Self::default();
+        if need == 0 {
+            return Some(least);
+        }
+        let victims = victims.filter_map(|(amount, it)| {
+            Some((it.severity, it.loss.checked_div(amount.into())?, amount))
+        });
+        let (mut victims, mut missing) = (Vec::from_iter(victims), need);
+        victims.sort_unstable_by_key(|(severity, ..)| *severity);
+        least.severity = victims.iter().find_map(|(severity, _, amount)| {
+            missing = missing.saturating_sub(*amount);
+            (missing == 0).then_some(*severity)
+        })?;
+        victims.retain(|(severity, ..)| *severity <= least.severity);
+        victims.sort_unstable_by_key(|(_, rate, _)| *rate);
+        missing = need;
+        for (_, rate, amount) in victims {
+            let loss = rate.saturating_mul(amount.min(missing).into());
+            least.loss = least.loss.saturating_add(loss);
+            missing = missing.saturating_sub(amount);
+        }
+        Some(least)
+    }
+
+    /// Whether it exceeds a lower bound by little more than that bound's rounding.
+    pub(super) fn is_about(self, least: Self) -> bool {
+        self.severity <= least.severity && self.loss.saturating_sub(least.loss) <= self.loss / 1024
     }
 
     /// Whether a more compact placement justifies these victims instead of the `cheapest`.
@@ -69,21 +92,6 @@ impl Price {
             && self.size <= cheapest.size
             && self.loss / 2 <= cheapest.loss
     }
-}
-
-/// The dominant share of CPUs, memory, disk or devices, in parts of 2⁶². The shares of equal tasks
-/// add up without rounding.
-#[must_use]
-pub fn share(amounts: &Charge, capacity: &Charge) -> u128 {
-    let shares = amounts.iter().filter_map(|(kind, amount)| {
-        let is_part =
-            matches!(kind, Kind::Counted(_) | Kind::PinnedCpu) || parent_class(kind).is_some();
-        let unit = (1_u64 << 62)
-            .checked_div(capacity.get(kind).max(1))
-            .filter(|_| !is_part)?;
-        Some(u128::from(unit).saturating_mul(amount.into()))
-    });
-    shares.max().unwrap_or(0)
 }
 
 /// The run time that a task would lose, in ms; `None` if it has no preemption cost.
@@ -105,24 +113,29 @@ impl<'a> Cluster<'a> {
     /// A priority orders only the tasks of one role. So a role's losses are dealt out again, the
     /// smallest to its lowest priority, and no role becomes dearer than another by raising its own.
     pub(super) fn state_losses(&self, tasks: &mut [Task<'a>]) {
-        let mut peers = BTreeMap::<_, Vec<(i32, Loss)>>::new();
-        for (index, task) in tasks.iter().enumerate() {
+        let mut priorities = Vec::new();
+        for (index, task) in tasks.iter_mut().enumerate() {
             let Some(running) = task.running() else {
                 continue;
             };
             let time = unsaved(running).unwrap_or(UNSTATED_LOSS);
-            let lost = share(&task.charge, self.capacity).saturating_mul(time.into());
+            task.loss = (task.size.saturating_mul(time.into()), running.age.0, index);
             let priority = running.cost.map_or(0, |it| it.priority);
             let priority = if running.has_idle_gpus {
                 i32::MIN
             } else {
                 priority
             };
+            priorities.push((running, priority, index));
+        }
+        if priorities.is_sorted_by(|a, b| a.1 == b.1) {
+            return;
+        }
+        let mut peers = BTreeMap::<_, Vec<(i32, Loss)>>::new();
+        for (running, priority, index) in priorities {
+            let task = &tasks[index];
             let key = (task.role, task.band, is_protected(running), running.mark);
-            peers
-                .entry(key)
-                .or_default()
-                .push((priority, (lost, running.age.0, index)));
+            peers.entry(key).or_default().push((priority, task.loss));
         }
         for mut peers in peers.into_values() {
             let mut losses: Vec<Loss> = peers.iter().map(|(_, loss)| *loss).collect();
@@ -131,17 +144,6 @@ impl<'a> Cluster<'a> {
             for ((_, (.., index)), loss) in peers.into_iter().zip(losses) {
                 tasks[index].loss = loss;
             }
-        }
-    }
-
-    /// How a task stands to a claimant that invokes the guarantee of `scope`.
-    pub(super) fn standing(&self, task: &Task<'_>, scope: usize) -> Standing {
-        if task.cover == ROOT {
-            Standing::Uncovered
-        } else if self.ledger.is_above(task.cover, scope) {
-            Standing::Shared
-        } else {
-            Standing::Owned
         }
     }
 
@@ -155,9 +157,11 @@ impl<'a> Cluster<'a> {
             };
             match task.origin {
                 Origin::Offer | Origin::Placement(_) => displaced,
-                // A ticket that gives way loses its deadline.
+                // A ticket that gives way loses its deadline. One that a nearer role covers would in turn
+                // displace one that a farther role does, so the latter goes first.
                 Origin::Slot(_) => Price {
                     severity: (self.standing(task, scope), Some(task.band), false),
+                    age: self.ledger.path(task.cover).count() as u64,
                     ..displaced
                 },
                 Origin::Running(it) if it.is_stopping || it.notice.is_some() => Price {
@@ -171,7 +175,7 @@ impl<'a> Cluster<'a> {
                         is_protected(it),
                     ),
                     loss,
-                    size: share(&task.charge, self.capacity),
+                    size: task.size,
                     age,
                     serial,
                     displaced: 0,
@@ -190,8 +194,11 @@ impl<'a> Cluster<'a> {
                 .filter_map(|(kind, need)| held.get(kind).checked_div(need));
             tasks.min().unwrap_or(0)
         });
-        let nodes: BTreeSet<usize> = victims.iter().map(|it| self.tasks[*it].node).collect();
-        let tasks = holds.fold(0, u64::saturating_add).max(nodes.len() as u64);
+        let nodes = match victims {
+            [_] => 1,
+            _ => BTreeSet::from_iter(victims.iter().map(|it| self.tasks[*it].node)).len(),
+        };
+        let tasks = holds.fold(0, u64::saturating_add).max(nodes as u64);
         u32::try_from(tasks).unwrap_or(u32::MAX)
     }
 
@@ -209,9 +216,9 @@ impl<'a> Cluster<'a> {
         let mut fee = Credit::default();
         for task in self.newly_noticed(victims) {
             if let Some(time) = task.running().and_then(unsaved).filter(|it| *it > 0) {
-                let size = share(&task.charge, self.capacity);
-                fee.balance = fee.balance.saturating_add(size.saturating_mul(time.into()));
-                fee.rate = fee.rate.saturating_add(size);
+                let lost = task.size.saturating_mul(time.into());
+                fee.balance = fee.balance.saturating_add(lost);
+                fee.rate = fee.rate.saturating_add(task.size);
             }
         }
         fee

@@ -9,16 +9,17 @@ use std::collections::BTreeSet;
 use mete_model::quota::{Charge, Kind};
 use mete_model::{Resources, fit_on};
 
-use super::cluster::{Booking, Cluster, Origin, Task, Tenure};
+use super::cluster::{Cluster, Origin, Task, Tenure};
 use super::input::Rule;
-use super::ledger::ROOT;
-use super::price::{Price, share};
+use super::ledger::{ROOT, share};
+use super::price::Price;
 use crate::view::free::Free;
 
 /// The steps that a search may take beyond its first descent.
 const EXTRA_STEPS: usize = 96;
 
-/// The same over all nodes, so that a large cluster settles for the greedy answer.
+/// The same over all nodes, so that a large cluster settles for the greedy answer. It takes none if that
+/// answer meets the lower bound.
 const EXTRA_STEPS_IN_ALL: usize = 20_000;
 
 /// What a slot on a node costs, compared field by field.
@@ -70,12 +71,13 @@ struct Search {
     node: usize,
     /// What the node lacks before any victim ends.
     short: Charge,
-    /// Each with what it holds that is of use.
-    candidates: Vec<(usize, Charge)>,
+    /// Each with what it holds that is of use, and its price before any other ends.
+    candidates: Vec<(usize, Charge, Price)>,
     /// For each candidate: what it and the later ones hold together.
     rest: Vec<Charge>,
     chosen: Vec<usize>,
     steps: usize,
+    least: Price,
     best: Option<Opening>,
 }
 
@@ -168,19 +170,25 @@ impl<'a> Cluster<'a> {
         entitled.min_by_key(|it| self.needs_quota(booking, it))
     }
 
-    /// The cheapest victims on a node that make room for one task.
-    pub(super) fn cheapest_on(&mut self, goal: Goal, node: usize) -> Option<Opening> {
-        self.effort = self.effort.checked_sub(1)?;
-        let by = &self.bookings[goal.booking];
-        let mut candidates = self.nodes[node].tasks.clone();
-        candidates.retain(|index| {
+    /// The tasks on a node that are in a booking's way, and that it may end.
+    pub(super) fn candidates(&self, goal: Goal, node: usize) -> Vec<usize> {
+        let deadline = self.bookings[goal.booking].deadline;
+        let tasks = self.nodes[node].tasks.iter().copied();
+        let candidates = tasks.filter(|index| {
             let task = &self.tasks[*index];
-            task.is_in_way(by.deadline) && goal.reaches(task) && self.may_take(goal.booking, *index)
+            goal.reaches(task) && task.is_in_way(deadline) && self.may_take(goal.booking, *index)
         });
-        // Most nodes are ruled out here, before any search: by sums, or else by names and layout.
-        if !self.has_amounts(by, node, &candidates) {
-            return None;
-        }
+        candidates.collect()
+    }
+
+    /// The cheapest of some candidates on a node that make room for one task. `least` is their lower bound.
+    pub(super) fn cheapest_on(
+        &mut self,
+        goal: Goal,
+        node: usize,
+        (candidates, least): (Vec<usize>, Quote),
+    ) -> Option<Opening> {
+        let by = &self.bookings[goal.booking];
         let room = self.room(node, by.deadline);
         let mut most = room.clone();
         candidates
@@ -202,16 +210,22 @@ impl<'a> Cluster<'a> {
         let short = short.unwrap_or_else(|| by.request.charge.clone());
         let mut candidates: Vec<_> = candidates
             .into_iter()
-            .map(|it| (it, of_use(&self.tasks[it].resources)))
+            .map(|it| {
+                let price = self.price_for(goal, &self.ending_with(it));
+                (it, of_use(&self.tasks[it].resources), price)
+            })
             .collect();
-        candidates.sort_by_cached_key(|(index, held)| {
-            let price = self.price_for(goal, &self.ending_with(*index));
+        candidates.sort_by_cached_key(|(_, held, price)| {
             let use_of = usefulness(held, &short);
-            (price.severity, price.loss.checked_div(use_of.max(1)), price)
+            (
+                price.severity,
+                price.loss.checked_div(use_of.max(1)),
+                *price,
+            )
         });
         let mut rest = vec![Charge::default(); candidates.len()];
         let mut sum = Charge::default();
-        for ((_, held), rest) in candidates.iter().zip(&mut rest).rev() {
+        for ((_, held, _), rest) in candidates.iter().zip(&mut rest).rev() {
             sum.add(held);
             rest.clone_from(&sum);
         }
@@ -220,6 +234,7 @@ impl<'a> Cluster<'a> {
             node,
             short,
             steps: candidates.len().saturating_add(EXTRA_STEPS),
+            least: least.price,
             candidates,
             rest,
             chosen: Vec::new(),
@@ -229,26 +244,40 @@ impl<'a> Cluster<'a> {
         search.best
     }
 
-    /// Whether a node would have the CPUs and the devices for one task, without some victims.
-    fn has_amounts(&self, by: &Booking<'_>, node: usize, victims: &[usize]) -> bool {
-        let has = |need: u64, amount: fn(&Resources) -> u64| {
-            let (mut free, mut taken) = (amount(self.nodes[node].free), 0_u64);
-            for task in self.nodes[node].tasks.iter().map(|it| &self.tasks[*it]) {
+    /// A lower bound on a node's quote, from the sums of devices and of CPUs. `None` if they fall short.
+    /// Most nodes are thus never searched.
+    pub(super) fn least_quote(
+        &self,
+        goal: Goal,
+        node: usize,
+        candidates: &[usize],
+    ) -> Option<Quote> {
+        let by = &self.bookings[goal.booking];
+        let need = Free::need(&by.request.claim.shape);
+        let least = |need: u64, amount: fn(&Resources) -> u64| {
+            let (mut free, mut taken) = (amount(self.nodes[node].free), need);
+            let tasks = self.nodes[node].tasks.iter().take_while(|_| need > 0);
+            for task in tasks.map(|it| &self.tasks[*it]) {
                 if task.running().is_some() && !task.is_in_way(by.deadline) {
                     free = free.saturating_add(amount(&task.resources));
                 } else if task.running().is_none() && task.stays() && task.starts <= by.deadline {
                     taken = taken.saturating_add(amount(&task.resources));
                 }
             }
-            let freed = victims.iter().map(|it| amount(&self.tasks[*it].resources));
-            freed.fold(free.saturating_sub(taken), u64::saturating_add) >= need
+            let victims = candidates.iter().map(|&index| {
+                let (task, mut price) = (&self.tasks[index], self.price_for(goal, &[index]));
+                // One member may pay for the whole gang.
+                price.loss = task.gang.map_or(price.loss, |_| 0);
+                (amount(&task.resources), price)
+            });
+            Price::at_least(taken.saturating_sub(free), victims)
         };
-        let need = Free::need(&by.request.claim.shape);
-        (need.devices == 0
-            || has(need.devices, |it| {
-                it.devices.iter().map(|it| u64::from(it.milli)).sum()
-            }))
-            && has(need.cpu, |it| it.cpu.0)
+        let devices = |it: &Resources| it.devices.iter().map(|it| u64::from(it.milli)).sum();
+        Some(Quote {
+            is_off_own_nodes: !matches!(self.tenure(by.request.role, node), Tenure::Resident(_)),
+            price: least(need.devices, devices)?.max(least(need.cpu, |it| it.cpu.0)?),
+            ..Quote::default()
+        })
     }
 
     /// The price of tasks that end together, for one of the tasks that they make room for.
@@ -276,7 +305,8 @@ impl<'a> Cluster<'a> {
             search.best = Some(Opening { quote, victims });
             let share = EXTRA_STEPS_IN_ALL.checked_div(self.nodes.len());
             if let Some(share) = share.filter(|it| *it < EXTRA_STEPS) {
-                search.steps = search.steps.min(share);
+                let can_gain = !price.is_about(search.least);
+                search.steps = search.steps.min(if can_gain { share } else { 0 });
             }
             return;
         }
@@ -294,18 +324,22 @@ impl<'a> Cluster<'a> {
             if search.steps == 0 || !is_enough {
                 return;
             }
-            let (index, held) = &search.candidates[at];
-            let is_useless = !missing.is_zero() && usefulness(held, &missing) == 0;
-            if is_useless || !self.tasks[*index].is_in_way(deadline) {
+            let (index, ref held, alone) = search.candidates[at];
+            let task = &self.tasks[index];
+            // A gang's last members beyond its minimum may have gone since.
+            let price = price.plus(match task.gang {
+                Some(_) => self.price_for(search.goal, &self.ending_with(index)),
+                None => alone,
+            });
+            let mut best = search.best.iter();
+            if best.any(|it| it.quote.price <= price)
+                || !task.is_in_way(deadline)
+                || !missing.is_zero() && usefulness(held, &missing) == 0
+            {
                 continue;
             }
-            let unit = self.ending_with(*index);
-            let price = price.plus(self.price_for(search.goal, &unit));
-            let is_dearer = search
-                .best
-                .as_ref()
-                .is_some_and(|it| it.quote.price <= price);
-            if is_dearer || !self.may_take_all(booking, &unit) {
+            let unit = self.ending_with(index);
+            if !self.may_take_all(booking, &unit) {
                 continue;
             }
             search.steps = search.steps.saturating_sub(1);

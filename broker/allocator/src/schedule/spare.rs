@@ -10,9 +10,9 @@ use mete_model::Timestamp;
 
 use super::cluster::{Cluster, Fate, Task};
 use super::input::{Progress, Rule};
-use super::ledger::{Bounds, ROOT};
-use super::price::share;
+use super::ledger::{Bounds, ROOT, share};
 use super::search::{Goal, Victims};
+use crate::view::free::Free;
 
 /// The dearest victims for which slots may move.
 const MAX_VICTIMS: usize = 64;
@@ -26,10 +26,27 @@ impl Cluster<'_> {
         self.reprieve_all();
         let mut victims = self.dearest_first(&Vec::from_iter(0..self.tasks.len()));
         victims.retain(|it| self.tasks[*it].running().is_some());
+        if !victims.is_empty() {
+            self.close_full_nodes();
+        }
         for index in victims.into_iter().take(MAX_VICTIMS) {
             if self.is_sparable(index) && self.move_away_from(index) {
                 self.reprieve_all();
             }
+        }
+    }
+
+    /// Closes the nodes on which no slot can start without a new victim, which are nearly all.
+    fn close_full_nodes(&mut self) {
+        let live = self.bookings.iter().filter(|it| !it.slots.is_empty());
+        let mut needs = Vec::from_iter(live.clone().map(|it| Free::need(&it.request.claim.shape)));
+        needs.dedup();
+        let latest = live.map(|it| it.deadline).max().unwrap_or_default();
+        for node in &mut self.nodes {
+            let (free, mut tasks) = (Free::of(node.free), node.tasks.iter());
+            let makes_room = |it: &Task<'_>| it.running().is_none() || !it.is_in_way(latest);
+            node.is_open &= tasks.any(|it| makes_room(&self.tasks[*it]))
+                || needs.iter().any(|it| free.covers(it));
         }
     }
 

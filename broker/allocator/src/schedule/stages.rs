@@ -27,7 +27,8 @@ const MAX_AVOIDED: usize = 4;
 /// How long a claim waits before other tasks are moved for it.
 pub const MOVE_AFTER: Span = Span::minutes(1);
 
-/// The order of the rules. Siblings divide a parent's guarantee by weight before one takes more of it.
+/// The order of the rules. Guarantees come before swaps, so borrowed tasks go before owned ones.
+/// Siblings divide a parent's guarantee by weight before one takes more of it.
 const STAGES: [Stage; 9] = [
     (Rule::IdleGpus, Reach::Own),
     (Rule::Guarantee, Reach::Own),
@@ -265,8 +266,10 @@ impl<'s, 'a> Stages<'s, 'a> {
             return true;
         };
         let mut bookings = BTreeMap::new();
-        // The idle room of a claim at its offer cap is booked apart, or it would wait for the victims.
-        let mut victims = if self.stuck.contains_key(&key) {
+        // Room that needs no new victim is booked apart, or it would wait for the victims. That is the
+        // idle room of a claim at its offer cap, and what other tickets leave over for fair share.
+        let takes_leftovers = stage.0 == Rule::FairShare && remaining > 1;
+        let mut victims = if self.stuck.contains_key(&key) || takes_leftovers {
             Victims::Offers
         } else {
             Victims::Any

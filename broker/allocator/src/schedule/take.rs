@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::quota::{Charge, Kind};
 use mete_model::{Resources, fit_on};
 
-use super::cluster::{Cluster, Task};
+use super::cluster::{Cluster, Fate, Standing, Task};
 use super::input::Rule;
-use super::price::Standing;
 use super::search::{Goal, Opening};
 
 impl Cluster<'_> {
@@ -43,8 +42,6 @@ impl Cluster<'_> {
             self.end(&opening.victims, deadline, Some(booking));
         }
         swaps.extend(self.swaps_of(booking));
-        let mut swapped = opening.victims.clone();
-        swapped.retain(|it| is_owned(self, it) && !yields(self, it));
         if !self.find_quota(goal, &slot) {
             return false;
         }
@@ -54,11 +51,9 @@ impl Cluster<'_> {
         // Borrowed victims must not take what has made up for a swap.
         let is_undone = |it: &usize| {
             let (task, by) = (&self.tasks[*it], &self.bookings[booking]);
-            !task.stays() && !self.keeps_guarantee(by, task, true)
+            !task.stays() && !self.keeps_guarantee(by, task, self.is_under_way(task))
         };
-        // A swap may also have relied on displacing a slot that has turned out to be in nobody's way.
-        let is_groundless = |it: &usize| !self.tasks[*it].stays() && yields(self, it);
-        if swaps.iter().any(is_undone) || swapped.iter().any(is_groundless) {
+        if swaps.iter().any(is_undone) {
             return false;
         }
         let victims = self.victims_since(start);
@@ -71,7 +66,7 @@ impl Cluster<'_> {
         true
     }
 
-    /// The owned tasks that a booking ends because their roles borrow as much elsewhere.
+    /// The owned tasks and slots that a booking ends because their roles borrow as much elsewhere.
     fn swaps_of(&self, booking: usize) -> Vec<usize> {
         let by = &self.bookings[booking];
         let tasks = self
@@ -80,9 +75,11 @@ impl Cluster<'_> {
             .enumerate()
             .take_while(|_| by.rule == Rule::Swap);
         let swaps = tasks.filter(|(_, task)| {
-            task.ends_for() == Some(booking)
+            let is_displaced =
+                task.booking().is_some() && task.fate == Fate::Dropped(Some(booking));
+            (task.ends_for() == Some(booking) || is_displaced)
                 && self.standing(task, by.scope) == Standing::Owned
-                && self.keeps_guarantee(by, task, true)
+                && self.keeps_guarantee(by, task, self.is_under_way(task))
         });
         swaps.map(|(index, _)| index).collect()
     }
@@ -154,7 +151,7 @@ impl Cluster<'_> {
         victims.iter().all(|index| {
             let shape = self.tasks[*index].running().and_then(|it| it.moves);
             let mut others =
-                (0..self.nodes.len()).filter(|it| *it != from && self.nodes[*it].is_schedulable);
+                (0..self.nodes.len()).filter(|it| *it != from && self.nodes[*it].is_open);
             others.any(|node| {
                 let room = left.get(&node).map(Cow::Borrowed);
                 let room = room.unwrap_or_else(|| Cow::Owned(self.room(node, self.view.now())));

@@ -6,10 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::quota::{Charge, Kind, TicketId};
 use mete_model::{Resources, Timestamp};
 
-use super::cluster::{ClaimKey, Cluster, Fate, Task};
+use super::cluster::{ClaimKey, Cluster, Fate, Standing, Task};
 use super::input::{Progress, Rule, RunKey, Ticket};
 use super::ledger::{Bounds, Ledger};
-use super::price::Standing;
 
 /// The room that no ticket has drawn on so far.
 #[derive(Default)]
@@ -124,8 +123,8 @@ impl<'a> Cluster<'a> {
     }
 
     /// The victims whose room a booking's slots use. Like the state, it draws on victims before idle
-    /// room. The latest go first, which leaves the rest to tickets with earlier deadlines. A ticket that
-    /// will not be revised keeps its order.
+    /// room. The latest go first, which leaves the rest to tickets with earlier deadlines, but those that
+    /// another booking has only just chosen go last. A ticket that will not be revised keeps its order.
     fn draw_room(&self, booking: usize, leftovers: &mut Leftovers) -> Vec<usize> {
         let mut needs = BTreeMap::<usize, (Resources, Timestamp)>::new();
         for slot in self.slots(booking).map(|it| &self.tasks[it]) {
@@ -151,20 +150,23 @@ impl<'a> Cluster<'a> {
                 let is_own = task.ends_for() == Some(booking);
                 (
                     is_fixed.then_some(position),
+                    !is_own && task.running().is_some_and(|it| it.notice.is_none()),
                     Reverse((is_own, task.leaves())),
                     position,
                 )
             });
             // An open ticket keeps the idle room that it holds. It could not name a victim whose
-            // notice another ticket has yet to give.
-            let is_own = |it: usize| self.tasks[it].ends_for() == Some(booking);
-            let is_open = self.bookings[booking].ticket.is_some();
+            // notice another ticket has yet to give, and should not add one that its rule spares.
+            let (by, is_own) = (&self.bookings[booking], |it: usize| {
+                self.tasks[it].ends_for() == Some(booking)
+            });
             let (last, first): (Vec<usize>, Vec<usize>) = victims.into_iter().partition(|it| {
-                is_open
+                let is_new = self.tasks[*it]
+                    .running()
+                    .is_some_and(|it| it.notice.is_none());
+                by.ticket.is_some()
                     && !is_own(*it)
-                    && self.tasks[*it]
-                        .running()
-                        .is_some_and(|it| it.notice.is_none())
+                    && (is_new || !by.named.contains(it) && !self.may_take(booking, *it))
             });
             for victims in [first, last] {
                 for index in victims {

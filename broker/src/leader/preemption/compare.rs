@@ -35,7 +35,10 @@ impl Changes<'_> {
             at: self.now,
             command,
         };
-        let Ok(outcome) = copy.apply(copy.revision() + 1, &stamped) else {
+        let outcome = copy.apply(copy.revision() + 1, &stamped);
+        let Ok(outcome) = outcome.inspect_err(|error| {
+            tracing::debug!(%error, "the state refuses a planned change of tickets");
+        }) else {
             return false;
         };
         if let Verdict::TicketOpened(id) = outcome.verdict

@@ -120,6 +120,10 @@ impl BelowTarget {
         };
     }
 
+    pub(super) fn has_settled(&self, round: u64) -> bool {
+        self.roles.keys().any(|role| self.is_settled(role, round))
+    }
+
     pub(super) fn has_unsettled(&self, round: u64) -> bool {
         self.roles.keys().any(|role| !self.is_settled(role, round))
     }

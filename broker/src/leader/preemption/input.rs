@@ -68,6 +68,7 @@ impl Source for Input<'_> {
             overcommitted: self.overcommitted(),
             ..Work::default()
         };
+        let may_move = state.roles().any(|it| it.quota.movable);
         let mut spared = BTreeSet::new();
         if self.is_fair_round {
             let credits = preemption.lacking.credits();
@@ -76,7 +77,7 @@ impl Source for Input<'_> {
             work.credit = settled.map(|(role, it)| (role.clone(), it)).collect();
             work.pace = fair_share::pace(state, &view.capacity(), self.now);
             let moves = || fair_share::moves(state, &view.capacity(), self.now);
-            work.moves = state.roles().any(|it| it.quota.movable).then(moves);
+            work.moves = may_move.then(moves);
             let thrashing = preemption.past.thrashing(self.now).into_iter();
             work.apart = thrashing
                 .flat_map(|(by, from)| [(by, from), (from, by)])
@@ -93,6 +94,7 @@ impl Source for Input<'_> {
             for run in runs {
                 let mut task = self.running(run, seen);
                 task.is_lost = is_lost;
+                task.moves = may_move.then(|| movable_shape(state, run)).flatten();
                 task.is_fixed |= keeps_pods && task.is_pod;
                 task.ends = task.ends.filter(|_| !task.is_fixed);
                 task.is_settling |=
@@ -230,7 +232,7 @@ impl<'a> Input<'a> {
                 .then(|| self.now.after(LAUNCH_DELAY).since(run.launched)),
             has_idle_gpus: self.preemption.idle_gpus.is_overdue(run),
             is_pod: state.is_pod(&run.spec),
-            moves: movable_shape(state, run),
+            moves: None,
         }
     }
 
@@ -291,6 +293,7 @@ impl<'a> Input<'a> {
                 .live()
                 .map(|(_, it)| (it.framework, it.run.clone()))
                 .collect(),
+            age: self.now.since(ticket.opened),
             progress,
             claim,
             ..schedule::Ticket::new(rule_of(ticket), ticket.deadline)

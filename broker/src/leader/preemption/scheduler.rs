@@ -64,7 +64,7 @@ impl Preemption {
         let may_move = || state.roles().any(|it| it.quota.movable);
         let is_affordable =
             self.spending.visits < MAX_VISITS && self.spending.changes < MAX_CHANGES;
-        let plans = if is_fair_round && (!self.lacking.is_empty() || may_move()) {
+        let plans = if is_fair_round && (self.lacking.has_settled(self.rounds) || may_move()) {
             Plans::Always
         } else if !(is_due || is_affordable || self.is_evicting)
             || !self.is_contested(offers, state)
