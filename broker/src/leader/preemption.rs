@@ -148,7 +148,21 @@ impl Preemption {
     }
 }
 
-/// Cancels tickets whose node has room again, or whose victim does not end.
-pub(crate) fn cancel_pointless(state: &State, now: Timestamp) -> impl Iterator<Item = Command> {
-    overcommit::cancel_resolved(state).chain(overdue::cancel_waiting(state, now))
+/// Cancels tickets whose node has room again, whose victim does not end, or whose room cannot be
+/// offered. Their claims are then planned anew.
+pub(crate) fn cancel_pointless(
+    offers: &Offers,
+    state: &State,
+    now: Timestamp,
+) -> impl Iterator<Item = Command> {
+    let blocked = offers.blocked_earmarks().iter();
+    let blocked = blocked.map(|&ticket| Command::CancelTicket {
+        ticket,
+        keep: 0,
+        reason: "a limit or another role's reserve withholds its room".to_owned(),
+        actor: String::new(),
+    });
+    overcommit::cancel_resolved(state)
+        .chain(overdue::cancel_waiting(state, now))
+        .chain(blocked)
 }

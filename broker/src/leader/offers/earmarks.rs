@@ -19,6 +19,8 @@ pub(crate) struct Earmarks {
     offers: BTreeMap<(TicketId, AgentId), Earmarked>,
     /// Tickets that may have an earmark that is not offered yet.
     awake: BTreeSet<TicketId>,
+    /// Those of them that lack quota which no victim or offer will free.
+    blocked: Vec<TicketId>,
 }
 
 #[derive(Debug)]
@@ -73,8 +75,14 @@ impl Offers {
         declined
     }
 
+    /// The tickets whose earmarks a limit or reserve would withhold until they lapse.
+    pub(crate) fn blocked_earmarks(&self) -> &[TicketId] {
+        &self.earmarks.blocked
+    }
+
     /// Offers the tickets' earmarked resources to their claims.
     pub(crate) fn offer_earmarks(&mut self, cx: Context<'_>) {
+        self.earmarks.blocked.clear();
         for id in std::mem::take(&mut self.earmarks.awake) {
             let ticket = cx.state.ticket(id).filter(|ticket| !ticket.phase.is_over());
             if let Some((ticket, claimant)) =
@@ -105,6 +113,10 @@ impl Offers {
         if !parts.is_empty()
             && (exceeds_limit(role, &parts, cx) || self.uses_reserve(ticket, &parts, cx))
         {
+            let mut victims = cx.state.open_tickets().flat_map(Ticket::live);
+            if victims.next().is_none() && self.book.is_empty() {
+                self.earmarks.blocked.push(ticket.id);
+            }
             return self.wake_ticket(ticket.id);
         }
         self.released_ports.exchange(&mut parts, cx.state, |agent| {

@@ -63,7 +63,8 @@ impl LeaderTerm {
                 .conclude(schedule, (&mut self.offers, state, now.at), is_due);
         if commands.is_empty() {
             self.offer_earmarks(state, now);
-            commands.extend(preemption::cancel_pointless(state, now.at).filter(|_| is_due));
+            let pointless = preemption::cancel_pointless(&self.offers, state, now.at);
+            commands.extend(pointless.filter(|_| is_due));
         } else {
             // What the new tickets leave of the withheld offers is offered once they hold their room.
             self.offers.revisit(withheld.into_iter());
