@@ -164,18 +164,32 @@ impl<'a> Cluster<'a> {
     }
 
     /// An owned task may go if its role borrows as much elsewhere, and the claimant borrows nothing.
+    ///
+    /// Tasks that have yet to start make up for a running one only once its ticket is open, or in a plan that
+    /// displaces one of them. That one would otherwise start, allow the swap, and be preempted at once.
     pub(super) fn is_swap(&self, booking: usize, task: &Task<'_>) -> bool {
         let by = &self.bookings[booking];
-        // An open ticket outlasts the moment in which a task has ended and the next is only offered.
-        let has_run = self.is_under_way(task) && (by.ticket.is_none() || task.running().is_none());
+        let mut slots = self
+            .bookings
+            .iter()
+            .flat_map(|it| &it.slots)
+            .map(|it| &self.tasks[*it]);
+        let is_displaced = |slot: &Task<'_>| {
+            slot.fate == Fate::Dropped(Some(booking))
+                && self.ledger.is_within(slot.role, task.cover)
+        };
         self.ledger.roles[by.scope].borrows_nothing(&by.request.charge)
-            && self.keeps_guarantee(by, task, has_run)
+            && (self.keeps_guarantee(by, task, self.is_under_way(task))
+                || task.running().is_some()
+                    && self.keeps_guarantee(by, task, false)
+                    && (by.ticket.is_some() || slots.any(is_displaced)))
     }
 
-    /// Whether a task runs or has a ticket. Only running tasks make up for it, since others may never start.
+    /// Whether a task runs, or victims have been signalled for it. An offer, which may never start, is no
+    /// substitute for it.
     pub(super) fn is_under_way(&self, task: &Task<'_>) -> bool {
-        let mut booking = task.booking().into_iter();
-        task.running().is_some() || booking.any(|it| self.bookings[it].ticket.is_some())
+        let is_committed = |it: usize| self.bookings[it].progress == Progress::Committed;
+        task.running().is_some() || task.booking().is_some_and(is_committed)
     }
 
     /// An owned task gives up a kind that its role borrows, such as the CPUs of a task that is owned by
@@ -184,7 +198,10 @@ impl<'a> Cluster<'a> {
     fn yields(&self, by: &Booking<'_>, task: &Task<'_>, short: &Charge) -> bool {
         // Owners of different kinds can each have a right to the next one's room, in a circle. So a task
         // that has a ticket starts first, and the tickets do not replace each other without end.
-        if task.running().is_none() && self.is_under_way(task) {
+        if task
+            .booking()
+            .is_some_and(|it| self.bookings[it].ticket.is_some())
+        {
             return false;
         }
         let cover = &self.ledger.roles[task.cover];

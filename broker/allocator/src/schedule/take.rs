@@ -42,6 +42,8 @@ impl Cluster<'_> {
             self.end(&opening.victims, deadline, Some(booking));
         }
         swaps.extend(self.swaps_of(booking));
+        let mut swapped = opening.victims.clone();
+        swapped.retain(|it| is_owned(self, it) && !yields(self, it));
         if !self.find_quota(goal, &slot) {
             return false;
         }
@@ -53,7 +55,9 @@ impl Cluster<'_> {
             let (task, by) = (&self.tasks[*it], &self.bookings[booking]);
             !task.stays() && !self.keeps_guarantee(by, task, self.is_under_way(task))
         };
-        if swaps.iter().any(is_undone) {
+        // A swap may also have relied on displacing a slot that has turned out to be in nobody's way.
+        let is_groundless = |it: &usize| !self.tasks[*it].stays() && yields(self, it);
+        if swaps.iter().any(is_undone) || swapped.iter().any(is_groundless) {
             return false;
         }
         let victims = self.victims_since(start);
