@@ -16,6 +16,9 @@ use cluster::Cluster;
 /// Gang members that the naive planner places; its total time is extrapolated from these.
 const SAMPLE: u32 = 64;
 
+/// A plan's time is a difference, which noise can make zero. The ratio must stay finite.
+const SHORTEST_PLAN_MS: f64 = 0.001;
+
 /// `bench reclaim`.
 #[derive(Clone, Debug, Args)]
 pub struct Reclaim {
@@ -73,7 +76,7 @@ pub fn run(size: &Reclaim) -> Outcome<Figures> {
     figures.put("naive_sample_tasks", sampled);
     figures.put(
         "naive_over_plan",
-        decimal(naive_ms / plan_ms.max(f64::MIN_POSITIVE)),
+        decimal(naive_ms / plan_ms.max(SHORTEST_PLAN_MS)),
     );
     figures.put("once_a_round_ms", decimal(percentile(&mut setup, 50)));
     figures.put("units", cluster.tasks());
