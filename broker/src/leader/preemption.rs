@@ -149,7 +149,7 @@ impl Preemption {
 }
 
 /// Cancels tickets whose node has room again, whose victim does not end, or whose room cannot be
-/// offered. Their claims are then planned anew.
+/// offered. Their claims then get a new plan.
 pub(crate) fn cancel_pointless(
     offers: &Offers,
     state: &State,
