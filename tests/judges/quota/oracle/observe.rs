@@ -5,7 +5,7 @@ use mete_model::Span;
 use mete_model::quota::{Cause, TicketId};
 use mete_state::{Run, State, Ticket, VictimEnd};
 
-use super::model::{Amounts, World, all_kinds, index};
+use super::model::{Amounts, Job, World, all_kinds, index};
 
 /// A task of a job on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -144,6 +144,27 @@ impl Observation {
         let is_shared = |cover: usize| cover != scope && world.is_under(scope, cover);
         let marks = self.marks.iter().filter(|it| it.0 == task);
         marks.filter(|it| it.1.is_none_or(is_shared)).count()
+    }
+
+    /// Whether a node is tainted, and no waiting job may use it.
+    pub(super) fn is_shunned(&self, world: &World, node: usize) -> bool {
+        let (node, mut jobs) = (&world.nodes[node], world.jobs.iter().zip(&self.waiting));
+        let may_use = |job: &Job| job.tolerates && job.rack.is_none_or(|it| it == node.rack);
+        node.tainted && !jobs.any(|(job, waiting)| may_use(job) && *waiting > 0)
+    }
+
+    /// Such a node is capacity only as far as tasks use it.
+    pub(super) fn capacity(&self, world: &World) -> Amounts {
+        let (mut capacity, usage) = ([0; 3], Usage::of(world, &self.running()));
+        for (node, used) in usage.nodes.iter().enumerate() {
+            let counts = if self.is_shunned(world, node) {
+                used
+            } else {
+                &world.nodes[node].capacity
+            };
+            all_kinds().for_each(|kind| capacity[kind] += counts[kind]);
+        }
+        capacity
     }
 
     /// Every task that holds resources.

@@ -139,22 +139,6 @@ impl<'a> Query<'a> {
         for task in promised.chain(leaving).filter(|_| stage == Stage::Both) {
             occupied.lift(world, *task, world.jobs[number].role);
         }
-        // Free capacity on a tainted node counts only while a waiting job tolerates it.
-        let mut jobs = world.jobs.iter().zip(&observed.waiting);
-        let is_tolerated = jobs.any(|(job, waiting)| job.tolerates && *waiting > 0);
-        let mut capacity = [0; 3];
-        for (node, used) in world
-            .nodes
-            .iter()
-            .zip(&Usage::of(world, &observed.running()).nodes)
-        {
-            let counts = if node.tainted && !is_tolerated {
-                used
-            } else {
-                &node.capacity
-            };
-            all_kinds().for_each(|kind| capacity[kind] += counts[kind]);
-        }
         let members = observed
             .running()
             .into_iter()
@@ -168,7 +152,7 @@ impl<'a> Query<'a> {
             staying,
             occupied,
             charged,
-            capacity,
+            capacity: observed.capacity(world),
             spares_owners: false,
         }
     }
@@ -201,18 +185,24 @@ impl<'a> Query<'a> {
         let (world, before) = (self.world, &self.occupied);
         let after = before.with(world, tasks, victims);
         [0, 1, 2].map(|kind| {
-            let exceeds = |role, bound: u64| {
-                after.committed(world, role, kind) > bound.max(before.committed(world, role, kind))
+            let exceeds = |role, bound: u64, unusable: u64| {
+                after.committed(world, role, kind) + unusable
+                    > bound.max(before.committed(world, role, kind))
             };
             let is_limited = |role: usize| {
-                world.roles[role].limit[kind].is_some_and(|limit| exceeds(Some(role), limit))
+                world.roles[role].limit[kind].is_some_and(|limit| exceeds(Some(role), limit, 0))
             };
+            // What a victim frees on a shunned node is no capacity, so no reserve can be kept there.
+            let shunned = victims
+                .iter()
+                .filter(|it| self.observed.is_shunned(world, it.node));
+            let unusable = shunned.map(|it| world.jobs[it.job].task[kind]).sum();
             self.job.task[kind] > 0
                 && (tasks
                     .iter()
                     .any(|task| after.overfills(world, task.node, kind))
                     || world.path(self.job.role).any(is_limited)
-                    || exceeds(None, self.capacity[kind]))
+                    || exceeds(None, self.capacity[kind], unusable))
         })
     }
 

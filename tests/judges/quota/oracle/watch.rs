@@ -345,7 +345,12 @@ impl<'a> Watch<'a> {
         if self.world.jobs[job].min > 1 && members(observed) < members(&self.observed) {
             since = at;
         }
-        if self.has_given_way(job, observed, booked) {
+        // With less capacity the reserves can take further victims, and those are owed their grace too.
+        let [had, has] = [&self.observed, observed].map(|it| it.capacity(self.world));
+        let is_reserved = |kind: usize| self.world.roles.iter().any(|it| it.reserve[kind] > 0);
+        if self.has_given_way(job, observed, booked)
+            || all_kinds().any(|kind| has[kind] < had[kind] && is_reserved(kind))
+        {
             since = at;
         }
         let may_preempt = self.setbacks[job].1 < MAX_SETBACKS;
