@@ -340,6 +340,7 @@ impl<'a> Query<'a> {
         let after = self.charged.with(self.world, [], victims);
         let mut groups = victims.chunk_by(|one, other| one == other);
         self.leaves_gangs_whole(victims)
+            && self.leaves_swaps_whole(&after)
             && self.short(contest.tasks, victims) == [false; 3]
             && groups.all(|group| {
                 group.len() <= self.borrowed(group[0], contest.scope)
@@ -373,6 +374,23 @@ impl<'a> Query<'a> {
                     .lead(role, victim)
                     .is_none_or(|kind| after.used(world, role, kind) >= world.guarantee(role, kind))
             })
+    }
+
+    /// Whether the roles whose owned tasks other tickets end keep the borrowed ones that get those marks.
+    fn leaves_swaps_whole(&self, after: &Usage) -> bool {
+        let (world, marks) = (self.world, &self.observed.marks);
+        marks.iter().all(|(task, cover)| {
+            let staying = self.staying.iter().filter(|it| *it == task).count();
+            let owned = marks.iter().filter(|it| it.0 == *task && it.1.is_some());
+            let is_swapped = owned.count() > staying && !self.observed.stopping.contains(task);
+            let cover = cover.filter(|it| is_swapped && !world.is_under(self.job.role, *it));
+            cover.is_none_or(|role| {
+                world.lead(role, &world.jobs[task.job]).is_none_or(|kind| {
+                    let before = self.charged.used(world, role, kind);
+                    after.used(world, role, kind) >= before.min(world.guarantee(role, kind))
+                })
+            })
+        })
     }
 
     /// Whether each job keeps its minimum, or no task.
