@@ -80,7 +80,18 @@ impl<'a> Opening<'a> {
         let victims: Vec<Task> = [notice.victims.as_slice(), &notice.preempted].concat();
         let newer = observed.notices.iter().filter(|it| it.id > notice.id);
         let newer = newer.flat_map(|it| &it.victims);
-        let after = Usage::of(world, observed.staying.iter().chain(newer));
+        // A role whose ticket has given way still has its other slots. Stability comes before safety: if
+        // those did not count, its task would start, allow the swap, and be preempted at once.
+        let has_given_way = |it: &&Notice| {
+            let mut gone = earlier
+                .notices
+                .iter()
+                .filter(|old| observed.notices.iter().all(|it| it.id != old.id));
+            it.job != notice.job && gone.any(|old| old.job == it.job)
+        };
+        let arriving = observed.notices.iter().filter(has_given_way);
+        let arriving = arriving.flat_map(|it| &it.slots);
+        let after = Usage::of(world, observed.staying.iter().chain(newer).chain(arriving));
         // A role that replaces its own tasks gives nothing up.
         let older = observed.notices.iter().filter(|it| it.id < notice.id);
         let replaced = older.flat_map(|other| {
