@@ -266,9 +266,9 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// Whether a higher band has taken a job's slot on some node: one of its own role, or of a role to
-    /// which the task would be borrowed. Stability comes before
-    /// return: the task would have been preempted at once, and then waited for another grace.
+    /// Whether a job's slot on some node has gone to a higher band of its own role, or to a higher band or
+    /// an owner to whom the task would be borrowed. Stability comes before return: the task would have
+    /// been preempted at once, and then waited for another grace.
     /// `booked` has the slots of the new tickets, which may have closed already.
     fn has_given_way(&self, job: usize, observed: &Observation, booked: &[Task]) -> bool {
         let held = |observed: &Observation, job: usize, node: usize| {
@@ -281,9 +281,11 @@ impl<'a> Watch<'a> {
         let change = |job, node| held(observed, job, node).cmp(&held(&self.observed, job, node));
         let jobs = &self.world.jobs;
         let outranks = |it: &usize| {
-            let mut protectors = self.world.branch(jobs[job].role, jobs[*it].role);
-            jobs[*it].band > jobs[job].band
-                && protectors.all(|role| self.world.lead(role, &jobs[job]).is_none())
+            let (world, own, other) = (self.world, &jobs[job], &jobs[*it]);
+            let mut protectors = world.branch(own.role, other.role);
+            let mut owners = world.branch(other.role, own.role);
+            (other.band > own.band || owners.any(|role| world.lead(role, other).is_some()))
+                && protectors.all(|role| world.lead(role, own).is_none())
         };
         // It may have got the slot back since, by a new ticket.
         let is_renewed = |slot: &Task| {
@@ -295,12 +297,24 @@ impl<'a> Watch<'a> {
             booked.contains(slot)
                 && old.any(|old| observed.notices.iter().all(|it| it.id != old.id))
         };
+        // Under a shared limit, the other job may have taken the slot's quota to another node.
+        let shares_limit = |other: usize| {
+            let mut path = self.world.path(jobs[job].role);
+            path.any(|role| {
+                self.world.is_under(jobs[other].role, role)
+                    && self.world.roles[role].limit != [None; 3]
+            })
+        };
         let mut slots = self.observed.notices.iter().flat_map(|it| &it.slots);
         slots.any(|slot| {
             slot.job == job
                 && (change(job, slot.node).is_lt() || is_renewed(slot))
                 && (0..jobs.len()).filter(outranks).any(|it| {
-                    change(it, slot.node).is_gt() || booked.contains(&Task { job: it, ..*slot })
+                    let nodes = 0..self.world.nodes.len();
+                    let mut nodes = nodes.filter(|node| *node == slot.node || shares_limit(it));
+                    nodes.any(|node| {
+                        change(it, node).is_gt() || booked.contains(&Task { job: it, node })
+                    })
                 })
         })
     }
