@@ -102,7 +102,7 @@ impl<'a> Allocation<'a> {
     }
 
     /// Whether the limits, reserves and licences that concern one of its tasks hold.
-    fn is_within_bounds(&self, task: &Task) -> bool {
+    pub(super) fn is_within_bounds(&self, task: &Task) -> bool {
         task.charge.iter().all(|(kind, _)| {
             let fits = |role, max: u64| self.used(role, kind) + self.reserved(role, kind) <= max;
             let is_pooled = matches!(kind, Kind::Counted(_)) || self.reserved(None, kind) > 0;

@@ -79,10 +79,14 @@ fn due_tasks(frame: &Frame, owner: &RolePath, submitted: Span) -> Option<Tasks> 
                     && it.job.work.claim.terms.band < job.work.claim.terms.band
             })
     };
+    let all = Allocation::after(frame, |it| {
+        it.is_for_guarantee() && !it.job.role().is_within(owner) || overtakes(&it.job)
+    });
+    let mut leaving = frame.running.clone();
+    leaving.retain(|it| it.job.role().is_within(owner) && !all.tasks.contains(it));
     let search = Search {
-        all: Allocation::after(frame, |it| {
-            it.is_for_guarantee() && !it.job.role().is_within(owner) || overtakes(&it.job)
-        }),
+        all,
+        leaving,
         owner,
         queue,
     };
@@ -106,6 +110,8 @@ fn is_borrowed_gang(frame: &Frame, job: &Job, owner: &RolePath) -> bool {
 
 struct Search<'a> {
     all: Allocation<'a>,
+    /// The owner's tasks that those tickets end. It may not end them sooner, so they still use its limits.
+    leaving: Tasks,
     owner: &'a RolePath,
     queue: Vec<&'a Waiting>,
 }
@@ -120,7 +126,9 @@ impl Search<'_> {
         let mut all = self.all.without(victims);
         let started = self.queue.iter().flat_map(|waiting| {
             all.start(&waiting.job, waiting.tasks, &|all, task| {
+                let with_all = || all.with(&self.leaving).with(std::slice::from_ref(task));
                 all.is_entitled(self.owner, task)
+                    && (self.leaving.is_empty() || with_all().is_within_bounds(task))
             })
         });
         started.collect()
