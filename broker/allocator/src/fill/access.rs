@@ -221,9 +221,12 @@ impl<'a> Fill<'a> {
         };
         let mut shortfall = GangShortfall::ONE;
         for step in self.steps(claim, task.0) {
-            let (mut access, mut max_tasks) = (self.access((index, head), step), request.max_tasks);
+            let mut tries = vec![(self.access((index, head), step), request.max_tasks)];
             for attempt in 0..MAX_ATTEMPTS {
-                let request = PlacementRequest {
+                let Some((access, max_tasks)) = tries.pop() else {
+                    break;
+                };
+                let narrowed = PlacementRequest {
                     exclusions: Exclusions {
                         access: access.as_ref(),
                         ..request.exclusions
@@ -231,7 +234,7 @@ impl<'a> Fill<'a> {
                     max_tasks,
                     ..*request
                 };
-                let chosen = match place::choose(&mut self.scratch, &request) {
+                let chosen = match place::choose(&mut self.scratch, &narrowed) {
                     Ok(chosen) if self.displaces_reserves((claim, task), &chosen) => {
                         return Ok(chosen);
                     }
@@ -240,20 +243,24 @@ impl<'a> Fill<'a> {
                         if attempt == 0 {
                             shortfall = found;
                         }
-                        break;
+                        continue;
                     }
                 };
                 // The reserves may still give way to fewer tasks, or on other agents.
                 if max_tasks > request.min_tasks.max(1) {
-                    max_tasks = request.min_tasks.max(1);
-                } else if let Some((table, access)) = self.role_table.as_ref().zip(access.as_mut())
-                {
+                    tries.push((access, request.min_tasks.max(1)));
+                } else if let Some((table, access)) = self.role_table.as_ref().zip(access) {
+                    // An agent with a reserve is relieved first, then one to which that could move.
                     let room = table.tasks_beside_reserves(self.view, task);
-                    let blocked = chosen.iter().find_map(|(found, tasks)| {
-                        let agent = found.entry.agent;
-                        (room.get(&agent)? < tasks).then_some((agent, tasks.saturating_sub(1)))
-                    });
-                    access.beside_reserves.extend(blocked);
+                    let mut used = Vec::from_iter(chosen.iter().map(|it| (it.0.entry.agent, it.1)));
+                    used.sort_by_key(|(agent, tasks)| room.get(agent).is_none_or(|it| it >= tasks));
+                    for (agent, tasks) in used.into_iter().take(MAX_ATTEMPTS).rev() {
+                        let mut access = access.clone();
+                        access
+                            .beside_reserves
+                            .insert(agent, tasks.saturating_sub(1));
+                        tries.push((Some(access), max_tasks));
+                    }
                 }
             }
         }
