@@ -21,10 +21,21 @@ impl Reserves {
             return Vec::new();
         }
         let mut held = tree.held.clone();
+        let mut earmarked = Amounts::new();
         for (row, kind, amount) in tree.cells(view, &view.promised.earmarked) {
             held.add(row, kind, amount);
+            if tree.parent(row).is_none() {
+                add(&mut earmarked, kind, amount);
+            }
         }
         let mut all = vec![Self::with_usage(tree, &held)];
+        // An earmark counts against no limit, so there it does not fill a reserve.
+        if !earmarked.is_empty() {
+            all.push(Self {
+                earmarked,
+                ..Self::with_usage(tree, &tree.held)
+            });
+        }
         let changes = [
             (&view.promised.leaving, u64::saturating_sub as fn(_, _) -> _),
             (&view.promised.arriving, u64::saturating_add),
@@ -44,6 +55,7 @@ impl Reserves {
             unused: rows.clone(),
             idle: rows,
             total: Amounts::new(),
+            earmarked: Amounts::new(),
         };
         for row in tree.rows().rev() {
             for kind in 0..tree.kinds {
@@ -107,6 +119,7 @@ impl Reserves {
             let left = (tree.limit(row, kind)).saturating_sub(tree.held.get(row, kind));
             available = available.min(after_reserves(left, self.idle.get(row, kind), own));
         }
+        let free = free.saturating_add(amount(&self.earmarked, kind));
         Some(available.min(after_reserves(free, total, own)))
     }
 }

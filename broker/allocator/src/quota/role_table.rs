@@ -122,6 +122,8 @@ pub(super) struct Reserves {
     pub(super) idle: Rows,
     /// The sum of `unused` over all roles.
     pub(super) total: Amounts,
+    /// The earmarks that count as free room, if the reserves are taken without them.
+    pub(super) earmarked: Amounts,
 }
 
 /// The part of a row's reserve on one agent.

@@ -123,7 +123,7 @@ impl<'a> Reserves<'a> {
         let victims = victims
             .into_iter()
             .filter_map(|(of, id)| state.run(of, id).or_else(|| state.past_run(of, id)));
-        for run in victims.filter(|it| it.phase.is_terminal() && it.launched <= at) {
+        for run in victims.filter(|it| it.launched <= at && it.ended > Some(at)) {
             usage.change(&run.role, &Charge::of(&run.resources), Charge::add);
         }
         for run in state
