@@ -40,10 +40,10 @@ pub(super) fn fault(
     // The notice may also be that of a ticket which has opened since the last observation.
     let is_new =
         |it: &&Notice| it.id != notice.id && states[0].notices.iter().all(|old| old.id != it.id);
-    // It has passed the victim on, so it is now seen with no victim or with others of that job.
+    // It has passed the victim on, so it is now seen with no victim, with others of that job, or as sparing it.
     let is_source = |it: &&Notice| {
         let has_job = |task: &Task| it.victims.iter().any(|it| it.job == task.job);
-        it.victims.is_empty() || victims().any(has_job)
+        it.victims.is_empty() || victims().any(|task| has_job(task) || it.spared.contains(task))
     };
     let graces = (peers.iter().filter(is_new).filter(is_source)).map(|it| it.grace);
     let shortest = graces.fold(world.roles[world.jobs[notice.job].role].grace, Ord::min);
@@ -80,17 +80,19 @@ impl<'a> Opening<'a> {
         let victims: Vec<Task> = [notice.victims.as_slice(), &notice.preempted].concat();
         let newer = observed.notices.iter().filter(|it| it.id > notice.id);
         let newer = newer.flat_map(|it| &it.victims);
-        // A role whose ticket has given way still has its other slots. Stability comes before safety: if
-        // those did not count, its task would start, allow the swap, and be preempted at once.
-        let has_given_way = |it: &&Notice| {
-            let mut gone = earlier
-                .notices
-                .iter()
-                .filter(|old| observed.notices.iter().all(|it| it.id != old.id));
-            it.job != notice.job && gone.any(|old| old.job == it.job)
+        // The plan may have displaced a waiting task of a role, whose other slots then count. Stability
+        // comes before safety: that task would have started, allowed the swap, and been preempted at once.
+        let slots = || observed.notices.iter().flat_map(|it| &it.slots);
+        let has_waiting = |role: usize| {
+            let mut jobs = (0..world.jobs.len()).filter(|it| world.jobs[*it].role == role);
+            jobs.any(|job| {
+                observed.waiting[job] as usize > slots().filter(|it| it.job == job).count()
+            })
         };
-        let arriving = observed.notices.iter().filter(has_given_way);
-        let arriving = arriving.flat_map(|it| &it.slots);
+        let arriving = slots().filter(|slot| {
+            let role = world.jobs[slot.job].role;
+            role != job.role && has_waiting(role)
+        });
         let after = Usage::of(world, observed.staying.iter().chain(newer).chain(arriving));
         // A role that replaces its own tasks gives nothing up.
         let older = observed.notices.iter().filter(|it| it.id < notice.id);

@@ -27,6 +27,8 @@ pub(super) struct Notice {
     pub(super) victims: Vec<Task>,
     /// The victims that it has ended.
     pub(super) preempted: Vec<Task>,
+    /// The running tasks that it no longer needs.
+    pub(super) spared: Vec<Task>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -79,6 +81,8 @@ pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
         });
         own.filter_map(|run| task(state, run)).collect()
     };
+    let spared = ticket.victims().filter(|it| it.1.end == VictimEnd::Spared);
+    let spared = spared.filter_map(|(_, it)| task(state, state.run(it.framework, &it.run)?));
     let mut slots = Vec::new();
     for placement in &ticket.places {
         let node = index(&state.agent(placement.agent)?.node_name);
@@ -92,6 +96,7 @@ pub(super) fn notice(state: &State, ticket: &Ticket) -> Option<Notice> {
         slots,
         victims: victims(|end| end == VictimEnd::Live),
         preempted: victims(VictimEnd::is_reclaimed),
+        spared: spared.collect(),
     })
 }
 
