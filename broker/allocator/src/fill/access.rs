@@ -17,7 +17,7 @@ use crate::view::ClaimView;
 const MAX_LISTED_NODES: usize = 64;
 
 /// Placements of one gang or spread that may try to move the reserves.
-const MAX_ATTEMPTS: usize = 6;
+const MAX_ATTEMPTS: usize = 24;
 
 #[derive(Clone, Copy, Debug)]
 struct Step<'a> {
