@@ -212,6 +212,13 @@ pub(super) struct Booking<'a> {
     pub(super) slots: Vec<usize>,
 }
 
+impl Booking<'_> {
+    /// Whether it invokes a guarantee.
+    pub(super) fn is_owner(&self) -> bool {
+        matches!(self.rule, Rule::Guarantee | Rule::Swap)
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Edit {
     Added,
@@ -451,6 +458,38 @@ impl<'a> Cluster<'a> {
             self.roll_back(start);
         }
         has_succeeded
+    }
+
+    /// Reads the ledger as it will be at a time. Otherwise it shows the end of all tickets, and would let a
+    /// slot count on a victim with a later deadline.
+    pub(super) fn as_of<T>(&mut self, at: Timestamp, read: impl FnOnce(&Self) -> T) -> T {
+        let is_later = |it: &Booking<'_>| it.deadline > at && !it.slots.is_empty();
+        if !self.bookings.iter().any(is_later) {
+            return read(self);
+        }
+        let (start, mut held) = (self.checkpoint(), Charge::default());
+        // The slots come last, and are visited while the victims still end.
+        for index in (0..self.tasks.len()).rev() {
+            let task = &self.tasks[index];
+            if task.ends_for().is_some() && task.is_in_way(at) {
+                self.set_fate(index, Fate::Stays);
+            } else if task.stays() && task.booking().is_some() && task.starts > at {
+                // The idle room that it holds meanwhile serves no other role's reserve.
+                let mut beside = self.nodes[task.node].tasks.iter();
+                let fills = |it: usize| self.ledger.roles[it].has_idle_reserve_for(&task.charge);
+                if !self.ledger.path(task.role).any(fills)
+                    && beside.all(|it| self.tasks[*it].ends_for().is_none())
+                {
+                    held.add(&task.charge);
+                }
+                self.set_fate(index, Fate::Dropped(None));
+            }
+        }
+        self.ledger.change_capacity(&held, false);
+        let result = read(self);
+        self.ledger.change_capacity(&held, true);
+        self.roll_back(start);
+        result
     }
 
     /// The tasks that have been ended or dropped since a checkpoint.

@@ -163,7 +163,11 @@ impl<'a> Cluster<'a> {
                 let unit = cluster.ending_with(index);
                 (is_settled || cluster.may_take_all(booking, &unit)) && {
                     cluster.end(&unit, deadline, Some(booking));
-                    is_settled || cluster.is_lawful(booking, &unit, &short)
+                    // A victim was chosen for what its own node or a limit lacked, not for all kinds.
+                    let mut kinds = short
+                        .iter()
+                        .map(|(kind, it)| Charge::from_iter([(kind.clone(), it)]));
+                    is_settled || kinds.any(|it| cluster.is_lawful(booking, &unit, &it))
                 }
             });
             is_swap |= is_taken && is_owned && self.bookings[booking].rule == Rule::Swap;
@@ -193,9 +197,7 @@ impl<'a> Cluster<'a> {
                 self.add(slot);
             }
         }
-        if self.bookings[booking].gang.is_some() {
-            self.mark_unstarted(self.slots(booking).collect());
-        }
+        self.mark_slots(booking, usize::MAX);
         let by = &self.bookings[booking];
         let ends_anything = || {
             self.victims_since(start)
@@ -228,23 +230,13 @@ impl<'a> Cluster<'a> {
             short.add(&missing(need, &room));
             all.add(need);
         }
-        let roles = self
-            .ledger
-            .path(by.request.role)
-            .map(|it| &self.ledger.roles[it]);
-        for role in roles {
-            let limits = role.limit.iter().filter(|(kind, _)| all.get(kind) > 0);
-            let over = limits.map(|(kind, limit)| {
-                (
-                    kind.clone(),
-                    role.used
-                        .get(kind)
-                        .saturating_add(all.get(kind))
-                        .saturating_sub(*limit),
-                )
-            });
-            short.add(&over.collect());
-        }
+        let over = all.iter().filter_map(|need| {
+            let (_, excess) = self
+                .ledger
+                .exceeded_by(by.request.role, need, Bounds::All)?;
+            Some((need.0.clone(), excess))
+        });
+        short.add(&over.collect());
         // The unanswered offers are not entered yet, and the idle room may be theirs.
         needs.retain(|_, _| short.is_zero());
         for (node, mut need) in needs {

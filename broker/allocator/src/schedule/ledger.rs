@@ -244,11 +244,6 @@ impl<'a> Ledger<'a> {
         self.has_reserves() || self.path(role).any(|it| !self.roles[it].limit.is_empty())
     }
 
-    /// Whether a row or an ancestor has a reserve.
-    pub(super) fn is_reserving(&self, role: usize) -> bool {
-        self.path(role).any(|it| !self.roles[it].reserve.is_zero())
-    }
-
     /// The unused reserves of a row's descendants.
     pub(super) fn idle_reserves(&self, top: usize, kind: &Kind) -> u64 {
         let children = self.reserving.iter().copied();

@@ -59,9 +59,40 @@ impl Cluster<'_> {
         tasks.iter().for_each(|it| self.set_cover(*it, ROOT));
         for mut unit in self.units(tasks) {
             let path: Vec<usize> = self.ledger.path(unit.role).collect();
-            if let Some(role) = path.into_iter().find(|it| self.takes(*it, &unit)) {
+            if let Some(role) = path
+                .into_iter()
+                .find(|it| self.takes(*it, &unit) || self.outranks(*it, &unit))
+            {
                 self.cover(&mut unit, role);
             }
+        }
+    }
+
+    /// Whether a unit will take what is left of a guarantee, and the rest from its role's lower bands.
+    /// Those could otherwise reclaim for that room, and start as borrowers.
+    fn outranks(&self, role: usize, unit: &Unit) -> bool {
+        let owner = &self.ledger.roles[role];
+        unit.band > Band::Spill
+            && owner.fits_in_part(&unit.charge)
+            && self.has_minimum(role, unit)
+            && {
+                let mut weight = unit.weight.clone();
+                let lower = self.tasks.iter().filter(|it| {
+                    it.stays() && (it.role, it.cover) == (unit.role, role) && it.band < unit.band
+                });
+                lower.for_each(|it| weight.subtract(it.weight()));
+                owner.fits(&unit.charge, &weight)
+            }
+    }
+
+    /// Marks the last slots of a booking, if they depend on more than what is left of a guarantee.
+    pub(super) fn mark_slots(&mut self, booking: usize, count: usize) {
+        let by = &self.bookings[booking];
+        if by.gang.is_some() {
+            self.mark_unstarted(self.slots(booking).collect());
+        } else if by.rule == Rule::Band {
+            let mut slots = Vec::from_iter(self.slots(booking));
+            self.mark_unstarted(slots.split_off(slots.len().saturating_sub(count)));
         }
     }
 

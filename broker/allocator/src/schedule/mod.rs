@@ -75,7 +75,7 @@ pub fn schedule(
     let outcome = Stages::new(&mut cluster, &round, caps, source).run();
     cluster.spare();
 
-    let tickets = cluster.tickets();
+    let tickets = cluster.tickets(&round);
     let withheld = cluster.withhold_displaced(&mut round);
     outcome.explain(&mut round, &cluster, &tickets);
     Schedule {

@@ -68,8 +68,8 @@ impl<'a> Cluster<'a> {
             let market = market.get_or_insert_with(|| Market::of(&self.open_nodes(&request)));
             self.fill(goal, count, market, &[])
         };
-        if is_placed && self.bookings[goal.booking].gang.is_some() {
-            self.mark_unstarted(self.slots(goal.booking).collect());
+        if is_placed {
+            self.mark_slots(goal.booking, count as usize);
         }
         is_placed
     }

@@ -157,14 +157,21 @@ impl<'a> Cluster<'a> {
             };
             match task.origin {
                 Origin::Offer | Origin::Placement(_) => displaced,
-                // A ticket that gives way loses its deadline. One that a nearer role covers would in turn
-                // displace one that a farther role does, so the latter goes first.
-                Origin::Slot(_) => Price {
-                    severity: (self.standing(task, scope), Some(task.band), false),
+                // A ticket that gives way loses its deadline, so an owner's goes after the running tasks
+                // that an ancestor covers. One that a nearer role covers would in turn displace one
+                // that a farther role does, so the latter goes first.
+                Origin::Slot(booking) => Price {
+                    severity: match (self.standing(task, scope), &self.bookings[booking]) {
+                        (Standing::Shared, by) if by.is_owner() && by.ticket.is_some() => {
+                            (Standing::Shared, Some(Band::Production), true)
+                        }
+                        (standing, _) => (standing, Some(task.band), false),
+                    },
                     age: self.ledger.path(task.cover).count() as u64,
                     ..displaced
                 },
                 Origin::Running(it) if it.is_stopping || it.notice.is_some() => Price {
+                    age: self.standing(task, scope) as u64,
                     serial,
                     ..Price::default()
                 },

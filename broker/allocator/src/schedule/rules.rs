@@ -61,7 +61,7 @@ impl<'a> Cluster<'a> {
     fn can_give_way(&self, booking: usize, task: &Task<'_>) -> bool {
         match task.origin {
             Origin::Running(it) => {
-                let is_owner = matches!(self.bookings[booking].rule, Rule::Guarantee | Rule::Swap);
+                let is_owner = self.bookings[booking].is_owner();
                 !(it.no_reclaim && (!is_owner || self.has_promise(task))
                     || it.is_fixed
                     || it.is_exempt
@@ -91,14 +91,14 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// The victims of a displaced slot pass to the booking that takes its room or its quota, so they
-    /// must be borrowed from that booking. Any task that is no victim of `other` passes this test.
+    /// The victims of a displaced slot pass to the booking that takes its room or its quota, so it
+    /// must be allowed to end them without a swap. Any task that is no victim of `other` passes this test.
     pub(super) fn may_inherit(&self, booking: usize, other: usize, index: usize) -> bool {
-        let victim = &self.tasks[index];
+        let (by, victim) = (&self.bookings[booking], &self.tasks[index]);
         victim.ends_for() != Some(other)
             || victim.running().is_some_and(|it| it.is_stopping)
             || self.may_take(booking, index)
-                && self.standing(victim, self.bookings[booking].scope) != Standing::Owned
+                && (by.rule != Rule::Swap || self.standing(victim, by.scope) != Standing::Owned)
     }
 
     /// Whether a `no_reclaim` task still has the guarantee on which it started. Where no role owns
@@ -225,7 +225,10 @@ impl<'a> Cluster<'a> {
         };
         let claim_owns = |kind: &Kind| {
             let need = by.request.charge.get(kind);
-            need > 0 && scope.counted.get(kind).saturating_add(need) <= scope.guarantee.get(kind)
+            let reserved = self.ledger.reserved_beside(by.request.role, by.scope, kind);
+            let idle = reserved.min(self.ledger.idle_reserves(by.scope, kind));
+            let used = scope.counted.get(kind).saturating_add(idle);
+            need > 0 && used.saturating_add(need) <= scope.guarantee.get(kind)
         };
         let total = self.view.agent(self.nodes[task.node].agent);
         let total = total.map(|it| Charge::of(&it.total)).unwrap_or_default();

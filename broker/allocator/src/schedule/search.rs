@@ -69,7 +69,7 @@ impl Goal {
 struct Search {
     goal: Goal,
     node: usize,
-    /// What the node lacks before any victim ends.
+    /// What the node lacks before any running victim ends.
     short: Charge,
     /// Each with what it holds that is of use, and its price before any other ends.
     candidates: Vec<(usize, Charge, Price)>,
@@ -208,6 +208,13 @@ impl<'a> Cluster<'a> {
         // If no amount is missing, only names or layout are wrong, and any kind may be to blame.
         let short = Some(missing(&by.request.charge, &of_use(&room))).filter(|it| !it.is_zero());
         let short = short.unwrap_or_else(|| by.request.charge.clone());
+        // No running task gives up a kind that is short only because of one that has not started.
+        let mut contested = short.clone();
+        for task in candidates.iter().map(|it| &self.tasks[*it]) {
+            if task.running().is_none() {
+                contested.subtract(&of_use(&task.resources));
+            }
+        }
         let mut candidates: Vec<_> = candidates
             .into_iter()
             .map(|it| {
@@ -232,7 +239,11 @@ impl<'a> Cluster<'a> {
         let mut search = Search {
             goal,
             node,
-            short,
+            short: if contested.is_zero() {
+                short
+            } else {
+                contested
+            },
             steps: candidates.len().saturating_add(EXTRA_STEPS),
             least: least.price,
             candidates,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::Timestamp;
 
 use super::cluster::{Cluster, Fate, Task};
-use super::input::{Progress, Rule};
+use super::input::Progress;
 use super::ledger::{Bounds, ROOT, share};
 use super::search::{Goal, Victims};
 use crate::view::free::Free;
@@ -108,19 +108,25 @@ impl Cluster<'_> {
         std::iter::once(index).chain(others).take(needed).collect()
     }
 
-    fn slots_on(&self, node: usize) -> impl Iterator<Item = usize> {
+    pub(super) fn slots_on(&self, node: usize) -> impl Iterator<Item = usize> {
         let tasks = self.nodes[node].tasks.iter().copied();
         tasks.filter(|it| self.tasks[*it].stays() && self.tasks[*it].booking().is_some())
     }
 
-    /// Lets victims stay. Returns whether that leaves their gang, if any, able to run.
+    /// Lets victims stay. Returns whether their gang, if any, can run, and their claim has not found other room.
     fn revive(&mut self, unit: &[usize]) -> bool {
         unit.iter().for_each(|it| self.set_fate(*it, Fate::Stays));
-        let gang = unit.first().and_then(|it| self.tasks[*it].gang);
-        gang.map(|it| &self.gangs[it]).is_none_or(|gang| {
-            let staying = gang.members.iter().filter(|it| self.tasks[**it].stays());
-            staying.count() >= gang.min.min(gang.members.len())
-        })
+        let first = unit.first().map(|it| &self.tasks[*it]);
+        let is_wanted = first.and_then(|it| it.claim).is_none_or(|key| {
+            let claim = self.view.claim(key.0, key.1);
+            claim.is_some_and(|it| self.served(key) <= it.remaining)
+        });
+        let gang = first.and_then(|it| it.gang);
+        is_wanted
+            && gang.map(|it| &self.gangs[it]).is_none_or(|gang| {
+                let staying = gang.members.iter().filter(|it| self.tasks[**it].stays());
+                staying.count() >= gang.min.min(gang.members.len())
+            })
     }
 
     /// Whether all slots have their room and their quota, although these tasks stay.
@@ -130,26 +136,10 @@ impl Cluster<'_> {
         })
     }
 
-    /// Whether the slots that start when a spared task would have left have their quota by then. The
-    /// ledger knows no times, and would let them count on a victim with a later deadline.
+    /// Whether the slots that start when a spared task would have left have their quota by then.
     fn has_quota_by(&mut self, at: Option<Timestamp>, spared: usize) -> bool {
-        let task = &self.tasks[spared];
-        let is_noticed = task.running().is_some_and(|it| it.notice.is_some());
-        let Some(at) = at.filter(|_| is_noticed && self.ledger.is_bounded(task.role)) else {
-            return true;
-        };
-        let start = self.checkpoint();
-        for index in 0..self.tasks.len() {
-            let task = &self.tasks[index];
-            if task.ends_for().is_some() && task.is_in_way(at) {
-                self.set_fate(index, Fate::Stays);
-            } else if task.stays() && task.booking().is_some() && task.starts > at {
-                self.set_fate(index, Fate::Dropped(None));
-            }
-        }
-        let has_quota = self.has_quota_beside(&self.tasks[spared]);
-        self.roll_back(start);
-        has_quota
+        at.filter(|_| self.ledger.is_bounded(self.tasks[spared].role))
+            .is_none_or(|at| self.as_of(at, |it| it.has_quota_beside(&it.tasks[spared])))
     }
 
     fn has_quota_beside(&self, task: &Task<'_>) -> bool {
@@ -157,22 +147,28 @@ impl Cluster<'_> {
         overruns.all(|(top, kind)| self.ledger.roles[top].promised.get(kind) == 0)
     }
 
-    /// Whether an owner's slot has got the part of a guarantee that a task would keep.
+    /// Whether an owner's slot has got a part of a guarantee that a task would keep, or that would pass
+    /// to it from an owned victim.
     fn disowns_slot(&self, task: &Task<'_>) -> bool {
-        let is_owner = |it: &usize| matches!(self.bookings[*it].rule, Rule::Guarantee | Rule::Swap);
-        let slots = || {
-            (0..self.bookings.len())
-                .filter(is_owner)
+        let slots = |cover: usize| {
+            let owners = (0..self.bookings.len()).filter(|it| self.bookings[*it].is_owner());
+            let slots = owners
                 .flat_map(|it| self.slots(it))
+                .map(|it| &self.tasks[it]);
+            slots.filter(move |it| it.cover == cover)
         };
-        let mut covers = self.ledger.path(task.cover).filter(|it| *it != ROOT);
+        let mut covers = self.ledger.path(task.role).filter(|it| *it != ROOT);
         covers.any(|cover| {
             let is_excess =
                 |it: &Task<'_>| self.ledger.covers_too_much(cover, (it.role, &it.charge));
-            is_excess(task)
-                && slots()
-                    .map(|it| &self.tasks[it])
-                    .any(|it| it.cover == cover && is_excess(it))
+            if self.ledger.is_within(task.cover, cover) {
+                return is_excess(task) && slots(cover).any(is_excess);
+            }
+            let is_leaving = |it: &Task<'_>| it.cover == cover && it.ends_for().is_some();
+            task.running().is_some()
+                && !self.ledger.roles[cover].fits(&task.charge, task.weight())
+                && slots(cover).any(|it| it.size >= task.size)
+                && self.tasks.iter().any(is_leaving)
         })
     }
 

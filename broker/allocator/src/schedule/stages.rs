@@ -375,6 +375,12 @@ impl<'s, 'a> Stages<'s, 'a> {
         {
             let coveted = self.coveted_node(booking, start);
             if coveted.is_none() && self.pay(booking, start) {
+                // A higher band may undo a displacement, and must do so before a ticket is cancelled.
+                // Otherwise it waits for the next plan, when the needless victims have been spared.
+                let mut victims = self.cluster.victims_since(start).into_iter();
+                if victims.any(|it| self.cluster.tasks[it].booking().is_some()) {
+                    self.lowest_band = self.lowest_band.min(Some(request.claim.terms.band));
+                }
                 return true;
             }
             self.cluster.roll_back(start);
@@ -392,7 +398,7 @@ impl<'s, 'a> Stages<'s, 'a> {
     /// own task is then borrowed, the room goes to that owner and the victim has ended in vain.
     fn coveted_node(&mut self, booking: usize, start: Checkpoint) -> Option<usize> {
         let cluster = &mut *self.cluster;
-        if matches!(cluster.bookings[booking].rule, Rule::Guarantee | Rule::Swap) {
+        if cluster.bookings[booking].is_owner() {
             return None;
         }
         let (victims, slots): (_, Vec<usize>) = (

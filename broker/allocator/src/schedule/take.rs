@@ -49,6 +49,9 @@ impl Cluster<'_> {
         }
         self.add(slot);
         self.reprieve(&self.victims_since(start));
+        if !self.may_inherit_all(booking, &self.victims_since(start)) {
+            return false;
+        }
 
         // Borrowed victims must not take what has made up for a swap.
         let is_undone = |it: &usize| {
@@ -68,6 +71,19 @@ impl Cluster<'_> {
             self.promote();
         }
         true
+    }
+
+    /// Spares the victims of the bookings that have lost their last slot to this one, unless it may end
+    /// them itself. Returns whether its own slots can do without them.
+    fn may_inherit_all(&mut self, booking: usize, displaced: &[usize]) -> bool {
+        let others = displaced.iter().filter_map(|it| self.tasks[*it].booking());
+        let others = BTreeSet::from_iter(others.filter(|it| self.slots(*it).next().is_none()));
+        others.into_iter().all(|other| {
+            let mut victims = Vec::from_iter(0..self.tasks.len());
+            victims.retain(|it| !self.may_inherit(booking, other, *it));
+            self.reprieve(&victims);
+            victims.iter().all(|it| self.tasks[*it].stays())
+        })
     }
 
     /// The owned tasks and slots that a booking ends because their roles borrow as much elsewhere.
@@ -90,14 +106,22 @@ impl Cluster<'_> {
 
     /// Ends tasks until a slot is within all limits. Returns whether that succeeded.
     fn find_quota(&mut self, goal: Goal, slot: &Task<'_>) -> bool {
-        slot.charge.iter().all(|need| {
-            while let Some((top, _)) = self.ledger.exceeded_by(slot.role, need, slot.bounds()) {
-                if !self.free_quota(goal, top, (slot, need.0)) {
-                    return false;
+        !self.ledger.is_bounded(slot.role)
+            || slot.charge.iter().all(|(kind, _)| {
+                while let Some((top, _)) = self.excess(slot, kind).into_iter().flatten().next() {
+                    if !self.free_quota(goal, top, (slot, kind)) {
+                        return false;
+                    }
                 }
-            }
-            true
-        })
+                true
+            })
+    }
+
+    /// The bound that a slot would exceed in a kind, and by how much: in the end, and when it starts.
+    fn excess(&mut self, slot: &Task<'_>, kind: &Kind) -> [Option<(usize, u64)>; 2] {
+        let need = (kind, slot.charge.get(kind));
+        let excess = |it: &Self| it.ledger.exceeded_by(slot.role, need, slot.bounds());
+        [excess(self), self.as_of(slot.starts, excess)]
     }
 
     /// Ends the cheapest task on any node that frees a kind under the limit of `top`.
@@ -122,7 +146,7 @@ impl Cluster<'_> {
         let unyielding: BTreeSet<usize> = unyielding.collect();
         let holders = (0..self.tasks.len()).filter(|index| {
             let task = &self.tasks[*index];
-            task.stays()
+            (task.stays() || task.ends_for().is_some() && task.is_in_way(deadline))
                 && frees(task)
                 && task.booking().is_none_or(|it| !unyielding.contains(&it))
                 && goal.reaches(task)
@@ -134,10 +158,9 @@ impl Cluster<'_> {
         });
         let short: Charge = std::iter::once((kind.clone(), 1)).collect();
         // What a role with a reserve frees may only refill that reserve.
-        let load = |cluster: &Self| {
-            let need = (kind, slot.charge.get(kind));
-            let excess = cluster.ledger.exceeded_by(slot.role, need, slot.bounds());
-            excess.filter(|it| it.0 == top).map(|it| it.1)
+        let load = |cluster: &mut Self| {
+            let excess = cluster.excess(slot, kind);
+            excess.map(|it| it.filter(|it| it.0 == top).map(|it| it.1))
         };
         holders.into_iter().any(|index| {
             let (unit, before) = (self.ending_with(index), load(self));

@@ -4,11 +4,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quota::{Charge, Kind, TicketId};
-use mete_model::{Resources, Timestamp};
+use mete_model::{Code, Resources, Timestamp};
 
 use super::cluster::{ClaimKey, Cluster, Fate, Standing, Task};
-use super::input::{Progress, Rule, RunKey, Ticket};
+use super::input::{Progress, RunKey, Ticket};
 use super::ledger::{Bounds, Ledger};
+use crate::round::Round;
 
 /// The room that no ticket has drawn on so far.
 #[derive(Default)]
@@ -74,7 +75,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// The tickets for claims that should exist.
-    pub(super) fn tickets(&mut self) -> Vec<Ticket> {
+    pub(super) fn tickets(&mut self, round: &Round) -> Vec<Ticket> {
         let bookings = self.live_bookings();
         let mut victims_of = BTreeMap::<usize, Vec<usize>>::new();
         for (index, task) in self.tasks.iter().enumerate() {
@@ -108,9 +109,13 @@ impl<'a> Cluster<'a> {
         let mut drawn: Vec<_> = (bookings.into_iter())
             .map(|it| (it, self.draw_room(it, &mut leftovers), Vec::new()))
             .collect();
-        // A ticket that can no longer be revised cannot name further victims, so it has its quota first.
+        // Quota is drawn in the order of time. A ticket that can no longer name further victims goes first.
         let mut in_turn = Vec::from_iter(&mut drawn);
-        in_turn.sort_by_key(|it| self.bookings[it.0].progress != Progress::Committed);
+        in_turn.sort_by_key(|it| {
+            let starts = self.slots(it.0).map(|it| self.tasks[it].starts).max();
+            let by = &self.bookings[it.0];
+            (by.progress != Progress::Committed, starts, by.deadline)
+        });
         for (booking, victims, frees_quota) in in_turn {
             let own = victims_of.remove(booking).unwrap_or_default();
             *frees_quota = self.draw_quota(*booking, (&mut ledger, &mut leftovers), &own, victims);
@@ -119,7 +124,7 @@ impl<'a> Cluster<'a> {
             (booking, self.draft(booking, victims, frees_quota))
         });
         let drafts = drafts.collect();
-        self.with_victims(drafts)
+        self.with_victims(drafts, round)
     }
 
     /// The victims whose room a booking's slots use. Like the state, it draws on victims before idle
@@ -156,7 +161,8 @@ impl<'a> Cluster<'a> {
                 )
             });
             // An open ticket keeps the idle room that it holds. It could not name a victim whose
-            // notice another ticket has yet to give, and should not add one that its rule spares.
+            // notice another ticket has yet to give. It adds one only if its rule allows that, and an
+            // earlier slot may need the idle room.
             let (by, is_own) = (&self.bookings[booking], |it: usize| {
                 self.tasks[it].ends_for() == Some(booking)
             });
@@ -164,9 +170,13 @@ impl<'a> Cluster<'a> {
                 let is_new = self.tasks[*it]
                     .running()
                     .is_some_and(|it| it.notice.is_none());
+                let mut starts = self.slots_on(node).map(|it| self.tasks[it].starts);
+                let mut may_add = || {
+                    starts.any(|at| self.tasks[*it].is_in_way(at)) && self.may_take(booking, *it)
+                };
                 by.ticket.is_some()
                     && !is_own(*it)
-                    && (is_new || !by.named.contains(it) && !self.may_take(booking, *it))
+                    && (is_new || !by.named.contains(it) && !may_add())
             });
             for victims in [first, last] {
                 for index in victims {
@@ -217,12 +227,20 @@ impl<'a> Cluster<'a> {
         let mut kinds = BTreeSet::new();
         for (top, kind) in ledger.overruns(role, &need, Bounds::All) {
             let mut wanted = need.get(kind).min(ledger.overrun(top, kind, Bounds::All));
-            // Naming a victim that ends after this deadline would cut its notice short. Of the rest the
-            // latest go first, as for room.
-            let others = (0..self.tasks.len()).filter(|it| is_named(&self.tasks[*it]));
-            let mut others: Vec<usize> = others.collect();
+            // Naming a victim that ends after this deadline cuts its notice short, so another booking's
+            // is left alone. Of the rest the latest go first, as for room.
+            let (by, mut others) = (&self.bookings[booking], Vec::from_iter(0..self.tasks.len()));
+            let deadline = by.deadline;
+            others.retain(|index| {
+                let task = &self.tasks[*index];
+                is_named(task)
+                    && !(task.ends_for().is_some() && task.is_in_way(deadline))
+                    && (by.progress != Progress::Committed
+                        || by.named.contains(index)
+                        || task.running().is_some_and(|it| it.is_stopping))
+            });
             others.sort_by_key(|it| {
-                let (task, deadline) = (&self.tasks[*it], self.bookings[booking].deadline);
+                let task = &self.tasks[*it];
                 (task.is_in_way(deadline), Reverse(task.leaves()))
             });
             for index in [victims.as_slice(), own].concat().into_iter().chain(others) {
@@ -241,18 +259,23 @@ impl<'a> Cluster<'a> {
             }
             kinds.insert(kind.clone());
         }
-        // A victim's end can leave its role's reserve idle, which a further victim then makes up for.
-        let leaves_reserve =
-            |it: &Task<'_>| matches!(it.fate, Fate::Ends(..)) && ledger.is_reserving(it.role);
+        // The booking may also have chosen a victim so that a later ticket keeps its quota, or for a
+        // reserve. The state knows no reserves, and must not spare a victim when their room falls idle.
+        // A gang's other members are named in the draft.
+        let gangs = BTreeSet::from_iter(victims.iter().filter_map(|it| self.tasks[*it].gang));
+        let mut further = own.to_vec();
+        further.retain(|index| {
+            let task = &self.tasks[*index];
+            is_named(task)
+                && !victims.contains(index)
+                && task.gang.is_none_or(|it| !gangs.contains(&it))
+        });
         if !own.is_empty()
-            && ledger.has_reserves()
-            && self.tasks.iter().any(leaves_reserve)
+            && ledger.is_bounded(role)
             && !self.has_given_way(booking)
+            && (!further.is_empty() || ledger.has_reserves())
         {
-            let further = own
-                .iter()
-                .filter(|it| is_named(&self.tasks[**it]) && !victims.contains(it));
-            victims.extend(further.collect::<Vec<_>>());
+            victims.extend(further);
             kinds.extend(need.iter().map(|(kind, _)| kind.clone()));
         }
         kinds.into_iter().collect()
@@ -282,7 +305,7 @@ impl<'a> Cluster<'a> {
         }
         let slots = || self.slots(booking).map(|it| &self.tasks[it]);
         let nodes: BTreeSet<usize> = slots().map(|it| it.node).collect();
-        let is_owner = matches!(by.rule, Rule::Guarantee | Rule::Swap);
+        let is_owner = by.is_owner();
         let has_own_tasks = |node: &usize| {
             let mut tasks = self.nodes[*node].tasks.iter().map(|it| &self.tasks[*it]);
             tasks.any(|it| it.role == by.request.role && it.booking().is_none())
@@ -298,8 +321,13 @@ impl<'a> Cluster<'a> {
                 .collect();
         }
         let tasks = || victims.iter().map(|it| &self.tasks[*it]);
+        // Another booking has yet to give its notice, and may never do so. Its grace does not pass on.
+        let leaves = |task: &Task<'_>| match task.ends_for().zip(task.running()) {
+            Some((other, it)) if other != booking && it.notice.is_none() => Some(by.deadline),
+            Some(_) | None => task.leaves(),
+        };
         let ends = tasks()
-            .filter_map(Task::leaves)
+            .filter_map(leaves)
             .chain(slots().map(|it| it.starts));
         // A victim whose quota it needs may have a later deadline from another ticket.
         let deadline = ends
@@ -331,35 +359,43 @@ impl<'a> Cluster<'a> {
     }
 
     /// The drafts that need a ticket. The others only wait for an offer, or for tasks to end by themselves.
-    fn with_victims(&self, drafts: Vec<(usize, Ticket)>) -> Vec<Ticket> {
+    fn with_victims(&self, drafts: Vec<(usize, Ticket)>, round: &Round) -> Vec<Ticket> {
         let displacing: BTreeSet<usize> = (self.tasks.iter())
             .filter_map(|it| match it.fate {
                 Fate::Dropped(by) => by,
                 Fate::Stays | Fate::Ends(..) => None,
             })
             .collect();
-        // The sets of a super-gang all get a ticket if one does.
+        // The round knows no marks, and keeps an owner off a reserve's node if its role borrows too.
+        let as_borrowers = round.waiting.iter().filter(|it| {
+            self.ledger.has_reserves()
+                && matches!(it.reason, Code::FairWait | Code::QuotaBorrowExhausted)
+        });
+        let as_borrowers = BTreeSet::from_iter(as_borrowers.map(|it| (it.framework, &it.claim)));
+        let needs_ticket = |(booking, it): &(usize, Ticket)| {
+            let by = &self.bookings[*booking];
+            let is_idle = |it: usize| self.tasks[it].starts == Timestamp::default();
+            it.id.is_some()
+                || !it.victims.is_empty()
+                || displacing.contains(booking)
+                || by.is_owner()
+                    && as_borrowers.contains(&by.request.key)
+                    && self.slots(*booking).all(is_idle)
+        };
+        // A gang's minimum gets a ticket if its growth does, and all sets of a super-gang if one does.
         let family = |booking: usize| {
             let request = &self.bookings[booking].request;
-            let first = request
-                .claim
-                .terms
-                .sets
-                .as_ref()
-                .and_then(|it| it.claims.first());
-            first.map(|it| (request.key.0, it)).ok_or(booking)
+            let sets = request.claim.terms.sets.as_ref();
+            let first = sets.and_then(|it| it.claims.first());
+            (request.key.0, first.unwrap_or(request.key.1))
         };
-        let needs_ticket = |(booking, it): &&(usize, Ticket)| {
-            it.id.is_some() || !it.victims.is_empty() || displacing.contains(booking)
-        };
-        let needed: BTreeSet<_> = drafts
-            .iter()
-            .filter(needs_ticket)
-            .map(|it| family(it.0))
-            .collect();
-        let needed = drafts
-            .into_iter()
-            .filter(|it| needed.contains(&family(it.0)));
+        let needed = drafts.iter().filter(|it| needs_ticket(it));
+        let needed = BTreeSet::from_iter(needed.map(|it| family(it.0)));
+        let needed = drafts.into_iter().filter(|it| {
+            let by = &self.bookings[it.0];
+            let follows = by.gang.is_some() || by.request.claim.terms.sets.is_some();
+            needs_ticket(it) || follows && needed.contains(&family(it.0))
+        });
         needed.map(|(_, ticket)| ticket).collect()
     }
 
