@@ -298,7 +298,11 @@ impl<'a> Checker<'a> {
                 let by_it = kill.reclaimed.is_some_and(|of| of.ticket == ticket.id);
                 kill.since <= ticket.opened && !by_it
             });
-            run.filter(|_| !stopped).map(|run| run.role.clone())
+            // Nor is one that an owner ends because it is borrowed as a whole.
+            let notice = state.ticket_of_run(victim.framework, &victim.run);
+            let is_left_over = notice.is_some_and(|it| it.cause == Cause::R1L);
+            run.filter(|_| !stopped && !is_left_over)
+                .map(|run| run.role.clone())
         });
         let losers: BTreeSet<RolePath> = victims.filter(|loser| loser != role).collect();
         let spares_owners = matches!(ticket.cause, Cause::R1 | Cause::R2 | Cause::R2L);

@@ -14,7 +14,7 @@ use mete_test_support::{env_number, seed};
 const DEFAULT_SEEDS: u64 = 40;
 
 /// Seeds that once broke a promise, for a fault of the product or of the checker.
-const REGRESSION_SEEDS: [u64; 35] = [
+const REGRESSION_SEEDS: [u64; 37] = [
     42,
     108,
     291,
@@ -47,6 +47,8 @@ const REGRESSION_SEEDS: [u64; 35] = [
     2_001_686,
     2_007_602,
     3_007_239,
+    7_000_156,
+    551_354_384,
     135_117_151_076_493,
     135_117_151_076_496,
     216_481_254_080_662,
