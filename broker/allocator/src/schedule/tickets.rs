@@ -260,8 +260,8 @@ impl<'a> Cluster<'a> {
             kinds.insert(kind.clone());
         }
         // The booking may also have chosen a victim so that a later ticket keeps its quota, or for a
-        // reserve. The state knows no reserves, and must not spare a victim when their room falls idle.
-        // A gang's other members are named in the draft.
+        // reserve. The state spares a victim once enough is idle, even if that room is reserved, unless
+        // the ticket names kinds. A gang's other members are named in the draft.
         let gangs = BTreeSet::from_iter(victims.iter().filter_map(|it| self.tasks[*it].gang));
         let mut further = own.to_vec();
         further.retain(|index| {
@@ -366,7 +366,8 @@ impl<'a> Cluster<'a> {
                 Fate::Stays | Fate::Ends(..) => None,
             })
             .collect();
-        // The round knows no marks, and keeps an owner off a reserve's node if its role borrows too.
+        // The offer round judges ownership by a role's usage, not by marks. So it can keep an owned task
+        // off a node that holds a reserve, and only a ticket gets that task its idle room.
         let as_borrowers = round.waiting.iter().filter(|it| {
             self.ledger.has_reserves()
                 && matches!(it.reason, Code::FairWait | Code::QuotaBorrowExhausted)
