@@ -12,6 +12,7 @@ use crate::input;
 
 /// The header may follow a title, but must be among this many rows.
 pub(crate) const MAX_HEADER_ROW: usize = 10;
+const MAX_HEADER_BYTES: usize = 64 << 10;
 
 /// A row below the header.
 #[derive(Debug)]
@@ -50,6 +51,11 @@ impl Row<'_> {
         number
             .map_err(|_| format!("{column} '{text}' is not a plain whole number, or is too large"))
     }
+}
+
+/// The part of a file in which its header is sought. An unclosed quote makes the rest one row.
+pub(crate) fn start_of(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MAX_HEADER_BYTES)]
 }
 
 /// The rows that are not blank.
@@ -96,7 +102,9 @@ pub(crate) fn rows<T>(
 ) -> Outcome<Vec<T>> {
     let invalid = |what: &dyn Display| input::invalid(path, what);
     let headers = b",;\t".iter().flat_map(|&delimiter| {
-        let rows = records(text, delimiter).take(MAX_HEADER_ROW).enumerate();
+        let rows = records(start_of(text), delimiter)
+            .take(MAX_HEADER_ROW)
+            .enumerate();
         rows.map(move |(row, cells)| {
             let names = cells
                 .iter()

@@ -14,6 +14,9 @@ use crate::suggest::did_you_mean;
 /// Maximum file size.
 const MAX_FILE_BYTES: u64 = 256 << 10;
 
+/// The most errors that are reported for one file. Finding the line of each takes a pass over it.
+const MAX_ERRORS: usize = 200;
+
 /// A TOML value with its position in the file.
 pub type Value<'a> = Spanned<DeValue<'a>>;
 
@@ -112,7 +115,7 @@ impl<'a> Mistakes<'a> {
     /// Parses the text as TOML. On syntax errors it records them and returns an empty table.
     pub fn document(&mut self) -> DeTable<'a> {
         let (document, errors) = DeTable::parse_recoverable(self.text);
-        for error in &errors {
+        for error in errors.iter().take(MAX_ERRORS) {
             let at = error.span().map_or(0, |span| span.start);
             self.record(at, toml_fault(self.text, error));
         }
@@ -163,9 +166,11 @@ impl<'a> Mistakes<'a> {
 
     fn with_locations(mut self, location: impl Fn(&str, usize) -> String) -> Vec<String> {
         self.found.sort_by_key(|(at, _)| *at);
-        let errors = self.found.into_iter();
+        let more = self.found.len().saturating_sub(MAX_ERRORS);
+        let errors = self.found.into_iter().take(MAX_ERRORS);
+        let errors = errors.map(|(at, what)| format!("{}: {what}", location(self.text, at)));
         errors
-            .map(|(at, what)| format!("{}: {what}", location(self.text, at)))
+            .chain((more > 0).then(|| format!("and {more} more errors")))
             .collect()
     }
 }

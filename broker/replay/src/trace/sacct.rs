@@ -23,7 +23,8 @@ const TRES_COLUMNS: [&str; 2] = ["alloctres", "reqtres"];
 
 /// The number and text of the header's line.
 fn header(text: &str) -> Option<(usize, &str)> {
-    text.lines()
+    table::start_of(text)
+        .lines()
         .take(MAX_HEADER_ROW)
         .enumerate()
         .find(|(_, line)| {

@@ -147,7 +147,9 @@ fn read_account<'a>(
     parent: usize,
 ) -> Account<'a> {
     let name = record.name().to_lowercase();
-    let above = Some(accounts[parent].role.as_str()).filter(|_| parent > 0);
+    // A path that is too long has been rejected, and must not grow with each further level.
+    let above =
+        Some(accounts[parent].role.as_str()).filter(|it| parent > 0 && RolePath::new(it).is_ok());
     let role = add_role(site, &name, above);
     if let Err(fault) = RolePath::new(&role) {
         record.on_head(|it| it.reject(fault.to_string()));

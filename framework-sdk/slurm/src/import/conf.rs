@@ -11,6 +11,7 @@ use super::setting::{Ledger, Record, Section, Setting};
 
 /// Bounds the work for files that include each other many times.
 const MAX_FILES: usize = 10_000;
+const MAX_DEPTH: usize = 32;
 
 /// The keys that begin a record, which takes the rest of the line.
 const HEADS: [(&str, Section); 7] = [
@@ -103,6 +104,8 @@ impl Reader<'_> {
         for path in paths {
             if self.open.contains(&identity(&path)) {
                 include.reject(format!("{} includes itself", self.ledger.name_of(&path)));
+            } else if self.open.len() >= MAX_DEPTH {
+                include.reject(format!("includes are nested more than {MAX_DEPTH} deep"));
             } else if self.files >= MAX_FILES {
                 include.reject(format!("more than {MAX_FILES} files are included"));
             } else {

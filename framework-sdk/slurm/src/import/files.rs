@@ -109,19 +109,31 @@ fn glob(pattern: &Path) -> Vec<PathBuf> {
 }
 
 fn matches(pattern: &[char], name: &[char]) -> bool {
-    match (pattern, name) {
-        (['*', rest @ ..], _) => (0..=name.len()).any(|at| matches(rest, &name[at..])),
-        (['[', rest @ ..], [letter, tail @ ..]) => {
-            rest.iter().position(|it| *it == ']').is_some_and(|end| {
-                let set = &rest[..end];
-                let in_range = |it: &[char]| it[1] == '-' && (it[0]..=it[2]).contains(letter);
-                let is_member = set.contains(letter) || set.windows(3).any(in_range);
-                is_member != set.starts_with(&['!']) && matches(&rest[end + 1..], tail)
-            })
+    // Only the last star ever needs to take more, so the time is at most quadratic.
+    let (mut rest, mut star) = ((pattern, name), None::<(&[char], &[char])>);
+    loop {
+        rest = match (rest, star) {
+            (([], []), _) => return true,
+            ((['*', pattern @ ..], name), _) => *star.insert((pattern, name)),
+            ((pattern, [letter, tail @ ..]), _) if after_letter(pattern, *letter).is_some() => {
+                (after_letter(pattern, *letter).unwrap_or_default(), tail)
+            }
+            (_, Some((pattern, [_, tail @ ..]))) => *star.insert((pattern, tail)),
+            _ => return false,
+        };
+    }
+}
+
+/// The rest of a pattern whose first part matches a letter.
+fn after_letter(pattern: &[char], letter: char) -> Option<&[char]> {
+    match pattern {
+        ['[', rest @ ..] => {
+            let (set, rest) = rest.split_at(rest.iter().position(|it| *it == ']')?);
+            let in_range = |it: &[char]| it[1] == '-' && (it[0]..=it[2]).contains(&letter);
+            let is_member = set.contains(&letter) || set.windows(3).any(in_range);
+            (is_member != set.starts_with(&['!'])).then(|| &rest[1..])
         }
-        ([wanted, rest @ ..], [letter, tail @ ..]) => {
-            (*wanted == '?' || wanted == letter) && matches(rest, tail)
-        }
-        _ => pattern.is_empty() && name.is_empty(),
+        [wanted, rest @ ..] => (*wanted == '?' || *wanted == letter).then_some(rest),
+        [] => None,
     }
 }
