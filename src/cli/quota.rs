@@ -4,6 +4,7 @@
 pub mod bar;
 pub(crate) mod calendar;
 pub mod change;
+mod drift;
 mod edits;
 pub(crate) mod export;
 pub(crate) mod history;

@@ -6,7 +6,7 @@ use mete_model::quota::settings::{ValueType, optional, required};
 use mete_model::quota::sharing::{Inheritable, Sharing};
 use mete_model::quota::{Kind as Counted, RoleQuota};
 use mete_proto::admin::v1::RoleEdit;
-use mete_proto::convert::read_scalar_settings;
+use mete_proto::convert::{read_scalar_settings, write_role_quota};
 use mete_proto::types::v1 as types;
 
 use super::change::{amount_of, amounts_of};
@@ -19,10 +19,7 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
     if edit.root_after.is_some() {
         return root_changes(edit);
     }
-    let defaults = types::RoleQuota {
-        weight_milli: Some(1_000),
-        ..types::RoleQuota::default()
-    };
+    let defaults = write_role_quota(&RoleQuota::default());
     let Some(after) = &edit.after else {
         return vec!["removed".to_owned()];
     };
@@ -34,7 +31,7 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
     let scalars = [before, after].map(read_scalar_settings);
     let sharing = [before, after].map(|it| sharing::read(it.sharing.as_deref()));
     let mut settings = Vec::from_iter(required().copied());
-    settings.retain(|it| it.is_listed_on_creation || edit.before.is_some());
+
     settings.sort_by_key(|it| !it.is_listed_on_creation);
     for setting in &settings {
         let name = setting.key.replace('_', " ");
@@ -128,7 +125,7 @@ mod tests {
                 amount: Some(amount),
             }],
             weight_milli: Some(weight),
-            ..types::RoleQuota::default()
+            ..write_role_quota(&RoleQuota::default())
         }
     }
 
@@ -150,7 +147,7 @@ mod tests {
         let updated = edit(Some(quota("cpu", 4000, 1000)), Some(slow));
         assert_eq!(
             changes(&updated),
-            ["guarantee 4 cpu -> 8 cpu", "grace  -> 1m"]
+            ["guarantee 4 cpu -> 8 cpu", "grace 30s -> 1m"]
         );
         let created = edit(None, Some(quota("dev/gpu", 2000, 2000)));
         assert_eq!(

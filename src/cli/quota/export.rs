@@ -67,7 +67,10 @@ pub(crate) async fn roles_file(client: &Client) -> Outcome<(u64, String)> {
 
 /// `overcommit` is always written, so that the file of a cluster without roles is not empty.
 fn root_table(root: &types::RootQuota) -> String {
-    let mut text = format!("[root]\novercommit = {}\n", root.overcommit());
+    let mut text = format!(
+        "[root]\ncomplete = true\novercommit = {}\n",
+        root.overcommit()
+    );
     if let Some(insist) = insist_of(root.insist()) {
         text += &format!("insist = {insist}\n");
     }

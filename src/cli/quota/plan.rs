@@ -68,15 +68,22 @@ pub struct QuotaPlan {
 /// # Errors
 /// The leader refuses. With `--check`, an impossible or non-empty change has its own exit code.
 pub(super) async fn plan(client: &Client, args: QuotaPlan) -> Outcome {
+    let file = args.file.clone();
     let request = request::build(client, args).await?;
     let check = client.style.check;
     let plan = request_plan(client, request).await;
     let plan = plan.map_err(|error| with_check_exit(client, error))?;
     print(client, &plan).await?;
-    if !check || changed(&plan).is_empty() {
-        return Ok(());
-    }
-    let message = format!("{} would change", changed(&plan).join(" and "));
+    let drift = Box::pin(super::drift::report(client, file.as_deref())).await?;
+    let message = match changed(&plan).join(" and ") {
+        _ if !check => return Ok(()),
+        what if !what.is_empty() => format!("{what} would change"),
+        _ if drift > 0 => format!(
+            "the cluster has {} that the file omits",
+            count(drift, "setting")
+        ),
+        _ => return Ok(()),
+    };
     Err(CliError::new(Code::CheckFailed, message).exit(exit::CHANGES))
 }
 
@@ -112,6 +119,7 @@ async fn request_plan(client: &Client, request: PlanRolesRequest) -> Outcome<Rol
 /// The file is invalid; as [`apply`].
 pub(super) async fn apply_file(client: &Client, file: &Path) -> Outcome {
     let plan = plan_change(client, super::scenario::roles(file)?).await?;
+    Box::pin(super::drift::report(client, Some(file))).await?;
     apply(client, &plan.id, &plan.reclaims).await
 }
 

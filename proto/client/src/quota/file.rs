@@ -147,6 +147,7 @@ pub fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
     for (key, value) in value.get_ref().as_table().ok_or(form)? {
         let key: &str = key.get_ref().as_ref();
         match key {
+            "complete" => change.is_complete = boolean(value)?,
             "overcommit" => root.overcommit = Some(boolean(value)?),
             "insist" => change.root_insist = Some(values::insist(&plain(value.get_ref())?)?),
             "count" => {

@@ -88,6 +88,8 @@ pub struct Change {
     pub root_sharing: Box<SharingPatch>,
     /// Bookings and maintenance windows, which [`Change::into_parts`] leaves out.
     pub calendar: crate::calendar::Drafts,
+    /// The file claims to list everything, as an export does.
+    pub is_complete: bool,
 }
 
 /// A change in the form that the master takes.
