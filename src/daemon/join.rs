@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use clap::ValueHint::{DirPath, FilePath};
+use mete_agent::discover::lock::{DirectoryLock, LockError};
 use mete_broker::security::directory;
-use mete_broker::store::SledStore;
+use mete_broker::store::{SledStore, layout};
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
 use mete_cli::output::{View, note, stderr, view};
@@ -120,6 +121,13 @@ pub async fn run(flags: Join, globals: &Globals) -> Outcome {
         .or(view::non_empty(fixed))
         .or(configured)
         .unwrap_or_else(host);
+    // A running agent may join again, under its own name, which `Invitation::accept` checks.
+    if let Err(error @ LockError::Held { .. }) = DirectoryLock::probe(&home)
+        && kind != MemberKind::Agent
+    {
+        return Err(CliError::new(Code::StateLocked, error.to_string())
+            .next("--state-dir DIR", "give each daemon its own directory"));
+    }
     let credentials = if kind == MemberKind::Master {
         join_master(&invitation, &name, &home, &flags, globals).await?
     } else {
@@ -188,6 +196,9 @@ async fn join_master(
         let text = format!("{} holds the master of an open cluster", home.display());
         return Err(CliError::new(Code::StateDirectory, text)
             .next("--state-dir DIR", "use an empty directory"));
+    }
+    if has_store {
+        drop(layout::lock(home).map_err(|error| master::from_run(&error.into()))?);
     }
     let credentials = invitation.accept(name, home).await?;
     if !has_store {

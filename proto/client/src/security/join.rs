@@ -132,11 +132,10 @@ impl Invitation {
             rotation,
             ..
         } = files::read(&directory)?;
-        let stored = Credentials::in_directory(&directory)
-            .subject()
-            .map(|it| it.kind());
-        let stored = stored
-            .ok()
+        let subject = Credentials::in_directory(&directory).subject().ok();
+        let stored = subject
+            .as_ref()
+            .map(|it| it.kind())
             .or((!authority_key.is_empty()).then_some(MemberKind::Master));
         // After a restore, the cluster may have an earlier CA than its member.
         let history = rotation.unwrap_or_default().authorities;
@@ -146,6 +145,16 @@ impl Invitation {
             let text = format!(
                 "{} holds the credentials of another cluster or kind of member; choose another --state-dir",
                 directory.display()
+            );
+            return Err(io::Error::other(text).into());
+        }
+        // Machines that share a home would take each other's place. A master's subject is its number.
+        if let Some(other) = subject.filter(|it| it.kind() != MemberKind::Master && it.name != name)
+        {
+            let text = format!(
+                "{} holds the credentials of '{}'; choose another --state-dir, or delete that directory if '{1}' is gone for good",
+                directory.display(),
+                other.name
             );
             return Err(io::Error::other(text).into());
         }
