@@ -17,6 +17,28 @@ use crate::task_dir::{END_FILE, run_name, task_directory};
 /// Holds the status of a run that was stopped because the masters did not know it.
 pub(crate) const DISCARDED_FILE: &str = "discarded";
 
+/// Holds the time until which an exit counts as the answer to a preemption warning.
+pub(crate) const WARNED_FILE: &str = "warned";
+
+/// Notes that a run is preempted after `notice_ms`, and is about to be warned of that.
+pub(crate) fn note_warning(home: &Path, key: &RunKey, notice_ms: u64) -> io::Result<()> {
+    let path = task_directory(home, &run_name(key)).join(WARNED_FILE);
+    fs::write(path, now_ms().saturating_add(notice_ms).to_string())
+}
+
+/// Whether a run has exited on a preemption warning. It is unfinished then, whatever its exit code.
+fn has_yielded(end_file: &Path, status: &ExtendedStatus) -> bool {
+    let until = || {
+        fs::read_to_string(end_file.with_file_name(WARNED_FILE))
+            .ok()?
+            .parse()
+            .ok()
+    };
+    matches!(status.phase, TaskPhase::Finished | TaskPhase::Failed)
+        && status.reason != Some(Code::TimeLimit)
+        && until().is_some_and(|until| status.at <= Timestamp(until))
+}
+
 /// A status with only a phase.
 pub(crate) fn bare(key: &RunKey, phase: TaskPhase) -> ExtendedStatus {
     ExtendedStatus::from(Status {
@@ -77,5 +99,10 @@ fn read(file: &Path, framework: FrameworkId) -> Option<ExtendedStatus> {
         whole(|faults| read_extended_status(stored, At::root("status"), faults)).ok()?;
     // The reader may have missed any of the earlier statuses.
     (status.coalesced, status.resized) = (true, 0);
+    // The framework judged this itself, but a restore has made it forget the warning.
+    if has_yielded(file, &status) {
+        (status.phase, status.reason) = (TaskPhase::Killed, Some(Code::Evicted));
+        "it exited after a preemption warning".clone_into(&mut status.message);
+    }
     (owner == framework).then_some(status)
 }

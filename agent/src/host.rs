@@ -321,6 +321,7 @@ impl NodeHost {
             EXIT_FILE,
             COLLECTED_FILE,
             final_status::DISCARDED_FILE,
+            final_status::WARNED_FILE,
         ] {
             let _none = std::fs::remove_file(task_directory(home, &launch.run).join(file));
         }

@@ -65,6 +65,8 @@ pub struct Config {
     pub interfaces: Vec<std::net::SocketAddr>,
     /// Permits listeners that are not loopback in an open cluster.
     pub insecure: bool,
+    /// Whether metrics name the users and jobs that hold GPUs; `None` leaves it to the cluster's age.
+    pub holder_labels: Option<bool>,
     /// For a secure master: the state directory with its CA.
     pub security: Option<PathBuf>,
     /// Times and rates.
@@ -192,6 +194,7 @@ impl Config {
             advertise: String::new(),
             interfaces: Vec::new(),
             insecure: false,
+            holder_labels: Some(false),
             security: None,
             timing: Timing::default(),
             queue: 16_384,

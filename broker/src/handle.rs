@@ -72,6 +72,7 @@ struct Inner {
     last_stream: AtomicU64,
     stopped: AtomicBool,
     known_leader: watch::Sender<KnownLeader>,
+    departed: Mutex<Vec<u64>>,
     /// Limits the agent hellos that are read concurrently.
     hello_permits: Semaphore,
     watchdog: Watchdog,
@@ -117,6 +118,7 @@ fn channel_with_budget(size: usize, max_kibibytes: u32, state: SharedState) -> (
             last_stream: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
             known_leader: watch::Sender::default(),
+            departed: Mutex::default(),
             hello_permits: Semaphore::new(MAX_CONCURRENT_HELLOS),
             watchdog: Watchdog::default(),
         }),
@@ -218,14 +220,21 @@ impl Handle {
         Arc::clone(&self.inner.state)
     }
 
-    /// Whether that master was removed from the cluster. False while a command applies, because
-    /// the peers' thread must not wait for the loop. The loop drops the frames that pass for that reason.
+    /// Whether that master was removed from the cluster. The peers' thread must not wait for a command
+    /// that applies, so it then gets the answer of the loop's last turn.
     #[must_use]
     pub fn has_left(&self, master: u64) -> bool {
-        self.inner
-            .state
-            .try_read()
-            .is_some_and(|it| it.has_left(master))
+        let state = self.inner.state.try_read();
+        state.map_or_else(
+            || self.inner.departed.lock().contains(&master),
+            |it| it.has_left(master),
+        )
+    }
+
+    /// Publishes the masters that were removed.
+    pub fn publish_departed(&self, state: &State) {
+        let known = (1..).take_while(|id| state.has_left(*id) || state.master(*id).is_some());
+        *self.inner.departed.lock() = known.filter(|id| state.has_left(*id)).collect();
     }
 
     /// Allocates an id for an agent's stream, and the listener for its outbox.

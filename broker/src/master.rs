@@ -90,6 +90,7 @@ pub struct Master {
     replica: Replica<StateMachine>,
     state: SharedState,
     timing: Timing,
+    pub(crate) holder_labels: Option<bool>,
     mint: Box<dyn IdSource>,
     advertised: String,
     /// See [`Config::interfaces`].
@@ -145,6 +146,7 @@ impl Master {
             replica,
             state,
             timing: config.timing,
+            holder_labels: config.holder_labels,
             mint,
             advertised,
             interfaces: config.interfaces.clone(),

@@ -603,6 +603,7 @@ async fn run_loop(
             inlet.handle().publish_leader(master.known_leader());
             published = leader_and_term;
         }
+        master.read_state(|state| inlet.handle().publish_departed(state));
         let mut events: Vec<Event> = Vec::new();
         let tick = tokio::select! {
             biased;

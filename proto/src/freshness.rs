@@ -11,7 +11,10 @@ impl Freshness {
         if self.leads {
             return None;
         }
-        let (committed, last_contact) = (self.committed, leader_heard(self.leader_heard_ms));
+        let (committed, last_contact) = (
+            self.committed.max(revision),
+            leader_heard(self.leader_heard_ms),
+        );
         Some(format!(
             "this answer is from a follower and may be stale: it has applied revision {revision} \
              of {committed}, and {last_contact}"

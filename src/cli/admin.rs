@@ -1,6 +1,7 @@
 //! `mete admin`: Raft status, leadership transfer and membership changes.
 
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use clap::ValueHint::FilePath;
 use clap::{Args, Subcommand};
@@ -9,7 +10,7 @@ use mete_cli::command::Client;
 use mete_cli::confirm::confirm;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
-use mete_cli::masters::{footer, name, raft, warnings};
+use mete_cli::masters::{CONTACT_TIMEOUT_MS, footer, name, raft, warnings};
 use mete_cli::membership;
 use mete_cli::output::{Listing, Table, View, note, view};
 use mete_model::{Code, Span};
@@ -18,8 +19,11 @@ use mete_proto::admin::v1::{
     RemoveMasterRequest, TransferLeadershipRequest,
 };
 
-use super::{bundle, clock, secure_check, snapshot, upgrade};
+use super::{bundle, clock, history_upkeep, secure_check, snapshot, upgrade};
 use crate::values;
+
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+const TRANSFER_POLL: Duration = Duration::from_millis(50);
 
 /// `admin …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -33,6 +37,9 @@ pub enum Command {
     /// Back up and restore the cluster state
     #[command(subcommand)]
     Snapshot(snapshot::Command),
+    /// Delete old jobs from the job history, or copy it to another database
+    #[command(subcommand)]
+    History(history_upkeep::Command),
     /// Check the cluster between the steps of a rolling upgrade
     #[command(subcommand)]
     Upgrade(Upgrade),
@@ -134,6 +141,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
         Command::Member(Member::Rm { master }) => remove(&client()?, &master).await,
         // Boxed: a whole state passes through it. Not all of it needs a cluster.
         Command::Snapshot(command) => Box::pin(snapshot::run(globals, command)).await,
+        Command::History(command) => Box::pin(history_upkeep::run(globals, command)).await,
         Command::Clock(clock::Command::Sync) => clock::sync(&client()?).await,
         Command::PrepareSecure(flags) => Box::pin(secure_check::run(&client()?, flags)).await,
         Command::Upgrade(Upgrade::Check) => upgrade::check(&client()?).await,
@@ -174,9 +182,35 @@ async fn transfer(client: &Client, to: Option<String>) -> Outcome {
     let request = TransferLeadershipRequest { to, dry_run };
     let call = |channel| async move { admin(channel).transfer_leadership(request).await };
     let to = client.cluster.call(call).await?.to;
-    let word = client.word("is being", "would be");
+    if !dry_run {
+        Box::pin(await_leader(client, to)).await?;
+    }
+    let word = client.word("was", "would be");
     let text = format!("leadership {word} transferred to {}", name(to));
     MasterNamedView::new(to, dry_run).print(&client.style, None, &text)
+}
+
+/// Waits until a master leads. The leader gives up on one that has not caught up within an election.
+async fn await_leader(client: &Client, id: u64) -> Outcome {
+    let deadline = Instant::now() + client.cluster.timeout().min(TRANSFER_TIMEOUT);
+    let last = loop {
+        let raft = raft(client).await?;
+        if raft.leader == id {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            break raft;
+        }
+        tokio::time::sleep(TRANSFER_POLL).await;
+    };
+    let master = last.masters.iter().find(|it| it.id == id);
+    let why = match master.map(|it| (it.lag, it.last_contact_ms)) {
+        Some((lag @ 1.., _)) => format!("it is {lag} log entries behind"),
+        Some((_, Some(ms))) if ms < CONTACT_TIMEOUT_MS => "it did not win the election".to_owned(),
+        Some(_) | None => "it does not answer".to_owned(),
+    };
+    let message = format!("leadership was not transferred to {}: {why}", name(id));
+    Err(CliError::new(Code::Busy, message).next("mete admin raft status", "show each master's lag"))
 }
 
 async fn add_member(client: &Client, add: MemberAdd) -> Outcome {

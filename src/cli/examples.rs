@@ -150,6 +150,8 @@ mete quota simulate docs/operate/scenarios/licences.toml
 mete admin raft status
 mete admin raft transfer --to m2
 mete admin clock sync --dry-run
+mete admin history prune history.sqlite --before 365d --dry-run
+mete admin history copy history.sqlite postgres://mete@db.example/mete
 mete admin member list
 mete admin member add m4:7443 --replaces m2
 mete admin member promote m4

@@ -409,8 +409,23 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
     item.print(&client.style, answer.revision, &text)
 }
 
+/// Refuses to remove a batch framework whose jobs cannot reach its history.
+async fn check_history(client: &Client, name: &str) -> Outcome {
+    let (queues, _) = Box::pin(mete_cli::health::queues::fetch(client)).await;
+    let queue = queues.iter().find(|it| it.framework == name);
+    let Some(queue) = queue.filter(|it| !it.status.history_error.is_empty()) else {
+        return Ok(());
+    };
+    let message =
+        format!("framework {name} cannot write its history, so its jobs would be forgotten");
+    Err(CliError::new(Code::HistoryUnavailable, message)
+        .detail(queue.status.history_error.clone())
+        .detail("repair the database; to remove the framework anyway, stop it first"))
+}
+
 async fn remove(client: &Client, name: &str) -> Outcome {
     let framework = target(client, name).await?;
+    mete_cli::confirm::require_full_name(client, name, (&framework.name, &framework.id))?;
     let (fate, action) = if framework
         .labels
         .contains_key(mete_proto::kubelet::SCHEDULER_LABEL)
@@ -428,7 +443,8 @@ async fn remove(client: &Client, name: &str) -> Outcome {
         Bytes(framework.store_bytes)
     );
     if mete_client::admin::serves_batch(&framework) {
-        what += ". Its waiting and running jobs will be missing from the history, unless you cancel them first";
+        check_history(client, &framework.name).await?;
+        what += ". When it starts again, its history will list its unfinished jobs as cancelled";
     }
     confirm(client, &[what])?;
     let request = RemoveFrameworkRequest {

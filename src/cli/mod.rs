@@ -52,6 +52,7 @@ pub mod framework;
 #[cfg(feature = "full")]
 pub mod framework_test;
 pub mod help;
+mod history_upkeep;
 pub mod node;
 pub mod offer;
 pub mod policy;

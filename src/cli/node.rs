@@ -182,6 +182,7 @@ async fn reactivate(client: &Client, node: String) -> Outcome {
 async fn remove(client: &Client, name: &str) -> Outcome {
     let object = client.cluster.target(Kind::Node, name).await?;
     let node = of(object).ok_or_else(|| not_found(name))?;
+    mete_cli::confirm::require_full_name(client, name, (&node.name, &node.agent_id))?;
     let what = format!(
         "node {} ({}) will be removed permanently: its {} tasks will be marked as lost",
         node.name, node.state, node.tasks

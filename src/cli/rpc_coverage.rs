@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 69] = [
+const REACHED: [(&str, &str); 71] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     ("AccountingService.ListGpus", "mete node gpus"),
     (
@@ -91,6 +91,10 @@ const REACHED: [(&str, &str); 69] = [
         "ExplainService.CheckReclaim",
         "mete kube start --mode kubelet",
     ),
+    (
+        "ExplainService.CheckExtension",
+        "mete batch set train-41 --time 2h",
+    ),
     ("EventService.Watch", "mete events -f --since 5m"),
     ("BatchService.Submit", "mete submit --array 0-9 -- true"),
     ("BatchService.Partitions", "mete slurm sinfo"),
@@ -117,6 +121,7 @@ const REACHED: [(&str, &str); 69] = [
         "mete batch set train-41 --time 2h",
     ),
     ("NodeService.Ledger", "mete agent show n1"),
+    ("NodeService.NoteWarning", "mete batch start"),
     ("NodeService.Ends", "mete framework set batch --revive"),
     ("NodeService.Steps", "mete slurm sstat 41"),
     ("NodeService.Load", "mete ui"),

@@ -89,6 +89,7 @@ const VIEWS: &[fn(&mut Builder)] = &[
     item::<super::quota::plan::QuotaAppliedView>,
     item::<super::quota::plan::QuotaPlanView>,
     item::<super::quota::scenario::render::QuotaStepView>,
+    item::<super::history_upkeep::HistoryUpkeepView>,
     item::<super::quota::show::RoleInFullView>,
     item::<super::quota::views::RoleView>,
     item::<super::secure_check::SecurePreparedView>,

@@ -21,11 +21,10 @@ use mete_proto::batch::v1::GetQueueStatusResponse;
 /// A call fails or is refused.
 pub async fn run(client: &Client) -> Outcome {
     let (mut status, unavailable) = with_problems(client).await?;
-    // Only the leader's answer has this time.
-    let queues = match status.leader_since_ms {
-        0 => Vec::new(),
-        _ => queues::fetch(client).await,
-    };
+    let (queues, silent) = queues::fetch(&mete_cli::health::source_of(client, &status)).await;
+    status.warnings.extend(silent.iter().map(|it| {
+        format!("not checked, because framework {it} does not answer: its queue, history and mail")
+    }));
     let now = display::now().0;
     status
         .warnings
@@ -78,6 +77,7 @@ view! {
         unarchived: u64,
         history_database: Option<String>,
         history_error: Option<String>,
+mail_error: Option<String>,
         history_error_since: Time = Time(status.history_error_since_ms),
     }
 }

@@ -6,7 +6,7 @@ use mete_broker::config::{Config, Storage, permitted};
 use mete_client::security::Credentials;
 use mete_state::limits;
 
-use super::kinds::{COUNT, COUNT_USIZE, DIRECTORY, SIZE, SIZE_USIZE, TIME};
+use super::kinds::{COUNT, COUNT_USIZE, DIRECTORY, SIZE, SIZE_USIZE, SWITCH, TIME};
 use super::{Daemon, common};
 
 type Setting = super::Setting<Master>;
@@ -33,6 +33,7 @@ impl Default for Master {
     fn default() -> Self {
         let mut broker = Config::single(Storage::Memory);
         broker.founders = Vec::new();
+        broker.holder_labels = None;
         Self {
             metrics: None,
             state_directory: "/var/lib/mete/master".into(),
@@ -53,6 +54,10 @@ impl Master {
                 found: false,
             },
             advertise: self.advertise.clone().unwrap_or_default(),
+            holder_labels: self
+                .metrics
+                .as_ref()
+                .map_or(Some(false), |_| self.broker.holder_labels),
             ..self.broker.clone()
         }
     }
@@ -120,6 +125,13 @@ fn process() -> Vec<Setting> {
         common::advertise("m1.example:7443", |master| &mut master.advertise),
         common::insecure(|master| &mut master.broker.insecure),
         common::metrics("0.0.0.0:7453", |master| &mut master.metrics),
+        Setting::maybe(
+            "metrics_holders",
+            "Name the job and the user that hold a GPU in the metrics, which anyone can read",
+            SWITCH,
+            "false",
+            |master| &mut master.broker.holder_labels,
+        ),
     ]
 }
 

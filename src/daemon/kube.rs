@@ -101,9 +101,7 @@ async fn wait_for_rights(credentials: &Credentials, configured: &[String]) -> Ou
     credentials.learn_masters(&[configured, stored.as_slice()].concat());
     loop {
         match credentials.rights().await.map_err(CliError::from) {
-            Err(error)
-                if error.is_transient() || error.is(Code::TimedOut) || error.is(Code::Internal) =>
-            {
+            Err(error) if error.is_transient() || error.is(Code::Internal) => {
                 let causes = error.facts.join("; ");
                 tracing::warn!(%error, causes, "cannot confirm the enrolment; retrying");
             }

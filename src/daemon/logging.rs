@@ -39,8 +39,8 @@ pub fn start_log(verbose: u8, with_events: bool) -> Outcome {
     let events = if with_events { ",mete::event=info" } else { "" };
     let filter = std::env::var("METE_LOG").unwrap_or_else(|_| format!("{level}{events}"));
     let filter = EnvFilter::try_new(filter).unwrap_or_else(|_| EnvFilter::new(level));
-    // It quotes malformed lines of a password file.
-    let filter = "sqlx_postgres::options=off"
+    // It logs the parameters of statements, which hold users' commands.
+    let filter = "tokio_postgres=info"
         .parse()
         .into_iter()
         .fold(filter, EnvFilter::add_directive);

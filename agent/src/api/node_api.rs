@@ -19,8 +19,8 @@ use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
 use mete_proto::node::v1::{
     AttachRequest, EndsRequest, EndsResponse, ExecRequest, ForwardRequest, LedgerRequest,
     LedgerResponse, LedgerRun, LoadRequest, LoadResponse, LogChunk, LogEnd, LogLine, LogLines,
-    LogPreparing, LogStream, LogsRequest, SetTimeLimitRequest, SetTimeLimitResponse, StepsRequest,
-    StepsResponse, log_chunk,
+    LogPreparing, LogStream, LogsRequest, NoteWarningRequest, NoteWarningResponse,
+    SetTimeLimitRequest, SetTimeLimitResponse, StepsRequest, StepsResponse, log_chunk,
 };
 use mete_proto::types::v1::RunRef;
 use prost::Message;
@@ -256,6 +256,18 @@ impl NodeService for NodeApi {
         let key = self.running(&caller, run).await?.key;
         let steps = Some(self.sessions.steps(&run_name(&key)).await?);
         Ok(Response::new(StepsResponse { steps }))
+    }
+
+    async fn note_warning(
+        &self,
+        request: Request<NoteWarningRequest>,
+    ) -> Result<Response<NoteWarningResponse>, Status> {
+        let (caller, request) = (Caller::of(&request), request.into_inner());
+        let key = self.running(&caller, request.run).await?.key;
+        access::require_framework(&caller, key.framework, "note a preemption warning")?;
+        crate::final_status::note_warning(&self.state_directory, &key, request.notice_ms)
+            .map_err(|error| refuse(Code::File, &format!("cannot note the warning: {error}")))?;
+        Ok(Response::new(NoteWarningResponse {}))
     }
 
     async fn ends(&self, request: Request<EndsRequest>) -> Result<Response<EndsResponse>, Status> {

@@ -62,9 +62,11 @@ pub(super) fn obstacles(
     now: Timestamp,
 ) -> Vec<(Code, String)> {
     let terms = state.terms_of(record.framework, &record.claim);
-    let own = state
-        .booking_of(&record.claim.role, &terms)
-        .filter(|it| !state.is_in_effect(it));
+    let own = state.booking_of(&record.claim.role, &terms).filter(|_| {
+        state
+            .booked_start(&record.claim.role, &terms, now)
+            .is_some()
+    });
     let own = own.and_then(|it| {
         Some((
             Code::Booking,

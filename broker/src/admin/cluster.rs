@@ -83,6 +83,15 @@ impl LoopStatus {
     }
 }
 
+fn public_holders(master: &Master) -> Option<String> {
+    let has_gpus =
+        |state: &mete_state::State| "dev/gpu".parse().is_ok_and(|it| state.capacity_of(&it) > 0);
+    let is_public = master.holder_labels.is_none()
+        && master.read_state(|it| !it.hides_holders() && has_gpus(it));
+    let text = "the metrics show anyone which users and jobs hold GPUs: set metrics_holders to false on each master, or to true to keep them";
+    is_public.then(|| text.to_owned())
+}
+
 /// Warnings about this master and about the health that its peers report.
 pub(crate) fn health_warnings(master: &Master) -> Vec<String> {
     let (node, tick) = (master.replica().identity().node, master.timing().tick);
@@ -113,6 +122,7 @@ pub(crate) fn health_warnings(master: &Master) -> Vec<String> {
         .chain(slow_disk(master))
         .chain(master.overload_warning())
         .chain(master.clock_warnings())
+        .chain(public_holders(master))
         .chain(others)
         .collect()
 }

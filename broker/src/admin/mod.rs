@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod error;
 mod event_log;
 pub mod events;
+pub(crate) mod extension_check;
 pub mod feed;
 pub mod filter;
 pub mod find;

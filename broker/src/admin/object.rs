@@ -136,6 +136,19 @@ pub fn expanded_name(handle: &Handle, framework: FrameworkId, given: &str) -> St
     }
 }
 
+/// Refuses to remove an object by a prefix of its name, since nobody confirms a call.
+///
+/// # Errors
+/// `AMBIGUOUS`.
+pub fn require_full_name(given: &str, name: &str) -> Result<(), ReadError> {
+    if given == name || !name.starts_with(given) {
+        return Ok(());
+    }
+    let detail =
+        format!("nothing is called '{given}'; to remove {name}, give its full name or its id");
+    Err(ReadError::refused(mete_model::Code::Ambiguous, detail))
+}
+
 /// A framework's live runs.
 #[must_use]
 pub fn still_ending(handle: &Handle, framework: FrameworkId) -> Vec<RunId> {

@@ -342,7 +342,8 @@ impl DryRun {
     /// The open offers, by bundle.
     fn bundles(&self) -> Vec<Vec<Offer>> {
         let mut bundles: BTreeMap<OfferId, Vec<Offer>> = BTreeMap::new();
-        for booked in self.term.book().iter().filter(|booked| !booked.accepted) {
+        let open = self.term.book().iter().filter(|booked| !booked.accepted);
+        for booked in open.filter(|it| !self.term.is_deferred(&it.offer)) {
             let offer = &booked.offer;
             let key = offer.bundle.unwrap_or(offer.id);
             bundles.entry(key).or_default().push(offer.clone());

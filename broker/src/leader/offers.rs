@@ -12,6 +12,7 @@ mod calendar;
 pub(crate) mod caps;
 pub mod declines;
 mod declining;
+mod deferred;
 pub(crate) mod earmarks;
 pub mod free;
 pub mod grants;
@@ -87,6 +88,7 @@ pub(crate) struct Offers {
     timing: Timing,
     book: OfferBook,
     declines: Declines,
+    deferred: deferred::Deferred,
     earmarks: Earmarks,
     grants: Grants,
     jobs: JobOrder,
@@ -129,6 +131,7 @@ impl Offers {
             timing,
             book,
             declines,
+            deferred: deferred::Deferred::new(),
             earmarks: Earmarks::default(),
             grants: Grants::default(),
             jobs,

@@ -377,6 +377,11 @@ impl LeaderTerm {
         self.offers.book()
     }
 
+    /// Whether an offer is held back from its framework.
+    pub(crate) fn is_deferred(&self, offer: &mete_model::Offer) -> bool {
+        self.offers.is_deferred(offer)
+    }
+
     pub(crate) fn job_order(&self) -> &super::offers::jobs::JobOrder {
         self.offers.jobs()
     }

@@ -102,6 +102,7 @@ struct LeaderView {
     /// Nodes whose state only the leader's memory has.
     not_ready: BTreeMap<AgentId, &'static str>,
     failing: BTreeSet<AgentId>,
+    names_holders: bool,
     gpu_loads: crate::leader::gpu_loads::Reports,
     waiting: Vec<(FrameworkId, ClaimId, Code)>,
 }
@@ -122,6 +123,9 @@ impl LeaderView {
             not_ready: master.read_state(|state| not_ready(master, state.agents().map(|it| it.id))),
             failing: leader.failing_agents().keys().copied().collect(),
             gpu_loads: leader.gpu_loads().clone(),
+            names_holders: master
+                .holder_labels
+                .unwrap_or_else(|| !master.read_state(State::hides_holders)),
             waiting: leader
                 .reasons()
                 .iter()
@@ -142,7 +146,7 @@ impl LeaderView {
             };
             *nodes.entry(word).or_default() += 1.0;
             let gpus = crate::admin::gpus::of_node(state, agent, &self.gpu_loads, word == "ready");
-            super::gpus::add(&gpus, samples);
+            super::gpus::add(&gpus, self.names_holders, samples);
             if agent.condition == AgentCondition::Ready {
                 total.add(&Charge::of(&agent.inventory.total));
                 let all = [

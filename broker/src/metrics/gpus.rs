@@ -1,10 +1,12 @@
 //! The gauges of each GPU and its holders.
 
+use std::collections::BTreeMap;
+
 use mete_common::metrics::Samples;
 use mete_proto::admin::v1::GpuRow;
 
 /// Adds the gauges of one node's rows.
-pub(super) fn add(rows: &[GpuRow], samples: &mut Samples) {
+pub(super) fn add(rows: &[GpuRow], names_holders: bool, samples: &mut Samples) {
     for holders in rows.chunk_by(|one, next| one.id == next.id) {
         let gpu = &holders[0];
         let labels = [
@@ -18,18 +20,24 @@ pub(super) fn add(rows: &[GpuRow], samples: &mut Samples) {
             &labels,
             (gpu.state != "unhealthy").into(),
         );
+        // Holders whose labels are equal make one series.
+        let mut shares = BTreeMap::<Vec<(&str, &str)>, u32>::new();
         for row in holders.iter().filter(|it| it.share_milli > 0) {
-            let holder = [
-                ("holder", &*row.holder),
-                ("user", &*row.user),
-                ("role", &*row.role),
-            ];
-            let share = f64::from(row.share_milli) / 1000.0;
+            let names = [("holder", &*row.holder), ("user", &*row.user)]
+                .into_iter()
+                .filter(|_| names_holders);
+            let all = labels
+                .into_iter()
+                .chain(names)
+                .chain([("role", &*row.role)]);
+            *shares.entry(all.collect()).or_default() += row.share_milli;
+        }
+        for (labels, milli) in shares {
             samples.gauge(
                 "gpu_granted_ratio",
                 "The holder's share of the GPU",
-                &[labels, holder].concat(),
-                share,
+                &labels,
+                f64::from(milli) / 1000.0,
             );
         }
         let Some(load) = &gpu.load else { continue };

@@ -426,6 +426,9 @@ impl AdminService for Admin {
         let (caller, actor, request) = with_actor(request);
         let framework = object::framework(&self.handle, "framework", &request.framework)?;
         let expanded_name = object::expanded_name(&self.handle, framework, &request.framework);
+        if !request.dry_run {
+            object::require_full_name(&request.framework, &expanded_name)?;
+        }
         let command = Command::RemoveFramework { framework, actor };
         let (revision, verdict) = self.apply(&caller, command, request.dry_run).await?;
         let killing = if let Verdict::TornDown(killing) = verdict {
@@ -556,8 +559,22 @@ impl AdminService for Admin {
             }
         };
         let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
+        let mut warnings = Vec::new();
+        if !request.cancel && request.within_ms == 0 {
+            warnings.push(
+                "withinMs is 0 or missing, so the node's tasks are evicted at once".to_owned(),
+            );
+            if !request.dry_run && runs > 0 {
+                tracing::warn!(
+                    node = request.node,
+                    runs,
+                    "a drain without withinMs evicts at once"
+                );
+            }
+        }
         Ok(Response::new(wire::DrainNodeResponse {
             revision,
+            warnings,
             runs: u32::try_from(runs).unwrap_or(u32::MAX),
             evicts_at_once: !request.cancel && since.after(within) <= now,
         }))
@@ -611,6 +628,14 @@ impl AdminService for Admin {
     ) -> Result<Response<wire::RemoveNodeResponse>, Status> {
         let (caller, actor, request) = with_actor(request);
         let agent = object::node(&self.handle, "node", &request.node)?;
+        if let Some(node) = self
+            .handle
+            .state()
+            .agent(agent)
+            .filter(|_| !request.dry_run)
+        {
+            object::require_full_name(&request.node, &node.node_name)?;
+        }
         let runs = object::runs_on(&self.handle, agent);
         let command = Command::RemoveAgent { agent, actor };
         let (revision, _) = self.apply(&caller, command, request.dry_run).await?;

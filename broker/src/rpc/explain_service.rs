@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 
 use crate::admin::starts::Starts;
 use crate::admin::what_if::WhatIf;
-use crate::admin::{Feed, admission, reclaim_check, why};
+use crate::admin::{Feed, admission, extension_check, reclaim_check, why};
 use crate::handle::Handle;
 
 /// The service.
@@ -71,6 +71,14 @@ impl ExplainService for Explain {
         request: Request<wire::CheckReclaimRequest>,
     ) -> Result<Response<wire::CheckReclaimResponse>, Status> {
         let answer = reclaim_check::check(&self.handle, request.into_inner()).await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn check_extension(
+        &self,
+        request: Request<wire::CheckExtensionRequest>,
+    ) -> Result<Response<wire::CheckExtensionResponse>, Status> {
+        let answer = extension_check::check(&self.handle, request.into_inner()).await?;
         Ok(Response::new(answer))
     }
 

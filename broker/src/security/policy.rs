@@ -20,7 +20,11 @@ pub(crate) fn check_action(
     }
     let check = |role: &RolePath, terms: &Terms| -> Result<Terms, Violation> {
         let terms = state.personal_terms(&rights.user, role, terms);
-        state.rules_of(role, &terms).check_access(&rights.groups)?;
+        let rules = state.rules_of(role, &terms);
+        rules.check_access(&rights.groups)?;
+        if terms.no_reclaim {
+            rules.check_no_reclaim()?;
+        }
         Ok(terms)
     };
     let checked = if let FrameworkAction::UpdateDemand { upsert, .. } = action {

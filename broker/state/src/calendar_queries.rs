@@ -82,6 +82,18 @@ impl State {
             .then_some(entry)
     }
 
+    /// When the booking that a job names begins, if that is after `now`.
+    #[must_use]
+    pub fn booked_start(
+        &self,
+        role: &RolePath,
+        terms: &Terms,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        let window = self.booking_of(role, terms)?.schedule.next(now)?;
+        (window.start > now).then_some(window.start)
+    }
+
     /// Whether no owner could preempt work with these effective terms.
     #[must_use]
     pub fn is_pinned(&self, role: &RolePath, terms: &Terms) -> bool {

@@ -43,6 +43,8 @@ pub struct Meta {
     pub root_extras: RoleExtras,
     /// Log index of the last change of the role tree; 0 = none since quotas were enabled.
     pub tree_changed: u64,
+    /// The cluster is new enough that nobody relies on the names of users and jobs in its metrics.
+    pub hides_holders: bool,
 }
 
 /// The backup from which a cluster was restored.

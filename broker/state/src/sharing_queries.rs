@@ -9,6 +9,12 @@ use crate::record::{Agent, Role, Run};
 use crate::state::State;
 
 impl State {
+    /// Whether metrics omit the names of users and jobs by default.
+    #[must_use]
+    pub fn hides_holders(&self) -> bool {
+        self.meta.hides_holders
+    }
+
     /// The root's settings, as they are stored.
     #[must_use]
     pub fn root_sharing(&self) -> &Sharing {

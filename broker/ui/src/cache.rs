@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mete_cli::error::{CliError, Outcome};
-use mete_model::Code;
+
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -67,7 +67,7 @@ impl Entry {
 }
 
 pub(super) fn is_disconnect(error: &CliError) -> bool {
-    error.is_transient() || error.is(Code::TimedOut)
+    error.is_transient()
 }
 
 #[derive(Default)]
@@ -120,6 +120,8 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
+    use mete_model::Code;
+
     use super::*;
 
     async fn get(cache: &Cache, result: Result<u32, Code>) -> Option<u32> {

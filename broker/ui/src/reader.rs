@@ -159,7 +159,7 @@ impl<'a> Reader<'a> {
 
     /// Empty while they load, because no page depends on them.
     pub(super) async fn queues(&self) -> Arc<Vec<Queue>> {
-        let fetch = |client| async move { Ok((queues::fetch(&client).await, 0)) };
+        let fetch = |client| async move { Ok((queues::fetch(&client).await.0, 0)) };
         let reader = Self::new(self.client, self.cache, self.pod);
         reader.read("", fetch).await.unwrap_or_default()
     }

@@ -39,7 +39,7 @@ use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
 use crate::event_loop::EventLoop;
-pub use crate::history::Database;
+pub use crate::history::{Database, Error as HistoryError};
 pub use crate::queue::mail::message::is_address;
 use crate::service::Api;
 use crate::service::executor_service::Executors;

@@ -32,8 +32,21 @@ impl Client {
     pub fn new(globals: &Globals) -> Outcome<Self> {
         let chosen = context::choose(&globals.masters, globals.context.as_deref())?;
         let timeout = globals.timeout.map_or(DEFAULT_TIMEOUT, Duration::from);
+        let mut cluster = Cluster::as_user(chosen.masters.clone(), timeout).local(globals.local);
+        // Whoever names masters in the command means only those.
+        if globals.masters.is_empty() || chosen.context.is_some() {
+            let name: String = chosen
+                .masters
+                .join(",")
+                .replace('/', "_")
+                .chars()
+                .take(200)
+                .collect();
+            cluster =
+                cluster.remembering(context::config_path().with_file_name("masters").join(name));
+        }
         Ok(Self {
-            cluster: Cluster::as_user(chosen.masters.clone(), timeout).local(globals.local),
+            cluster,
             chosen,
             style: globals.style(),
             globals: globals.clone(),

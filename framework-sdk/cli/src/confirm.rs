@@ -9,6 +9,7 @@ use mete_model::Code;
 use crate::client::context::{ClientConfig, SelectedCluster, config_path};
 use crate::command::Client;
 use crate::error::{CliError, Outcome};
+use crate::globals::Globals;
 use crate::output::note;
 
 /// Prints the cluster and the planned action, then requires "yes", or the context's name if it is
@@ -22,16 +23,37 @@ pub fn confirm(client: &Client, what: &[String]) -> Outcome {
     match protected {
         _ if client.globals.dry_run => Ok(()),
         Some(name) => prompt_for_name(client, &name),
-        None if client.globals.yes => Ok(()),
-        None => {
-            let message =
-                "this cannot be undone and needs confirmation, but stdin is not a terminal";
-            let refused = CliError::new(Code::Usage, message)
-                .next("--dry-run", "show what would be done")
-                .next("--yes", "skip the confirmation");
-            prompt("yes", refused)
-        }
+        None => confirm_locally(&client.globals),
     }
+}
+
+/// Requires "yes" or `--yes`, for a command that uses no cluster.
+///
+/// # Errors
+/// As [`confirm`].
+pub fn confirm_locally(globals: &Globals) -> Outcome {
+    if globals.yes {
+        return Ok(());
+    }
+    let message = "this cannot be undone and needs confirmation, but stdin is not a terminal";
+    let refused = CliError::new(Code::Usage, message)
+        .next("--dry-run", "show what would be done")
+        .next("--yes", "skip the confirmation");
+    prompt("yes", refused)
+}
+
+/// Refuses an abbreviated name if `--yes` skips the prompt that would show the full one.
+///
+/// # Errors
+/// `AMBIGUOUS`.
+pub fn require_full_name(client: &Client, given: &str, (name, id): (&str, &str)) -> Outcome {
+    if !client.globals.yes || given == name || !name.starts_with(given) && id.starts_with(given) {
+        return Ok(());
+    }
+    let message = format!(
+        "nothing is called '{given}'; to remove {name} with --yes, give its full name or its id"
+    );
+    Err(CliError::new(Code::Ambiguous, message))
 }
 
 /// Like [`confirm`], but prompts only if the context is protected. For routine commands.

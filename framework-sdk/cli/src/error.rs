@@ -260,12 +260,16 @@ impl CliError {
         &*self.code == code.as_str()
     }
 
-    /// Returns whether the error is transient, so that a retry may succeed.
+    /// Returns whether a retry may succeed: the other side is down, silent, busy or not the leader.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         let code: Option<Code> = self.code.parse().ok();
         code.is_some_and(|code| {
-            code.is_retryable() || matches!(code, Code::Unreachable | Code::FrameworkAway)
+            code.is_retryable()
+                || matches!(
+                    code,
+                    Code::Unreachable | Code::FrameworkAway | Code::TimedOut
+                )
         })
     }
 

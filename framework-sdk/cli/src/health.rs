@@ -10,7 +10,8 @@ use mete_proto::admin::v1::{Filter, GetStatusRequest, GetStatusResponse, Kind};
 
 use crate::client::{Cluster, admin};
 use crate::command::Client;
-use crate::error::Outcome;
+use crate::error::{CliError, Outcome};
+use crate::masters;
 
 /// How long to wait for the leader before falling back to any master's local state.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -18,31 +19,67 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of unavailable nodes listed by name.
 pub const MAX_NAMED_NODES: usize = 5;
 
-/// The status with warnings about nodes and frameworks, and the unavailable nodes.
+/// The status with warnings about masters, nodes and frameworks, and the unavailable nodes.
 pub async fn with_problems(
     client: &Client,
 ) -> Outcome<(GetStatusResponse, Vec<(String, String, u64)>)> {
     let mut status = fetch(client).await?;
-    let mut unavailable = Vec::new();
-    // Only the leader's answer has this time.
-    if status.leader_since_ms > 0 {
-        let is_unavailable = |(state, count): (&String, &u32)| state != "ready" && *count > 0;
-        let mut nodes = Vec::new();
-        if client.globals.check || status.nodes.iter().any(is_unavailable) {
-            let (_, objects) = client.cluster.list(Kind::Node, Filter::default()).await?;
-            nodes.extend(objects.into_iter().filter_map(crate::nodes::of));
-        }
-        status
-            .warnings
-            .extend(problems::find(client, &nodes).await?);
-        nodes.retain(|it| !["ready", "unhealthy", "gone"].contains(&it.state.as_str()));
-        unavailable.extend(
-            nodes
-                .into_iter()
-                .map(|node| (node.name, node.state, node.state_since_ms)),
-        );
+    let client = &source_of(client, &status);
+    let is_unavailable = |(state, count): (&String, &u32)| state != "ready" && *count > 0;
+    let mut nodes = Vec::new();
+    if client.globals.check || status.nodes.iter().any(is_unavailable) {
+        let (_, objects) = client.cluster.list(Kind::Node, Filter::default()).await?;
+        nodes.extend(objects.into_iter().filter_map(crate::nodes::of));
     }
-    Ok((status, unavailable))
+    let (masters, others) = tokio::join!(
+        silent_masters(client, &status),
+        problems::find(client, &nodes)
+    );
+    status.warnings.extend(masters.into_iter().chain(others?));
+    nodes.retain(|it| !["ready", "unhealthy", "gone"].contains(&it.state.as_str()));
+    let unavailable = nodes
+        .into_iter()
+        .map(|node| (node.name, node.state, node.state_since_ms));
+    Ok((status, unavailable.collect()))
+}
+
+/// The client for further reads: one that does without the leader, unless that gave the status.
+#[must_use]
+pub fn source_of(client: &Client, status: &GetStatusResponse) -> Client {
+    Client {
+        cluster: client.cluster.clone().local(!is_from_leader(status)),
+        ..client.clone()
+    }
+}
+
+/// Only the leader's answer has this time.
+fn is_from_leader(status: &GetStatusResponse) -> bool {
+    status.leader_since_ms > 0
+}
+
+/// What a follower's answer lacks. The leader's own names the masters that are silent.
+async fn silent_masters(client: &Client, status: &GetStatusResponse) -> Vec<String> {
+    if is_from_leader(status) {
+        return Vec::new();
+    }
+    let mut unchecked = "the health of nodes and their agents' connections".to_owned();
+    let mut warnings = Vec::new();
+    match client.cluster.within(LEADER_TIMEOUT).raft().await {
+        Ok(raft) => {
+            let answers = masters::local_statuses(&raft).await.into_iter();
+            warnings.extend(answers.filter_map(|(master, answer)| {
+                answer.err().filter(CliError::is_transient)?;
+                Some(format!(
+                    "master {} at {} does not answer",
+                    masters::name(master.id),
+                    master.address
+                ))
+            }));
+        }
+        Err(_) => unchecked.insert_str(0, "the other masters, "),
+    }
+    warnings.push(format!("not checked without the leader: {unchecked}"));
+    warnings
 }
 
 /// The leader's status or, without a leader, any master's local status with a warning.

@@ -253,6 +253,34 @@ pub async fn get(client: &Client, name: &str) -> Outcome<(JobRow, JobSpec, Vec<E
     Ok((details.row, details.spec, details.elements))
 }
 
+/// How long a step of a running job waits for the control plane: 15 minutes by default.
+#[must_use]
+pub fn step_patience(client: &Client) -> std::time::Duration {
+    client.cluster.timeout().saturating_mul(30)
+}
+
+/// Like [`get`], but waits through an outage for up to [`step_patience`].
+pub async fn get_for_step(client: &Client, name: &str) -> Outcome<(JobRow, JobSpec, Vec<Element>)> {
+    let (started, mut has_warned) = (tokio::time::Instant::now(), false);
+    loop {
+        let error = match Box::pin(get(client, name)).await {
+            Err(error) if error.is_transient() && started.elapsed() < step_patience(client) => {
+                error
+            }
+            found => return found,
+        };
+        if started.elapsed() >= client.cluster.timeout()
+            && !std::mem::replace(&mut has_warned, true)
+        {
+            crate::output::note(&format!(
+                "warning: {}; the step waits for the cluster",
+                error.message
+            ));
+        }
+        tokio::time::sleep(watch::RETRY_INTERVAL).await;
+    }
+}
+
 /// Like [`get`], but includes earlier attempts.
 pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
     let (mut elements, mut past) = (Vec::new(), Vec::new());
@@ -261,7 +289,8 @@ pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
         let request = GetRequest {
             job: name.to_owned(),
             page_token,
-            page_size: 0,
+            // The framework summarizes the whole job for each page, so take its largest.
+            page_size: u32::MAX,
         };
         let page = client
             .cluster

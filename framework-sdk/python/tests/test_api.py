@@ -208,7 +208,7 @@ def test_a_drain_without_notice_warns(cluster, framework):
 def test_abbreviated_removal_warns(cluster, admin, framework):
     for name, expanded in (("ra", "raw"), ("raw", ""), (framework.id, "")):
         assert admin("RemoveFramework", framework=name, dry_run=True).expanded_name == expanded
-        assert ("warning" in cluster.run("framework", "rm", name, "--yes", "--dry-run").stderr) == bool(expanded)
+        assert ("warning" in cluster.run("framework", "rm", name, "--dry-run").stderr) == bool(expanded)
 
 
 def test_former_name_abbreviates_nothing(cluster, admin, framework):

@@ -217,6 +217,26 @@ impl NodeClient {
         answer.map(drop).map_err(|status| node_error(&status))
     }
 
+    /// Notes on the node that a task is about to be warned of its preemption. If it exits within
+    /// `notice`, the status that the agent reports again after a restore is `EVICTED`.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with `ALREADY_TERMINAL` if the task has ended, or `UNSUPPORTED` from an
+    /// older agent.
+    pub async fn note_warning(
+        &self,
+        framework_id: &str,
+        run: &RunId,
+        notice: std::time::Duration,
+    ) -> Result<()> {
+        let request = pb::NoteWarningRequest {
+            run: Some(reference(framework_id, run)),
+            notice_ms: crate::util::span(notice).0,
+        };
+        let answer = self.client().await?.note_warning(request).await;
+        answer.map(drop).map_err(|status| node_error(&status))
+    }
+
     /// The job steps of a running task so far, with the present usage of those that run.
     ///
     /// # Errors

@@ -49,6 +49,13 @@ impl NodeService for Agent {
         Err(Status::unimplemented(""))
     }
 
+    async fn note_warning(
+        &self,
+        _: Request<pb::NoteWarningRequest>,
+    ) -> Result<Response<pb::NoteWarningResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn logs(
         &self,
         request: Request<pb::LogsRequest>,

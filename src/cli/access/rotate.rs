@@ -68,7 +68,7 @@ async fn wait(client: &Client) -> Outcome<GetRotationResponse> {
     while started.elapsed() < timeout {
         tokio::time::sleep(POLL_INTERVAL).await;
         let answer = match progress(client).await {
-            Err(error) if error.is_transient() || error.is(Code::TimedOut) => continue,
+            Err(error) if error.is_transient() => continue,
             answer => answer?,
         };
         let (behind, count) = (&answer.waits_for, answer.waits_for.len());

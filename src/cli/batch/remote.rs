@@ -74,7 +74,8 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
         ))
     })?;
     // Fetch only one element, because this runs once per rank of a possibly large job.
-    let (row, _, elements) = jobs::get(client, &format!("{job}/{rank}"))
+    let found = jobs::get_for_step(client, &format!("{job}/{rank}")).await;
+    let (row, _, elements) = mete_slurm::commands::requeue_after_outage(found)
         .await
         .map_err(CliError::with_mete_exit_code)?;
     let Some(target) = elements.iter().find(is_running) else {
@@ -85,7 +86,7 @@ pub async fn remote(client: &Client, words: &[String]) -> Outcome<u8> {
     let command = format!("{SEPARATE_TMPDIR}{command}");
     let shell = ["/bin/sh", "-c", &command].map(str::to_owned).to_vec();
     let step = remote_shell(client, (&job, rank), &target, shell.clone());
-    if let Some(code) = Box::pin(step)
+    if let Some(code) = mete_slurm::commands::requeue_after_outage(Box::pin(step).await)
         .await
         .map_err(CliError::with_mete_exit_code)?
     {

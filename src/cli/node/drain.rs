@@ -60,7 +60,7 @@ pub(super) async fn drain(client: Client, flags: NodeDrain) -> Outcome {
         DrainNodeResponse {
             revision,
             runs: tasks_left(&node),
-            evicts_at_once: false,
+            ..DrainNodeResponse::default()
         }
     } else {
         let call = |channel| async { admin(channel).drain_node(request.clone()).await };

@@ -81,7 +81,7 @@ pub(super) async fn queue(client: &Client, users: Users) -> Outcome {
             .warnings
             .push(format!("{omitted} did not fit in the answer"));
     }
-    if let backlog @ 1.. = queues::backlog(&queues::fetch(client).await) {
+    if let backlog @ 1.. = queues::backlog(&queues::fetch(client).await.0) {
         listing.warnings.push(format!(
             "queue.depth leaves {} of all users without a place yet; mete ps lists them as ORDER",
             display::count(backlog, "further job")

@@ -81,7 +81,8 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (MASTER | CONTEXT | OUTPUT | ROWS | READ_ONLY, &["agent check"]),
     (MASTER | CONTEXT, &["agent start", "agent clear-gpu", "batch start", "service start", "kube start"]),
     (MASTER | OUTPUT | DRY_RUN, &["context set"]),
-    (OUTPUT | DRY_RUN, &["context use", "context rm"]),
+    (OUTPUT | DRY_RUN, &["context use", "context rm", "admin history copy"]),
+    (OUTPUT | DRY_RUN | YES, &["admin history prune"]),
     (OUTPUT | ROWS | READ_ONLY, &["context list", "quota simulate", "help"]),
     (OUTPUT | READ_ONLY, &[
         "batch convert", "admin snapshot inspect", "context show", "config validate", "version",

@@ -64,7 +64,7 @@ async fn until_stable(
     let (mut passing_since, mut has_warned) = (None, false);
     loop {
         let checks = match inspect(client, &flags.ignore, flags.release.as_deref()).await {
-            Err(error) if error.is_transient() || error.is(Code::TimedOut) => {
+            Err(error) if error.is_transient() => {
                 vec![Check::new("leader", Found::Fail, error.message, "")]
             }
             checks => checks?,

@@ -49,6 +49,11 @@ fn differences(path: &str, old: &Value, new: Option<&Value>, ignored: &[&str]) -
         (Value::Null, Some(Value::String(_))) if path.ends_with("elements_list.started") => {
             Vec::new()
         }
+        // They also lost the nodes and the reason of an ended job that was still in the queue.
+        (Value::Array(old), Some(Value::Array(_))) if old.is_empty() && path == "batch.nodes" => {
+            Vec::new()
+        }
+        (Value::Null, Some(Value::String(_))) if path == "batch.reason" => Vec::new(),
         (Value::Object(old), Some(Value::Object(new))) => old
             .iter()
             .flat_map(|(key, old)| {

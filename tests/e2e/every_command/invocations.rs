@@ -39,6 +39,8 @@ pub(crate) struct Fixture {
     copied: [String; 2],
     plan: String,
     ticket: String,
+    /// The history database, and a copy of it.
+    histories: [String; 2],
 }
 
 /// An offer id that does not exist.
@@ -144,7 +146,13 @@ pub(crate) fn fixture() -> Fixture {
     let plan = site.json(&["quota", "plan", "render", "--weight=2"]);
     let plan = plan.one()["name"].as_str().expect("a plan").to_owned();
     let (secure, login_token) = secure_master();
+    let homes = crate::support::reap::entries(&site.path("tmp")).into_iter();
+    let history = homes
+        .map(|it| it.join("history.db"))
+        .find(|it| it.exists())
+        .expect("a history");
     Fixture {
+        histories: [history.display().to_string(), site.arg("copy.db")],
         secure,
         login_token,
         ticket,
@@ -271,6 +279,18 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<Invocation<'_>> {
         ("usage report", vec![], 0, Kind("UsageReport")),
         ("usage retention", vec!["730d"], 0, Kind("UsageRetention")),
         ("admin clock sync", vec![], 0, Kind("ClockSynced")),
+        (
+            "admin history prune",
+            vec![&fixture.histories[0], "--before", "1d"],
+            0,
+            Kind("HistoryPruned"),
+        ),
+        (
+            "admin history copy",
+            vec![&fixture.histories[0], &fixture.histories[1]],
+            0,
+            Kind("HistoryCopied"),
+        ),
         (
             "quota plan",
             vec!["ml", "--guarantee=cpu=1", "--limit=cpu=2"],

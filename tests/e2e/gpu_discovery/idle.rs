@@ -73,7 +73,7 @@ fn idle_gpus_are_reported() {
     let page = String::from_utf8(page.expect("a page").stdout).expect("UTF-8");
     for parts in [
         ["mete_gpu_busy_ratio", &uuid(0), " 0.9"],
-        ["mete_gpu_granted_ratio", &uuid(1), &idle],
+        ["mete_gpu_granted_ratio", &uuid(1), "role=\"batch\""],
     ] {
         assert!(
             page.lines()
@@ -81,6 +81,7 @@ fn idle_gpus_are_reported() {
             "{page}"
         );
     }
+    assert!(!page.contains(&idle) && !page.contains("user="), "{page}");
     until("ten idle seconds", || {
         let report = site.json(&["usage", "report", "--by=user"]);
         let [idle, all] =

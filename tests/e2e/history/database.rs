@@ -31,6 +31,14 @@ impl Database {
         }
     }
 
+    /// As `history.database` would name it.
+    pub(super) fn location(&self) -> String {
+        match self {
+            Self::Sqlite(home) => file(home).display().to_string(),
+            Self::Postgres(server) => server.url(),
+        }
+    }
+
     pub(super) fn server(&mut self) -> &mut Postgres {
         match self {
             Self::Sqlite(_) => panic!("SQLite has no server"),

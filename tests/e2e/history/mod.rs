@@ -23,6 +23,7 @@ macro_rules! on_each_database {
 
 mod backlog;
 mod cluster;
+mod connections;
 mod database;
 mod kills;
 mod limits;
@@ -30,3 +31,4 @@ mod outage;
 mod reports;
 mod restore;
 mod upgrade;
+mod upkeep;

@@ -41,6 +41,8 @@ fn run_without_database(site: &Site, cause: &str) {
     }
     let status = site.cli("status").done();
     assert!(status.contains("history database have failed"), "{status}");
+    site.cli("framework rm batch --yes")
+        .stderr_has("error[HISTORY_UNAVAILABLE]");
 }
 
 fn assert_all_arrive(site: &Site, database: &Database) {

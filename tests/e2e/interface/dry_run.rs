@@ -61,7 +61,7 @@ fn forecasts_start_wait_or_never() {
     until("the list to say why the next one waits", || {
         let jobs = site.json(&["ps"]);
         let waits = jobs.find("job", &next)?["waits"].to_string();
-        holds(waits.contains("NO_CAPACITY: one task wants"), || waits)
+        holds(waits.contains("NO_CAPACITY: it needs"), || waits)
     });
     let list = site.mete(&["ps"]).done();
     let line = list.lines().find(|line| line.starts_with(&next));

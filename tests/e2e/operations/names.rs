@@ -34,12 +34,13 @@ fn repeated_removal_spares_longer_names() {
     rm("spark").refused(3, "NOT_FOUND");
     rm("etl").refused(2, "AMBIGUOUS").stderr_has("etl-prod");
 
-    // Reading accepts any unique prefix, and removing accepts one that ends inside a word.
+    // Reading accepts any unique prefix.
     for prefix in ["sparkl", "etl"] {
         let shown = site.json(&["framework", "show", prefix]);
         assert_eq!(shown.one()["state"], "connected");
     }
-    rm("etl-p").done();
+    rm("etl-p").refused(2, "AMBIGUOUS");
+    rm("etl-prod").done();
 }
 
 #[test]

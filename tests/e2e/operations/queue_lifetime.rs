@@ -14,7 +14,7 @@ fn numbers_survive_teardown() {
 
     site.kill("batch");
     let plan = site.cli("framework rm batch --dry-run").to_string();
-    assert!(plan.contains("missing from the history"), "{plan}");
+    assert!(plan.contains("unfinished jobs as cancelled"), "{plan}");
     site.cli("framework rm batch --yes").done();
     site.restart("batch");
     site.wait_for_batch();

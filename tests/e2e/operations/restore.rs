@@ -26,6 +26,15 @@ fn number(job: &str) -> u64 {
     number.expect("a job number")
 }
 
+fn wait_for_history(site: &Site) {
+    until("the history to be written", || {
+        let status = site.json(&["status"]);
+        holds(status.one()["queues"][0]["unarchived"] == 0, || {
+            status.0.to_string()
+        })
+    });
+}
+
 fn restore(site: &mut Site, flags: &[&str]) {
     site.kill("master");
     let directory = site.arg("master");
@@ -46,14 +55,28 @@ fn restore(site: &mut Site, flags: &[&str]) {
 }
 
 #[test]
-fn ended_work_stays_ended() {
+fn history_keeps_work_ended() {
+    ended_work_stays_ended(true);
+}
+
+#[test]
+fn nodes_keep_work_ended() {
+    ended_work_stays_ended(false);
+}
+
+fn ended_work_stays_ended(has_history: bool) {
     let mut site = Site::cluster();
     let jobs = [
         ("array", "--array 0-3%1", 0, 4),
         ("failed", "--no-requeue", 3, 1),
         ("gang", "--gang 2 --dependency afterany:failed", 0, 2),
-        ("collected", "--retries 0", 0, 2),
-        ("warned", "--time 1h --signal USR1@1m", 0, 2),
+        (
+            "collected",
+            "--retries 0",
+            0,
+            if has_history { 1 } else { 2 },
+        ),
+        ("warned", "--time 1h --signal USR1@1m", 0, 1),
     ];
     for (name, flags, code, _) in jobs {
         submit(&site, name, flags, code);
@@ -78,6 +101,15 @@ fn ended_work_stays_ended() {
         }
     }
 
+    wait_for_history(&site);
+    if !has_history {
+        let mut find = std::process::Command::new("find");
+        let removed = find
+            .arg(site.root())
+            .args(["-name", "history.db*", "-delete"])
+            .status();
+        assert!(removed.is_ok_and(|it| it.success()));
+    }
     restore(&mut site, &[]);
     wait(&site);
     for (name, _, _, count) in jobs {
@@ -140,9 +172,10 @@ fn no_requeue_runs_once() {
     site.mete(&["batch", "cancel", &jobs[1]]).done();
     site.wait_for_job(&jobs[1], "state", "CANCELLED");
 
+    wait_for_history(&site);
     restore(&mut site, &[]);
-    for job in &jobs {
-        site.wait_for_job(job, "state", "NODE_FAIL");
+    for (job, state) in jobs.iter().zip(["NODE_FAIL", "CANCELLED"]) {
+        site.wait_for_job(job, "state", state);
     }
     assert_eq!(names.map(|name| starts(&site, name)), [1, 1]);
 }

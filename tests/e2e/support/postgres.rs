@@ -13,6 +13,8 @@ use super::{NOBODY, free_port, holds, until};
 /// It needs percent-encoding in a URL.
 pub(crate) const PASSWORD: &str = "pass@5d1c07";
 
+const POOLER: &str = "/usr/sbin/pgbouncer";
+
 /// A killed server keeps the page cache, so it needs no `fsync`. With `mmap`, it leaves no files in
 /// `/dev/shm`.
 const SETTINGS: [&str; 5] = [
@@ -84,6 +86,37 @@ impl Postgres {
             command.uid(NOBODY).gid(NOBODY);
         }
         command
+    }
+
+    /// Runs a shell script in the server's directory, as the server's user.
+    pub(crate) fn shell(&self, script: &str) -> String {
+        output(
+            self.program("/bin/sh")
+                .env("PATH", "/usr/bin:/bin")
+                .args(["-ec", script]),
+        )
+        .expect(script)
+    }
+
+    /// Starts Debian's PgBouncer with its defaults, but one server connection that clients take in turn.
+    /// It ends with the server. Returns its URL, or `None` if the test is skipped.
+    pub(crate) fn start_pooler(&self) -> Option<String> {
+        if !Path::new(POOLER).exists() {
+            mete_test_support::skip("PgBouncer is missing; cargo xtask setup installs it");
+            return None;
+        }
+        let (port, server) = (free_port(), self.port);
+        self.shell(&format!(
+r#"echo '"mete" "{PASSWORD}"' >users
+printf '%s\n' '[databases]' 'mete = host=127.0.0.1 port={server}' '[pgbouncer]' \
+    listen_addr=127.0.0.1 listen_port={port} unix_socket_dir= auth_type=scram-sha-256 auth_file=users \
+    pool_mode=transaction default_pool_size=1 >pooler.ini
+{POOLER} pooler.ini >pooler.log 2>&1 &"#
+));
+        Some(
+            self.url()
+                .replace(&format!(":{server}/"), &format!(":{port}/")),
+        )
     }
 
     fn log(&self) -> PathBuf {

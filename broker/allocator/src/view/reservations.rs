@@ -2,6 +2,7 @@
 //! [`crate::reservation`] computes them.
 
 mod counted;
+mod extension;
 mod owners;
 
 use std::cmp::Reverse;

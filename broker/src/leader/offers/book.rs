@@ -469,6 +469,19 @@ impl OfferBook {
         lapsed
     }
 
+    /// Starts an open offer's lifetime again.
+    pub(super) fn renew(&mut self, id: OfferId, now: Timestamp, monotonic: Monotonic) {
+        let lifetime = self.lifetime;
+        let Some(booked) = self.open_mut(id) else {
+            return;
+        };
+        let expires = monotonic.after(lifetime.0);
+        (booked.offer.made, booked.offer.expires) = (now, now.after(lifetime));
+        let old = std::mem::replace(&mut booked.expires, expires);
+        self.by_expiry.remove(&(old, id.number));
+        self.by_expiry.insert((expires, id.number));
+    }
+
     /// When the next offer expires.
     #[must_use]
     pub fn next_expiry(&self) -> Option<Monotonic> {

@@ -77,6 +77,7 @@ impl Offers {
         explain: impl Fn(Waiting, (&Targets, &View, &Charge)) -> Waiting,
         counters: &mut Counters,
     ) -> RoundEnd {
+        self.send_deferred(cx);
         self.cache.set_clock(cx.now.at);
         let full_is_due = self.is_interval_over(cx.now);
         if full_is_due {
@@ -272,6 +273,9 @@ impl Offers {
         let mut budget = slots::DESCRIPTION_BYTES;
         let upcoming = Upcoming::of(cx.state, cx.now.at);
         for id in ids {
+            if self.defer(*id, backfill_windows, cx) {
+                continue;
+            }
             let Some(booked) = self.book.get(*id) else {
                 continue;
             };

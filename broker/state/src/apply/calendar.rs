@@ -107,13 +107,25 @@ fn update_drain(state: &mut State, ctx: &mut ApplyContext, id: AgentId) {
     }
 }
 
-/// Refuses a task on a node that a booking keeps from it now. Offers for claims avoid such nodes, but
-/// plain offers and direct grants do not.
+/// Refuses a task before its booking, or on a node that a booking keeps from it now. Offers for claims
+/// avoid both, but plain offers and direct grants do not.
 pub(super) fn admit(
     state: &State,
     (launch, task): (&Launch, &LaunchTask),
     terms: impl Fn() -> Terms,
 ) -> Result<(), LaunchVerdict> {
+    if state.has_calendar()
+        && state.level() >= crate::SCHEDULER_LEVEL
+        && !task.spec.details.adopted
+        && state
+            .booked_start(&launch.role, &terms(), state.clock())
+            .is_some()
+    {
+        return Err(refused(
+            Code::AgentUnavailable,
+            "the job's booking has not begun".to_owned(),
+        ));
+    }
     for entry in state.calendar.in_effect.values() {
         let Some(agent) = state
             .agent(launch.agent)

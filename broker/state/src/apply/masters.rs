@@ -268,6 +268,9 @@ impl Plan for RaiseLevel {
 
     fn write(self, state: &mut State, _ctx: &mut ApplyContext) -> Verdict {
         if self.changes {
+            // A cluster that has run no task has never published a holder.
+            state.meta.hides_holders |=
+                self.level >= crate::SCHEDULER_LEVEL && state.meta.last_grant.0 == 0;
             state.meta.level = self.level;
             // Some timers exist only from a certain level.
             state.timers = state.rebuilt_timers();

@@ -398,7 +398,14 @@ fn advance_phase(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
                 // Capacity for the other sets may become free only at the deadline.
                 from = from.max(ticket.deadline.after(ticket.kill_grace));
             }
-            ticket.earmarked_until = Some(from.after(EARMARK));
+            let claimant = ticket
+                .claimant
+                .as_ref()
+                .filter(|_| state.level() >= crate::SCHEDULER_LEVEL);
+            let record = claimant.and_then(|it| state.claim(it.framework, &it.claim));
+            let booked =
+                record.and_then(|it| state.booked_start(&it.claim.role, &it.claim.terms, from));
+            ticket.earmarked_until = Some(booked.unwrap_or(from).after(EARMARK));
         }
         return;
     }

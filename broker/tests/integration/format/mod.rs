@@ -550,6 +550,7 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
             root_extras: Default::default(),
             tree_changed: 0,
             last_ticket: TicketId::default(),
+            hides_holders: false,
         }),
         Part::Master(Master {
             node: rng.next_u64(),

@@ -6,6 +6,7 @@
 
 mod components;
 mod resources;
+mod waiver;
 mod whole_nodes;
 
 use std::cmp::Reverse;
@@ -19,6 +20,7 @@ use mete_sdk::model::policy::{
 use mete_sdk::model::quota::Charge;
 use mete_sdk::model::{RolePath, Span};
 
+pub(crate) use self::waiver::{Waived, Waiver};
 use crate::allocation;
 use crate::allocation::inventory::Node;
 use crate::allocation::layout::Layout;
@@ -29,13 +31,6 @@ use crate::refused::Refused;
 /// Each partition in a job's list has claims of its own, or takes a request to the masters.
 const MAX_PARTITIONS: usize = 64;
 
-/// The rules that an operator has set aside for a job.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Waived {
-    pub access: bool,
-    pub max_time: bool,
-}
-
 /// What a job is admitted against.
 #[derive(Clone, Copy)]
 pub(crate) struct Admission<'a> {
@@ -44,7 +39,7 @@ pub(crate) struct Admission<'a> {
     pub groups: &'a [String],
     /// Sorted by name; empty if the cluster has none yet.
     pub nodes: &'a [Node],
-    pub waived: Waived,
+    pub waived: Waived<'a>,
     /// Checks the `queued` caps for a job with so many elements.
     pub check_queued: &'a dyn Fn(&JobRules<'_>, &JobSpec, u64) -> Result<(), Violation>,
 }
@@ -226,7 +221,9 @@ impl<'a> Admission<'a> {
         let extent = Extent::of(spec);
         for partition in spec.partition.split(',') {
             let rules = self.rules(spec, role, partition);
-            rules.check_access(self.groups)?;
+            self.waived
+                .access
+                .check(&rules, |it| it.check_access(self.groups))?;
             self.check_extent(&rules, spec, extent)?;
         }
         Ok(())
@@ -282,8 +279,11 @@ impl<'a> Admission<'a> {
             partition,
             qos: &qos,
         });
-        if !self.waived.access {
-            rules.check_access(self.groups)?;
+        self.waived
+            .access
+            .check(&rules, |it| it.check_access(self.groups))?;
+        if draft.spec.no_reclaim {
+            rules.check_no_reclaim()?;
         }
         check_tolerations(&rules, &draft.spec)?;
         self.limit_time(draft, &rules)?;
@@ -332,10 +332,8 @@ impl<'a> Admission<'a> {
         {
             spec.time_limit_ms = max.max(min);
         }
-        if self.waived.max_time {
-            return Ok(());
-        }
-        rules.check_time((spec.time_limit_ms > 0).then_some(Span(spec.time_limit_ms)))
+        let limit = (spec.time_limit_ms > 0).then_some(Span(spec.time_limit_ms));
+        self.waived.max_time.check(rules, |it| it.check_time(limit))
     }
 
     /// Checks the job's size. A Slurm job also gets its layout, unless it waits for nodes.

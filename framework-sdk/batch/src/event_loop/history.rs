@@ -70,9 +70,12 @@ impl EventLoop {
         let receipt = match written {
             Ok(receipt) => receipt,
             Err(error) => {
-                let (error, last) = (error.to_string(), failure.take());
-                if last.as_ref().is_none_or(|it| it.1 != error) {
-                    tracing::warn!(%database, error, "cannot write to the history database; ended jobs stay in the queue");
+                let last = failure.take();
+                if last
+                    .as_ref()
+                    .is_none_or(|it| it.1.to_string() != error.to_string())
+                {
+                    tracing::warn!(%database, %error, "cannot write to the history database; ended jobs stay in the queue");
                 }
                 *failure = Some((last.map_or_else(|| self.shared.now(), |it| it.0), error));
                 return;
@@ -89,6 +92,35 @@ impl EventLoop {
         } else {
             self.shared.change(|queue| queue.archived(&batch));
             self.prune(batch.has_more);
+        }
+    }
+
+    /// Writes all jobs of a framework that has been removed, the unfinished ones as cancelled. If that
+    /// fails, the next framework of this name does it from their copies.
+    pub(super) async fn archive_removed(&mut self) {
+        let Some(history) = self.shared.history.as_ref().map(Arc::clone) else {
+            return;
+        };
+        if let Some(Ok(written)) = self.archiver.writing.join_next().await {
+            self.archived(written);
+        }
+        let now = self.shared.now();
+        self.shared.change(|queue| queue.cancel_all(now));
+        loop {
+            let batch = self
+                .shared
+                .change(|queue| queue.history_batch(&self.unstored));
+            let (written, has_more) = (
+                history.write(&batch, self.archiver.receipt).await,
+                batch.has_more,
+            );
+            let is_done = written
+                .as_ref()
+                .map_or(true, |it| !has_more && !it.has_lost_writes);
+            self.archived((batch, written));
+            if is_done {
+                return;
+            }
         }
     }
 

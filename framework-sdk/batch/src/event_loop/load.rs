@@ -7,6 +7,7 @@ use mete_sdk::{Code, Connected, Error, Result, RunInfo};
 
 use super::{ANSWER_TIMEOUT, EventLoop, Iteration, blocked_owners};
 use crate::queue::Queue;
+use crate::queue::mail::spool;
 use crate::records::task_records;
 use crate::records::{self, Jobs};
 use crate::shared::Shared;
@@ -51,6 +52,7 @@ impl EventLoop {
         }
         let owners = blocked_owners::owners(jobs.iter().map(Box::as_ref));
         let blocked = blocked_owners::at_load(&self.shared, owners).await;
+        let mail = self.stored(spool::PREFIX).await?;
         let count = jobs.len();
         let runs = connected.snapshot.runs;
         let framework = self.session.framework_id().unwrap_or_default();
@@ -64,9 +66,8 @@ impl EventLoop {
             fresh
                 .mails
                 .set_enabled(self.shared.settings.mail.program.is_some());
-            fresh
-                .ended_jobs
-                .set_history(self.shared.history.is_some(), retained.removed_until);
+            fresh.mails.spool.load(mail);
+            fresh.set_history(self.shared.history.is_some(), retained.removed_until);
             fresh.set_policy(Arc::clone(queue.policy.current()));
             fresh.number_after(retained.last_number);
             for job in jobs {

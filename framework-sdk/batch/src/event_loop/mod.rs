@@ -40,6 +40,7 @@ mod restore;
 mod retained;
 mod sessions;
 mod site_poll;
+mod unattended;
 mod unreachable;
 
 /// Maximum number of statuses taken at once. It exceeds those of one iteration's launches.
@@ -105,7 +106,7 @@ pub(crate) struct EventLoop {
     steps: clock::Steps,
     lost_nodes: LostNodes,
     /// The running mail programs.
-    mailing: JoinSet<()>,
+    mailing: JoinSet<mail::Mailed>,
 }
 
 /// How long to refuse unused offers. A launch in flight may still be rejected, for example after a
@@ -200,6 +201,18 @@ impl EventLoop {
 
     pub(crate) async fn run(
         mut self,
+        events: Events,
+        commands: mpsc::Receiver<Command>,
+    ) -> Result<()> {
+        let ended = Box::pin(self.serve(events, commands)).await;
+        if self.loaded && matches!(self.session.closed(), Some(Error::TornDown)) {
+            Box::pin(self.archive_removed()).await;
+        }
+        ended
+    }
+
+    async fn serve(
+        &mut self,
         mut events: Events,
         mut commands: mpsc::Receiver<Command>,
     ) -> Result<()> {
@@ -208,6 +221,7 @@ impl EventLoop {
         background.spawn(site_poll::follow(Arc::clone(&self.shared)));
         background.spawn(blocked_owners::follow(Arc::clone(&self.shared)));
         background.spawn(load::follow_usage(Arc::clone(&self.shared)));
+        background.spawn(unattended::follow(Arc::clone(&self.shared)));
         background.spawn(reclaim::report_costs(
             self.session.clone(),
             Arc::clone(&self.shared),
@@ -226,7 +240,7 @@ impl EventLoop {
                 }
                 Some(verdicts) = self.verdicts.1.recv() => self.settle(&verdicts),
                 Some(Ok(written)) = self.archiver.writing.join_next() => self.archived(written),
-                Some(_) = self.mailing.join_next() => {}
+                Some(Ok(mailed)) = self.mailing.join_next() => self.mailed(mailed),
                 Some(listed) = self.allocations.listing.join_next() => {
                     if let Ok(Some(nodes)) = listed {
                         self.plan_layouts(&nodes);
@@ -504,11 +518,18 @@ impl EventLoop {
                 input,
                 reply,
             } => {
+                let is_interactive = unattended::is_interactive(&spec);
                 let submit = |queue: &mut Queue| queue.submit_with(*spec, input, key, now);
                 match self.shared.change(submit) {
                     Ok(submitted) => {
                         if submitted.fresh {
                             self.unstored.insert(submitted.number);
+                        }
+                        if is_interactive {
+                            self.shared
+                                .unattended
+                                .lock()
+                                .insert(submitted.name.clone(), 0);
                         }
                         let job = Some(submitted.number);
                         let respond = Box::new(move |failed: Option<&Error>| {

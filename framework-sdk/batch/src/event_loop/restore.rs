@@ -1,5 +1,5 @@
-//! Follows a restore from a backup: holds and releases the queue, and asks the nodes which elements
-//! ended after the backup.
+//! Follows a restore from a backup: holds and releases the queue, and asks the history database and
+//! the nodes which elements ended after the backup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::EventLoop;
+use crate::job::Job;
 use crate::job::element::Attempt;
 use crate::queue::{NUMBERS_KEY, awaits_end};
 
@@ -42,8 +43,35 @@ impl EventLoop {
         }
     }
 
+    /// The database knows every kind of work, and the nodes know what ended while no master ran.
     async fn recall_ends(&mut self) {
         let deadline = Instant::now() + TOTAL_TIMEOUT;
+        Box::pin(self.recall_from_history(deadline)).await;
+        Box::pin(self.recall_from_nodes(deadline + NODE_TIMEOUT)).await;
+    }
+
+    async fn recall_from_history(&mut self, deadline: Instant) {
+        let Some(history) = &self.shared.history else {
+            return;
+        };
+        let numbers: Vec<u64> = self.shared.read(|queue| {
+            queue
+                .jobs()
+                .filter(|it| !it.is_over())
+                .map(|it| it.number)
+                .collect()
+        });
+        let now = self.shared.now();
+        let recall = |job: &Job| self.shared.change(|queue| queue.recall_archived(job, now));
+        if let Err(error) = history
+            .latest(&numbers, deadline - Instant::now(), &recall)
+            .await
+        {
+            tracing::warn!(%error, "cannot read the history database; ended jobs may run again");
+        }
+    }
+
+    async fn recall_from_nodes(&mut self, deadline: Instant) {
         let nodes = self
             .shared
             .inventory

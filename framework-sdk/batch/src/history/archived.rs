@@ -1,4 +1,6 @@
-//! Encodes ended jobs as rows of the history database, and decodes them.
+//! Encodes jobs as rows of the history database, and decodes them.
+
+use std::collections::BTreeSet;
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
@@ -12,6 +14,10 @@ use crate::records;
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub jobs: Vec<JobRow>,
+    /// Copies of jobs that have not ended.
+    pub unfinished: Vec<JobRow>,
+    /// In a process's first batch, the numbers of all jobs in the queue, and the time.
+    pub queued: Option<(BTreeSet<u64>, Timestamp)>,
     pub details: Vec<(PageId, DetailsRow)>,
     /// The latest end of a job that has left the store.
     pub removed_until: Timestamp,
@@ -56,7 +62,7 @@ impl JobRow {
                 container.environment.clear();
             }
         }
-        let pieces = 0..records::pieces(job.elements.len());
+        let pieces = 0..records::pieces(job.elements.touched().len());
         let pages = job.details.ids().filter_map(|it| job.details.positions(it));
         let archived = wire::ArchivedJob {
             job: Some(record),
@@ -96,13 +102,11 @@ pub(crate) fn read(bytes: &[u8]) -> Result<(Box<Job>, Vec<wire::EndedRecord>), S
     }
     job.recount();
     job.is_recalled = true;
-    if !job.is_over() {
-        return Err("the job has not ended".to_owned());
-    }
+
     Ok((job, archived.details))
 }
 
-/// Gives the elements that lack details those of `records`. The job is then only fit for reading.
+/// Gives the elements that lack details those of `records`. The job's pages are made anew.
 pub(crate) fn add_details(job: &mut Job, records: &[wire::EndedRecord]) {
     for record in records.iter().rev() {
         for kind in [Kind::Other, Kind::Failed] {
@@ -110,4 +114,9 @@ pub(crate) fn add_details(job: &mut Job, records: &[wire::EndedRecord]) {
         }
     }
     job.details = Details::default();
+    for (at, element) in (0..).zip(job.elements.touched()) {
+        if element.current.is_some() {
+            job.details.push(Kind::of(element.state), at, 0);
+        }
+    }
 }

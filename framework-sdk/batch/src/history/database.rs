@@ -4,15 +4,12 @@ use std::fmt;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::time::Duration;
 
-use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use sqlx::any::AnyConnectOptions;
-use sqlx::{AnyConnection, ConnectOptions as _};
+use super::connection::Connection;
+use super::{CONNECT_TIMEOUT, Error, postgres, within};
 
-use super::{Error, postgres, within};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// With less free space, SQLite cannot even open a database for reading.
+const MIN_FREE_BYTES: u64 = 1 << 20;
 
 /// The location of a history database. It is displayed without its password.
 #[derive(Clone, PartialEq, Eq)]
@@ -101,23 +98,31 @@ impl Database {
         }
     }
 
-    pub(super) async fn connect(&self) -> Result<AnyConnection, Error> {
-        sqlx::any::install_default_drivers();
+    pub(super) async fn connect(&self) -> Result<Connection, Error> {
+        let path = match self {
+            Self::Sqlite(path) => path,
+            Self::Postgres(url) => return Box::pin(postgres::connect(url)).await,
+        };
         let connecting = async {
-            let url = match self {
-                Self::Sqlite(path) => {
-                    let file = path.clone();
-                    let created = tokio::task::spawn_blocking(move || create_private(&file));
-                    created.await.map_err(std::io::Error::other)??;
-                    let path = path.as_os_str().as_encoded_bytes();
-                    format!("sqlite:{}", percent_encode(path, NON_ALPHANUMERIC))
-                }
-                Self::Postgres(url) => postgres::prepared(url)?,
-            };
-            let options = AnyConnectOptions::from_str(&url)?.disable_statement_logging();
-            options.connect().await.map_err(postgres::explained)
+            let file = path.clone();
+            let created = tokio::task::spawn_blocking(move || create_private(&file));
+            created.await.map_err(std::io::Error::other)??;
+            Connection::sqlite(path).await
         };
         within(CONNECT_TIMEOUT, connecting).await
+    }
+
+    /// Names a full disk, which SQLite mostly reports as an I/O error.
+    pub(super) fn explained(&self, error: Error) -> Error {
+        let (Self::Sqlite(path), Error::Sql(_) | Error::Io(_) | Error::Schema(..)) = (self, &error)
+        else {
+            return error;
+        };
+        let disk = path.ancestors().find_map(|it| rustix::fs::statvfs(it).ok());
+        match disk.map(|it| it.f_bavail.saturating_mul(it.f_frsize)) {
+            Some(..MIN_FREE_BYTES) => Error::DiskFull(path.clone()),
+            Some(_) | None => error,
+        }
     }
 }
 

@@ -6,16 +6,14 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use mete_proto::batch::v1::{EndedRecord, JobState};
 use prost::Message as _;
-use sqlx::any::{AnyArguments, AnyRow};
-use sqlx::query::Query;
-use sqlx::{Any, AnyConnection, AssertSqlSafe, Connection as _, Row as _};
 use tokio::sync::SemaphorePermit;
-use tokio_stream::StreamExt as _;
 
-use super::{Error, History, integer, schema, text};
+use super::connection::{Connection, Row, Value};
+use super::{Error, History, integer, schema, text, within};
 use crate::history::archived;
 use crate::job::Job;
 
@@ -52,7 +50,7 @@ pub(crate) struct Found {
 
 /// A connection for the statements of one request.
 pub(crate) struct Reader<'a> {
-    connection: AnyConnection,
+    connection: Connection,
     queue: i64,
     _permit: Option<SemaphorePermit<'a>>,
 }
@@ -67,7 +65,7 @@ pub(super) fn state_name(state: JobState) -> String {
 /// The conditions of a `WHERE` clause, and their parameters.
 struct Conditions {
     sql: String,
-    parameters: Vec<String>,
+    parameters: Vec<Value>,
 }
 
 impl Conditions {
@@ -93,18 +91,61 @@ impl Conditions {
             .map(|it| format!("{it} IN ({list})"))
             .collect();
         self.and(format_args!("({})", tests.join(" OR ")));
-        self.parameters.extend(values.iter().map(|it| text(it)));
+        self.parameters
+            .extend(values.iter().map(|it| Value::Text(text(it))));
     }
 
-    fn select(&self, columns: &str, rest: &str) -> Query<'static, Any, AnyArguments> {
-        let sql = format!("SELECT {columns} FROM jobs WHERE {} {rest}", self.sql);
-        let parameters = self.parameters.iter().cloned();
-        parameters.fold(sqlx::query(AssertSqlSafe(sql)), Query::bind)
+    fn select(&self, columns: &str, rest: &str) -> String {
+        format!("SELECT {columns} FROM jobs WHERE {} {rest}", self.sql)
     }
 }
 
+/// The operand of `IN`, which must not be empty. No job has the number 0.
+pub(super) fn list(numbers: &[u64]) -> String {
+    let numbers = numbers
+        .iter()
+        .chain([&0])
+        .map(|it| integer(*it).to_string());
+    numbers.collect::<Vec<_>>().join(", ")
+}
+
+/// The job in a row of `number, record`, with its details.
+pub(super) fn decode(row: &Row) -> Result<Box<Job>, Error> {
+    let (mut job, details) =
+        archived::read(row.bytes(1)).map_err(|why| Error::Damaged(row.number(0), why))?;
+    archived::add_details(&mut job, &details);
+    Ok(job)
+}
+
 impl History {
-    /// Waits for its turn and connects. Use it within [`super::reading`].
+    /// Passes on the latest that the database knows of these jobs, whether they have ended or not.
+    pub(crate) async fn latest(
+        &self,
+        numbers: &[u64],
+        limit: Duration,
+        take: &(dyn Fn(&Job) + Sync),
+    ) -> Result<(), Error> {
+        let reading = async {
+            let mut connection = self.database.connect().await?;
+            schema::prepare(&mut connection).await?;
+            for numbers in numbers.chunks(MAX_IDS) {
+                let among = format!("queue = {} AND number IN ({})", self.queue(), list(numbers));
+                // A job that has both rows was requeued after its end.
+                let select = format!(
+                    "SELECT number, record FROM unfinished_jobs WHERE {among} UNION ALL \
+                     SELECT number, record FROM jobs WHERE {among} \
+                     AND number NOT IN (SELECT number FROM unfinished_jobs WHERE {among})"
+                );
+                let mut pass_on = |row| decode(&row).map(|it| take(&it)).map(|()| true);
+                connection.stream((&select, &[]), &mut pass_on).await?;
+            }
+            connection.close().await;
+            Ok(())
+        };
+        within(limit, reading).await
+    }
+
+    /// Waits for its turn and connects. Use it within [`Self::reading`].
     pub(crate) async fn reader(&self) -> Result<Reader<'_>, Error> {
         let permit = self.readers.acquire().await.ok();
         let mut connection = self.database.connect().await?;
@@ -119,7 +160,7 @@ impl History {
 
 impl Reader<'_> {
     pub(crate) async fn close(self) {
-        drop(self.connection.close().await);
+        self.connection.close().await;
     }
 
     /// The lowest and highest number of the jobs in the filter's period. It reads only an index.
@@ -135,18 +176,17 @@ impl Reader<'_> {
         ));
         if filter.submitted_before_ms > 0 {
             let before = integer(filter.submitted_before_ms);
-            let latest_end = before.saturating_add(self.progress().await?.1);
+            let latest_end = before.saturating_add(integer(self.progress().await?.1));
             conditions.and(format_args!(
                 "ended_ms <= {latest_end} AND submitted_ms <= {before}"
             ));
         }
         let bounds = "COALESCE(MIN(number + 0), 0), COALESCE(MAX(number + 0), 0)";
-        let row = conditions
-            .select(bounds, "")
-            .fetch_one(&mut self.connection)
+        let row = self
+            .connection
+            .row(&conditions.select(bounds, ""), &conditions.parameters)
             .await?;
-        let (first, last): (i64, i64) = (row.try_get(0)?, row.try_get(1)?);
-        Ok((last > 0).then(|| first.unsigned_abs()..=last.unsigned_abs()))
+        Ok((row.number(1) > 0).then(|| row.number(0)..=row.number(1)))
     }
 
     /// The first jobs in a range of numbers, or the last ones.
@@ -164,12 +204,14 @@ impl Reader<'_> {
             Some(_) => ("DESC", ">="),
             None => ("ASC", "<="),
         };
-        let mut bound: Option<i64> = None;
+        let mut bound = None;
         if !filter.names.is_empty() || !filter.states.is_empty() {
             let rest = format!("ORDER BY number {order} LIMIT 1 OFFSET {MAX_SCANNED_ROWS}");
-            let row = conditions.select("number", &rest);
-            let row = row.fetch_optional(&mut self.connection).await?;
-            bound = row.map(|it| it.try_get(0)).transpose()?;
+            let row = self
+                .connection
+                .row(&conditions.select("number", &rest), &conditions.parameters)
+                .await?;
+            bound = Some(row.number(0)).filter(|it| *it > 0);
         }
         if let Some(bound) = bound {
             conditions.and(format_args!("number {up_to} {bound}"));
@@ -187,7 +229,7 @@ impl Reader<'_> {
         }
         let limit = newest.unwrap_or(MAX_ROWS);
         let mut found = self.jobs(&conditions, order, limit).await?;
-        found.stopped_at = found.stopped_at.or(bound.map(i64::unsigned_abs));
+        found.stopped_at = found.stopped_at.or(bound);
         Ok(found)
     }
 
@@ -226,20 +268,20 @@ impl Reader<'_> {
             "number, record",
             &format!("ORDER BY number {order} LIMIT {limit}"),
         );
-        let mut rows = select.fetch(&mut self.connection);
         let (mut found, mut bytes) = (Found::default(), 0);
-        while let Some(row) = rows.next().await.transpose()? {
-            let (number, record) = number_and_record(&row)?;
-            let (mut job, details) =
-                archived::read(&record).map_err(|why| Error::Damaged(number, why))?;
-            archived::add_details(&mut job, &details);
-            bytes += record.len();
-            found.jobs.insert(job.number, job);
-            if found.jobs.len() >= limit || bytes >= MAX_BYTES {
-                found.stopped_at = Some(number.unsigned_abs());
-                break;
+        let mut add = |row: Row| {
+            let (number, job) = (row.number(0), decode(&row)?);
+            if !job.is_over() {
+                return Err(Error::Damaged(number, "the job has not ended".to_owned()));
             }
-        }
+            bytes += row.bytes(1).len();
+            found.jobs.insert(job.number, job);
+            found.stopped_at = (found.jobs.len() >= limit || bytes >= MAX_BYTES).then_some(number);
+            Ok(found.stopped_at.is_none())
+        };
+        self.connection
+            .stream((&select, &conditions.parameters), &mut add)
+            .await?;
         Ok(found)
     }
 
@@ -251,18 +293,15 @@ impl Reader<'_> {
             let select = format!(
                 "SELECT number, record FROM {table} WHERE queue = {queue} AND number = {number}"
             );
-            for row in sqlx::query(AssertSqlSafe(select))
-                .fetch_all(&mut self.connection)
-                .await?
-            {
-                let (_, record) = number_and_record(&row)?;
+            for row in self.connection.rows(&select, &[]).await? {
+                let record = row.bytes(1);
                 let read = match table {
-                    "jobs" => archived::read(&record).map(|it| it.1),
-                    _ => EndedRecord::decode(&*record)
+                    "jobs" => archived::read(record).map(|it| it.1),
+                    _ => EndedRecord::decode(record)
                         .map(|it| vec![it])
                         .map_err(|it| it.to_string()),
                 };
-                details.extend(read.map_err(|why| Error::Damaged(number, why))?);
+                details.extend(read.map_err(|why| Error::Damaged(job.number, why))?);
             }
         }
         archived::add_details(job, &details);
@@ -270,33 +309,29 @@ impl Reader<'_> {
     }
 
     /// The latest end of any job, and the longest time from a submission to an end.
-    async fn progress(&mut self) -> Result<(i64, i64), Error> {
-        let select =
-            sqlx::query_as("SELECT archived_until_ms, longest_ms FROM queues WHERE queue = $1");
-        let row = select.bind(self.queue).fetch_optional(&mut self.connection);
-        Ok(row.await?.unwrap_or_default())
+    async fn progress(&mut self) -> Result<(u64, u64), Error> {
+        let select = "SELECT archived_until_ms, longest_ms FROM queues WHERE queue = $1";
+        let row = self
+            .connection
+            .row(select, &[Value::Integer(self.queue)])
+            .await?;
+        Ok((row.number(0), row.number(1)))
     }
 
     /// The periods in which jobs ended that the database lacks. `removed_until` must be from before
     /// this call.
     pub(crate) async fn gaps(&mut self, removed_until: u64) -> Result<Vec<(u64, u64)>, Error> {
         let (archived_until, _) = self.progress().await?;
-        let select =
-            sqlx::query_as("SELECT from_ms, until_ms FROM gaps WHERE queue = $1 ORDER BY from_ms");
-        let mut gaps: Vec<(i64, i64)> = select
-            .bind(self.queue)
-            .fetch_all(&mut self.connection)
+        let select = "SELECT from_ms, until_ms FROM gaps WHERE queue = $1 ORDER BY from_ms";
+        let rows = self
+            .connection
+            .rows(select, &[Value::Integer(self.queue)])
             .await?;
+        let mut gaps: Vec<(u64, u64)> =
+            rows.iter().map(|it| (it.number(0), it.number(1))).collect();
         // The next write records this one.
-        gaps.extend(Some((archived_until, integer(removed_until))).filter(|it| it.0 < it.1));
+        gaps.extend(Some((archived_until, removed_until)).filter(|it| it.0 < it.1));
         gaps.dedup();
-        let gaps = gaps.into_iter();
-        Ok(gaps
-            .map(|it| (it.0.unsigned_abs(), it.1.unsigned_abs()))
-            .collect())
+        Ok(gaps)
     }
-}
-
-fn number_and_record(row: &AnyRow) -> sqlx::Result<(i64, Vec<u8>)> {
-    Ok((row.try_get(0)?, row.try_get(1)?))
 }

@@ -1,54 +1,74 @@
 //! Creates the tables, and checks their version. `docs/operate/history.md` describes them.
 
-use sqlx::{AnyConnection, AssertSqlSafe, Connection as _};
+use super::Error;
+use super::connection::Connection;
 
-use super::{Database, Error};
-
-pub(super) const VERSION: i64 = 1;
+pub(super) const VERSION: u64 = 1;
 
 const TABLES: &str = include_str!("schema.sql");
 
+/// Older releases ignore this table, so it is added to their databases under the same version.
+const UNFINISHED_JOBS: &str = "CREATE TABLE unfinished_jobs (
+    queue BIGINT NOT NULL,
+    number BIGINT NOT NULL,
+    record BYTEA NOT NULL,
+    PRIMARY KEY (queue, number)
+);";
+
 /// Fails unless the database has this release's schema.
-pub(super) async fn check(connection: &mut AnyConnection) -> Result<(), Error> {
-    let version = sqlx::query_scalar("SELECT version FROM schema_version");
-    match version.fetch_one(connection).await? {
+pub(super) async fn check(connection: &mut Connection) -> Result<(), Error> {
+    match connection
+        .row("SELECT version FROM schema_version", &[])
+        .await?
+        .number(0)
+    {
         VERSION => Ok(()),
         other => Err(Error::Version(other)),
     }
 }
 
-/// Like [`check`], but creates the schema in an empty database.
-pub(super) async fn prepare(
-    connection: &mut AnyConnection,
-    database: &Database,
-) -> Result<(), Error> {
-    if let Database::Sqlite(_) = database {
+/// Like [`check`], but creates the tables that are missing.
+pub(super) async fn prepare(connection: &mut Connection) -> Result<(), Error> {
+    if let Connection::Sqlite(_) = connection {
         // Readers and backups then do not block the writer. A restored file may have another mode.
-        let mode = sqlx::query("PRAGMA journal_mode = WAL");
-        mode.execute(&mut *connection).await?;
+        connection.script("PRAGMA journal_mode = WAL").await?;
     }
-    let missing = match check(connection).await {
-        Err(Error::Sql(error @ sqlx::Error::Database(_))) => error,
-        checked => return checked,
-    };
-    if let Database::Postgres(_) = database {
-        let encoding = sqlx::query_scalar("SELECT current_setting('server_encoding')");
-        let encoding: String = encoding.fetch_one(&mut *connection).await?;
-        if !matches!(encoding.as_str(), "UTF8" | "SQL_ASCII") {
-            return Err(Error::Encoding(encoding));
+    match check(connection).await {
+        Err(Error::Sql(missing)) => {
+            check_encoding(connection).await?;
+            create(connection, TABLES, missing).await?;
         }
+        checked => checked?,
     }
-    let created = create(connection, database).await;
-    created.map_err(|error| Error::Schema(missing.into(), error.into()))
+    match connection
+        .row("SELECT number FROM unfinished_jobs LIMIT 1", &[])
+        .await
+    {
+        Err(Error::Sql(missing)) => create(connection, UNFINISHED_JOBS, missing).await,
+        found => found.map(drop),
+    }
 }
 
-async fn create(connection: &mut AnyConnection, database: &Database) -> sqlx::Result<()> {
-    let tables = match database {
-        Database::Sqlite(_) => TABLES.replace("BYTEA", "BLOB"),
-        Database::Postgres(_) => TABLES.to_owned(),
+async fn check_encoding(connection: &mut Connection) -> Result<(), Error> {
+    if let Connection::Sqlite(_) = connection {
+        return Ok(());
+    }
+    match connection
+        .row("SELECT current_setting('server_encoding')", &[])
+        .await?
+        .bytes(0)
+    {
+        b"UTF8" | b"SQL_ASCII" => Ok(()),
+        other => Err(Error::Encoding(String::from_utf8_lossy(other).into_owned())),
+    }
+}
+
+/// `missing` is why the tables could not be read.
+async fn create(connection: &mut Connection, tables: &str, missing: String) -> Result<(), Error> {
+    let tables = match connection {
+        Connection::Sqlite(_) => tables.replace("BYTEA", "BLOB"),
+        Connection::Postgres(..) => tables.to_owned(),
     };
-    let mut transaction = connection.begin().await?;
-    let tables = sqlx::raw_sql(AssertSqlSafe(tables));
-    tables.execute(&mut *transaction).await?;
-    transaction.commit().await
+    let created = connection.script(&format!("BEGIN; {tables} COMMIT;")).await;
+    created.map_err(|error| Error::Schema(missing, error.to_string()))
 }

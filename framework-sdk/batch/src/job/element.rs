@@ -1,5 +1,7 @@
 //! One element of a job: its state, which is stored in four bytes, and its latest attempt.
 
+use std::ops::Range;
+
 use mete_proto::batch::v1::AllocatedNode;
 use mete_sdk::model::{StatusDetails, Timestamp, Usage};
 use mete_sdk::{Code, Exit};
@@ -50,12 +52,11 @@ impl State {
         self >= Self::Completed
     }
 
-    fn to_byte(self) -> u8 {
-        let at = Self::ALL.iter().position(|state| *state == self);
-        at.and_then(|at| u8::try_from(at).ok()).unwrap_or(0)
+    pub(crate) fn to_byte(self) -> u8 {
+        self as u8
     }
 
-    fn from_byte(byte: u8) -> Option<Self> {
+    pub(crate) fn from_byte(byte: u8) -> Option<Self> {
         Self::ALL.get(usize::from(byte)).copied()
     }
 }
@@ -107,18 +108,16 @@ pub(crate) struct Attempt {
     pub is_owned: Option<bool>,
 }
 
-/// An element that has never been launched.
-static UNTOUCHED: Element = Element {
-    state: State::Pending,
-    attempts: 0,
-    requeues: 0,
-    exit: None,
-    current: None,
-};
-
 impl Default for Element {
+    /// An element that has never been launched.
     fn default() -> Self {
-        UNTOUCHED.clone()
+        Self {
+            state: State::Pending,
+            attempts: 0,
+            requeues: 0,
+            exit: None,
+            current: None,
+        }
     }
 }
 
@@ -126,6 +125,8 @@ impl Default for Element {
 #[derive(Clone, Debug)]
 pub(crate) struct Elements {
     touched: Vec<Element>,
+    /// Stands for all later elements, none of which has ever been launched.
+    rest: Element,
     len: usize,
 }
 
@@ -133,6 +134,7 @@ impl Elements {
     pub(crate) fn new(len: usize) -> Self {
         Self {
             touched: Vec::new(),
+            rest: Element::default(),
             len,
         }
     }
@@ -141,19 +143,32 @@ impl Elements {
         self.len
     }
 
-    /// The allocated prefix; all later elements wait for their first attempt.
+    /// The state of the elements after [`Self::touched`], and their positions.
+    pub(crate) fn rest(&self) -> (State, Range<usize>) {
+        (self.rest.state, self.touched.len()..self.len)
+    }
+
+    pub(crate) fn set_rest(&mut self, state: State) {
+        self.rest.state = state;
+    }
+
+    /// Like [`Self::iter`], but one element stands for the rest.
+    pub(crate) fn distinct(&self) -> impl Iterator<Item = &Element> {
+        self.iter().take(self.touched.len().saturating_add(1))
+    }
+
+    /// The allocated prefix.
     pub(crate) fn touched(&self) -> &[Element] {
         &self.touched
     }
 
     pub(crate) fn get(&self, at: usize) -> Option<&Element> {
-        (at < self.len).then(|| self.touched.get(at).unwrap_or(&UNTOUCHED))
+        (at < self.len).then(|| self.touched.get(at).unwrap_or(&self.rest))
     }
 
     pub(crate) fn get_mut(&mut self, at: usize) -> Option<&mut Element> {
         if (self.touched.len()..self.len).contains(&at) {
-            self.touched
-                .resize_with(at.saturating_add(1), Element::default);
+            self.touched.resize(at.saturating_add(1), self.rest.clone());
         }
         self.touched.get_mut(at)
     }
@@ -162,7 +177,7 @@ impl Elements {
         let others = self.len.saturating_sub(self.touched.len());
         self.touched
             .iter()
-            .chain(std::iter::repeat_n(&UNTOUCHED, others))
+            .chain(std::iter::repeat_n(&self.rest, others))
     }
 }
 

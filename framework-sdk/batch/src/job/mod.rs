@@ -29,7 +29,7 @@ use mete_sdk::model::policy::Policy;
 use mete_sdk::model::{RolePath, Span, Timestamp, Usage};
 use mete_sdk::{Code, Exit, PreemptionCost, RunId, TaskId};
 
-use self::details::Details;
+use self::details::{Details, Kind};
 use self::element::{Element, Elements, State};
 use self::holds::Holds;
 use self::input::Input;
@@ -345,11 +345,8 @@ impl Job {
     /// Recomputes the counts after the elements were read from the store.
     pub(crate) fn recount(&mut self) {
         self.counts = Counts::default();
-        let untouched = self
-            .elements
-            .len()
-            .saturating_sub(self.elements.touched().len());
-        self.counts.pending = u32::try_from(untouched).unwrap_or(u32::MAX);
+        let (state, rest) = self.elements.rest();
+        *self.counts.slot(state) = u32::try_from(rest.len()).unwrap_or(u32::MAX);
         for element in self.elements.touched() {
             let slot = self.counts.slot(element.state);
             *slot = slot.saturating_add(1);
@@ -417,6 +414,33 @@ impl Job {
         *slot = slot.saturating_add(1);
     }
 
+    /// Cancels the unfinished elements of a job that has lost its queue. It is then fit only for the
+    /// history.
+    pub(crate) fn write_off(&mut self, why: &str, now: Timestamp) {
+        let mut is_explained = false;
+        for at in 0..self.elements.touched().len().max(1) {
+            let Some(element) = self.elements.get_mut(at).filter(|it| !it.state.is_final()) else {
+                continue;
+            };
+            let was_launched =
+                std::mem::replace(&mut element.state, State::Cancelled) != State::Pending;
+            element.current.take_if(|_| !was_launched);
+            element.attempts = element.attempts.saturating_add(was_launched.into());
+            if was_launched || !std::mem::replace(&mut is_explained, true) {
+                let current = element.current.get_or_insert_default();
+                (current.attempt, current.ended) = (element.attempts.into(), now);
+                (current.reason, current.message) = (Code::TornDown.to_string(), why.to_owned());
+                self.details
+                    .push(Kind::Other, u32::try_from(at).unwrap_or(u32::MAX), 0);
+            }
+        }
+        if matches!(self.elements.rest(), (State::Pending, rest) if !rest.is_empty()) {
+            self.elements.set_rest(State::Cancelled);
+        }
+        self.recount();
+        (self.started, self.ended) = (self.started.or(Some(now)), Some(now));
+    }
+
     /// The task id of an element.
     pub(crate) fn task(&self, at: usize) -> String {
         match self.indices.get(at) {
@@ -443,7 +467,10 @@ impl Job {
     /// The job's end time: the latest end of any element, or `last` if that is later. It may be
     /// long before the framework learned of it.
     pub(crate) fn over_since(&self, last: Timestamp) -> Timestamp {
-        let ended = self.elements.iter().filter_map(|it| it.current.as_ref());
+        let ended = self
+            .elements
+            .distinct()
+            .filter_map(|it| it.current.as_ref());
         let latest = ended.map(|current| current.ended).chain([last]).max();
         latest.max(self.started).unwrap_or(last)
     }
@@ -466,7 +493,11 @@ impl Job {
         if counts.cancelled > 0 && !has_failed && !self.cancelled_only_unneeded() {
             return wire::JobState::Cancelled;
         }
-        let has = |state| self.elements.iter().any(|element| element.state == state);
+        let has = |state| {
+            self.elements
+                .distinct()
+                .any(|element| element.state == state)
+        };
         if counts.failed == 0 {
             wire::JobState::Completed
         } else if has(State::Failed) {
@@ -488,7 +519,7 @@ impl Job {
     /// needed.
     fn cancelled_only_unneeded(&self) -> bool {
         let cancelled = |element: &&Element| element.state == State::Cancelled;
-        let mut cancelled = self.elements.iter().filter(cancelled);
+        let mut cancelled = self.elements.distinct().filter(cancelled);
         let never_counted = |element: &Element| element.attempts == element.requeues;
         let is_drained = self.spec.session.is_some_and(|it| it.closing);
         (self.is_elastic() || is_drained)

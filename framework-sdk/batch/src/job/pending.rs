@@ -49,8 +49,14 @@ impl Pending {
         self.held.get(&number).map_or(&[], Vec::as_slice)
     }
 
-    /// Recomputes a job's ready elements after its dependencies have changed.
+    /// Recomputes a job's ready elements after its dependencies or many elements have changed.
     pub(crate) fn reset_job(&mut self, job: &Job) {
+        let waits = |at| {
+            job.elements
+                .get(at)
+                .is_some_and(|it| it.state == State::Pending)
+        };
+        self.delayed.retain(|it| it.1 != job.number || waits(it.2));
         let mut ready = ready(job);
         let delayed = self.delayed.iter().filter(|it| it.1 == job.number);
         delayed.for_each(|(_, _, at)| ready.remove(*at));
@@ -133,10 +139,11 @@ fn ready(job: &Job) -> Ready {
     let touched = job.elements.touched();
     let elements = touched.iter().enumerate();
     let pending = elements.filter(|(_, element)| element.state == State::Pending);
-    Ready::new(
-        pending.map(|(at, _)| at).collect(),
-        touched.len()..job.elements.len(),
-    )
+    let (state, mut rest) = job.elements.rest();
+    if state != State::Pending {
+        rest.start = rest.end;
+    }
+    Ready::new(pending.map(|(at, _)| at).collect(), rest)
 }
 
 /// A set of positions, kept as a range plus exceptions so that a large array takes constant space.

@@ -156,6 +156,8 @@ fn terms(job: &Job, target: &Target) -> types::ClaimTerms {
 
 /// Adds the partition's nodes, the tolerations and the band that the site policy gives a job.
 fn add_rules(terms: &mut types::ClaimTerms, rules: &JobRules<'_>) {
+    // The policy may have changed since it admitted the job.
+    terms.no_reclaim &= rules.check_no_reclaim().is_ok();
     let (nodes, tolerations) = (rules.node_constraints(), rules.tolerations());
     if !nodes.is_empty() || !tolerations.is_empty() {
         let constraints = terms.constraints.get_or_insert_default();

@@ -114,8 +114,8 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     spec
 }
 
-/// The job as the submit hook sees it after a change, unless the caller is an operator. The
-/// change itself reports a job that is unknown or has ended.
+/// The job as the submit hook sees it after a change, unless the caller is an operator of the whole
+/// cluster. The change itself reports a job that is unknown or has ended.
 pub(crate) fn spec_for_hook(
     jobs: &JobTable,
     caller: &Caller,
@@ -123,7 +123,7 @@ pub(crate) fn spec_for_hook(
     changes: &wire::Changes,
 ) -> Option<wire::JobSpec> {
     let job = jobs.named(job.split('/').next()?).ok()?;
-    let is_shown = !job.is_over() && !Authority::of(caller, job).is_operator();
+    let is_shown = !job.is_over() && !decisions::is_cluster_operator(caller);
     is_shown.then(|| changed(&job.full_spec(), changes))
 }
 
@@ -161,7 +161,7 @@ impl Queue {
                 if let Some(job) = self.jobs.get_mut(&number).filter(|_| !dry_run)
                     && Authority::of(&requester.caller, job) == Authority::Operator
                 {
-                    decisions::mark_cancelled(job);
+                    decisions::mark_cancelled(&requester.caller, job);
                     self.dirty.mark_job(number);
                 }
                 Ok(kills)
@@ -288,7 +288,7 @@ impl Queue {
         // A cancelled element that exits with code 0 has completed.
         let may_be_cancelled = |state| matches!(state, State::Cancelled | State::Completed);
         if states.iter().any(|it| may_be_cancelled(it.1)) {
-            decisions::check_revival(Authority::of(&requester.caller, job), job)?;
+            decisions::check_revival(&requester.caller, job)?;
         }
         let ended = states.iter().filter(|it| it.1.is_final()).count() as u64;
         let readmitted = self
@@ -303,6 +303,7 @@ impl Queue {
             job.admit_under(self.policy.current());
             self.outbox.spec_changed(job);
         }
+        let mut again = Vec::new();
         for (at, state, _) in states {
             if state == State::Running {
                 if let Some(job) = self.jobs.get_mut(&number) {
@@ -311,9 +312,10 @@ impl Queue {
                 }
                 self.dirty.mark_job(number);
             } else {
-                self.wait_again(number, at, now);
+                again.push(at);
             }
         }
+        self.requeue_ended(number, &again, now);
         if let Some(job) = self.jobs.get(&number) {
             self.conditions.add(job);
         }
@@ -381,12 +383,7 @@ impl Queue {
         if !is_readmitted || (job.is_in_session() && job.spec.reuse == 0) {
             fresh.admitted = job.admitted;
         }
-        decisions::review(
-            Authority::of(&requester.caller, job),
-            job,
-            &mut fresh,
-            changes,
-        )?;
+        decisions::review(&requester.caller, job, &mut fresh, changes)?;
         gang::check(&fresh)?;
         end_rules::check(&fresh)?;
         if records::job_bytes(&fresh) > records::MAX_JOB_BYTES {
@@ -465,19 +462,23 @@ impl Queue {
             return Ok(kills);
         }
         self.cancel_failure(number);
-        for at in live {
-            let Some(job) = self.jobs.get_mut(&number) else {
-                break;
+        let (mut pending, mut launched) = (live, Vec::new());
+        if let Some(job) = self.jobs.get(&number).filter(|it| it.counts().running > 0) {
+            let is_launched = |at: &mut usize| {
+                job.elements
+                    .get(*at)
+                    .is_some_and(|it| it.state != State::Pending)
             };
-            let state = job.elements.get(at).map(|element| element.state);
-            if state == Some(State::Pending) {
-                self.end(number, at, State::Cancelled, now);
-                continue;
+            launched.extend(pending.extract_if(.., is_launched));
+        }
+        for at in launched {
+            if let Some(job) = self.jobs.get_mut(&number) {
+                job.set(at, State::Cancelling);
+                kills.extend(job.run(at));
             }
-            job.set(at, State::Cancelling);
-            kills.extend(job.run(at));
             self.changed(number, at);
         }
+        self.end_pending((number, pending), State::Cancelled, None, now);
         // A gang with too few members left would wait forever.
         let is_short = |job: &Job| {
             let waiting = usize::try_from(job.counts().pending).unwrap_or(usize::MAX);

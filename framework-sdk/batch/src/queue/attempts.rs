@@ -107,7 +107,6 @@ impl Queue {
 
     /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
     pub(crate) fn update(&mut self, update: &ExtendedUpdate, now: Timestamp) {
-        let update = &*self.restore.distrust_recalled(&self.jobs, update);
         let update = &*unreachable::as_node_loss(update);
         self.update_mark(&update.run(), (update.reason, &update.message), now);
         if let Some(update) = self.endings.collect(&self.jobs, &mut self.outbox, update) {

@@ -9,7 +9,7 @@ use mete_sdk::model::Timestamp;
 
 use super::Queue;
 use super::conditions::{self, corresponding};
-use crate::job::element::{Attempt, State};
+use crate::job::element::State;
 use crate::job::table::JobTable;
 use crate::job::{Blocked, Job};
 
@@ -59,8 +59,10 @@ impl Queue {
         self.conditions.expire_timers(now);
         // Ending a job here may release or cancel others.
         loop {
-            while let Some((parent, at)) = self.conditions.pop_ended() {
-                self.follow_element(parent, at, now);
+            while let Some((parent, ended)) = self.conditions.pop_ended() {
+                for number in self.conditions.dependents(parent) {
+                    self.follow_elements(number, (parent, &ended), now);
+                }
             }
             let Some(number) = self.conditions.pop_job() else {
                 break;
@@ -126,46 +128,50 @@ impl Queue {
         self.outbox.bump_revision();
     }
 
-    /// Releases or cancels the elements that wait for this one through `aftercorr`.
-    fn follow_element(&mut self, parent: u64, at: usize, now: Timestamp) {
-        let Some(job) = self.jobs.get(&parent) else {
+    /// Releases or cancels the elements of a job that wait for these through `aftercorr`.
+    fn follow_elements(&mut self, number: u64, (parent, ended): (u64, &[usize]), now: Timestamp) {
+        let child = self.jobs.get(&number);
+        let child = child.filter(|it| corresponding(&it.depends).any(|it| it == parent));
+        let Some((child, parent)) = child.zip(self.jobs.get(&parent)) else {
             return;
         };
-        let (Some(index), Some(element)) = (job.indices.get(at), job.elements.get(at)) else {
-            return;
-        };
-        let (index, state) = (*index, element.state);
-        for number in self.conditions.dependents(parent) {
-            let Some(child) = self.jobs.get(&number) else {
+        let parents: Vec<_> = corresponding(&child.depends)
+            .map(|it| self.jobs.get(&it))
+            .collect();
+        let state_in = |job: &Job, index| Some(job.elements.get(job.position(index)?)?.state);
+        let mut unmet = Vec::new();
+        for ended in ended {
+            let (Some(index), Some(element)) =
+                (parent.indices.get(*ended), parent.elements.get(*ended))
+            else {
                 continue;
             };
-            let waits = corresponding(&child.depends).any(|number| number == parent);
-            let Some(at) = child.position(index).filter(|_| waits) else {
+            let is_pending = |at: &usize| {
+                child
+                    .elements
+                    .get(*at)
+                    .is_some_and(|it| it.state == State::Pending)
+            };
+            let Some(at) = child.position(*index).filter(is_pending) else {
                 continue;
             };
-            let is_pending = child.elements.get(at).map(|it| it.state) == Some(State::Pending);
-            if !is_pending {
-                continue;
-            }
-            let done = |parent: u64| {
-                let parent = self.jobs.get(&parent);
-                let element = parent.and_then(|it| it.elements.get(it.position(index)?));
-                element.is_some_and(|element| element.state == State::Completed)
-            };
-
-            if corresponding(&child.depends).all(done) {
+            if element.state != State::Completed {
+                unmet.extend((element.state.is_final() && !child.keeps_unmet()).then_some(at));
+            } else if parents
+                .iter()
+                .all(|it| it.and_then(|it| state_in(it, *index)) == Some(State::Completed))
+            {
                 self.pending.make_ready(number, at);
                 self.outbox.touch(number);
-            } else if state != State::Completed && state.is_final() && !child.keeps_unmet() {
-                let text = format!("element {index} of a job that it depends on did not succeed");
-                self.end_one(
-                    (number, at),
-                    State::Cancelled,
-                    (Code::Dependency, &text),
-                    now,
-                );
             }
         }
+        unmet.sort_unstable();
+        unmet.dedup();
+        let why = (
+            Code::Dependency,
+            "the corresponding element of a job that it depends on did not succeed",
+        );
+        self.end_pending((number, unmet), State::Cancelled, Some(why), now);
     }
 
     /// Ends pending elements that can no longer finish in time, and kills running ones at the
@@ -203,36 +209,5 @@ impl Queue {
         if let Some(number) = self.jobs.number_of(name) {
             self.end_waiting(number, State::Failed, why, now);
         }
-    }
-
-    /// Ends all pending elements of a job.
-    pub(super) fn end_waiting(
-        &mut self,
-        number: u64,
-        state: State,
-        why: (Code, &str),
-        now: Timestamp,
-    ) {
-        let job = self.jobs.get(&number);
-        for at in job.map_or_else(Vec::new, |job| job.positions(State::Pending)) {
-            self.end_one((number, at), state, why, now);
-        }
-    }
-
-    /// Ends a pending element with a reason.
-    fn end_one(
-        &mut self,
-        (number, at): (u64, usize),
-        state: State,
-        (code, text): (Code, &str),
-        now: Timestamp,
-    ) {
-        let job = self.jobs.get_mut(&number);
-        if let Some(element) = job.and_then(|job| job.elements.get_mut(at)) {
-            let current: &mut Attempt = element.current.get_or_insert_default();
-            code.as_str().clone_into(&mut current.reason);
-            text.clone_into(&mut current.message);
-        }
-        self.end(number, at, state, now);
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Conditions {
     /// Jobs to evaluate.
     stale: BTreeSet<u64>,
     /// Newly ended elements of jobs that have dependents, for `aftercorr`.
-    ended: Vec<(u64, usize)>,
+    ended: BTreeMap<u64, Vec<usize>>,
     /// Timers for begin times, deadlines and delays.
     timers: BTreeSet<(Timestamp, u64)>,
 }
@@ -106,7 +106,7 @@ impl Conditions {
     /// Records the end of an element for `aftercorr`.
     pub(super) fn element_ended(&mut self, number: u64, at: usize) {
         if self.is_awaited(number) {
-            self.ended.push((number, at));
+            self.ended.entry(number).or_default().push(at);
         }
     }
 
@@ -131,7 +131,10 @@ impl Conditions {
             let elements = jobs.get(&parent).map(|job| job.elements.iter());
             let elements = elements.into_iter().flatten().enumerate();
             let over = elements.filter(|(_, element)| element.state.is_final());
-            self.ended.extend(over.map(|(at, _)| (parent, at)));
+            self.ended
+                .entry(parent)
+                .or_default()
+                .extend(over.map(|(at, _)| at));
         }
     }
 
@@ -163,9 +166,9 @@ impl Conditions {
         }
     }
 
-    /// The next ended element whose `aftercorr` dependents must be updated.
-    pub(super) fn pop_ended(&mut self) -> Option<(u64, usize)> {
-        self.ended.pop()
+    /// The next job with ended elements whose `aftercorr` dependents must be updated.
+    pub(super) fn pop_ended(&mut self) -> Option<(u64, Vec<usize>)> {
+        self.ended.pop_first()
     }
 
     /// The next job to evaluate.
@@ -232,12 +235,24 @@ fn evaluate(
 }
 
 /// Like Slurm, takes a condition on a job number that is not known as met. Returns a note for each.
-pub(crate) fn drop_unknown(jobs: &JobTable, spec: &mut JobSpec) -> Vec<String> {
+///
+/// # Errors
+/// `NOT_FOUND` if the number was given out, and the condition needs that job's lost result.
+pub(crate) fn drop_unknown(jobs: &JobTable, spec: &mut JobSpec) -> Result<Vec<String>, Refused> {
     let is_sbatch = spec.slurm.as_ref().is_some_and(|it| !it.wait_for_nodes);
     let Some(conditions) = spec.conditions.as_mut().filter(|_| is_sbatch) else {
-        return Vec::new();
+        return Ok(Vec::new());
     };
     let mut depends: Dependency = conditions.dependency.parse().unwrap_or_default();
+    let is_lost = |condition: &&Condition| {
+        matches!(condition, Condition::Job { job, after: After::Ok | After::NotOk | After::Corresponding, .. }
+            if job.parse().is_ok_and(|id| id > 0 && jobs.has_left(id)))
+    };
+    if let Some(condition) = depends.conditions.iter().find(is_lost) {
+        let detail =
+            format!("{condition} cannot be checked, because the history lacks that job's result");
+        return Err(Refused::new(Code::NotFound, detail));
+    }
     let is_unknown = |condition: &mut Condition| {
         matches!(condition, Condition::Job { job, .. }
             if job.parse().is_ok_and(|id| jobs.holder_of(id).is_none()))
@@ -251,7 +266,7 @@ pub(crate) fn drop_unknown(jobs: &JobTable, spec: &mut JobSpec) -> Vec<String> {
         }
         conditions.dependency = depends.to_string();
     }
-    notes
+    Ok(notes)
 }
 
 /// Replaces the job names in a job's dependencies with full ids.

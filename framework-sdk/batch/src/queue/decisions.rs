@@ -5,8 +5,10 @@ use mete_client::security::rights::RightsExt as _;
 use mete_client::security::wire::Rank;
 use mete_proto::batch::v1::{Changes, OperatorDecisions};
 use mete_sdk::model::Span;
-use mete_sdk::model::policy::{Key, Rules, Scope, Violation};
+use mete_sdk::model::policy::{JobRules, Key, Rules, Scope, Violation};
+use prost::Message as _;
 
+use crate::admission::Waiver;
 use crate::job::Job;
 use crate::job::element::State;
 use crate::refused::Refused;
@@ -31,10 +33,28 @@ impl Authority {
             Some(_) => Self::Operator,
         }
     }
+}
 
-    pub(crate) fn is_operator(self) -> bool {
-        matches!(self, Self::Operator | Self::OwningOperator)
-    }
+/// Whether the caller is an operator of the whole cluster. An open cluster has none.
+pub(super) fn is_cluster_operator(caller: &Caller) -> bool {
+    caller
+        .rights()
+        .is_some_and(|it| it.holds(Rank::Operator, ""))
+}
+
+/// The decisions that the caller cannot undo, and who can.
+fn binding(caller: &Caller, job: &Job) -> (OperatorDecisions, &'static str) {
+    let (decisions, who) = match Authority::of(caller, job) {
+        Authority::Owner => (job.spec.decisions, "an operator"),
+        Authority::Anyone => (None, ""),
+        Authority::Operator | Authority::OwningOperator => (
+            job.spec
+                .cluster_decisions
+                .filter(|_| !is_cluster_operator(caller)),
+            "an operator of the whole cluster",
+        ),
+    };
+    (decisions.unwrap_or_default(), who)
 }
 
 /// Whether a maximum has been raised; 0 stands for none.
@@ -59,25 +79,44 @@ fn extends_time(old: &Job, changes: &Changes) -> bool {
 
 /// Checks the change from `old` to `new`, and records whose decisions the new settings are.
 pub(super) fn review(
-    authority: Authority,
+    caller: &Caller,
     old: &Job,
     new: &mut Job,
     changes: &Changes,
 ) -> Result<(), Refused> {
-    if authority == Authority::Owner {
-        check_undone(old, new, changes)?;
-    } else {
-        let decisions = decided(old, changes, authority == Authority::Operator);
-        new.spec.decisions = Some(decisions).filter(|it| *it != OperatorDecisions::default());
+    check_undone(binding(caller, old), old, new, changes)?;
+    let authority = Authority::of(caller, old);
+    if authority != Authority::Owner {
+        let update = |it: Option<_>| {
+            decided(
+                it.unwrap_or_default(),
+                changes,
+                authority == Authority::Operator,
+            )
+        };
+        let (mut all, mut cluster) = (
+            update(old.spec.decisions),
+            old.spec.cluster_decisions.unwrap_or_default(),
+        );
+        if authority == Authority::Anyone || is_cluster_operator(caller) {
+            cluster = update(Some(cluster));
+        }
+        // Merging two messages of flags gives their union.
+        drop(all.merge(cluster.encode_to_vec().as_slice()));
+        let stated = |it: OperatorDecisions| (it != OperatorDecisions::default()).then_some(it);
+        (new.spec.decisions, new.spec.cluster_decisions) = (stated(all), stated(cluster));
     }
-    if !authority.is_operator() && extends_time(old, changes) {
-        check_extension(old, new)?;
+    if extends_time(old, changes) {
+        check_extension(Waiver::of(caller), old, new)?;
     }
     Ok(())
 }
 
-fn decided(old: &Job, changes: &Changes, is_binding: bool) -> OperatorDecisions {
-    let mut decisions = old.spec.decisions.unwrap_or_default();
+fn decided(
+    mut decisions: OperatorDecisions,
+    changes: &Changes,
+    is_binding: bool,
+) -> OperatorDecisions {
     if let Some(held) = changes.held {
         decisions.held = held && is_binding && !changes.owner_may_release;
     }
@@ -100,27 +139,33 @@ fn decided(old: &Job, changes: &Changes, is_binding: bool) -> OperatorDecisions 
 }
 
 /// Records that an operator has cancelled a job or some of its elements.
-pub(super) fn mark_cancelled(job: &mut Job) {
+pub(super) fn mark_cancelled(caller: &Caller, job: &mut Job) {
     job.spec.decisions.get_or_insert_default().cancelled = true;
+    if is_cluster_operator(caller) {
+        job.spec.cluster_decisions.get_or_insert_default().cancelled = true;
+    }
 }
 
 /// Checks that cancelled elements may be requeued.
-pub(super) fn check_revival(authority: Authority, job: &Job) -> Result<(), Refused> {
-    if authority != Authority::Owner || !job.spec.decisions.is_some_and(|it| it.cancelled) {
+pub(super) fn check_revival(caller: &Caller, job: &Job) -> Result<(), Refused> {
+    let (set, who) = binding(caller, job);
+    if !set.cancelled {
         return Ok(());
     }
     let detail = format!(
-        "an operator has cancelled {}, so only an operator can requeue it",
+        "an operator has cancelled {}, so only {who} can requeue it",
         job.name
     );
     Err(Refused::policy(&Scope::CLUSTER, "operator", detail))
 }
 
-/// The owner may tighten what an operator has set, but not loosen it.
-fn check_undone(old: &Job, new: &Job, changes: &Changes) -> Result<(), Refused> {
-    let Some(set) = old.spec.decisions else {
-        return Ok(());
-    };
+/// What an operator has set may be tightened, but not loosened.
+fn check_undone(
+    (set, who): (OperatorDecisions, &str),
+    old: &Job,
+    new: &Job,
+    changes: &Changes,
+) -> Result<(), Refused> {
     let (was, is) = (&old.spec, &new.spec);
     let [before, after] = [was, is].map(|it| it.conditions.clone().unwrap_or_default());
     let throttle = is_raised(old.throttle.into(), new.throttle.into());
@@ -174,18 +219,16 @@ fn check_undone(old: &Job, new: &Job, changes: &Changes) -> Result<(), Refused> 
         return Ok(());
     };
     let detail = format!(
-        "an operator has {done} {}, so only an operator can {undo}",
+        "an operator has {done} {}, so only {who} can {undo}",
         old.name
     );
     Err(Refused::policy(&Scope::CLUSTER, "operator", detail))
 }
 
 /// A longer limit also reaches the elements that run in a partition which the job has left.
-fn check_extension(old: &Job, new: &Job) -> Result<(), Violation> {
+fn check_extension(waiver: Waiver<'_>, old: &Job, new: &Job) -> Result<(), Violation> {
     let limit = Some(Span(new.spec.time_limit_ms)).filter(|it| it.0 > 0);
-    let mut partitions: Vec<&str> = new.partitions().chain(old.running_in()).collect();
-    partitions.dedup();
-    for rules in partitions.into_iter().filter_map(|it| new.rules(it)) {
+    let check = |rules: &JobRules<'_>| {
         let key = Key::UsersExtendTime;
         if rules.first(Rules::flag, key) == Some(false)
             && let Some(scope) = rules.table_with(key, false)
@@ -196,7 +239,27 @@ fn check_extension(old: &Job, new: &Job) -> Result<(), Violation> {
                 "lets only operators extend a time limit",
             ));
         }
-        rules.check_time(limit)?;
-    }
-    Ok(())
+        rules.check_time(limit)
+    };
+    let mut partitions: Vec<&str> = new.partitions().chain(old.running_in()).collect();
+    partitions.dedup();
+    let mut rules = partitions.into_iter().filter_map(|it| new.rules(it));
+    rules.try_for_each(|it| waiver.check(&it, check))
+}
+
+/// A suspended job keeps its resources and has no time limit.
+pub(super) fn check_suspension(caller: &Caller, job: &Job) -> Result<(), Violation> {
+    let mut rules = job
+        .running_in()
+        .filter_map(|it| job.rules(it))
+        .filter(|_| caller.rights().is_some());
+    rules.try_for_each(|rules| {
+        Waiver::of(caller).check(&rules, |it| match it.lowest(Rules::time, Key::MaxTime) {
+            Some((_, scope)) => {
+                let fault = "limits the job's time, so only an operator of the whole cluster can suspend it";
+                Err(Violation::new(scope, Key::MaxTime, fault))
+            }
+            None => Ok(()),
+        })
+    })
 }

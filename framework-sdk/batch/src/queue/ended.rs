@@ -15,8 +15,8 @@ use crate::job::table::JobTable;
 /// How long an ended job stays in the store.
 const KEEP_ENDED: Span = Span::days(7);
 
-const BATCH_JOBS: usize = 2_000;
-const BATCH_BYTES: usize = 4 << 20;
+pub(super) const BATCH_JOBS: usize = 2_000;
+pub(super) const BATCH_BYTES: usize = 4 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
@@ -177,8 +177,7 @@ impl EndedJobs {
         }
     }
 
-    /// Must be called before any job is added. `removed_until` is as an earlier process stored it.
-    pub(crate) fn set_history(&mut self, has_database: bool, removed_until: Timestamp) {
+    pub(super) fn set_history(&mut self, has_database: bool, removed_until: Timestamp) {
         (self.has_database, self.removed_until) = (has_database, removed_until);
     }
 

@@ -51,15 +51,18 @@ impl Queue {
             let detail = format!("at most {MAX_RANGES} ranges of a job's elements can be held");
             return Err(Refused::field("jobs", detail));
         }
-        let (name, was_binding) = (
+        let (name, earlier) = (
             job.name.clone(),
-            job.spec.decisions.is_some_and(|it| it.held),
+            [job.spec.decisions, job.spec.cluster_decisions],
         );
         self.change(requester, &name, changes, dry_run)?;
         let job = self.jobs.get_mut(&number);
         if let Some(job) = job.filter(|_| !(dry_run || (is_job_held && changes.held()))) {
-            if was_binding && !holds.is_empty() {
-                job.spec.decisions.get_or_insert_default().held = true;
+            let decisions = [&mut job.spec.decisions, &mut job.spec.cluster_decisions];
+            for (decisions, earlier) in decisions.into_iter().zip(earlier) {
+                if earlier.is_some_and(|it| it.held) && !holds.is_empty() {
+                    decisions.get_or_insert_default().held = true;
+                }
             }
             job.spec
                 .conditions

@@ -1,26 +1,21 @@
 //! Decides which events of jobs are mailed, and holds the mail until the program takes it.
 //!
-//! Mail leaves only after its event is stored, and is not stored itself. A restart therefore loses
-//! what was waiting, but repeats nothing.
+//! A mail is stored with its event, and leaves only after that.
 
 pub(crate) mod message;
+pub(crate) mod spool;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::collections::BTreeSet;
 
 use mete_common::clock::Step;
 use mete_proto::batch::v1::{JobState, MailEvent};
 use mete_sdk::model::{Span, Timestamp};
 
-use self::message::Message;
+use self::spool::Spool;
 use crate::job::element::State;
 use crate::job::table::JobTable;
 use crate::job::{Job, wire_state};
 use crate::records::dirty::DirtyRecords;
-
-/// Mail beyond these numbers is dropped.
-const MAX_WAITING: usize = 10_000;
-const MAX_WAITING_PER_USER: usize = 1_000;
 
 const REMINDERS: [(MailEvent, u64); 3] = [
     (MailEvent::TimeLimit50, 50),
@@ -31,12 +26,7 @@ const REMINDERS: [(MailEvent, u64); 3] = [
 #[derive(Debug, Default)]
 pub(crate) struct Mails {
     is_enabled: bool,
-    /// By the jobs' users, who take turns.
-    waiting: BTreeMap<String, VecDeque<Message>>,
-    count: usize,
-    last_user: String,
-    /// Since the last report.
-    dropped: u64,
+    pub(crate) spool: Spool,
     /// Time, job, position, attempt and event.
     reminders: BTreeSet<(Timestamp, u64, usize, u32, MailEvent)>,
 }
@@ -82,13 +72,9 @@ impl Mails {
             .retain(|it| !elements.contains(&(it.1, it.2)));
     }
 
-    fn has_room(&self, user: &str) -> bool {
-        let own = self.waiting.get(user).map_or(0, VecDeque::len);
-        self.count < MAX_WAITING && own < MAX_WAITING_PER_USER
-    }
-
-    pub(crate) fn set_enabled(&mut self, is_enabled: bool) {
-        self.is_enabled = is_enabled;
+    /// Returns the previous setting.
+    pub(crate) fn set_enabled(&mut self, is_enabled: bool) -> bool {
+        std::mem::replace(&mut self.is_enabled, is_enabled)
     }
 
     /// Mails an event of an element, if its job asks for that.
@@ -114,13 +100,9 @@ impl Mails {
             job.mailed.push(event.into());
             dirty.mark_job(number);
         }
-        if !self.has_room(&job.spec.user) {
-            self.dropped += 1;
-        } else if let Some(message) = Message::new(job, (at, is_whole), event, now) {
-            let own = self.waiting.entry(job.spec.user.clone());
-            own.or_default().push_back(message);
-            self.count += 1;
-        }
+        self.spool.add(&job.spec.user, || {
+            message::compose(job, (at, is_whole), event, now)
+        });
     }
 
     /// Mails the start of an element's attempt.
@@ -185,24 +167,5 @@ impl Mails {
             }
         }
         None
-    }
-
-    /// The oldest mail of the next user in turn.
-    pub(crate) fn take_next(&mut self) -> Option<Message> {
-        let later = (Bound::Excluded(self.last_user.as_str()), Bound::Unbounded);
-        let mut users = self.waiting.range::<str, _>(later).chain(&self.waiting);
-        let user = users.next()?.0.clone();
-        let own = self.waiting.get_mut(&user)?;
-        let message = own.pop_front();
-        if own.is_empty() {
-            self.waiting.remove(&user);
-        }
-        (self.count, self.last_user) = (self.count - 1, user);
-        message
-    }
-
-    /// How much mail was dropped since the last call.
-    pub(crate) fn take_dropped(&mut self) -> u64 {
-        std::mem::take(&mut self.dropped)
     }
 }

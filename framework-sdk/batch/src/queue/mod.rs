@@ -13,6 +13,7 @@ mod alter;
 mod attempts;
 mod avoidance;
 mod blocking;
+mod bulk;
 mod capacity;
 mod check;
 mod clock;
@@ -41,6 +42,7 @@ mod retention;
 pub mod simulated;
 mod suspensions;
 mod tasks;
+mod unfinished;
 mod unreachable;
 mod warnings;
 mod window;
@@ -110,6 +112,7 @@ pub(crate) struct Queue {
     payloads: payloads::Payloads,
     capacity: capacity::Capacity,
     pub(crate) ended_jobs: ended::EndedJobs,
+    copies: unfinished::UnfinishedCopies,
     window: window::Window,
     /// Includes every job with running elements, unless they run in a session.
     started: BTreeSet<u64>,
@@ -279,6 +282,7 @@ impl Queue {
         self.payloads.add_job(&job);
         self.capacity.add_job(&job);
         self.jobs.insert(job);
+        self.copies.mark(number);
         self.track(number);
         self.sessions.register(&self.jobs, &mut self.outbox, number);
         self.conditions.replay_parents(&self.jobs, number);
@@ -378,9 +382,12 @@ impl Queue {
 
     /// The records to write and delete since the last call.
     pub(crate) fn take_writes(&mut self) -> records::Writes {
+        self.dirty.jobs().for_each(|it| self.copies.mark(it));
         let answers = self.sessions.take_answers(&mut self.jobs);
         let mut writes = self.dirty.take(&self.jobs, answers);
         writes.puts.extend(self.restore.take_record(&self.jobs));
+        writes.puts.append(&mut self.mails.spool.writes.puts);
+        writes.deletes.append(&mut self.mails.spool.writes.deletes);
         writes
     }
 

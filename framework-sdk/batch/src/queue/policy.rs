@@ -1,5 +1,5 @@
 //! The queue's part in the site policy: follows its changes, and admits a job again when it moves
-//! to another partition or QOS, is released, or is requeued after its end.
+//! to another partition or QOS, is released, or is requeued.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use mete_sdk::model::policy::{JobRules, Policy, Scope, ScopeKind, Violation};
 
 use super::alter::{is_move, is_resize};
 use super::check_launch;
-use super::decisions::Authority;
+use super::decisions::is_cluster_operator;
 use super::{Queue, queued};
-use crate::admission::{Admission, Waived, set_names};
+use crate::admission::{Admission, Waived, Waiver, set_names};
 use crate::allocation::inventory::Nodes;
 use crate::job::table::JobTable;
 use crate::job::{Blocked, Job};
@@ -98,6 +98,22 @@ fn check_qos_kept(job: &Job, spec: &JobSpec) -> Result<(), Refused> {
     Err(Refused::new(Code::NotReady, detail))
 }
 
+/// What the caller may waive. If the job `stays` as it is, so do the exceptions made for it.
+fn waived<'a>(caller: &'a Caller, job: &Job, stays: bool) -> Waived<'a> {
+    let decided = job.spec.decisions.filter(|_| stays).unwrap_or_default();
+    let waiver = |is_decided| {
+        if is_decided {
+            Waiver::Granted
+        } else {
+            Waiver::of(caller)
+        }
+    };
+    Waived {
+        access: waiver(decided.partition || decided.qos),
+        max_time: waiver(decided.time_limit),
+    }
+}
+
 /// The site policy in force, and the counts for its `queued` caps.
 #[derive(Debug, Default)]
 pub(crate) struct SitePolicy {
@@ -121,7 +137,7 @@ impl SitePolicy {
     }
 
     /// Admits the changed `spec` of a job that moves, or that is released by anybody but an
-    /// operator. Returns whether it did.
+    /// operator of the whole cluster. Returns whether it did.
     pub(super) fn admit_changed(
         &self,
         jobs: &JobTable,
@@ -130,33 +146,28 @@ impl SitePolicy {
         changes: &Changes,
         requester: &Requester,
     ) -> Result<bool, Refused> {
-        let is_operator = Authority::of(&requester.caller, job).is_operator();
         let is_held = job.spec.conditions.as_ref().is_some_and(|it| it.held);
         let is_held = is_held || !job.holds.is_empty();
         let is_release = is_held && changes.held == Some(false) && !job.spawns();
-        let waived = if is_move(changes) {
+        if is_move(changes) {
             let role = requester.roles.get(&job.number);
             check_movable(job, changes, role.is_some())?;
             if let Some((partition, role)) = role.cloned().transpose()? {
                 set_names(spec, Some(&partition), None);
                 spec.role = role;
             }
-            Waived {
-                access: is_operator,
-                max_time: is_operator,
-            }
-        } else if is_release && !is_operator && !self.current.is_empty() {
-            let decided = job.spec.decisions.unwrap_or_default();
-            Waived {
-                access: decided.partition || decided.qos,
-                max_time: decided.time_limit,
-            }
-        } else {
+        } else if !is_release || !self.binds(&requester.caller) {
             return Ok(false);
-        };
+        }
+        let waived = waived(&requester.caller, job, !is_move(changes));
         self.readmit(jobs, job, spec, queued::live(job), requester, waived)?;
         check_qos_kept(job, spec)?;
         Ok(true)
+    }
+
+    /// Whether the caller's releases and requeues are admitted again.
+    fn binds(&self, caller: &Caller) -> bool {
+        !self.current.is_empty() && !is_cluster_operator(caller)
     }
 
     /// Admits `spec` in place of the job's, with so many elements that have not ended. A job that
@@ -168,7 +179,7 @@ impl SitePolicy {
         spec: &mut JobSpec,
         elements: u64,
         requester: &Requester,
-        waived: Waived,
+        waived: Waived<'_>,
     ) -> Result<(), Refused> {
         // A name that was only recorded gives way to the default.
         let is_obsolete = |kind, new: &str, old: &str, is_admitted: bool| {
@@ -210,7 +221,7 @@ impl SitePolicy {
     }
 
     /// Checks that so many ended elements may wait again. A job that has ended as a whole is
-    /// admitted like a new one, unless an operator requeues it; then its new spec is returned.
+    /// admitted like a new one, and its new spec is returned.
     pub(super) fn admit_requeued(
         &self,
         jobs: &JobTable,
@@ -219,14 +230,16 @@ impl SitePolicy {
         requester: &Requester,
     ) -> Result<Option<JobSpec>, Refused> {
         let elements = queued::live(job) + ended;
-        let is_operator = Authority::of(&requester.caller, job).is_operator();
-        if !job.is_over() || is_operator || self.current.is_empty() {
+        if !self.binds(&requester.caller) {
             self.queued.check_job(job, elements)?;
             return Ok(None);
         }
-        let mut spec = job.spec.clone();
-        self.readmit(jobs, job, &mut spec, elements, requester, Waived::default())?;
-        Ok(Some(spec))
+        let (mut spec, waived) = (
+            job.spec.clone(),
+            waived(&requester.caller, job, !job.is_over()),
+        );
+        self.readmit(jobs, job, &mut spec, elements, requester, waived)?;
+        Ok(job.is_over().then_some(spec))
     }
 }
 

@@ -1,7 +1,6 @@
 //! The queue after a restore from a backup: job numbers jump ahead, the queue may be held, and
-//! elements that ended after the backup take their results from their nodes.
+//! elements that ended after the backup take their results from the history database and their nodes.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use mete_proto::batch::v1::{AllocatedNode, NumbersRecord};
@@ -80,35 +79,12 @@ impl Restore {
     pub(crate) fn is_held(&self) -> bool {
         self.is_held
     }
-
-    /// A job that exits after an eviction warning is unfinished, and a restore forgets the warnings.
-    /// So the recalled exit of a job with `--signal` counts as a loss.
-    pub(super) fn distrust_recalled<'a>(
-        &self,
-        jobs: &JobTable,
-        update: &'a ExtendedUpdate,
-    ) -> Cow<'a, ExtendedUpdate> {
-        let mut update = Cow::Borrowed(update);
-        if update.coalesced
-            && update.at < self.at
-            && matches!(update.phase, TaskPhase::Finished | TaskPhase::Failed)
-            && let Some((number, _)) = jobs.locate(&update.run())
-            && jobs
-                .get(&number)
-                .is_some_and(|job| job.spec.warning.is_some())
-        {
-            let lost = &mut update.to_mut().base;
-            (lost.phase, lost.reason) = (TaskPhase::Lost, Some(Code::NotOnNode));
-            "it ended after the backup, possibly on a warning signal".clone_into(&mut lost.message);
-        }
-        update
-    }
 }
 
 /// Whether a recalled status can stand as its element's result.
 fn is_result(job: &Job, end: &ExtendedUpdate) -> bool {
     let has_failed = end.phase == TaskPhase::Failed && end.exit.is_some() && !job.spec.gang;
-    (end.phase == TaskPhase::Finished || has_failed) && job.spec.warning.is_none()
+    end.phase == TaskPhase::Finished || has_failed
 }
 
 /// Whether a recalled status shows that a `--no-requeue` job may have run.
@@ -161,6 +137,74 @@ impl Queue {
         for job in self.jobs.values() {
             self.conditions.add(job);
         }
+    }
+
+    /// Takes the results that the history database has of a job, where the queue has none.
+    pub(crate) fn recall_archived(&mut self, archived: &Job, now: Timestamp) {
+        let number = archived.number;
+        // A session's elements are executors, and a gang's have no results until it has ended.
+        let Some(job) = self.jobs.get_mut(&number).filter(|it| {
+            it.submitted == archived.submitted
+                && it.spec.session.is_none()
+                && (archived.is_over() || !it.spec.gang)
+        }) else {
+            return;
+        };
+        job.started = job.started.or(archived.started);
+        let has_lost_outputs = job.is_in_session() && job.spec.reuse == 0;
+        let (mut ran, mut unstarted) = (Vec::new(), BTreeMap::<State, Vec<usize>>::new());
+        for (at, (own, later)) in job
+            .elements
+            .iter()
+            .zip(archived.elements.iter())
+            .enumerate()
+        {
+            if own.state.is_final() || !later.state.is_final() {
+                continue;
+            }
+            if later.attempts > own.attempts {
+                ran.push((at, later));
+            } else if later.attempts == own.attempts
+                && own.state == State::Pending
+                && later.state != State::Completed
+            {
+                unstarted.entry(later.state).or_default().push(at);
+            }
+        }
+        // These ends have been mailed.
+        let sends_mail = self.mails.set_enabled(false);
+        for (at, later) in ran {
+            let job = self.jobs.get_mut(&number);
+            if let Some(job) = job {
+                let is_live = job
+                    .elements
+                    .get(at)
+                    .is_some_and(|it| it.state != State::Pending);
+                self.outbox.kill(job.run(at).filter(|_| is_live));
+                if let Some(element) = job.elements.get_mut(at) {
+                    // `end` counts the last attempt.
+                    (element.attempts, element.requeues, element.exit) =
+                        (later.attempts - 1, later.requeues, later.exit);
+                    let current = element
+                        .current
+                        .insert(later.current.clone().unwrap_or_default());
+                    current.attempt = later.attempts.into();
+                    if has_lost_outputs {
+                        "its output was lost in a restore".clone_into(&mut current.message);
+                    }
+                }
+            }
+            self.end(number, at, later.state, now);
+        }
+        for (state, positions) in unstarted {
+            self.end_pending(
+                (number, positions),
+                state,
+                None,
+                archived.ended.unwrap_or(now),
+            );
+        }
+        self.mails.set_enabled(sends_mail);
     }
 
     /// Applies the ends of attempts that began after the backup. A gang needs those of all ranks.

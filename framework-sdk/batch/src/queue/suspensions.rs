@@ -7,7 +7,7 @@ use mete_proto::batch::v1::Suspension;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, RunId};
 
-use super::decisions::Authority;
+use super::decisions::{Authority, check_suspension};
 use super::{Queue, Requester, Signal};
 use crate::allocation::run_at;
 use crate::job::Job;
@@ -103,6 +103,7 @@ impl Job {
                 node_address: address.clone(),
                 number,
                 target: Target::Full,
+                notice: None,
             })
         })
     }
@@ -179,6 +180,9 @@ impl Queue {
         if Authority::of(&requester.caller, job) == Authority::Owner {
             let detail = format!("only an operator can suspend or resume {}", job.name);
             return Err(Refused::new(Code::Denied, detail));
+        }
+        if suspends {
+            check_suspension(&requester.caller, job)?;
         }
         let (job, positions) = suspendable(&self.jobs, selector, suspends)?;
         let added = positions.iter().filter(|at| job.suspension(**at).is_none());

@@ -50,6 +50,8 @@ pub(crate) struct Signal {
     pub node_address: String,
     pub number: u8,
     pub target: Target,
+    /// For the warning of a preemption, the time until then.
+    pub notice: Option<Span>,
 }
 
 /// A run's launch time from its labels; 0 if unknown.
@@ -239,7 +241,10 @@ impl Warnings {
             if let (Some(current), Some(warning), Some(run)) =
                 (current, &job.spec.warning, job.run(at))
             {
+                let notice = self.evicted.get(&(number, at, attempt));
+                let notice = notice.filter(|(from, _)| *from == when);
                 self.signals.push(Signal {
+                    notice: notice.map(|(_, until)| until.since(now)),
                     run,
                     node_address: current.node_address.clone(),
                     number: u8::try_from(warning.signal).unwrap_or(0),
@@ -250,8 +255,7 @@ impl Warnings {
                     },
                 });
                 // Stored before it is sent; after a restart, exit code 0 would look like success.
-                let notice = self.evicted.get(&(number, at, attempt));
-                if let Some((from, until)) = notice.filter(|(from, _)| *from == when) {
+                if let Some((from, until)) = notice {
                     store_warning(job, at, attempt, (*from, *until));
                     dirty.mark_job(number);
                 }
@@ -313,6 +317,7 @@ pub(crate) fn user_signals(
             node_address: current.node_address.clone(),
             number,
             target,
+            notice: None,
         })
     });
     let signals: Vec<Signal> = signals.take(MAX_SIGNALLED.saturating_add(1)).collect();

@@ -35,13 +35,24 @@ impl DirtyRecords {
         let pieces = records::pieces(job.elements.len());
         let keys = records::keys(job.number, pieces);
         self.deleted.retain(|it| !keys.contains(it));
+        self.mark_elements(job);
+    }
+
+    /// Marks a job's record, and the pieces of all elements that take memory.
+    pub(crate) fn mark_elements(&mut self, job: &Job) {
+        let pieces = 0..records::pieces(job.elements.touched().len());
         self.jobs.insert(job.number);
-        self.pieces.extend((0..pieces).map(|it| (job.number, it)));
+        self.pieces.extend(pieces.map(|it| (job.number, it)));
     }
 
     pub(crate) fn mark_payload(&mut self, payload: &Arc<Payload>, is_used: bool) {
         self.payloads
             .insert(payload.hash, (Arc::clone(payload), is_used));
+    }
+
+    /// The jobs that have changed.
+    pub(crate) fn jobs(&self) -> impl Iterator<Item = u64> {
+        self.jobs.iter().copied()
     }
 
     pub(crate) fn mark_job(&mut self, number: u64) {

@@ -17,7 +17,7 @@ use prost::Message;
 
 use crate::job::Admitted;
 use crate::job::details::{self, Kind, PageId};
-use crate::job::element::{Attempt, Element, STORED_BYTES};
+use crate::job::element::{Attempt, Element, STORED_BYTES, State};
 use crate::job::holds::Holds;
 use crate::job::payload::{self, Payload};
 use crate::job::{Job, Ownership, wire_usage};
@@ -179,7 +179,7 @@ pub(crate) fn keys(number: u64, pieces: usize) -> Vec<Vec<u8>> {
 
 pub(crate) fn record(job: &Job) -> wire::JobRecord {
     let mut spec = job.spec.clone();
-    if !job.holds.is_empty() {
+    if !job.holds.is_empty() || ended_rest(job).is_some() {
         spec.conditions.get_or_insert_default().held = true;
     }
     let is_new_kind = job.is_heterogeneous() || job.shared.has_split_script;
@@ -193,6 +193,14 @@ pub(crate) fn record(job: &Job) -> wire::JobRecord {
         spec: Some(spec),
         ..record_without_spec(job)
     }
+}
+
+fn ended_rest(job: &Job) -> Option<wire::EndedRest> {
+    let (state, _) = job.elements.rest();
+    state.is_final().then(|| wire::EndedRest {
+        state: state.to_byte().into(),
+        held: job.spec.conditions.as_ref().is_some_and(|it| it.held),
+    })
 }
 
 fn record_without_spec(job: &Job) -> wire::JobRecord {
@@ -225,6 +233,7 @@ fn record_without_spec(job: &Job) -> wire::JobRecord {
         held_elements: job.holds.to_string(),
         suspensions: job.suspensions.clone(),
         mailed: job.mailed.clone(),
+        rest: ended_rest(job),
     }
 }
 
@@ -261,6 +270,7 @@ pub(crate) fn piece_record(job: &Job, piece: usize) -> wire::PieceRecord {
     let from = piece.saturating_mul(PIECE);
     let elements: Vec<u8> = job
         .elements
+        .touched()
         .iter()
         .skip(from)
         .take(PIECE)
@@ -344,9 +354,17 @@ pub(crate) fn read_job(record: wire::JobRecord) -> Result<Box<Job>, String> {
     if let Some(conditions) = spec.conditions.as_mut().filter(|_| !holds.is_empty()) {
         conditions.held = false;
     }
+    if let Some((conditions, rest)) = spec.conditions.as_mut().zip(record.rest) {
+        conditions.held = rest.held;
+    }
     let submitted = Timestamp(record.submitted_ms);
     let mut job =
         Job::new(record.number, spec, record.key, submitted).map_err(|error| error.fault)?;
+    if let Some(rest) = record.rest {
+        let state = u8::try_from(rest.state).ok().and_then(State::from_byte);
+        job.elements
+            .set_rest(state.ok_or("its elements have an unknown state")?);
+    }
     let time = |ms: u64| (ms > 0).then_some(Timestamp(ms));
     job.started = time(record.started_ms);
     job.ended = time(record.ended_ms);

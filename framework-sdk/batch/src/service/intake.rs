@@ -66,6 +66,7 @@ impl Api {
         *spec = components::join(parts)?;
         // An open cluster has no operators.
         spec.decisions = spec.decisions.filter(|_| caller.rights().is_some());
+        spec.cluster_decisions = spec.decisions;
         notes.extend(mail::admit(spec));
         if spec.slurm.is_some() && spec.kill_grace_ms == 0 {
             spec.kill_grace_ms = shared.settings.kill_wait_ms;

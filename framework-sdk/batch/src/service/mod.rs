@@ -17,6 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_client::Caller;
+use mete_client::security::rights::RightsExt as _;
+use mete_client::security::wire::Rank;
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::batch_service_server::BatchService;
 use mete_proto::types::v1::Verdict;
@@ -241,7 +243,24 @@ impl Api {
         describe(&caller, dry_run, || detail + &jobs.join(" "));
         let (mut reviews, mut reviewed) = (Vec::new(), Vec::new());
         for job in jobs {
-            let review = self.review_change(&caller, &job, &what).await;
+            let mut review = self.review_change(&caller, &job, &what).await;
+            if let (Ok(()), Alteration::Change(changes)) = (&review, &what)
+                && let Some(limit_ms) = changes.time_limit_ms
+                && self.shared.read(|queue| {
+                    self.shared
+                        .access(&caller, queue)
+                        .alter(&job, &what)
+                        .is_ok()
+                })
+            {
+                review = Box::pin(time_limit::check_extension(
+                    &self.shared,
+                    &caller,
+                    &job,
+                    limit_ms,
+                ))
+                .await;
+            }
             reviewed.extend(review.is_ok().then_some(job));
             reviews.push(review);
         }
@@ -300,7 +319,7 @@ impl BatchService for Api {
             notes = Box::pin(self.admit(&caller, &request, &mut spec, &input)).await?;
             let dependency = spec.conditions.as_ref().map_or("", |it| &it.dependency);
             let pinned = Box::pin(self.recall_parents(dependency)).await?;
-            notes.extend(self.shared.read(|it| drop_unknown(it.table(), &mut spec)));
+            notes.extend(self.shared.read(|it| drop_unknown(it.table(), &mut spec))?);
             pinned
         };
         let sends_mail = self.shared.settings.mail.program.is_some();
@@ -406,10 +425,14 @@ impl BatchService for Api {
 
     async fn get_queue_status(
         &self,
-        _request: Request<wire::GetQueueStatusRequest>,
+        request: Request<wire::GetQueueStatusRequest>,
     ) -> Result<Response<wire::GetQueueStatusResponse>, Status> {
         self.loaded().await?;
-        Ok(Response::new(self.shared.status()))
+        let caller = Caller::of(&request);
+        let is_operator = caller
+            .rights()
+            .is_none_or(|it| it.holds(Rank::Operator, ""));
+        Ok(Response::new(self.shared.status(is_operator)))
     }
 
     async fn estimate_starts(
@@ -447,6 +470,7 @@ impl BatchService for Api {
         let request = request.into_inner();
         let name = |queue: &Queue| Ok(queue.find(&request.job)?.name.clone());
         let name = Box::pin(self.shared.look_up(&request.job, name)).await?;
+        self.shared.unattended.lock().remove(&name);
         let (sender, receiver) = mpsc::channel(8);
         mete_client::spawn(watch_job(
             Arc::clone(&self.shared),
@@ -512,12 +536,15 @@ impl BatchService for Api {
             let jobs = Box::pin(self.suspend(caller, jobs, suspends, dry_run)).await?;
             return Ok(Response::new(wire::ChangeResponse { jobs }));
         }
+        // During a change the masters know no limit, so they could not check another change.
+        let _guard = match has_time_limit {
+            true => Some(self.shared.changing_time_limit.lock().await),
+            false => None,
+        };
         let mut verdicts = self.alter(caller, jobs.clone(), what, dry_run).await?;
         for (job, answer) in jobs.iter().zip(&mut verdicts) {
             if has_time_limit && answer.code == Code::Ok.as_str() {
-                let shared = &self.shared;
-                let _guard = shared.changing_time_limit.lock().await;
-                *answer = verdict(time_limit::apply(shared, job).await);
+                *answer = verdict(time_limit::apply(&self.shared, job).await);
             }
         }
         Ok(Response::new(wire::ChangeResponse { jobs: verdicts }))

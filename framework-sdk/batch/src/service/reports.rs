@@ -97,11 +97,10 @@ impl Api {
                 )
             });
             let outcome = match &self.shared.history {
-                Some(history) => {
-                    history::reading(read(history, (filter, selection), removed_until))
-                        .await
-                        .map_err(|error| error.unavailable())
-                }
+                Some(history) => history
+                    .reading(read(history, (filter, selection), removed_until))
+                    .await
+                    .map_err(|error| self.shared.unavailable(&error)),
                 None => Err("the framework has no history database".to_owned()),
             };
             let mut archived = outcome.unwrap_or_else(|cause| Archived {
@@ -136,6 +135,11 @@ impl Api {
         let build = |queue: &Queue, found: &Found| {
             let lowest = found.stopped_at.unwrap_or(0);
             let jobs = queue.table().merged(lowest..below, &found.jobs).rev();
+            // The queue may have dropped the details of a job that it still has.
+            let jobs = jobs.map(|job| match found.jobs.get(&job.number) {
+                Some(archived) if archived.ended == job.ended && job.details.is_empty() => archived,
+                Some(_) | None => job,
+            });
             let mut page = list::page(jobs, caller, request, limit);
             if page.next_page_token.is_empty() && lowest > 0 {
                 page.next_page_token = lowest.to_string();

@@ -1,4 +1,4 @@
-//! Applies a job's new time limit to its running elements, and reports those not updated.
+//! Checks a job's new time limit, applies it to the running elements, and reports those not updated.
 //!
 //! The masters first clear the old limit, then the agents get the new one, then the masters record
 //! it. If this is interrupted, the masters never plan around a limit that no agent enforces.
@@ -6,6 +6,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mete_client::Caller;
+use mete_client::admin::explain;
+use mete_client::security::rights::RightsExt as _;
+use mete_client::security::wire::Rank;
+use mete_proto::convert::write_run;
+use mete_proto::explain::v1::{CheckExtensionRequest, Delay};
+use mete_proto::types::v1::RunRef;
+use mete_sdk::model::Span;
+use mete_sdk::model::policy::Scope;
 use mete_sdk::{Code, Error, Reason, RunId, Session, TaskPhase};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,10 +28,80 @@ use crate::shared::{Command, Shared};
 /// Runs in one call to the masters, and so the maximum number of concurrent calls to agents.
 const BATCH: usize = 128;
 
+/// The most runs that the masters check in one call.
+const RUNS_PER_CHECK: usize = 10_000;
 /// How long an agent may take to answer, and an element to start.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Refuses a limit that would keep a job's running elements in the way of a backfill reservation or
+/// of a window in the calendar, unless the caller is an operator of that.
+pub(crate) async fn check_extension(
+    shared: &Shared,
+    caller: &Caller,
+    job: &str,
+    limit_ms: u64,
+) -> Result<(), Refused> {
+    let runs = shared.read(|queue| {
+        // A `--reuse` job's elements have no claims, and its executors have no limit.
+        let firsts: Vec<RunId> = time_limit_targets(queue.table(), job)?
+            .into_values()
+            .flatten()
+            .collect();
+        Ok::<_, Refused>([companions(queue.table(), &firsts), firsts].concat())
+    });
+    // The change itself reports an unknown job.
+    for runs in runs.unwrap_or_default().chunks(RUNS_PER_CHECK) {
+        let delays = delays(shared, runs, limit_ms).await?;
+        let is_waived = |it: &Delay| {
+            caller
+                .rights()
+                .is_some_and(|rights| rights.holds(Rank::Operator, &it.role))
+        };
+        if let Some(delay) = delays.into_iter().find(|it| !is_waived(it)) {
+            let longest = Span(delay.longest_ms / 1_000 * 1_000);
+            let detail = format!(
+                "a longer time limit would delay {}; at most {longest} fits before it",
+                delay.what
+            );
+            return Err(Refused::policy(&Scope::CLUSTER, "operator", detail));
+        }
+    }
+    Ok(())
+}
+
+async fn delays(
+    shared: &Shared,
+    runs: &[RunId],
+    time_limit_ms: u64,
+) -> Result<Vec<Delay>, Refused> {
+    let reference = |run| RunRef {
+        framework_id: shared.framework().to_owned(),
+        run: Some(write_run(run)),
+    };
+    let request = CheckExtensionRequest {
+        runs: runs.iter().map(reference).collect(),
+        time_limit_ms,
+    };
+    let failed = |why: &str| {
+        Refused::new(
+            Code::NoLeader,
+            format!("cannot check the time limit: {why}"),
+        )
+    };
+    let cluster = shared
+        .inventory
+        .client()
+        .ok_or_else(|| failed("not connected to a master"))?;
+    let call = |channel| async { explain(channel).check_extension(request.clone()).await };
+    match Box::pin(cluster.read(call)).await {
+        Ok(answer) => Ok(answer.delays),
+        // Older masters cannot tell. Secure ones deny a call that they do not know.
+        Err(error) if matches!(error.code(), Code::Unsupported | Code::Denied) => Ok(Vec::new()),
+        Err(error) => Err(failed(&error.to_string())),
+    }
+}
 
 /// Gives the running elements of a job the limit that the job has now.
 ///

@@ -63,6 +63,14 @@ pub(crate) fn max_age(session: &Job, partition: &str) -> Option<Span> {
 
 /// The spec of the private session that runs a job's elements.
 pub(crate) fn session_spec(job: &Job) -> wire::JobSpec {
+    let priority_of = |decisions: Option<wire::OperatorDecisions>| {
+        decisions
+            .filter(|it| it.priority)
+            .map(|_| wire::OperatorDecisions {
+                priority: true,
+                ..wire::OperatorDecisions::default()
+            })
+    };
     let mut spec = wire::JobSpec {
         name: format!("{:.54}-executors", job.spec.name),
         full_name: String::new(),
@@ -81,10 +89,8 @@ pub(crate) fn session_spec(job: &Job) -> wire::JobSpec {
         conditions: None,
         slurm_names: false,
         reuse: 0,
-        decisions: (job.spec.decisions.filter(|it| it.priority)).map(|_| wire::OperatorDecisions {
-            priority: true,
-            ..wire::OperatorDecisions::default()
-        }),
+        decisions: priority_of(job.spec.decisions),
+        cluster_decisions: priority_of(job.spec.cluster_decisions),
         ends: job.spec.ends.as_ref().map(|ends| wire::Ends {
             end_with_device: ends.end_with_device,
             ..wire::Ends::default()

@@ -20,21 +20,32 @@ fn numbers_in(selector: &str) -> impl Iterator<Item = u64> {
 }
 
 async fn load(history: &History, ids: &BTreeSet<u64>) -> Result<Jobs, history::Error> {
-    history::reading(async {
-        let (mut reader, mut jobs) = (history.reader().await?, Vec::new());
-        let mut ids: Vec<u64> = ids.iter().copied().collect();
-        while !ids.is_empty() {
-            let found = reader.by_ids(&ids).await?;
-            ids.retain(|id| found.stopped_at.is_some_and(|last| *id > last));
-            jobs.extend(found.jobs.into_values());
-        }
-        reader.close().await;
-        Ok(jobs)
-    })
-    .await
+    history
+        .reading(async {
+            let (mut reader, mut jobs) = (history.reader().await?, Vec::new());
+            let mut ids: Vec<u64> = ids.iter().copied().collect();
+            while !ids.is_empty() {
+                let found = reader.by_ids(&ids).await?;
+                ids.retain(|id| found.stopped_at.is_some_and(|last| *id > last));
+                jobs.extend(found.jobs.into_values());
+            }
+            reader.close().await;
+            Ok(jobs)
+        })
+        .await
 }
 
 impl Shared {
+    /// Tells a user why the database could not be read. In a secure cluster, only the log has the
+    /// database's own message, which may name hosts, users and files.
+    pub(crate) fn unavailable(&self, error: &history::Error) -> String {
+        if self.credentials.is_none() {
+            return format!("the history database cannot be read: {error}");
+        }
+        tracing::warn!(%error, "cannot read the history database");
+        format!("the history database cannot be read: {}", error.summary())
+    }
+
     /// The jobs with these ids that only the database has.
     async fn archived_jobs(&self, mut ids: BTreeSet<u64>) -> Result<Jobs, Refused> {
         let has_removed = self.read(|queue| {
@@ -47,7 +58,10 @@ impl Shared {
         match load(history, &ids).await {
             Ok(jobs) => Ok(jobs),
             Err(error) if has_removed => {
-                let detail = format!("the job has left the queue, and {}", error.unavailable());
+                let detail = format!(
+                    "the job has left the queue, and {}",
+                    self.unavailable(&error)
+                );
                 Err(Refused::new(Code::HistoryUnavailable, detail))
             }
             Err(_) => Ok(Vec::new()),
@@ -77,7 +91,7 @@ impl Shared {
     /// The job with all the details that the database has; `None` if it cannot be read.
     pub(crate) async fn completed(&self, mut job: Box<Job>) -> Option<Box<Job>> {
         let history = self.history.as_ref()?;
-        let completing = history::reading(async {
+        let completing = history.reading(async {
             let mut reader = history.reader().await?;
             reader.complete(&mut job).await?;
             reader.close().await;

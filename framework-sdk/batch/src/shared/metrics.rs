@@ -42,7 +42,7 @@ fn collect(shared: &Shared, samples: &mut Samples) {
     if !is_active {
         return;
     }
-    collect_status(&shared.status(), samples);
+    collect_status(&shared.status(false), samples);
     let mut jobs: BTreeMap<(String, JobState), f64> = BTreeMap::new();
     let mut ended = shared.read(|queue| {
         let mut counts: BTreeMap<(&str, JobState), f64> = BTreeMap::new();

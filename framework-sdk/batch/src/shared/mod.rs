@@ -9,6 +9,7 @@ mod lookup;
 pub(crate) mod metrics;
 pub(crate) mod signals;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
@@ -17,7 +18,7 @@ use mete_client::security::Credentials;
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Connection, RunId, Session};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 
@@ -106,6 +107,10 @@ pub(crate) struct Shared {
     pub(crate) settings: Settings,
     /// Held while a time limit is sent to agents, so that the last change wins everywhere.
     pub(crate) changing_time_limit: tokio::sync::Mutex<()>,
+    /// Since when the mail program has failed, and how it did last.
+    pub(crate) mail_failure: Mutex<Option<(Timestamp, String)>>,
+    /// The interactive jobs that nobody has watched yet, and how often that was checked.
+    pub(crate) unattended: Mutex<BTreeMap<String, u32>>,
     /// Set in a secure cluster.
     pub(crate) credentials: Option<Credentials>,
 }
@@ -136,6 +141,8 @@ impl Shared {
             session,
             settings,
             changing_time_limit: tokio::sync::Mutex::default(),
+            mail_failure: Mutex::default(),
+            unattended: Mutex::default(),
             credentials,
         };
         (Arc::new(shared), receiver)
@@ -241,16 +248,25 @@ impl Shared {
         self.roles.release_idle(&self.session, &used).await
     }
 
-    pub(crate) fn status(&self) -> wire::GetQueueStatusResponse {
+    /// Only an operator gets the database's own message, which may name hosts, users and files.
+    pub(crate) fn status(&self, is_operator: bool) -> wire::GetQueueStatusResponse {
         let mut status = self.read(Queue::status);
         if let Some(history) = &self.history {
             history
                 .database
                 .kind()
                 .clone_into(&mut status.history_database);
-            let (since, error) = history.failure.lock().clone().unwrap_or_default();
-            (status.history_error_since_ms, status.history_error) = (since.0, error);
+            if let Some((since, error)) = &*history.failure.lock() {
+                status.history_error_since_ms = since.0;
+                status.history_error = if is_operator {
+                    error.to_string()
+                } else {
+                    error.summary().to_owned()
+                };
+            }
         }
+        let (since, fault) = self.mail_failure.lock().clone().unwrap_or_default();
+        (status.mail_error_since_ms, status.mail_error) = (since.0, fault);
         status
     }
 

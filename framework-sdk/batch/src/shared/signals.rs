@@ -87,6 +87,13 @@ async fn send_one(session: &Session, mut signal: Signal) -> Result<(), Refused> 
 async fn deliver(session: &Session, signal: Signal) -> Result<(), Error> {
     let framework = session.framework_id().ok_or(Error::Closed)?;
     let node = session.node(&signal.node_address);
+    if let Some(notice) = signal.notice {
+        // The signal matters more, and an older agent takes no note.
+        drop(
+            node.note_warning(&framework, &signal.run, notice.into())
+                .await,
+        );
+    }
     let run = (framework.as_str(), &signal.run);
     let helper = |step, script| step_helper::signal(&node, run, step, signal.number, script);
     match signal.target {

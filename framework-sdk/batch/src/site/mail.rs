@@ -4,10 +4,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mete_proto::batch::v1::JobSpec;
+use mete_proto::batch::v1::{JobSpec, MailRecord};
 use tokio::process::Command;
 
-use crate::queue::mail::message::{Message, is_address};
+use crate::queue::mail::message::is_address;
 use crate::site::program;
 
 const MAX_RECIPIENTS: usize = 8;
@@ -53,9 +53,11 @@ impl MailSettings {
         addresses.join(",")
     }
 
-    /// Runs the program once. A failure is logged and not retried.
-    pub(crate) async fn send(self, message: Message) {
-        let Some(program) = &self.program else { return };
+    /// Runs the program once. A failure is logged, returned and not retried.
+    pub(crate) async fn send(self, message: MailRecord) -> Result<(), String> {
+        let Some(program) = &self.program else {
+            return Ok(());
+        };
         let (mut command, to) = (Command::new(program), self.addresses(&message.recipients));
         let inherited = INHERITED.map(|name| Some((name, std::env::var_os(name)?)));
         command
@@ -64,10 +66,10 @@ impl MailSettings {
             .envs(inherited.into_iter().flatten())
             .envs(message.variables);
         let (output, stderr) = program::run(command, self.timeout, None, String::new()).await;
-        if let Err(fault) = output {
+        output.map(drop).inspect_err(|fault| {
             let subject = message.subject;
             tracing::warn!(to, subject, ?stderr, "the mail program {fault}");
-        }
+        })
     }
 }
 

@@ -320,10 +320,20 @@ fn warns_before_limit_and_eviction() {
         node_address: String::new(),
         number: 10,
         target: mete_jobs::step_helper::Target::Main,
+        notice: None,
     };
-    for moment in [Timestamp(8_000), limit] {
+    for (moment, notice) in [
+        (Timestamp(8_000), Some(mete_sdk::model::Span(2_000))),
+        (limit, None),
+    ] {
         queue.tick(moment);
-        assert_eq!(queue.take_signals(), std::slice::from_ref(&signal));
+        assert_eq!(
+            queue.take_signals(),
+            [Signal {
+                notice,
+                ..signal.clone()
+            }]
+        );
     }
 }
 

@@ -26,8 +26,9 @@ fn mailing_queue(spec: wire::JobSpec) -> (Queue, String) {
 }
 
 fn subjects(queue: &mut Queue) -> Vec<String> {
-    let all = std::iter::from_fn(|| queue.mails.take_next());
-    all.map(|it| it.subject.replace("Slurm ", "")).collect()
+    let all = std::iter::from_fn(|| queue.mails.spool.take_next());
+    all.map(|(_, it)| it.subject.replace("Slurm ", ""))
+        .collect()
 }
 
 fn begin(queue: &mut Queue, name: &str) -> RunId {
@@ -136,11 +137,11 @@ fn flood_spares_others() {
     let (mut queue, flood) = mailing_queue(flood);
     let mut other = mailing("", &[End]);
     other.user = "bob".to_owned();
-    for name in [flood, add_job(&mut queue, other)] {
+    for name in [format!("{flood}/1-750"), flood, add_job(&mut queue, other)] {
         queue.cancel(&name, false, NOW).expect("cancelled");
     }
     let sent = subjects(&mut queue);
-    assert_eq!((sent.len(), queue.mails.take_dropped()), (1_001, 500));
+    assert_eq!((sent.len(), queue.mails.spool.take_dropped()), (1_001, 500));
     assert!(sent[0].starts_with("Array Task Job_id=1_1 ") && sent[1].starts_with("Job_id=2 "));
 }
 

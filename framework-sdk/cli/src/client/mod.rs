@@ -43,6 +43,11 @@ impl Cluster {
     }
 
     #[must_use]
+    pub fn remembering(self, file: std::path::PathBuf) -> Self {
+        Self(self.0.remembering(file))
+    }
+
+    #[must_use]
     pub fn within(&self, max: Duration) -> Self {
         Self(self.0.within(max))
     }

@@ -15,7 +15,7 @@ use crate::error::Outcome;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const PARALLEL_CONNECTS: usize = 256;
 
-/// One warning for each of the first few problems.
+/// One warning for each problem. Without `--check`, only the first few.
 pub(super) async fn find(client: &Client, nodes: &[Node]) -> Outcome<Vec<String>> {
     let (mut problems, mut servers) = (Vec::new(), Vec::new());
     let (_, objects) = client
@@ -52,11 +52,11 @@ pub(super) async fn find(client: &Client, nodes: &[Node]) -> Outcome<Vec<String>
             .map(probe)
             .buffered(PARALLEL_CONNECTS)
             .filter_map(std::future::ready);
-        problems.extend(failures.take(MAX_NAMED_NODES + 1).collect::<Vec<_>>().await);
+        problems.extend(failures.collect::<Vec<_>>().await);
     }
-    if problems.len() > MAX_NAMED_NODES {
+    if problems.len() > MAX_NAMED_NODES && !client.globals.check {
         problems.truncate(MAX_NAMED_NODES);
-        problems.push("more nodes or frameworks have problems".to_owned());
+        problems.push("more nodes or frameworks have problems; --check lists all".to_owned());
     }
     Ok(problems)
 }

@@ -5,12 +5,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mete_client::admin::serves_batch;
 use mete_client::security::wire::MemberKind;
-use mete_model::Bytes;
+use mete_model::{Bytes, Code};
 use mete_proto::admin::v1::{Filter, Framework, Kind};
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
 use mete_proto::batch::v1::{GetQueueStatusRequest, GetQueueStatusResponse};
 
 use crate::command::Client;
+use crate::error::{CliError, Outcome};
 use crate::objects::framework_of;
 use crate::output::display;
 
@@ -32,8 +33,9 @@ pub struct Queue {
     pub status: GetQueueStatusResponse,
 }
 
-/// Asks each connected batch framework once. Those that are too old or do not answer are left out.
-pub async fn fetch(client: &Client) -> Vec<Queue> {
+/// Asks each connected batch framework once. Returns the queues, and the names of the frameworks that
+/// did not answer. Those that are too old are left out.
+pub async fn fetch(client: &Client) -> (Vec<Queue>, Vec<String>) {
     let listed = client.cluster.list(Kind::Framework, Filter::default());
     let frameworks = listed.await.unwrap_or_default().1.into_iter();
     let frameworks = frameworks.filter_map(framework_of);
@@ -44,20 +46,33 @@ pub async fn fetch(client: &Client) -> Vec<Queue> {
     };
     let calls = frameworks
         .filter(|it| serves_batch(it) && it.state == "connected")
-        .map(|it| tokio::time::timeout(limit, Box::pin(ask(it))));
-    let answers = join_all(calls).await.into_iter();
-    answers.filter_map(|it| it.ok().flatten()).collect()
+        .map(|it| async move {
+            (
+                tokio::time::timeout(limit, Box::pin(ask(&it))).await,
+                it.name,
+            )
+        });
+    let (mut queues, mut silent) = (Vec::new(), Vec::new());
+    for (answer, framework) in join_all(calls).await {
+        match answer {
+            Ok(Ok(status)) => queues.push(Queue { framework, status }),
+            Ok(Err(error)) if !error.is_transient() => {}
+            Ok(Err(_)) | Err(_) => silent.push(framework),
+        }
+    }
+    (queues, silent)
 }
 
-async fn ask(framework: Framework) -> Option<Queue> {
+async fn ask(framework: &Framework) -> Outcome<GetQueueStatusResponse> {
     let dialing =
         mete_client::Dialer::default().dial_as(MemberKind::Framework, &framework.service_address);
-    let mut service = BatchServiceClient::new(dialing.await.ok()?);
-    let answer = service.get_queue_status(GetQueueStatusRequest {}).await;
-    Some(Queue {
-        framework: framework.name,
-        status: answer.ok()?.into_inner(),
-    })
+    let channel = dialing
+        .await
+        .map_err(|it| CliError::new(Code::Unreachable, it.to_string()))?;
+    Ok(BatchServiceClient::new(channel)
+        .get_queue_status(GetQueueStatusRequest {})
+        .await?
+        .into_inner())
 }
 
 /// The number of jobs that could start, but of which the masters do not know yet.
@@ -105,6 +120,13 @@ impl Queue {
         {
             problems.push(format!(
                 "framework {name}: {failure}; check the database that history.database names"
+            ));
+        }
+        if !status.mail_error.is_empty() {
+            let span = display::span(now_ms.saturating_sub(status.mail_error_since_ms));
+            problems.push(format!(
+                "framework {name}: mail has failed for {span}: {}; check mail.program",
+                status.mail_error
             ));
         }
         problems

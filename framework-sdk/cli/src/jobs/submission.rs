@@ -127,27 +127,45 @@ pub async fn send_with(
     input: Vec<u8>,
     dry_run: bool,
 ) -> Outcome<SubmitResponse> {
+    // All calls share one timeout.
+    let deadline = Instant::now() + client.cluster.timeout();
     if names_policy(&spec) {
-        Box::pin(check_policy(client, &spec)).await?;
+        before(deadline, client, check_policy(client, &spec)).await?;
     }
     if dry_run || needs_trial(&spec) {
-        let trial = Box::pin(call(client, spec.clone(), input.clone(), true)).await?;
+        let trial = Box::pin(call(client, (spec.clone(), input.clone()), true, deadline)).await?;
         if let Some(claim) = &trial.claim {
             check_support(&spec, claim)?;
-            check_claim(&client.cluster, claim).await?;
+            before(deadline, client, check_claim(&client.cluster, claim)).await?;
         }
         if dry_run {
             return Ok(trial);
         }
     }
-    Box::pin(call(client, spec, input, false)).await
+    Box::pin(call(client, (spec, input), false, deadline)).await
+}
+
+async fn before<T>(
+    deadline: Instant,
+    client: &Client,
+    call: impl Future<Output = Outcome<T>>,
+) -> Outcome<T> {
+    let late = || {
+        CliError::new(
+            Code::TimedOut,
+            format!("no answer within {:?}", client.cluster.timeout()),
+        )
+    };
+    // A call's own error says more, so it gets a moment to report its timeout.
+    let result = tokio::time::timeout_at(deadline + RETRY_INTERVAL / 3, Box::pin(call)).await;
+    result.unwrap_or_else(|_| Err(late()))
 }
 
 async fn call(
     client: &Client,
-    spec: JobSpec,
-    input: Vec<u8>,
+    (spec, input): (JobSpec, Vec<u8>),
     dry_run: bool,
+    deadline: Instant,
 ) -> Outcome<SubmitResponse> {
     let is_slurm = spec.slurm.is_some() || !spec.components.is_empty();
     let request = SubmitRequest {
@@ -162,28 +180,29 @@ async fn call(
         },
     };
     // Fail at once if there is no framework; retry only when a response may have been lost.
-    let mut batch = Ok(client.cluster.batch().await?);
-    let (started, limit) = (Instant::now(), client.cluster.timeout());
+    let mut batch = Ok(before(deadline, client, client.cluster.batch()).await?);
+    let limit = client.cluster.timeout();
     let (mut may_have_applied, mut has_warned) = (false, false);
     loop {
         let sent = async { Ok(batch?.submit(request.clone()).await?.into_inner()) };
-        let error: CliError = match tokio::time::timeout(limit / 2, sent).await {
-            Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(error)) => error,
-            Err(_late) => {
-                let message = format!("the batch framework has not answered within {limit:?}");
-                CliError::new(Code::TimedOut, message)
-            }
-        };
+        let error: CliError =
+            match tokio::time::timeout_at(deadline.min(Instant::now() + limit / 2), sent).await {
+                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(error)) => error,
+                Err(_late) => {
+                    let message = format!("the batch framework has not answered within {limit:?}");
+                    CliError::new(Code::TimedOut, message)
+                }
+            };
         if is_slurm && error.is(Code::Invalid) && error.message == MISSING_SHAPE {
             let message = "the batch framework is too old for Slurm jobs; upgrade it";
             return Err(CliError::new(Code::Unsupported, message));
         }
-        if !error.is_transient() && !error.is(Code::TimedOut) {
+        if !error.is_transient() {
             return Err(error);
         }
         may_have_applied |= !dry_run && !error.is(Code::Busy);
-        if started.elapsed() >= limit {
+        if Instant::now() + RETRY_INTERVAL >= deadline {
             if !may_have_applied {
                 return Err(error);
             }
@@ -198,6 +217,6 @@ async fn call(
             });
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
-        batch = client.cluster.batch().await;
+        batch = before(deadline, client, client.cluster.batch()).await;
     }
 }

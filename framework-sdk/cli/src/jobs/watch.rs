@@ -5,10 +5,9 @@ use std::fmt;
 use std::pin::Pin;
 use std::time::Duration;
 
-use mete_model::Code;
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
 use mete_proto::batch::v1::{WatchRequest, WatchResponse};
-use tokio::time::Instant;
+
 use tonic::Streaming;
 use tonic::transport::Channel;
 
@@ -16,9 +15,6 @@ use crate::client::Cluster;
 use crate::command::Client;
 use crate::error::{CliError, Outcome};
 use crate::output::note;
-
-/// How long to keep reconnecting to a framework that was reachable before.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Delay before a broken stream is reopened or a submission is retried.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
@@ -33,8 +29,8 @@ pub struct JobWatch<'a> {
     stream: Option<Streaming<WatchResponse>>,
     opening: Option<Opening>,
     ended: bool,
-    /// When the current outage began.
-    outage_since: Option<Instant>,
+    /// The user has been told of the current outage.
+    is_in_outage: bool,
     /// The job is known to exist, so transient errors are retried.
     job_exists: bool,
 }
@@ -57,7 +53,7 @@ impl<'a> JobWatch<'a> {
             stream: None,
             opening: None,
             ended: false,
-            outage_since: None,
+            is_in_outage: false,
             job_exists: false,
         }
     }
@@ -74,7 +70,7 @@ impl<'a> JobWatch<'a> {
     /// Cancel-safe: every stream begins with the job's current state.
     ///
     /// # Errors
-    /// The request was rejected, or the framework stayed unreachable for too long.
+    /// The request was rejected.
     pub async fn next(&mut self) -> Outcome<Option<WatchResponse>> {
         loop {
             if self.ended {
@@ -82,7 +78,7 @@ impl<'a> JobWatch<'a> {
             }
             match self.read().await {
                 Ok(Some(change)) => {
-                    self.outage_since = None;
+                    self.is_in_outage = false;
                     self.job_exists = true;
                     self.ended = change.row.as_ref().is_some_and(|row| row.ended_ms != 0);
                     return Ok(Some(change));
@@ -97,18 +93,13 @@ impl<'a> JobWatch<'a> {
         }
     }
 
-    /// Tolerates transient errors for a limited time, if the job is known to exist.
+    /// Outlasts an outage if the job is known to exist, because the job does too.
     fn tolerate(&mut self, error: CliError) -> Outcome {
-        let is_transient = error.is_transient() || error.is(Code::TimedOut);
-        if !self.job_exists || !is_transient {
+        if !self.job_exists || !error.is_transient() {
             return Err(error);
         }
-        let since = *self.outage_since.get_or_insert_with(|| {
+        if !std::mem::replace(&mut self.is_in_outage, true) {
             note(&format!("-- {}; retrying --", error.message));
-            Instant::now()
-        });
-        if since.elapsed() > RECONNECT_TIMEOUT {
-            return Err(error.detail(format!("job {} was not cancelled", self.request.job)));
         }
         Ok(())
     }

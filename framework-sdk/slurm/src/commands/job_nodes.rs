@@ -14,8 +14,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::step::{Link, Streams};
 
-/// How long a step waits for a restarting framework or agent, or for a run that is still starting.
-pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct JobNodes<'a> {
@@ -42,17 +40,11 @@ impl<'a> JobNodes<'a> {
                 format!("Unable to confirm allocation for job {id}: {why}"),
             )
         };
-        let deadline = Instant::now() + RETRY_TIMEOUT;
-        let (row, spec, elements) = loop {
-            match Box::pin(jobs::get(client, id)).await {
-                Err(error) if error.is(Code::NotFound) => {
-                    return Err(failed(Code::NotFound, "Invalid job id specified"));
-                }
-                Err(error) if error.is_transient() && Instant::now() < deadline => {
-                    sleep(RETRY_INTERVAL).await
-                }
-                found => break found?,
+        let (row, spec, elements) = match Box::pin(jobs::get_for_step(client, id)).await {
+            Err(error) if error.is(Code::NotFound) => {
+                return Err(failed(Code::NotFound, "Invalid job id specified"));
             }
+            found => found?,
         };
         if row.redacted {
             return Err(failed(Code::Usage, "Access/permission denied"));
@@ -118,7 +110,12 @@ impl<'a> JobNodes<'a> {
 
     /// Starts a helper that ends with its connection, on the node at this position.
     pub(super) async fn connect(&self, node: usize) -> Outcome<Link> {
-        let streams = start_helper(self.client, self.run(node)?, &[], Some(RETRY_TIMEOUT));
+        let streams = start_helper(
+            self.client,
+            self.run(node)?,
+            &[],
+            Some(jobs::step_patience(self.client)),
+        );
         streams.await.map(Link::from)
     }
 }
@@ -138,9 +135,7 @@ pub(super) async fn start_helper(
             Ok(streams) => return Ok(streams),
             Err(error) => sessions::refused(&source, &error),
         };
-        let is_transient = [Code::Busy, Code::NotReady, Code::Unreachable]
-            .into_iter()
-            .any(|it| error.is(it));
+        let is_transient = error.is_transient() || error.is(Code::NotReady);
         // The agent may have restarted on another port, or the run may be over.
         if !is_transient
             || deadline.is_some_and(|it| Instant::now() >= it)

@@ -78,7 +78,7 @@ async fn fetch(job: u64, run: Run, is_new: bool) -> Option<Steps> {
     if error.is(Code::Unsupported) {
         return None;
     }
-    let has_failed = error.is_transient() || error.is(Code::TimedOut) || error.is(Code::Internal);
+    let has_failed = error.is_transient() || error.is(Code::Internal);
     if has_failed && !(is_new && error.is(Code::Busy)) {
         warn(job, &run.node, &error.message);
     }

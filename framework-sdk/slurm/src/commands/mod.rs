@@ -40,6 +40,7 @@ use mete_cli::output::{note, out};
 use mete_model::Code;
 
 pub use self::remote_shell::remote_shell;
+pub use self::srun::requeue_after_outage;
 use crate::NAMES;
 
 /// `slurm …`.

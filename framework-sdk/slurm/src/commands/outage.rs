@@ -9,7 +9,7 @@ use mete_model::Code;
 pub(super) const JOBS: &str = "slurm_load_jobs error";
 
 fn is_outage(error: &CliError) -> bool {
-    error.is_transient() || error.is(Code::TimedOut) || error.is(Code::NotReady)
+    error.is_transient() || error.is(Code::NotReady)
 }
 
 /// If `outcome` is an outage, says that the `call` failed. The error itself follows later.

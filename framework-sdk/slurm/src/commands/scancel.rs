@@ -7,7 +7,7 @@ use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::{note, out};
 use mete_jobs::submit::rules::signal_number;
-use mete_proto::batch::v1::{CancelRequest, SignalRequest};
+use mete_proto::batch::v1::{CancelRequest, GetRequest, SignalRequest};
 use mete_proto::types::v1::Verdict;
 
 use super::syntax::Syntax;
@@ -52,6 +52,8 @@ const SIGKILL: u8 = 9;
 
 /// Keeps each request within the framework's limits of size and time.
 const JOBS_PER_CALL: usize = 1_000;
+/// For more ids than this, one listing is faster than a call for each.
+const MAX_LOOKUPS: usize = 20;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Action {
@@ -68,13 +70,22 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if options.operands.is_empty() && !has_filter {
         return Err(usage("No job identification provided"));
     }
-    if !options.operands.is_empty() {
-        options.options.push(("jobs", options.operands.join(",")));
-    }
+
     let signal = options.get("signal").unwrap_or("KILL");
     let signal =
         signal_number(signal).map_err(|_| usage(format!("Unknown job signal: {signal}")))?;
     let client = Client::new(globals)?;
+    if !has_filter && signal == SIGKILL && !options.has("interactive") && !options.has("verbose") {
+        // A malformed id must cancel nothing.
+        JobId::list(&options.operands.join(",")).map_err(usage)?;
+        options.operands = Box::pin(cancel_arrays(&client, &options.operands)).await?;
+        if options.operands.is_empty() {
+            return Ok(0);
+        }
+    }
+    if !options.operands.is_empty() {
+        options.options.push(("jobs", options.operands.join(",")));
+    }
     let mut filter = query::filter(&client, &options).await?;
     // Unlike squeue's, this option is one name, which may contain commas.
     filter.names = options.get("names").map(|it| vec![it.to_owned()]);
@@ -118,6 +129,54 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         }
     }
     Ok(has_failed.into())
+}
+
+/// Cancels the whole arrays among a few ids without listing their elements, which may be millions.
+/// Returns the ids that are left, so that errors are reported in one place.
+async fn cancel_arrays(client: &Client, ids: &[String]) -> Outcome<Vec<String>> {
+    let mut left = Vec::new();
+    for id in ids {
+        let is_number = ids.len() <= MAX_LOOKUPS && id.bytes().all(|it| it.is_ascii_digit());
+        if !is_number || !Box::pin(cancel_array(client, id)).await? {
+            left.push(id.clone());
+        }
+    }
+    Ok(left)
+}
+
+async fn cancel_array(client: &Client, id: &str) -> Outcome<bool> {
+    let request = GetRequest {
+        job: id.to_owned(),
+        page_token: String::new(),
+        page_size: 1,
+    };
+    let row = match client
+        .cluster
+        .ask_batch(|mut batch| async move { batch.get(request).await })
+        .await
+    {
+        Err(error) if error.is_transient() => return Err(error),
+        found => found.ok().and_then(|it| it.row),
+    };
+    // The number may also be an element's, or another job's name.
+    let Some(row) = row.filter(|it| it.array && it.job.rsplit('-').next() == Some(id)) else {
+        return Ok(false);
+    };
+    let request = CancelRequest {
+        jobs: vec![row.job],
+        dry_run: client.globals.dry_run,
+    };
+    let answer = client
+        .cluster
+        .ask_batch(|mut batch| async move { batch.cancel(request).await })
+        .await?;
+    let Some(verdict) = answer.jobs.first().filter(|it| it.code == "OK") else {
+        return Ok(false);
+    };
+    if !verdict.detail.is_empty() {
+        note(&format!("scancel: job {id}: {}", verdict.detail));
+    }
+    Ok(true)
 }
 
 /// Groups the targets by what to do with them.

@@ -211,6 +211,20 @@ pub(super) async fn requeue_if_lost(end: &End, runs: &[Source]) {
     }
 }
 
+/// Inside a job, ends it for a requeue if a step could not start because the cluster did not answer.
+///
+/// # Errors
+/// That of `outcome`.
+pub async fn requeue_after_outage<T>(outcome: Outcome<T>) -> Outcome<T> {
+    if let Some(error) = outcome.as_ref().err().filter(|it| it.is_transient()) {
+        mete_cli::output::note(&format!("the step gives up: {}", error.message));
+        if step::report_lost_step() {
+            tokio::time::sleep(LOSS_DELAY).await;
+        }
+    }
+    outcome
+}
+
 /// The caller's own job says nothing about a step in another.
 fn without_layout(environment: &Environment) -> Environment {
     let mut rest = environment.clone();
@@ -266,10 +280,12 @@ impl<'a> Job<'a> {
         let mut step = Step::create(parts, &mut first).await.map_err(usage)?;
         drop(turn);
         let others = stream::iter(step.other_nodes()).map(|node| self.connect(node));
-        let others = others
-            .buffered(MAX_CONCURRENT_CONNECTS)
-            .try_collect()
-            .await?;
+        let others = others.buffered(MAX_CONCURRENT_CONNECTS).try_collect().await;
+        let others = if self.local.is_some() {
+            requeue_after_outage(others).await?
+        } else {
+            others?
+        };
         if let Some(address) = self.own_address().await {
             step.set_launch_address(address);
         }

@@ -6,12 +6,13 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
+use mete_cli::jobs::step_patience;
 use mete_cli::logs::Source;
 use mete_cli::sessions;
 use mete_model::Code;
 use mete_model::details::StepState;
 
-use super::job_nodes::{JobNodes, RETRY_TIMEOUT, start_helper};
+use super::job_nodes::{JobNodes, start_helper};
 use super::usage;
 use super::watchdog::Watchdog;
 use crate::step::{Link, RESUME, START};
@@ -57,7 +58,8 @@ impl StepLinks {
 async fn connect(client: &Client, source: &Source, mode: &str, name: &str) -> Outcome<Link> {
     let mut attempt = 1;
     loop {
-        let streams = start_helper(client, source, &[mode, name], Some(RETRY_TIMEOUT)).await?;
+        let streams =
+            start_helper(client, source, &[mode, name], Some(step_patience(client))).await?;
         let (client, source, name) = (client.clone(), source.clone(), name.to_owned());
         let reconnect = move || {
             let (client, source, name) = (client.clone(), source.clone(), name.clone());
@@ -90,7 +92,7 @@ pub(super) async fn abandon(client: &Client, value: &str) -> Outcome<u8> {
         .filter(|(at, _)| only.is_none_or(|it| it == *at));
     let end = |(_, source)| async move {
         if let Ok(streams) =
-            start_helper(client, source, &[RESUME, name], Some(RETRY_TIMEOUT)).await
+            start_helper(client, source, &[RESUME, name], Some(step_patience(client))).await
         {
             Link::abandon(streams).await;
         }

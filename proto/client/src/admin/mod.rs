@@ -2,6 +2,7 @@
 //! the leader and retry across a failover.
 
 mod error;
+mod known_masters;
 mod retry;
 mod single_master;
 
@@ -28,6 +29,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 pub use self::error::Error;
+use self::known_masters::KnownMasters;
 use self::retry::{CallKind, Retry};
 use self::single_master::SingleMaster;
 use crate::{Connector, Dialer, RetryHint, RetryPolicy, dialer};
@@ -64,6 +66,7 @@ pub struct Cluster {
     local: bool,
     /// Guard against a master that accepts connections but does not answer.
     probes: bool,
+    known: Option<Arc<KnownMasters>>,
     shared: Arc<Mutex<Shared>>,
 }
 
@@ -115,7 +118,20 @@ impl Cluster {
             timeout,
             dialer,
             local: false,
+            known: None,
             shared: Arc::new(Mutex::new(shared)),
+        }
+    }
+
+    /// Also tries the masters that an earlier client has noted in `file`, and keeps that up to date.
+    #[must_use]
+    pub fn remembering(self, file: std::path::PathBuf) -> Self {
+        let known = KnownMasters::load(file, &self.masters);
+        let all = [&self.masters[..], &known.others].concat();
+        Self {
+            known: Some(Arc::new(known)),
+            local: self.local,
+            ..Self::with_dialer(all, self.timeout, self.dialer)
         }
     }
 
@@ -205,7 +221,12 @@ impl Cluster {
     {
         let mut retry = Retry::new(self, call_kind);
         let result = tokio::time::timeout(self.timeout, retry.run(call)).await;
-        result.unwrap_or_else(|_late| Err(retry.timed_out()))
+        let answer = result.unwrap_or_else(|_late| Err(retry.timed_out()))?;
+        let channel = self.shared.lock().channel.clone();
+        if let Some((known, channel)) = self.known.as_ref().zip(channel) {
+            Box::pin(known.renew(channel)).await;
+        }
+        Ok(answer)
     }
 
     /// The cluster's status.

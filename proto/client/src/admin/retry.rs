@@ -171,10 +171,8 @@ impl<'a> Retry<'a> {
             Err(attempt) => return attempt,
         };
         let probes = self.cluster.probes;
-        if probes && let Err(why) = probe(channel.clone(), self.probe_timeout).await {
-            self.probe_timeout = self.probe_timeout.saturating_mul(2);
-            self.unresponsive.push(self.address.clone());
-            return Attempt::Transient(why);
+        if probes && let Err(attempt) = self.probe(channel.clone()).await {
+            return attempt;
         }
         let answer = if probes && self.call_kind == CallKind::Read {
             let within = self.read_timeout;
@@ -211,6 +209,30 @@ impl<'a> Retry<'a> {
             return Attempt::Failed(error);
         }
         Attempt::Transient(error)
+    }
+
+    /// Checks that a master responds. A stopped process still accepts connections and would swallow the
+    /// real call.
+    async fn probe<T>(&mut self, channel: Channel) -> Result<(), Attempt<T>> {
+        let (mut admin, within) = (admin(channel), self.probe_timeout);
+        let known = self.cluster.known.as_ref();
+        let why = match &tokio::time::timeout(within, admin.get_raft(GetRaftRequest {})).await {
+            Ok(Err(status)) if is_broken(status) => Error::Status(status.clone()),
+            Ok(Ok(answer))
+                if known.is_some_and(|it| it.is_foreign(&self.address, answer.get_ref())) =>
+            {
+                return Err(Attempt::Unreachable(format!(
+                    "{} belongs to another cluster",
+                    self.address
+                )));
+            }
+            // The master answered. The real call will report any error.
+            Ok(_) => return Ok(()),
+            Err(_late) => Error::Unresponsive(within),
+        };
+        self.probe_timeout = within.saturating_mul(2);
+        self.unresponsive.push(self.address.clone());
+        Err(Attempt::Transient(why))
     }
 
     /// Drops the cached connection, and makes later calls try the last address last.
@@ -262,18 +284,6 @@ fn lacks_credentials(error: &(dyn std::error::Error + 'static)) -> bool {
     let causes = std::iter::successors(Some(error), |it| it.source());
     let mut causes = causes.filter_map(|it| it.downcast_ref::<io::Error>());
     causes.any(|it| it.kind() == io::ErrorKind::PermissionDenied && it.raw_os_error().is_none())
-}
-
-/// Checks that a master responds. A stopped process still accepts connections and would swallow the
-/// real call.
-async fn probe(channel: Channel, within: Duration) -> Result<(), Error> {
-    let mut admin = admin(channel);
-    match tokio::time::timeout(within, admin.get_raft(GetRaftRequest {})).await {
-        Ok(Err(status)) if is_broken(&status) => Err(Error::Status(status)),
-        // The master answered. The real call will report any error.
-        Ok(_) => Ok(()),
-        Err(_late) => Err(Error::Unresponsive(within)),
-    }
 }
 
 /// Returns whether the status came from the transport or from something that is not a master.

@@ -76,7 +76,8 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         }
         ("mete.agent.v1.AgentService", "Link") => (Daemon(&[Agent, Master]), Refusals),
         (ACCESS, "Review" | "ConfirmRotation") => (Daemon(&[Agent, Framework]), Refusals),
-        (ACCESS, "ListBlocked") | ("mete.explain.v1.ExplainService", "CheckReclaim") => {
+        (ACCESS, "ListBlocked")
+        | ("mete.explain.v1.ExplainService", "CheckReclaim" | "CheckExtension") => {
             (Daemon(&[Framework]), Refusals)
         }
         (ADMIN, "CordonNode" | "ReclaimRuns" | "SpareRuns") => (Daemon(&[Framework]), All),
@@ -108,7 +109,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         | (FRAMEWORK, "Suppress" | "Revive" | "UpdateFramework" | "AnswerReclaim" | "Resize")
         | (FRAMEWORK, "RecordTimeLimit" | "SetPreemptionCost" | "Acknowledge" | "Reconcile")
         | (FRAMEWORK, "StoreGet" | "StoreList" | "StoreWrite")
-        | (NODE, "Logs" | "Ends" | "Steps")
+        | (NODE, "Logs" | "Ends" | "Steps" | "NoteWarning")
         | (GROUP, "Supply" | "Groups" | "Usage" | "Health") => (PersonOrFramework(User), Refusals),
 
         (ADMIN, "PlanRoles") => (Person(Operator), Refusals),

@@ -2,7 +2,7 @@
 
 use super::{JobRules, Key, Measure, Rules, Violation};
 use crate::Span;
-use crate::quota::{Charge, Kind};
+use crate::quota::{Band, Charge, Kind};
 
 /// The size of one job: an element of an array, or a whole gang.
 #[derive(Clone, Debug, Default)]
@@ -62,6 +62,25 @@ impl JobRules<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Checks a job that asks not to be preempted. A queue for spare capacity often has looser
+    /// limits, and preemption is their price.
+    ///
+    /// # Errors
+    /// A rule that says `preemptible = true`, or else one that lowers the job's band.
+    pub fn check_no_reclaim(&self) -> Result<(), Violation> {
+        let stated = |key| self.tables.iter().find(|it| it.1.has(key));
+        let rule = match stated(Key::Preemptible) {
+            Some((scope, _)) => self.is_preemptible().then_some((scope, Key::Preemptible)),
+            None => stated(Key::Band)
+                .filter(|_| self.band(None) < Some(Band::default()))
+                .map(|(scope, _)| (scope, Key::Band)),
+        };
+        let fault = "has only preemptible jobs, so the job cannot have no_reclaim";
+        rule.map_or(Ok(()), |(scope, key)| {
+            Err(Violation::new(scope, key, fault))
+        })
     }
 
     /// Checks a time limit; `None` is no limit.

@@ -151,6 +151,14 @@ impl<'a> JobRules<'a> {
         self.tables.iter().find_map(|(_, rules)| get(rules, key))
     }
 
+    /// These rules without the tables that `is_waived` selects.
+    #[must_use]
+    pub fn without(&self, is_waived: impl Fn(&Scope) -> bool) -> Self {
+        let mut rest = self.clone();
+        rest.tables.retain(|(scope, _)| !is_waived(scope));
+        rest
+    }
+
     /// The most specific table in which a flag has this value.
     #[must_use]
     pub fn table_with(&self, key: Key, value: bool) -> Option<&'a Scope> {

@@ -48,7 +48,7 @@ const WIRE: &[&str] = &[
     "uuid",
 ];
 const CORE_ONLY: &[&str] = &["raft", "sled", "slog"];
-const CORE_AND_DATABASE: &[&str] = &["raft", "sled", "slog", "sqlx"];
+const CORE_AND_DATABASE: &[&str] = &["raft", "sled", "slog", "sqlx", "tokio-postgres"];
 const DOWN_TO_MODEL: &[&str] = &["mete-model"];
 const CLIENT: &[&str] = &["mete-model", "mete-proto", "mete-common"];
 const CLIENT_SIDE: &[&str] = &["mete-model", "mete-proto", "mete-common", "mete-client"];

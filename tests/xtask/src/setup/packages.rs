@@ -22,6 +22,7 @@ const GATE: &[Package] = &[
     ("mpicc.openmpi", "libopenmpi-dev"),
     ("mpirun.openmpi", "openmpi-bin"),
     ("npm", "npm"),
+    ("/usr/sbin/pgbouncer", "pgbouncer"),
     ("/usr/share/doc/postgresql/copyright", "postgresql"),
     ("python3", "python3-venv"),
     ("runc", "runc"),

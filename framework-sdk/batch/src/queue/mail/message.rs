@@ -1,11 +1,11 @@
 //! Composes a mail with Slurm's subject and variables, which sites' programs and users' filters parse.
 
 use mete_common::hostlist::compress;
-use mete_proto::batch::v1::{JobState, MailEvent};
+use mete_proto::batch::v1::{JobState, MailEvent, MailRecord};
 use mete_sdk::Exit;
 use mete_sdk::model::Timestamp;
 
-use crate::job::element::State;
+use crate::job::element::{Element, State};
 use crate::job::{Job, wire_state};
 use crate::launch::output_paths;
 
@@ -28,14 +28,6 @@ pub fn is_address(text: &str) -> bool {
     text.len() <= MAX_ADDRESS_BYTES
         && text.bytes().next().is_some_and(is_word)
         && text.bytes().all(|it| is_word(it) || b".+-=@".contains(&it))
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Message {
-    /// Separated by commas.
-    pub recipients: String,
-    pub subject: String,
-    pub variables: Variables,
 }
 
 /// A user's text on one line.
@@ -79,84 +71,90 @@ fn state_name(state: JobState) -> &'static str {
     state.as_str_name().trim_start_matches("JOB_STATE_")
 }
 
-/// The exit code and the signal.
-fn exit_of(exit: Option<Exit>) -> (u32, u32) {
-    match exit {
+/// The exit code and the signal. As in `sacct`, a command that could not start has failed with 1.
+fn exit_of(element: &Element) -> (u32, u32) {
+    match element.exit {
         Some(Exit::Code(code)) => (code.into(), 0),
         Some(Exit::Signal(signal)) => (0, signal.into()),
-        None => (0, 0),
+        None => ((element.state == State::Failed).into(), 0),
     }
 }
 
-impl Message {
-    /// The mail about an event of the element at `at`. With `is_whole`, it is about the whole job.
-    pub(crate) fn new(
-        job: &Job,
-        (at, is_whole): (usize, bool),
-        event: MailEvent,
-        now: Timestamp,
-    ) -> Option<Self> {
-        let (element, number) = (job.elements.get(at)?, job.number);
-        let is_array = job.is_array() && !job.spec.gang;
-        let is_summary = is_array && is_whole;
-        let (id, index) = (
-            if is_whole { number } else { job.id(at) },
-            job.indices.get(at)?,
-        );
-        let is_end = matches!(event, MailEvent::End | MailEvent::Fail);
-        let (state, exit) = if is_whole && is_end {
-            (job.state(), job.exits())
-        } else {
-            (wire_state(element.state), exit_of(element.exit))
-        };
-        let state = state_name(state);
-        let mut variables = describe(job, at, id);
-        variables.extend([
-            ("SLURM_JOB_MAIL_TYPE", title(event).to_owned()),
-            ("SLURM_JOB_STATE", state.to_owned()),
-        ]);
-        let mut subject = match (is_array, is_whole) {
-            (true, true) => format!("Slurm Array Summary Job_id={number}_* ({id})"),
-            (true, false) => format!("Slurm Array Task Job_id={number}_{index} ({id})"),
-            (false, _) => format!("Slurm Job_id={id}"),
-        };
-        subject += &format!(
-            " Name={} {}",
-            plain(job.full_name(), MAX_NAME),
-            title(event)
-        );
-        if let Some((label, name, ms)) = duration(job, at, event, now) {
-            if !is_summary {
-                subject += &format!(", {label} {}", clock(ms));
-            }
-            variables.push((name, clock(ms)));
+/// The mail about an event of the element at `at`. With `is_whole`, it is about the whole job.
+pub(super) fn compose(
+    job: &Job,
+    (at, is_whole): (usize, bool),
+    event: MailEvent,
+    now: Timestamp,
+) -> Option<MailRecord> {
+    let (element, number) = (job.elements.get(at)?, job.number);
+    let is_array = job.is_array() && !job.spec.gang;
+    let is_summary = is_array && is_whole;
+    let (id, index) = (
+        if is_whole { number } else { job.id(at) },
+        job.indices.get(at)?,
+    );
+    let is_end = matches!(event, MailEvent::End | MailEvent::Fail);
+    let (state, exit) = if is_whole && is_end {
+        let (state, (code, signal)) = (job.state(), job.exits());
+        (
+            state,
+            (
+                code.max((state == JobState::Failed && signal == 0).into()),
+                signal,
+            ),
+        )
+    } else {
+        (wire_state(element.state), exit_of(element))
+    };
+    let state = state_name(state);
+    let mut variables = describe(job, at, id);
+    variables.extend([
+        ("SLURM_JOB_MAIL_TYPE", title(event).to_owned()),
+        ("SLURM_JOB_STATE", state.to_owned()),
+    ]);
+    let mut subject = match (is_array, is_whole) {
+        (true, true) => format!("Slurm Array Summary Job_id={number}_* ({id})"),
+        (true, false) => format!("Slurm Array Task Job_id={number}_{index} ({id})"),
+        (false, _) => format!("Slurm Job_id={id}"),
+    };
+    subject += &format!(
+        " Name={} {}",
+        plain(job.full_name(), MAX_NAME),
+        title(event)
+    );
+    if let Some((label, name, ms)) = duration(job, at, event, now) {
+        if !is_summary {
+            subject += &format!(", {label} {}", clock(ms));
         }
-        if is_end {
-            let (code, signal) = exit;
-            variables.extend([
-                ("SLURM_JOB_EXIT_CODE", (code << 8 | signal).to_string()),
-                ("SLURM_JOB_EXIT_CODE2", format!("{code}:{signal}")),
-                ("SLURM_JOB_EXIT_CODE_MAX", code.to_string()),
-            ]);
-            subject += &match exit {
-                _ if is_summary => summary(job, state, exit, &mut variables),
-                (code, 0) => format!(", {state}, ExitCode {code}"),
-                _ => format!(", {state}"),
-            };
-        }
-        variables.retain(|it| !it.1.is_empty());
-        let variables = variables.into_iter();
-        Some(Self {
-            recipients: match &job.spec.mail {
-                Some(mail) => mail.recipients.clone(),
-                None => Some(job.spec.user.clone()).filter(|it| is_address(it))?,
-            },
-            subject,
-            variables: variables
-                .map(|(name, value)| (name, plain(&value, MAX_VALUE)))
-                .collect(),
-        })
+        variables.push((name, clock(ms)));
     }
+    if is_end {
+        let (code, signal) = exit;
+        variables.extend([
+            ("SLURM_JOB_EXIT_CODE", (code << 8 | signal).to_string()),
+            ("SLURM_JOB_EXIT_CODE2", format!("{code}:{signal}")),
+            ("SLURM_JOB_EXIT_CODE_MAX", code.to_string()),
+        ]);
+        subject += &match exit {
+            _ if is_summary => summary(job, state, exit, &mut variables),
+            (code, 0) => format!(", {state}, ExitCode {code}"),
+            _ => format!(", {state}"),
+        };
+    }
+    variables.retain(|it| !it.1.is_empty());
+    let variables = variables.into_iter();
+    Some(MailRecord {
+        user: job.spec.user.clone(),
+        recipients: match &job.spec.mail {
+            Some(mail) => mail.recipients.clone(),
+            None => Some(job.spec.user.clone()).filter(|it| is_address(it))?,
+        },
+        subject,
+        variables: variables
+            .map(|(name, value)| (name.to_owned(), plain(&value, MAX_VALUE)))
+            .collect(),
+    })
 }
 
 /// The time that the subject states, with its label and its variable.
@@ -186,7 +184,7 @@ fn summary(job: &Job, state: &str, (max, signal): (u32, u32), variables: &mut Va
         variables.push(("SLURM_JOB_TERM_SIGNAL_MAX", signal.to_string()));
         return format!(", Mixed, MaxSignal [{signal}]");
     }
-    let codes = job.elements.iter().map(|it| exit_of(it.exit).0);
+    let codes = job.elements.distinct().map(|it| exit_of(it).0);
     let min = codes.min().unwrap_or(0).min(max);
     variables.push(("SLURM_JOB_EXIT_CODE_MIN", min.to_string()));
     let state = if min == 0 && max > 0 { "Mixed" } else { state };

@@ -22,8 +22,34 @@ macro_rules! set {
     };
 }
 
+/// A user, and an operator of the whole cluster.
 fn people() -> (Caller, Caller) {
-    (person("u1", Rank::User), person("op", Rank::Operator))
+    (person("u1", Rank::User), person("op", Rank::Admin))
+}
+
+#[test]
+fn roles_operator_is_bound_by_other_tables() {
+    let policy = format!("{POLICY}roles.batch = {{ max_time = '1h' }}");
+    let (mut site, (owner, admin)) = (Site::new(&policy), people());
+    let (operator, name) = (person("pi", Rank::Operator), site.submit(job!("")));
+    for (caller, what, expected) in [
+        (&owner, set!(time_limit_ms: 2 * HOUR), "role batch max_time"),
+        (&operator, set!(time_limit_ms: 2 * HOUR), "ok"),
+        (
+            &operator,
+            set!(time_limit_ms: 5 * HOUR),
+            "partition a max_time",
+        ),
+        (
+            &operator,
+            set!(partition: text("closed")),
+            "partition closed allow_users",
+        ),
+        (&admin, set!(held: true), "ok"),
+        (&operator, set!(held: false), LOCKED),
+    ] {
+        assert_eq!(site.alter(caller, &name, &what), expected, "{what:?}");
+    }
 }
 
 fn text(text: &str) -> String {
