@@ -1,14 +1,16 @@
 """The events. Each takes a `Scenario`, starts the work, disturbs it, and leaves the cluster repaired."""
 
+import shutil
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from signal import SIGKILL, SIGTERM
+from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 
 from daemons import NODE_CPUS, NODES, install, items, mete
-from machine import ROOT, set_clock_offset
+from kinds import Array
+from machine import ROOT, set_clock_offset, starved
 from mete.testing import wait_until
 
 
@@ -22,6 +24,7 @@ class Event:
     limit: int = 1800
     # The release that the cluster starts with.
     release: str = "current"
+    masters: int = 3
 
 
 def restart(select, how, s):
@@ -163,6 +166,49 @@ def long_shutdown(s):
         mete(f"node drain {node} --cancel")
 
 
+def frozen_master(s):
+    s.warm_up()
+    master, frozen = s.cluster.leader().process, time.monotonic()
+    master.send_signal(SIGSTOP)
+    s.finish_one()
+    s.expect_status(healthy=False)
+    s.last(120, since=frozen)
+    master.send_signal(SIGCONT)
+
+
+def starved_masters(s):
+    s.warm_up()
+    with starved([it.process.pid for it in s.cluster.masters.values()], f"{s.cgroup}-masters"):
+        since = time.monotonic()
+        s.finish_one()
+        s.expect_status(healthy=False)
+        s.last(90, since=since)
+
+
+def restore(s):
+    """The manual's procedure. After the backup, a unit of each kind finishes. In arrays, one also starts and finishes."""
+    s.warm_up()
+    mete(f"admin snapshot save {ROOT}/backup")
+    s.finish_one()
+    s.expect(s.running)
+    s.finish_one(unless=lambda kind: type(kind) is not Array, choose=max)
+    s.expect(s.running, s.judge.reports)
+    masters = list(s.cluster.masters.values())
+    for master in masters:
+        master.stop(SIGKILL)
+        shutil.rmtree(ROOT / master.name)
+    mete(f"admin snapshot restore {ROOT}/backup --state-dir {ROOT}/m1 --hold")
+    masters[0].start()
+    wait_until(lambda: all(it["state"] == "ready" for it in items("node list")), "the nodes to be back")
+    for framework in s.cluster.frameworks:
+        if framework.name in ("python", "rust"):
+            framework.stop(SIGKILL)
+            framework.start()
+    s.expect_status(healthy=False, naming="batch")
+    for framework in items("framework list"):
+        mete(f"framework set {framework['id']} --revive")
+
+
 HIDE_HOMES = f"mount -t tmpfs -o mode=755 empty {ROOT}/home", f"umount {ROOT}/home"
 HIDE_USERS = "head -1 /etc/passwd >/run/passwd; mount --bind /run/passwd /etc/passwd", "umount /etc/passwd"
 
@@ -179,4 +225,7 @@ EVENTS = [
     Event("reboot", reboot, interrupts=("n1",)),
     Event("clock_step", clock_step),
     Event("long_shutdown", long_shutdown, interrupts=NODES),
+    Event("frozen_master", frozen_master, masters=1),
+    Event("starved_masters", starved_masters),
+    Event("restore", restore, interrupts=NODES),
 ]

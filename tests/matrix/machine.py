@@ -9,6 +9,7 @@ import struct
 import subprocess
 import sys
 import tarfile
+from contextlib import contextmanager
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -110,6 +111,25 @@ def set_clock_offset(seconds):
     """Step the wall clock of every program in the namespaces, except this one and containerd."""
     with (ROOT / "clock").open("r+b") as file:
         file.write(struct.pack("l", seconds))
+
+
+@contextmanager
+def starved(pids, name):
+    """Let these processes have 2 ms of CPU time a second between them."""
+    top = Path("/sys/fs/cgroup")
+    is_unified = (top / "cgroup.controllers").exists()
+    cgroup = (top if is_unified else top / "cpu") / name
+    cgroup.mkdir()
+    limit = cgroup / ("cpu.max" if is_unified else "cpu.cfs_quota_us")
+    if not is_unified:
+        (cgroup / "cpu.cfs_period_us").write_text("1000000")
+    limit.write_text("2000 1000000" if is_unified else "2000")
+    for pid in pids:
+        (cgroup / "cgroup.procs").write_text(str(pid))
+    try:
+        yield
+    finally:
+        limit.write_text("max" if is_unified else "-1")
 
 
 def remove_cgroups(pattern):

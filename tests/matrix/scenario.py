@@ -10,6 +10,7 @@ import kubelets
 import machine
 from daemons import (
     HAS_STEPS,
+    MASTERS,
     NODE_CPUS,
     NODE_MEMORY,
     Cluster,
@@ -45,7 +46,9 @@ def first_faults(checks, kind):
 
 class Scenario:
     def __init__(self, event, cgroup):
-        self.event = event
+        self.event, self.cgroup = event, cgroup
+        for name in list(MASTERS)[event.masters :]:
+            del MASTERS[name]
         self.faults = {"status": [], **{it.name: [] for it in KINDS}}
         self.ledger = Ledger(log)
         install(event.release)
@@ -91,7 +94,7 @@ class Scenario:
 
         def poll():
             results.append(it := mete("status --check --timeout 5s", check=False))
-            return it.returncode in ((0,) if healthy else (4, 9)) and naming in it.stderr
+            return it.returncode in ((0,) if healthy else (4, 7, 9)) and naming in it.stderr
 
         try:
             wait_until(poll, timeout=TIMEOUT)
@@ -137,12 +140,12 @@ class Scenario:
         if len(live) != units * kind.ranks or units < WIDTH or (units > WIDTH and not kind.moves):
             yield f"{WIDTH} units should run, but the ledger has {list(map(str, live))}"
 
-    def finish_one(self, unless=lambda kind: False):
-        """Let the first running unit of each kind finish."""
+    def finish_one(self, unless=lambda kind: False, choose=min):
+        """Let a running unit of each kind finish, by default the first."""
         runs = []
         for kind in self.kinds:
             if not kind.endless and not unless(kind) and (live := self.ledger.live(kind)):
-                runs += self.ledger.live(kind, min(it.index for it in live))
+                runs += self.ledger.live(kind, choose(it.index for it in live))
         for run in runs:
             run.finish()
         wait_until(lambda: all(it.ended for it in runs), "units to finish")

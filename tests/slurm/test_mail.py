@@ -6,7 +6,8 @@ import sys
 
 import pytest
 import sites
-from mete.testing import wait_until
+from mete.testing import Cluster, wait_until
+from test_status import expect
 
 # Records its call in the job's directory, and hangs for the recipient `slow`.
 PROGRAM = f"""#!{sys.executable} -IS
@@ -109,3 +110,41 @@ def test_kill_wait_is_a_setting(site):
     site.wait_for_file("ready")
     site.run("scancel", job)
     wait_until(lambda: site.state(job) == "CANCELLED", "the kill", timeout=8)
+
+
+def test_exit_code_of_a_failed_start(site):
+    site.run("mete submit --name absent --mail-on end --retries 0 --constraint node=n1 --no-requeue -- /missing")
+    assert subjects(site, 1)[0].endswith("FAILED, ExitCode 1")
+
+
+def test_waiting_mail_survives_a_restart(site):
+    """Four programs run at a time."""
+    site.submit("true", "--mail-type=end,array_tasks", "--mail-user=slow", "-a1-6")
+    calls(site, 4)
+    expect(site, "squeue -h")
+    site.cluster.restart("batch")
+    wait_until(lambda: len(set(subjects(site, 4))) == 6, "all mail")
+
+
+def test_set_gid_program_works_under_the_packaged_unit(tmp_path):
+    """As Postfix's `mail`, it writes to a spool that only its group may use."""
+    if not sites.IS_ROOT:
+        pytest.skip("needs root")
+    unit = (sites.HERE.parents[1] / "src/package/systemd/mete-batch.service").read_text()
+    # For a service that does not run as root, systemd sets no_new_privs with each of these.
+    settings = "NoNewPrivileges|SystemCall.*|Restrict.*|PrivateDevices|ProtectKernel.*|ProtectClock|ProtectHostname"
+    flags = ["--no-new-privs"] if re.search(f"(?m)^({settings}|LockPersonality|MemoryDeny.*|DynamicUser)=", unit) else []
+    with Cluster() as cluster:
+        site = sites.Site("mete", cluster.env, cluster.directory, cluster)
+        binary = cluster._public_binary()
+        site.run("chmod 755 . ..; install -g mail -m 2755 /usr/bin/touch drop; install -d -g mail -m 730 spool")
+        site.run("install -d -o nobody state")
+        program = site.write("send", f"#!/bin/sh\nexec {site.directory}/drop {site.directory}/spool/message\n")
+        user = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", *flags]
+        batch = [binary, "batch", "start", "--listen=127.0.0.1:0", f"--mail-program={program}"]
+        cluster.spawn(*user, *batch, env={"XDG_STATE_HOME": str(site.directory / "state")}, cwd="/")
+        wait_until(lambda: not cluster.run("ps", check=False).returncode, "the batch framework")
+        cluster.run("submit", "--mail-on", "end", "--", "true")
+        site.wait_for_file("spool/message")
+        site.run("chmod g-s drop; rm spool/message; mete submit --mail-on end -- true")
+        wait_until(lambda: "mail has failed" in cluster.run("status", "--check", check=False).stderr, "a warning")
