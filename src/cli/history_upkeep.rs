@@ -49,9 +49,6 @@ pub(super) async fn run(globals: &Globals, command: Command) -> Outcome {
 }
 
 fn parse(text: &str) -> Outcome<Database> {
-    let is_url = text.contains("://");
-    let absolute = std::path::absolute(text).ok().filter(|_| !is_url);
-    let text = absolute.map_or(text.to_owned(), |it| it.display().to_string());
     text.parse()
         .map_err(|why: String| CliError::new(Code::Usage, why))
 }
