@@ -33,7 +33,7 @@ impl Client {
         let chosen = context::choose(&globals.masters, globals.context.as_deref())?;
         let timeout = globals.timeout.map_or(DEFAULT_TIMEOUT, Duration::from);
         let mut cluster = Cluster::as_user(chosen.masters.clone(), timeout).local(globals.local);
-        // Whoever names masters in the command means only those.
+        // An explicit list of masters is not extended.
         if globals.masters.is_empty() || chosen.context.is_some() {
             let name: String = chosen
                 .masters

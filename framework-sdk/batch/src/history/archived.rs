@@ -106,7 +106,7 @@ pub(crate) fn read(bytes: &[u8]) -> Result<(Box<Job>, Vec<wire::EndedRecord>), S
     Ok((job, archived.details))
 }
 
-/// Gives the elements that lack details those of `records`. The job's pages are made anew.
+/// Fills in missing element details from `records`, and rebuilds the job's pages.
 pub(crate) fn add_details(job: &mut Job, records: &[wire::EndedRecord]) {
     for record in records.iter().rev() {
         for kind in [Kind::Other, Kind::Failed] {

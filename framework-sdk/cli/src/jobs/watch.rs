@@ -29,7 +29,7 @@ pub struct JobWatch<'a> {
     stream: Option<Streaming<WatchResponse>>,
     opening: Option<Opening>,
     ended: bool,
-    /// The user has been told of the current outage.
+    /// A warning about the current outage has been printed.
     is_in_outage: bool,
     /// The job is known to exist, so transient errors are retried.
     job_exists: bool,
