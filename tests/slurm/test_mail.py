@@ -9,13 +9,15 @@ import sites
 from mete.testing import Cluster, wait_until
 from test_status import expect
 
-# Records its call in the job's directory, and hangs for the recipient `slow`.
+# Records its call in the job's directory, hangs for the recipient `slow`, and waits for a file for `gated`.
 PROGRAM = f"""#!{sys.executable} -IS
-import json, os, signal, sys
+import json, os, signal, sys, time
 with open(os.environ["SLURM_JOB_WORK_DIR"] + "/mail", "a") as file:
     file.write(json.dumps([sys.argv[1:], dict(os.environ)]) + "\\n")
 if sys.argv[3].startswith("slow"):
     signal.pause()
+while sys.argv[3].startswith("gated") and not os.path.exists(os.environ["SLURM_JOB_WORK_DIR"] + "/go"):
+    time.sleep(0.01)
 """
 
 
@@ -88,9 +90,17 @@ def test_mete_submit_has_mail(site):
     assert "to ada on fail, time-limit, time-limit-50" in site.out("mete", "batch", "show", job, check=False)
 
 
-def test_a_restart_repeats_nothing(site):
-    job = site.submit("sleep 600", "--mail-type=BEGIN,END")
+def stored_bytes(site):
+    return json.loads(site.out("mete framework show batch -o json"))["items"][0]["storeBytes"]
+
+
+def test_a_restart_repeats_no_mail_that_was_sent(site):
+    """A crash does repeat a mail whose record is still stored, so the test waits for its deletion."""
+    job = site.submit("sleep 600", "--mail-type=BEGIN,END", "--mail-user=gated")
     calls(site, 1)
+    with_record = stored_bytes(site)
+    site.write("go", "")
+    wait_until(lambda: stored_bytes(site) < with_record, "the deletion of the mail's record")
     site.cluster.restart("batch")
     site.run("scancel", job)
     wait_until(lambda: "Ended" in site.read("mail"), "the last mail")
