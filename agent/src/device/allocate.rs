@@ -63,7 +63,7 @@ impl Devices {
             let ids: Vec<String> = ids.into_iter().map(str::to_owned).collect();
             let request = AllocateRequest {
                 container_requests: vec![ContainerAllocateRequest {
-                    devices_ids: ids.clone(),
+                    devices_ids: self.plugin_ids(resource, &ids),
                 }],
             };
             let call = connection.client.allocate(request);
@@ -169,6 +169,13 @@ impl Devices {
         !clean_up.is_empty() && used.any(|class| clean_up.keys().any(|key| class.is_within(key)))
     }
 
+    fn plugin_ids(&self, resource: &str, ids: &[String]) -> Vec<String> {
+        let registry = self.0.registry.lock();
+        ids.iter()
+            .map(|id| registry.plugin_id(resource, id))
+            .collect()
+    }
+
     /// The devices in `shares` that belong to plugins.
     fn wanted<'a>(&self, shares: &'a [DeviceShare]) -> Wanted<'a> {
         let is_fixed = |id: &DeviceId| self.0.fixed.iter().any(|listed| listed.device.id == *id);
@@ -241,7 +248,7 @@ impl Devices {
             return Ok(());
         }
         let request = PreStartContainerRequest {
-            devices_ids: ids.clone(),
+            devices_ids: self.plugin_ids(resource, ids),
         };
         let call = connection.client.pre_start_container(request);
         let what = format!(

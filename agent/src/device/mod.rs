@@ -29,6 +29,7 @@ use std::time::Duration;
 use mete_model::{ClassPath, Counters, Device, DeviceId};
 use mete_proto::internal::v1::KnownDevice;
 use mete_proto::kubelet::devices::HOLDER;
+pub(crate) use mete_proto::kubelet::devices::RESOURCE;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -39,7 +40,7 @@ pub use self::dra::Drivers;
 pub(crate) use self::fixed::missing_paths;
 pub use self::fixed::{BadPart, Part, with_numa_nodes};
 pub use self::names::{Classes, check_resource, of_plugin};
-pub(crate) use self::registry::{LINK, RESOURCE};
+pub(crate) use self::registry::LINK;
 pub use self::rules::{Attribute, ClassRule};
 pub use crate::cgroup::cache_slice::Slice;
 pub use crate::runtime::edits::{Edits, MountEdit, NodeEdit};
@@ -233,7 +234,7 @@ impl Devices {
                     .extend(pod.map(|uid| (HOLDER.to_owned(), uid)));
             }
         }
-        all
+        self.with_kubelet_gpus(all)
     }
 
     /// The merged devices with their final classes and attributes.
@@ -254,7 +255,7 @@ impl Devices {
             all.truncate(MAX_DEVICES);
         }
         for listed in &mut all {
-            self.0.settings.describe(&mut listed.device);
+            self.describe(&mut listed.device);
         }
         all.sort_by(|a, b| a.device.id.cmp(&b.device.id));
         all

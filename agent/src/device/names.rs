@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use mete_model::text::{BadText, is_word};
 use mete_model::{ClassPath, DeviceId};
 
+use super::gpu::without_replica;
+
 /// Maps plugin resources to device classes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Classes(BTreeMap<String, ClassPath>);
@@ -52,6 +54,12 @@ pub fn check_resource(resource: &str) -> Result<(), BadText> {
 /// It is too long with its resource, or has white space.
 pub(super) fn device_id(resource: &str, id: &str) -> Result<DeviceId, BadText> {
     DeviceId::new(&format!("{resource}/{id}"))
+}
+
+/// Whether two ids are equal, or name a GPU and one of its time slices.
+pub(super) fn overlap(one: &DeviceId, other: &DeviceId) -> bool {
+    let (one, other) = (one.as_str(), other.as_str());
+    one == other || without_replica(one) == other || one == without_replica(other)
 }
 
 /// The resource of a device and its plugin's name for it; `None` for one of the configuration.

@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use mete_model::{Device, DeviceId};
 use mete_proto::internal::v1::KnownDevice;
+use mete_proto::kubelet::devices::RESOURCE;
 use tokio::time::Instant;
 
 use super::Listed;
+use super::gpu::without_replica;
 use super::names::{Classes, device_id, of_plugin};
 
 /// The attribute that says why a device is not offered.
 pub(super) const FAULT: &str = "fault";
-/// The attribute that holds the plugin's resource name.
-pub(crate) const RESOURCE: &str = "resource";
+
 /// The attribute that groups devices which are best allocated together.
 pub(crate) const LINK: &str = "link_group";
 
@@ -48,6 +49,14 @@ struct Plugin<L> {
     connection: Option<L>,
     disconnected_at: Instant,
     devices: BTreeMap<String, PluginDevice>,
+}
+
+impl<L> Plugin<L> {
+    /// A device or, for a GPU that is listed as time slices, the first of them.
+    fn find(&self, id: &str) -> Option<(&String, &PluginDevice)> {
+        let slice = || self.devices.iter().find(|it| without_replica(it.0) == id);
+        self.devices.get_key_value(id).or_else(slice)
+    }
 }
 
 /// The devices of all plugins. `L` is a plugin connection.
@@ -225,6 +234,12 @@ impl<L: Clone> Registry<L> {
         self.plugins.iter().flat_map(of_one).collect()
     }
 
+    /// The id under which a plugin allocates a device.
+    pub(super) fn plugin_id(&self, resource: &str, id: &str) -> String {
+        let found = self.plugins.get(resource).and_then(|it| it.find(id));
+        found.map_or(id, |it| it.0).to_owned()
+    }
+
     pub(super) fn availability(&self, device: &DeviceId) -> Availability<L> {
         let Some((resource, id)) = of_plugin(device) else {
             return Availability::Gone;
@@ -232,7 +247,7 @@ impl<L: Clone> Registry<L> {
         let Some(plugin) = self.plugins.get(resource) else {
             return Availability::Disconnected;
         };
-        match (&plugin.connection, plugin.devices.get(id)) {
+        match (&plugin.connection, plugin.find(id).map(|it| it.1)) {
             (None, _) => Availability::Disconnected,
             (Some(_), None) => Availability::Gone,
             (Some(_), Some(reported)) if !reported.healthy => Availability::Failed,

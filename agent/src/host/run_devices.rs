@@ -177,22 +177,25 @@ impl RunDevices {
         })
     }
 
-    /// The first run of a kubelet's pod turns on device sharing.
+    /// The first run of a kubelet's pod turns on device sharing. One run describes the kubelet's GPUs.
     fn note_pod(&self, start: &StartTask) {
         if mete_proto::kubelet::is_pod(&start.spec) {
             self.devices.want_sharing();
+            self.devices
+                .set_kubelet_gpus(&start.key, &start.spec.details.pod.gpus);
         }
     }
 
     fn holds(&mut self, start: &StartTask) -> Option<Arc<Hold>> {
-        let shares = &start.resources.devices;
+        let mut shares = start.resources.devices.clone();
+        shares.retain(|it| !it.id.is_pod_only());
         if shares.is_empty() {
             return None;
         }
         if start.spec.end_with_device {
             self.end_with_device.insert(start.key.clone());
         }
-        let hold = self.devices.new_hold(&start.key, shares.clone());
+        let hold = self.devices.new_hold(&start.key, shares);
         if let Some(pod) = PodRun::of(start) {
             hold.pod.get_or_init(|| pod);
         }
@@ -313,6 +316,7 @@ impl RunDevices {
     }
 
     fn release(&mut self, key: RunKey, end: RunEnd) -> Option<Event> {
+        self.devices.set_kubelet_gpus(&key, &[]);
         // A run that never got its devices must not clean them up under another run.
         let Some(hold) = self
             .held
@@ -361,6 +365,7 @@ impl RunDevices {
 
     pub(super) fn forget(&mut self, key: &RunKey) {
         self.leave_group(key, None);
+        self.devices.set_kubelet_gpus(key, &[]);
         self.end_with_device.remove(key);
         self.held.remove(key);
     }
@@ -470,6 +475,17 @@ async fn allocate_devices(
     if PodRun::of(start).is_some() {
         // The kubelet asks for a pod's devices itself.
         return Ok(edits);
+    }
+    if let Some(share) = start
+        .resources
+        .devices
+        .iter()
+        .find(|it| it.id.is_pod_only())
+    {
+        return Err(Ending::PrepareFailed(format!(
+            "only pods can use {}",
+            share.id
+        )));
     }
     let (shares, shared_memory) = match membership {
         Some(membership) => membership.assemble(start, until).await?,

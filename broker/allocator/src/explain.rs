@@ -168,7 +168,15 @@ fn ruled_out(
     let has = fit_on(&claim.shape, &agent.total, topology).is_ok();
     if has && fit_on(&claim.shape, &suitable, topology).is_err() {
         let devices = claim.terms.constraints.devices.iter();
-        let constraint: Vec<String> = devices.map(ToString::to_string).collect();
+        let mut constraint: Vec<String> = devices.map(ToString::to_string).collect();
+        if agent
+            .total
+            .devices
+            .iter()
+            .any(|it| !claim.terms.constraints.admit_id(&it.id))
+        {
+            constraint.push("GPUs that are not only for pods".to_owned());
+        }
         return Some((Code::Constrained, constraint.join(",")));
     }
     None

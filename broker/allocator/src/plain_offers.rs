@@ -368,7 +368,11 @@ impl<'a> Fill<'a> {
             cores: cores.unwrap_or_default(),
             ..Resources::default()
         };
-        for device in free.devices_together().iter() {
+        for device in free
+            .devices_together()
+            .iter()
+            .filter(|it| !it.id.is_pod_only())
+        {
             part.devices.push(device.clone());
             let charge = Charge::of(&part);
             let over = charge

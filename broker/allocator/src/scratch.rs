@@ -308,11 +308,12 @@ impl<'a> Scratch<'a> {
         if shape.is_numbers() {
             return Some((stranded, free.devices, left));
         }
-        if need.whole > 0 && shape.is_simple(classes) {
+        let is_simple = shape.is_simple(classes) && !self.view.has_pod_only_devices(entry.agent);
+        if need.whole > 0 && is_simple {
             return Some((stranded, free.devices.saturating_sub(need.devices), left));
         }
         if let [want] = shape.shape.devices.as_slice()
-            && shape.is_simple(classes)
+            && is_simple
         {
             let whole = u64::from(free.whole).saturating_mul(u64::from(WHOLE));
             if free.devices == whole {

@@ -73,6 +73,9 @@ pub const LEVEL: u32 = mete_model::quota::settings::max_level(SCHEDULER_LEVEL);
 /// The feature level of the ownership of runs, the tiers of the site policy, and jobs' exact waits.
 pub const SCHEDULER_LEVEL: u32 = 14;
 
+/// The feature level from which the ledger has the GPUs that a kubelet gives out by itself.
+pub const KUBELET_GPUS_LEVEL: u32 = 14;
+
 /// The feature level from which a teardown kills running tasks in batches.
 pub const TEARDOWN_LEVEL: u32 = 13;
 

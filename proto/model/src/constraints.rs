@@ -11,7 +11,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::device::{ClassPath, Device, DeviceShare};
+use crate::device::{ClassPath, Device, DeviceId, DeviceShare};
 use crate::quantity::Bytes;
 use crate::resources::Resources;
 use crate::text::{BadText, is_word};
@@ -21,6 +21,9 @@ pub const NODE: &str = "node";
 
 /// Prefix of node labels that are taints. Only tasks that tolerate a taint may use the node.
 pub const TAINT: &str = "taint/";
+
+/// The toleration that a claim needs for [pod-only](DeviceId::is_pod_only) devices. `*` is not enough.
+pub const POD_ONLY: &str = "pod-only-devices";
 
 /// Maximum number of constraints in one claim, of all kinds together.
 pub const MOST_CONSTRAINTS: usize = 64;
@@ -489,7 +492,7 @@ impl Constraints {
     #[must_use]
     pub fn suitable<'a>(&self, free: &'a Resources, devices: &[Device]) -> Cow<'a, Resources> {
         let mut free = Cow::Borrowed(free);
-        if !self.devices.is_empty() {
+        if self.may_exclude(&free) {
             free.to_mut()
                 .devices
                 .retain(|share| self.admit_share(share, devices));
@@ -497,9 +500,24 @@ impl Constraints {
         free
     }
 
+    /// Whether the constraints can exclude any of these devices.
+    #[must_use]
+    pub fn may_exclude(&self, resources: &Resources) -> bool {
+        !self.devices.is_empty() || resources.devices.iter().any(|it| !self.admit_id(&it.id))
+    }
+
+    /// Whether a device is open to all claims, or these constraints tolerate it.
+    #[must_use]
+    pub fn admit_id(&self, id: &DeviceId) -> bool {
+        !id.is_pod_only() || self.tolerates.iter().any(|it| it.taint == POD_ONLY)
+    }
+
     /// Whether a share of one of a node's `devices` satisfies the constraints.
     #[must_use]
     pub fn admit_share(&self, share: &DeviceShare, devices: &[Device]) -> bool {
+        if !self.admit_id(&share.id) {
+            return false;
+        }
         self.devices.is_empty()
             || match devices.iter().find(|device| device.id == share.id) {
                 Some(device) => self.admit_device(&device.class, &device.attributes),

@@ -14,6 +14,9 @@ use crate::text::{BadText, is_printable, is_word};
 /// Thousandths of one whole device.
 pub const WHOLE: u32 = 1000;
 
+/// The id of a GPU that a kubelet gives out by itself starts with this. Only pods can use it.
+pub const POD_ONLY_PREFIX: &str = "kubelet:";
+
 text_ids! {
     /// A device's stable name on its agent: a uuid or serial, never a device number.
     DeviceId "device id" |text| is_printable(text, 128),
@@ -21,6 +24,14 @@ text_ids! {
     /// A class of devices as a path, for example `gpu/a100`; a device counts in every ancestor.
     ClassPath "device class" is_class_path,
         "1 to 4 segments joined by '/', each of letters, digits, '-', '_' and '.'";
+}
+
+impl DeviceId {
+    /// Whether it starts with [`POD_ONLY_PREFIX`].
+    #[must_use]
+    pub fn is_pod_only(&self) -> bool {
+        self.as_str().starts_with(POD_ONLY_PREFIX)
+    }
 }
 
 fn is_class_path(text: &str) -> bool {

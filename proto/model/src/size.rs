@@ -9,7 +9,7 @@ use crate::resources::Resources;
 /// A run's complete new size. It is never a delta, so only the latest one matters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Size {
-    /// The new grant. Disk, devices, huge pages and counted resources cannot change.
+    /// The new grant. Disk, huge pages, counted resources and all but pod-only devices cannot change.
     pub resources: Resources,
     /// How its containers divide that.
     pub group: GroupSize,
@@ -158,6 +158,14 @@ impl Size {
         let named = MilliCpu(u64::from(cores.len()).saturating_mul(1000));
         let mut local = new.local.clone();
         local.subtract(&grant.local);
+        let mut devices = Resources {
+            devices: new.devices.clone(),
+            ..Resources::default()
+        };
+        devices.saturating_subtract(&Resources {
+            devices: grant.devices.clone(),
+            ..Resources::default()
+        });
         Resources {
             cpu: new
                 .shared_cpu()
@@ -166,6 +174,7 @@ impl Size {
             memory: new.memory.saturating_sub(grant.memory),
             cores,
             local,
+            devices: devices.devices,
             ..Resources::default()
         }
     }
@@ -187,5 +196,6 @@ fn fixed(grant: &Resources) -> impl PartialEq {
     let local: Vec<_> = local
         .map(|(of, amount)| (*of, of.page.map(|_| amount)))
         .collect();
-    (grant.disk, &grant.devices, &grant.counted, local)
+    let devices = Vec::from_iter(grant.devices.iter().filter(|it| !it.id.is_pod_only()));
+    (grant.disk, devices, &grant.counted, local)
 }

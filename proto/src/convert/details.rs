@@ -2,8 +2,8 @@
 //! so stored digests stay the same.
 
 use mete_model::details::{
-    ClaimedDevice, DnsPolicy, Exec, ExecFailure, GpuUsage, NodeGroup, PodDetails, Redirect,
-    TaskFile, Trust,
+    ClaimedDevice, DnsPolicy, Exec, ExecFailure, GpuUsage, KubeletGpus, NodeGroup, PodDetails,
+    Redirect, TaskFile, Trust,
 };
 use mete_model::{ExtendedSpec, ExtendedStatus, FrameworkId, StatusDetails, TaskDetails, legacy};
 
@@ -177,6 +177,21 @@ fn read_pod(pod: wire::PodDetails, at: At<'_>, faults: &mut Faults) -> Option<Po
             ClaimedDevice::new(device.claim, device.request, device.name),
         );
     }
+    let is_long = |it: &wire::KubeletGpus| it.resource.len().max(it.product.len()) > 128;
+    if pod.gpus.len() > 64 || pod.gpus.iter().any(is_long) {
+        faults.add(
+            at.field("gpus"),
+            "at most 64 are allowed, with names of up to 128 bytes",
+        );
+        return None;
+    }
+    for kind in pod.gpus {
+        let mut gpus = KubeletGpus::default();
+        (gpus.resource, gpus.product) = (kind.resource, kind.product);
+        (gpus.count, gpus.slices) = (kind.count, kind.slices);
+        (gpus.is_enforced, gpus.keeps_class) = (kind.is_enforced, kind.keeps_class);
+        read.gpus.push(gpus);
+    }
     Some(read)
 }
 
@@ -186,8 +201,17 @@ fn write_pod(pod: PodDetails) -> wire::PodDetails {
         request: it.request,
         name: it.name,
     };
+    let gpus = |it: KubeletGpus| wire::KubeletGpus {
+        resource: it.resource,
+        product: it.product,
+        count: it.count,
+        slices: it.slices,
+        is_enforced: it.is_enforced,
+        keeps_class: it.keeps_class,
+    };
     let devices = pod.devices.into_iter();
     wire::PodDetails {
+        gpus: pod.gpus.into_iter().map(gpus).collect(),
         name: pod.name,
         namespace: pod.namespace,
         uid: pod.uid,

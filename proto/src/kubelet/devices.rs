@@ -11,6 +11,24 @@ pub const DOMAIN: &str = "mete";
 /// The attribute of a device that a pod holds without a grant. Its value is the pod's UID.
 pub const HOLDER: &str = "held_by_pod";
 
+/// The attribute with the extended resource, or the DRA driver, by which pods get a device.
+pub const RESOURCE: &str = "resource";
+
+/// The attribute with the number of a GPU's time slices.
+pub const SLICES: &str = "slices";
+
+/// The attribute with a GPU's product name.
+pub const PRODUCT: &str = "product";
+
+/// In place of `gpu`, the class of a kubelet's GPUs while quota is not enforced for them.
+pub const UNENFORCED: &str = "kubelet-gpu";
+
+/// Whether a class is `gpu` or lies below it.
+#[must_use]
+pub fn is_gpu(class: &ClassPath) -> bool {
+    class.as_str().split('/').next() == Some("gpu")
+}
+
 /// The extended resource by which pods request devices of a class.
 #[must_use]
 pub fn resource_of(class: &ClassPath) -> String {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mete_model::{ClassPath, DeviceId};
+use mete_proto::kubelet::devices::is_gpu;
 
 use super::{Gpu, Vendor, without_replica};
 use crate::device::{Devices, Part, of_plugin};
@@ -38,10 +39,6 @@ impl Claim<'_> {
                 || !(self.is_guess || other.is_guess))
             && !self.uuids.is_disjoint(&other.uuids)
     }
-}
-
-fn is_gpu(class: &ClassPath) -> bool {
-    class.as_str().split('/').next() == Some("gpu")
 }
 
 /// The vendor of a plugin resource or CDI kind for GPUs. NVIDIA's network plugins share the domain.

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use mete_model::details::GpuUsage;
+use mete_model::device::WHOLE;
 use mete_model::{DeviceId, DeviceShare, Span};
 use mete_proto::node::v1::DeviceLoad;
 use parking_lot::Mutex;
@@ -15,6 +16,7 @@ use super::claim::Source;
 use super::idle::IdleTimes;
 use super::monitor::{POLL_INTERVAL, Sample};
 use crate::core::RunKey;
+use crate::device::names::overlap;
 use crate::device::sharing::PodRun;
 use crate::device::{Devices, NotReady};
 use crate::task_dir::{run_name, task_directory};
@@ -72,7 +74,13 @@ impl Series {
 
 impl Hold {
     pub(crate) fn has(&self, id: &DeviceId) -> bool {
-        self.shares.iter().any(|it| it.id == *id)
+        self.shares.iter().any(|it| overlap(&it.id, id))
+    }
+
+    /// Like [`Self::has`], but a fraction of a GPU leaves its time slices to others.
+    pub(crate) fn excludes(&self, id: &DeviceId) -> bool {
+        let excludes = |it: &DeviceShare| it.id == *id || it.milli == WHOLE && overlap(&it.id, id);
+        self.shares.iter().any(excludes)
     }
 
     /// Starts measuring.

@@ -48,7 +48,7 @@ impl Devices {
             if let Some(claim) = self.claim(&id, &class, &all) {
                 *listed = self.annotate(listed.clone(), &claim);
             }
-            self.0.settings.describe(&mut listed.device);
+            self.describe(&mut listed.device);
         }
         devices
     }
@@ -127,8 +127,11 @@ impl Devices {
                 return Some(format!("managed by the DRA driver {driver}"));
             }
             if self.is_left_to_kubelet(gpu.vendor) {
-                let reason = "their vendor's plugin or DRA driver is registered with the kubelet";
-                return Some(reason.to_owned());
+                let vendor = gpu.vendor.name();
+                return Some(format!(
+                    "their vendor's plugin or DRA driver has registered with the kubelet; if it is \
+                     uninstalled, remove mete/pod-only/{vendor} in the kubelet's directory"
+                ));
             }
             if claim.source == Source::Discovered
                 && let Some(reason) = self.unselected(gpu, all)

@@ -37,6 +37,7 @@ pub use self::clear::{ClearError, clear};
 use self::faults::Faults;
 pub(crate) use self::hold::Hold;
 pub(crate) use self::locks::Locks;
+pub(super) use self::model::short_name;
 use self::monitor::Monitor;
 use self::probe::Supervisor;
 pub use self::selection::{GpuName, Selection, Selector};
@@ -44,7 +45,7 @@ use crate::discover::Roots;
 pub use crate::runtime::gpu_access::Vendor;
 
 impl Vendor {
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Self::Nvidia => "nvidia",
             Self::Amd => "amd",
@@ -220,7 +221,7 @@ pub(super) fn is_full_uuid(id: &str) -> bool {
 }
 
 /// NVIDIA's plugin names the time-sliced replicas of a GPU `ID::N`.
-fn without_replica(name: &str) -> &str {
+pub(super) fn without_replica(name: &str) -> &str {
     name.split_once("::").map_or(name, |(name, _)| name)
 }
 

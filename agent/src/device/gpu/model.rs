@@ -8,8 +8,9 @@ const VARIANTS: [&str; 7] = ["ti", "super", "ada", "d", "xt", "xtx", "gre"];
 const MAX_LEN: usize = 40;
 
 /// The name has no dots, which would make its class look like a plugin's to Kubernetes.
-pub(super) fn short_name(product: &str) -> String {
-    let product = product.to_ascii_lowercase();
+pub(in crate::device) fn short_name(product: &str) -> String {
+    // Node labels have hyphens or underscores for spaces.
+    let product = product.to_ascii_lowercase().replace(['-', '_'], " ");
     let is_separator = |c: char| !c.is_ascii_alphanumeric();
     let (product, profile) = product.split_once(" mig ").unwrap_or((&product, ""));
     let mut name = String::new();
@@ -42,6 +43,8 @@ mod tests {
             ("NVIDIA H100 80GB HBM3 MIG 1c.3g.40gb", "h100-1c-3g-40gb"),
             ("Tesla V100-PCIE-16GB", "v100"),
             ("Tesla T4", "t4"),
+            ("NVIDIA-A100-SXM4-40GB-MIG-1g.5gb", "a100-1g-5gb"),
+            ("AMD_Instinct_MI300X", "mi300x"),
             ("NVIDIA GeForce RTX 4070 Ti SUPER", "rtx4070tisuper"),
             ("NVIDIA RTX 6000 Ada Generation", "rtx6000ada"),
             ("NVIDIA TITAN V", "titanv"),

@@ -1,6 +1,7 @@
 //! Shares the node's devices with the pods of a kubelet.
 //!
 //! ```text
+//! advertised the GPUs that the kubelet gives out by itself, and the classes of all its GPUs
 //! records    the durable list of devices that pods hold
 //! sync       updates that list from the kubelet's state, which `source` reads
 //! view       decides which devices the kubelet may use, under which resource names
@@ -14,6 +15,7 @@
 //! created under one lock, after checking the other kind. A record is on disk before the kubelet
 //! gets its answer, and stays until the kubelet has released the device and the pod's cgroup is gone.
 
+mod advertised;
 mod claims;
 mod container;
 mod endpoints;
@@ -53,8 +55,9 @@ pub(super) struct State {
     records: Mutex<Records>,
     /// The records on disk, once they are loaded. Locked for the whole of a sync.
     saved: Mutex<Option<Records>>,
-    /// The GPU vendors whose plugin or DRA driver is registered with the kubelet itself.
+    /// The GPU vendors whose plugin or DRA driver has registered with the kubelet itself.
     direct: Mutex<BTreeSet<Vendor>>,
+    advertised: Mutex<advertised::Advertised>,
     /// When the kubelet's latest allocation was finished, or will be at the latest.
     allocating_until: Mutex<Option<Instant>>,
     /// When a wait for a pod's grant last timed out.

@@ -3,6 +3,8 @@
 use mete_model::{DeviceId, DeviceShare};
 use serde::{Deserialize, Serialize};
 
+use crate::device::names::overlap;
+
 /// How a pod got a device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Via {
@@ -83,7 +85,7 @@ pub(super) struct Records(pub(super) Vec<Record>);
 
 impl Records {
     pub(super) fn of_device(&self, id: &DeviceId) -> impl Iterator<Item = &Record> {
-        self.0.iter().filter(move |it| it.device.id == *id)
+        self.0.iter().filter(move |it| overlap(&it.device.id, id))
     }
 
     /// Applies the kubelet's assignments of extended resources: one per device and container.

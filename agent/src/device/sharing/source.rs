@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 
@@ -35,7 +35,7 @@ pub(super) struct Checkpoint {
     /// May be null but not absent: an unknown format must not read as "no device is in use".
     #[serde(deserialize_with = "Option::deserialize")]
     pod_device_entries: Option<Vec<Entry>>,
-    registered_devices: BTreeMap<String, IgnoredAny>,
+    registered_devices: BTreeMap<String, Option<Vec<String>>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -55,6 +55,13 @@ impl Checkpoint {
             let ids = it.ids_by_numa_node.values().flatten();
             ids.map(|id| (&*it.pod, &*it.resource, &**id))
         })
+    }
+
+    /// The ids of each resource's healthy devices.
+    pub(super) fn healthy(&self) -> BTreeMap<String, Vec<String>> {
+        let all = self.registered_devices.clone().into_iter();
+        all.filter_map(|(resource, ids)| Some((resource, ids?)))
+            .collect()
     }
 
     /// The resources that are registered or in use.

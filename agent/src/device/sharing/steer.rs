@@ -19,6 +19,7 @@ use super::view::{is_listed, kubelet_id};
 use super::{Sharing, retry};
 use crate::core::StartTask;
 use crate::device::gpu::Hold;
+use crate::device::of_plugin;
 use crate::kubelet::deviceplugin::ContainerPreferredAllocationRequest;
 
 /// How long the admission of a pod that another scheduler placed waits for the pod's run.
@@ -111,8 +112,12 @@ impl Sharing {
             .await
             .ok_or("the kubelet does not answer")?;
         for share in hold.shares.iter().filter(|it| !pod.claims(&it.id)) {
-            for class in pod.classes.iter().filter(|it| share.class.is_within(it)) {
+            let plugin = of_plugin(&share.id).map(|(resource, _)| resource);
+            for class in &pod.classes {
                 let resource = resource_of(class);
+                if !share.class.is_within(class) && plugin != Some(&resource) {
+                    continue;
+                }
                 if !is_listed(&healthy, &resource, &share.id) {
                     return Err(format!(
                         "the kubelet does not list {} as {resource}",

@@ -68,7 +68,8 @@ impl Sharing {
             *state.records.lock() = records;
         }
         let (checkpoint, known) = (self.checkpoint()?, self.devices.unmerged());
-        *state.direct.lock() = self.direct_vendors(&checkpoint, &known);
+        *state.direct.lock() = self.direct_vendors(&checkpoint, &known)?;
+        self.devices.set_kubelet_ids(checkpoint.healthy());
         let mut records = state.records.lock();
         let assigned = assignments(&checkpoint, &known, &records);
         records.apply(&assigned);
@@ -101,24 +102,48 @@ impl Sharing {
             .retain(|it| it.phase != Phase::Cleaning || !dirty.contains(&it.device));
     }
 
-    fn direct_vendors(&self, checkpoint: &Checkpoint, known: &[Listed]) -> BTreeSet<Vendor> {
+    /// The vendors whose GPUs only pods may use. A plugin or driver that restarts knows nothing of the
+    /// tasks that started meanwhile, however long that took. So a file marks its vendor until the
+    /// plugin registers with the agent instead.
+    fn direct_vendors(
+        &self,
+        checkpoint: &Checkpoint,
+        known: &[Listed],
+    ) -> Result<BTreeSet<Vendor>, String> {
         let own: BTreeSet<_> = known
             .iter()
             .flat_map(|it| resources_of(&it.device))
             .collect();
-        let plugins = checkpoint.resources().filter(|it| !own.contains(*it));
-        let sockets = std::fs::read_dir(self.registry_directory());
-        let drivers = sockets
+        let sockets = std::fs::read_dir(self.registry_directory())
             .into_iter()
             .flatten()
-            .flatten()
-            .filter_map(|socket| {
-                let name = socket.file_name().into_string().ok()?;
-                [Vendor::Nvidia, Vendor::Amd]
-                    .into_iter()
-                    .find(|it| name.starts_with(it.dra_driver()))
-            });
-        plugins.filter_map(vendor_of).chain(drivers).collect()
+            .flatten();
+        let sockets = Vec::from_iter(sockets.filter_map(|it| it.file_name().into_string().ok()));
+        let claims = std::fs::read_to_string(self.kubelet.root_dir.join("dra_manager_state"));
+        let (claims, directory) = (
+            claims.unwrap_or_default(),
+            self.own_directory().join("pod-only"),
+        );
+        let mut direct = BTreeSet::new();
+        for vendor in [Vendor::Nvidia, Vendor::Amd] {
+            let (driver, mark) = (vendor.dra_driver(), directory.join(vendor.name()));
+            let is_vendors = |resource: &str| vendor_of(resource) == Some(vendor);
+            let is_present = checkpoint
+                .resources()
+                .any(|it| is_vendors(it) && !own.contains(it))
+                || sockets.iter().any(|it| it.starts_with(driver))
+                || claims.contains(driver);
+            let written = match (is_present, mark.exists()) {
+                (true, false) => {
+                    std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&mark, ""))
+                }
+                (false, true) if own.iter().any(|it| is_vendors(it)) => std::fs::remove_file(&mark),
+                _ => Ok(()),
+            };
+            written.map_err(|error| format!("cannot write {}: {error}", mark.display()))?;
+            direct.extend(mark.exists().then_some(vendor));
+        }
+        Ok(direct)
     }
 
     /// Suspends [`Self::prompt_release`]. A kubelet that releases devices in the middle of an

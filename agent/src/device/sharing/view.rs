@@ -9,7 +9,7 @@ use mete_proto::kubelet::devices::resource_of;
 
 use super::Sharing;
 use super::records::{Record, Records};
-use crate::device::gpu::Hold;
+use crate::device::gpu::{Hold, without_replica};
 use crate::device::{Devices, Listed, RESOURCE, of_plugin};
 use crate::kubelet::podresources::ContainerDevices;
 
@@ -39,7 +39,7 @@ pub(super) fn is_listed(list: &[ContainerDevices], resource: &str, id: &DeviceId
     let entries = list.iter().filter(|it| it.resource_name == resource);
     entries
         .flat_map(|it| &it.device_ids)
-        .any(|it| it == kubelet_id(resource, id))
+        .any(|it| [it, without_replica(it)].contains(&kubelet_id(resource, id)))
 }
 
 pub(super) fn whole(device: &Device) -> DeviceShare {
@@ -84,7 +84,7 @@ impl Usage<'_> {
         let run = self
             .holds
             .iter()
-            .filter(|it| it.has(id))
+            .filter(|it| it.excludes(id))
             .find_map(|it| match it.pod.get() {
                 None => Some(format!("a mete task holds {id}")),
                 Some(pod) => pod
@@ -145,7 +145,7 @@ impl Devices {
         let conflicting = |id: &DeviceId| {
             records
                 .of_device(id)
-                .find(|it| !is_own(it))
+                .find(|it| !is_own(it) && (it.device.id == *id || hold.excludes(&it.device.id)))
                 .map(Record::describe)
         };
         let is_granted = |id: &DeviceId| hold.has(id) || live.iter().any(|it| it.has(id));

@@ -122,6 +122,16 @@ members {members:?}
         constraints.admit(site.map_or(&NONE, |site| &site.labels))
     }
 
+    /// Whether an agent has devices that only some claims may use.
+    pub(crate) fn has_pod_only_devices(&self, agent: AgentId) -> bool {
+        let mut devices = self
+            .sites
+            .get(&agent)
+            .into_iter()
+            .flat_map(|it| it.devices.keys());
+        devices.any(mete_model::DeviceId::is_pod_only)
+    }
+
     /// Resources of an agent without the devices that a claim's constraints rule out.
     pub(crate) fn suitable<'r>(
         &self,
@@ -129,14 +139,15 @@ members {members:?}
         agent: AgentId,
         resources: Cow<'r, Resources>,
     ) -> Cow<'r, Resources> {
-        if terms.constraints.devices.is_empty() {
+        if !terms.constraints.may_exclude(&resources) {
             return resources;
         }
         let site = self.sites.get(&agent);
         let is_admitted = |share: &DeviceShare| {
             let known = site.and_then(|site| site.devices.get(&share.id));
             let constraints = &terms.constraints;
-            constraints.admit_device(&share.class, known.unwrap_or(&NONE))
+            constraints.admit_id(&share.id)
+                && constraints.admit_device(&share.class, known.unwrap_or(&NONE))
         };
         if resources.devices.iter().all(is_admitted) {
             return resources;

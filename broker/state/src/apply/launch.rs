@@ -660,6 +660,9 @@ impl State {
         if self.level() < crate::GPU_LEVEL && run.spec.details.node_group.is_some() {
             Arc::make_mut(&mut run.spec).details.node_group = None;
         }
+        if self.level() < crate::KUBELET_GPUS_LEVEL && !run.spec.details.pod.gpus.is_empty() {
+            Arc::make_mut(&mut run.spec).details.pod.gpus.clear();
+        }
         run.spec = self.specs.share(&run.spec);
         let framework = self.frameworks.get(&run.framework);
         let roles = framework.map(|framework| &framework.settings.roles);

@@ -49,6 +49,12 @@ pub(crate) fn resize<'a>(
     if let Some((field, rule)) = size.fault(&run.resources, &GroupSize::of(group)) {
         return Err(Rejection::field(format!("size.{field}"), rule));
     }
+    if size.resources.devices != run.resources.devices {
+        masters::require_level(state, crate::KUBELET_GPUS_LEVEL, "changing a pod's GPUs")?;
+        if !state.is_pod(&run.spec) {
+            return reject(Code::Invalid, "only a kubelet's pod can change its devices");
+        }
+    }
     if run.phase != TaskPhase::Running {
         return reject(
             Code::NotReady,

@@ -13,7 +13,8 @@ pub use self::cost::PreemptionCost;
 pub use self::status::{ExecFailure, GpuUsage, StatusDetails};
 pub use self::steps::{StepRecord, StepState, Steps};
 pub use self::task::{
-    ClaimedDevice, DnsPolicy, Exec, NodeGroup, PodDetails, Redirect, TaskDetails, TaskFile, Trust,
+    ClaimedDevice, DnsPolicy, Exec, KubeletGpus, NodeGroup, PodDetails, Redirect, TaskDetails,
+    TaskFile, Trust,
 };
 pub use crate::extended::Extended;
 use crate::task::{Status, TaskSpec};

@@ -157,6 +157,26 @@ pub struct PodDetails {
     pub annotations: BTreeMap<String, String>,
     /// The devices that the scheduler allocated to its ResourceClaims.
     pub devices: BTreeMap<DeviceId, ClaimedDevice>,
+    /// In place of a pod, the GPUs that Kubernetes advertises on the node.
+    pub gpus: Vec<KubeletGpus>,
+}
+
+/// GPUs of one kind that Kubernetes advertises on a node. Its agent lists them while the run lasts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct KubeletGpus {
+    /// The extended resource or the DRA driver.
+    pub resource: String,
+    /// The product name; empty if unknown.
+    pub product: String,
+    /// How many there are.
+    pub count: u32,
+    /// The time slices of each; 0 means 1.
+    pub slices: u32,
+    /// Whether they count as `gpu`, so that quota holds for them.
+    pub is_enforced: bool,
+    /// Whether they keep the class of their resource, instead of that of their model.
+    pub keeps_class: bool,
 }
 
 impl PodDetails {

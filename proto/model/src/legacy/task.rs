@@ -132,6 +132,7 @@ pub fn pod(spec: &ExtendedSpec, labels: &Labels) -> PodDetails {
             .filter_map(annotation)
             .collect(),
         devices: spec.labels.iter().filter_map(claimed_device).collect(),
+        gpus: Vec::new(),
     }
 }
 
