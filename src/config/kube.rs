@@ -9,7 +9,7 @@ use mete_kubernetes::{Config, ExtenderTls, Interface, Mode, PlaceholderImage, ma
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
 use super::kinds::{
-    COUNT_U32, DIRECTORY, DURATION, KUBELET_LISTEN, Kind, KubeletListen, ROLE, TEXT,
+    COUNT_U32, DIRECTORY, DURATION, KUBELET_LISTEN, Kind, KubeletListen, ROLE, SWITCH, TEXT,
 };
 use super::{Daemon, common};
 use crate::values;
@@ -37,6 +37,30 @@ const SCHEDULER: Kind<String> = Kind {
     },
     show: Clone::clone,
 };
+
+const NODE_PATTERN: Kind<String> = Kind {
+    read: |text| match example_of(text).split('.').all(is_dns_label) {
+        true => Ok(text.to_owned()),
+        false => Err("expected a Node's name, or a prefix and *".to_owned()),
+    },
+    show: Clone::clone,
+};
+
+/// A name that a pattern matches.
+fn example_of(pattern: &str) -> String {
+    pattern
+        .strip_suffix('*')
+        .map_or(pattern.to_owned(), |prefix| format!("{prefix}a"))
+}
+
+/// Whether a key is `NAMESPACE/QUEUE`, with a queue that a label can name.
+fn is_queue(key: &str) -> bool {
+    key.split_once('/').is_some_and(|(namespace, queue)| {
+        is_dns_label(&example_of(namespace))
+            && namespace != manifests::SYSTEM_NAMESPACE
+            && mete_model::text::is_word(queue, 63)
+    })
+}
 
 fn is_dns_label(text: &str) -> bool {
     (1..=63).contains(&text.len())
@@ -81,6 +105,14 @@ pub struct Kube {
     pub role: String,
     /// Roles of namespaces that have one of their own.
     pub namespaces: BTreeMap<String, String>,
+    /// Roles by `NAMESPACE/QUEUE`.
+    pub queues: BTreeMap<String, String>,
+    /// Whether quota holds for the GPUs that Kubernetes gives out by itself.
+    pub gpu_quota: Option<bool>,
+    /// Whether Jobs wait and are preempted whole.
+    pub whole_jobs: Option<bool>,
+    /// The Nodes whose GPUs pods share with tasks.
+    pub share_gpus: Vec<String>,
     /// Bands of PriorityClasses.
     pub bands: BTreeMap<String, String>,
     /// Stay passive while another process with the same name is active.
@@ -132,6 +164,10 @@ impl Default for Kube {
             pin_guaranteed: true,
             role: "kubernetes".to_owned(),
             namespaces: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            gpu_quota: None,
+            whole_jobs: None,
+            share_gpus: Vec::new(),
             bands: BTreeMap::new(),
             standby: false,
             failover_timeout: Duration::from_secs(7 * 86_400),
@@ -159,7 +195,11 @@ impl Kube {
         let session = &mut config.session;
         session.name.clone_from(&self.name);
         session.failover_timeout = Some(self.failover_timeout);
-        let others: BTreeSet<&String> = self.namespaces.values().collect();
+        let others: BTreeSet<&String> = self
+            .namespaces
+            .values()
+            .chain(self.queues.values())
+            .collect();
         let others = others.into_iter().filter(|role| **role != self.role);
         session.roles.extend(others.cloned());
         config.mode = self.mode;
@@ -176,6 +216,9 @@ impl Kube {
         });
         config.pins_guaranteed = self.pin_guaranteed;
         config.namespaces.clone_from(&self.namespaces);
+        config.queues.clone_from(&self.queues);
+        config.shared_gpu_nodes.clone_from(&self.share_gpus);
+        (config.gpu_quota, config.whole_jobs) = (self.gpu_quota, self.whole_jobs);
         config.bands = self
             .bands
             .iter()
@@ -209,9 +252,7 @@ impl Kube {
         let mut faults = Vec::new();
         let shares = self.mode == Mode::Kubelet;
         for name in self.namespaces.keys() {
-            let example = name
-                .strip_suffix('*')
-                .map_or(name.clone(), |prefix| format!("{prefix}a"));
+            let example = example_of(name);
             // Virtual nodes have always ignored names that no namespace can have.
             if (shares || name.contains('*')) && !is_dns_label(&example) {
                 let why = format!(
@@ -222,6 +263,12 @@ impl Kube {
                 let why = format!("{name} cannot be mapped: mete's own pods would wait for mete");
                 faults.push(("framework.namespaces", why));
             }
+        }
+        for key in self.queues.keys().filter(|it| !is_queue(it)) {
+            faults.push((
+                "framework.queues",
+                format!("'{key}' is not NAMESPACE/QUEUE, such as team-a/urgent"),
+            ));
         }
         if shares && self.scheduler.as_deref() == Some("default-scheduler") {
             let why = "kubelet mode runs a second scheduler, which needs a name of its own";
@@ -242,6 +289,10 @@ impl Kube {
             ),
             ("placeholders.image", self.placeholder_image.is_some()),
             ("nodes.pin_guaranteed", !self.pin_guaranteed),
+            ("framework.queues", !self.queues.is_empty()),
+            ("framework.gpu_quota", self.gpu_quota.is_some()),
+            ("framework.whole_jobs", self.whole_jobs.is_some()),
+            ("nodes.share_gpus", !self.share_gpus.is_empty()),
             ("nodes.cordon_taints", !self.cordon_taints.is_empty()),
         ];
         let misplaced = for_kubelets.into_iter().filter(|it| it.1 && !shares);
@@ -361,6 +412,11 @@ fn framework() -> Vec<Setting> {
             |kube| &mut kube.namespaces,
         )
         .flag("namespace", "NAMESPACE=ROLE"),
+Setting::pairs("framework.queues", "Role of the workloads that select this queue of a namespace with a label", &["team-a/urgent=research/urgent"], |kube| &mut kube.queues).flag("queue", "NAMESPACE/QUEUE=ROLE"),
+Setting::maybe("framework.gpu_quota", "Enforce quota for the GPUs that Kubernetes gives out by itself; by default as before, and \
+             true for a new framework", SWITCH, "true", |kube| &mut kube.gpu_quota).flag("gpu-quota", "BOOL"),
+Setting::maybe("framework.whole_jobs", "Let Jobs wait and be preempted whole, and mirror no hard ResourceQuota; by default as \
+             before, and true for a new framework", SWITCH, "true", |kube| &mut kube.whole_jobs).flag("whole-jobs", "BOOL"),
         Setting::pairs(
             "framework.bands",
             "Band of a PriorityClass: spill, batch, production or system",
@@ -470,6 +526,8 @@ fn nodes() -> Vec<Setting> {
             |kube| &mut kube.cordon_taints,
         )
         .flag("cordon-taint", "KEY"),
+Setting::many("nodes.share_gpus", "Node on which the manifests point NVIDIA's device plugin at the agent; a name that ends \
+             in * is a prefix", NODE_PATTERN, &["gpu-*"], |kube| &mut kube.share_gpus).flag("share-gpus", "NODE"),
         Setting::switch(
             "nodes.pin_guaranteed",
             "Beside a kubelet with NRI, give exclusive cores to Guaranteed pods that request whole CPUs",

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use tokio::time::sleep_until;
 
 use crate::backend::{Backend, BindRequest};
-use crate::capacity::node_of_run;
-use crate::dra::{self, Chosen};
+use crate::capacity::{Chosen, node_of_run};
+use crate::dra;
 use crate::error::{Refusal, message};
 use crate::patch::patch_pod;
 use crate::pod::fields::{
@@ -254,13 +254,10 @@ async fn start_grant(
     let launch = backend.build_launch(pod, run, node).await?;
     let grant = Grant::new(shared.role_for(pod))?;
     let claim = demand::claim_of(backend, pod, &chosen.demand, node).await;
-    let spot = shared.capacity.lock().take_for(
-        claim.as_ref(),
-        run,
-        node,
-        &chosen.shape,
-        &chosen.devices,
-    )?;
+    let spot = shared
+        .capacity
+        .lock()
+        .take(claim.as_ref(), run, node, chosen)?;
     backend.on_reserved(uid_of(pod));
     send(shared, run, grant.launch_extended(spot, claim, launch));
     Ok(())

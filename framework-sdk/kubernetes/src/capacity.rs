@@ -17,6 +17,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::error::Refusal;
+use crate::pod::resource_of;
+use crate::units::{Sources, Unit};
 
 /// An older view cannot show which agents are alive.
 const MAX_AGE: Duration = Duration::from_secs(30);
@@ -31,6 +33,18 @@ pub(crate) struct NodeCapacity {
     pub(crate) available: Resources,
     /// The number of task slots on offer.
     pub(crate) offered: u32,
+}
+
+/// The resources to grant to a pod on a node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Chosen {
+    /// The resources that need no particular names.
+    pub(crate) shape: Shape,
+    pub(crate) sources: Sources,
+    /// The devices that the scheduler allocated.
+    pub(crate) devices: Vec<DeviceShare>,
+    /// Both together, as the broker's claim counts them.
+    pub(crate) demand: Shape,
 }
 
 /// Why a pod does not fit on a node.
@@ -98,6 +112,8 @@ pub(crate) struct Capacity {
     reserved: BTreeMap<RunId, Reserved>,
     generation: u64,
     fit_cache: FitCache,
+    /// Over all agents that are paired with a kubelet.
+    units: BTreeMap<String, Unit>,
 }
 
 impl Capacity {
@@ -106,7 +122,7 @@ impl Capacity {
         self.generation = self.generation.saturating_add(1);
     }
 
-    /// Applies the result of a refresh. Returns whether a node came or went.
+    /// Applies the result of a refresh. Returns whether a node came or went, or a unit changed.
     fn apply_view<'a>(
         &mut self,
         agents: impl IntoIterator<Item = &'a FreeAgent>,
@@ -151,7 +167,14 @@ impl Capacity {
                 self.fit_cache.forget(name);
             }
         }
-        before.len() != self.nodes.len() || before.keys().any(|it| !self.nodes.contains_key(it))
+        let paired = self
+            .nodes
+            .values()
+            .filter(|it| it.agent.labels.contains_key(NODE_LABEL));
+        let units = Unit::all(paired.flat_map(|it| &it.agent.devices));
+        std::mem::replace(&mut self.units, units) != self.units
+            || before.len() != self.nodes.len()
+            || before.keys().any(|it| !self.nodes.contains_key(it))
     }
 
     /// Adds offers, whose resources the master's view does not count as free.
@@ -233,10 +256,15 @@ impl Capacity {
         &self.nodes
     }
 
-    /// Whether any agent has a device of this class, in whatever state.
-    pub(crate) fn has_class(&self, class: &ClassPath) -> bool {
+    pub(crate) fn units(&self) -> &BTreeMap<String, Unit> {
+        &self.units
+    }
+
+    /// Whether any agent has a device for the extended resource of this class, in whatever state.
+    pub(crate) fn provides(&self, class: &ClassPath) -> bool {
         let mut all = self.nodes.values().flat_map(|it| &it.agent.devices);
-        all.any(|device| device.class.is_within(class))
+        self.units.contains_key(&resource_of(class))
+            || all.any(|device| device.class.is_within(class))
     }
 
     /// Fits a shape into a node's available resources.
@@ -304,28 +332,22 @@ impl Capacity {
         offered + 5_u32.saturating_sub(empty)
     }
 
-    /// Reserves exactly `devices`, plus resources for `shape`, until [`Capacity::granted`] or
-    /// [`Capacity::unreserve`].
+    /// Reserves exactly the chosen devices, plus resources for the chosen shape, until
+    /// [`Capacity::granted`] or [`Capacity::unreserve`]. It avoids the cores and devices that are offered
+    /// for other claims than `claim`, which may be earmarked.
     pub(crate) fn take(
-        &mut self,
-        run: &RunId,
-        node: &str,
-        shape: &Shape,
-        devices: &[DeviceShare],
-    ) -> Result<Spot, Obstacle> {
-        self.take_for(None, run, node, shape, devices)
-    }
-
-    /// As [`Capacity::take`]. It avoids the cores and devices that are offered for other claims,
-    /// which may be earmarked.
-    pub(crate) fn take_for(
         &mut self,
         claim: Option<&ClaimId>,
         run: &RunId,
         node: &str,
-        shape: &Shape,
-        devices: &[DeviceShare],
+        chosen: &Chosen,
     ) -> Result<Spot, Obstacle> {
+        let Chosen {
+            shape,
+            devices,
+            sources,
+            ..
+        } = chosen;
         let has_names = shape.cores > 0 || !shape.devices.is_empty();
         let others = claim
             .filter(|_| has_names)
@@ -335,7 +357,7 @@ impl Capacity {
         let node_capacity = self.nodes.get_mut(node).ok_or(Obstacle::Unavailable)?;
         let named = Resources {
             counters: node_capacity.available.counters.of(devices),
-            devices: devices.to_vec(),
+            devices: devices.clone(),
             ..Resources::default()
         };
         let mut rest = node_capacity.available.clone();
@@ -343,6 +365,7 @@ impl Capacity {
         // A device can briefly be listed twice, by the view and by an offer.
         rest.devices
             .retain(|it| devices.iter().all(|named| named.id != it.id));
+        sources.narrow(&mut rest, &node_capacity.agent.devices);
         let topology = node_capacity.agent.topology.as_deref();
         let preferred = others.and_then(|others| {
             let mut own = rest.clone();
@@ -436,7 +459,7 @@ impl CapacityView {
         self.capacity.lock()
     }
 
-    /// Applies the master's view. Returns whether a node came or went.
+    /// Applies the master's view. Returns whether pods' requests must be computed again.
     pub(crate) fn update(
         &self,
         view: &FreeView,
@@ -503,7 +526,11 @@ mod tests {
 
         assert!(fits(&mut capacity, &small) && !fits(&mut capacity, &large));
         assert!(fits(&mut capacity, &small));
-        capacity.take(&run, "a", &small, &[]).expect("room");
+        let chosen = Chosen {
+            shape: small.clone(),
+            ..Chosen::default()
+        };
+        capacity.take(None, &run, "a", &chosen).expect("room");
         assert!(!fits(&mut capacity, &small), "another pod has it");
         capacity.unreserve(&run);
         assert!(fits(&mut capacity, &small));

@@ -1,6 +1,6 @@
 //! The framework's settings, and the API server client that they describe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -69,6 +69,15 @@ pub struct Config {
     pub cordon_taints: Vec<String>,
     /// Roles of namespaces. A key that ends in `*` matches by prefix.
     pub namespaces: BTreeMap<String, String>,
+    /// Roles by `NAMESPACE/QUEUE`, which a workload selects with a label. The namespace may end in `*`.
+    pub queues: BTreeMap<String, String>,
+    /// Whether quota holds for the GPUs that Kubernetes gives out by itself. `None` keeps what the
+    /// framework had before, and means `true` for a new one.
+    pub gpu_quota: Option<bool>,
+    /// Whether Jobs wait and are preempted whole, and no ResourceQuota refuses their pods. `None` as above.
+    pub whole_jobs: Option<bool>,
+    /// The Nodes whose GPU plugin the admission policy points at the agent. A name may end in `*`.
+    pub shared_gpu_nodes: Vec<String>,
     /// Bands of PriorityClasses; pods of all others are ordinary work.
     pub bands: BTreeMap<String, Band>,
     /// The kubeconfig file. The default is `KUBECONFIG`, then the user's file, then the in-cluster
@@ -109,6 +118,10 @@ impl Config {
             cordon_grace: Duration::from_secs(60),
             sidecar: false,
             namespaces: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            gpu_quota: None,
+            whole_jobs: None,
+            shared_gpu_nodes: Vec::new(),
             bands: BTreeMap::new(),
             kubeconfig: None,
             context: None,
@@ -142,13 +155,42 @@ impl Config {
     /// The role that a namespace is mapped to, by its name or else by the longest pattern.
     #[must_use]
     pub fn mapped_role(&self, namespace: &str) -> Option<&str> {
-        let matching = self.namespaces.iter().filter(|(key, _)| {
-            let prefix = key.strip_suffix('*');
-            prefix.is_some_and(|prefix| namespace.starts_with(prefix))
-                && !Self::SYSTEM_NAMESPACES.contains(&namespace)
-        });
-        let longest = || Some(matching.max_by_key(|(key, _)| key.len())?.1);
-        Some(self.namespaces.get(namespace).or_else(longest)?)
+        let all = self.namespaces.iter().map(|(key, role)| (&**key, &**role));
+        best_match(namespace, all)
+    }
+
+    /// The role of a namespace's queue.
+    pub(crate) fn queue_role(&self, namespace: &str, queue: &str) -> Option<&str> {
+        let named = self.all_queues().filter(|it| it.1 == queue);
+        best_match(namespace, named.map(|(key, _, role)| (key, role)))
+    }
+
+    /// The names of a namespace's queues.
+    pub(crate) fn queues_of(&self, namespace: &str) -> BTreeSet<&str> {
+        let own = self
+            .all_queues()
+            .filter(|it| matches_namespace(it.0, namespace));
+        own.map(|it| it.1).collect()
+    }
+
+    /// Each queue's namespace or pattern, name and role.
+    pub(crate) fn all_queues(&self) -> impl Iterator<Item = (&str, &str, &str)> {
+        self.queues.iter().filter_map(|(key, role)| {
+            let (namespace, name) = key.split_once('/')?;
+            Some((namespace, name, &**role))
+        })
+    }
+
+    pub(crate) fn enforces_gpus(&self) -> bool {
+        self.gpu_quota == Some(true)
+    }
+
+    pub(crate) fn keeps_jobs_whole(&self) -> bool {
+        self.whole_jobs == Some(true)
+    }
+
+    pub(crate) fn shares_gpus_of(&self, node: &str) -> bool {
+        self.shared_gpu_nodes.iter().any(|it| matches(it, node))
     }
 
     /// Creates the API server client.
@@ -215,6 +257,31 @@ impl Config {
             address,
         ))
     }
+}
+
+/// Whether a name equals a pattern, or starts with what precedes its `*`.
+fn matches(pattern: &str, name: &str) -> bool {
+    pattern
+        .strip_suffix('*')
+        .map_or(pattern == name, |prefix| name.starts_with(prefix))
+}
+
+fn matches_namespace(pattern: &str, namespace: &str) -> bool {
+    pattern == namespace
+        || matches(pattern, namespace) && !Config::SYSTEM_NAMESPACES.contains(&namespace)
+}
+
+/// The role under a namespace's own name, or else under the longest pattern.
+fn best_match<'a>(
+    namespace: &str,
+    roles: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Option<&'a str> {
+    let matching = roles.filter(|(key, _)| matches_namespace(key, namespace));
+    Some(
+        matching
+            .max_by_key(|(key, _)| (*key == namespace, key.len()))?
+            .1,
+    )
 }
 
 fn credentials_error(error: impl ToString) -> Error {

@@ -15,7 +15,7 @@ use mete_sdk::model::ClaimId;
 use mete_sdk::{Claim, Result, Shape};
 
 use crate::backend::Backend;
-use crate::dra::{bridged, demand_of, has_claims};
+use crate::dra::{bridged, demand_of, has_claims, sources_of};
 use crate::placement::{self, Cluster, Pace, Rules, constraints};
 use crate::pod::fields::{is_finished, volume_claims};
 use crate::pod::resource_of;
@@ -249,6 +249,8 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
         .priority(priority)
         .label("namespace", namespace)
         .only_where(shared.policy.agent_label());
+    let sources = sources_of(shared, pod);
+    claim = sources.constrain(claim);
     for taint in rules.tolerated_agent_taints() {
         claim = claim.tolerate(taint);
     }
@@ -259,6 +261,7 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
     let mut key = key.unwrap_or_default();
     // Volumes narrow a pod's nodes in ways that the rules do not show.
     key.extend(volume_claims(pod).flat_map(|name| [" ", name]));
+    key.extend(sources.names.iter().flat_map(|name| [" ", name]));
     let id = format!("{CLAIM_PREFIX}{namespace}-{:016x}", hash(&key));
     Request { id, claim, rules }
 }

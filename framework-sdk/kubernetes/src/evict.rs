@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{DeleteParams, EvictParams};
+use kube::api::{DeleteParams, EvictParams, PostParams};
 use mete_sdk::{Cause, Reclaim, RunId, TicketId};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
+use crate::config::Mode;
 use crate::pod::fields::{name_of, namespace_and_name};
 use crate::shared::Shared;
-use crate::util::delete_params;
+use crate::util::{delete_params, ignore_stale};
+use crate::workload::Preemption;
 
 /// Retry interval while a disruption budget blocks an eviction.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,13 +43,22 @@ impl Evictions {
             }
             !task.is_finished()
         });
-        for run in notice.runs {
+        // A drain also names released runs, whose pods may run on another node by now.
+        let is_current = |run: &RunId| {
+            !shared.runs.is_released(run)
+                && shared
+                    .newest_run(run.task.as_str())
+                    .is_none_or(|it| it.attempt <= run.attempt)
+        };
+        let runs = Vec::from_iter(notice.runs.into_iter().filter(is_current));
+        let pods = runs
+            .iter()
+            .filter_map(|run| shared.pods.get(run.task.as_str()));
+        let mut preemptions =
+            Preemption::of(shared, pods.filter(|_| shared.config.mode == Mode::Kubelet));
+        for run in runs {
             let (shared, uid) = (Arc::clone(shared), run.task.to_string());
-            // A drain also names released runs, whose pods may run on another node by now.
-            let newest = shared.newest_run(&uid);
-            if shared.runs.is_released(&run) || newest.is_some_and(|it| it.attempt > run.attempt) {
-                continue;
-            }
+            let preemption = preemptions.remove(&uid);
             // The Eviction API writes its own message, so an event names the ticket and the rule.
             if let Some(pod) = shared.pods.get(&uid) {
                 let text = format!("preempted by {}", notice.because);
@@ -60,7 +71,7 @@ impl Evictions {
                 // A late eviction would delete the pod whose status records the preemption.
                 let _elapsed = timeout_at(
                     notice.deadline,
-                    keep_evicting(&shared, &uid, notice.deadline),
+                    keep_evicting(&shared, &uid, preemption, notice.deadline),
                 )
                 .await;
             });
@@ -69,17 +80,56 @@ impl Evictions {
     }
 }
 
-async fn keep_evicting(shared: &Shared, uid: &str, deadline: Instant) {
+async fn keep_evicting(
+    shared: &Arc<Shared>,
+    uid: &str,
+    preemption: Option<Arc<Preemption>>,
+    deadline: Instant,
+) {
     let deadline = shared.policy.shortens_grace_period().then_some(deadline);
     loop {
         // The pod may not be in the cache yet.
         if let Some(pod) = shared.pods.get(uid)
-            && (!shared.policy.is_evictable(&pod) || evict(shared, &pod, deadline).await)
+            && (!shared.policy.is_evictable(&pod)
+                || preempt(shared, &pod, preemption.clone(), deadline).await)
         {
             return;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Evicts a pod at no cost to its workload. Returns `false` if that must be retried.
+async fn preempt(
+    shared: &Arc<Shared>,
+    pod: &Arc<Pod>,
+    preemption: Option<Arc<Preemption>>,
+    deadline: Option<Instant>,
+) -> bool {
+    let Some(preemption) = preemption.filter(|it| it.affects(pod)) else {
+        return evict(shared, pod, deadline, false).await;
+    };
+    if !evict(shared, pod, deadline, true).await {
+        return false;
+    }
+    // From here on the pod must go, even if the ticket changes or a budget has just run out.
+    let (shared, pod) = (Arc::clone(shared), Arc::clone(pod));
+    let steps = mete_client::spawn(async move {
+        preemption.before(&shared, &pod).await;
+        let (namespace, name) = namespace_and_name(&pod);
+        let options = delete_within(&pod, seconds_left(deadline));
+        let is_deleted = evict(&shared, &pod, deadline, false).await
+            || ignore_stale(shared.pods_in(namespace).delete(name, &options).await).is_ok();
+        preemption.after(&shared, &pod).await;
+        is_deleted
+    });
+    steps.await.unwrap_or(false)
+}
+
+/// The longest grace period with which a pod is gone by the deadline.
+fn seconds_left(deadline: Option<Instant>) -> Option<u32> {
+    let left = deadline?.saturating_duration_since(Instant::now() + KUBELET_DELAY);
+    u32::try_from(left.as_secs()).ok()
 }
 
 /// Options that delete exactly this pod, and shorten its grace period if that is longer.
@@ -98,14 +148,18 @@ pub(crate) fn delete_within(pod: &Pod, max_seconds: Option<u32>) -> DeleteParams
 }
 
 /// Evicts a pod so that it is gone by the deadline. Returns `false` if that must be retried.
-async fn evict(shared: &Shared, pod: &Pod, deadline: Option<Instant>) -> bool {
-    let left = deadline.map(|at| at.saturating_duration_since(Instant::now() + KUBELET_DELAY));
-    let max_seconds = left.and_then(|left| u32::try_from(left.as_secs()).ok());
+async fn evict(shared: &Shared, pod: &Pod, deadline: Option<Instant>, dry_run: bool) -> bool {
     let (namespace, name) = namespace_and_name(pod);
     let pods = shared.pods_in(namespace);
     let params = EvictParams {
-        delete_options: Some(delete_within(pod, max_seconds)),
-        ..EvictParams::default()
+        delete_options: Some(DeleteParams {
+            dry_run,
+            ..delete_within(pod, seconds_left(deadline))
+        }),
+        post_options: PostParams {
+            dry_run,
+            ..PostParams::default()
+        },
     };
     match pods.evict(name, &params).await {
         Ok(_) => true,

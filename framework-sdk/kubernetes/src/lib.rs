@@ -16,7 +16,10 @@
 //! | `evict`, `reclaimed`, `dra` | Preemption; the controllers of its victims; Dynamic Resource Allocation |
 //! | `disruption`, `costs` | What preempting a pod costs; keeps the masters informed of it |
 //! | `pod_group` | Finds a pod's gang and its minimum size |
-//! | `quota` | Mirrors a role's quota as a ResourceQuota |
+//! | `workload` | A pod's Job or similar owner: its queue, its size, and suspending it |
+//! | `units` | Translates Kubernetes' resources into the ledger's devices |
+//! | `roles`, `quota` | The roles' numbers; mirrors them as ResourceQuotas |
+//! | `remembered` | The settings whose default depends on the installation's age |
 //! | `standby`, [`sidecar`] | Leader election among framework processes |
 //! | [`webhook`] | Sets the scheduler of new pods where no admission policy can |
 //! | [`pod`] | Translates pods to tasks, and task statuses to pod statuses |
@@ -56,15 +59,19 @@ mod quota;
 mod reclaimed;
 mod refit;
 mod reflect;
+mod remembered;
+mod roles;
 mod run;
 mod shared;
 pub mod sidecar;
 mod standby;
+mod units;
 mod util;
 mod virtual_node;
 pub mod webhook;
 pub mod why;
 mod work_queue;
+mod workload;
 
 pub use config::{Config, Mode, PlaceholderImage};
 pub use endpoint::Interface;

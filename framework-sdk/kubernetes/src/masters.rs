@@ -3,7 +3,7 @@
 use mete_client::admin::{self, Cluster};
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::object::Object as Row;
-use mete_proto::admin::v1::{Filter, Kind};
+use mete_proto::admin::v1::{Filter, Framework, Kind};
 use mete_proto::explain::v1::explain_service_client::ExplainServiceClient;
 use mete_sdk::Connection;
 use tonic::transport::Channel;
@@ -26,11 +26,19 @@ pub(crate) async fn is_connected(
     cluster: &Cluster,
     name: &str,
 ) -> Result<Option<bool>, admin::Error> {
+    let found = framework(cluster, name).await?;
+    Ok(found.map(|it| it.connected.unwrap_or(it.state == "connected")))
+}
+
+/// A framework's record, unless it was torn down.
+pub(crate) async fn framework(
+    cluster: &Cluster,
+    name: &str,
+) -> Result<Option<Framework>, admin::Error> {
     let frameworks = rows(cluster, Kind::Framework, Filter::default()).await?;
     Ok(frameworks.into_iter().find_map(|row| {
         let Row::Framework(it) = row else { return None };
-        (it.name == name && it.state != "torn_down")
-            .then(|| it.connected.unwrap_or(it.state == "connected"))
+        (it.name == name && it.state != "torn_down").then_some(it)
     }))
 }
 

@@ -14,6 +14,7 @@ use crate::error::Refusal;
 use crate::pod::annotation;
 use crate::pod::fields::{is_finished, is_waiting, namespace_and_name, node_of};
 use crate::util::hash;
+use crate::workload::{self, Kind};
 
 const NAME: &str = "mete/gang";
 const SIZE: &str = "mete/gang-size";
@@ -51,6 +52,8 @@ enum Source {
     Kueue,
     /// Volcano's PodGroup.
     Volcano,
+    /// The Job or similar object that owns the pods.
+    Workload,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,6 +100,7 @@ impl Group {
             (Source::Coscheduling, named(COSCHEDULING)),
             (Source::Kueue, kueue_group(pod)),
             (Source::Volcano, VOLCANO.into_iter().find_map(named)),
+            (Source::Workload, annotation(pod, workload::GANG)),
         ];
         let (source, name) = sources
             .into_iter()
@@ -106,6 +110,27 @@ impl Group {
             name: name.to_owned(),
             source,
         })
+    }
+
+    /// Whether it follows from the pods' owner, and no user has declared it.
+    pub(crate) fn is_implied(&self) -> bool {
+        self.source == Source::Workload
+    }
+
+    async fn min_of_workload(&self, client: &Client) -> Result<usize, Refusal> {
+        let named = self
+            .name
+            .split_once('/')
+            .and_then(|(kind, name)| Some((Kind::named(kind)?, name)));
+        let Some((kind, name)) = named else {
+            return Ok(1);
+        };
+        let found = kind.api(client, &self.namespace).get_opt(name).await;
+        let found =
+            found.map_err(|error| self.refusal(Code::Busy, format!("cannot be read: {error}")))?;
+        let size = found.and_then(|it| kind.size(&it)).unwrap_or(Ok(1));
+        let size = size.map_err(|why| self.refusal(Code::Invalid, format!("is invalid: {why}")))?;
+        Ok(usize::try_from(size).unwrap_or(MAX_SIZE).min(MAX_SIZE))
     }
 
     /// The start of the names of its claims.
@@ -237,11 +262,19 @@ impl Minimums {
         }
         let (api, versions): (_, &[&str]) = match group.source {
             Source::Labels | Source::Kueue => return group.min_of_labels(pending),
+            Source::Workload => {
+                let min = group.min_of_workload(client).await;
+                return self.keep(group, min);
+            }
             Source::Native => ("scheduling.k8s.io", &["v1beta1", "v1alpha3", "v1alpha2"]),
             Source::Coscheduling => ("scheduling.x-k8s.io", &["v1alpha1"]),
             Source::Volcano => ("scheduling.volcano.sh", &["v1beta1"]),
         };
         let min = group.fetch_min(client, api, versions).await;
+        self.keep(group, min)
+    }
+
+    fn keep(&mut self, group: &Group, min: Result<usize, Refusal>) -> Result<usize, Refusal> {
         self.0.insert(group.clone(), (Instant::now(), min.clone()));
         min
     }
@@ -249,7 +282,7 @@ impl Minimums {
 
 /// How many members count towards the minimum already. One that succeeded counts for the later pods
 /// of its owner, such as a Job's last completions, but not for a new gang of the same name. In a
-/// Kueue group, whose pods often have no owner, it always counts.
+/// Kueue group, whose pods often have no owner, it always counts. A workload's minimum leaves it out.
 pub(crate) fn started(members: &[Arc<Pod>]) -> usize {
     let pending = members.iter().filter(|pod| is_waiting(pod));
     let owners: Vec<_> = pending
@@ -259,6 +292,7 @@ pub(crate) fn started(members: &[Arc<Pod>]) -> usize {
     let has_succeeded = |pod: &Pod| {
         let mut own = pod.owner_references().iter();
         pod.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Succeeded")
+            && Group::of(pod).is_none_or(|it| !it.is_implied())
             && (kueue_group(pod).is_some() || own.any(|it| owners.contains(&&it.uid)))
     };
     let bound = members

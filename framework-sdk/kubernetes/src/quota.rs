@@ -1,7 +1,9 @@
-//! Mirrors the quota of each namespace's role as a ResourceQuota. `hard` is the role's limit, and
-//! annotations show its guarantee, target and usage.
+//! Follows the roles, and mirrors the quota of each namespace's role as a ResourceQuota. Annotations
+//! show its guarantee, target and usage.
 //!
-//! `hard` is not the target, because pods beyond the target must be admitted to count as demand.
+//! A ResourceQuota counts pending pods, so a hard limit would refuse those that should wait. With whole
+//! Jobs it has none, and an admission policy refuses by an annotation the pods that bypass mete. Otherwise
+//! `hard` is the role's limit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,16 +15,21 @@ use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::{Role, RoleNumbers, WatchRolesRequest};
 use mete_sdk::Connection;
 use mete_sdk::model::ClassPath;
+use mete_sdk::model::quota::Kind;
 use serde_json::{Map, Value, json};
 
+use crate::config::Mode;
 use crate::pod::resource_of;
 use crate::shared::Shared;
+use crate::units::Unit;
 use crate::util::{MANAGER, PREFIX, delete_params, ignore_stale};
 
 const NAME: &str = "mete";
 
 /// Annotation: the framework that maintains the quota.
 const FRAMEWORK: &str = "mete/framework";
+/// Annotation: what the role's limits leave, as `RESOURCE=AMOUNT,…`.
+pub(crate) const LEFT: &str = "mete/left";
 
 /// Interval between two syncs.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,35 +38,56 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between full rewrites, which repair edits and deletions.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maintains the quotas of all namespaces that are mapped by name.
+/// Runs forever.
 pub(crate) async fn run(shared: &Shared) {
-    if let Err(error) = remove_unmapped(shared).await {
-        // The permissions of virtual nodes do not include this.
-        tracing::debug!(%error, "cannot remove the ResourceQuotas of unmapped namespaces");
-    }
-    if mapped_namespaces(shared).next().is_none() {
+    shared.until_ready().await;
+    if shared.config.mode == Mode::Virtual && mapped_namespaces(shared).is_empty() {
+        remove_unmapped(shared).await;
         return std::future::pending().await;
     }
     loop {
+        remove_unmapped(shared).await;
         if let Err(why) = follow(shared).await {
-            tracing::warn!(why, "cannot watch roles to update ResourceQuotas; retrying");
+            tracing::warn!(why, "cannot watch the roles; retrying");
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// The namespaces that are mapped by name, with their roles.
-fn mapped_namespaces(shared: &Shared) -> impl Iterator<Item = (&String, &String)> {
-    shared
-        .config
+/// The roles of the namespaces that get a ResourceQuota: those that are mapped by name and, with whole
+/// Jobs, all that have a limit.
+fn mapped_namespaces(shared: &Shared) -> BTreeMap<String, &str> {
+    let config = &shared.config;
+    let existing = shared
+        .watched
+        .get()
+        .filter(|_| config.keeps_jobs_whole())
+        .map(|it| it.namespaces());
+    let existing = existing.unwrap_or_default().into_keys();
+    let mut all = BTreeMap::from_iter(
+        existing
+            .filter_map(|it| Some((config.mapped_role(&it)?, it)))
+            .map(|(role, it)| (it, role)),
+    );
+    all.retain(|_, role| !shared.roles.headroom(role).is_empty());
+    let named = config
         .namespaces
         .iter()
-        .filter(|(name, _)| !name.ends_with('*'))
+        .filter(|(name, _)| !name.ends_with('*'));
+    all.extend(named.map(|(name, role)| (name.clone(), &**role)));
+    all
 }
 
-/// Deletes the quotas that were written for namespaces that are no longer mapped.
-async fn remove_unmapped(shared: &Shared) -> kube::Result<()> {
-    shared.until_ready().await;
+async fn remove_unmapped(shared: &Shared) {
+    if let Err(error) = try_remove_unmapped(shared).await {
+        // The permissions of virtual nodes do not include this.
+        tracing::debug!(%error, "cannot remove the ResourceQuotas of unmapped namespaces");
+    }
+}
+
+/// Deletes the quotas that were written for namespaces that get none any more.
+async fn try_remove_unmapped(shared: &Shared) -> kube::Result<()> {
+    let mapped = mapped_namespaces(shared);
     let ours = ListParams::default().fields(&format!("metadata.name={NAME}"));
     for quota in Api::<ResourceQuota>::all(shared.client.clone())
         .list(&ours)
@@ -67,9 +95,7 @@ async fn remove_unmapped(shared: &Shared) -> kube::Result<()> {
     {
         let namespace = quota.namespace().unwrap_or_default();
         let writer = quota.annotations().get(FRAMEWORK);
-        if writer == Some(&shared.config.session.name)
-            && !shared.config.namespaces.contains_key(&namespace)
-        {
+        if writer == Some(&shared.config.session.name) && !mapped.contains_key(&namespace) {
             let quotas: Api<ResourceQuota> = Api::namespaced(shared.client.clone(), &namespace);
             ignore_stale(quotas.delete(NAME, &delete_params(quota.uid())).await)?;
         }
@@ -86,8 +112,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     let mut masters = AdminServiceClient::new(channel.map_err(|error| error.to_string())?);
     let stream = masters.watch_roles(WatchRolesRequest::default()).await;
     let mut stream = stream.map_err(|status| status.to_string())?.into_inner();
-    let mut roles: BTreeMap<String, Role> = BTreeMap::new();
-    let mut written: BTreeMap<&str, Value> = BTreeMap::new();
+    let mut written: BTreeMap<String, Value> = BTreeMap::new();
     let mut revision = 0;
     let mut sync = tokio::time::interval(SYNC_INTERVAL);
     let mut resync = tokio::time::interval(RESYNC_INTERVAL);
@@ -97,22 +122,60 @@ async fn follow(shared: &Shared) -> Result<(), String> {
                 let update = update.map_err(|status| status.to_string())?;
                 let update = update.ok_or("the master closed the role watch")?;
                 revision = update.targets_revision;
-                roles.extend(update.put.into_iter().map(|role| (role.path.clone(), role)));
-                update.removed.iter().for_each(|path| drop(roles.remove(path)));
+                shared.roles.update(update.put, &update.removed);
             }
-            _ = resync.tick() => written.clear(),
-            _ = sync.tick() => {
-                for (namespace, path) in mapped_namespaces(shared) {
-                    let Some(quota) = roles.get(path).map(quota) else { continue };
-                    if written.get(namespace.as_str()) != Some(&quota)
-                        && write(shared, namespace, quota.clone(), revision).await
-                    {
-                        written.insert(namespace, quota);
-                    }
-                }
-            }
+            _ = resync.tick() => written.values_mut().for_each(|it| *it = Value::Null),
+            _ = sync.tick() => write_changes(shared, &mut written, revision).await,
         }
     }
+}
+
+/// `written` has the last object of each namespace.
+async fn write_changes(shared: &Shared, written: &mut BTreeMap<String, Value>, revision: u64) {
+    let mapped = mapped_namespaces(shared);
+    if written
+        .extract_if(.., |it, _| !mapped.contains_key(it))
+        .count()
+        > 0
+    {
+        remove_unmapped(shared).await;
+    }
+    for (namespace, path) in mapped {
+        let Some(mut quota) = shared.roles.get(path).map(|it| shared.owned(quota(&it))) else {
+            continue;
+        };
+        if shared.config.keeps_jobs_whole() {
+            quota["spec"] = json!({});
+            let headroom = shared.roles.headroom(path);
+            quota["metadata"]["annotations"][LEFT] =
+                left(&headroom, shared.capacity.lock().units()).into();
+        }
+        if written.get(&namespace) != Some(&quota)
+            && write(shared, &namespace, quota.clone(), revision).await
+        {
+            written.insert(namespace, quota);
+        }
+    }
+}
+
+/// How much of each limited resource a pod may still request.
+fn left(headroom: &BTreeMap<Kind, i128>, units: &BTreeMap<String, Unit>) -> String {
+    let mut all = Vec::new();
+    for (kind, left) in headroom {
+        let left = u64::try_from(*left).unwrap_or(0);
+        // A unit knows of time slices, which its class does not.
+        all.extend(amount(&kind.to_string(), left).filter(|it| !units.contains_key(&it.0)));
+        let is_limited =
+            |unit: &Unit| matches!(kind, Kind::Device(class) if unit.class.is_within(class));
+        let limited = units.iter().filter(|(_, unit)| is_limited(unit));
+        for (resource, unit) in limited {
+            all.push((
+                resource.clone(),
+                (left / u64::from(unit.milli())).to_string(),
+            ));
+        }
+    }
+    Vec::from_iter(all.iter().map(|(name, amount)| format!("{name}={amount}"))).join(",")
 }
 
 /// Returns whether the write succeeded.

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 /// A controller is forgotten after this long without a victim or a waiting pod.
 const MAX_IDLE: Duration = Duration::from_secs(600);
 
-/// By a controller's UID, when it last had either.
+/// By a controller's UID, when it last had either. The victims are also there.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaimed(Mutex<HashMap<String, Instant>>);
 
@@ -29,6 +29,12 @@ impl Reclaimed {
         let mut controllers = self.0.lock();
         controllers.retain(|_, at| at.elapsed() < MAX_IDLE);
         controllers.extend(controller_of(pod).map(|uid| (uid.clone(), Instant::now())));
+        controllers.extend(pod.uid().map(|uid| (uid, Instant::now())));
+    }
+
+    pub(crate) fn is_victim(&self, pod: &Pod) -> bool {
+        pod.uid()
+            .is_some_and(|uid| self.0.lock().contains_key(&uid))
     }
 
     /// Whether a waiting pod's controller has lost a pod. That stays so while the pod is asked about.

@@ -69,8 +69,16 @@ async fn run_until(
             .labels
             .insert(label.to_owned(), value.to_owned());
     }
+    let mut stop = std::pin::pin!(stop);
     let (backend, events) = match config.mode {
-        Mode::Kubelet => kubelet::open(config, client)?,
+        Mode::Kubelet => {
+            let _starting = readiness(|| Err("waiting for the masters".to_owned()));
+            tokio::select! {
+                () = &mut stop => return Ok(()),
+                () = Box::pin(crate::remembered::settle(&mut config)) => {}
+            }
+            kubelet::open(config, client)?
+        }
         Mode::Virtual => virtual_node::open(config, client, api_server)?,
     };
     let shared = backend.shared();
@@ -89,6 +97,7 @@ async fn run_until(
         Err(mete_sdk::Error::Closed.into())
     });
     tasks.spawn(extender::serve(Arc::clone(&backend), listener));
+    let workload_client = watch_client.clone();
     let result = tokio::select! {
         () = stop => Ok(()),
         result = handle_events(&*backend, events) => result,
@@ -99,6 +108,7 @@ async fn run_until(
         Some(result) = tasks.join_next() => result.unwrap_or(Err(mete_sdk::Error::Closed.into())),
         () = Box::pin(quota::run(shared)) => Ok(()),
         () = Box::pin(costs::run(shared)) => Ok(()),
+        () = Box::pin(crate::workload::resume(shared, workload_client)) => Ok(()),
         () = Box::pin(crate::ownership::run(shared)) => Ok(()),
         () = Arc::clone(&backend).run() => Ok(()),
         result = startup => result,
@@ -181,7 +191,7 @@ async fn refresh_capacity(backend: &dyn Backend) {
                     .capacity
                     .update(&view, |agent| backend.node_name(agent))
                 {
-                    shared.requests.notify();
+                    shared.requests.invalidate();
                 }
                 shared.nodes.notify();
             }

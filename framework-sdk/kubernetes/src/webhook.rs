@@ -1,5 +1,5 @@
-//! The admission webhook that gives new pods mete's scheduler, for clusters that have no
-//! MutatingAdmissionPolicy. Its configuration selects the pods, so it changes every pod that it is sent.
+//! The admission webhook that stands in for the mutating policies, in clusters that have none. Its
+//! configuration selects the objects, so it changes every one that it is sent.
 //!
 //! Both replicas serve it. They share a self-signed certificate in a Secret, and enter it in the
 //! configuration, so the manifests contain no key.
@@ -37,6 +37,11 @@ pub use crate::manifests::WEBHOOK_PORT as PORT;
 use crate::manifests::{NAME, SYSTEM_NAMESPACE, WEBHOOK_SECRET};
 use crate::util::ACCEPT_BACKOFF;
 
+pub(crate) const JOBS_PATH: &str = "/jobs";
+pub(crate) const GPUS_PATH: &str = "/gpus";
+/// Where device plugins register with the kubelet, and with the agent.
+pub(crate) const KUBELET_PLUGINS: &str = "/var/lib/kubelet/device-plugins";
+pub(crate) const AGENT_PLUGINS: &str = "/var/lib/kubelet/mete/device-plugins";
 const CERTIFICATE: &str = "tls.crt";
 const KEY: &str = "tls.key";
 
@@ -54,7 +59,9 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 pub async fn serve(client: &Client, config: &Config, listener: TcpListener) -> Infallible {
     let (sender, acceptors) = watch::channel(None);
     let routes = Router::new()
-        .route("/", post(review))
+        .route("/", post(review_pod))
+        .route(JOBS_PATH, post(review_job))
+        .route(GPUS_PATH, post(review_plugin))
         .with_state(config.scheduler_name().to_owned());
     let sync = async {
         loop {
@@ -103,9 +110,41 @@ async fn connection(
     connection.await.ok()
 }
 
-/// Answers an `AdmissionReview`.
-async fn review(State(scheduler): State<String>, Json(review): Json<Value>) -> Json<Value> {
-    let patch = json!([{ "op": "add", "path": "/spec/schedulerName", "value": scheduler }]);
+async fn review_pod(State(scheduler): State<String>, Json(review): Json<Value>) -> Json<Value> {
+    answer(
+        &review,
+        Some(("/spec/schedulerName".to_owned(), scheduler.into())),
+    )
+}
+
+async fn review_job(State(scheduler): State<String>, Json(review): Json<Value>) -> Json<Value> {
+    answer(
+        &review,
+        Some((
+            "/spec/template/spec/schedulerName".to_owned(),
+            scheduler.into(),
+        )),
+    )
+}
+
+async fn review_plugin(Json(review): Json<Value>) -> Json<Value> {
+    let mut volumes = review["request"]["object"]["spec"]["volumes"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let index = volumes.position(|it| it["hostPath"]["path"] == KUBELET_PLUGINS);
+    let moved = json!({ "path": AGENT_PLUGINS, "type": "DirectoryOrCreate" });
+    answer(
+        &review,
+        index.map(|it| (format!("/spec/volumes/{it}/hostPath"), moved)),
+    )
+}
+
+/// Answers an `AdmissionReview` with the field to set.
+fn answer(review: &Value, change: Option<(String, Value)>) -> Json<Value> {
+    let patch = Value::from_iter(
+        change.map(|(path, value)| json!({ "op": "add", "path": path, "value": value })),
+    );
     Json(json!({
         "apiVersion": "admission.k8s.io/v1",
         "kind": "AdmissionReview",

@@ -56,6 +56,14 @@ pub struct KubeManifests {
     /// prefix; may be repeated, and replaces the installed list
     #[arg(long, value_name = "NAMESPACE=ROLE")]
     namespace: Vec<String>,
+    /// Charge the workloads that select this queue with a label to a role; may be repeated, and replaces
+    /// the installed list
+    #[arg(long, value_name = "NAMESPACE/QUEUE=ROLE")]
+    queue: Vec<String>,
+    /// Let tasks use this Node's NVIDIA GPUs beside pods; a name that ends in * is a prefix; may be
+    /// repeated, and replaces the installed list
+    #[arg(long, value_name = "NODE")]
+    share_gpus: Vec<String>,
     /// Role that all other pods are charged to [default: kubernetes]
     #[arg(long, value_name = "NAME")]
     role: Option<String>,
@@ -109,6 +117,14 @@ struct PodFlags {
     /// otherwise true]
     #[arg(long, value_name = "BOOL")]
     pin_guaranteed: Option<bool>,
+    /// Enforce quota for the GPUs that Kubernetes gives out by itself [default: as before, and true for
+    /// a new installation]
+    #[arg(long, value_name = "BOOL")]
+    gpu_quota: Option<bool>,
+    /// Let Jobs wait and be preempted whole, and mirror no hard ResourceQuota [default: as before, and
+    /// true for a new installation]
+    #[arg(long, value_name = "BOOL")]
+    whole_jobs: Option<bool>,
     /// Token of a privileged framework, for the first installation in a secure cluster
     #[arg(long, value_name = "TOKEN")]
     token: Option<String>,
@@ -121,6 +137,8 @@ impl PodFlags {
     /// Changes the settings for the pods. Placeholders use the same image as they do.
     fn apply(&self, workload: &Workload, settings: &mut Kube) {
         settings.pin_guaranteed = self.pin_guaranteed.unwrap_or(settings.pin_guaranteed);
+        settings.gpu_quota = self.gpu_quota.or(settings.gpu_quota);
+        settings.whole_jobs = self.whole_jobs.or(settings.whole_jobs);
         settings.webhook = self.webhook.unwrap_or(settings.webhook);
         let is_installed = settings.placeholder_image.is_some();
         let source = self
@@ -144,6 +162,8 @@ impl KubeManifests {
             ("framework.name", self.name.as_slice()),
             ("framework.role", self.role.as_slice()),
             ("framework.namespaces", &self.namespace),
+            ("framework.queues", &self.queue),
+            ("nodes.share_gpus", &self.share_gpus),
             ("framework.bands", &self.band),
             ("nodes.cordon_grace", self.cordon_grace.as_slice()),
             ("nodes.cordon_taints", &self.cordon_taint),
@@ -206,7 +226,7 @@ pub(super) async fn print(flags: &KubeManifests, globals: &Globals, style: &Styl
     if flags.which != Manifests::Kubelet && flags.pods != PodFlags::default() {
         return Err(CliError::new(
             Code::Usage,
-            "images and tokens are for mete kube manifests kubelet, as are --placeholders, --webhook and --pin-guaranteed",
+            "images and tokens are for mete kube manifests kubelet, as are --placeholders, --webhook, --pin-guaranteed, --gpu-quota and --whole-jobs",
         ));
     }
     let objects = match (flags.which, settings.mode) {

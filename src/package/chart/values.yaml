@@ -12,6 +12,8 @@ token: ""
 
 # The role of each namespace that mete schedules. A name that ends in * is a prefix.
 namespaces: {}
+# The role of each NAMESPACE/QUEUE, which a workload selects with the label mete/queue or Kueue's queue-name.
+queues: {}
 # The role that all other pods are charged to.
 role: kubernetes
 # The band of each PriorityClass: spill, batch, production or system.
@@ -33,3 +35,23 @@ cordonGrace: 1m
 cordonTaints: []
 # Gives exclusive cores to Guaranteed pods that request whole CPUs.
 pinGuaranteed: true
+
+# Unless you set them, these two are true for a new installation, and an upgrade keeps them as they are.
+# Enforces quota for the GPUs that Kubernetes gives out by itself.
+gpuQuota: null
+# Jobs wait and are preempted whole, and no hard ResourceQuota is mirrored.
+wholeJobs: null
+# The Nodes whose NVIDIA GPUs tasks may use beside pods. A name that ends in * is a prefix.
+shareGpus: []
+
+# Where mete's two pods run. The selector and the tolerations are added to their own, and each key of
+# the affinity replaces theirs.
+nodeSelector: {}
+tolerations: []
+affinity: {}
+topologySpreadConstraints: []
+podAnnotations: {}
+podLabels: {}
+# The resources of the framework's container and of the scheduler's.
+resources: {requests: {cpu: 100m, memory: 128Mi}}
+schedulerResources: {requests: {cpu: 100m, memory: 128Mi}}

@@ -19,10 +19,12 @@ const CASES: [(&str, &str); 2] = [
     ("placeholders=false", "--placeholders=false"),
     (
         "namespaces.web=web,namespaces.team-*=teams,bands.urgent=production,role=pods,name=lab,\
-         schedulerName=shared,replacedSchedulers={volcano},cordonGrace=5m,cordonTaints={a.b/c},pinGuaranteed=false,imagePullSecret=login",
+         schedulerName=shared,replacedSchedulers={volcano},cordonGrace=5m,cordonTaints={a.b/c},pinGuaranteed=false,imagePullSecret=login,\
+         queues.web/fast=a,queues.lab-*/slow=b,gpuQuota=false,wholeJobs=true,shareGpus={g1,gpu-*}",
         "--namespace web=web --namespace team-*=teams --band urgent=production --role pods --name lab \
          --scheduler-name shared --replace-scheduler volcano --cordon-grace 5m --pin-guaranteed false \
-         --cordon-taint a.b/c --image-pull-secret login --placeholders",
+         --cordon-taint a.b/c --image-pull-secret login --placeholders --queue web/fast=a \
+         --queue lab-*/slow=b --gpu-quota false --whole-jobs true --share-gpus g1 --share-gpus gpu-*",
     ),
 ];
 
@@ -98,6 +100,35 @@ fn matches_manifests_with_policy() {
         ),
     ];
     compare(&flags, "policy");
+}
+
+#[test]
+fn places_and_sizes_its_pods() {
+    let site = Site::new();
+    if tool(HELM).is_none() {
+        return;
+    }
+    let values = "nodeSelector.pool=system,tolerations[0].key=system,resources.limits.memory=1Gi,podLabels.a=b,\
+                  affinity.podAntiAffinity.a=b";
+    let mut all = objects(&render(&site, &format!("{VALUES},{values}")).done());
+    let template = all
+        .remove(r#""Deployment" "mete""#)
+        .expect("the Deployment")["spec"]["template"]
+        .take();
+    for (path, expected) in [
+        ("/metadata/labels/a", "b"),
+        ("/spec/nodeSelector/pool", "system"),
+        ("/spec/tolerations/2/key", "system"),
+        ("/spec/affinity/podAntiAffinity/a", "b"),
+        ("/spec/initContainers/0/resources/limits/memory", "1Gi"),
+        ("/spec/containers/0/resources/requests/cpu", "100m"),
+    ] {
+        assert_eq!(
+            template.pointer(path).and_then(Value::as_str),
+            Some(expected),
+            "{path}"
+        );
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Implements `mete kube check`: verifies the Kubernetes version and the framework's permissions
 //! and, in kubelet mode, every step from a pod's admission to its grant.
 
+mod devices;
 mod installation;
 mod nodes;
 mod probe;
@@ -81,7 +82,7 @@ pub async fn virtual_nodes(client: &Client) -> Result<Vec<Finding>, Error> {
     let mut findings = vec![version(client).await?.0];
     for permission @ (_, resource, verbs) in access::permissions_for(Mode::Virtual) {
         let what = format!("may {} {resource}", verbs.join(", "));
-        let refused = refused_verbs(client, permission, Mode::Virtual).await?;
+        let refused = refused_verbs(client, &permission, Mode::Virtual).await?;
         findings.push(match refused.as_str() {
             "" => ok(&what, ""),
             _ => fail(
@@ -115,6 +116,7 @@ pub async fn kubelets(
     match masters(cluster, config).await {
         Ok((found, agents)) => {
             findings.extend(found);
+            findings.extend(Box::pin(devices::check(client, config, &agents)).await?);
             findings.extend(nodes::check(client, agents).await?);
         }
         Err(error) => findings.push(fail("masters", error.to_string(), "mete status")),
@@ -185,8 +187,8 @@ async fn permissions(client: &Client) -> Result<Finding, Error> {
         ("", "persistentvolumes", &["update"]),
     ];
     let account = format!("ServiceAccount {SYSTEM_NAMESPACE}/{NAME}");
-    for permission in access::permissions_for(Mode::Kubelet).chain(SCHEDULER) {
-        let refused = refused_verbs(client, permission, Mode::Kubelet).await?;
+    for permission in access::permissions_for(Mode::Kubelet).chain(SCHEDULER.iter().copied()) {
+        let refused = refused_verbs(client, &permission, Mode::Kubelet).await?;
         if !refused.is_empty() {
             return Ok(fail(
                 "permissions",
@@ -237,8 +239,8 @@ async fn refused_verbs(
     Ok(refused.join(", "))
 }
 
-/// Checks the roles and the framework's session, and returns the agents and the tasks that hold
-/// their kubelets' reservations.
+/// Checks the roles and the framework's session, and returns the agents, roles, frameworks and the
+/// tasks that hold the kubelets' reservations.
 async fn masters(
     cluster: &Cluster,
     config: &Config,
@@ -270,7 +272,9 @@ async fn masters(
         },
     )
     .await?;
-    found.extend(rows(cluster, Kind::Node, Filter::default()).await?);
+    for kind in [Kind::Node, Kind::Role, Kind::Framework] {
+        found.extend(rows(cluster, kind, Filter::default()).await?);
+    }
     Ok(([roles, framework], found))
 }
 

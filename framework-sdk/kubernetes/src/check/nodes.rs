@@ -70,7 +70,7 @@ fn compare(node: &Node, agents: &[Agent], is_reserved: bool) -> Vec<Finding> {
         [] => {
             return vec![warn(
                 what,
-                "no agent is paired, so mete places no pods here",
+                "no agent is paired, so mete places only pods here that can run nowhere else, outside quota",
                 PAIR,
             )];
         }

@@ -56,7 +56,7 @@ pub(super) async fn admission(
     config: &Config,
     workload: Option<&Workload>,
 ) -> Result<Vec<Finding>, Error> {
-    if config.namespaces.is_empty() {
+    if config.namespaces.is_empty() && config.queues.is_empty() {
         let fix = "apply the manifests with --namespace NAMESPACE=ROLE";
         return Ok(vec![warn("policy", "no namespace is mapped", fix)]);
     }

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::resource::v1::{DeviceRequest, DeviceRequestAllocationResult, ResourceClaim};
+use k8s_openapi::api::resource::v1::{
+    DeviceClass, DeviceRequest, DeviceRequestAllocationResult, ResourceClaim,
+};
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, ResourceExt as _};
-use mete_proto::kubelet::devices::HOLDER;
+use mete_proto::kubelet::devices::{HOLDER, is_gpu};
 use mete_sdk::model::details::ClaimedDevice;
 use mete_sdk::model::device::WHOLE;
 use mete_sdk::model::{ClassPath, Device, DeviceShare, DeviceWant, MilliCpu};
@@ -16,11 +18,14 @@ use mete_sdk::node::groups::{ClaimUse, DriverClaim};
 use mete_sdk::{Code, ExtendedLaunch, Shape};
 
 use super::slices::device_name;
-use super::{CLASS, DRIVER, results, users};
+use super::{CLASS, DRIVER, gpus, results, users};
+use crate::capacity::Chosen;
+use crate::config::Mode;
 use crate::error::Refusal;
-use crate::pod::fields::{all_containers, namespace_and_name};
+use crate::pod::fields::{all_containers, namespace_and_name, node_of};
 use crate::pod::{Obstacle, resource_of};
 use crate::shared::Shared;
+use crate::units::{self, Sources, Unit, translate};
 
 /// Each DeviceClass is an extended resource of this prefix and its name.
 const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
@@ -103,7 +108,7 @@ fn is_bridged(shared: &Shared, want: &DeviceWant) -> bool {
     let mut specs = classes.iter().flatten().flat_map(|class| &class.spec);
     resource.starts_with(IMPLICIT)
         || (specs.any(|it| it.extended_resource_name.as_ref() == Some(&resource))
-            && !shared.capacity.lock().has_class(&want.class))
+            && !shared.capacity.lock().provides(&want.class))
 }
 
 /// A pod's DRA-backed extended resources.
@@ -113,17 +118,80 @@ pub(crate) fn bridged(shared: &Shared, pod: &Pod) -> Vec<DeviceWant> {
     wants
 }
 
-/// The mete device class of a DRA-backed extended resource.
-fn backing_class(shared: &Shared, want: &DeviceWant) -> Option<ClassPath> {
+/// The DeviceClass of a DRA-backed extended resource.
+fn backing_class(shared: &Shared, want: &DeviceWant) -> Option<Arc<DeviceClass>> {
     let resource = resource_of(&want.class);
-    let class = shared.dra.get()?.classes.find(|class| {
+    shared.dra.get()?.classes.find(|class| {
         let mapped = class
             .spec
             .as_ref()
             .and_then(|it| it.extended_resource_name.as_ref());
         mapped == Some(&resource) || resource.strip_prefix(IMPLICIT) == Some(&class.name_any())
-    })?;
-    ClassPath::new(class.annotations().get(CLASS)?).ok()
+    })
+}
+
+fn device_class(shared: &Shared, name: &str) -> Option<Arc<DeviceClass>> {
+    shared.dra.get()?.classes.get(&ObjectRef::new(name))
+}
+
+/// The ledger's class for a pending request: the annotated one, or that of its driver's GPUs.
+fn ledger_class(shared: &Shared, class: &DeviceClass) -> Option<ClassPath> {
+    let annotated = class
+        .annotations()
+        .get(CLASS)
+        .and_then(|it| ClassPath::new(it).ok());
+    annotated.or_else(|| {
+        Some(
+            shared
+                .capacity
+                .lock()
+                .units()
+                .get(&gpus::source_of(class)?)?
+                .class
+                .clone(),
+        )
+    })
+}
+
+fn requests(claim: &ResourceClaim) -> impl Iterator<Item = &DeviceRequest> + Clone {
+    let devices = claim.spec.iter().flat_map(|spec| &spec.devices);
+    devices.flat_map(|it| &it.requests).flatten()
+}
+
+/// Where a pod's GPUs may come from.
+pub(crate) fn sources_of(shared: &Shared, pod: &Pod) -> Sources {
+    let claims = pod_claims(pod)
+        .into_iter()
+        .filter_map(|it| cached_claim(shared, pod, &it.name?));
+    let mut classes = Vec::from_iter(
+        bridged(shared, pod)
+            .iter()
+            .filter_map(|it| backing_class(shared, it)),
+    );
+    for claim in claims {
+        classes.extend(
+            requests(&claim).filter_map(|it| device_class(shared, class_and_count(it, None)?.0)),
+        );
+    }
+    let claimed = classes
+        .iter()
+        .map(|it| (gpus::source_of(it), ledger_class(shared, it)));
+    let extended = requested_shape(shared, pod)
+        .unwrap_or_default()
+        .devices
+        .into_iter();
+    let extended = extended.map(|it| (Some(resource_of(&it.class)), Some(it.class)));
+    let mut sources = Sources::default();
+    for (source, class) in claimed.chain(extended) {
+        let unit = source
+            .as_ref()
+            .and_then(|it| shared.capacity.lock().units().get(it).cloned());
+        match unit {
+            Some(unit) => sources.names.extend(source.filter(|_| is_gpu(&unit.class))),
+            None => sources.has_others |= class.as_ref().is_some_and(is_gpu),
+        }
+    }
+    sources
 }
 
 /// Whether a pod has claims, or gets one when it is scheduled.
@@ -138,8 +206,14 @@ fn has_extended_claim(pod: &Pod) -> bool {
         .is_some_and(|it| it.extended_resource_claim_status.is_some())
 }
 
-/// A pod's shape without DRA devices and advertised resources.
+/// A pod's shape on any node, without DRA devices and advertised resources.
 pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
+    let shape = requested_shape(shared, pod)?;
+    Ok(translate(shape, shared.capacity.lock().units()))
+}
+
+/// The same before its extended resources are [translated](translate).
+pub(crate) fn requested_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
     let mut shape = shared.shape_of(pod)?;
     shape
         .devices
@@ -153,13 +227,21 @@ pub(crate) fn own_shape(shared: &Shared, pod: &Pod) -> Result<Shape, Obstacle> {
 /// A pending pod's demand, including the agent devices that its ResourceClaims request. `None` if
 /// its requests are invalid or a ResourceClaim is missing.
 pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Option<Shape> {
+    let mut shape = own_shape(shared, pod).ok()?;
+    units::add(claimed_devices(shared, pod)?, &mut shape);
+    Some(shape)
+}
+
+/// The part of a pod's demand that comes through DRA.
+pub(crate) fn claimed_devices(shared: &Shared, pod: &Pod) -> Option<Vec<DeviceWant>> {
     let names = pod_claims(pod).into_iter().map(|it| it.name);
     let names: BTreeSet<String> = names.collect::<Option<_>>()?;
-    let mut shape = own_shape(shared, pod).ok()?;
+    let mut shape = Shape::default();
     if !has_extended_claim(pod) {
+        let class = |want: &DeviceWant| ledger_class(shared, &*backing_class(shared, want)?);
         let wants = bridged(shared, pod).into_iter();
         add(
-            wants.filter_map(|it| Some((backing_class(shared, &it)?, it.count.into()))),
+            wants.filter_map(|it| Some((class(&it)?, it.count.into()))),
             &mut shape,
         );
     }
@@ -170,7 +252,7 @@ pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Option<Shape> {
             add_wants(shared, &claim, &mut shape);
         }
     }
-    Some(shape)
+    Some(shape.devices)
 }
 
 /// The DeviceClass and count of a request. Among alternatives, it is the chosen one, or else the
@@ -189,26 +271,22 @@ fn class_and_count<'a>(request: &'a DeviceRequest, chosen: Option<&str>) -> Opti
 /// Adds a claim's devices to a shape. Where possible a request counts the same before and after
 /// allocation, so that the launch matches the claim that has waited.
 fn add_wants(shared: &Shared, claim: &ResourceClaim, shape: &mut Shape) {
-    let class_of = |name: &str| {
-        let class = shared.dra.get()?.classes.get(&ObjectRef::new(name))?;
-        ClassPath::new(class.annotations().get(CLASS)?).ok()
+    let class_of = |name: &str| ledger_class(shared, &*device_class(shared, name)?);
+    // Another driver's GPUs are interchangeable in the ledger, so their allocation changes nothing.
+    let is_open = |name: &str| {
+        results(claim).next().is_none()
+            || device_class(shared, name).is_some_and(|it| gpus::source_of(&it).is_some())
     };
-    let devices = claim.spec.iter().flat_map(|spec| &spec.devices);
-    let requests = devices.flat_map(|it| &it.requests).flatten();
-    let mut wants = Vec::new();
-    if results(claim).next().is_none() {
-        let all = requests
-            .clone()
-            .filter_map(|request| class_and_count(request, None));
-        wants.extend(all.filter_map(|(name, count)| Some((class_of(name)?, count))));
-    }
+    let open = requests(claim).filter_map(|request| class_and_count(request, None));
+    let open = open.filter(|(name, _)| is_open(name));
+    let mut wants = Vec::from_iter(open.filter_map(|(name, count)| Some((class_of(name)?, count))));
     for result in results(claim).filter(|result| result.driver == DRIVER) {
         let Some(device) = device_of(shared, result) else {
             continue;
         };
         let mut names = result.request.split('/');
         let (name, alternative) = (names.next(), names.next());
-        let request = requests.clone().find(|it| Some(&*it.name) == name);
+        let request = requests(claim).find(|it| Some(&*it.name) == name);
         let class = request.and_then(|request| class_of(class_and_count(request, alternative)?.0));
         let class = class.filter(|class| device.class.is_within(class));
         wants.push((class.unwrap_or(device.class), 1));
@@ -217,18 +295,12 @@ fn add_wants(shared: &Shared, claim: &ResourceClaim, shape: &mut Shape) {
 }
 
 fn add(wants: impl IntoIterator<Item = (ClassPath, i64)>, shape: &mut Shape) {
-    for (class, count) in wants {
-        let (count, milli) = (u32::try_from(count).unwrap_or(u32::MAX), WHOLE);
-        match shape.devices.iter_mut().find(|want| want.class == class) {
-            Some(want) => want.count = want.count.saturating_add(count),
-            None => shape.devices.push(DeviceWant {
-                class,
-                count,
-                milli,
-            }),
-        }
-    }
-    shape.devices.sort();
+    let want = |(class, count): (ClassPath, i64)| DeviceWant {
+        class,
+        count: u32::try_from(count).unwrap_or(u32::MAX),
+        milli: WHOLE,
+    };
+    units::add(wants.into_iter().map(want), shape);
 }
 
 /// Reads a pod's claims from the API server, since the scheduler has only just written them. Each
@@ -267,24 +339,25 @@ async fn read_or_warn(
     })
 }
 
-/// The resources to grant to a pod on a node.
-#[derive(Debug)]
-pub(crate) struct Chosen {
-    /// The resources that need no particular names.
-    pub(crate) shape: Shape,
-    /// The devices that the scheduler allocated.
-    pub(crate) devices: Vec<DeviceShare>,
-    /// Both together, as the broker's claim counts them.
-    pub(crate) demand: Shape,
-}
-
 /// Reads the scheduler's allocation.
 pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Chosen, Refusal> {
-    let mut shape = own_shape(shared, pod).map_err(|error| Refusal::new(Code::Invalid, error))?;
+    let mut shape =
+        requested_shape(shared, pod).map_err(|error| Refusal::new(Code::Invalid, error))?;
     if shared.policy.has_devices(pod) {
         shape.devices.clear();
     }
-    let (mut devices, mut demand) = (Vec::new(), shape.clone());
+    let (mut devices, mut sources) = (Vec::new(), sources_of(shared, pod));
+    let mut demand = translate(shape.clone(), shared.capacity.lock().units());
+    let agent = shared
+        .capacity
+        .lock()
+        .nodes()
+        .get(node)
+        .map(|it| Arc::clone(&it.agent));
+    let on_node = agent.as_ref().map_or(&[][..], |it| &it.devices);
+    if shared.config.mode == Mode::Kubelet {
+        shape = translate(shape, &Unit::all(on_node));
+    }
     let claims = read_or_warn(shared, pod).await?;
     if !has_extended_claim(pod) && !bridged(shared, pod).is_empty() {
         let why = "only the scheduler can allocate a DeviceClass's extended resources";
@@ -321,12 +394,25 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
             let milli = WHOLE;
             devices.push(DeviceShare { id, class, milli });
         }
+        // A bound pod's grant gets these later.
+        if shared.config.enforces_gpus() && node_of(pod).is_none() {
+            let wants = gpus::allocated(shared, pod, &claim, on_node)
+                .filter(|all| all.iter().all(|it| is_gpu(&it.1.class)));
+            let why = || format!("the ledger lacks the GPUs of {node}; see `mete kube check`");
+            let (names, wants): (Vec<_>, Vec<_>) = wants
+                .ok_or_else(|| refuse(Code::DeviceShort, why()))?
+                .into_iter()
+                .unzip();
+            sources.names.extend(names);
+            units::add(wants, &mut shape);
+        }
         add_wants(shared, &claim, &mut demand);
     }
     devices.sort();
     devices.dedup();
     Ok(Chosen {
         shape,
+        sources,
         devices,
         demand,
     })

@@ -3,6 +3,7 @@
 //! ```text
 //! slices    publishes available devices as ResourceSlices and DeviceClasses
 //! claims    reads a pod's ResourceClaims and the scheduler's allocation
+//! gpus      counts the GPUs of other drivers
 //! health    reports device health in the pod's status
 //! ```
 //!
@@ -10,12 +11,13 @@
 //! devices. If that fails, the allocation is cleared, or the scheduler would retry it forever.
 
 mod claims;
+pub(crate) mod gpus;
 mod health;
 mod slices;
 
 use std::time::Duration;
 
-use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
+use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim, ResourceSlice};
 use kube::api::{Patch, PatchParams};
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt as _};
@@ -23,7 +25,8 @@ use mete_proto::kubelet::devices::DRIVER;
 use serde_json::json;
 
 pub(crate) use self::claims::{
-    Chosen, add_claims, bridged, chosen, demand_of, for_drivers, has_claims, own_shape,
+    add_claims, bridged, chosen, claimed_devices, demand_of, for_drivers, has_claims, own_shape,
+    requested_shape, sources_of,
 };
 pub(crate) use self::health::add_health;
 use crate::reflect::follow;
@@ -50,8 +53,13 @@ pub(crate) async fn run(shared: &Shared, client: Client) {
         },
     );
     let (classes, class_watch) = follow(&client, all(), |_| (), |_| shared.requests.notify());
-    let ours = all().fields(&format!("spec.driver={DRIVER}"));
-    let (slices, slice_watch) = follow(&client, ours, |_| (), |_| ());
+    let trim = |slice: &mut ResourceSlice| {
+        slice
+            .spec
+            .devices
+            .take_if(|_| !gpus::is_gpu_driver(&slice.spec.driver));
+    };
+    let (slices, slice_watch) = follow(&client, all(), trim, |_| ());
     let stores = shared.dra.get_or_init(|| DraStores {
         claims,
         classes,
@@ -84,11 +92,18 @@ async fn sync_loop(shared: &Shared, stores: &DraStores) {
     }
 }
 
-/// Clears allocations of agents' devices that are reserved for no pod, as after a failed bind.
+/// Clears allocations of the ledger's devices that are reserved for no pod, as after a failed bind.
 async fn clear_unused_allocations(shared: &Shared, stores: &DraStores) -> kube::Result<()> {
     let mut outcome = Ok(());
     for claim in stores.claims.state() {
-        if users(&claim).next().is_some() || !results(&claim).any(|it| it.driver == DRIVER) {
+        // Only a scheduler's allocations have a finalizer.
+        let is_counted = |driver: &str| {
+            driver == DRIVER
+                || shared.config.enforces_gpus()
+                    && gpus::is_gpu_driver(driver)
+                    && !claim.finalizers().is_empty()
+        };
+        if users(&claim).next().is_some() || !results(&claim).any(|it| is_counted(&it.driver)) {
             continue;
         }
         let patch = Patch::Merge(json!({

@@ -64,8 +64,31 @@ pub(super) async fn publish(shared: &Shared, stores: &DraStores) -> kube::Result
     let mut written: Vec<_> = written.buffer_unordered(MAX_CONCURRENT).collect().await;
     let classes: Api<DeviceClass> = Api::all(shared.client.clone());
     for (name, class) in missing_classes(shared, stores) {
-        let (params, object) = (PatchParams::apply(MANAGER), device_class(&name, &class));
+        let (params, object) = (
+            PatchParams::apply(MANAGER),
+            shared.owned(device_class(&name, &class)),
+        );
         let result = classes.patch(&name, &params, &Patch::Apply(object)).await;
+        written.push(ignore_stale(result));
+    }
+    // An earlier release gave its classes no owner.
+    let is_orphan = |it: &Arc<DeviceClass>| {
+        it.name_any().starts_with("mete.") && it.owner_references().is_empty()
+    };
+    let owner = shared.owned(json!({}));
+    for class in stores
+        .classes
+        .state()
+        .into_iter()
+        .filter(|it| is_orphan(it) && owner != json!({}))
+    {
+        let result = classes
+            .patch(
+                &class.name_any(),
+                &PatchParams::default(),
+                &Patch::Merge(&owner),
+            )
+            .await;
         written.push(ignore_stale(result));
     }
     written.into_iter().collect()
@@ -100,7 +123,7 @@ fn available_devices<'a>(
         .available
         .devices
         .iter()
-        .filter(|it| it.milli >= WHOLE);
+        .filter(|it| it.milli >= WHOLE && !it.id.is_pod_only());
     let ours: BTreeSet<&DeviceId> = free
         .map(|it| &it.id)
         .chain(held_devices.into_iter().flatten())
@@ -116,7 +139,12 @@ fn available_devices<'a>(
 
 fn changes(shared: &Shared, stores: &DraStores) -> Vec<Change> {
     let mut pools: BTreeMap<String, Vec<Arc<ResourceSlice>>> = BTreeMap::new();
-    for slice in stores.slices.state() {
+    for slice in stores
+        .slices
+        .state()
+        .into_iter()
+        .filter(|it| it.spec.driver == DRIVER)
+    {
         pools
             .entry(slice.spec.pool.name.clone())
             .or_default()
@@ -220,7 +248,9 @@ async fn write(shared: &Shared, change: Change) -> kube::Result<()> {
     let slices: Api<ResourceSlice> = Api::all(shared.client.clone());
     let params = PatchParams::apply(MANAGER).force();
     for (name, slice) in &change.after {
-        slices.patch(name, &params, &Patch::Apply(slice)).await?;
+        slices
+            .patch(name, &params, &Patch::Apply(shared.owned(slice.clone())))
+            .await?;
     }
     for slice in &change.before {
         let name = slice.name_any();
@@ -235,6 +265,7 @@ async fn write(shared: &Shared, change: Change) -> kube::Result<()> {
 fn missing_classes(shared: &Shared, stores: &DraStores) -> BTreeMap<String, String> {
     let capacity = shared.capacity.lock();
     let devices = capacity.nodes().values().flat_map(|it| &it.agent.devices);
+    let devices = devices.filter(|it| !it.id.is_pod_only());
     let classes: BTreeSet<&ClassPath> = devices.map(|device| &device.class).collect();
     let classes = classes.into_iter().map(ClassPath::as_str);
     let all = classes

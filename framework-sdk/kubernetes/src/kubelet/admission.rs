@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use mete_sdk::Code;
 
-use super::placeholders::Tier;
+use super::placeholders::{Tier, is_frozen};
 use crate::error::Refusal;
 use crate::pod::fields::{is_finished, node_of};
 use crate::pod::{Accounted, milli, whole};
@@ -20,12 +20,11 @@ pub(super) const CPU: &str = "cpu";
 pub(super) const MEMORY: &str = "memory";
 pub(super) const PODS: &str = "pods";
 
-/// A pod's requests, including one slot of the pod count. A placeholder has only that, because it
-/// shrinks for any pod that has a grant.
+/// A pod's requests, including one slot of the pod count. A frozen placeholder has only that.
 pub(super) fn requests(pod: &Pod) -> Amounts {
     let mut requests = match Tier::of(pod) {
-        Some(_) => Amounts::new(),
-        None => Accounted::requests(pod),
+        Some(_) if is_frozen(pod) => Amounts::new(),
+        Some(_) | None => Accounted::requests(pod),
     };
     requests.insert(PODS.to_owned(), 1);
     requests

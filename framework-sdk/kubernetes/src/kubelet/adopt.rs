@@ -11,7 +11,8 @@ use mete_sdk::{Code, ExtendedLaunch, Grant, Resources, RunId, Shape, Spot};
 use super::KubeletBackend;
 use super::pods::launch_of;
 use crate::bind::{send, verdict};
-use crate::dra::{self, Chosen};
+use crate::capacity::Chosen;
+use crate::dra;
 use crate::error::Refusal;
 use crate::pod::Accounted;
 use crate::shared::Shared;
@@ -91,8 +92,12 @@ fn reserve_exclusive(
     if (names.is_zero() && devices.is_empty()) || (names.cores > 0 && !has_nri) {
         return None;
     }
-    capacity.take(run, node, shape, devices).ok().or_else(|| {
-        let mut spot = capacity.take(run, node, &names, devices).ok()?;
+    capacity.take(None, run, node, chosen).ok().or_else(|| {
+        let names = Chosen {
+            shape: names,
+            ..chosen.clone()
+        };
+        let mut spot = capacity.take(None, run, node, &names).ok()?;
         spot.resources.add(&amounts(shape));
         Some(spot)
     })

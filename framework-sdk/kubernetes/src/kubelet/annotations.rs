@@ -17,15 +17,24 @@ use crate::util::PREFIX;
 
 /// With one of these, a pod has decided about its cores.
 const FOR_CORES: [&str; 3] = ["exclusive-cores", "smt", "spread"];
-const FOR_PLACEMENT: [&str; 3] = ["align", "gang", "gang-size"];
+const FOR_PLACEMENT: [&str; 6] = [
+    "align",
+    "gang",
+    "gang-size",
+    "queue",
+    "switches",
+    "together",
+];
 /// Those that the framework writes.
-const WRITTEN: [&str; 6] = [
+const WRITTEN: [&str; 8] = [
     "attempt",
     "granted",
     "ownership",
     "restarts",
     "retry",
     "uid",
+    "workload",
+    "workload-gang",
 ];
 
 /// The names of a pod's annotations after mete's prefix.
@@ -35,7 +44,7 @@ fn names(pod: &Pod) -> impl Iterator<Item = &str> {
 }
 
 pub(super) fn warn_of_unknown(shared: &Shared, pod: &Pod) {
-    let known = [FOR_CORES, FOR_PLACEMENT].concat();
+    let known = [&FOR_CORES[..], &FOR_PLACEMENT].concat();
     for name in names(pod).filter(|it| !known.contains(it) && !WRITTEN.contains(it)) {
         let text = format!(
             "the annotation {PREFIX}{name} has no effect; mete reads {}",

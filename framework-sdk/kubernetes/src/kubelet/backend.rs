@@ -133,7 +133,9 @@ impl Backend for KubeletBackend {
     }
 
     fn is_claimable(&self, pod: &Pod) -> bool {
-        !self.gangs.holds(pod) && self.refused.get(uid_of(pod)).is_none()
+        !self.gangs.holds(pod)
+            && self.refused.get(uid_of(pod)).is_none()
+            && crate::workload::check(&self.shared, pod).is_ok()
     }
 
     fn scope<'a>(&self, cluster: Cluster<'a>) -> Cluster<'a> {

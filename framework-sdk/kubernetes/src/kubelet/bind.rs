@@ -1,5 +1,5 @@
 //! Binds a pod to a kubelet's node: checks the admission, commits the grant, waits until the agent
-//! has set cores and devices aside and the placeholders have made room, and posts the Binding.
+//! has set cores and devices aside, and posts the Binding.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::KubeletBackend;
 use super::filter::pair;
 use super::needs::Needs;
-use super::placeholders;
 use super::pods::{launch_of, may_pin};
+use super::{placeholders, unpaired};
 use crate::backend::BindRequest;
 use crate::bind::{commit, post_granted, release, unbound_pod};
 use crate::dra::add_claims;
@@ -30,6 +30,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) async fn bind(backend: &KubeletBackend, request: &BindRequest) -> Result<(), Refusal> {
     let shared = &backend.shared;
     if let Some(pod) = shared.pods.get(&request.uid) {
+        if !backend.has_agent(&request.node) && unpaired::may_place(shared, &pod) {
+            return unpaired::bind(backend, &pod, request).await;
+        }
         backend.gangs.barrier(&pod, &request.node).await?;
     }
     let _guard = shared.grants.lock(&request.uid).await;

@@ -28,6 +28,7 @@ use crate::patch::patch_status;
 use crate::pod::fields::{is_finished, namespace_and_name, node_of, uid_of};
 use crate::shared::Shared;
 use crate::util::{format_time, ignore_stale};
+use crate::workload;
 
 /// An agent can see a pod end this long before the API server does.
 const STATUS_LAG: Duration = Duration::from_secs(2);
@@ -84,6 +85,12 @@ impl Controller {
         let Some(node) = node_of(&pod) else {
             if let Some(update) = &update {
                 orphans::unbound(shared, &pod, update).await?;
+            }
+            if shared.is_ours(&pod) {
+                // The scheduler makes no filter call if its own filters leave no node.
+                workload::annotate(shared, &pod)
+                    .await
+                    .map_err(|why| why.message)?;
             }
             reserve_for_volumes(&self.backend, &pod).await;
             return Ok(());
@@ -170,6 +177,9 @@ async fn stop(shared: &Shared, pod: &Pod) -> Result<(), String> {
     // Only its kubelet can stop a static pod.
     if static_uid(pod).is_some() {
         return Ok(());
+    }
+    if shared.reclaimed.is_victim(pod) {
+        workload::spare_retry(shared, pod).await;
     }
     let message = "mete stopped the pod's task; mete why pod has the cause";
     disrupt(shared, pod, "TerminationByMete", message, Some(STOP_GRACE)).await

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Node, Pod};
-use mete_sdk::model::fit_on;
+
 use mete_sdk::{Code, Connection, Shape, TaskPhase};
 
 use super::needs::Needs;
 use super::pending::Hold;
-use super::{KubeletBackend, annotations};
+use super::{KubeletBackend, annotations, unpaired};
 use crate::backend::{FilterRequest, FilterResult};
 use crate::bind::read_pod;
 use crate::capacity::{Capacity, NodeCapacity, Obstacle, node_of_run};
@@ -19,6 +19,7 @@ use crate::error::Refusal;
 use crate::pod::fields::{namespace_and_name, uid_of};
 use crate::pod_group::Group;
 use crate::shared::Shared;
+use crate::workload;
 
 /// A bind normally follows its filter call within this time.
 const BIND_DELAY: Duration = Duration::from_millis(50);
@@ -85,11 +86,18 @@ async fn check_and_hold<'a>(
     if pending.latest_call(uid).is_none() {
         annotations::warn_of_unknown(shared, pod);
     }
-    let unpinned = match annotations::unpin(shared, pod, names).await {
-        Ok(unpinned) => unpinned,
+    if let Some(refused) = unpaired::filter(backend, pod, names) {
+        return refused;
+    }
+    let annotated = async {
+        let unpinned = annotations::unpin(shared, pod, names).await?;
+        Ok(workload::annotate(shared, pod).await?.or(unpinned))
+    };
+    let annotated = match annotated.await {
+        Ok(annotated) => annotated,
         Err(why) => return refuse_all(names, &why),
     };
-    let pod = unpinned.as_deref().unwrap_or(pod);
+    let pod = annotated.as_deref().unwrap_or(pod);
     pending.record(pod, names);
     shared.requests.notify();
     if let Some(why) = backend.refused.get(uid) {
@@ -213,19 +221,16 @@ pub(super) fn check<'a>(
                 "another pod, which goes first, is making room on the node",
             ));
         }
-        let (mut available, topology) = (
-            node_capacity.available.clone(),
-            node_capacity.agent.topology.as_deref(),
-        );
+        let (mut available, agent) = (node_capacity.available.clone(), &node_capacity.agent);
         if let Some(offered) = withheld.get(&node_capacity.agent.agent) {
             available.saturating_subtract(offered);
         }
         for hold in holds {
-            available.saturating_subtract(
-                &fit_on(&hold.needs.shape, &available, topology).unwrap_or_default(),
-            );
+            available
+                .saturating_subtract(&hold.needs.fit(&available, agent, false).unwrap_or_default());
         }
-        fit_on(&needs.shape, &available, topology)
+        needs
+            .fit(&available, agent, false)
             .map(drop)
             .map_err(|miss| Obstacle::Short(miss).into())
     };

@@ -9,7 +9,9 @@
 //! bind, volumes, refused     commits the grant and binds; slow volumes; refused Bindings
 //! controller, adopt, resize  makes the ledger follow the pods
 //! pods, reserved             what counts as a node's overhead
-//! gang, priority, assumed    gang scheduling; preemption by pod priority
+//! gpus                       enters the GPUs that Kubernetes gives out by itself
+//! unpaired                   pods for Nodes without an agent
+//! gang, priority, assumed       gang scheduling; preemption by pod priority
 //! conflicts                  reclaims through host ports and anti-affinity
 //! placeholders               shows the nodes' tasks to Kubernetes
 //! agents, drain              the paired agents; cordons and drains
@@ -27,6 +29,7 @@ mod controller;
 mod drain;
 mod filter;
 mod gang;
+mod gpus;
 mod needs;
 mod pending;
 mod placeholders;
@@ -36,6 +39,7 @@ mod refused;
 mod reserved;
 mod resize;
 mod retry;
+mod unpaired;
 mod volumes;
 
 use std::collections::BTreeSet;
@@ -75,6 +79,12 @@ struct KubeletBackend {
     has_recovered: AtomicBool,
 }
 
+impl KubeletBackend {
+    fn has_agent(&self, node: &str) -> bool {
+        self.paired.get(node).is_some() || self.shared.nodes.contains(node)
+    }
+}
+
 /// Opens the broker session and creates the backend.
 pub(crate) fn open(
     mut config: Config,
@@ -112,6 +122,7 @@ async fn run(backend: &Arc<KubeletBackend>) {
         Box::pin(drain::run(backend)),
         Box::pin(placeholders::run(backend)),
         Box::pin(refused::run(backend)),
+        Box::pin(gpus::run(backend)),
     );
 }
 

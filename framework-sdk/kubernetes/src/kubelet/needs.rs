@@ -5,22 +5,32 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use mete_proto::kubelet::NRI_LABEL;
 use mete_sdk::model::constraints::TAINT;
-use mete_sdk::{Code, FreeAgent, Shape};
+use mete_sdk::model::quota::Charge;
+use mete_sdk::model::{DeviceWant, Miss, fit_on};
+use mete_sdk::{Code, FreeAgent, Resources, Shape};
 
 use super::admission::{Amounts, CPU, MEMORY, PODS, Usage, allocatable, insufficient, requests};
 use crate::demand::current_request;
-use crate::dra::{bridged, demand_of, own_shape};
+use crate::dra::{bridged, claimed_devices, own_shape, requested_shape, sources_of};
 use crate::error::Refusal;
 use crate::pod::resource_of;
 use crate::shared::Shared;
+use crate::units::{self, Sources, Unit, source_of, translate};
 use crate::util::PREFIX;
+use crate::workload;
 
 #[derive(Debug)]
 pub(super) struct Needs {
     /// The name of the pod's claim.
     pub(super) claim: String,
-    /// What the ledger counts, without the devices that the scheduler chooses.
-    pub(super) shape: Shape,
+    /// What the ledger counts, without the devices that the scheduler chooses. What its extended
+    /// resources are in the ledger depends on the node.
+    shape: Shape,
+    sources: Sources,
+    /// The devices that the scheduler chooses.
+    claimed: Vec<DeviceWant>,
+    /// What the role's limits count.
+    pub(super) charge: Charge,
     /// What the kubelet counts.
     pub(super) requests: Amounts,
     /// Extended resources that DRA provides on nodes that do not have them.
@@ -30,20 +40,49 @@ pub(super) struct Needs {
 
 impl Needs {
     pub(super) fn of(shared: &Shared, pod: &Pod) -> Result<Self, Refusal> {
-        let shape = own_shape(shared, pod).map_err(|why| Refusal::new(Code::Invalid, why))?;
-        let demand = demand_of(shared, pod);
-        let request = current_request(shared, pod, demand.as_ref().unwrap_or(&shape));
+        workload::check(shared, pod)?;
+        let invalid = |why| Refusal::new(Code::Invalid, why);
+        let shape = requested_shape(shared, pod).map_err(invalid)?;
+        let claimed = claimed_devices(shared, pod).unwrap_or_default();
+        let mut demand = own_shape(shared, pod).map_err(invalid)?;
+        units::add(claimed.clone(), &mut demand);
+        let request = current_request(shared, pod, &demand);
         let taints = request.rules.tolerated_agent_taints().into_iter();
         Ok(Self {
             tolerated_taints: taints.map(str::to_owned).collect(),
             claim: request.id,
             shape,
+            sources: sources_of(shared, pod),
+            claimed,
+            charge: Charge::of_shape(&demand),
             requests: requests(pod),
             from_dra: bridged(shared, pod)
                 .iter()
                 .map(|it| resource_of(&it.class))
                 .collect(),
         })
+    }
+
+    /// What the pod would get of a node's `free` resources. Unless `with_claims`, that leaves out the
+    /// devices that the scheduler has found free itself.
+    pub(super) fn fit(
+        &self,
+        free: &Resources,
+        agent: &FreeAgent,
+        with_claims: bool,
+    ) -> Result<Resources, Miss> {
+        let topology = agent.topology.as_deref();
+        if self.shape.devices.is_empty() && (self.claimed.is_empty() || !with_claims) {
+            return fit_on(&self.shape, free, topology);
+        }
+        let mut shape = translate(self.shape.clone(), &Unit::all(&agent.devices));
+        units::add(
+            self.claimed.iter().filter(|_| with_claims).cloned(),
+            &mut shape,
+        );
+        let mut free = free.clone();
+        self.sources.narrow(&mut free, &agent.devices);
+        fit_on(&shape, &free, topology)
     }
 
     /// Checks everything except the ledger's free resources. `requested` is what other pods on the
@@ -84,13 +123,14 @@ impl Needs {
                     .devices
                     .iter()
                     .filter(|it| resource_of(&it.class) == resource);
+                let own = agent.devices.iter().filter(|it| !it.id.is_pod_only());
                 let devices = wants.flat_map(|want| {
-                    agent
-                        .devices
-                        .iter()
-                        .filter(|it| it.class.is_within(&want.class))
+                    own.clone().filter(|it| {
+                        it.class.is_within(&want.class) || source_of(it) == Some(resource)
+                    })
                 });
-                amount.max(devices.map(|_| 1).sum())
+                let units = devices.filter_map(|it| Unit::of([it]));
+                amount.max(units.map(|it| u64::from(it.slices)).sum())
             }
         }
     }

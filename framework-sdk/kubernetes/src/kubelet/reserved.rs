@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_proto::kubelet::{HANDLER, NODE_LABEL};
+use mete_sdk::model::details::KubeletGpus;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu};
 use mete_sdk::{ExtendedLaunch, Launch, Resources, TaskSpec};
 
@@ -33,7 +34,11 @@ pub(super) async fn run(backend: &KubeletBackend) {
         let (mut wanted, mut outdated) = (wanted(shared), Vec::new());
         shared.session.for_each_run(|info| {
             let task = info.run.task.as_str();
-            if is_reservation(task) && !info.phase.is_terminal() && wanted.remove(task).is_none() {
+            if is_reservation(task)
+                && !task.starts_with(super::gpus::TASK)
+                && !info.phase.is_terminal()
+                && wanted.remove(task).is_none()
+            {
                 outdated.extend(node_of_run(info).map(|node| (info.run.clone(), node)));
             }
         });
@@ -44,7 +49,7 @@ pub(super) async fn run(backend: &KubeletBackend) {
             }
         }
         let all = wanted.into_iter().map(|(task, (node, resources))| async move {
-            if let Err(why) = reserve(backend, &task, &node, resources).await {
+            if let Err(why) = reserve(backend, &task, &node, resources, Vec::new()).await {
                 tracing::warn!(%why, node, "cannot account for the kubelet's reservation; retrying");
             }
         });
@@ -79,11 +84,13 @@ fn wanted(shared: &Shared) -> BTreeMap<String, (String, Resources)> {
     all.collect()
 }
 
-async fn reserve(
+/// Starts a run that stands for no pod, unless it exists. It may describe the Node's `gpus`.
+pub(super) async fn reserve(
     backend: &KubeletBackend,
     task: &str,
     node: &str,
     resources: Resources,
+    gpus: Vec<KubeletGpus>,
 ) -> Result<(), Refusal> {
     let shared = &backend.shared;
     let (Some(spot), (run, None)) = (
@@ -108,6 +115,12 @@ async fn reserve(
         .labels
         .extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
     let mut launch = ExtendedLaunch::from(launch);
-    Arc::make_mut(&mut launch.details).node_overhead = Some(RESERVATION.to_owned());
+    let details = Arc::make_mut(&mut launch.details);
+    let kind = if gpus.is_empty() {
+        RESERVATION
+    } else {
+        super::gpus::TASK
+    };
+    (details.node_overhead, details.pod.gpus) = (Some(kind.to_owned()), gpus);
     commit_adopted(shared, shared.default_role(), spot, launch).await
 }

@@ -1,4 +1,5 @@
-//! Makes a pod's grant follow an in-place resize, which the kubelet decides without mete.
+//! Makes a pod's grant follow an in-place resize, which the kubelet decides without mete, and the GPUs
+//! that the kubelet has given it.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use mete_sdk::model::Size;
 use mete_sdk::{Resources, RunId, RunInfo, TaskPhase};
 use parking_lot::Mutex;
 
+use super::gpus;
 use crate::capacity::Obstacle;
 use crate::error::Refusal;
 use crate::pod::fields::node_of;
@@ -26,6 +28,15 @@ pub(super) struct ResizeFollower {
 impl ResizeFollower {
     pub(super) async fn follow(&self, shared: &Shared, pod: &Pod, info: &RunInfo) {
         let (uid, grant) = (info.run.task.as_str(), &info.resources);
+        match follow_gpus(shared, pod, info).await {
+            Ok(false) => {}
+            // The run's next status queues the pod again.
+            Ok(true) => return,
+            Err(why) => {
+                tracing::debug!(%why, uid, "cannot charge a pod's GPUs; retrying");
+                shared.queue.add_after(uid, RETRY_INTERVAL);
+            }
+        }
         // Until then, an init container may use more cores than the others.
         let is_running = pod.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Running");
         if !is_running || info.phase != TaskPhase::Running {
@@ -69,6 +80,35 @@ impl ResizeFollower {
     pub(super) fn forget(&self, uid: &str) {
         self.committed.lock().remove(uid);
     }
+}
+
+/// Returns whether the grant has changed.
+async fn follow_gpus(shared: &Shared, pod: &Pod, info: &RunInfo) -> Result<bool, Refusal> {
+    // The kubelet may still reject a pod that it has not admitted.
+    if info.phase != TaskPhase::Running || !shared.policy.has_devices(pod) {
+        return Ok(false);
+    }
+    let Some(devices) = gpus::recount(shared, pod, info)? else {
+        return Ok(false);
+    };
+    let size = Size {
+        resources: Resources {
+            devices,
+            ..info.resources.clone()
+        },
+        group: Accounted::new(pod, true)
+            .size(&info.labels)
+            .map(|it| it.group)
+            .unwrap_or_default(),
+        ..Size::default()
+    };
+    let resized = shared.session.resize(&info.run, &size).await;
+    match resized {
+        Ok(()) => shared.capacity.lock().granted(&info.run),
+        Err(_) => shared.capacity.lock().unreserve(&info.run),
+    }
+    shared.capacity.request_refresh();
+    Ok(resized.map(|()| true)?)
 }
 
 async fn commit(

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::{CREDENTIALS_SECRET, NAME, SYSTEM_NAMESPACE, TOKEN_SECRET, WEBHOOK_SECRET, namespace};
 use crate::config::Mode;
+use crate::workload::KINDS;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 
@@ -82,12 +83,25 @@ const KUBELET_PERMISSIONS: &[Permission] = &[
 ];
 
 /// The framework's cluster-wide permissions.
-pub(crate) fn permissions_for(mode: Mode) -> impl Iterator<Item = &'static Permission> {
+pub(crate) fn permissions_for(mode: Mode) -> impl Iterator<Item = Permission> {
     let own = match mode {
         Mode::Virtual => VIRTUAL_PERMISSIONS,
         Mode::Kubelet => KUBELET_PERMISSIONS,
     };
-    own.iter().chain(COMMON_PERMISSIONS)
+    let workloads = KINDS
+        .iter()
+        .filter(move |_| mode == Mode::Kubelet)
+        .map(|kind| {
+            let verbs: &[&str] = match kind.suspend {
+                [] => &["get"],
+                _ => &["get", "list", "watch", "patch"],
+            };
+            (kind.group, kind.plural, verbs)
+        });
+    own.iter()
+        .chain(COMMON_PERMISSIONS)
+        .copied()
+        .chain(workloads)
 }
 
 pub(super) fn objects(mode: Mode, has_webhook: bool) -> Vec<Value> {
@@ -113,7 +127,7 @@ pub(super) fn objects(mode: Mode, has_webhook: bool) -> Vec<Value> {
         &["get", "update"],
     ));
     webhook["resourceNames"] = json!([NAME]);
-    let rules = permissions_for(mode).map(rule);
+    let rules = permissions_for(mode).map(|it| rule(&it));
     let rules = rules.chain(has_webhook.then_some(webhook));
     let mut objects = vec![
         json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": own }),
@@ -131,8 +145,9 @@ pub(super) fn objects(mode: Mode, has_webhook: bool) -> Vec<Value> {
         // For the placeholders.
         let create = rule(&("", "pods", &["create"]));
         let resize = rule(&("", "pods/resize", &["patch"]));
+        let events = rule(&("", "events", &["list"]));
         objects.extend([
-            role("Role", &own, vec![leases, secrets, create, resize]),
+            role("Role", &own, vec![leases, secrets, create, resize, events]),
             binding("Role", own, NAME),
         ]);
         // The API server keeps these roles current for its own release of the scheduler.

@@ -57,6 +57,10 @@ impl Watched {
         all.map(|it| (it.name_any(), it.labels().clone())).collect()
     }
 
+    pub(crate) fn uid_of(&self, namespace: &str) -> Option<String> {
+        self.namespaces.get(&ObjectRef::new(namespace))?.uid()
+    }
+
     pub(crate) fn labels_of(&self, namespace: &str) -> Option<Labels> {
         let found = self.namespaces.get(&ObjectRef::new(namespace))?;
         Some(found.labels().clone())
@@ -79,6 +83,7 @@ pub(crate) fn watch(
             .retain(|key, _| key.starts_with(PREFIX));
         node.status = node.status.take().map(|status| NodeStatus {
             allocatable: status.allocatable,
+            capacity: status.capacity,
             conditions: status.conditions,
             node_info: status.node_info,
             ..NodeStatus::default()

@@ -19,6 +19,7 @@ use kube::{Api, Client, Resource as _};
 use mete_sdk::model::{ClaimId, DeviceWant};
 use mete_sdk::{Events, PreemptionCost, RunId, RunInfo, Session, Shape, TaskId};
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use self::grants::Grants;
@@ -28,15 +29,19 @@ pub(crate) use self::requests::Request;
 use self::requests::Requests;
 use self::runs::Runs;
 use crate::capacity::{CapacityView, node_of_run};
-use crate::config::Config;
+use crate::config::{Config, Mode};
 use crate::disruption::Budgets;
 use crate::error::Error;
+use crate::manifests::SYSTEM_NAMESPACE;
 use crate::placement::Watched;
-use crate::pod::Obstacle;
 use crate::pod::fields::{ATTEMPT, is_waiting, namespace_and_name, node_of};
+use crate::pod::{Obstacle, resource_of};
 use crate::pod_cache::PodStore;
 use crate::reclaimed::Reclaimed;
+use crate::roles::Roles;
+use crate::units::is_gpu_resource;
 use crate::work_queue::WorkQueue;
+use crate::workload::{Workloads, queue_of};
 
 /// The API server rejects an event with a longer note.
 const MAX_NOTE_LEN: usize = 1024;
@@ -64,6 +69,8 @@ pub(crate) struct Shared {
     /// The disruption budgets as last listed.
     pub(crate) budgets: Mutex<Budgets>,
     pub(crate) reclaimed: Reclaimed,
+    pub(crate) roles: Roles,
+    pub(crate) workloads: Workloads,
     /// Nodes and namespaces, once they are listed.
     pub(crate) watched: OnceLock<Watched>,
     pub(crate) dra: OnceLock<DraStores>,
@@ -93,6 +100,8 @@ impl Shared {
             grants: Grants::new(),
             budgets: Mutex::default(),
             reclaimed: Reclaimed::default(),
+            roles: Roles::default(),
+            workloads: Workloads::default(),
             watched: OnceLock::new(),
             dra: OnceLock::new(),
             recorder: Recorder::new(client.clone(), reporter),
@@ -117,8 +126,11 @@ impl Shared {
     /// The role that is charged for a pod.
     pub(crate) fn role_for(&self, pod: &Pod) -> &str {
         let uses_default = self.policy.uses_default_role(&self.config, pod);
-        let mapped = self.config.mapped_role(namespace_and_name(pod).0);
-        mapped
+        let namespace = namespace_and_name(pod).0;
+        let queued =
+            queue_of(&self.config, pod).and_then(|it| self.config.queue_role(namespace, it));
+        queued
+            .or_else(|| self.config.mapped_role(namespace))
             .filter(|_| !uses_default)
             .unwrap_or(self.default_role())
     }
@@ -201,9 +213,25 @@ impl Shared {
         });
     }
 
-    /// Whether a request is for an extended resource that is advertised and that no agent has.
+    /// Whether a request is for an extended resource that only Kubernetes counts. Under GPU quota no
+    /// GPU is, so a pod waits until the ledger has it.
     pub(crate) fn is_advertised(&self, want: &DeviceWant) -> bool {
-        self.policy.is_advertised(&want.class) && !self.capacity.lock().has_class(&want.class)
+        self.policy.is_advertised(&want.class)
+            && !self.capacity.lock().provides(&want.class)
+            && !(self.config.enforces_gpus() && is_gpu_resource(&resource_of(&want.class)))
+    }
+
+    /// Makes an object's owner the installation's namespace, so that uninstalling deletes it.
+    pub(crate) fn owned(&self, mut object: Value) -> Value {
+        let watched = self
+            .watched
+            .get()
+            .filter(|_| self.config.mode == Mode::Kubelet);
+        if let Some(uid) = watched.and_then(|it| it.uid_of(SYSTEM_NAMESPACE)) {
+            let owner = json!({ "apiVersion": "v1", "kind": "Namespace", "name": SYSTEM_NAMESPACE, "uid": uid });
+            object["metadata"]["ownerReferences"] = json!([owner]);
+        }
+        object
     }
 
     /// Marks the framework as ready if runs and pods are loaded. Called after a pass over the

@@ -17,7 +17,7 @@ use crate::util::MANAGER;
 pub(super) async fn discover(backend: &VirtualBackend, pod: &Pod, node: &str) {
     let shared = &backend.shared;
     let mut wants = own_shape(shared, pod).unwrap_or_default().devices;
-    wants.retain(|want| !shared.capacity.lock().has_class(&want.class));
+    wants.retain(|want| !shared.capacity.lock().provides(&want.class));
     if wants.is_empty() {
         return;
     }

@@ -11,6 +11,16 @@
 {{- join "," $pairs -}}
 {{- end -}}
 
+{{/* Given a name, patterns and a guard: an expression for whether the name matches one of them. */}}
+{{- define "mete.matches" -}}
+{{- $names := list -}}
+{{- $prefixes := list -}}
+{{- range index . 1 | default list | uniq | sortAlpha -}}
+{{- if hasSuffix "*" . }}{{ $prefixes = append $prefixes (trimSuffix "*" .) }}{{ else }}{{ $names = append $names . }}{{ end -}}
+{{- end -}}
+{{ index . 0 }} in {{ toJson $names }} || {{ index . 2 }}{{ toJson $prefixes }}.exists(p, {{ index . 0 }}.startsWith(p))
+{{- end -}}
+
 {{/* The framework's settings that differ from their defaults, as variables. */}}
 {{- define "mete.env" -}}
 {{- $values := .Values -}}
@@ -22,6 +32,10 @@
   "METE_FRAMEWORK__NAME" (ternary "" $values.name (eq $values.name "kubernetes"))
   "METE_FRAMEWORK__ROLE" (ternary "" $values.role (eq $values.role "kubernetes"))
   "METE_FRAMEWORK__NAMESPACES" (include "mete.pairs" $values.namespaces)
+  "METE_FRAMEWORK__QUEUES" (include "mete.pairs" $values.queues)
+  "METE_FRAMEWORK__GPU_QUOTA" (ternary (toString $values.gpuQuota) "" (kindIs "bool" $values.gpuQuota))
+  "METE_FRAMEWORK__WHOLE_JOBS" (ternary (toString $values.wholeJobs) "" (kindIs "bool" $values.wholeJobs))
+  "METE_NODES__SHARE_GPUS" (join "," $values.shareGpus)
   "METE_FRAMEWORK__BANDS" (include "mete.pairs" $values.bands)
   "METE_CLUSTER__SCHEDULER" (ternary "" $values.schedulerName (eq $values.schedulerName "mete"))
   "METE_CLUSTER__REPLACED_SCHEDULERS" (join "," $values.replacedSchedulers)
@@ -39,10 +53,10 @@
 {{- end }}
 {{- end -}}
 
-{{/* What both containers have. It meets the restricted Pod Security Standard. */}}
+{{/* What both containers have, given their resources. It meets the restricted Pod Security Standard. */}}
 {{- define "mete.container" -}}
 imagePullPolicy: IfNotPresent
-resources: {requests: {cpu: 100m, memory: 128Mi}}
+resources: {{ toJson (default (dict "requests" (dict "cpu" "100m" "memory" "128Mi")) .) }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   runAsNonRoot: true

@@ -29,6 +29,21 @@ rules:
 - {apiGroups: [resource.k8s.io], resources: [resourceclaims], verbs: [get, list, watch]}
 - {apiGroups: [resource.k8s.io], resources: [resourceclaims/status], verbs: [patch]}
 - {apiGroups: [resource.k8s.io], resources: [resourceclaims/binding], verbs: [patch]}
+- {apiGroups: [apps], resources: [deployments], verbs: [get]}
+- {apiGroups: [apps], resources: [replicasets], verbs: [get]}
+- {apiGroups: [apps], resources: [statefulsets], verbs: [get]}
+- {apiGroups: [batch], resources: [jobs], verbs: [get, list, watch, patch]}
+- {apiGroups: [jobset.x-k8s.io], resources: [jobsets], verbs: [get, list, watch, patch]}
+- {apiGroups: [kubeflow.org], resources: [mpijobs], verbs: [get, list, watch, patch]}
+- {apiGroups: [kubeflow.org], resources: [jaxjobs], verbs: [get, list, watch, patch]}
+- {apiGroups: [kubeflow.org], resources: [paddlejobs], verbs: [get, list, watch, patch]}
+- {apiGroups: [kubeflow.org], resources: [pytorchjobs], verbs: [get, list, watch, patch]}
+- {apiGroups: [kubeflow.org], resources: [tfjobs], verbs: [get, list, watch, patch]}
+- {apiGroups: [kubeflow.org], resources: [xgboostjobs], verbs: [get, list, watch, patch]}
+- {apiGroups: [ray.io], resources: [rayclusters], verbs: [get, list, watch, patch]}
+- {apiGroups: [ray.io], resources: [rayjobs], verbs: [get, list, watch, patch]}
+- {apiGroups: [trainer.kubeflow.org], resources: [trainjobs], verbs: [get, list, watch, patch]}
+- {apiGroups: [workload.codeflare.dev], resources: [appwrappers], verbs: [get, list, watch, patch]}
 {{- if include "mete.webhook" . }}
 - apiGroups: [admissionregistration.k8s.io]
   resources: [mutatingwebhookconfigurations]
@@ -47,6 +62,7 @@ rules:
   verbs: [get, update]
 - {apiGroups: [""], resources: [pods], verbs: [create]}
 - {apiGroups: [""], resources: [pods/resize], verbs: [patch]}
+- {apiGroups: [""], resources: [events], verbs: [list]}
 {{- range list
   (list "ClusterRole" "mete:framework" (dict "name" "mete:framework"))
   (list "ClusterRole" "system:kube-scheduler" (dict "name" "mete:kube-scheduler"))

@@ -45,8 +45,9 @@ spec:
   selector: {matchLabels: {app.kubernetes.io/name: mete}}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: mete}
+      labels: {{ merge (dict "app.kubernetes.io/name" "mete") (default dict .Values.podLabels) | toJson }}
       annotations:
+        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
         kubectl.kubernetes.io/default-container: framework
         mete/inputs: sha256-{{ print $scheduler .Values.token | sha256sum | trunc 16 }}
     spec:
@@ -55,11 +56,17 @@ spec:
       dnsPolicy: Default
       enableServiceLinks: false
       imagePullSecrets: [{{ with .Values.imagePullSecret }}{name: {{ quote . }}}{{ end }}]
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (default dict .Values.nodeSelector) | toJson }}
       tolerations:
       - {key: node-role.kubernetes.io/control-plane, operator: Exists}
       - {key: CriticalAddonsOnly, operator: Exists}
+      {{- with .Values.tolerations }}{{ toYaml . | nindent 6 }}{{ end }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{ toJson . }}
+      {{- end }}
       affinity:
+        {{- with .Values.affinity }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- if not (hasKey (default dict .Values.affinity) "podAntiAffinity") }}
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
           - weight: 100
@@ -67,6 +74,7 @@ spec:
               topologyKey: kubernetes.io/hostname
               labelSelector: {matchLabels: {app.kubernetes.io/name: mete}}
               matchLabelKeys: [pod-template-hash]
+        {{- end }}
       initContainers:
       - name: framework
         image: {{ required "set image to mete's image" .Values.image | quote }}
@@ -87,7 +95,7 @@ spec:
           periodSeconds: 5
           failureThreshold: 6
           terminationGracePeriodSeconds: 1
-        {{- include "mete.container" . | nindent 8 }}
+        {{- include "mete.container" .Values.resources | nindent 8 }}
       containers:
       - name: scheduler
         image: {{ required "set schedulerImage to a kube-scheduler of the API server's version" .Values.schedulerImage | quote }}
@@ -95,5 +103,5 @@ spec:
         volumeMounts: [{name: scheduler, mountPath: /etc/scheduler}]
         # If the framework dies, the kubelet stops the scheduler, which releases its Lease.
         livenessProbe: {httpGet: {path: /healthz, port: 7456}, timeoutSeconds: 5, periodSeconds: 5, failureThreshold: 3}
-        {{- include "mete.container" . | nindent 8 }}
+        {{- include "mete.container" .Values.schedulerResources | nindent 8 }}
       volumes: [{name: scheduler, configMap: {name: scheduler}}]

@@ -18,7 +18,8 @@ use self::plan::Plan;
 use super::KubeletBackend;
 use super::assumed::{rules_of, with_cluster};
 use super::needs::Needs;
-use super::pending::is_unschedulable;
+use super::pending::{is_unschedulable, reached_extender};
+use super::retry::request_retry;
 use crate::pod::fields::{name_of, uid_of};
 use crate::pod_group::{self, Group, Minimums};
 use crate::shared::Shared;
@@ -75,11 +76,28 @@ fn in_conflict(shared: &Shared, pods: &[Arc<Pod>]) -> BTreeSet<String> {
     })
 }
 
+/// Retries the nominated pods whose victims are gone. Some releases of the scheduler do not after a pod
+/// with anti-affinity is deleted.
+async fn retry_unblocked(shared: &Shared, nominated: &[(Arc<Pod>, String)]) {
+    for (pod, node) in nominated
+        .iter()
+        .filter(|(pod, _)| reached_extender(pod) == Some(false))
+    {
+        let rules = rules_of(shared, pod);
+        if with_cluster(shared, &[], |cluster| {
+            !cluster.conflicts(&rules).contains_key(&**node)
+        }) {
+            request_retry(shared, pod).await;
+        }
+    }
+}
+
 impl Controller {
     async fn pass(&mut self, backend: &Arc<KubeletBackend>) {
         let shared = &backend.shared;
         (self.tried).retain(|uid, _| shared.pods.get(uid).is_some_and(|it| shared.is_ours(&it)));
         let nominated = backend.nominations.active(shared);
+        retry_unblocked(shared, &nominated).await;
         let is_nominated = |pod: &Pod| nominated.iter().any(|it| uid_of(&it.0) == uid_of(pod));
         for plan in std::mem::take(&mut self.active) {
             let stands = plan.review(shared).await;

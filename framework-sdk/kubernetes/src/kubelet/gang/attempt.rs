@@ -229,13 +229,10 @@ async fn send_grant(
         let mut launch = build_launch(shared, pod, &run, node).await?;
         Arc::make_mut(&mut launch.details).preemption_cost =
             Some(shared.cost_of(pod, claim.as_ref()));
-        let spot = shared.capacity.lock().take_for(
-            claim.as_ref(),
-            &run,
-            node,
-            &chosen.shape,
-            &chosen.devices,
-        )?;
+        let spot = shared
+            .capacity
+            .lock()
+            .take(claim.as_ref(), &run, node, &chosen)?;
         shared.runs.attempted(&run);
         reserved.push(run);
         grant = grant.launch_extended(spot, claim.clone(), launch);

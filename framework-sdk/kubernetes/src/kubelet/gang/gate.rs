@@ -1,6 +1,7 @@
 //! Holds the gang controller's verdict on each pending member, and applies it in filter and bind.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
@@ -44,6 +45,8 @@ pub(crate) struct Gate {
     /// By pod UID.
     members: Mutex<HashMap<String, Member>>,
     published: Notify,
+    /// The missing members of each gang that waits for room.
+    pub(in crate::kubelet) waiting: Mutex<Vec<Arc<[super::Member]>>>,
     /// Wakes the controller.
     pub(super) changed: Notify,
 }

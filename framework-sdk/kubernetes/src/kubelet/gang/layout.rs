@@ -7,10 +7,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_sdk::model::fit_on;
 use mete_sdk::{FreeAgent, Resources};
 
 use super::sets::Member;
+use super::topology::domain_of;
 use crate::kubelet::KubeletBackend;
 use crate::kubelet::assumed::{bound_to, depends_on_other_pods, with_cluster};
 use crate::shared::Shared;
@@ -117,6 +117,18 @@ pub(super) fn on_offers(backend: &KubeletBackend, members: &[Member]) -> Option<
     drop(capacity);
     bins.sort_by_key(|(_, pool)| pool.claim.is_none());
     let watched = shared.watched.get()?;
+    // The masters have chosen the domain of each claim's offers.
+    let offered: BTreeMap<_, _> = bins
+        .iter()
+        .filter_map(|(_, it)| Some((it.claim.clone()?, Arc::clone(&it.agent))))
+        .collect();
+    let is_in_domain = |member: &Member, agent: &FreeAgent| {
+        let label = member
+            .topology
+            .required_label()
+            .zip(offered.get(&member.claim));
+        label.is_none_or(|(label, chosen)| domain_of(agent, label) == domain_of(chosen, label))
+    };
     first_fit(shared, members, &bins, |member, (name, pool), others| {
         let requested = |resource: &str| {
             let own = others
@@ -134,10 +146,13 @@ pub(super) fn on_offers(backend: &KubeletBackend, members: &[Member]) -> Option<
         pool.claim
             .as_ref()
             .is_none_or(|claim| *claim == member.claim)
+            && is_in_domain(member, &pool.agent)
             && watched
                 .node(name)
                 .is_some_and(|node| member.needs.admit(&node, &pool.agent, requested).is_ok())
-            && fit_on(&member.shape, &pool.left, pool.agent.topology.as_deref())
+            && member
+                .needs
+                .fit(&pool.left, &pool.agent, true)
                 .is_ok_and(|part| pool.left.subtract(&part).is_ok())
     })
 }

@@ -9,6 +9,7 @@ mod attempt;
 mod gate;
 mod layout;
 mod sets;
+mod topology;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,8 @@ use mete_sdk::{Code, Refuse, RunInfo};
 use self::attempt::Attempt;
 pub(crate) use self::gate::Gate;
 use self::gate::Verdict;
+pub(super) use self::sets::Member;
+pub(super) use self::topology::domain_of;
 use super::KubeletBackend;
 use super::assumed::with_cluster;
 use super::retry::request_retry;
@@ -38,6 +41,8 @@ const INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::fr
 /// How long others get the resources that a gang could not use.
 const BACKOFF: Duration = Duration::from_secs(30);
 
+/// How long a workload's pods wait for the next of them to be created.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_CONCURRENT: usize = 16;
 
 /// Whether a run was granted as part of a gang's minimum.
@@ -62,9 +67,24 @@ struct Gang {
     failure: Option<(Refusal, Instant)>,
     /// The claims that it needs.
     claims: Vec<String>,
+    /// The members for which it has no room.
+    waiting: Option<Arc<[Member]>>,
+    /// The number of its pending pods, and since when it is that.
+    arrived: Option<(usize, Instant)>,
 }
 
 impl Gang {
+    /// The part of a workload's minimum to wait for. Its controller may create no more pods until some
+    /// run, or because the others have completed.
+    fn reachable(&mut self, min: usize, started: usize, pending: usize) -> usize {
+        self.arrived.take_if(|(count, _)| *count != pending);
+        let (_, since) = self.arrived.get_or_insert((pending, Instant::now()));
+        match started > 0 || since.elapsed() > CREATION_TIMEOUT {
+            true => min.min(started + pending),
+            false => min,
+        }
+    }
+
     /// Starts or continues an attempt.
     ///
     /// # Errors
@@ -77,6 +97,7 @@ impl Gang {
         missing: usize,
     ) -> Result<(), Refusal> {
         self.claims.clear();
+        self.waiting = None;
         self.failure.take_if(|(_, at)| at.elapsed() > BACKOFF);
         if let Some((why, _)) = self.failure.as_ref().filter(|(why, _)| needs_backoff(why)) {
             return Err(why.clone());
@@ -140,7 +161,7 @@ impl Gang {
         };
         let densest =
             layout::densest(shared, &members).ok_or_else(|| no_layout("the cluster's nodes"))?;
-        sets::declare(shared, &members, &densest).await?;
+        sets::declare(backend, &members, &densest).await?;
         let sizes = sets::sizes(&members);
         self.claims = sizes.keys().map(|id| (*id).to_owned()).collect();
         // An offer can arrive before its node is in the view, or among the members' nodes.
@@ -160,6 +181,7 @@ impl Gang {
         if sizes.iter().any(|(id, size)| offered(id) < *size) {
             let text =
                 format!("waits for room for {missing} of its pods at once; see `mete why pod`");
+            self.waiting = Some(members.into());
             let earlier = self.failure.as_ref().map(|(why, _)| why.clone());
             return Err(earlier.unwrap_or_else(|| group.refusal(Code::GangBelowMinimum, text)));
         }
@@ -231,6 +253,11 @@ impl Controller {
                 Ok(min) if min <= started.max(1) => Verdict::Alone,
                 Ok(min) => {
                     let mut gang = before.remove(&group).unwrap_or_default();
+                    let min = if group.is_implied() {
+                        gang.reachable(min, started, pods.len())
+                    } else {
+                        min
+                    };
                     gang.min = min;
                     let why = Box::pin(gang.step(backend, &group, &pods, min - started))
                         .await
@@ -269,6 +296,11 @@ pub(super) async fn run(backend: &Arc<KubeletBackend>) {
         let has_recovered = backend.has_recovered();
         let started_at = Instant::now();
         let uids = gate.publish(controller.pass(backend).await);
+        *gate.waiting.lock() = controller
+            .gangs
+            .values()
+            .filter_map(|it| it.waiting.clone())
+            .collect();
         let elapsed = started_at.elapsed();
         if !uids.is_empty() {
             shared.requests.notify();

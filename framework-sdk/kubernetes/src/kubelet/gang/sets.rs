@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use mete_sdk::model::Sets;
 use mete_sdk::{Claim, Code, Shape, TaskPhase};
 
+use super::topology::Topology;
 use crate::demand::{claim_on, current_request};
 use crate::disruption::priority;
 use crate::dra::demand_of;
@@ -24,16 +25,18 @@ use crate::util::hash;
 use crate::why::name_pods;
 
 /// A pending member that some node could take.
-pub(super) struct Member {
-    pub(super) pod: Arc<Pod>,
-    pub(super) needs: Needs,
+#[derive(Debug)]
+pub(in crate::kubelet) struct Member {
+    pub(in crate::kubelet) pod: Arc<Pod>,
+    pub(in crate::kubelet) needs: Needs,
+    pub(in crate::kubelet) topology: Topology,
     /// With the devices of its ResourceClaims.
     pub(super) shape: Shape,
     pub(super) request: Request,
     /// Its nodes, each with how many such pods the kubelet would admit.
-    pub(super) nodes: Arc<BTreeMap<String, u64>>,
+    pub(in crate::kubelet) nodes: Arc<BTreeMap<String, u64>>,
     /// The name of its set's claim.
-    pub(super) claim: String,
+    pub(in crate::kubelet) claim: String,
 }
 
 /// The first `count` of the pending pods that have a node, the most constrained first.
@@ -81,6 +84,7 @@ pub(super) fn choose(
             Ok(Member {
                 pod: Arc::clone(pod),
                 needs,
+                topology: Topology::of(pod)?,
                 shape,
                 request,
                 nodes,
@@ -113,6 +117,7 @@ fn name_sets(group: &Group, members: &mut [Member]) -> Result<(), Refusal> {
         let names = members.iter().map(|member| {
             let is_same = |it: &&Member| {
                 it.request.claim == member.request.claim
+                    && it.topology == member.topology
                     && (!by_nodes || it.nodes.keys().eq(member.nodes.keys()))
             };
             if !sets.iter().any(is_same) {
@@ -179,10 +184,11 @@ pub(super) fn live_runs(shared: &Shared) -> BTreeMap<String, u32> {
 
 /// Declares the sets. `densest` is each member's node if resources were unlimited.
 pub(super) async fn declare(
-    shared: &Shared,
+    backend: &KubeletBackend,
     members: &[Member],
     densest: &[String],
 ) -> Result<(), Refusal> {
+    let shared = &backend.shared;
     let (sizes, live) = (sizes(members), live_runs(shared));
     let ids: Vec<&str> = sizes.keys().copied().collect();
     let claims = sizes.iter().map(|(&id, &size)| {
@@ -194,14 +200,20 @@ pub(super) async fn declare(
             .collect();
         let launched = shared.session.claim(id).map_or(0, |it| it.launched);
         let running = live.get(id).map_or(0, |live| launched.min(*live));
-        let claim = claim_on(shared, &own.clone().next()?.0.request, &nodes)?;
+        let first = own.clone().next()?.0;
+        let claim = first
+            .topology
+            .constrain(claim_on(shared, &first.request, &nodes)?);
         let mut claim = claim.count(launched + size).together(running + size);
         // The members that are left hold resources in vain, so the gang goes first in its role.
-        let pod = &own.clone().next()?.0.pod;
+        let pod = &first.pod;
         let prefix = Group::of(pod)?.claim_prefix();
         if live.keys().any(|it| it.starts_with(&prefix)) {
             let first = claim.priority(priority(pod).saturating_add(1));
             claim = first.reserve_after(Duration::ZERO);
+        }
+        if backend.nominations.contains(uid_of(pod)) {
+            claim = claim.reserve_after(Duration::ZERO);
         }
         let per_node = tally(own.clone().map(|(_, node)| node))
             .into_values()

@@ -4,8 +4,12 @@
 //! cluster's scheduler preempts it if no other node has room, also while mete is down. The masters then
 //! find the node overcommitted, and evict borrowed work.
 //!
-//! A kubelet counts placeholders like all pods. So they never take more than the other pods leave,
-//! and a bind waits until they have shrunk. They are resized in place.
+//! Only schedulers may count them: a kubelet that did would reject a pod whose Binding crosses a growth.
+//! So a placeholder is admitted without requests, and then frozen by a label for which its kubelet
+//! defers every resize. Schedulers count a deferred resize in full.
+//!
+//! A kubelet that restarts rejects a frozen pod. An admission policy refuses that status, so the pod
+//! goes on counting until it has a successor.
 
 mod object;
 mod plan;
@@ -16,16 +20,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::ResourceExt as _;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use k8s_openapi::api::core::v1::{Event, Node, Pod};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
+use kube::{Api, ResourceExt as _};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-pub(super) use self::object::Tier;
-use self::plan::{Observed, Planner, Step, deferred_growth};
+pub(super) use self::object::{Tier, is_frozen};
+use self::plan::{Observed, Planner, Step};
 use self::size::Size;
 use super::KubeletBackend;
 use super::admission::{self, Usage, allocatable, insufficient};
@@ -43,10 +47,12 @@ const INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::fr
 /// After each write, the next pass waits this much longer. That allows 50 writes a second.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
-/// Writes in one pass, so that a bind does not wait long for the next.
+/// Writes in one pass, so that they follow recent sizes.
 const MAX_WRITES: usize = 50;
 
 const MAX_CONCURRENT: usize = 8;
+/// The interval between two searches for placeholders that a kubelet has rejected.
+const DEAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a bind lets another scheduler go first. Freed room wakes both at the same moment, and the
 /// kubelet would reject the later pod.
@@ -55,14 +61,14 @@ const COMPETING_POD_WAIT: Duration = Duration::from_secs(2);
 /// The results of the last pass, by Node name.
 #[derive(Debug, Default)]
 struct Published {
-    counted: HashMap<String, Size>,
+    shown: HashMap<String, Size>,
     drain_graces: HashMap<String, Duration>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Placeholders {
-    /// Locked after the usage; `None` before the first pass.
-    published: Mutex<Option<Published>>,
+    /// Locked after the usage.
+    published: Mutex<Published>,
     /// The nodes whose owned placeholder has been evicted since the last pass.
     evicted: Mutex<HashSet<String>>,
     changed: Notify,
@@ -85,12 +91,7 @@ impl Placeholders {
 
     /// The time that a node's tasks get, if its placeholder has been evicted.
     pub(super) fn drain_grace(&self, node: &str) -> Option<Duration> {
-        self.published
-            .lock()
-            .as_ref()?
-            .drain_graces
-            .get(node)
-            .copied()
+        self.published.lock().drain_graces.get(node).copied()
     }
 }
 
@@ -100,15 +101,14 @@ fn room(node: &Node, usage: &Usage) -> Size {
     Size::of(|it| Some(allocatable(node, it)?.saturating_sub(usage.requested(name, it).all)))
 }
 
-/// Waits until the kubelet would admit the pods that are being bound to its node. Fails if another
-/// scheduler has taken the room that `pod` needs.
+/// Lets another scheduler go first that may want the same room. Fails if it has taken what `pod` needs.
 pub(super) async fn until_room(
     backend: &KubeletBackend,
     name: &str,
     pod: &Pod,
 ) -> Result<(), Refusal> {
     let requests = admission::requests(pod);
-    let mut fits_since = None;
+    let started_at = Instant::now();
     loop {
         let node = backend.shared.watched.get().and_then(|it| it.node(name));
         let room = node.as_ref().map(|node| {
@@ -119,22 +119,27 @@ pub(super) async fn until_room(
             let short = requests.keys().find(is_short);
             short.map_or_else(|| Ok(room(node, &usage)), |it| Err(insufficient(it)))
         });
-        let room = room.transpose()?;
-        let published = (backend.placeholders.published.lock().as_ref())
-            .map(|it| it.counted.get(name).copied().zip(room));
-        match published {
-            Some(None) => return Ok(()),
-            Some(Some((counted, room))) if counted.fits(room) => {
-                let left = room.with(counted, u64::saturating_sub);
-                if fits_since.get_or_insert_with(Instant::now).elapsed() >= COMPETING_POD_WAIT
-                    || !node.is_some_and(|it| {
-                        has_competing_pod(&backend.shared, &it, requests.clone().into(), left)
-                    })
-                {
-                    return Ok(());
-                }
-            }
-            Some(Some(_)) | None => fits_since = None,
+        let shown = backend
+            .placeholders
+            .published
+            .lock()
+            .shown
+            .get(name)
+            .copied();
+        let is_contested = |(node, (room, shown)): (Arc<Node>, (Size, Size))| {
+            has_competing_pod(
+                &backend.shared,
+                &node,
+                requests.clone().into(),
+                room.with(shown, u64::saturating_sub),
+            )
+        };
+        if !node
+            .zip(room.transpose()?.zip(shown))
+            .is_some_and(is_contested)
+            || started_at.elapsed() >= COMPETING_POD_WAIT
+        {
+            return Ok(());
         }
         backend.placeholders.wake();
         sleep(INTERVAL.0).await;
@@ -160,9 +165,15 @@ fn has_competing_pod(shared: &Shared, node: &Node, own: Size, left: Size) -> boo
 pub(super) async fn run(backend: &KubeletBackend) {
     let shared = &backend.shared;
     shared.until_ready().await;
-    let mut planners = HashMap::new();
+    let (mut planners, mut dead, mut listed) = (HashMap::new(), HashSet::new(), Instant::now());
     loop {
-        let steps = plan(backend, &mut planners);
+        if listed.elapsed() > DEAD_INTERVAL && shared.config.placeholders.is_some() {
+            (dead, listed) = (find_dead(shared).await, Instant::now());
+        }
+        let steps = plan(backend, &mut planners, &dead);
+        if !steps.is_empty() {
+            backend.placeholders.wake();
+        }
         let pause = WRITE_PAUSE * u32::try_from(steps.len()).unwrap_or(u32::MAX);
         let writes = stream::iter(steps).map(|(node, step)| async move {
             let error = Box::pin(write(shared, &node, step)).await.err()?;
@@ -170,6 +181,11 @@ pub(super) async fn run(backend: &KubeletBackend) {
             Some(node.name_any())
         });
         let failed: Vec<_> = writes.buffer_unordered(MAX_CONCURRENT).collect().await;
+        let pause = if failed.iter().any(Option::is_some) {
+            pause.max(INTERVAL.1)
+        } else {
+            pause
+        };
         for node in failed.into_iter().flatten() {
             planners
                 .entry(node)
@@ -181,12 +197,25 @@ pub(super) async fn run(backend: &KubeletBackend) {
     }
 }
 
+/// The UIDs of the placeholders that a restarted kubelet has rejected. Only its events say so.
+async fn find_dead(shared: &Shared) -> HashSet<String> {
+    let events = Api::<Event>::namespaced(shared.client.clone(), SYSTEM_NAMESPACE);
+    let rejections = ListParams::default().fields("reason=PodOSSelectorNodeLabelDoesNotMatch");
+    let found = Box::pin(events.list(&rejections)).await;
+    let found =
+        found.inspect_err(|error| tracing::debug!(%error, "cannot list the placeholders' events"));
+    found
+        .into_iter()
+        .flatten()
+        .filter_map(|it| it.involved_object.uid)
+        .collect()
+}
+
 /// The parts of [`Observed`] that come from the pod cache.
 #[derive(Default)]
 struct NodePods {
     placeholders: Vec<Arc<Pod>>,
     nominated: Size,
-    growth: Size,
 }
 
 fn pods_by_node(shared: &Shared) -> BTreeMap<String, NodePods> {
@@ -204,9 +233,6 @@ fn pods_by_node(shared: &Shared) -> BTreeMap<String, NodePods> {
                 .push(Arc::clone(pod));
         } else if shared.config.placeholders.is_none() {
             // Only leftover placeholders matter.
-        } else if let Some((growth, node)) = deferred_growth(pod).zip(node_of(pod)) {
-            let sum = &mut nodes.entry(node.to_owned()).or_default().growth;
-            *sum = sum.with(growth, u64::saturating_add);
         } else if let Some(node) = nominated.filter(|_| is_waiting(pod) && !shared.is_ours(pod)) {
             let sum = &mut nodes.entry(node.clone()).or_default().nominated;
             *sum = sum.with(Accounted::requests(pod).into(), u64::saturating_add);
@@ -215,11 +241,11 @@ fn pods_by_node(shared: &Shared) -> BTreeMap<String, NodePods> {
     nodes
 }
 
-/// Plans for all nodes. It publishes the result before it releases the usage, so a bind that was not
-/// counted here sees every growth.
+/// Plans for all nodes. Those whose placeholders hide free room go first.
 fn plan(
     backend: &KubeletBackend,
     planners: &mut HashMap<String, Planner>,
+    dead: &HashSet<String>,
 ) -> Vec<(Arc<Node>, Step)> {
     let (shared, now) = (&backend.shared, Instant::now());
     let mut pods = pods_by_node(shared);
@@ -240,14 +266,14 @@ fn plan(
             is_cordoned: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true),
             room: room(&node, &usage),
             nominated: own.nominated,
-            growth: own.growth,
+            dead,
         };
         let mut planner = before.remove(&name).unwrap_or_default();
         if evicted.contains(&name) {
             planner.note_eviction(now);
         }
         let plan = planner.plan(&observed, now);
-        let is_in_the_way = !plan.counted.fits(observed.room);
+        let is_in_the_way = !plan.shown.fits(observed.room);
         let queue = if is_in_the_way {
             &mut steps
         } else {
@@ -257,10 +283,10 @@ fn plan(
         published
             .drain_graces
             .extend(plan.drain_grace.map(|it| (name.clone(), it)));
-        published.counted.insert(name.clone(), plan.counted);
+        published.shown.insert(name.clone(), plan.shown);
         planners.insert(name, planner);
     }
-    *backend.placeholders.published.lock() = Some(published);
+    *backend.placeholders.published.lock() = published;
     drop(usage);
     steps.into_iter().chain(later).take(MAX_WRITES).collect()
 }
@@ -268,31 +294,23 @@ fn plan(
 async fn write(shared: &Shared, node: &Node, step: Step) -> kube::Result<()> {
     let pods = shared.pods_in(SYSTEM_NAMESPACE);
     let written = match (step, &shared.config.placeholders) {
-        (Step::Create(tier, size), Some(image)) => {
-            let pod = object::build(node, (tier, size), image, shared.config.cordon_grace);
+        (Step::Create(tier), Some(image)) => {
+            let pod = object::build(node, tier, image, shared.config.cordon_grace);
             let pod = pod.map_err(kube::Error::SerdeError)?;
             pods.create(&PostParams::default(), &pod).await?
         }
         (Step::Create(..), None) => return Ok(()),
+        (Step::Mark(pod, has_tasks), _) => {
+            let patch = Patch::Merge(object::marks(has_tasks));
+            pods.patch_status(&pod.name_any(), &PatchParams::default(), &patch)
+                .await?
+        }
         (Step::Resize(pod, size), _) => {
             let patch = json!({ "spec": { "containers": [object::sized_container(size)] } });
             let (name, patch) = (pod.name_any(), Patch::Strategic(patch));
             let params = PatchParams::default();
-            match pods
-                .patch_subresource("resize", &name, &params, &patch)
-                .await
-            {
-                // The next pass creates it again, with the right size.
-                Err(kube::Error::Api(response)) if matches!(response.code, 403 | 404 | 422) => {
-                    delete(shared, &pod).await?;
-                    // The backoff after an error ends a handover, which needs a resize.
-                    let is_successor = plan::desired(&pod) == Size::default();
-                    return is_successor
-                        .then_some(kube::Error::Api(response))
-                        .map_or(Ok(()), Err);
-                }
-                resized => resized?,
-            }
+            pods.patch_subresource("resize", &name, &params, &patch)
+                .await?
         }
         (Step::Delete(pod), _) => return delete(shared, &pod).await,
     };

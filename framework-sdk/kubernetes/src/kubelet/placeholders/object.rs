@@ -13,6 +13,10 @@ use crate::manifests::{PLACEHOLDER_CLASSES, SYSTEM_NAMESPACE, security_context};
 
 const LABEL: &str = "mete/placeholder";
 const CONTAINER: &str = "tasks";
+/// A kubelet admits neither a pod nor its resize while this label differs from its own system.
+const SYSTEM: (&str, &str) = ("kubernetes.io/os", "none");
+const DO_NOT_DISRUPT: &str = "karpenter.sh/do-not-disrupt";
+const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
 
 /// The part of a placeholder's grace period in which evicted tasks are killed and reported.
 pub(super) const STOP_TIME: Duration = Duration::from_secs(30);
@@ -42,25 +46,39 @@ impl Tier {
     }
 }
 
+/// Whether a placeholder's kubelet goes on counting it as empty, whatever it requests.
+pub(in crate::kubelet) fn is_frozen(pod: &Pod) -> bool {
+    pod.labels().get(SYSTEM.0).is_some_and(|it| it == SYSTEM.1)
+}
+
+/// Whether a placeholder tells autoscalers to keep its node.
+pub(super) fn holds_node(pod: &Pod) -> bool {
+    pod.annotations().contains_key(DO_NOT_DISRUPT)
+}
+
+/// The patch that freezes an admitted placeholder, and says whether its node has tasks.
+pub(super) fn marks(has_tasks: bool) -> Value {
+    let annotations = json!({ DO_NOT_DISRUPT: has_tasks.then_some("true"), SAFE_TO_EVICT: (!has_tasks).to_string() });
+    json!({ "metadata": { "labels": { SYSTEM.0: SYSTEM.1 }, "annotations": annotations } })
+}
+
 /// A container with these requests. As a patch, it resizes a placeholder.
 pub(super) fn sized_container(size: Size) -> Value {
     let requests = json!({ "cpu": format!("{}m", size.cpu), "memory": size.memory.to_string() });
     json!({ "name": CONTAINER, "resources": { "requests": requests } })
 }
 
-/// A new placeholder. `drain_grace` is the time that tasks get in a drain.
+/// A new placeholder, which requests nothing. `drain_grace` is the time that tasks get in a drain.
 pub(super) fn build(
     node: &Node,
-    (tier, size): (Tier, Size),
+    tier: Tier,
     image: &PlaceholderImage,
     drain_grace: Duration,
 ) -> serde_json::Result<Pod> {
-    let mut container = sized_container(size);
-    if size == Size::default() {
-        // Without any request or limit the pod would be BestEffort, which no resize may change.
-        let cpu = allocatable(node, CPU).unwrap_or(0);
-        container["resources"]["limits"] = json!({ "cpu": format!("{cpu}m") });
-    }
+    let mut container = sized_container(Size::default());
+    // Without any request or limit the pod would be BestEffort, which no resize may change.
+    let cpu = allocatable(node, CPU).unwrap_or(0);
+    container["resources"]["limits"] = json!({ "cpu": format!("{cpu}m") });
     container["image"] = image.name.clone().into();
     container["imagePullPolicy"] = "IfNotPresent".into();
     container["args"] = image.args.clone().into();

@@ -1,19 +1,16 @@
 //! Decides which placeholders one node gets, and how large they are.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use mete_proto::admin::v1::Node as Agent;
 
-use super::object::{STOP_TIME, Tier};
+use super::object::{STOP_TIME, Tier, holds_node, is_frozen};
 use super::size::{Peak, Size};
 use crate::pod::fields::{is_finished, uid_of};
-use crate::pod::{Accounted, requests_of};
-
-/// A placeholder that its kubelet has not resized within this time is replaced.
-const RESIZE_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::pod::requests_of;
 
 /// `kubectl drain` cordons before it evicts, but the watch of Nodes can lag behind that of pods.
 const CORDON_LAG: Duration = Duration::from_secs(3);
@@ -23,7 +20,9 @@ const BACKOFF: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) enum Step {
-    Create(Tier, Size),
+    Create(Tier),
+    /// Freezes it, and says whether its node has tasks.
+    Mark(Arc<Pod>, bool),
     Resize(Arc<Pod>, Size),
     Delete(Arc<Pod>),
 }
@@ -38,15 +37,15 @@ pub(super) struct Observed<'a> {
     pub(super) room: Size,
     /// The requests of the pods that have preempted here and wait for their bind.
     pub(super) nominated: Size,
-    /// What pods wait for that the kubelet cannot resize yet.
-    pub(super) growth: Size,
+    /// The UIDs of the placeholders that a restarted kubelet has rejected.
+    pub(super) dead: &'a HashSet<String>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) steps: Vec<Step>,
-    /// The most that the kubelet counts before, during or after the steps.
-    pub(super) counted: Size,
+    /// What schedulers count before the steps.
+    pub(super) shown: Size,
     /// The time that the tasks get, if the node is being drained.
     pub(super) drain_grace: Option<Duration>,
 }
@@ -55,10 +54,8 @@ pub(super) struct Plan {
 #[derive(Debug, Default)]
 pub(super) struct Planner {
     peaks: [Peak; 2],
-    /// By UID, since when a placeholder has been terminating or waiting for a resize.
-    unsettled: HashMap<String, Instant>,
-    /// By UID, the largest size that a kubelet may have allocated without having reported it yet.
-    requested: HashMap<String, Size>,
+    /// By UID, since when a placeholder has been terminating.
+    terminating: HashMap<String, Instant>,
     rejected: Option<Instant>,
     /// When an eviction was seen that has not started a drain yet.
     evicted: Option<Instant>,
@@ -72,31 +69,10 @@ pub(super) fn desired(pod: &Pod) -> Size {
         .into()
 }
 
-fn allocated(pod: &Pod) -> Size {
-    Accounted::requests(pod).into()
-}
-
-/// Whether the status predates the last resize.
-fn is_status_stale(pod: &Pod) -> bool {
-    let observed = pod.status.as_ref().and_then(|it| it.observed_generation);
-    observed.is_some() && observed < pod.metadata.generation
-}
-
-fn reports_size(pod: &Pod) -> bool {
-    let mut containers = pod
-        .status
-        .iter()
-        .flat_map(|it| &it.container_statuses)
-        .flatten();
-    containers.any(|it| it.allocated_resources.is_some())
-}
-
-/// How much more a pod has asked for than its kubelet has allocated.
-pub(super) fn deferred_growth(pod: &Pod) -> Option<Size> {
-    let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
-    conditions
-        .find(|it| it.type_ == "PodResizePending" && it.reason.as_deref() == Some("Deferred"))?;
-    Some(desired(pod).with(allocated(pod), u64::saturating_sub)).filter(|_| !is_finished(pod))
+/// Whether a placeholder must be replaced: its kubelet has rejected it, or counts it because an earlier
+/// release made it.
+fn is_outdated(pod: &Pod, node: &Observed<'_>) -> bool {
+    node.dead.contains(uid_of(pod)) || !is_frozen(pod) && desired(pod) != Size::default()
 }
 
 fn is_terminating(pod: &Pod) -> bool {
@@ -130,34 +106,23 @@ impl Planner {
     }
 
     pub(super) fn plan(&mut self, node: &Observed<'_>, now: Instant) -> Plan {
-        let requested = |pod: &Pod| {
-            let earlier = self
-                .requested
-                .get(uid_of(pod))
-                .filter(|_| is_status_stale(pod));
-            desired(pod).with(earlier.copied().unwrap_or_default(), u64::max)
+        let terminating = node.pods.iter().filter(|it| is_terminating(it));
+        let since = |uid: &str| (uid.to_owned(), *self.terminating.get(uid).unwrap_or(&now));
+        self.terminating = terminating.map(|pod| since(uid_of(pod))).collect();
+        let live = node.pods.iter().filter(|it| !is_finished(it));
+        let sum = |sum: Size, pod: &Arc<Pod>| sum.with(desired(pod), u64::saturating_add);
+        let mut plan = Plan {
+            shown: live.clone().fold(Size::default(), sum),
+            drain_grace: self.owes_drain(node, now).then_some(Duration::MAX),
+            ..Plan::default()
         };
-        self.requested = node
-            .pods
-            .iter()
-            .map(|it| (uid_of(it).to_owned(), requested(it)))
-            .collect();
-        let unsettled = node.pods.iter();
-        let unsettled = unsettled.filter(|it| {
-            is_terminating(it) || [allocated(it), self.requested[uid_of(it)]] != [desired(it); 2]
-        });
-        let since = |uid: &str| (uid.to_owned(), *self.unsettled.get(uid).unwrap_or(&now));
-        self.unsettled = unsettled.map(|pod| since(uid_of(pod))).collect();
-        let (mut plan, mut room) = (Plan::default(), node.room);
-        plan.drain_grace = self.owes_drain(node, now).then_some(Duration::MAX);
-        for tier in Tier::ALL {
-            if tier == Tier::Borrowed {
-                room = room.with(node.growth, u64::saturating_sub);
-            }
+        let mut room = live.filter(|it| !is_frozen(it)).fold(node.room, sum);
+        let wanted = Tier::ALL.map(|tier| self.wanted(tier, node, now));
+        // It follows the recent maximum, like the sizes.
+        let is_busy = has_tasks(node) || wanted.iter().any(|it| !it.fits(Size::MIN));
+        for (tier, wanted) in Tier::ALL.into_iter().zip(wanted) {
             let (mut kept, mut retiring) = (None, Vec::new());
             for pod in node.pods.iter().filter(|it| Tier::of(it) == Some(tier)) {
-                let size = self.requested[uid_of(pod)].with(allocated(pod), u64::max);
-                plan.counted = plan.counted.with(size, u64::saturating_add);
                 if kept.is_none() && self.keeps(pod, node, now) {
                     kept = Some(pod);
                 } else if self.needs_successor(pod, node, now) {
@@ -166,12 +131,12 @@ impl Planner {
                     plan.steps.push(Step::Delete(Arc::clone(pod)));
                 }
             }
-            let current = kept.map(|it| desired(it)).unwrap_or_default();
+            let own = kept.iter().chain(&retiring).map(|it| desired(it));
+            let current = own.fold(Size::default(), |all, it| all.with(it, u64::max));
             // It leaves room for nominated pods, but does not shrink for them.
             let unclaimed = room.with(node.nominated, u64::saturating_sub);
             let limit = unclaimed.with(current, u64::max).with(room, u64::min);
-            let wanted = self.wanted(tier, node, now).with(limit, u64::min);
-            let wanted = Some(wanted).filter(|it| Size::MIN.fits(*it));
+            let wanted = Some(wanted.with(limit, u64::min)).filter(|it| Size::MIN.fits(*it));
             room = room.with(wanted.unwrap_or_default(), u64::saturating_sub);
             if let Some(pod) = kept.filter(|it| is_terminating(it)) {
                 let seconds = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
@@ -179,44 +144,25 @@ impl Planner {
                 plan.drain_grace = Some(grace.saturating_sub(STOP_TIME));
                 continue;
             }
-            if let Some(size) = wanted.filter(|_| !retiring.is_empty()) {
-                hand_over(&mut plan, &retiring, kept, size);
-                continue;
+            // The old ones go last, so that no scheduler sees the room free in between.
+            if wanted.is_none_or(|size| kept.is_some_and(|it| size.fits(desired(it)))) {
+                plan.steps
+                    .extend(retiring.into_iter().cloned().map(Step::Delete));
             }
-            plan.steps
-                .extend(retiring.into_iter().cloned().map(Step::Delete));
-            let may_create = !self.is_backing_off(now)
-                && !plan.steps.iter().any(|it| matches!(it, Step::Delete(_)));
-            let step = match (kept, wanted) {
-                (Some(pod), None) => Step::Delete(Arc::clone(pod)),
-                // A kubelet keeps the old size until the pod runs, and nothing shows that.
-                (Some(pod), Some(size)) if !current.fits(size) && !reports_size(pod) => {
-                    Step::Delete(Arc::clone(pod))
-                }
-                (Some(pod), Some(size)) if size != current => Step::Resize(Arc::clone(pod), size),
-                // The kubelet would reject it while the other one still has to shrink.
-                (None, Some(size))
-                    if !plan.counted.with(size, u64::saturating_add).fits(node.room) =>
-                {
-                    continue;
-                }
-                (None, Some(size)) if may_create && (!node.is_cordoned || has_tasks(node)) => {
-                    Step::Create(tier, size)
-                }
-                _ => continue,
-            };
-            let growth = wanted
-                .unwrap_or_default()
-                .with(current, u64::saturating_sub);
-            plan.counted = plan.counted.with(growth, u64::saturating_add);
-            plan.steps.push(step);
+            let may_create = !self.is_backing_off(now) && (!node.is_cordoned || has_tasks(node));
+            plan.steps.extend(match (kept, wanted) {
+                (Some(pod), None) => Some(Step::Delete(Arc::clone(pod))),
+                (Some(pod), Some(size)) => adjust(pod, size, is_busy && tier == Tier::Owned),
+                (None, Some(_)) if may_create => Some(Step::Create(tier)),
+                (None, _) => None,
+            });
         }
         plan
     }
 
     /// Whether an existing placeholder can stay.
     fn keeps(&mut self, pod: &Pod, node: &Observed<'_>, now: Instant) -> bool {
-        let waited = self.unsettled.get(uid_of(pod)).map(|since| now - *since);
+        let waited = self.terminating.get(uid_of(pod)).map(|since| now - *since);
         let Some(agent) = node.agent else {
             return false;
         };
@@ -227,16 +173,20 @@ impl Planner {
         if is_finished(pod) && !is_terminating(pod) {
             self.note_rejection(now);
         }
-        !is_finished(pod) && !is_terminating(pod) && waited < Some(RESIZE_TIMEOUT)
+        !is_finished(pod) && !is_terminating(pod) && !is_outdated(pod, node)
     }
 
     fn is_backing_off(&self, now: Instant) -> bool {
         self.rejected.is_some_and(|at| now < at + BACKOFF)
     }
 
-    /// Whether an evicted placeholder must keep pending pods off its tasks until another one does.
+    /// Whether a placeholder must keep pending pods off its tasks until another one does.
     fn needs_successor(&self, pod: &Pod, node: &Observed<'_>, now: Instant) -> bool {
-        is_evicted(pod) && !is_finished(pod) && has_tasks(node) && !self.is_backing_off(now)
+        let is_replaced = match is_terminating(pod) {
+            true => is_evicted(pod) && !self.is_backing_off(now),
+            false => is_outdated(pod, node),
+        };
+        is_replaced && !is_finished(pod) && has_tasks(node)
     }
 
     /// The owned placeholder also exists without tasks, so that no drain can miss it.
@@ -264,23 +214,15 @@ fn has_tasks(node: &Observed<'_>) -> bool {
     node.agent.is_some_and(|it| task_count(it) > 0)
 }
 
-/// Replaces the owned placeholder without a moment in which the scheduler sees the room free.
-///
-/// The kubelet would reject a second pod of that size, so the successor starts empty and is then
-/// resized. The kubelet defers the resize until the old pod is gone, but the scheduler counts it at once.
-fn hand_over(plan: &mut Plan, retiring: &[&Arc<Pod>], successor: Option<&Arc<Pod>>, size: Size) {
-    let Some(pod) = successor else {
-        plan.steps.push(Step::Create(Tier::Owned, Size::default()));
-        return;
-    };
+/// The next step for a placeholder that stays. It is admitted empty, and frozen before it grows.
+fn adjust(pod: &Arc<Pod>, size: Size, holds: bool) -> Option<Step> {
     let is_admitted = pod.status.iter().any(|it| it.start_time.is_some());
-    if size.fits(desired(pod)) {
-        let old = retiring.iter().map(|it| Step::Delete(Arc::clone(it)));
-        plan.steps.extend(old);
-    } else if is_admitted {
-        let growth = size.with(desired(pod), u64::saturating_sub);
-        plan.counted = plan.counted.with(growth, u64::saturating_add);
-        plan.steps.push(Step::Resize(Arc::clone(pod), size));
+    if !is_admitted {
+        None
+    } else if !is_frozen(pod) || holds_node(pod) != holds {
+        Some(Step::Mark(Arc::clone(pod), holds))
+    } else {
+        (size != desired(pod)).then(|| Step::Resize(Arc::clone(pod), size))
     }
 }
 

@@ -1,12 +1,13 @@
 //! Preemption by pod priority within a role, in place of the scheduler's DefaultPreemption, which
 //! sees neither tasks nor roles.
 //!
-//! A pod that fits nowhere deletes pods of lower priority, unless the masters are making room for
-//! it. Until it is bound, its node is closed to less important pods of the role, and its claim has a
+//! A pod or gang that fits on no node, or not under a limit, deletes pods of lower priority, unless the
+//! masters are making room for it. Until it is bound, its node is closed to less important pods of the role, and its claim has a
 //! backfill reservation against other borrowers.
 
 mod nominations;
 mod plan;
+mod room;
 mod victims;
 
 use std::cmp::Reverse;
@@ -20,7 +21,7 @@ use mete_proto::explain::v1::{ExplainRequest, Subject};
 use mete_sdk::Code;
 
 pub(super) use self::nominations::Nominations;
-use self::plan::{Plan, Planner};
+use self::plan::{Plan, Planner, Preemptor};
 use super::KubeletBackend;
 use super::controller::disrupt;
 use super::pending::reached_extender;
@@ -30,6 +31,7 @@ use crate::disruption::{Budgets, priority};
 use crate::masters::{explainer, within_timeout};
 use crate::pod::fields::{is_finished, name_of, node_of, uid_of};
 use crate::shared::Shared;
+use crate::workload::Preemption;
 
 /// A plan must come out of two passes in a row. In between, the view of free resources is refreshed
 /// and the masters plan for the pod's claim.
@@ -56,12 +58,28 @@ pub(super) async fn run(backend: &KubeletBackend) {
         if backend.nominations.prune(&pending) {
             shared.requests.notify();
         }
-        let mut roles: BTreeMap<&str, Vec<Arc<Pod>>> = BTreeMap::new();
-        for pod in pending.iter().filter(|pod| may_preempt(backend, pod)) {
-            roles
-                .entry(shared.role_for(pod))
-                .or_default()
-                .push(Arc::clone(pod));
+        let mut roles: BTreeMap<String, Vec<Preemptor>> = BTreeMap::new();
+        let gangs = backend
+            .gangs
+            .waiting
+            .lock()
+            .clone()
+            .into_iter()
+            .map(Preemptor::Gang);
+        let alone = pending
+            .iter()
+            .filter(|pod| backend.is_claimable(pod))
+            .cloned()
+            .map(Preemptor::Pod);
+        for preemptor in gangs.chain(alone) {
+            let pods = preemptor.pods();
+            if let Some(first) = pods
+                .first()
+                .filter(|_| pods.iter().all(|it| may_preempt(backend, it)))
+            {
+                let role = shared.role_for(first).to_owned();
+                roles.entry(role).or_default().push(preemptor);
+            }
         }
         let before = std::mem::take(&mut proposed);
         for (role, preemptors) in roles {
@@ -72,7 +90,7 @@ pub(super) async fn run(backend: &KubeletBackend) {
                 .filter(|pod| shared.role_for(pod) == role)
                 .cloned()
                 .collect();
-            match pass(backend, preemptors, &bound, &before).await {
+            match pass(backend, &role, preemptors, &bound, &before).await {
                 Ok(plans) => proposed.extend(plans),
                 Err(why) => tracing::warn!(why, role, "cannot preempt pods by priority; retrying"),
             }
@@ -86,14 +104,14 @@ fn may_preempt(backend: &KubeletBackend, pod: &Pod) -> bool {
         .and_then(|it| it.preemption_policy.as_deref())
         != Some("Never")
         && !backend.nominations.contains(uid_of(pod))
-        && backend.is_claimable(pod)
         && reached_extender(pod) == Some(true)
 }
 
 /// Carries out one role's plans that were `proposed` before, and returns the new ones.
 async fn pass(
     backend: &KubeletBackend,
-    mut preemptors: Vec<Arc<Pod>>,
+    role: &str,
+    mut preemptors: Vec<Preemptor>,
     bound: &[Arc<Pod>],
     proposed: &BTreeSet<PlanKey>,
 ) -> Result<Vec<PlanKey>, String> {
@@ -103,10 +121,15 @@ async fn pass(
         .map(|it| priority(it))
         .min()
         .unwrap_or(i32::MAX);
-    preemptors.retain(|pod| priority(pod) > lowest);
-    preemptors.sort_by_key(|pod| (Reverse(priority(pod)), pod.creation_timestamp()));
+    preemptors.retain(|it| it.priority() > lowest);
+    preemptors.sort_by_cached_key(|it| {
+        (
+            Reverse(it.priority()),
+            it.pods().iter().map(|pod| pod.creation_timestamp()).min(),
+        )
+    });
     let plans = |budgets| {
-        let mut plans = Planner::new(backend, bound, budgets).plans(&preemptors);
+        let mut plans = Planner::new(backend, role, bound, budgets).plans(&preemptors);
         plans.retain(|plan| !plan.victims.is_empty());
         plans
     };
@@ -115,21 +138,22 @@ async fn pass(
         return Ok(new);
     }
     let budgets = Budgets::list(&shared.client).await?;
-    // A plan may count on the victims of earlier plans for its node.
-    let mut postponed = BTreeSet::new();
+    // A plan may count on the victims of earlier plans for its nodes or, under a limit, of any.
+    let (mut postponed, is_limited) = (BTreeSet::new(), !shared.roles.headroom(role).is_empty());
     for plan in plans(budgets) {
-        let key: PlanKey = [&plan.pod]
-            .into_iter()
+        let pods = || plan.places.iter().map(|it| &it.0);
+        let key: PlanKey = pods()
             .chain(&plan.victims)
             .map(|it| uid_of(it).to_owned())
             .collect();
-        let is_due = proposed.contains(&key) && !postponed.contains(&plan.node);
-        if is_due && !is_left_to_masters(shared, &plan.claim).await? {
+        let depends = plan.places.iter().any(|it| postponed.contains(&it.1))
+            || is_limited && !postponed.is_empty();
+        if proposed.contains(&key) && !depends && !is_left_to_masters(shared, &plan.claim).await? {
             preempt(backend, &plan)
                 .await
-                .inspect_err(|_| backend.nominations.remove(uid_of(&plan.pod)))?;
+                .inspect_err(|_| pods().for_each(|it| backend.nominations.remove(uid_of(it))))?;
         } else {
-            postponed.insert(plan.node);
+            postponed.extend(plan.places.into_iter().map(|it| it.1));
             new.push(key);
         }
     }
@@ -168,33 +192,45 @@ async fn is_left_to_masters(shared: &Shared, claim: &str) -> Result<bool, String
 async fn preempt(backend: &KubeletBackend, plan: &Plan) -> Result<(), String> {
     let shared = &backend.shared;
     let Plan {
-        pod, node, victims, ..
+        places, victims, ..
     } = plan;
-    if !shared
-        .pods
-        .get(uid_of(pod))
-        .is_some_and(|pod| shared.is_ours(&pod) && may_preempt(backend, &pod))
-    {
+    let still_waits = |(pod, _): &(Arc<Pod>, String)| {
+        shared.pods.get(uid_of(pod)).is_some_and(|pod| {
+            shared.is_ours(&pod)
+                && may_preempt(backend, &pod)
+                && !backend.gangs.is_starting(uid_of(&pod))
+        })
+    };
+    let Some((pod, node)) = places.first().filter(|_| places.iter().all(still_waits)) else {
         return Ok(());
-    }
+    };
     let grace = victims
         .iter()
         .filter_map(|it| it.spec.as_ref()?.termination_grace_period_seconds)
         .max();
-    backend.nominations.insert(
-        uid_of(pod),
-        node,
-        Duration::from_secs(grace.unwrap_or(0).unsigned_abs()),
-    );
+    let grace = Duration::from_secs(grace.unwrap_or(0).unsigned_abs());
+    for (pod, node) in places {
+        backend.nominations.insert(uid_of(pod), node, grace);
+    }
     shared.requests.notify();
     let message = format!(
         "preempted by pod {} on node {node}, which has a higher priority",
         name_of(pod)
     );
-    for victim in victims {
+    let preemptions = Preemption::of(shared, victims.iter().cloned());
+    let prepared = || {
+        victims
+            .iter()
+            .filter_map(|it| Some((it, preemptions.get(uid_of(it))?)))
+    };
+    for (victim, preemption) in prepared() {
         shared.runs.set_cause(uid_of(victim), Some(&message));
+        preemption.before(shared, victim).await;
         disrupt(shared, victim, "PreemptionByScheduler", &message, None).await?;
         shared.publish_event(victim, ("Preempted", &message), false);
+    }
+    for (victim, preemption) in prepared() {
+        preemption.after(shared, victim).await;
     }
     let names: Vec<String> = victims.iter().map(|it| name_of(it)).collect();
     shared.publish_event(

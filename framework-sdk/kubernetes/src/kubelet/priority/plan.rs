@@ -1,65 +1,78 @@
-//! Finds a node and victims for one preemptor after another, on a snapshot of one role's pods.
+//! Finds nodes and victims for one preemptor after another, on a snapshot of one role's pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use mete_sdk::model::fit_on;
-use mete_sdk::{Code, Resources};
+use mete_sdk::Code;
 
+use super::room::{Bound, Room, Seeker};
 use super::victims::select;
 use crate::disruption::{Budgets, priority};
-use crate::dra::demand_of;
 use crate::kubelet::KubeletBackend;
-use crate::kubelet::admission::{Amounts, requests};
+use crate::kubelet::admission::requests;
 use crate::kubelet::assumed::{bound_to, depends_on_other_pods, rules_of, with_cluster};
-use crate::kubelet::filter::{check, pair};
-use crate::kubelet::gang::is_gang_run;
+use crate::kubelet::filter::check;
+use crate::kubelet::gang::{Member, domain_of, is_gang_run};
 use crate::kubelet::needs::Needs;
 use crate::pod::fields::{node_of, uid_of};
 use crate::pod_group::Group;
 
 /// Preemptors per role and pass.
 const MAX_PLANS: usize = 32;
+/// Feasible nodes or racks that are compared for one preemptor.
+const MAX_CHOICES: usize = 100;
 
-/// Feasible nodes that are compared for one preemptor.
-const MAX_NODES: usize = 100;
-
-pub(super) struct Plan {
-    pub(super) pod: Arc<Pod>,
-    pub(super) claim: String,
-    pub(super) node: String,
-    pub(super) victims: Vec<Arc<Pod>>,
+/// What needs room all at once.
+#[derive(Clone)]
+pub(super) enum Preemptor {
+    Pod(Arc<Pod>),
+    Gang(Arc<[Member]>),
 }
 
-/// A bound pod, with what its end would free.
-struct Bound<'a> {
-    pod: &'a Arc<Pod>,
-    requests: Amounts,
-    granted: Resources,
-    gang: Option<Group>,
+impl Preemptor {
+    pub(super) fn pods(&self) -> Vec<&Arc<Pod>> {
+        match self {
+            Self::Pod(pod) => vec![pod],
+            Self::Gang(members) => members.iter().map(|it| &it.pod).collect(),
+        }
+    }
+
+    /// That of its least important pod.
+    pub(super) fn priority(&self) -> i32 {
+        self.pods()
+            .into_iter()
+            .map(|it| priority(it))
+            .min()
+            .unwrap_or(i32::MIN)
+    }
+}
+
+pub(super) struct Plan {
+    /// The preemptor's pods, with their nodes.
+    pub(super) places: Vec<(Arc<Pod>, String)>,
+    pub(super) claim: String,
+    pub(super) victims: Vec<Arc<Pod>>,
 }
 
 pub(super) struct Planner<'a> {
     backend: &'a KubeletBackend,
     budgets: Budgets,
-    nodes: BTreeMap<&'a str, Vec<Bound<'a>>>,
-    gangs: BTreeMap<Group, Vec<Arc<Pod>>>,
-    /// The UIDs of terminating pods and of planned victims.
-    terminating: BTreeSet<String>,
-    /// Earlier preemptors and their nodes.
-    nominated: Vec<(Arc<Pod>, String)>,
+    /// The pods that end together: a gang's minimum, or a single one.
+    units: Vec<Vec<Arc<Pod>>>,
+    room: Room<'a>,
 }
 
 impl<'a> Planner<'a> {
     pub(super) fn new(
         backend: &'a KubeletBackend,
+        role: &str,
         bound: &'a [Arc<Pod>],
         budgets: Budgets,
     ) -> Self {
         let shared = &backend.shared;
-        let (mut nodes, mut gangs) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
-        let mut terminating = BTreeSet::new();
+        let (mut units, mut gangs) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut room = Room::new(backend, role);
         for pod in bound {
             let run = shared
                 .runs
@@ -67,155 +80,171 @@ impl<'a> Planner<'a> {
                 .ok()
                 .and_then(|(_, info)| info);
             let gang = Group::of(pod).filter(|_| run.as_ref().is_some_and(is_gang_run));
-            if pod.metadata.deletion_timestamp.is_some() {
-                terminating.insert(uid_of(pod).to_owned());
-            } else if let Some(gang) = &gang {
-                gangs.entry(gang.clone()).or_default().push(Arc::clone(pod));
-            }
             let granted = run.map(|it| it.resources).unwrap_or_default();
-            nodes
-                .entry(node_of(pod).unwrap_or_default())
-                .or_default()
-                .push(Bound {
-                    pod,
+            let node = node_of(pod).unwrap_or_default();
+            room.bound.insert(
+                uid_of(pod),
+                Bound {
+                    node,
                     requests: requests(pod),
                     granted,
-                    gang,
-                });
+                },
+            );
+            match gang {
+                _ if pod.metadata.deletion_timestamp.is_some() => {
+                    room.leaving.push(Arc::clone(pod))
+                }
+                Some(gang) => gangs.entry(gang).or_default().push(Arc::clone(pod)),
+                None => units.push(vec![Arc::clone(pod)]),
+            }
         }
-        let mut nominated = backend.nominations.active(shared);
-        nominated.retain(|(pod, _)| {
-            bound
-                .first()
-                .is_some_and(|it| shared.role_for(it) == shared.role_for(pod))
-        });
+        units.extend(gangs.into_values());
+        let nominated = backend.nominations.active(shared).into_iter();
+        nominated
+            .filter(|(pod, _)| shared.role_for(pod) == role)
+            .for_each(|it| room.nominate(it));
         Self {
             backend,
             budgets: budgets.with_owners_of(bound),
-            nodes,
-            gangs,
-            terminating,
-            nominated,
+            units,
+            room,
         }
     }
 
-    /// The plans for these pods, in their order. A plan has no victims if enough pods are leaving.
-    pub(super) fn plans(mut self, preemptors: &[Arc<Pod>]) -> Vec<Plan> {
+    /// The plans for these, in their order. A plan has no victims if enough pods are leaving.
+    pub(super) fn plans(mut self, preemptors: &[Preemptor]) -> Vec<Plan> {
         let mut skipped_claims = BTreeSet::new();
-        let plans = preemptors.iter().filter_map(|pod| {
-            let needs = Needs::of(&self.backend.shared, pod)
-                .ok()
-                .filter(|it| !skipped_claims.contains(&it.claim))?;
-            let Some((node, victims)) = self.best_node(pod, &needs) else {
-                skipped_claims.insert(needs.claim);
-                return None;
+        let plans = preemptors.iter().filter_map(|preemptor| {
+            let plan = match preemptor {
+                Preemptor::Gang(members) => self.for_gang(members, preemptor.priority())?,
+                Preemptor::Pod(pod) => {
+                    let needs = Needs::of(&self.backend.shared, pod).ok();
+                    let needs = needs.filter(|it| !skipped_claims.contains(&it.claim))?;
+                    let plan = self.for_pod(pod, &needs);
+                    skipped_claims.extend(plan.is_none().then_some(needs.claim));
+                    plan?
+                }
             };
-            self.budgets.spend(&victims);
-            self.terminating
-                .extend(victims.iter().map(|it| uid_of(it).to_owned()));
-            self.nominated.push((Arc::clone(pod), node.clone()));
-            Some(Plan {
-                pod: Arc::clone(pod),
-                claim: needs.claim,
-                node,
-                victims,
-            })
+            self.budgets.spend(&plan.victims);
+            let is_victim = |pod: &Arc<Pod>| plan.victims.iter().any(|it| Arc::ptr_eq(it, pod));
+            self.units.retain(|unit| !unit.iter().any(is_victim));
+            self.room.leaving.extend_from_slice(&plan.victims);
+            plan.places
+                .iter()
+                .for_each(|it| self.room.nominate(it.clone()));
+            Some(plan)
         });
         plans.take(MAX_PLANS).collect()
     }
 
-    fn best_node(&self, pod: &Pod, needs: &Needs) -> Option<(String, Vec<Arc<Pod>>)> {
-        let pending = &self.backend.pending;
-        let candidates = pending
-            .candidates(pod)
-            .filter(|_| pending.over_quota(uid_of(pod)).is_none())?;
+    fn for_pod(&self, pod: &Arc<Pod>, needs: &Needs) -> Option<Plan> {
+        let (shared, pending) = (&self.backend.shared, &self.backend.pending);
+        let candidates = pending.candidates(pod)?;
         let mut names: Vec<&str> = candidates.iter().map(String::as_str).collect();
-        let refused = check(self.backend, uid_of(pod), needs, &names);
-        if refused.len() < names.len()
-            || refused
-                .values()
-                .any(|why| matches!(why.code, Some(Code::Busy | Code::NoLeader)))
-        {
+        let (refused, is_limited) = (
+            check(self.backend, uid_of(pod), needs, &names),
+            self.room.exceeds_limit(&[needs]),
+        );
+        // Victims do not help against any other rule of quota.
+        let is_in_vain = refused.len() < names.len() || pending.over_quota(uid_of(pod)).is_some();
+        let is_unknown = refused
+            .values()
+            .any(|why| matches!(why.code, Some(Code::Busy | Code::NoLeader)));
+        if is_unknown || is_in_vain && !is_limited {
             return None;
         }
         if depends_on_other_pods(pod) {
-            let assumed: Vec<_> = self
-                .nominated
-                .iter()
-                .map(|(pod, node)| bound_to(pod, node))
-                .collect();
-            let rules = rules_of(&self.backend.shared, pod);
-            with_cluster(&self.backend.shared, &assumed, |cluster| {
+            let assumed = Vec::from_iter(
+                self.room
+                    .nominated
+                    .iter()
+                    .map(|(pod, node, _)| bound_to(pod, node)),
+            );
+            let rules = rules_of(shared, pod);
+            with_cluster(shared, &assumed, |cluster| {
                 let (eligible, _) = cluster.eligible(&rules);
                 names.retain(|name| eligible.contains(name));
             });
         }
-        let spares_budgets = self.backend.shared.reclaimed.is_replacement(pod);
-        let choices = names
-            .into_iter()
-            .filter_map(|name| Some((name.to_owned(), self.victims_on(name, pod, needs)?)))
-            .filter(|(_, victims)| !spares_budgets || self.budgets.cost(victims).0 == 0);
-        choices
-            .take(MAX_NODES)
-            .min_by_key(|(_, victims)| self.budgets.cost(victims))
+        let seeker = Seeker {
+            pod,
+            needs,
+            claim: &needs.claim,
+            nodes: names.iter().map(|it| (*it, 1)).collect(),
+        };
+        let domains = names.chunks(if is_limited { usize::MAX } else { 1 });
+        self.cheapest(
+            &[seeker],
+            priority(pod),
+            domains.map(|it| it.iter().copied().collect()),
+        )
     }
 
-    fn victims_on(&self, name: &str, pod: &Pod, needs: &Needs) -> Option<Vec<Arc<Pod>>> {
-        let (shared, node_pods) = (&self.backend.shared, self.nodes.get(name)?);
-        let (node, node_capacity) = pair(shared, &shared.capacity.lock(), name)
-            .map(|(node, node_capacity)| (node, node_capacity.clone()))
-            .ok()?;
-        let ahead = self
-            .nominated
-            .iter()
-            .filter(|(_, node)| node == name)
-            .map(|(pod, _)| &**pod);
-        let shapes: Vec<_> = ahead
-            .clone()
-            .chain([pod])
-            .map(|pod| demand_of(shared, pod))
-            .collect::<Option<_>>()?;
-        let ahead: Vec<Amounts> = ahead.map(requests).collect();
-        let fits = |victims: &[Arc<Pod>]| {
-            let gone = node_pods.iter().filter(|it| {
-                self.terminating.contains(uid_of(it.pod))
-                    || victims.iter().any(|pod| Arc::ptr_eq(pod, it.pod))
-            });
-            let requested = |resource: &str| {
-                let all = self.backend.usage.lock().requested(name, resource).all;
-                let non_terminating = gone
-                    .clone()
-                    .filter_map(|it| it.requests.get(resource).copied())
-                    .fold(all, u64::saturating_sub);
-                ahead
-                    .iter()
-                    .filter_map(|it| it.get(resource).copied())
-                    .fold(non_terminating, u64::saturating_add)
-            };
-            let mut available = node_capacity.available.clone();
-            gone.clone().for_each(|it| available.add(&it.granted));
-            needs.admit(&node, &node_capacity.agent, requested).is_ok()
-                && shapes.iter().all(|shape| {
-                    fit_on(shape, &available, node_capacity.agent.topology.as_deref())
-                        .is_ok_and(|part| available.subtract(&part).is_ok())
-                })
-        };
-        let mut seen = BTreeSet::new();
-        let units = node_pods
-            .iter()
-            .filter(|it| !self.terminating.contains(uid_of(it.pod)))
-            .filter_map(|it| match &it.gang {
-                Some(gang) => self
-                    .gangs
-                    .get(gang)
-                    .filter(|_| seen.insert(gang))
-                    .map(Vec::as_slice),
-                None => Some(std::slice::from_ref(it.pod)),
-            });
-        let lower = units.filter(|unit| {
-            unit.iter()
-                .all(|it| self.budgets.rank(it).0 < priority(pod))
+    fn for_gang(&self, members: &[Member], priority: i32) -> Option<Plan> {
+        let seekers = members.iter().map(|member| {
+            // Pods with a host port or anti-affinity are assumed to need a node each.
+            let rules = rules_of(&self.backend.shared, &member.pod);
+            let max = if rules.may_conflict() { 1 } else { u64::MAX };
+            let nodes = member
+                .nodes
+                .iter()
+                .map(|(node, slots)| (&**node, max.min(*slots)));
+            Seeker {
+                pod: &member.pod,
+                needs: &member.needs,
+                claim: &member.claim,
+                nodes: nodes.collect(),
+            }
         });
-        select(lower.collect(), &self.budgets, fits)
+        let label = members.iter().find_map(|it| it.topology.required_label());
+        let mut domains = BTreeMap::<_, BTreeSet<&str>>::new();
+        for node in members.iter().flat_map(|it| it.nodes.keys()) {
+            let capacity = self.backend.shared.capacity.lock();
+            let domain =
+                label.map(|label| domain_of(&capacity.nodes().get(node)?.agent, label).cloned());
+            if domain != Some(None) {
+                domains.entry(domain).or_default().insert(node);
+            }
+        }
+        self.cheapest(&Vec::from_iter(seekers), priority, domains.into_values())
+    }
+
+    /// The cheapest plan that puts all seekers on the nodes of one domain.
+    fn cheapest<'n>(
+        &self,
+        seekers: &[Seeker<'_>],
+        priority: i32,
+        domains: impl Iterator<Item = BTreeSet<&'n str>>,
+    ) -> Option<Plan> {
+        let first = seekers.first()?;
+        // Under a limit, a victim helps wherever it runs.
+        let is_limited = self
+            .room
+            .exceeds_limit(&Vec::from_iter(seekers.iter().map(|it| it.needs)));
+        let lower = self
+            .units
+            .iter()
+            .filter(|unit| unit.iter().all(|it| self.budgets.rank(it).0 < priority));
+        let lower = Vec::from_iter(lower.map(Vec::as_slice));
+        let spares_budgets = self.backend.shared.reclaimed.is_replacement(first.pod);
+        let choices = domains.filter_map(|nodes| {
+            let is_there = |pod: &Arc<Pod>| node_of(pod).is_some_and(|it| nodes.contains(it));
+            let units = lower
+                .iter()
+                .filter(|unit| is_limited || unit.iter().any(is_there));
+            let place = |victims: &[Arc<Pod>]| self.room.place(seekers, &nodes, victims);
+            let victims = select(units.copied().collect(), &self.budgets, |it| {
+                place(it).is_some()
+            })?;
+            Some(Plan {
+                places: place(&victims)?,
+                claim: first.claim.to_owned(),
+                victims,
+            })
+        });
+        let choices = choices.filter(|it| !spares_budgets || self.budgets.cost(&it.victims).0 == 0);
+        choices
+            .take(MAX_CHOICES)
+            .min_by_key(|it| self.budgets.cost(&it.victims))
     }
 }

@@ -1,4 +1,4 @@
-//! Chooses victims on one node as kube-scheduler does: remove all pods of lower priority, then put
+//! Chooses victims as kube-scheduler does: remove all pods of lower priority, then put
 //! back as many as possible, the most important first.
 
 use std::cmp::Reverse;

@@ -32,11 +32,16 @@ fn agent(owned: u64, borrowed: u64) -> Agent {
 
 fn placeholder(tier: &str, count: u64) -> Value {
     let container = super::super::object::sized_container(cpus(count));
-    let status =
-        json!({ "name": "tasks", "allocatedResources": container["resources"]["requests"] });
+    let mut metadata = super::super::object::marks(tier == "owned")["metadata"].take();
+    (metadata["uid"], metadata["namespace"]) = (tier.into(), "mete-system".into());
+    metadata["labels"]["mete/placeholder"] = tier.into();
+    metadata["annotations"]
+        .as_object_mut()
+        .expect("a map")
+        .retain(|_, it| !it.is_null());
     json!({
-        "status": { "containerStatuses": [status] },
-        "metadata": { "uid": tier, "namespace": "mete-system", "labels": { "mete/placeholder": tier } },
+        "status": { "startTime": "2026-01-01T00:00:00Z" },
+        "metadata": metadata,
         "spec": { "containers": [container] },
     })
 }
@@ -59,13 +64,14 @@ fn node<'a>(pods: &'a [Arc<Pod>], agent: &'a Agent, room: u64) -> Observed<'a> {
         is_cordoned: false,
         room: cpus(room),
         nominated: Size::default(),
-        growth: Size::default(),
+        dead: Box::leak(Box::default()),
     }
 }
 
 fn steps(plan: &Plan) -> Vec<String> {
     let describe = |step: &Step| match step {
-        Step::Create(tier, size) => format!("create {tier:?} {}", size.cpu),
+        Step::Create(tier) => format!("create {tier:?}"),
+        Step::Mark(pod, holds) => format!("mark {} {holds}", uid_of(pod)),
         Step::Resize(pod, size) => format!("resize {} {}", uid_of(pod), size.cpu),
         Step::Delete(pod) => format!("delete {}", uid_of(pod)),
     };
@@ -85,45 +91,32 @@ fn pods_take_the_borrowed_room_first() {
     assert!(first_plan(&node(&pods, &agent, 6)).steps.is_empty());
     let plan = first_plan(&node(&pods, &agent, 3));
     assert_eq!(steps(&plan), ["resize borrowed 1000"]);
-    assert_eq!(plan.counted, cpus(6));
+    assert_eq!(plan.shown, cpus(6));
 }
 
 #[test]
-fn undone_growth_counts_until_observed() {
-    let (mut planner, agent) = (Planner::default(), agent(1, 0));
-    for (size, generation, observed, counted) in
-        [(4, 2, 1, 4), (1, 3, 1, 4), (1, 3, 2, 4), (1, 3, 3, 1)]
-    {
-        let mut pod = placeholder("owned", 1);
-        pod["spec"] = placeholder("owned", size)["spec"].take();
-        pod["metadata"]["generation"] = generation.into();
-        pod["status"]["observedGeneration"] = observed.into();
-        assert_eq!(
-            planner
-                .plan(&node(&pods(&[pod]), &agent, 1), Instant::now())
-                .counted,
-            cpus(counted)
-        );
-    }
+fn grows_only_when_admitted_and_frozen() {
+    let next = |pod: &Value| {
+        steps(&first_plan(&node(
+            &pods(std::slice::from_ref(pod)),
+            &agent(2, 0),
+            4,
+        )))
+    };
+    let mut pod = placeholder("owned", 0);
+    assert_eq!(next(&pod), ["resize owned 2000"]);
+    pod["metadata"]["labels"] = json!({ "mete/placeholder": "owned" });
+    assert_eq!(next(&pod), ["mark owned true"]);
+    pod["status"] = json!({});
+    assert!(next(&pod).is_empty());
 }
 
 #[test]
-fn unstarted_pod_is_not_shrunk() {
-    let mut unstarted = placeholder("borrowed", 4);
-    unstarted["status"] = json!({ "phase": "Pending" });
-    let (pods, agent) = (pods(&[placeholder("owned", 2), unstarted]), agent(2, 4));
-    assert_eq!(
-        steps(&first_plan(&node(&pods, &agent, 3))),
-        ["delete borrowed"]
-    );
-}
-
-#[test]
-fn creation_waits_for_a_shrink() {
-    let (pods, agent) = (pods(&[placeholder("owned", 4)]), agent(1, 3));
+fn idle_node_is_left_to_autoscalers() {
+    let (pods, agent) = (pods(&[placeholder("owned", 1)]), agent(0, 0));
     assert_eq!(
         steps(&first_plan(&node(&pods, &agent, 4))),
-        ["resize owned 1000"]
+        ["mark owned false"]
     );
 }
 
@@ -136,22 +129,27 @@ fn leaves_room_for_a_preemptor() {
             ..node(&pods, &agent, 6)
         })
     };
-    assert_eq!(steps(&plan(3)), ["create Borrowed 1000"]);
-    assert_eq!(plan(3).counted, cpus(3));
+    assert_eq!(steps(&plan(3)), ["create Borrowed"]);
     assert!(plan(6).steps.is_empty());
 }
 
 #[test]
-fn replaces_a_pod_that_is_not_resized() {
-    let mut stuck = placeholder("owned", 1);
-    let status = json!({ "name": "tasks", "allocatedResources": { "cpu": "2", "memory": "2Gi" } });
-    stuck["status"] = json!({ "containerStatuses": [status] });
-    let (pods, agent) = (pods(&[stuck]), agent(1, 0));
-    let (mut planner, start) = (Planner::default(), Instant::now());
-    let plan = planner.plan(&node(&pods, &agent, 4), start);
-    assert_eq!((plan.steps.len(), plan.counted), (0, cpus(2)));
-    let plan = planner.plan(&node(&pods, &agent, 4), start + RESIZE_TIMEOUT);
-    assert_eq!(steps(&plan), ["delete owned"]);
+fn pod_that_the_kubelet_counts_gets_a_successor() {
+    let (mut old, mut new, agent) = (
+        placeholder("owned", 4),
+        placeholder("owned", 4),
+        agent(4, 0),
+    );
+    old["metadata"]["labels"] = json!({ "mete/placeholder": "owned" });
+    new["metadata"]["uid"] = "new".into();
+    assert_eq!(
+        steps(&first_plan(&node(&pods(&[old.clone()]), &agent, 0))),
+        ["create Owned"]
+    );
+    assert_eq!(
+        steps(&first_plan(&node(&pods(&[old, new]), &agent, 0))),
+        ["delete owned"]
+    );
 }
 
 #[test]
@@ -167,7 +165,7 @@ fn evicted_pod_stays_until_drained() {
             ..node(&pods, &agent, 4)
         };
         let mut planner = Planner::default();
-        assert_eq!(planner.plan(&node, start).counted, cpus(1));
+        assert_eq!(planner.plan(&node, start).shown, cpus(1));
         let plan = planner.plan(&node, start + CORDON_LAG);
         (plan.steps.len(), plan.drain_grace)
     };
@@ -191,7 +189,7 @@ fn successor_holds_the_room_first() {
         [pod]
     };
     let admitted = json!({ "startTime": "2026-01-01T00:00:00Z" });
-    assert_eq!(plan(&[]), ["create Owned 0"]);
+    assert_eq!(plan(&[]), ["create Owned"]);
     assert!(plan(&successor(0, json!({}))).is_empty());
     assert_eq!(plan(&successor(0, admitted.clone())), ["resize new 4000"]);
     assert_eq!(plan(&successor(4, admitted)), ["delete owned"]);
@@ -207,5 +205,5 @@ fn cordoned_node_shows_its_tasks() {
     };
     assert!(plan(&[], &agent(0, 0)).is_empty());
     let owned = pods(&[placeholder("owned", 1)]);
-    assert_eq!(plan(&owned, &agent(1, 2)), ["create Borrowed 2000"]);
+    assert_eq!(plan(&owned, &agent(1, 2)), ["create Borrowed"]);
 }

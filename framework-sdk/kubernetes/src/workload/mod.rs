@@ -1,0 +1,178 @@
+//! Treats the pods of a Job, or of a similar object, as one workload.
+//!
+//! Before a pod is scheduled, what its owners decide is written on it: its queue, the owner to suspend
+//! and the one whose pods start together. Everything else then needs only the pod, also after a restart.
+
+mod kinds;
+mod suspend;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use kube::api::DynamicObject;
+use mete_sdk::Code;
+use parking_lot::Mutex;
+use serde_json::json;
+
+pub(crate) use self::kinds::{KINDS, Kind};
+pub(crate) use self::suspend::{Preemption, resume, spare_retry};
+use crate::config::{Config, Mode};
+use crate::error::Refusal;
+use crate::patch::patch_pod;
+use crate::pod::annotation;
+use crate::pod::fields::{namespace_and_name, uid_of};
+use crate::shared::Shared;
+
+/// The labels that select a queue. The first is also a pod's annotation, with its owners' choice.
+pub(crate) const QUEUE_LABELS: [&str; 2] = ["mete/queue", "kueue.x-k8s.io/queue-name"];
+/// Pod annotation: its topmost owner, as `KIND/NAME`.
+const WORKLOAD: &str = "mete/workload";
+/// Pod annotation: the owner whose pods start together, as `KIND/NAME`.
+pub(crate) const GANG: &str = "mete/workload-gang";
+/// An owner's pods arrive within this time, and share one read.
+const MAX_AGE: Duration = Duration::from_secs(5);
+/// More owners than these would be a cycle.
+const MAX_DEPTH: usize = 4;
+
+/// The owners that were read lately, by UID.
+#[derive(Debug, Default)]
+pub(crate) struct Workloads(Mutex<HashMap<String, (Instant, Arc<DynamicObject>)>>);
+
+/// Kueue's label means nothing to mete in a namespace without queues.
+fn queue_label<'a>(config: &Config, metadata: &'a ObjectMeta) -> Option<&'a str> {
+    let ([own, kueues], labels) = (QUEUE_LABELS, metadata.labels.as_ref()?);
+    let has_queues = |_: &&String| {
+        !config
+            .queues_of(metadata.namespace.as_deref().unwrap_or_default())
+            .is_empty()
+    };
+    Some(
+        labels
+            .get(own)
+            .or_else(|| labels.get(kueues).filter(has_queues))?,
+    )
+}
+
+/// The queue that a pod or its owners have selected.
+pub(crate) fn queue_of<'a>(config: &Config, pod: &'a Pod) -> Option<&'a str> {
+    queue_label(config, &pod.metadata).or_else(|| annotation(pod, QUEUE_LABELS[0]))
+}
+
+/// An object's controller, if that is of a known kind.
+fn controller_of(metadata: &ObjectMeta) -> Option<(&'static Kind, &OwnerReference)> {
+    let owner = metadata
+        .owner_references
+        .iter()
+        .flatten()
+        .find(|it| it.controller == Some(true))?;
+    Some((
+        Kind::named(&owner.kind).filter(|it| it.is_of(&owner.api_version))?,
+        owner,
+    ))
+}
+
+/// Whether a pod's owners decide something that is not written on it yet.
+fn lacks_annotations(config: &Config, pod: &Pod) -> bool {
+    config.mode == Mode::Kubelet
+        && annotation(pod, WORKLOAD).is_none()
+        && controller_of(&pod.metadata).is_some_and(|(kind, _)| {
+            config.keeps_jobs_whole() && !kind.suspend.is_empty()
+                || !config.queues_of(namespace_and_name(pod).0).is_empty()
+        })
+}
+
+/// Why a pending pod's role or gang is not known.
+pub(crate) fn check(shared: &Shared, pod: &Pod) -> Result<(), Refusal> {
+    if lacks_annotations(&shared.config, pod) {
+        return Err(Refusal::new(
+            Code::Busy,
+            "the pod's owner has not been read yet",
+        ));
+    }
+    let namespace = namespace_and_name(pod).0;
+    let queues = shared.config.queues_of(namespace);
+    match queue_of(&shared.config, pod).filter(|it| !queues.contains(it)) {
+        None => Ok(()),
+        Some(queue) => {
+            let names = Some(Vec::from_iter(queues).join(", ")).filter(|it| !it.is_empty());
+            let names = names.as_deref().unwrap_or("none");
+            Err(Refusal::new(
+                Code::NotFound,
+                format!("namespace {namespace} has no queue {queue}; it has {names}"),
+            ))
+        }
+    }
+}
+
+/// Reads an owner; `None` if it is gone.
+async fn read(
+    shared: &Shared,
+    namespace: &str,
+    (kind, owner): (&Kind, &OwnerReference),
+) -> kube::Result<Option<Arc<DynamicObject>>> {
+    {
+        let mut cache = shared.workloads.0.lock();
+        cache.retain(|_, (at, _)| at.elapsed() < MAX_AGE);
+        if let Some((_, object)) = cache.get(&owner.uid) {
+            return Ok(Some(Arc::clone(object)));
+        }
+    }
+    let found = kind
+        .api(&shared.client, namespace)
+        .get_opt(&owner.name)
+        .await?
+        .map(Arc::new);
+    let entry = found
+        .clone()
+        .map(|it| (owner.uid.clone(), (Instant::now(), it)));
+    shared.workloads.0.lock().extend(entry);
+    Ok(found)
+}
+
+/// Writes on a pending pod what its owners decide. Returns the changed pod.
+pub(crate) async fn annotate(shared: &Shared, pod: &Pod) -> Result<Option<Arc<Pod>>, Refusal> {
+    if !lacks_annotations(&shared.config, pod) {
+        return Ok(None);
+    }
+    let (namespace, mut metadata) = (namespace_and_name(pod).0, pod.metadata.clone());
+    let (mut annotations, mut size) = (json!({}), 0);
+    for _ in 0..MAX_DEPTH {
+        let Some((kind, owner)) = controller_of(&metadata) else {
+            break;
+        };
+        let name = format!("{}/{}", kind.name, owner.name);
+        annotations[WORKLOAD] = name.as_str().into();
+        let unread = |why| {
+            Refusal::new(
+                Code::Busy,
+                format!("cannot read {name}: {why}; see `mete kube check`"),
+            )
+        };
+        let Some(object) = read(shared, namespace, (kind, owner))
+            .await
+            .map_err(unread)?
+        else {
+            break;
+        };
+        if let Some(queue) = queue_label(&shared.config, &object.metadata) {
+            annotations[QUEUE_LABELS[0]] = queue.into();
+        }
+        let size_of = kind.size(&object).transpose();
+        if let Some(own) =
+            size_of.map_err(|why| Refusal::new(Code::Invalid, format!("{name}: {why}")))?
+        {
+            (annotations[GANG], size) = (name.into(), own);
+        }
+        metadata = object.metadata.clone();
+    }
+    // A single pod starts sooner without the gang controller.
+    if size <= 1 || !shared.config.keeps_jobs_whole() {
+        annotations[GANG].take();
+    }
+    let patched = patch_pod(shared, pod, annotations, json!({})).await;
+    patched.map_err(|why| Refusal::new(Code::Busy, format!("cannot annotate the pod: {why}")))?;
+    Ok(shared.pods.get(uid_of(pod)))
+}
