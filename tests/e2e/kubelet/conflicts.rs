@@ -87,3 +87,27 @@ fn gang_through_anti_affinity(bed: &Bed) {
     until_running(bed, "a1 a2");
     assert_eq!(borrowers(bed), 0);
 }
+
+/// That scheduler does not retry a pod when the one that repelled it is deleted.
+#[test]
+fn repelled_owner_starts_on_oldest_kubernetes() {
+    let Some(bed) = Bed::start(Options {
+        nodes: 1,
+        kube_flags: &["--namespace=default=ml", "--namespace=lab=lab"],
+        ..Options::oldest()
+    }) else {
+        return;
+    };
+    bed.site
+        .cli("quota set ml --guarantee cpu=1 --grace 2s")
+        .done();
+    let mut borrower = sized("borrower", "100m");
+    borrower["metadata"]["namespace"] = "lab".into();
+    let term = json!({ "topologyKey": "kubernetes.io/hostname", "namespaceSelector": {}, "labelSelector": { "matchLabels": { "app": "owner" } } });
+    borrower["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
+        json!([term]);
+    bed.run(&borrower);
+    let mut owner = sized("owner", "100m");
+    owner["metadata"]["labels"] = json!({ "app": "owner" });
+    bed.run(&owner);
+}

@@ -1,6 +1,7 @@
 //! Pods and tasks share the GPUs of NVIDIA's device plugin, static devices and ResourceClaims.
 
 mod fixture;
+mod stock;
 
 use serde_json::{Value, json};
 
@@ -107,7 +108,7 @@ fn move_the_plugin(node: &mut Fixture) {
     node.bed.site.daemon("direct").stop();
     node.start_plugin("plugin", "mete/device-plugins");
     node.wait_for_devices(GPU, 7);
-    node.wait_for_devices(&node.started("old")[0], 0);
+    node.wait_for_devices(&format!("{GPU}/{}", node.started("old")[0]), 0);
 }
 
 fn admitted_together(node: &Fixture) {
@@ -168,7 +169,7 @@ fn restarts(node: &mut Fixture) {
     });
     node.bed.site.kill("kube");
     node.bed.site.restart("n1");
-    node.wait_for_devices(&node.started("late")[0], 0);
+    node.wait_for_devices(&format!("{GPU}/{}", node.started("late")[0]), 0);
     node.bed.site.restart("kube");
     for name in ["old", "b", "c", "claim-a", "claim-b"] {
         let pod = node.bed.until(&format!("pod/{name}"), "to run", is_running);

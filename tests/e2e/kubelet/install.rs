@@ -312,6 +312,40 @@ fn open_cluster_needs_no_token() {
     assert_eq!(admit(&bed, "kube-system", &json!({})), "default-scheduler");
 }
 
+fn webhook_changes_jobs_and_plugins(bed: &Bed, upgrade: &str) {
+    sh(
+        bed,
+        &format!("{upgrade} --set 'queues.default/fast=web,shareGpus={{n*}}'"),
+    )
+    .done();
+    until_healthy(bed);
+    let created = |object: Value| {
+        sh(
+            bed,
+            &format!("kubectl create --dry-run=server -o yaml -f - <<'EOF'\n{object}\nEOF"),
+        )
+        .done()
+    };
+    let mut pod = sleeper("default", "plugin", "default-scheduler");
+    pod["spec"]["restartPolicy"] = "Never".into();
+    let job = json!({
+              "apiVersion": "batch/v1", "kind": "Job", "metadata": { "name": "a", "labels": { "mete/queue": "fast" } },
+              "spec": { "template": { "spec": pod["spec"] } },
+    });
+    assert!(created(job).contains("schedulerName: mete"));
+    pod["spec"]["containers"][0]["name"] = "nvidia-device-plugin".into();
+    pod["spec"]["volumes"] = json!([{ "name": "a", "emptyDir": {} }, { "name": "b", "hostPath": { "path": "/var/lib/kubelet/device-plugins" } }]);
+    for (node, is_shared) in [("n1", true), ("other", false)] {
+        let term = json!({ "matchFields": [{ "key": "metadata.name", "operator": "In", "values": [node] }] });
+        pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
+            json!({ "nodeSelectorTerms": [term] });
+        assert_eq!(
+            created(pod.clone()).contains("/var/lib/kubelet/mete/device-plugins"),
+            is_shared
+        );
+    }
+}
+
 #[test]
 fn chart_on_oldest_kubernetes() {
     let options = Options {
@@ -367,6 +401,8 @@ fn chart_on_oldest_kubernetes() {
     let volcano = json!({ "spec": { "schedulerName": "volcano" } });
     assert_eq!(admit(&bed, "web", &volcano), "mete");
 
+    webhook_changes_jobs_and_plugins(&bed, &format!("{helm} upgrade mete {chart} --reuse-values"));
+
     bed.kubectl("-n mete-system scale deployment/mete --replicas=0");
     within(TIMEOUT, "the webhook to be down", || {
         let answer = admit(&bed, "web", &json!({}));
@@ -375,5 +411,6 @@ fn chart_on_oldest_kubernetes() {
     bed.run(&sleeper("default", "b", "default-scheduler"));
     sh(&bed, &format!("{helm} uninstall mete")).done();
     until_done(&bed, "! kubectl get namespace mete-system");
+    until_done(&bed, "! kubectl -n web get resourcequota mete");
     bed.run(&sleeper("web", "c", "default-scheduler"));
 }

@@ -10,6 +10,7 @@ mod devices;
 mod drain;
 mod gangs;
 mod install;
+mod jobs;
 mod operators;
 mod outage;
 mod placeholders;

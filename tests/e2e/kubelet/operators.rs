@@ -18,14 +18,14 @@ fn template(cpu: &str) -> Value {
     json!({ "spec": { "terminationGracePeriodSeconds": 2, "containers": [main] } })
 }
 
-fn install(bed: &Bed, file: &str) {
+pub(super) fn install(bed: &Bed, file: &str) {
     let file = tool_path("operators").join(file);
     bed.kubectl(&format!("apply --server-side -f {}", file.display()));
     bed.wait_for_crds();
 }
 
 /// Its webhooks use the API server's certificate, which is valid for the control machine.
-fn start_jobset(bed: &mut Bed, program: &str) {
+pub(super) fn start_jobset(bed: &mut Bed, program: &str) {
     install(bed, "jobset.x-k8s.io_jobsets.yaml");
     let settings = json!({
         "apiVersion": "config.jobset.x-k8s.io/v1alpha1", "kind": "Configuration",

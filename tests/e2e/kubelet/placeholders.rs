@@ -24,7 +24,7 @@ pub(super) fn submit_on(bed: &Bed, node: &str, cpus: &str) -> String {
 /// Waits until the CPU requests of `n2`'s running placeholders are these, the borrowed one first.
 fn until_shown(bed: &Bed, expected: &str) {
     let get = "-n mete-system get pods --field-selector=spec.nodeName=n2,status.phase=Running \
-               -o jsonpath={..containerStatuses[0].allocatedResources.cpu}";
+               -o jsonpath={..containers[0].resources.requests.cpu}";
     within(TIMEOUT, &format!("placeholders of {expected}"), || {
         let found = bed.kubectl(get);
         holds(found == expected, || found)
@@ -72,7 +72,7 @@ fn check(options: Options<'_>) {
     bed.site.cli("quota set kubernetes --grace=8s").done();
     bed.site.cli("quota set batch --guarantee cpu=2").done();
     let job = submit_on(&bed, "n2", "1.75");
-    owned_work_stays(&bed);
+    owned_work_stays(&mut bed);
     borrowed_work_yields(&mut bed);
     pod_grows(&bed);
     owner_reclaims(&bed);
@@ -87,8 +87,10 @@ fn check(options: Options<'_>) {
     );
 }
 
-fn owned_work_stays(bed: &Bed) {
+fn owned_work_stays(bed: &mut Bed) {
     until_shown(bed, "1750m");
+    until_held(bed, "n2", "true false");
+    until_held(bed, "n1", "true");
     bed.run(&on_node("n1", sized("first", "500m")));
     assert_eq!(bed.run(&sized("small", "100m"))["spec"]["nodeName"], "n1");
     bed.apply(on_node("n2", sized("large", "1500m")));
@@ -97,12 +99,37 @@ fn owned_work_stays(bed: &Bed) {
         message.contains("Insufficient cpu")
     });
     replacement_leaves_no_gap(bed);
+    kubelet_restart_leaves_no_gap(bed);
     assert_eq!(
         bed.get("pod/large").expect("a pod")["spec"]["nodeName"],
         Value::Null
     );
     assert_eq!(attempts(bed), [1]);
     bed.kubectl("delete pod first small large");
+}
+
+/// Waits for the values of a node's annotations for Karpenter, if any, and the cluster autoscaler.
+fn until_held(bed: &Bed, node: &str, expected: &str) {
+    let get = format!(
+        r"-n mete-system get pods --field-selector=spec.nodeName={node} -o 'jsonpath={{..annotations.karpenter\.sh/do-not-disrupt}} {{..annotations.cluster-autoscaler\.kubernetes\.io/safe-to-evict}}'"
+    );
+    within(TIMEOUT, &format!("the annotations {expected}"), || {
+        let found = bed.kubectl(&get);
+        holds(found == expected, || found)
+    });
+}
+
+fn kubelet_restart_leaves_no_gap(bed: &mut Bed) {
+    let names = |bed: &Bed| {
+        bed.kubectl("-n mete-system get pods --field-selector=spec.nodeName=n2 -o name")
+    };
+    let old = names(bed);
+    bed.site.restart("kubelet-n2");
+    within(TIMEOUT, "a successor", || {
+        let now = names(bed);
+        holds(!now.contains(&old), || now)
+    });
+    until_shown(bed, "1750m");
 }
 
 /// The rest of the node is taken, so the new placeholder has no room beside the old one.
@@ -143,7 +170,6 @@ fn pod_grows(bed: &Bed) {
     until_shown(bed, "1750m 1m");
 }
 
-/// The kubelet admits the gang only after the placeholder has shrunk.
 fn owner_reclaims(bed: &Bed) {
     bed.site
         .cli("quota set web --guarantee cpu=2 --grace=1s")
@@ -211,4 +237,49 @@ fn short_tasks_cause_few_writes(bed: &Bed) {
     let count = writes() - before;
     eprintln!("{count} writes for 300 tasks");
     assert!(before > 0 && count < 30, "{count} writes");
+}
+
+/// Another scheduler's Bindings cross the growth of the placeholders all the time.
+fn check_crossings(options: Options<'_>) {
+    let Some(bed) = Bed::start(Options {
+        nodes: 1,
+        kube_flags: &["--placeholder-image", PAUSE],
+        ..options
+    }) else {
+        return;
+    };
+    let count = if mete_test_support::is_long() {
+        500
+    } else {
+        40
+    };
+    bed.site
+        .cli("submit --array=1-100000 --cpus=0.6 --memory=16MiB -- sleep 2")
+        .done();
+    let mut spec = sized("", "600m")["spec"].take();
+    (spec["restartPolicy"], spec["containers"][0]["command"]) = ("Never".into(), json!(["true"]));
+    bed.apply(json!({
+        "apiVersion": "batch/v1", "kind": "Job", "metadata": { "name": "short" },
+        "spec": { "parallelism": 3, "completions": count, "backoffLimit": 0, "template": { "spec": spec } },
+    }));
+    for done in (10..=count).step_by(10) {
+        let job = bed.until("job/short", "to go on", |it| {
+            it["status"]["succeeded"].as_u64() >= Some(done) || !it["status"]["failed"].is_null()
+        });
+        assert!(job["status"]["failed"].is_null(), "{job}");
+    }
+    let jobs = bed
+        .site
+        .json(&["task", "list", "--state=finished", "--framework=batch"]);
+    assert!(!jobs.items().is_empty(), "no job ran beside the pods");
+}
+
+#[test]
+fn no_pod_is_rejected_on_newest_kubernetes() {
+    check_crossings(Options::newest());
+}
+
+#[test]
+fn no_pod_is_rejected_on_oldest_kubernetes() {
+    check_crossings(Options::oldest());
 }

@@ -76,9 +76,15 @@ impl Bed {
                 self.namespace(namespace);
             }
         }
+        for role in flags
+            .iter()
+            .filter_map(|it| it.strip_prefix("--queue=")?.split('=').nth(1))
+        {
+            self.site.until_done(&["quota", "set", role]);
+        }
         let create = "token create framework --name kubernetes --privileged";
         let token = self.is_secure.then(|| self.site.cli(create).done());
-        self.apply_manifests(&mappings);
+        self.apply_manifests(&mappings, flags);
         let kubeconfig = self.account_kubeconfig();
         self.join_framework("kube", token.as_deref());
         let start = ["kube", "start", "--mode=kubelet", "--listen", EXTENDER];
@@ -107,10 +113,14 @@ impl Bed {
         self.set_mete_prefix(name, CONTROL, Some(name));
     }
 
-    fn apply_manifests(&self, mappings: &[(&str, &str)]) {
+    fn apply_manifests(&self, mappings: &[(&str, &str)], flags: &[&str]) {
         let mut line = "kube manifests objects --mode kubelet".to_owned();
         for (namespace, role) in mappings {
             line += &format!(" --namespace={namespace}={role}");
+        }
+        let is_shared = |it: &&&str| it.starts_with("--queue=") || it.starts_with("--share-gpus=");
+        for flag in flags.iter().filter(is_shared) {
+            line += &format!(" {flag}");
         }
         self.apply(self.site.cli(&line).done());
     }

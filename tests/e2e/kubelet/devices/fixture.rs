@@ -10,12 +10,13 @@ use crate::support::gpus::{GpuNode, MINORS, uuid};
 use crate::support::{Site, holds, within};
 
 pub(super) const GPU: &str = "nvidia.com/gpu";
-const PLUGIN: &str = "nvidia/nvidia-device-plugin";
+pub(super) const PLUGIN: &str = "nvidia/nvidia-device-plugin";
 const REPORTS: &str = "/var/lib/reports";
 
 pub(super) struct Fixture {
     pub(super) bed: Bed,
-    _gpus: (GpuNode, Site),
+    pub(super) gpus: GpuNode,
+    _site: Site,
 }
 
 /// Locks each usable GPU until the workload's end, by listening on a port of the node. The report
@@ -48,22 +49,29 @@ pub(super) fn poll<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) 
 
 impl Fixture {
     pub(super) fn start(agent_settings: &str) -> Option<Self> {
+        Self::start_with(Options {
+            agent_settings,
+            ..Options::default()
+        })
+    }
+
+    pub(super) fn start_with(options: Options<'_>) -> Option<Self> {
         tool(PLUGIN)?;
         let site = Site::new();
         let gpus = GpuNode::new(&site)?;
         gpus.enter();
         let bed = Bed::start(Options {
             nodes: 1,
-            agent_settings,
             kubelet_settings: "nodeStatusUpdateFrequency: 2s",
-            ..Options::default()
+            ..options
         })?;
         let libraries = "/etc/ld.so.cache";
         std::fs::copy(libraries, bed.node_path("n1", libraries)).expect("writable");
         bed.sh("n1", &format!("mkdir -m 777 {REPORTS}")).done();
         Some(Self {
             bed,
-            _gpus: (gpus, site),
+            gpus,
+            _site: site,
         })
     }
 
@@ -124,7 +132,7 @@ impl Fixture {
         );
     }
 
-    /// Waits until this many of the agent's devices with `text` in their id are healthy.
+    /// Waits until this many of the agent's devices whose id starts with `text` are healthy.
     pub(super) fn wait_for_devices(&self, text: &str, count: usize) {
         poll(&format!("{count} devices with {text}"), || {
             let node = self
@@ -133,8 +141,9 @@ impl Fixture {
                 .json(&["node", "show", &self.bed.site.node("n1")]);
             let all = &node.one()["devices"];
             let found = all.as_array().into_iter().flatten();
-            let found =
-                found.filter(|it| it["healthy"] == true && it["id"].to_string().contains(text));
+            let found = found.filter(|it| {
+                it["healthy"] == true && it["id"].as_str().is_some_and(|id| id.starts_with(text))
+            });
             holds(found.count() == count, || all.to_string())
         });
     }
