@@ -8,4 +8,5 @@ mod faults;
 mod gathered;
 mod gpu_usage;
 mod masters;
+mod pod_only;
 mod round_trip;
