@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, ResourceExt as _};
@@ -28,6 +29,7 @@ const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an operator gets to notice a suspension, if it reports no such condition.
 const NOTICE_TIME: Duration = Duration::from_secs(10);
+const OVERDUE_SECONDS: i64 = 30;
 /// The pause after a failed watch. Most kinds are not installed, but may be later.
 const WATCH_RETRY: Duration = Duration::from_secs(15);
 
@@ -219,6 +221,12 @@ fn is_queued(shared: &Shared, object: &DynamicObject) -> bool {
             .is_some()
 }
 
+/// Whether a deleted pod has outlasted its grace period, as one on a lost node does for ever.
+fn is_overdue(pod: &Pod) -> bool {
+    let due = pod.metadata.deletion_timestamp.as_ref();
+    due.is_some_and(|it| it.0.as_second() + OVERDUE_SECONDS < Timestamp::now().as_second())
+}
+
 /// Whether its controller has seen the suspension, and its pods are gone.
 fn has_stopped(shared: &Shared, kind: &Kind, object: &DynamicObject, since: Instant) -> bool {
     let mut conditions = object.data["status"]["conditions"]
@@ -228,7 +236,9 @@ fn has_stopped(shared: &Shared, kind: &Kind, object: &DynamicObject, since: Inst
     let name = format!("{}/{}", kind.name, object.name_any());
     (conditions.any(|it| it["type"] == "Suspended" && it["status"] == "True")
         || since.elapsed() > NOTICE_TIME)
-        && pods_of(shared, &object.namespace().unwrap_or_default(), &name).is_empty()
+        && pods_of(shared, &object.namespace().unwrap_or_default(), &name)
+            .iter()
+            .all(|it| is_overdue(it))
 }
 
 async fn resume_kind(shared: &Shared, client: &Client, kind: &Kind) {

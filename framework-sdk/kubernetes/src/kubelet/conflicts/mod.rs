@@ -17,10 +17,13 @@ use tokio::time::{Instant, sleep};
 use self::plan::Plan;
 use super::KubeletBackend;
 use super::assumed::{rules_of, with_cluster};
+use super::bind::bind;
+use super::filter::check;
 use super::needs::Needs;
 use super::pending::{is_unschedulable, reached_extender};
-use super::retry::request_retry;
-use crate::pod::fields::{name_of, uid_of};
+use crate::backend::BindRequest;
+use crate::dra::has_claims;
+use crate::pod::fields::{name_of, namespace_and_name, uid_of, volume_claims};
 use crate::pod_group::{self, Group, Minimums};
 use crate::shared::Shared;
 
@@ -76,18 +79,36 @@ fn in_conflict(shared: &Shared, pods: &[Arc<Pod>]) -> BTreeSet<String> {
     })
 }
 
-/// Retries the nominated pods whose victims are gone. Some releases of the scheduler do not after a pod
-/// with anti-affinity is deleted.
-async fn retry_unblocked(shared: &Shared, nominated: &[(Arc<Pod>, String)]) {
+/// Binds the nominated pods whose victims are gone, in place of the scheduler.
+///
+/// Kubernetes 1.34 retries a pod only after five minutes if another's anti-affinity has repelled it, and
+/// no change to the pod makes it do so sooner. Volumes and ResourceClaims still need the scheduler.
+async fn bind_unblocked(backend: &KubeletBackend, nominated: &[(Arc<Pod>, String)]) {
+    let shared = &backend.shared;
+    let is_simple = |pod: &Pod| {
+        volume_claims(pod).next().is_none() && !has_claims(shared, pod) && !backend.gangs.holds(pod)
+    };
     for (pod, node) in nominated
         .iter()
-        .filter(|(pod, _)| reached_extender(pod) == Some(false))
+        .filter(|(pod, _)| reached_extender(pod) == Some(false) && is_simple(pod))
     {
         let rules = rules_of(shared, pod);
-        if with_cluster(shared, &[], |cluster| {
-            !cluster.conflicts(&rules).contains_key(&**node)
-        }) {
-            request_retry(shared, pod).await;
+        let fits = |needs| check(backend, uid_of(pod), &needs, &[node]).is_empty();
+        if !with_cluster(shared, &[], |cluster| {
+            cluster.eligible(&rules).0.contains(&**node)
+        }) || !Needs::of(shared, pod).is_ok_and(fits)
+        {
+            continue;
+        }
+        let (namespace, name) = namespace_and_name(pod);
+        let request = BindRequest {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            uid: uid_of(pod).to_owned(),
+            node: node.clone(),
+        };
+        if let Err(why) = Box::pin(bind(backend, &request)).await {
+            tracing::debug!(%why, pod = name_of(pod), "cannot bind an owner's pod; retrying");
         }
     }
 }
@@ -97,7 +118,7 @@ impl Controller {
         let shared = &backend.shared;
         (self.tried).retain(|uid, _| shared.pods.get(uid).is_some_and(|it| shared.is_ours(&it)));
         let nominated = backend.nominations.active(shared);
-        retry_unblocked(shared, &nominated).await;
+        bind_unblocked(backend, &nominated).await;
         let is_nominated = |pod: &Pod| nominated.iter().any(|it| uid_of(&it.0) == uid_of(pod));
         for plan in std::mem::take(&mut self.active) {
             let stands = plan.review(shared).await;
