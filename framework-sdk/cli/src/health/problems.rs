@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use mete_client::admin::SERVES_LABEL;
 use mete_common::shell::quote;
 use mete_proto::admin::v1::{Filter, Kind, Node};
 use tokio::net::TcpStream;
@@ -24,7 +25,11 @@ pub(super) async fn find(client: &Client, nodes: &[Node]) -> Outcome<Vec<String>
         .await?;
     for framework in objects.into_iter().filter_map(crate::objects::framework_of) {
         let name = &framework.name;
+        // The Kubernetes framework answers kube-scheduler on the loopback interface of their pod.
+        let is_sidecar = framework.labels.contains_key(SERVES_LABEL)
+            && framework.service_address.starts_with("127.");
         match framework.state.as_str() {
+            "connected" if is_sidecar => {}
             "connected" => servers.push((format!("framework {name}"), framework.service_address)),
             "disconnected" => problems.push(format!("framework {name} is disconnected: start it, or end it and its tasks with mete framework rm {}", quote(&name))),
             _ => {}
