@@ -264,10 +264,16 @@ impl Kube {
                 faults.push(("framework.namespaces", why));
             }
         }
-        for key in self.queues.keys().filter(|it| !is_queue(it)) {
+        for (key, role) in self
+            .queues
+            .iter()
+            .filter(|(key, role)| !is_queue(key) || (ROLE.read)(role).is_err())
+        {
             faults.push((
                 "framework.queues",
-                format!("'{key}' is not NAMESPACE/QUEUE, such as team-a/urgent"),
+                format!(
+                    "'{key}={role}' is not NAMESPACE/QUEUE=ROLE, such as team-a/urgent=research"
+                ),
             ));
         }
         if shares && self.scheduler.as_deref() == Some("default-scheduler") {

@@ -147,7 +147,9 @@ impl Group {
         if self.name.is_empty() {
             return Err(Refusal::new(
                 Code::Invalid,
-                format!("the label {NAME} must name the pod's gang"),
+                format!(
+                    "the label {NAME} must name the pod's gang; only on a Job can {SIZE} stand alone"
+                ),
             ));
         }
         let (kind, key) = match self.source == Source::Kueue {

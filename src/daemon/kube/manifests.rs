@@ -23,6 +23,16 @@ use crate::config::flags::Flags;
 use crate::config::kube::Kube;
 use crate::config::sources::Resolved;
 
+/// The settings that a flag with an empty value empties.
+const LISTS: [&str; 6] = [
+    "framework.namespaces",
+    "framework.queues",
+    "framework.bands",
+    "nodes.share_gpus",
+    "nodes.cordon_taints",
+    "cluster.replaced_schedulers",
+];
+
 /// `kube manifests`.
 #[derive(Clone, Debug, Args)]
 pub struct KubeManifests {
@@ -172,12 +182,24 @@ impl KubeManifests {
             ("cluster.kubeconfig", self.kubeconfig.as_slice()),
             ("cluster.context", self.kube_context.as_slice()),
         ];
-        let given = given.into_iter().filter(|(_, values)| !values.is_empty());
+
+        let mut installed = installed.clone();
+        let is_reset = |values: &[String]| values.iter().all(String::is_empty);
+        for setting in Kube::settings() {
+            if given.iter().any(|(key, values)| {
+                *key == setting.key && !values.is_empty() && is_reset(values) && LISTS.contains(key)
+            }) {
+                installed.remove(&setting.variable());
+            }
+        }
+        let given = given.into_iter().filter(|(key, values)| {
+            !(values.is_empty() || is_reset(values) && LISTS.contains(key))
+        });
         let mut flags = Flags::default();
         flags
             .given
             .extend(given.map(|(key, values)| (key, values.to_vec())));
-        merge(installed, &flags)
+        merge(&installed, &flags)
     }
 }
 

@@ -117,7 +117,12 @@ fn check_preemption(options: Options<'_>) {
         &bed,
         "batch --guarantee cpu=2 --reclaim guarantee --grace 8s",
     );
-    survives_preemption(&bed, &job("once", 2, "1500m"), ("job-name=once", 2));
+    let mut once = job("once", 2, "1500m");
+    survives_preemption(&bed, &once, ("job-name=once", 2));
+    let rule =
+        json!({ "action": "FailJob", "onExitCodes": { "operator": "NotIn", "values": [0] } });
+    once["spec"]["podFailurePolicy"] = json!({ "rules": [rule] });
+    survives_preemption(&bed, &once, ("job-name=once", 2));
 
     let replicated =
         |name| json!({ "name": name, "template": { "spec": job(name, 1, "1500m")["spec"] } });

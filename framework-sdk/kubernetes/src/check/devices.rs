@@ -98,13 +98,14 @@ impl<'a> Ledger<'a> {
             false => warn(what, fact, fix),
         };
         let findings = sources.iter().map(|source| {
-            let own = Vec::from_iter(
+            let mut own = Vec::from_iter(
                 agent
                     .devices
                     .iter()
                     .filter(|it| it.attributes.get(RESOURCE) == Some(source)),
             );
             let is_pod_only = own.iter().all(|it| it.id.starts_with(POD_ONLY_PREFIX));
+            own.retain(|it| is_pod_only || !it.id.starts_with(POD_ONLY_PREFIX));
             match own.first() {
                 None => problem(
                     format!("the ledger has no {source}, so no quota holds for it"),

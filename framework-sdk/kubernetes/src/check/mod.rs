@@ -111,6 +111,17 @@ pub async fn kubelets(
     let workload = installed.map(|it| &it.workload);
     let mut findings = vec![version, permissions(client).await?];
     findings.extend(Box::pin(probe::admission(client, config, workload)).await?);
+    let missing = Box::pin(missing_namespaces(client, config))
+        .await
+        .into_iter()
+        .filter(|it| !config.namespaces.contains_key(it));
+    findings.extend(missing.map(|it| {
+        warn(
+            &format!("queues of {it}"),
+            "no such namespace",
+            "create it, or correct --queue",
+        )
+    }));
     findings.extend(Box::pin(bands(client, config)).await?);
     findings.extend(installation::check(client, config, installed, minor).await?);
     match masters(cluster, config).await {
@@ -149,9 +160,14 @@ async fn bands(client: &Client, config: &Config) -> Result<Vec<Finding>, Error> 
 /// The mapped namespaces, other than patterns, that do not exist.
 pub async fn missing_namespaces(client: &Client, config: &Config) -> Vec<String> {
     let (namespaces, mut missing) = (Api::<Namespace>::all(client.clone()), Vec::new());
-    for name in config.namespaces.keys().filter(|it| !it.ends_with('*')) {
+    let all = config
+        .namespaces
+        .keys()
+        .map(String::as_str)
+        .chain(config.all_queues().map(|it| it.0));
+    for name in std::collections::BTreeSet::from_iter(all.filter(|it| !it.ends_with('*'))) {
         if let Ok(None) = namespaces.get_metadata_opt(name).await {
-            missing.push(name.clone());
+            missing.push(name.to_owned());
         }
     }
     missing

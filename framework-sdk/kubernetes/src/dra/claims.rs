@@ -22,7 +22,7 @@ use super::{CLASS, DRIVER, gpus, results, users};
 use crate::capacity::Chosen;
 use crate::config::Mode;
 use crate::error::Refusal;
-use crate::pod::fields::{all_containers, namespace_and_name, node_of};
+use crate::pod::fields::{all_containers, namespace_and_name, node_of, uid_of};
 use crate::pod::{Obstacle, resource_of};
 use crate::shared::Shared;
 use crate::units::{self, Sources, Unit, translate};
@@ -248,11 +248,34 @@ pub(crate) fn claimed_devices(shared: &Shared, pod: &Pod) -> Option<Vec<DeviceWa
     for name in &names {
         let claim = cached_claim(shared, pod, name)?;
         // Preemption cannot free devices that another pod holds through the same claim.
-        if users(&claim).all(|uid| Some(uid) == pod.metadata.uid.as_deref()) {
+        if users(&claim).all(|uid| Some(uid) == pod.metadata.uid.as_deref())
+            && !is_asked_for_by_another(shared, pod, &claim)
+        {
             add_wants(shared, &claim, &mut shape);
         }
     }
     Some(shape.devices)
+}
+
+/// Whether another pending pod, with a lower UID, stands for the demand of a claim that they share.
+fn is_asked_for_by_another(shared: &Shared, pod: &Pod, claim: &ResourceClaim) -> bool {
+    let names_it = |pod: &Pod| {
+        let mut all = pod.spec.iter().flat_map(|it| &it.resource_claims).flatten();
+        pod.metadata.namespace == claim.metadata.namespace
+            && all.any(|it| it.resource_claim_name == claim.metadata.name)
+    };
+    // mete's own devices go to one pod only.
+    let is_shareable =
+        |it| device_class(shared, class_and_count(it, None)?.0).and_then(|it| gpus::source_of(&it));
+    names_it(pod)
+        && requests(claim).all(|it| is_shareable(it).is_some())
+        && shared
+            .pods
+            .lock()
+            .pods()
+            .values()
+            .take_while(|it| uid_of(it) < uid_of(pod))
+            .any(|it| shared.is_ours(it) && names_it(it))
 }
 
 /// The DeviceClass and count of a request. Among alternatives, it is the chosen one, or else the

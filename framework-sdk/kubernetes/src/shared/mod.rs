@@ -11,7 +11,7 @@ mod runs;
 
 use std::sync::{Arc, OnceLock};
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 use kube::runtime::reflector::Store;
@@ -192,7 +192,17 @@ impl Shared {
     }
 
     /// Publishes an event for a pod in the background. Repeats are aggregated.
-    pub(crate) fn publish_event(&self, pod: &Pod, (reason, text): (&str, &str), is_warning: bool) {
+    pub(crate) fn publish_event(&self, pod: &Pod, event: (&str, &str), is_warning: bool) {
+        self.publish_on(pod.object_ref(&()), event, is_warning);
+    }
+
+    /// The same for any object.
+    pub(crate) fn publish_on(
+        &self,
+        object: ObjectReference,
+        (reason, text): (&str, &str),
+        is_warning: bool,
+    ) {
         let event = Event {
             type_: match is_warning {
                 true => EventType::Warning,
@@ -205,9 +215,9 @@ impl Shared {
             action: reason.to_owned(),
             secondary: None,
         };
-        let (recorder, pod) = (self.recorder.clone(), pod.object_ref(&()));
+        let recorder = self.recorder.clone();
         mete_client::spawn(async move {
-            if let Err(error) = recorder.publish(&event, &pod).await {
+            if let Err(error) = recorder.publish(&event, &object).await {
                 tracing::debug!(%error, reason = event.reason, "cannot publish an event");
             }
         });

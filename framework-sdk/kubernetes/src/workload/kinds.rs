@@ -4,7 +4,7 @@ use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::Value;
 
-/// Annotations with which a workload states its own minimum.
+/// Annotations or labels with which a workload states its own minimum.
 const MINIMUMS: [&str; 2] = ["mete/gang-size", "kueue.x-k8s.io/job-min-parallelism"];
 const SUSPEND: &[&str] = &["spec", "suspend"];
 const RUN_POLICY: &[&str] = &["spec", "runPolicy", "suspend"];
@@ -15,7 +15,7 @@ pub(crate) struct Kind {
     version: &'static str,
     pub(crate) name: &'static str,
     pub(crate) plural: &'static str,
-    /// The path of the field that suspends it; empty for a service.
+    /// The path of the field that suspends it; empty if only its label matters.
     pub(crate) suspend: &'static [&'static str],
 }
 
@@ -43,6 +43,7 @@ pub(crate) const KINDS: &[Kind] = &[
     kind(APPS, "Deployment", "deployments", &[]),
     kind(APPS, "ReplicaSet", "replicasets", &[]),
     kind(APPS, "StatefulSet", "statefulsets", &[]),
+    kind(("batch", "v1"), "CronJob", "cronjobs", &[]),
     kind(("batch", "v1"), "Job", "jobs", SUSPEND),
     kind(("jobset.x-k8s.io", "v1alpha2"), "JobSet", "jobsets", SUSPEND),
     kind(("kubeflow.org", "v2beta1"), "MPIJob", "mpijobs", RUN_POLICY),
@@ -154,16 +155,18 @@ impl Kind {
                     .unwrap_or(all.saturating_sub(is_launcher_late.into()))
             }
         };
-        let Some((key, text)) = MINIMUMS
-            .iter()
-            .find_map(|it| object.annotations().get_key_value(*it))
-        else {
+        let Some((key, text)) = MINIMUMS.iter().find_map(|it| {
+            object
+                .annotations()
+                .get_key_value(*it)
+                .or_else(|| object.labels().get_key_value(*it))
+        }) else {
             return Some(Ok(all));
         };
         let stated = text
             .trim()
             .parse()
-            .map_err(|_| format!("the annotation {key} must be a number of pods"));
+            .map_err(|_| format!("{key} must be a number of pods"));
         Some(stated.map(|it| all.min(it)))
     }
 }

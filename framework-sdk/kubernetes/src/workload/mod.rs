@@ -7,6 +7,7 @@ mod kinds;
 mod suspend;
 
 use std::collections::HashMap;
+use std::ops::IndexMut as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,7 +29,7 @@ use crate::shared::Shared;
 
 /// The labels that select a queue. The first is also a pod's annotation, with its owners' choice.
 pub(crate) const QUEUE_LABELS: [&str; 2] = ["mete/queue", "kueue.x-k8s.io/queue-name"];
-/// Pod annotation: its topmost owner, as `KIND/NAME`.
+/// Pod annotation: its topmost owner that can be suspended, or else its own, as `KIND/NAME`.
 const WORKLOAD: &str = "mete/workload";
 /// Pod annotation: the owner whose pods start together, as `KIND/NAME`.
 pub(crate) const GANG: &str = "mete/workload-gang";
@@ -43,22 +44,24 @@ pub(crate) struct Workloads(Mutex<HashMap<String, (Instant, Arc<DynamicObject>)>
 
 /// Kueue's label means nothing to mete in a namespace without queues.
 fn queue_label<'a>(config: &Config, metadata: &'a ObjectMeta) -> Option<&'a str> {
-    let ([own, kueues], labels) = (QUEUE_LABELS, metadata.labels.as_ref()?);
+    let ([own, kueues], labels) = (QUEUE_LABELS, metadata.labels.as_ref());
     let has_queues = |_: &&String| {
         !config
             .queues_of(metadata.namespace.as_deref().unwrap_or_default())
             .is_empty()
     };
+    let label = |key| labels?.get(key);
+    let annotated = || metadata.annotations.as_ref()?.get(own);
     Some(
-        labels
-            .get(own)
-            .or_else(|| labels.get(kueues).filter(has_queues))?,
+        label(own)
+            .or_else(|| label(kueues).filter(has_queues))
+            .or_else(annotated)?,
     )
 }
 
 /// The queue that a pod or its owners have selected.
 pub(crate) fn queue_of<'a>(config: &Config, pod: &'a Pod) -> Option<&'a str> {
-    queue_label(config, &pod.metadata).or_else(|| annotation(pod, QUEUE_LABELS[0]))
+    queue_label(config, &pod.metadata)
 }
 
 /// An object's controller, if that is of a known kind.
@@ -92,19 +95,20 @@ pub(crate) fn check(shared: &Shared, pod: &Pod) -> Result<(), Refusal> {
             "the pod's owner has not been read yet",
         ));
     }
-    let namespace = namespace_and_name(pod).0;
-    let queues = shared.config.queues_of(namespace);
-    match queue_of(&shared.config, pod).filter(|it| !queues.contains(it)) {
-        None => Ok(()),
-        Some(queue) => {
-            let names = Some(Vec::from_iter(queues).join(", ")).filter(|it| !it.is_empty());
-            let names = names.as_deref().unwrap_or("none");
-            Err(Refusal::new(
-                Code::NotFound,
-                format!("namespace {namespace} has no queue {queue}; it has {names}"),
-            ))
-        }
-    }
+    let (config, namespace) = (&shared.config, namespace_and_name(pod).0);
+    let unknown = queue_of(config, pod).filter(|it| config.queue_role(namespace, it).is_none());
+    unknown.map_or(Ok(()), |queue| {
+        Err(Refusal::new(
+            Code::NotFound,
+            unknown_queue(config, namespace, queue),
+        ))
+    })
+}
+
+fn unknown_queue(config: &Config, namespace: &str, queue: &str) -> String {
+    let names = Vec::from_iter(config.queues_of(namespace)).join(", ");
+    let names = if names.is_empty() { "none" } else { &names };
+    format!("namespace {namespace} has no queue {queue}; it has {names}")
 }
 
 /// Reads an owner; `None` if it is gone.
@@ -134,7 +138,11 @@ async fn read(
 
 /// Writes on a pending pod what its owners decide. Returns the changed pod.
 pub(crate) async fn annotate(shared: &Shared, pod: &Pod) -> Result<Option<Arc<Pod>>, Refusal> {
-    if !lacks_annotations(&shared.config, pod) {
+    // A user may correct the owner's queue at any time.
+    let is_wrong = annotation(pod, WORKLOAD).is_some() && check(shared, pod).is_err();
+    if is_wrong {
+        shared.queue.add_after(uid_of(pod), MAX_AGE);
+    } else if !lacks_annotations(&shared.config, pod) {
         return Ok(None);
     }
     let (namespace, mut metadata) = (namespace_and_name(pod).0, pod.metadata.clone());
@@ -144,7 +152,9 @@ pub(crate) async fn annotate(shared: &Shared, pod: &Pod) -> Result<Option<Arc<Po
             break;
         };
         let name = format!("{}/{}", kind.name, owner.name);
-        annotations[WORKLOAD] = name.as_str().into();
+        if !kind.suspend.is_empty() || annotations[WORKLOAD].is_null() {
+            annotations[WORKLOAD] = name.as_str().into();
+        }
         let unread = |why| {
             Refusal::new(
                 Code::Busy,
@@ -171,6 +181,12 @@ pub(crate) async fn annotate(shared: &Shared, pod: &Pod) -> Result<Option<Arc<Po
     // A single pod starts sooner without the gang controller.
     if size <= 1 || !shared.config.keeps_jobs_whole() {
         annotations[GANG].take();
+    }
+    // A null removes the queue of an owner that has lost its label.
+    if is_wrong
+        && annotations.index_mut(QUEUE_LABELS[0]).as_str() == annotation(pod, QUEUE_LABELS[0])
+    {
+        return Ok(None);
     }
     let patched = patch_pod(shared, pod, annotations, json!({})).await;
     patched.map_err(|why| Refusal::new(Code::Busy, format!("cannot annotate the pod: {why}")))?;

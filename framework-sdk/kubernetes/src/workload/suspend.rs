@@ -12,11 +12,11 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::runtime::watcher::{self, Event};
-use kube::{Api, Client, ResourceExt as _};
+use kube::{Api, Client, Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::{KINDS, Kind, WORKLOAD, controller_of, queue_label};
+use super::{KINDS, Kind, QUEUE_LABELS, WORKLOAD, controller_of, read};
 use crate::pod::annotation;
 use crate::pod::fields::{is_finished, name_of, namespace_and_name, node_of, uid_of};
 use crate::shared::Shared;
@@ -60,7 +60,22 @@ pub(crate) async fn spare_retry(shared: &Shared, pod: &Pod) {
         return;
     }
     let (namespace, name) = namespace_and_name(pod);
-    let patch = json!({ "metadata": { "uid": pod.metadata.uid, "$deleteFromPrimitiveList/finalizers": [TRACKING] } });
+    let mut patch = json!({ "metadata": { "uid": pod.metadata.uid, "$deleteFromPrimitiveList/finalizers": [TRACKING] } });
+    // A failure policy judges all of a Job's pods, tracked or not. Without these labels it is none of them.
+    if let Some(owner) = controller_of(&pod.metadata)
+        && let Ok(Some(job)) = read(shared, namespace, owner).await
+        && job.data["spec"]["podFailurePolicy"].is_object()
+    {
+        let selected = job.data["spec"]["selector"]["matchLabels"]
+            .as_object()
+            .into_iter()
+            .flatten();
+        patch["metadata"]["labels"] = Value::Object(
+            selected
+                .map(|(key, _)| (key.clone(), Value::Null))
+                .collect(),
+        );
+    }
     let patched = shared
         .pods_in(namespace)
         .patch_status(name, &PatchParams::default(), &Patch::Strategic(patch))
@@ -207,18 +222,42 @@ pub(crate) async fn resume(shared: &Shared, client: Client) {
     std::future::pending().await
 }
 
-/// Whether a workload was created suspended for one of mete's queues, as Kueue's manifests are.
-fn is_queued(shared: &Shared, object: &DynamicObject) -> bool {
-    let role = |queue| {
+/// The queue of a workload that was created suspended, as Kueue's manifests are.
+fn initial_queue<'a>(kind: &Kind, object: &'a DynamicObject) -> Option<&'a String> {
+    let is_own_choice =
+        controller_of(&object.metadata).is_none_or(|(owner, _)| owner.suspend.is_empty());
+    let queue = QUEUE_LABELS.iter().find_map(|it| object.labels().get(*it));
+    queue.filter(|_| {
+        object.metadata.generation == Some(1) && is_own_choice && kind.is_suspended(object)
+    })
+}
+
+/// Whether a workload waits for mete to resume it for the first time.
+fn is_queued(shared: &Shared, kind: &Kind, object: &DynamicObject) -> bool {
+    let role = |queue: &String| {
         shared
             .config
             .queue_role(object.metadata.namespace.as_ref()?, queue)
     };
-    object.metadata.generation == Some(1)
-        && controller_of(&object.metadata).is_none()
-        && queue_label(&shared.config, &object.metadata)
-            .and_then(role)
-            .is_some()
+    initial_queue(kind, object).and_then(role).is_some()
+}
+
+/// Says why mete leaves a workload of one of its namespaces suspended.
+fn warn_of_unknown_queue(shared: &Shared, kind: &Kind, object: &DynamicObject) {
+    let (config, namespace) = (&shared.config, object.namespace().unwrap_or_default());
+    let is_metes =
+        config.mapped_role(&namespace).is_some() || !config.queues_of(&namespace).is_empty();
+    if let Some(queue) = initial_queue(kind, object).filter(|_| is_metes) {
+        let text = format!(
+            "mete does not resume it: {}",
+            super::unknown_queue(config, &namespace, queue)
+        );
+        shared.publish_on(
+            object.object_ref(&kind.resource()),
+            ("UnknownQueue", &text),
+            true,
+        );
+    }
 }
 
 /// Whether a deleted pod has outlasted its grace period, as one on a lost node does for ever.
@@ -253,8 +292,10 @@ async fn resume_kind(shared: &Shared, client: &Client, kind: &Kind) {
             Some(event) = events.next() => match event {
                 Ok(Event::Apply(object) | Event::InitApply(object)) => {
                     let since = waiting.remove(&object.uid()).map_or_else(Instant::now, |it| it.1);
-                    if object.annotations().contains_key(SUSPENDED) || kind.is_suspended(&object) && is_queued(shared, &object) {
+                    if object.annotations().contains_key(SUSPENDED) || is_queued(shared, kind, &object) {
                         waiting.insert(object.uid(), (object, since));
+                    } else {
+                        warn_of_unknown_queue(shared, kind, &object);
                     }
                 }
                 Ok(Event::Delete(object)) => drop(waiting.remove(&object.uid())),
@@ -276,7 +317,7 @@ async fn resume_stopped(
     waiting: &mut BTreeMap<Option<String>, (DynamicObject, Instant)>,
 ) {
     let is_due = |_: &_, (object, since): &mut (DynamicObject, Instant)| {
-        is_queued(shared, object) || has_stopped(shared, kind, object, *since)
+        is_queued(shared, kind, object) || has_stopped(shared, kind, object, *since)
     };
     for (uid, entry) in Vec::from_iter(waiting.extract_if(.., is_due)) {
         // After a conflict, the watch brings the newer object.

@@ -32,6 +32,7 @@ rules:
 - {apiGroups: [apps], resources: [deployments], verbs: [get]}
 - {apiGroups: [apps], resources: [replicasets], verbs: [get]}
 - {apiGroups: [apps], resources: [statefulsets], verbs: [get]}
+- {apiGroups: [batch], resources: [cronjobs], verbs: [get]}
 - {apiGroups: [batch], resources: [jobs], verbs: [get, list, watch, patch]}
 - {apiGroups: [jobset.x-k8s.io], resources: [jobsets], verbs: [get, list, watch, patch]}
 - {apiGroups: [kubeflow.org], resources: [mpijobs], verbs: [get, list, watch, patch]}

@@ -51,6 +51,7 @@ impl Fixture {
     pub(super) fn start(agent_settings: &str) -> Option<Self> {
         Self::start_with(Options {
             agent_settings,
+            kubelet_settings: "nodeStatusUpdateFrequency: 2s",
             ..Options::default()
         })
     }
@@ -62,7 +63,6 @@ impl Fixture {
         gpus.enter();
         let bed = Bed::start(Options {
             nodes: 1,
-            kubelet_settings: "nodeStatusUpdateFrequency: 2s",
             ..options
         })?;
         let libraries = "/etc/ld.so.cache";

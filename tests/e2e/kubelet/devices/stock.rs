@@ -227,6 +227,10 @@ fn jobs_share_with_pods(node: &Fixture) {
     quota(bed, "a --guarantee gpu=3");
     until_used(bed, "a", ("gpu/a100", 3000), 3);
     until_tasks(bed, "batch", 1);
+
+    // The Node's count of GPUs lags behind, which must cost no grant.
+    let attempts = bed.kubectl("-n a get pods -o jsonpath={..annotations.mete/attempt}");
+    assert_eq!(attempts, "1 1 1");
 }
 
 #[test]
@@ -327,6 +331,23 @@ fn install_driver(bed: &mut Bed, name: &str) -> Value {
     spec
 }
 
+fn shared_claim_counts_once(bed: &Bed, spec: &Value) {
+    bed.kubectl("-n a delete deployment work --cascade=foreground");
+    quota(bed, "b --guarantee gpu=0");
+    quota(bed, "a --limit gpu=1");
+    let claim = bed
+        .get("-n a resourceclaimtemplate/one")
+        .expect("the template")["spec"]["spec"]
+        .take();
+    let metadata = json!({ "name": "both", "namespace": "a" });
+    bed.apply(json!({ "apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": metadata, "spec": claim }));
+    let mut spec = spec.clone();
+    spec["restartPolicy"] = "Never".into();
+    spec["resourceClaims"] = json!([{ "name": "gpu", "resourceClaimName": "both" }]);
+    bed.apply(json!({ "apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": { "parallelism": 2, "template": { "spec": spec } } }));
+    until_used(bed, "a", ("gpu/nvidia.com", 1000), 2);
+}
+
 fn check_driver(options: Options<'_>) {
     let options = Options {
         agent_settings: r#"devices.gpus = "all""#,
@@ -343,6 +364,8 @@ fn check_driver(options: Options<'_>) {
     node.bed.kubectl("delete pod first");
     let spec = install_driver(&mut node.bed, "gpu.nvidia.com");
     limit_holds_and_owners_reclaim(&node.bed, &spec, "gpu/nvidia.com");
+
+    shared_claim_counts_once(&node.bed, &spec);
 
     // While the driver is away, not even a new agent offers the GPUs to jobs.
     node.bed.site.daemon("driver").stop();

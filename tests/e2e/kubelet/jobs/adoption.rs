@@ -26,6 +26,19 @@ fn labels_select_what_mete_takes(bed: &Bed) {
     bed.apply(lost);
     until_refused(bed, "lost", "has no queue other; it has user-queue");
 
+    let mut typo = job("typo", 1, "100m");
+    typo["metadata"]["labels"] = json!({ "mete/queue": "usr-queue" });
+    bed.apply(&typo);
+    until_pods(bed, "job-name=typo", 0, 1);
+    bed.kubectl("label job typo --overwrite mete/queue=user-queue");
+    until_tasks(bed, "lab", 3);
+    bed.kubectl("delete job typo --cascade=foreground");
+    typo["spec"]["suspend"] = true.into();
+    bed.apply(typo);
+    bed.until("events", "to name the queue", |it| {
+        it.to_string().contains("mete does not resume it")
+    });
+
     // A suspension by the user lasts, while a later Job comes and starts.
     bed.kubectl(r#"patch job queued -p '{"spec":{"suspend":true}}'"#);
     until_tasks(bed, "lab", 0);

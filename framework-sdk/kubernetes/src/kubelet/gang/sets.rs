@@ -17,6 +17,7 @@ use crate::error::Refusal;
 use crate::kubelet::KubeletBackend;
 use crate::kubelet::filter::{check, slots};
 use crate::kubelet::needs::Needs;
+use crate::kubelet::pending::reached_extender;
 use crate::placement::Cluster;
 use crate::pod::fields::{namespace_and_name, uid_of};
 use crate::pod_group::{CLAIM_PREFIX, Group};
@@ -77,9 +78,15 @@ pub(super) fn choose(
                 let why = check(backend, uid_of(pod), &needs, &names)
                     .into_values()
                     .next();
-                return Err(why.unwrap_or_else(|| {
-                    Refusal::new(Code::Constrained, "the scheduler has found no node for it")
-                }));
+                return Err(
+                    why.unwrap_or_else(|| match reached_extender(pod) == Some(false) {
+                        true => Refusal::new(
+                            Code::Constrained,
+                            "the scheduler has found no node for it",
+                        ),
+                        false => Refusal::new(Code::Busy, "the scheduler has not tried it yet"),
+                    }),
+                );
             }
             Ok(Member {
                 pod: Arc::clone(pod),

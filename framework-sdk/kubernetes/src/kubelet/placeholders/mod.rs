@@ -32,7 +32,9 @@ pub(super) use self::object::{Tier, is_frozen};
 use self::plan::{Observed, Planner, Step};
 use self::size::Size;
 use super::KubeletBackend;
-use super::admission::{self, Usage, allocatable, insufficient};
+use super::admission::{Usage, allocatable};
+use super::filter::pair;
+use super::needs::Needs;
 use crate::error::Refusal;
 use crate::manifests::SYSTEM_NAMESPACE;
 use crate::placement::node_accepts;
@@ -107,18 +109,22 @@ pub(super) async fn until_room(
     name: &str,
     pod: &Pod,
 ) -> Result<(), Refusal> {
-    let requests = admission::requests(pod);
-    let started_at = Instant::now();
+    let (shared, needs) = (&backend.shared, Needs::of(&backend.shared, pod)?);
+    let (requests, started_at) = (&needs.requests, Instant::now());
     loop {
-        let node = backend.shared.watched.get().and_then(|it| it.node(name));
-        let room = node.as_ref().map(|node| {
-            let usage = backend.usage.lock();
-            let is_short = |it: &&String| {
-                allocatable(node, it).is_some_and(|max| usage.requested(name, it).all > max)
+        let (node, room) = {
+            let (capacity, usage) = (shared.capacity.lock(), backend.usage.lock());
+            let Ok((node, paired)) = pair(shared, &capacity, name) else {
+                return Ok(());
             };
-            let short = requests.keys().find(is_short);
-            short.map_or_else(|| Ok(room(node, &usage)), |it| Err(insufficient(it)))
-        });
+            // The pod is counted on the node already.
+            let own = |resource: &str| requests.get(resource).copied().unwrap_or(0);
+            needs.admit(&node, &paired.agent, |it| {
+                usage.requested(name, it).all.saturating_sub(own(it))
+            })?;
+            let room = room(&node, &usage);
+            (node, room)
+        };
         let shown = backend
             .placeholders
             .published
@@ -126,19 +132,15 @@ pub(super) async fn until_room(
             .shown
             .get(name)
             .copied();
-        let is_contested = |(node, (room, shown)): (Arc<Node>, (Size, Size))| {
+        let is_contested = |shown| {
             has_competing_pod(
-                &backend.shared,
+                shared,
                 &node,
                 requests.clone().into(),
                 room.with(shown, u64::saturating_sub),
             )
         };
-        if !node
-            .zip(room.transpose()?.zip(shown))
-            .is_some_and(is_contested)
-            || started_at.elapsed() >= COMPETING_POD_WAIT
-        {
+        if !shown.is_some_and(is_contested) || started_at.elapsed() >= COMPETING_POD_WAIT {
             return Ok(());
         }
         backend.placeholders.wake();
