@@ -213,6 +213,8 @@ fn bypass_is_charged_and_refused(bed: &Bed, spec: &Value) {
 fn jobs_share_with_pods(node: &Fixture) {
     let bed = &node.bed;
     until_used(bed, "a", ("gpu/a100", 4000), 4);
+    // Otherwise, b could borrow a GPU before a's new pods exist.
+    bed.kubectl("-n b scale deployment work --replicas=4");
     for team in ["a", "b"] {
         bed.kubectl(&format!("-n {team} delete pods --all"));
     }
