@@ -49,6 +49,7 @@ mod kubelet;
 pub mod manifests;
 mod masters;
 mod orphans;
+mod owners;
 mod ownership;
 mod patch;
 mod placement;

@@ -11,10 +11,10 @@ use mete_sdk::Code;
 use serde_json::Value;
 
 use crate::error::Refusal;
+use crate::owners::{self, Kind};
 use crate::pod::annotation;
 use crate::pod::fields::{is_finished, is_waiting, namespace_and_name, node_of};
 use crate::util::hash;
-use crate::workload::{self, Kind};
 
 const NAME: &str = "mete/gang";
 const SIZE: &str = "mete/gang-size";
@@ -100,7 +100,7 @@ impl Group {
             (Source::Coscheduling, named(COSCHEDULING)),
             (Source::Kueue, kueue_group(pod)),
             (Source::Volcano, VOLCANO.into_iter().find_map(named)),
-            (Source::Workload, annotation(pod, workload::GANG)),
+            (Source::Workload, annotation(pod, owners::GANG)),
         ];
         let (source, name) = sources
             .into_iter()

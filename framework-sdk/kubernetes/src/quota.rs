@@ -19,6 +19,7 @@ use mete_sdk::model::quota::Kind;
 use serde_json::{Map, Value, json};
 
 use crate::config::Mode;
+use crate::manifests::LEFT;
 use crate::pod::resource_of;
 use crate::shared::Shared;
 use crate::units::Unit;
@@ -28,8 +29,6 @@ const NAME: &str = "mete";
 
 /// Annotation: the framework that maintains the quota.
 const FRAMEWORK: &str = "mete/framework";
-/// Annotation: what the role's limits leave, as `RESOURCE=AMOUNT,…`.
-pub(crate) const LEFT: &str = "mete/left";
 
 /// Interval between two syncs.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);

@@ -34,14 +34,11 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::config::Config;
 pub use crate::manifests::WEBHOOK_PORT as PORT;
-use crate::manifests::{NAME, SYSTEM_NAMESPACE, WEBHOOK_SECRET};
+use crate::manifests::{
+    AGENT_PLUGINS, GPUS_PATH, JOBS_PATH, KUBELET_PLUGINS, NAME, SYSTEM_NAMESPACE, WEBHOOK_SECRET,
+};
 use crate::util::ACCEPT_BACKOFF;
 
-pub(crate) const JOBS_PATH: &str = "/jobs";
-pub(crate) const GPUS_PATH: &str = "/gpus";
-/// Where device plugins register with the kubelet, and with the agent.
-pub(crate) const KUBELET_PLUGINS: &str = "/var/lib/kubelet/device-plugins";
-pub(crate) const AGENT_PLUGINS: &str = "/var/lib/kubelet/mete/device-plugins";
 const CERTIFICATE: &str = "tls.crt";
 const KEY: &str = "tls.key";
 

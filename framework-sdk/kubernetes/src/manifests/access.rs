@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{CREDENTIALS_SECRET, NAME, SYSTEM_NAMESPACE, TOKEN_SECRET, WEBHOOK_SECRET, namespace};
 use crate::config::Mode;
-use crate::workload::KINDS;
+use crate::owners::KINDS;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 

@@ -12,12 +12,13 @@ use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
 use kube::{Api, Client};
 use serde_json::{Value, json};
 
-use super::{NAME, SYSTEM_NAMESPACE, WEBHOOK_NAME, scheduler_field};
+use super::{
+    AGENT_PLUGINS, GPUS_PATH, JOBS_PATH, KUBELET_PLUGINS, LEFT, NAME, SYSTEM_NAMESPACE,
+    WEBHOOK_NAME, scheduler_field,
+};
 use crate::config::{Config, DEFAULT_SCHEDULER};
 use crate::error::{Error, api_error};
-use crate::quota::LEFT;
-use crate::webhook::{AGENT_PLUGINS, GPUS_PATH, JOBS_PATH, KUBELET_PLUGINS};
-use crate::workload::QUEUE_LABELS;
+use crate::owners::QUEUE_LABELS;
 
 const GROUP: &str = "admissionregistration.k8s.io";
 const MUTATING: &str = "MutatingAdmissionPolicy";

@@ -22,6 +22,14 @@ use crate::config::{Config, Mode};
 pub const SYSTEM_NAMESPACE: &str = "mete-system";
 /// The name of the ServiceAccount, the Deployment and the admission policy.
 pub(crate) const NAME: &str = "mete";
+/// Annotation of the mirrored ResourceQuota: what its role's limits leave, as `RESOURCE=AMOUNT,…`.
+pub(crate) const LEFT: &str = "mete/left";
+/// The webhook's routes.
+pub(crate) const JOBS_PATH: &str = "/jobs";
+pub(crate) const GPUS_PATH: &str = "/gpus";
+/// Where device plugins register with the kubelet, and with the agent.
+pub(crate) const KUBELET_PLUGINS: &str = "/var/lib/kubelet/device-plugins";
+pub(crate) const AGENT_PLUGINS: &str = "/var/lib/kubelet/mete/device-plugins";
 pub(crate) const TOKEN_SECRET: &str = "mete-token";
 pub(crate) const CREDENTIALS_SECRET: &str = "mete-credentials";
 pub(crate) const WEBHOOK_SECRET: &str = "mete-webhook";

@@ -33,6 +33,7 @@ use crate::config::{Config, Mode};
 use crate::disruption::Budgets;
 use crate::error::Error;
 use crate::manifests::SYSTEM_NAMESPACE;
+use crate::owners::{Owners, queue_of};
 use crate::placement::Watched;
 use crate::pod::fields::{ATTEMPT, is_waiting, namespace_and_name, node_of};
 use crate::pod::{Obstacle, resource_of};
@@ -41,7 +42,6 @@ use crate::reclaimed::Reclaimed;
 use crate::roles::Roles;
 use crate::units::is_gpu_resource;
 use crate::work_queue::WorkQueue;
-use crate::workload::{Workloads, queue_of};
 
 /// The API server rejects an event with a longer note.
 const MAX_NOTE_LEN: usize = 1024;
@@ -70,7 +70,7 @@ pub(crate) struct Shared {
     pub(crate) budgets: Mutex<Budgets>,
     pub(crate) reclaimed: Reclaimed,
     pub(crate) roles: Roles,
-    pub(crate) workloads: Workloads,
+    pub(crate) owners: Owners,
     /// Nodes and namespaces, once they are listed.
     pub(crate) watched: OnceLock<Watched>,
     pub(crate) dra: OnceLock<DraStores>,
@@ -101,7 +101,7 @@ impl Shared {
             budgets: Mutex::default(),
             reclaimed: Reclaimed::default(),
             roles: Roles::default(),
-            workloads: Workloads::default(),
+            owners: Owners::default(),
             watched: OnceLock::new(),
             dra: OnceLock::new(),
             recorder: Recorder::new(client.clone(), reporter),

@@ -3,79 +3,28 @@
 //! Before a pod is scheduled, what its owners decide is written on it: its queue, the owner to suspend
 //! and the one whose pods start together. Everything else then needs only the pod, also after a restart.
 
-mod kinds;
 mod suspend;
 
-use std::collections::HashMap;
 use std::ops::IndexMut as _;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use kube::api::DynamicObject;
 use mete_sdk::Code;
-use parking_lot::Mutex;
 use serde_json::json;
 
-pub(crate) use self::kinds::{KINDS, Kind};
 pub(crate) use self::suspend::{Preemption, resume, spare_retry};
 use crate::config::{Config, Mode};
 use crate::error::Refusal;
+use crate::owners::{GANG, MAX_AGE, QUEUE_LABELS, controller_of, queue_label, queue_of};
 use crate::patch::patch_pod;
 use crate::pod::annotation;
 use crate::pod::fields::{namespace_and_name, uid_of};
 use crate::shared::Shared;
 
-/// The labels that select a queue. The first is also a pod's annotation, with its owners' choice.
-pub(crate) const QUEUE_LABELS: [&str; 2] = ["mete/queue", "kueue.x-k8s.io/queue-name"];
 /// Pod annotation: its topmost owner that can be suspended, or else its own, as `KIND/NAME`.
 const WORKLOAD: &str = "mete/workload";
-/// Pod annotation: the owner whose pods start together, as `KIND/NAME`.
-pub(crate) const GANG: &str = "mete/workload-gang";
-/// An owner's pods arrive within this time, and share one read.
-const MAX_AGE: Duration = Duration::from_secs(5);
 /// More owners than these would be a cycle.
 const MAX_DEPTH: usize = 4;
-
-/// The owners that were read lately, by UID.
-#[derive(Debug, Default)]
-pub(crate) struct Workloads(Mutex<HashMap<String, (Instant, Arc<DynamicObject>)>>);
-
-/// Kueue's label means nothing to mete in a namespace without queues.
-fn queue_label<'a>(config: &Config, metadata: &'a ObjectMeta) -> Option<&'a str> {
-    let ([own, kueues], labels) = (QUEUE_LABELS, metadata.labels.as_ref());
-    let has_queues = |_: &&String| {
-        !config
-            .queues_of(metadata.namespace.as_deref().unwrap_or_default())
-            .is_empty()
-    };
-    let label = |key| labels?.get(key);
-    let annotated = || metadata.annotations.as_ref()?.get(own);
-    Some(
-        label(own)
-            .or_else(|| label(kueues).filter(has_queues))
-            .or_else(annotated)?,
-    )
-}
-
-/// The queue that a pod or its owners have selected.
-pub(crate) fn queue_of<'a>(config: &Config, pod: &'a Pod) -> Option<&'a str> {
-    queue_label(config, &pod.metadata)
-}
-
-/// An object's controller, if that is of a known kind.
-fn controller_of(metadata: &ObjectMeta) -> Option<(&'static Kind, &OwnerReference)> {
-    let owner = metadata
-        .owner_references
-        .iter()
-        .flatten()
-        .find(|it| it.controller == Some(true))?;
-    Some((
-        Kind::named(&owner.kind).filter(|it| it.is_of(&owner.api_version))?,
-        owner,
-    ))
-}
 
 /// Whether a pod's owners decide something that is not written on it yet.
 fn lacks_annotations(config: &Config, pod: &Pod) -> bool {
@@ -111,31 +60,6 @@ fn unknown_queue(config: &Config, namespace: &str, queue: &str) -> String {
     format!("namespace {namespace} has no queue {queue}; it has {names}")
 }
 
-/// Reads an owner; `None` if it is gone.
-async fn read(
-    shared: &Shared,
-    namespace: &str,
-    (kind, owner): (&Kind, &OwnerReference),
-) -> kube::Result<Option<Arc<DynamicObject>>> {
-    {
-        let mut cache = shared.workloads.0.lock();
-        cache.retain(|_, (at, _)| at.elapsed() < MAX_AGE);
-        if let Some((_, object)) = cache.get(&owner.uid) {
-            return Ok(Some(Arc::clone(object)));
-        }
-    }
-    let found = kind
-        .api(&shared.client, namespace)
-        .get_opt(&owner.name)
-        .await?
-        .map(Arc::new);
-    let entry = found
-        .clone()
-        .map(|it| (owner.uid.clone(), (Instant::now(), it)));
-    shared.workloads.0.lock().extend(entry);
-    Ok(found)
-}
-
 /// Writes on a pending pod what its owners decide. Returns the changed pod.
 pub(crate) async fn annotate(shared: &Shared, pod: &Pod) -> Result<Option<Arc<Pod>>, Refusal> {
     // A user may correct the owner's queue at any time.
@@ -161,7 +85,9 @@ pub(crate) async fn annotate(shared: &Shared, pod: &Pod) -> Result<Option<Arc<Po
                 format!("cannot read {name}: {why}; see `mete kube check`"),
             )
         };
-        let Some(object) = read(shared, namespace, (kind, owner))
+        let Some(object) = shared
+            .owners
+            .read(&shared.client, namespace, (kind, owner))
             .await
             .map_err(unread)?
         else {

@@ -16,7 +16,8 @@ use kube::{Api, Client, Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::{KINDS, Kind, QUEUE_LABELS, WORKLOAD, controller_of, read};
+use super::WORKLOAD;
+use crate::owners::{KINDS, Kind, QUEUE_LABELS, controller_of};
 use crate::pod::annotation;
 use crate::pod::fields::{is_finished, name_of, namespace_and_name, node_of, uid_of};
 use crate::shared::Shared;
@@ -63,7 +64,7 @@ pub(crate) async fn spare_retry(shared: &Shared, pod: &Pod) {
     let mut patch = json!({ "metadata": { "uid": pod.metadata.uid, "$deleteFromPrimitiveList/finalizers": [TRACKING] } });
     // A failure policy judges all of a Job's pods, tracked or not. Without these labels it is none of them.
     if let Some(owner) = controller_of(&pod.metadata)
-        && let Ok(Some(job)) = read(shared, namespace, owner).await
+        && let Ok(Some(job)) = shared.owners.read(&shared.client, namespace, owner).await
         && job.data["spec"]["podFailurePolicy"].is_object()
     {
         let selected = job.data["spec"]["selector"]["matchLabels"]

@@ -75,11 +75,11 @@ impl Kind {
         KINDS.iter().find(|it| it.name == name)
     }
 
-    pub(super) fn is_of(&self, api_version: &str) -> bool {
+    pub(crate) fn is_of(&self, api_version: &str) -> bool {
         api_version.split_once('/') == Some((self.group, self.version))
     }
 
-    pub(super) fn resource(&self) -> ApiResource {
+    pub(crate) fn resource(&self) -> ApiResource {
         ApiResource::from_gvk_with_plural(
             &GroupVersionKind::gvk(self.group, self.version, self.name),
             self.plural,
@@ -90,12 +90,12 @@ impl Kind {
         Api::namespaced_with(client.clone(), namespace, &self.resource())
     }
 
-    pub(super) fn is_suspended(&self, object: &DynamicObject) -> bool {
+    pub(crate) fn is_suspended(&self, object: &DynamicObject) -> bool {
         self.suspend.iter().fold(&object.data, |it, name| &it[name]) == true
     }
 
     /// KubeRay fails a RayJob that is suspended but keeps its cluster.
-    pub(super) fn can_suspend(&self, object: &DynamicObject) -> bool {
+    pub(crate) fn can_suspend(&self, object: &DynamicObject) -> bool {
         !self.suspend.is_empty()
             && (self.name != "RayJob" || object.data["spec"]["shutdownAfterJobFinishes"] == true)
     }
