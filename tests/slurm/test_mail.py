@@ -91,7 +91,7 @@ def test_mete_submit_has_mail(site):
 
 
 def stored_bytes(site):
-    return json.loads(site.out("mete framework show batch -o json"))["items"][0]["storeBytes"]
+    return json.loads(site.out("mete framework show batch -o json"))["items"][0]["store_bytes"]
 
 
 def test_a_restart_repeats_no_mail_that_was_sent(site):
