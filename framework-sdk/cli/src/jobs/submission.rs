@@ -167,6 +167,8 @@ async fn call(
     dry_run: bool,
     deadline: Instant,
 ) -> Outcome<SubmitResponse> {
+    /// The time that the last attempt after a refusal has for its answer.
+    const ANSWER_TIME: std::time::Duration = std::time::Duration::from_secs(2);
     let is_slurm = spec.slurm.is_some() || !spec.components.is_empty();
     let request = SubmitRequest {
         spec: Some(spec),
@@ -202,7 +204,12 @@ async fn call(
             return Err(error);
         }
         may_have_applied |= !dry_run && !error.is(Code::Busy);
-        if Instant::now() + RETRY_INTERVAL >= deadline {
+        // An attempt that the deadline cuts short would turn a plain refusal into an unknown outcome.
+        let reserve = match may_have_applied {
+            true => RETRY_INTERVAL,
+            false => RETRY_INTERVAL + (limit / 3).min(ANSWER_TIME),
+        };
+        if Instant::now() + reserve >= deadline {
             if !may_have_applied {
                 return Err(error);
             }
