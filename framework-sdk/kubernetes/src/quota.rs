@@ -2,15 +2,15 @@
 //! show its guarantee, target and usage.
 //!
 //! A ResourceQuota counts pending pods, so a hard limit would refuse those that should wait. With whole
-//! Jobs it has none, and an admission policy refuses by an annotation the pods that bypass mete. Otherwise
+//! Jobs it has none, and an admission policy refuses by a Headroom the pods that bypass mete. Otherwise
 //! `hard` is the role's limit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ResourceQuota;
-use kube::api::{ListParams, Patch, PatchParams};
-use kube::{Api, ResourceExt as _};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
+use kube::{Api, Resource as _, ResourceExt as _};
 use mete_proto::admin::v1::admin_service_client::AdminServiceClient;
 use mete_proto::admin::v1::{Role, RoleNumbers, WatchRolesRequest};
 use mete_sdk::Connection;
@@ -19,13 +19,16 @@ use mete_sdk::model::quota::Kind;
 use serde_json::{Map, Value, json};
 
 use crate::config::Mode;
-use crate::manifests::LEFT;
+use crate::manifests::HEADROOM;
 use crate::pod::resource_of;
 use crate::shared::Shared;
 use crate::units::Unit;
 use crate::util::{MANAGER, PREFIX, delete_params, ignore_stale};
 
 const NAME: &str = "mete";
+
+/// Annotation: what the limit leaves.
+const LEFT: &str = "mete/left";
 
 /// Annotation: the framework that maintains the quota.
 const FRAMEWORK: &str = "mete/framework";
@@ -183,7 +186,22 @@ async fn write(shared: &Shared, namespace: &str, mut quota: Value, revision: u64
     quota["metadata"]["annotations"][FRAMEWORK] = shared.config.session.name.as_str().into();
     let quotas: Api<ResourceQuota> = Api::namespaced(shared.client.clone(), namespace);
     let params = PatchParams::apply(MANAGER).force();
-    let written = quotas.patch(NAME, &params, &Patch::Apply(&quota)).await;
+    let written = async {
+        let quota = quotas.patch(NAME, &params, &Patch::Apply(&quota)).await?;
+        let Some(left) = quota.annotations().get(LEFT) else {
+            return Ok(());
+        };
+        let (group, version, kind) = HEADROOM;
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind));
+        let headroom = Patch::Apply(json!({
+            "apiVersion": resource.api_version, "kind": kind, "left": left,
+            "metadata": { "name": NAME, "ownerReferences": [quota.owner_ref(&())] },
+        }));
+        let api =
+            Api::<DynamicObject>::namespaced_with(shared.client.clone(), namespace, &resource);
+        api.patch(NAME, &params, &headroom).await.map(drop)
+    };
+    let written = written.await;
     if let Err(error) = &written {
         // Most often there is no such namespace yet.
         tracing::debug!(%error, namespace, "cannot write a ResourceQuota");

@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::{CREDENTIALS_SECRET, NAME, SYSTEM_NAMESPACE, TOKEN_SECRET, WEBHOOK_SECRET, namespace};
+use super::{
+    CREDENTIALS_SECRET, HEADROOM, NAME, SYSTEM_NAMESPACE, TOKEN_SECRET, WEBHOOK_SECRET, namespace,
+};
 use crate::config::Mode;
 use crate::owners::KINDS;
 
@@ -76,6 +78,7 @@ const KUBELET_PERMISSIONS: &[Permission] = &[
         "resourcequotas",
         &["get", "list", "create", "patch", "delete"],
     ),
+    (HEADROOM.0, "headrooms", &["create", "patch"]),
     ("scheduling.k8s.io", "podgroups", &["get"]),
     ("scheduling.x-k8s.io", "podgroups", &["get"]),
     ("scheduling.volcano.sh", "podgroups", &["get"]),
@@ -146,8 +149,13 @@ pub(super) fn objects(mode: Mode, has_webhook: bool) -> Vec<Value> {
         let create = rule(&("", "pods", &["create"]));
         let resize = rule(&("", "pods/resize", &["patch"]));
         let events = rule(&("", "events", &["list"]));
+        let claims = rule(&("resource.k8s.io", "resourceclaims", &["create", "delete"]));
         objects.extend([
-            role("Role", &own, vec![leases, secrets, create, resize, events]),
+            role(
+                "Role",
+                &own,
+                vec![leases, secrets, create, resize, events, claims],
+            ),
             binding("Role", own, NAME),
         ]);
         // The API server keeps these roles current for its own release of the scheduler.

@@ -13,7 +13,7 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 
 use super::{
-    AGENT_PLUGINS, GPUS_PATH, JOBS_PATH, KUBELET_PLUGINS, LEFT, NAME, SYSTEM_NAMESPACE,
+    AGENT_PLUGINS, GPUS_PATH, HEADROOM, JOBS_PATH, KUBELET_PLUGINS, NAME, SYSTEM_NAMESPACE,
     WEBHOOK_NAME, scheduler_field,
 };
 use crate::config::{Config, DEFAULT_SCHEDULER};
@@ -295,9 +295,12 @@ fn selection((group, resource): (&str, &str), conditions: &[(&str, &str)]) -> Va
     })
 }
 
-/// Refuses a pod that would not wait for mete, if it requests more than its namespace's ResourceQuota
+/// Refuses a pod that would not wait for mete, if it requests more than its namespace's Headroom
 /// says is left. Node overhead is not charged to the namespace.
-fn limits(scheduler: &str) -> [Value; 2] {
+///
+/// The parameter must be a custom resource. Every extension API server would watch a built-in kind, and
+/// never become ready unless it may list that.
+fn limits(scheduler: &str) -> [Value; 3] {
     let conditions = [
         (
             "bypasses",
@@ -309,20 +312,30 @@ fn limits(scheduler: &str) -> [Value; 2] {
         ),
     ];
     let mut spec = selection(PODS, &conditions);
-    let left = format!("params.metadata.?annotations[?'{LEFT}'].orValue('')");
+    let (left, (group, version, kind)) = ("params.left", HEADROOM);
     let requested = "object.spec.containers.map(c, quantity(string(c.?resources.?requests[?e[0]].orValue('0'))).asApproximateFloat()).sum()";
     spec["failurePolicy"] = "Ignore".into();
-    spec["paramKind"] = json!({ "apiVersion": "v1", "kind": "ResourceQuota" });
+    spec["paramKind"] = json!({ "apiVersion": format!("{group}/{version}"), "kind": kind });
     spec["validations"] = json!([{
         "expression": format!("{left}.split(',').map(e, e != '', e.split('=')).all(e, {requested} <= quantity(e[1]).asApproximateFloat() + 0.0005)"),
         "messageExpression": format!("'the pod does not wait for mete, and exceeds what the limit of its role leaves: ' + {left}"),
         "reason": "Forbidden",
     }]);
-    refusal(
+    let schema = json!({ "type": "object", "required": ["left"], "properties": { "left": { "type": "string" } } });
+    let definition = json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": { "name": format!("headrooms.{group}") },
+        "spec": {
+            "group": group, "scope": "Namespaced", "names": { "kind": kind, "plural": "headrooms" },
+            "versions": [{ "name": version, "served": true, "storage": true, "schema": { "openAPIV3Schema": schema } }],
+        },
+    });
+    let [policy, binding] = refusal(
         "mete-limits",
         spec,
         json!({ "paramRef": { "name": NAME, "parameterNotFoundAction": "Allow" } }),
-    )
+    );
+    [definition, policy, binding]
 }
 
 /// Refuses the status with which a restarted kubelet rejects a frozen placeholder.

@@ -22,8 +22,9 @@ use crate::config::{Config, Mode};
 pub const SYSTEM_NAMESPACE: &str = "mete-system";
 /// The name of the ServiceAccount, the Deployment and the admission policy.
 pub(crate) const NAME: &str = "mete";
-/// Annotation of the mirrored ResourceQuota: what its role's limits leave, as `RESOURCE=AMOUNT,…`.
-pub(crate) const LEFT: &str = "mete/left";
+/// The group, version and kind of the custom resource that says what the limits of a namespace's role
+/// leave, as `RESOURCE=AMOUNT,…`.
+pub(crate) const HEADROOM: (&str, &str, &str) = ("quota.mete", "v1", "Headroom");
 /// The webhook's routes.
 pub(crate) const JOBS_PATH: &str = "/jobs";
 pub(crate) const GPUS_PATH: &str = "/gpus";

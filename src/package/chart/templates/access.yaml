@@ -14,6 +14,7 @@ metadata: {name: "mete:framework"}
 rules:
 - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch, patch]}
 - {apiGroups: [""], resources: [resourcequotas], verbs: [get, list, create, patch, delete]}
+- {apiGroups: [quota.mete], resources: [headrooms], verbs: [create, patch]}
 - {apiGroups: [scheduling.k8s.io], resources: [podgroups], verbs: [get]}
 - {apiGroups: [scheduling.x-k8s.io], resources: [podgroups], verbs: [get]}
 - {apiGroups: [scheduling.volcano.sh], resources: [podgroups], verbs: [get]}
@@ -64,6 +65,7 @@ rules:
 - {apiGroups: [""], resources: [pods], verbs: [create]}
 - {apiGroups: [""], resources: [pods/resize], verbs: [patch]}
 - {apiGroups: [""], resources: [events], verbs: [list]}
+- {apiGroups: [resource.k8s.io], resources: [resourceclaims], verbs: [create, delete]}
 {{- range list
   (list "ClusterRole" "mete:framework" (dict "name" "mete:framework"))
   (list "ClusterRole" "system:kube-scheduler" (dict "name" "mete:kube-scheduler"))

@@ -81,7 +81,22 @@ metadata: {name: {{ $name }}}
 spec: {policyName: {{ $name }}}
 {{- end }}
 {{- end }}
-{{- $left := "params.metadata.?annotations[?'mete/left'].orValue('')" }}
+{{- $left := "params.left" }}
+---
+# What the limit of a namespace's role leaves. With a built-in kind as the next policy's parameter, extension
+# API servers that may not list it would never become ready.
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: headrooms.quota.mete}
+spec:
+  group: quota.mete
+  scope: Namespaced
+  names: {kind: Headroom, plural: headrooms}
+  versions:
+  - name: v1
+    served: true
+    storage: true
+    schema: {openAPIV3Schema: {type: object, required: [left], properties: {left: {type: string}}}}
 ---
 # Refuses a pod that would not wait for mete, if it requests more than its role's limit leaves.
 apiVersion: admissionregistration.k8s.io/v1
@@ -89,7 +104,7 @@ kind: ValidatingAdmissionPolicy
 metadata: {name: mete-limits}
 spec:
   failurePolicy: Ignore
-  paramKind: {apiVersion: v1, kind: ResourceQuota}
+  paramKind: {apiVersion: quota.mete/v1, kind: Headroom}
   matchConstraints:
     namespaceSelector: {{ $namespaces }}
     resourceRules: {{ $pods }}
