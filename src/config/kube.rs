@@ -532,8 +532,14 @@ fn nodes() -> Vec<Setting> {
             |kube| &mut kube.cordon_taints,
         )
         .flag("cordon-taint", "KEY"),
-Setting::many("nodes.share_gpus", "Node on which the manifests point NVIDIA's device plugin at the agent; a name that ends \
-             in * is a prefix", NODE_PATTERN, &["gpu-*"], |kube| &mut kube.share_gpus).flag("share-gpus", "NODE"),
+        Setting::many(
+            "nodes.share_gpus",
+            "Node whose GPUs tasks may use beside pods; a name that ends in * is a prefix",
+            NODE_PATTERN,
+            &["gpu-*"],
+            |kube| &mut kube.share_gpus,
+        )
+        .flag("share-gpus", "NODE"),
         Setting::switch(
             "nodes.pin_guaranteed",
             "Beside a kubelet with NRI, give exclusive cores to Guaranteed pods that request whole CPUs",

@@ -49,6 +49,7 @@ typedef struct {
   unsigned unused[6], gpuInstanceSliceCount, computeInstanceSliceCount;
   unsigned long long memorySizeMB;
 } nvmlDeviceAttributes_t;
+typedef struct { unsigned start, size; } nvmlGpuInstancePlacement_t;
 typedef struct { nvmlDevice_t device; unsigned id, unused[3]; } nvmlGpuInstanceInfo_t;
 typedef struct {
   nvmlDevice_t device;

@@ -224,6 +224,11 @@ nvmlReturn_t nvmlDeviceGetGpuInstanceProfileInfo(nvmlDevice_t d, unsigned profil
   NEED(!profile, NOT_SUPPORTED);
   GIVE((nvmlGpuInstanceProfileInfo_t){.sliceCount = 1, .memorySizeMB = MIG_MIB});
 }
+nvmlReturn_t nvmlDeviceGetGpuInstancePossiblePlacements_v2(nvmlDevice_t d, unsigned profile,
+                                                           nvmlGpuInstancePlacement_t *places, unsigned *out) {
+  for (unsigned slot = 0; places && slot < SLOTS; slot++) places[slot] = (nvmlGpuInstancePlacement_t){slot, 1};
+  GIVE(SLOTS);
+}
 nvmlReturn_t nvmlGpuInstanceGetComputeInstanceProfileInfo(nvmlGpuInstance_t gi, unsigned profile, unsigned engine,
                                                           nvmlComputeInstanceProfileInfo_t *out) {
   NEED(!profile && !engine, NOT_SUPPORTED);

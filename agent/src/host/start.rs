@@ -50,7 +50,7 @@ use crate::checkpoint::records::read_description;
 use crate::config::Config;
 use crate::core::{AgentCore, Found, FoundState, RecordedRun};
 use crate::cri::{CriConfig, CriRuntime};
-use crate::device::{self, Drivers};
+use crate::device::{self, Devices};
 use crate::discover::DiscoverError;
 use crate::discover::lock::LockError;
 use crate::discover::part::{Part, PartError};
@@ -257,13 +257,7 @@ async fn run_until(
     let mut hardware = Hardware::new(&config, &instance.machine, held, pages, listed, epoch);
     hardware.configure(&isolation);
     let agent_and_view = (recovered.agent_id, own_view);
-    let (runtimes, events) = runtimes(
-        &config,
-        &instance,
-        &isolation,
-        devices.drivers(),
-        agent_and_view,
-    )?;
+    let (runtimes, events) = runtimes(&config, &instance, &isolation, &devices, agent_and_view)?;
     let found = find_runs(Arc::new(runtimes.clone()), &isolation, &instance.home).await?;
     let (nri, sender) = (
         config.kubelet.nri_socket.clone(),
@@ -524,7 +518,7 @@ fn runtimes(
     config: &Config,
     instance: &Instance,
     isolation: &Arc<Isolation>,
-    drivers: &Drivers,
+    devices: &Devices,
     (agent, own_view): (Uuid, bool),
 ) -> Result<(Runtimes, runtime::Events), RuntimeError> {
     let mut settings = ProcessConfig::new(instance.runs.clone(), instance.machine.boot_id.clone());
@@ -548,6 +542,7 @@ fn runtimes(
         tracing::warn!(socket = %socket.display(), %why, "this node cannot run containers");
     }
     let boot_id = instance.machine.boot_id.clone();
+    let drivers = devices.drivers();
     drivers.remember(&instance.home);
     let settings = CriConfig {
         files: crate::cri::NodeFiles {
@@ -577,6 +572,7 @@ fn runtimes(
             instance.runs.join(POD_RUNS),
             instance.machine.boot_id.clone(),
             Arc::clone(isolation),
+            Arc::new(devices.clone()),
         ),
     };
     Ok((runtimes, events))

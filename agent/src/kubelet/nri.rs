@@ -4,8 +4,8 @@
 //! agent writes the cpusets then, and leaves the container's spec alone: a cpuset in the spec would
 //! go stale while the agent is down, and cost a runtime call per container at each change.
 //!
-//! Promises: only a container of a pinned pod is ever refused. The runtime carries on without the
-//! plugin when the agent is down.
+//! Promises: only a container of a pinned pod, or the sandbox of a pod with a DRA driver's GPU, is ever
+//! refused. The runtime carries on without the plugin when the agent is down.
 
 mod ttrpc;
 
@@ -16,7 +16,7 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::net::UnixStream;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use self::ttrpc::Connection;
 use super::generated::nri::v1::{
@@ -29,15 +29,25 @@ use super::{Kubelet, PodRuntime, detect};
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1700);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
+const RUN_POD: i32 = 1;
 const STOP_POD: i32 = 2;
 const START_CONTAINER: i32 = 6;
 /// The events that the plugin subscribes to, by method. systemd may reset a cpuset in an update.
 const EVENTS: [(&str, i32); 4] = [
-    ("RunPodSandbox", 1),
+    ("RunPodSandbox", RUN_POD),
     ("StopPodSandbox", STOP_POD),
     ("StartContainer", START_CONTAINER),
     ("PostUpdateContainer", 9),
 ];
+
+/// Decides whether a pod, given by its UID, may start with the devices that others have prepared for it.
+pub(crate) trait SandboxGate: std::fmt::Debug + Send + Sync {
+    /// Takes no lock that is held during I/O.
+    fn applies_to(&self, pod: &str) -> bool;
+
+    /// Says why the pod must wait. Blocks.
+    fn admit(&self, pod: &str) -> Result<(), String>;
+}
 
 /// Connects to the NRI socket, which must belong to the kubelet's runtime.
 pub(crate) async fn connect(socket: &Path, kubelet: &Kubelet) -> io::Result<UnixStream> {
@@ -149,6 +159,14 @@ async fn handle(pods: &PodRuntime, event: StateChangeEvent) -> Result<(), String
     else {
         return Ok(());
     };
+    let until = Instant::now() + REPLY_TIMEOUT;
+    let (gate, uid) = (pods.gate(), pod.uid.clone());
+    if event == RUN_POD && gate.applies_to(&uid) {
+        let admitted = timeout_at(until, spawn_blocking(move || gate.admit(&uid))).await;
+        let late = || Err("the agent has not checked them in time".to_owned());
+        let admitted = admitted.ok().and_then(Result::ok).unwrap_or_else(late);
+        admitted.map_err(|why| format!("the pod waits for its GPUs: {why}"))?;
+    }
     let must_succeed = event == START_CONTAINER && pods.is_pinned(&pod.uid);
     let pods = pods.clone();
     let work = spawn_blocking(move || {
@@ -162,7 +180,7 @@ async fn handle(pods: &PodRuntime, event: StateChangeEvent) -> Result<(), String
         }
         isolation.confine_kubelet_pod(&pod.uid)
     });
-    let error = match timeout(REPLY_TIMEOUT, work).await {
+    let error = match timeout_at(until, work).await {
         Ok(Ok(Ok(()))) => return Ok(()),
         Ok(Ok(Err(error))) => error.to_string(),
         Ok(Err(error)) => error.to_string(),

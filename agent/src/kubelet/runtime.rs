@@ -20,6 +20,7 @@ pub(crate) use self::exit::{EndedPod, PodExit};
 use self::record::Records;
 use self::runs::{Request, Runs};
 use super::Pairing;
+use super::nri::SandboxGate;
 use super::sharing::{self, CONNECTING, Sharing};
 use crate::cgroup::Isolation;
 use crate::runtime::session::{Exec, Opening, Pipe, Session, SessionError};
@@ -40,6 +41,7 @@ pub(crate) struct PodRuntime(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     isolation: Arc<Isolation>,
+    gate: Arc<dyn SandboxGate>,
     sharing: watch::Sender<Option<Sharing>>,
     /// Every run, with its pod's UID if it is pinned. Unlike `runs`, never locked during I/O.
     index: Mutex<BTreeMap<RunName, Option<String>>>,
@@ -50,7 +52,12 @@ struct Shared {
 
 impl PodRuntime {
     /// Keeps its records in `directory`, which is created with the first run.
-    pub(crate) fn new(directory: PathBuf, boot_id: String, isolation: Arc<Isolation>) -> Self {
+    pub(crate) fn new(
+        directory: PathBuf,
+        boot_id: String,
+        isolation: Arc<Isolation>,
+        gate: Arc<dyn SandboxGate>,
+    ) -> Self {
         let (sharing, receiver) = watch::channel(None);
         let runs = Runs::new(
             Records { directory, boot_id },
@@ -59,6 +66,7 @@ impl PodRuntime {
         );
         Self(Arc::new(Shared {
             isolation,
+            gate,
             sharing,
             index: Mutex::default(),
             requests: Mutex::default(),
@@ -147,6 +155,10 @@ impl PodRuntime {
 
     pub(super) fn isolation(&self) -> Arc<Isolation> {
         Arc::clone(&self.0.isolation)
+    }
+
+    pub(super) fn gate(&self) -> Arc<dyn SandboxGate> {
+        Arc::clone(&self.0.gate)
     }
 
     pub(super) fn is_pinned(&self, uid: &str) -> bool {

@@ -177,11 +177,17 @@ fn read_pod(pod: wire::PodDetails, at: At<'_>, faults: &mut Faults) -> Option<Po
             ClaimedDevice::new(device.claim, device.request, device.name),
         );
     }
-    let is_long = |it: &wire::KubeletGpus| it.resource.len().max(it.product.len()) > 128;
+    let is_long = |it: &wire::KubeletGpus| {
+        let shared = it.shared.keys().chain(it.shared.values());
+        let mut names = shared
+            .chain(&it.admin_claims)
+            .chain([&it.resource, &it.product]);
+        names.clone().count() > 1024 || names.any(|name| name.len() > 128)
+    };
     if pod.gpus.len() > 64 || pod.gpus.iter().any(is_long) {
         faults.add(
             at.field("gpus"),
-            "at most 64 are allowed, with names of up to 128 bytes",
+            "at most 64 are allowed, each with up to 1024 names of up to 128 bytes",
         );
         return None;
     }
@@ -190,6 +196,7 @@ fn read_pod(pod: wire::PodDetails, at: At<'_>, faults: &mut Faults) -> Option<Po
         (gpus.resource, gpus.product) = (kind.resource, kind.product);
         (gpus.count, gpus.slices) = (kind.count, kind.slices);
         (gpus.is_enforced, gpus.keeps_class) = (kind.is_enforced, kind.keeps_class);
+        (gpus.shared, gpus.admin_claims) = (kind.shared, kind.admin_claims);
         read.gpus.push(gpus);
     }
     Some(read)
@@ -208,6 +215,8 @@ fn write_pod(pod: PodDetails) -> wire::PodDetails {
         slices: it.slices,
         is_enforced: it.is_enforced,
         keeps_class: it.keeps_class,
+        shared: it.shared,
+        admin_claims: it.admin_claims,
     };
     let devices = pod.devices.into_iter();
     wire::PodDetails {

@@ -14,6 +14,9 @@ pub const HOLDER: &str = "held_by_pod";
 /// The attribute with the extended resource, or the DRA driver, by which pods get a device.
 pub const RESOURCE: &str = "resource";
 
+/// The attribute with a shared GPU's name in its vendor's DRA driver.
+pub const DRA_NAME: &str = "dra_name";
+
 /// The attribute with the number of a GPU's time slices.
 pub const SLICES: &str = "slices";
 

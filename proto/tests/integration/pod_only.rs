@@ -23,6 +23,8 @@ fn description_is_kept_and_bounded() {
     let mut gpus = KubeletGpus::default();
     (gpus.resource, gpus.product) = ("nvidia.com/gpu".into(), "T4".into());
     (gpus.count, gpus.slices, gpus.is_enforced) = (8, 4, true);
+    gpus.shared = [("gpu-0".into(), "GPU-a".into())].into();
+    gpus.admin_claims = vec!["uid".into()];
     let read = |count| {
         let mut spec = ExtendedSpec::default();
         spec.details.pod.gpus = vec![gpus.clone(); count];

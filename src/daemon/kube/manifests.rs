@@ -70,7 +70,7 @@ pub struct KubeManifests {
     /// the installed list
     #[arg(long, value_name = "NAMESPACE/QUEUE=ROLE")]
     queue: Vec<String>,
-    /// Let tasks use this Node's NVIDIA GPUs beside pods; a name that ends in * is a prefix; may be
+    /// Let tasks use this Node's GPUs beside pods; a name that ends in * is a prefix; may be
     /// repeated, and replaces the installed list
     #[arg(long, value_name = "NODE")]
     share_gpus: Vec<String>,

@@ -41,7 +41,7 @@ pinGuaranteed: true
 gpuQuota: null
 # Jobs wait and are preempted whole, and no hard ResourceQuota is mirrored.
 wholeJobs: null
-# The Nodes whose NVIDIA GPUs tasks may use beside pods. A name that ends in * is a prefix.
+# The Nodes whose GPUs tasks may use beside pods. A name that ends in * is a prefix.
 shareGpus: []
 
 # Where mete's two pods run. The selector and the tolerations are added to their own, and each key of

@@ -1,5 +1,6 @@
 //! Pods and tasks share the GPUs of NVIDIA's device plugin, static devices and ResourceClaims.
 
+mod dra_driver;
 mod fixture;
 mod stock;
 

@@ -228,7 +228,7 @@ impl Devices {
         action(&holds.iter().filter_map(Weak::upgrade).collect::<Vec<_>>())
     }
 
-    fn gpus_in(&self, hold: &Hold) -> Vec<Gpu> {
+    pub(in crate::device) fn gpus_in(&self, hold: &Hold) -> Vec<Gpu> {
         hold.shares
             .iter()
             .flat_map(|it| self.gpus_of(&it.id))

@@ -151,6 +151,7 @@ impl Devices {
     fn unselected(&self, gpu: &Gpu, all: &[Gpu]) -> Option<&'static str> {
         let kubelet = Path::new(DEFAULT_DIRECTORY).join("kubelet_internal_checkpoint");
         match &self.0.settings.gpus.offer {
+            Selector::Auto if self.in_driver(gpu).is_some() => None,
             Selector::Auto if !self.0.discovery.has_whole_machine => {
                 Some("the agent has only part of the machine, and devices.gpus is not set")
             }

@@ -2,14 +2,16 @@
 //!
 //! The kubelet or the scheduler chooses such a GPU without asking. So the ledger gets as many
 //! interchangeable pod-only devices, which name no hardware. A plugin that is registered with the
-//! agent has real devices, and the description decides only their class.
+//! agent has real devices, and the description decides only their class. So does a shared DRA driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::details::KubeletGpus;
 use mete_model::device::POD_ONLY_PREFIX;
 use mete_model::{ClassPath, Device, DeviceId};
-use mete_proto::kubelet::devices::{HOLDER, PRODUCT, RESOURCE, SLICES, UNENFORCED, resource_of};
+use mete_proto::kubelet::devices::{
+    DRA_NAME, HOLDER, PRODUCT, RESOURCE, SLICES, UNENFORCED, resource_of,
+};
 
 use crate::core::RunKey;
 use crate::device::gpu::{short_name, without_replica};
@@ -109,7 +111,7 @@ impl Devices {
         }
     }
 
-    fn kubelet_gpus(&self) -> Vec<KubeletGpus> {
+    pub(super) fn kubelet_gpus(&self) -> Vec<KubeletGpus> {
         let advertised = self.0.sharing.advertised.lock();
         advertised
             .descriptions
@@ -137,6 +139,14 @@ impl Devices {
         {
             device.class = class;
         }
+        if !device.attributes.contains_key(RESOURCE)
+            && let Some((resource, name)) = self.device_in_driver(&device.id)
+        {
+            let attributes = [(RESOURCE, resource), (DRA_NAME, name)];
+            device
+                .attributes
+                .extend(attributes.map(|(key, it)| (key.to_owned(), it)));
+        }
         settings.describe(device);
     }
 
@@ -150,7 +160,9 @@ impl Devices {
         let held = sliced.map(without_replica).collect();
         for mut gpus in self.kubelet_gpus() {
             let is_own = |it: &mut Listed| {
-                it.device.attributes.get(RESOURCE) == Some(&gpus.resource)
+                let attribute = |name| it.device.attributes.get(name);
+                attribute(RESOURCE) == Some(&gpus.resource)
+                    && attribute(DRA_NAME).is_none_or(|name| gpus.shared.contains_key(name))
                     && !it.device.id.is_pod_only()
             };
             let mut own = Vec::from_iter(all.extract_if(.., is_own));

@@ -19,6 +19,7 @@ use super::records::{Record, Via};
 use super::source::read_json;
 use super::view::Usage;
 use super::{SYNC_INTERVAL, Sharing, container, retry};
+use crate::device::Devices;
 use crate::kubelet::dra::{
     ClaimsRequest, Device, PrepareResponse, Prepared, UnprepareResponse, Unprepared,
 };
@@ -74,7 +75,7 @@ impl Sharing {
         let path = self.spec_path(claim)?;
         self.sync().await?;
         let records = retry(until, || async {
-            self.with_usage(|usage| record(usage, claim))
+            self.with_usage(|usage| record(&self.devices, usage, claim))
         })
         .await?;
         self.sync().await?;
@@ -138,7 +139,7 @@ impl Sharing {
 }
 
 /// Returns a claim's records, creating them from the run that holds its devices.
-fn record(usage: Usage<'_>, claim: &str) -> Result<Vec<Record>, String> {
+fn record(devices: &Devices, usage: Usage<'_>, claim: &str) -> Result<Vec<Record>, String> {
     let known = usage.records.0.iter().filter(|it| it.is_in_claim(claim));
     let mut records: Vec<_> = known.cloned().collect();
     if !records.is_empty() {
@@ -149,7 +150,7 @@ fn record(usage: Usage<'_>, claim: &str) -> Result<Vec<Record>, String> {
         .holds
         .iter()
         .filter_map(|it| Some((it, it.pod.get()?)));
-    let run = runs.rfind(|(_, pod)| pod.claimed.values().any(|it| it.claim == claim));
+    let run = runs.rfind(|(_, pod)| pod.has_claim(claim));
     let (hold, pod) =
         run.ok_or("mete has not granted the claim's devices to a pod on this node")?;
     for (id, device) in pod
@@ -158,6 +159,13 @@ fn record(usage: Usage<'_>, claim: &str) -> Result<Vec<Record>, String> {
         .into_iter()
         .filter(|(_, it)| it.claim == claim)
     {
+        // The same claim has it from its vendor's driver.
+        if devices
+            .device_in_driver(&id)
+            .is_some_and(|(_, name)| name == device.name)
+        {
+            continue;
+        }
         if let Some(other) = usage.records.of_device(&id).next() {
             return Err(other.describe());
         }

@@ -8,6 +8,7 @@
 //! endpoints  registers one device plugin per resource, which `proxy` implements
 //! steer      makes the kubelet choose the devices that a pod was granted
 //! claims     the kubelet plugin of the DRA driver `devices.mete`
+//! drivers    the GPUs of the vendors' DRA drivers
 //! container  what a container gets with its devices
 //! ```
 //!
@@ -18,6 +19,7 @@
 mod advertised;
 mod claims;
 mod container;
+mod drivers;
 mod endpoints;
 mod proxy;
 mod records;

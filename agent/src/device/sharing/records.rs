@@ -16,6 +16,8 @@ pub(super) enum Via {
         request: String,
         name: String,
     },
+    /// From a vendor's DRA driver, through the ResourceClaim with this UID.
+    Driver(String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +62,14 @@ impl Record {
     pub(super) fn resource(&self) -> Option<&str> {
         match &self.via {
             Via::Resource(name) => Some(name),
-            Via::Claim { .. } => None,
+            Via::Claim { .. } | Via::Driver(_) => None,
+        }
+    }
+
+    pub(super) fn driver_claim(&self) -> Option<&str> {
+        match &self.via {
+            Via::Driver(uid) => Some(uid),
+            Via::Resource(_) | Via::Claim { .. } => None,
         }
     }
 
@@ -88,7 +97,7 @@ impl Records {
         self.0.iter().filter(move |it| overlap(&it.device.id, id))
     }
 
-    /// Applies the kubelet's assignments of extended resources: one per device and container.
+    /// Applies the kubelet's assignments: one per device and container, or pod for a vendor's driver.
     pub(super) fn apply(&mut self, assigned: &[Record]) {
         for new in assigned {
             if !self.0.iter().any(|it| it.is_same(new)) {
@@ -101,7 +110,7 @@ impl Records {
         }
         let mut confirmed = Vec::new();
         for record in &mut self.0 {
-            if record.pod.is_none() || record.resource().is_none() {
+            if record.pod.is_none() || matches!(record.via, Via::Claim { .. }) {
                 continue;
             }
             let count = assigned.iter().filter(|it| it.is_same(record)).count();

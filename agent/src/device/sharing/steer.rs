@@ -14,7 +14,7 @@ use mete_proto::kubelet::devices::resource_of;
 use mete_proto::kubelet::is_pod;
 use tokio::time::Instant;
 
-use super::records::Records;
+use super::records::{Record, Records};
 use super::view::{is_listed, kubelet_id};
 use super::{Sharing, retry};
 use crate::core::StartTask;
@@ -65,6 +65,15 @@ impl PodRun {
 
     pub(super) fn claims(&self, id: &DeviceId) -> bool {
         self.claimed.contains_key(id)
+    }
+
+    pub(super) fn has_claim(&self, uid: &str) -> bool {
+        self.claimed.values().any(|it| it.claim == uid)
+    }
+
+    /// Whether a record is this pod's, or that of another pod with the same ResourceClaim.
+    pub(super) fn owns(&self, record: &Record) -> bool {
+        record.is_of(&self.uid) || record.driver_claim().is_some_and(|it| self.has_claim(it))
     }
 }
 

@@ -9,6 +9,7 @@ use mete_model::DeviceShare;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
+use super::drivers::is_from;
 use super::endpoints::Endpoints;
 use super::records::{Phase, Record, Records, Via};
 use super::source::{Checkpoint, read_json};
@@ -68,10 +69,26 @@ impl Sharing {
             *state.records.lock() = records;
         }
         let (checkpoint, known) = (self.checkpoint()?, self.devices.unmerged());
-        *state.direct.lock() = self.direct_vendors(&checkpoint, &known)?;
+        let (mut direct, mut from_drivers) =
+            (self.direct_vendors(&checkpoint, &known)?, Vec::new());
+        let mut shared = self.shared_vendors(&checkpoint);
+        for gpu in self.prepared()? {
+            match gpu.record(&known) {
+                Some(record) => from_drivers.push(record),
+                // The pod could have any of them.
+                None => drop(shared.remove(&gpu.vendor)),
+            }
+        }
+        direct.retain(|it| !shared.contains(it));
+        *state.direct.lock() = direct;
         self.devices.set_kubelet_ids(checkpoint.healthy());
+        let monitors = self.devices.admin_claims();
         let mut records = state.records.lock();
-        let assigned = assignments(&checkpoint, &known, &records);
+        // The description names such a claim only after it was prepared.
+        records
+            .0
+            .retain(|it| it.driver_claim().is_none_or(|uid| !monitors.contains(uid)));
+        let assigned = [assignments(&checkpoint, &known, &records), from_drivers].concat();
         records.apply(&assigned);
         let dirty = records.collect(
             |uid| !self.kubelet.has_pod_cgroup(uid),
@@ -144,6 +161,23 @@ impl Sharing {
             direct.extend(mark.exists().then_some(vendor));
         }
         Ok(direct)
+    }
+
+    /// The vendors whose DRA driver is shared with tasks, and that have no device plugin as well.
+    fn shared_vendors(&self, checkpoint: &Checkpoint) -> BTreeSet<Vendor> {
+        let described = self.devices.kubelet_gpus();
+        let is_shared = |vendor: &Vendor| {
+            described
+                .iter()
+                .any(|it| is_from(&it.resource, *vendor) && !it.shared.is_empty())
+                && checkpoint
+                    .resources()
+                    .all(|it| vendor_of(it) != Some(*vendor))
+        };
+        [Vendor::Nvidia, Vendor::Amd]
+            .into_iter()
+            .filter(is_shared)
+            .collect()
     }
 
     /// Suspends [`Self::prompt_release`]. A kubelet that releases devices in the middle of an

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mete_model::device::WHOLE;
 use mete_model::{Counters, Device, DeviceId, DeviceShare};
-use mete_proto::kubelet::devices::resource_of;
+use mete_proto::kubelet::devices::{DRA_NAME, resource_of};
 
 use super::Sharing;
 use super::records::{Record, Records};
@@ -20,7 +20,10 @@ pub(super) fn resources_of(device: &Device) -> BTreeSet<String> {
     let class = Some(device.class.as_str());
     let classes = std::iter::successors(class, |it| Some(it.rsplit_once('/')?.0));
     let names = classes.filter_map(|it| Some(resource_of(&it.parse().ok()?)));
-    let plugin = device.attributes.get(RESOURCE);
+    let plugin = device
+        .attributes
+        .get(RESOURCE)
+        .filter(|_| !device.attributes.contains_key(DRA_NAME));
     names
         .filter(|it| plugin.is_some() || it.starts_with("mete/"))
         .chain(plugin.cloned())
@@ -141,7 +144,7 @@ impl Devices {
         live: &[Arc<Hold>],
     ) -> Option<String> {
         let records = self.0.sharing.records.lock();
-        let is_own = |it: &Record| hold.pod.get().is_some_and(|pod| it.is_of(&pod.uid));
+        let is_own = |it: &Record| hold.pod.get().is_some_and(|pod| pod.owns(it));
         let conflicting = |id: &DeviceId| {
             records
                 .of_device(id)
@@ -165,9 +168,7 @@ impl Devices {
         let mut all = BTreeMap::new();
         for record in &self.0.sharing.records.lock().0 {
             let runs = holds.iter().filter(|it| it.has(&record.device.id));
-            let is_granted = runs
-                .filter_map(|it| it.pod.get())
-                .any(|it| record.is_of(&it.uid));
+            let is_granted = runs.filter_map(|it| it.pod.get()).any(|it| it.owns(record));
             if record.pod.is_some() && !is_granted {
                 all.insert(record.device.id.clone(), record.pod.clone());
             }

@@ -8,15 +8,16 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 use mete_proto::admin::v1::Node as Agent;
 use mete_proto::admin::v1::object::Object as Row;
-use mete_proto::kubelet::NODE_LABEL;
 use mete_proto::kubelet::devices::{RESOURCE, is_gpu, resource_of};
+use mete_proto::kubelet::{NODE_LABEL, NRI_LABEL};
 use mete_sdk::model::ClassPath;
+use mete_sdk::model::details::KubeletGpus;
 use mete_sdk::model::device::POD_ONLY_PREFIX;
 use mete_sdk::model::quota::Kind;
 
 use super::{Finding, fail, ok, warn};
 use crate::config::Config;
-use crate::dra::gpus::by_node;
+use crate::dra::gpus::{by_node, driver_of};
 use crate::error::{Error, api_error};
 use crate::remembered::GPU_QUOTA;
 use crate::units::advertised_gpus;
@@ -73,7 +74,7 @@ impl<'a> Ledger<'a> {
     }
 
     /// The findings on one Node's GPUs, given the resources and drivers that yield them.
-    fn node(&self, config: &Config, node: &Node, sources: &[String]) -> Vec<Finding> {
+    fn node(&self, config: &Config, node: &Node, sources: &[KubeletGpus]) -> Vec<Finding> {
         let name = node.name_any();
         let (what, is_shared) = (&format!("GPUs of {name}"), config.shares_gpus_of(&name));
         let Some(agent) = self
@@ -86,7 +87,7 @@ impl<'a> Ledger<'a> {
             let lost = || {
                 fail(
                     what,
-                    "their plugin is pointed at an agent, but there is none",
+                    "they are to be shared with an agent, but there is none",
                     "start one, or correct --share-gpus",
                 )
             };
@@ -97,7 +98,8 @@ impl<'a> Ledger<'a> {
             true => fail(what, fact, fix),
             false => warn(what, fact, fix),
         };
-        let findings = sources.iter().map(|source| {
+        let findings = sources.iter().map(|gpus| {
+ let source = &gpus.resource;
             let mut own = Vec::from_iter(
                 agent
                     .devices
@@ -127,8 +129,17 @@ impl<'a> Ledger<'a> {
                     "their plugin still registers with the kubelet, so jobs cannot use them",
                     "delete the plugin's pod on that node",
                 ),
-                Some(first) => {
-                    let users = if is_pod_only { "pods" } else { "pods and jobs" };
+                Some(_) if is_shared && is_pod_only && driver_of(source).is_some() => {
+                    let (fact, fix) = if gpus.shared.is_empty() {
+                        ("its devices overlap, or lack a UUID and a PCI address", "turn off the driver's dynamic partitions and passthrough, or correct --share-gpus")
+                    } else if !agent.labels.contains_key(NRI_LABEL) {
+                        ("the container runtime has no NRI", "enable it; see mete agent check")
+                    } else {
+                        ("the agent does not offer them", "see mete agent check and the agent's log")
+                    };
+                    fail(what, format!("jobs cannot use those of {source}: {fact}"), fix)
+                }
+                Some(first) => { let users = if is_pod_only { "pods" } else { "pods and jobs" };
                     ok(
                         what,
                         format!(
@@ -191,8 +202,8 @@ pub(super) async fn check(
         let gpus = advertised_gpus(node)
             .into_iter()
             .chain(from_dra.remove(&node.name_any()).unwrap_or_default());
-        let mut sources = Vec::from_iter(gpus.filter(|it| it.count > 0).map(|it| it.resource));
-        sources.dedup();
+        let mut sources = Vec::from_iter(gpus.filter(|it| it.count > 0));
+        sources.dedup_by_key(|it| it.resource.clone());
         findings.extend(ledger.node(config, node, &sources));
     }
     // A failure above is the cause of those below.

@@ -389,6 +389,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
     for (claim, _) in claims {
         let name = claim.name_any();
         let refuse = |code, why: String| Refusal::new(code, format!("ResourceClaim {name}: {why}"));
+        let mut own = Vec::new();
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
             if result.admin_access == Some(true) {
                 let why = format!("driver {DRIVER} does not support adminAccess");
@@ -398,24 +399,29 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
                 return Err(crate::capacity::Obstacle::Unavailable.into());
             }
             let device = device_of(shared, result).filter(|_| result.pool == node);
-            let Some(Device {
-                id,
-                class,
-                attributes,
-                ..
-            }) = device
-            else {
+            let Some(device) = device else {
                 let why = format!("{node} has no device {}", result.device);
                 return Err(refuse(Code::DeviceGone, why));
             };
-            if attributes
-                .get(HOLDER)
-                .is_some_and(|holder| users(&claim).any(|uid| uid == holder))
-            {
-                continue;
+            own.push(device);
+        }
+        let of_vendor = gpus::charged(pod, &claim)
+            .filter_map(|it| gpus::shared_device(on_node, &it.driver, &it.device));
+        for Device {
+            id,
+            class,
+            attributes,
+            ..
+        } in own.into_iter().chain(of_vendor.cloned())
+        {
+            let holder = attributes.get(HOLDER);
+            if holder.is_none_or(|holder| users(&claim).all(|uid| uid != holder)) {
+                devices.push(DeviceShare {
+                    id,
+                    class,
+                    milli: WHOLE,
+                });
             }
-            let milli = WHOLE;
-            devices.push(DeviceShare { id, class, milli });
         }
         // A bound pod's grant gets these later.
         if shared.config.enforces_gpus() && node_of(pod).is_none() {
@@ -445,9 +451,25 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
 pub(crate) async fn add_claims(
     shared: &Shared,
     pod: &Pod,
+    node: &str,
     mut launch: ExtendedLaunch,
 ) -> Result<ExtendedLaunch, Refusal> {
     for (claim, _) in read(shared, pod).await? {
+        let agent = shared
+            .capacity
+            .lock()
+            .nodes()
+            .get(node)
+            .map(|it| Arc::clone(&it.agent));
+        let on_node = agent.as_ref().map_or(&[][..], |it| &it.devices);
+        let mut named = Vec::from_iter(gpus::charged(pod, &claim).filter_map(|it| {
+            Some((
+                it,
+                gpus::shared_device(on_node, &it.driver, &it.device)?
+                    .id
+                    .clone(),
+            ))
+        }));
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
             let gone = || {
                 Refusal::new(
@@ -455,7 +477,9 @@ pub(crate) async fn add_claims(
                     format!("{} has no device {}", result.pool, result.device),
                 )
             };
-            let id = device_of(shared, result).ok_or_else(gone)?.id;
+            named.push((result, device_of(shared, result).ok_or_else(gone)?.id));
+        }
+        for (result, id) in named {
             // Containers name a request without its alternative.
             let request = result.request.split('/').take(1).collect();
             let device = ClaimedDevice::new(

@@ -3,13 +3,14 @@
 //! A GPU driver's name starts with `gpu.`, as NVIDIA's, AMD's and Intel's do.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     Device as SliceDevice, DeviceClass, DeviceRequestAllocationResult, ResourceClaim, ResourceSlice,
 };
 use kube::ResourceExt as _;
-use mete_proto::kubelet::devices::PRODUCT;
+use mete_proto::kubelet::devices::{DRA_NAME, PRODUCT};
 use mete_sdk::model::details::KubeletGpus;
 use mete_sdk::model::device::WHOLE;
 use mete_sdk::model::{Device, DeviceWant};
@@ -49,15 +50,29 @@ pub(super) fn source_of(class: &DeviceClass) -> Option<String> {
     Some(source(driver, strings.clone().any(|it| it == MIG)))
 }
 
+fn text<'a>(driver: &str, device: &'a SliceDevice, name: &str) -> Option<&'a str> {
+    let all = device.attributes.as_ref()?;
+    let value = all
+        .get(name)
+        .or_else(|| all.get(&format!("{driver}/{name}")));
+    value?.string.as_deref()
+}
+
+/// The UUID or PCI address of a device; `None` if it has none, or is not one fixed piece of hardware.
+fn hardware<'a>(driver: &str, device: &'a SliceDevice) -> Option<&'a str> {
+    let is_fixed = device.consumes_counters.is_none()
+        && device.allow_multiple_allocations != Some(true)
+        && identify(driver, device).is_some();
+    let names = ["uuid", "resource.kubernetes.io/pciBusID", "pciBusID"];
+    names
+        .into_iter()
+        .find_map(|it| text(driver, device, it))
+        .filter(|_| is_fixed)
+}
+
 /// A device's source and product; `None` for a second listing of a GPU, for passthrough.
 fn identify(driver: &str, device: &SliceDevice) -> Option<(String, String)> {
-    let text = |name: &str| {
-        let all = device.attributes.as_ref()?;
-        all.get(name)
-            .or_else(|| all.get(&format!("{driver}/{name}")))?
-            .string
-            .as_deref()
-    };
+    let text = |name| text(driver, device, name);
     let mut product = text("productName")
         .or_else(|| text("model"))
         .unwrap_or_default()
@@ -70,33 +85,92 @@ fn identify(driver: &str, device: &SliceDevice) -> Option<(String, String)> {
     (text("type") != Some("vfio")).then(|| (source(driver, is_mig), product))
 }
 
-/// The GPUs in these slices, by Node name. While a pool changes, a device is listed twice.
+/// The GPUs in these slices, by Node name. `shared` is filled in if each of a driver's devices on the
+/// node is a GPU of its own, so that no allocation of one touches another.
 pub(crate) fn by_node<'a>(
     slices: impl Iterator<Item = &'a ResourceSlice>,
 ) -> BTreeMap<String, Vec<KubeletGpus>> {
-    let mut kinds = BTreeMap::<_, BTreeSet<_>>::new();
+    // While a pool changes, a device is listed twice.
+    let mut drivers = BTreeMap::<_, BTreeMap<_, _>>::new();
     for spec in slices
         .map(|it| &it.spec)
         .filter(|it| is_gpu_driver(&it.driver))
     {
         for device in spec.devices.iter().flatten() {
-            let node = spec.node_name.as_ref().or(device.node_name.as_ref());
-            if let Some(kind) = node.zip(identify(&spec.driver, device)) {
-                kinds
-                    .entry(kind)
-                    .or_default()
-                    .insert((&spec.pool.name, &device.name));
+            if let Some(node) = spec.node_name.as_ref().or(device.node_name.as_ref()) {
+                let devices = drivers.entry((node, &spec.driver)).or_default();
+                devices.insert((&spec.pool.name, &device.name), device);
             }
         }
     }
     let mut nodes = BTreeMap::<_, Vec<_>>::new();
-    for ((node, (source, product)), devices) in kinds {
-        let mut gpus = KubeletGpus::default();
-        (gpus.resource, gpus.product) = (source, product);
-        gpus.count = u32::try_from(devices.len()).unwrap_or(u32::MAX);
-        nodes.entry(node.clone()).or_default().push(gpus);
+    for ((node, driver), devices) in drivers {
+        let names = BTreeSet::from_iter(devices.values().map(|it| &it.name));
+        let ids = BTreeSet::from_iter(devices.values().filter_map(|it| hardware(driver, it)));
+        let is_shareable = names.len().min(ids.len()) == devices.len();
+        let mut kinds = BTreeMap::<_, KubeletGpus>::new();
+        for device in devices.into_values() {
+            let Some(kind) = identify(driver, device) else {
+                continue;
+            };
+            let gpus = kinds.entry(kind.clone()).or_default();
+            (gpus.resource, gpus.product) = kind;
+            gpus.count = gpus.count.saturating_add(1);
+            let id = hardware(driver, device).filter(|_| is_shareable);
+            gpus.shared
+                .extend(id.map(|it| (device.name.clone(), it.to_owned())));
+        }
+        if !kinds.is_empty() {
+            nodes
+                .entry(node.clone())
+                .or_default()
+                .extend(kinds.into_values());
+        }
     }
     nodes
+}
+
+/// The DRA driver of a source, if it has one.
+pub(crate) fn driver_of(source: &str) -> Option<&str> {
+    Some(source.strip_suffix("/mig").unwrap_or(source)).filter(|it| is_gpu_driver(it))
+}
+
+/// The DRA driver that has a device, if tasks share it.
+pub(super) fn shared_by(device: &Device) -> Option<&str> {
+    driver_of(units::source_of(device)?).filter(|_| !device.id.is_pod_only())
+}
+
+/// The device among a node's that a driver has under this name, if tasks share it.
+pub(super) fn shared_device<'a>(
+    devices: &'a [Device],
+    driver: &str,
+    name: &str,
+) -> Option<&'a Device> {
+    devices.iter().find(|it| {
+        it.attributes.get(DRA_NAME).is_some_and(|it| it == name) && shared_by(it) == Some(driver)
+    })
+}
+
+/// The GPUs of other drivers that a pod is charged for a claim. Of several pods, the first pays.
+pub(super) fn charged<'a>(
+    pod: &Pod,
+    claim: &'a ResourceClaim,
+) -> impl Iterator<Item = &'a DeviceRequestAllocationResult> + use<'a> {
+    let is_first = users(claim).next() == Some(uid_of(pod));
+    results(claim)
+        .filter(move |it| is_first && is_gpu_driver(&it.driver) && it.admin_access != Some(true))
+}
+
+/// The UIDs of the claims that only monitor GPUs, by the name of a pool that they use.
+pub(crate) fn admin_claims(claims: &[Arc<ResourceClaim>]) -> BTreeSet<(String, String)> {
+    let mut all = BTreeSet::new();
+    for claim in claims {
+        let gpus = || results(claim).filter(|it| is_gpu_driver(&it.driver));
+        if gpus().all(|it| it.admin_access == Some(true)) {
+            all.extend(gpus().map(|it| (it.pool.clone(), claim.uid().unwrap_or_default())));
+        }
+    }
+    all
 }
 
 /// The largest part of any capacity that an allocation consumes, in thousandths.
@@ -113,17 +187,16 @@ fn share_of(result: &DeviceRequestAllocationResult, device: &SliceDevice) -> u32
     parts.max().unwrap_or(WHOLE).clamp(1, WHOLE)
 }
 
-/// The GPUs that a pod is charged for a claim, each with its source. Of several pods with one claim,
-/// the first pays. `None` if the node's `devices` in the ledger lack such a GPU.
+/// The pod-only devices that a pod is charged for a claim, each with its source. `None` if the node's
+/// `devices` in the ledger lack such a GPU.
 pub(super) fn allocated(
     shared: &Shared,
     pod: &Pod,
     claim: &ResourceClaim,
     devices: &[Device],
 ) -> Option<Vec<(String, DeviceWant)>> {
-    let is_first = users(claim).next() == Some(uid_of(pod));
-    let own = results(claim)
-        .filter(|it| is_first && is_gpu_driver(&it.driver) && it.admin_access != Some(true));
+    let own =
+        charged(pod, claim).filter(|it| shared_device(devices, &it.driver, &it.device).is_none());
     let mut wants = Vec::new();
     for result in own {
         let slices = shared.dra.get()?.slices.state();
@@ -176,6 +249,32 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+
+    #[test]
+    fn shares_only_distinct_gpus() {
+        let shared = |second: serde_json::Value| {
+            let first = json!({ "name": "a", "attributes": { "uuid": { "string": "GPU-a" } } });
+            let spec = json!({ "driver": "gpu.amd.com", "nodeName": "n", "pool": { "name": "n" }, "devices": [first, second] });
+            let slice: ResourceSlice = from_value(json!({ "spec": spec })).expect("a slice");
+            Vec::from_iter(
+                by_node([&slice].into_iter())["n"][0]
+                    .shared
+                    .values()
+                    .cloned(),
+            )
+        };
+        let named =
+            |key: &str, id: &str| json!({ "name": "b", "attributes": { key: { "string": id } } });
+        assert_eq!(
+            shared(named("pciBusID", "0000:07:00.0")),
+            ["GPU-a", "0000:07:00.0"]
+        );
+        let mut partition = named("uuid", "MIG-b");
+        partition["consumesCounters"] = json!([]);
+        for other in [named("uuid", "GPU-a"), named("index", "1"), partition] {
+            assert_eq!(shared(other), [""; 0]);
+        }
+    }
 
     #[test]
     fn reads_nvidias_slices_and_classes() {

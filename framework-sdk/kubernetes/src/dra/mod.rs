@@ -1,10 +1,11 @@
 //! Dynamic Resource Allocation (DRA), for the agents' own devices and those of other drivers.
 //!
 //! ```text
-//! slices    publishes available devices as ResourceSlices and DeviceClasses
-//! claims    reads a pod's ResourceClaims and the scheduler's allocation
-//! gpus      counts the GPUs of other drivers
-//! health    reports device health in the pod's status
+//! slices        publishes available devices as ResourceSlices and DeviceClasses
+//! claims        reads a pod's ResourceClaims and the scheduler's allocation
+//! gpus          counts the GPUs of other drivers
+//! placeholders  hides those of them that tasks hold
+//! health        reports device health in the pod's status
 //! ```
 //!
 //! A slice is only a hint: the scheduler chooses from it, and the bind commits exactly those
@@ -13,6 +14,7 @@
 mod claims;
 pub(crate) mod gpus;
 mod health;
+mod placeholders;
 mod slices;
 
 use std::time::Duration;
@@ -81,9 +83,11 @@ async fn sync_loop(shared: &Shared, stores: &DraStores) {
         stores.classes.wait_until_ready(),
         stores.slices.wait_until_ready(),
     );
+    let mut placeholders = placeholders::Placeholders::default();
     loop {
         // Publish first, so that the scheduler reallocates from current slices.
         let published = slices::publish(shared, stores).await;
+        let published = published.and(placeholders.sync(shared, stores).await);
         if let Err(error) = published.and(clear_unused_allocations(shared, stores).await) {
             tracing::warn!(%error, "cannot update ResourceSlices or ResourceClaims; retrying");
             tokio::time::sleep(RETRY_INTERVAL).await;

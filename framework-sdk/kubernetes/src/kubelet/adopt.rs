@@ -54,7 +54,7 @@ pub(super) async fn adopt(
     };
     let mut launch = launch_of(shared, pod, run, node, !spot.resources.cores.is_empty());
     if !spot.resources.devices.is_empty() {
-        let with_claims = dra::add_claims(shared, pod, launch).await;
+        let with_claims = dra::add_claims(shared, pod, node, launch).await;
         launch = with_claims.inspect_err(|_| shared.capacity.lock().unreserve(run))?;
     }
     commit_adopted(shared, shared.role_for(pod), spot, launch).await

@@ -56,7 +56,7 @@ pub(super) async fn build_launch(
     node: &str,
 ) -> Result<ExtendedLaunch, Refusal> {
     let launch = launch_of(shared, pod, run, node, may_pin(&shared.config, pod));
-    add_claims(shared, pod, launch).await
+    add_claims(shared, pod, node, launch).await
 }
 
 pub(super) async fn reserve(

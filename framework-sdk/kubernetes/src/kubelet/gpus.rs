@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
+use mete_proto::kubelet::NRI_LABEL;
 use mete_proto::kubelet::devices::is_gpu;
 use mete_sdk::model::details::KubeletGpus;
 use mete_sdk::model::quota::Kind;
 use mete_sdk::model::{Device, DeviceShare, DeviceWant, MilliCpu, fit_on};
-use mete_sdk::{Resources, RunId, RunInfo, Shape};
+use mete_sdk::{FreeAgent, Resources, RunId, RunInfo, Shape};
 
 use super::KubeletBackend;
 use super::reserved::reserve;
@@ -30,11 +31,18 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Masters and agents of earlier releases drop a description, so one without effect is repeated.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Completes a description for a node with these devices.
-fn describe(shared: &Shared, node: &str, devices: &[Device], gpus: &mut KubeletGpus) {
-    let is_agents = devices
-        .iter()
-        .any(|it| !it.id.is_pod_only() && source_of(it) == Some(&gpus.resource));
+/// Completes a description for a node's agent.
+fn describe(shared: &Shared, node: &str, agent: &FreeAgent, gpus: &mut KubeletGpus) {
+    let mut devices = agent.devices.iter();
+    let is_listed = devices.any(|it| !it.id.is_pod_only() && source_of(it) == Some(&gpus.resource));
+    // NRI keeps a pod off a task's GPU. It is away whenever the runtime restarts, which must end no sharing.
+    if !(shared.config.enforces_gpus()
+        && shared.config.shares_gpus_of(node)
+        && (is_listed || agent.labels.contains_key(NRI_LABEL)))
+    {
+        gpus.shared.clear();
+    }
+    let is_agents = is_listed && dra::gpus::driver_of(&gpus.resource).is_none();
     if is_agents {
         // The Node's count changes with every task.
         gpus.count = 0;
@@ -91,13 +99,20 @@ impl Controller {
             }
         });
         let nodes = shared.capacity.lock().nodes().clone();
+        let claims = shared.dra.get().map(|it| it.claims.state());
+        let admin_claims = dra::gpus::admin_claims(&claims.unwrap_or_default());
         let mut starts = Vec::new();
         for (name, agent) in nodes.into_iter().map(|(name, it)| (name, it.agent)) {
             let node = shared.watched.get().and_then(|it| it.node(&name));
             let mut all = node.map(|it| advertised_gpus(&it)).unwrap_or_default();
             all.extend(from_dra.remove(&name).unwrap_or_default());
             all.iter_mut()
-                .for_each(|it| describe(shared, &name, &agent.devices, it));
+                .for_each(|it| describe(shared, &name, &agent, it));
+            for gpus in all.iter_mut().filter(|it| !it.shared.is_empty()) {
+                // The vendors name each pool after its Node.
+                let own = admin_claims.iter().filter(|(pool, _)| *pool == name);
+                gpus.admin_claims.extend(own.map(|(_, uid)| uid.clone()));
+            }
             self.recount_pods(backend, &name, &agent.devices);
 
             let task = format!("{TASK}-{:016x}", hash(&format!("{} {all:?}", agent.agent)));
@@ -164,7 +179,14 @@ fn held(
     granted: &[DeviceShare],
     devices: &[Device],
 ) -> Option<Vec<(String, DeviceWant)>> {
-    let mut wants = dra::gpus::held(shared, pod, devices)?;
+    // A grant that names GPUs has those of a shared driver already.
+    let mut wants = match granted
+        .iter()
+        .any(|it| is_gpu(&it.class) && !it.id.is_pod_only())
+    {
+        true => Vec::new(),
+        false => dra::gpus::held(shared, pod, devices)?,
+    };
     for (resource, count) in Accounted::requests(pod) {
         let has_own = granted
             .iter()

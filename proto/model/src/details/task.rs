@@ -177,6 +177,10 @@ pub struct KubeletGpus {
     pub is_enforced: bool,
     /// Whether they keep the class of their resource, instead of that of their model.
     pub keeps_class: bool,
+    /// If tasks share a DRA driver's GPUs, the UUID or PCI address of each, by its name in the driver.
+    pub shared: BTreeMap<String, String>,
+    /// The UIDs of the ResourceClaims that only monitor shared GPUs, with `adminAccess`.
+    pub admin_claims: Vec<String>,
 }
 
 impl PodDetails {

@@ -3,15 +3,15 @@
 use mete_test_support::tool_path;
 use serde_json::{Value, json};
 
-use super::fixture::{Fixture, GPU, PLUGIN, gpu_pod, poll};
+use super::fixture::{Fixture, GPU, PLUGIN, poll};
 use crate::kubelet::bed::{Bed, CONTROL, IMAGE, Options, container, is_running, pod};
 use crate::kubelet::gangs::until_tasks;
-use crate::support::control_plane::NEWEST;
+
 use crate::support::holds;
 
 const TEAMS: [&str; 2] = ["--namespace=a=a", "--namespace=b=b"];
 
-fn start(options: Options<'_>, flags: &[&str]) -> Option<Fixture> {
+pub(super) fn start(options: Options<'_>, flags: &[&str]) -> Option<Fixture> {
     let node = Fixture::start_with(Options {
         kube_flags: &[&TEAMS, flags].concat(),
         ..options
@@ -22,7 +22,7 @@ fn start(options: Options<'_>, flags: &[&str]) -> Option<Fixture> {
     Some(node)
 }
 
-fn quota(bed: &Bed, line: &str) {
+pub(super) fn quota(bed: &Bed, line: &str) {
     bed.site.cli(&format!("quota set {line}")).done();
 }
 
@@ -75,7 +75,7 @@ fn requesting(resource: &str) -> Value {
 }
 
 /// Waits until a role uses so many thousandths of a class, and so many of its pods run.
-fn until_used(bed: &Bed, role: &str, (class, milli): (&str, u64), pods: usize) {
+pub(super) fn until_used(bed: &Bed, role: &str, (class, milli): (&str, u64), pods: usize) {
     poll(
         &format!("{role} to use {milli} of {class} in {pods} pods"),
         || {
@@ -102,7 +102,7 @@ fn until_used(bed: &Bed, role: &str, (class, milli): (&str, u64), pods: usize) {
 }
 
 /// Waits until `mete kube check` has a finding with this text, which passes or not.
-fn until_checked(bed: &Bed, flags: &str, (passes, text): (bool, &str)) {
+pub(super) fn until_checked(bed: &Bed, flags: &str, (passes, text): (bool, &str)) {
     let line = format!(
         "mete kube check --mode kubelet {} {flags} -o json",
         TEAMS.join(" ")
@@ -124,14 +124,14 @@ fn until_checked(bed: &Bed, flags: &str, (passes, text): (bool, &str)) {
     });
 }
 
-fn restart_framework(bed: &mut Bed, flags: &[&str]) {
+pub(super) fn restart_framework(bed: &mut Bed, flags: &[&str]) {
     bed.site.kill("kube");
     bed.site.kill("scheduler");
     bed.start_framework(&[&TEAMS, flags].concat());
 }
 
 /// Each team's pods have one GPU of `class`. It ends with four of each team.
-fn limit_holds_and_owners_reclaim(bed: &Bed, spec: &Value, class: &str) {
+pub(super) fn limit_holds_and_owners_reclaim(bed: &Bed, spec: &Value, class: &str) {
     let until = |role, pods: usize| until_used(bed, role, (class, pods as u64 * 1000), pods);
     quota(bed, &format!("a --limit {class}=2"));
     deploy(bed, "a", 8, spec);
@@ -210,7 +210,7 @@ fn bypass_is_charged_and_refused(bed: &Bed, spec: &Value) {
 }
 
 /// The pods from before the plugin's restart stay charged until they are replaced.
-fn jobs_share_with_pods(node: &Fixture) {
+pub(super) fn jobs_share_with_pods(node: &Fixture) {
     let bed = &node.bed;
     until_used(bed, "a", ("gpu/a100", 4000), 4);
     // Otherwise, b could borrow a GPU before a's new pods exist.
@@ -295,98 +295,4 @@ fn slices_are_fractions_and_mig_is_gpu() {
         seen.contains("GPU-") && taken.iter().all(|it| !seen.contains(it)),
         "{taken:?} {seen}"
     );
-}
-
-/// Kubernetes' own test driver, under a GPU driver's name. Returns the spec of a pod with one device.
-fn install_driver(bed: &mut Bed, name: &str) -> Value {
-    let script = format!(
-        "mkdir -p /var/lib/kubelet/plugins/{name}
-         exec {}/test-driver kubelet-plugin --drivername={name} --node-name=n1 --num-devices=8",
-        tool_path(NEWEST).display()
-    );
-    bed.spawn("n1", "driver", &["sh", "-c", &script]);
-    let selector = json!({ "cel": { "expression": format!("device.driver == '{name}'") } });
-    let object = |kind: &str, metadata: Value, spec: Value| json!({ "apiVersion": "resource.k8s.io/v1", "kind": kind, "metadata": metadata, "spec": spec });
-    bed.apply(object(
-        "DeviceClass",
-        json!({ "name": "vendor" }),
-        json!({ "selectors": [selector] }),
-    ));
-    let claim = json!({ "spec": { "devices": { "requests": [{ "name": "gpu", "exactly": { "deviceClassName": "vendor" } }] } } });
-    for team in ["a", "b"] {
-        bed.apply(object(
-            "ResourceClaimTemplate",
-            json!({ "name": "one", "namespace": team }),
-            claim.clone(),
-        ));
-    }
-    let mut spec = pod(
-        "",
-        &[container(
-            "main",
-            "",
-            json!({ "claims": [{ "name": "gpu" }] }),
-        )],
-    )["spec"]
-        .take();
-    spec["resourceClaims"] = json!([{ "name": "gpu", "resourceClaimTemplateName": "one" }]);
-    spec
-}
-
-fn shared_claim_counts_once(bed: &Bed, spec: &Value) {
-    bed.kubectl("-n a delete deployment work --cascade=foreground");
-    quota(bed, "b --guarantee gpu=0");
-    quota(bed, "a --limit gpu=1");
-    let claim = bed
-        .get("-n a resourceclaimtemplate/one")
-        .expect("the template")["spec"]["spec"]
-        .take();
-    let metadata = json!({ "name": "both", "namespace": "a" });
-    bed.apply(json!({ "apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": metadata, "spec": claim }));
-    let mut spec = spec.clone();
-    spec["restartPolicy"] = "Never".into();
-    spec["resourceClaims"] = json!([{ "name": "gpu", "resourceClaimName": "both" }]);
-    bed.apply(json!({ "apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": { "parallelism": 2, "template": { "spec": spec } } }));
-    until_used(bed, "a", ("gpu/nvidia.com", 1000), 2);
-}
-
-fn check_driver(options: Options<'_>) {
-    let options = Options {
-        agent_settings: r#"devices.gpus = "all""#,
-        ..options
-    };
-    let Some(mut node) = start(options, &[]) else {
-        return;
-    };
-    node.bed.run(&gpu_pod(
-        "first",
-        "mete",
-        json!({ "limits": { "mete/gpu": 1 } }),
-    ));
-    node.bed.kubectl("delete pod first");
-    let spec = install_driver(&mut node.bed, "gpu.nvidia.com");
-    limit_holds_and_owners_reclaim(&node.bed, &spec, "gpu/nvidia.com");
-
-    shared_claim_counts_once(&node.bed, &spec);
-
-    // While the driver is away, not even a new agent offers the GPUs to jobs.
-    node.bed.site.daemon("driver").stop();
-    node.bed
-        .sh("n1", "rm -f /var/lib/kubelet/plugins_registry/gpu.*")
-        .done();
-    node.bed.site.restart("n1");
-    node.bed
-        .site
-        .wait_for_log("n1", "has registered with the kubelet");
-    node.wait_for_devices("GPU-", 0);
-}
-
-#[test]
-fn driver_on_newest_kubernetes() {
-    check_driver(Options::newest());
-}
-
-#[test]
-fn driver_on_oldest_kubernetes() {
-    check_driver(Options::oldest());
 }
