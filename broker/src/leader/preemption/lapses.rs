@@ -1,12 +1,13 @@
 //! Backoff for claims and frameworks that preempt and then leave their earmarks unused.
 //!
 //! After one such lapse, a claim waits one grace for its next ticket. After three in ten minutes,
-//! its framework gets no tickets until it launches something.
+//! its framework gets no tickets in that role until it launches something there. One framework may
+//! serve many teams, and a task that cannot start must not cost the others their guarantees.
 
 use std::collections::BTreeMap;
 
 use mete_model::quota::TicketId;
-use mete_model::{FrameworkId, Span, Timestamp};
+use mete_model::{FrameworkId, RolePath, Span, Timestamp};
 use mete_state::{ClaimRecord, Command, State, Ticket, TicketPhase};
 
 /// The reason of a ticket whose earmark was declined. It is stored and compared, so it must not
@@ -18,17 +19,20 @@ const TOO_SMALL: &str = "its gang now needs room for more tasks";
 /// How long a lapse is remembered.
 pub(super) const MEMORY: Span = Span::minutes(10);
 
-/// This many recent lapses without a launch since block a framework's tickets.
+/// This many recent lapses without a launch since block a framework's tickets in a role.
 const MAX_LAPSES: usize = 3;
 
-/// The recent lapses of each framework, newest first.
+/// A framework in one role.
+type Party = (FrameworkId, RolePath);
+
+/// The recent lapses of each party, newest first.
 #[derive(Debug)]
 pub(super) struct RecentLapses<'a> {
     state: &'a State,
     now: Timestamp,
-    lapses: BTreeMap<FrameworkId, Vec<&'a Ticket>>,
-    /// For frameworks with too many lapses, whether they have launched something since.
-    redeemed: BTreeMap<FrameworkId, bool>,
+    lapses: BTreeMap<Party, Vec<&'a Ticket>>,
+    /// For those with too many lapses, whether they have launched something since.
+    redeemed: BTreeMap<Party, bool>,
 }
 
 impl<'a> RecentLapses<'a> {
@@ -36,10 +40,13 @@ impl<'a> RecentLapses<'a> {
         let ended = |ticket: &Ticket| ticket.ended.unwrap_or_default();
         let recent = state.closed_tickets().rev();
         let recent = recent.take_while(|ticket| ended(ticket).after(MEMORY) > now);
-        let mut lapses: BTreeMap<FrameworkId, Vec<&Ticket>> = BTreeMap::new();
+        let mut lapses: BTreeMap<Party, Vec<&Ticket>> = BTreeMap::new();
         for ticket in recent.filter(|ticket| is_lapse(ticket)) {
-            if let Some(claimant) = &ticket.claimant {
-                lapses.entry(claimant.framework).or_default().push(ticket);
+            if let Some((claimant, role)) = ticket.claimant.as_ref().zip(ticket.role.clone()) {
+                lapses
+                    .entry((claimant.framework, role))
+                    .or_default()
+                    .push(ticket);
             }
         }
         Self {
@@ -52,7 +59,8 @@ impl<'a> RecentLapses<'a> {
 
     /// Whether the claim may get a ticket.
     pub(super) fn may_preempt(&mut self, record: &ClaimRecord, grace: Span) -> bool {
-        let Some(lapses) = self.lapses.get(&record.framework) else {
+        let party = (record.framework, record.claim.role.clone());
+        let Some(lapses) = self.lapses.get(&party) else {
             return true;
         };
         let is_own = |ticket: &&&Ticket| {
@@ -71,9 +79,9 @@ impl<'a> RecentLapses<'a> {
             return true;
         };
         let (state, last) = (self.state, ended(last));
-        *self.redeemed.entry(record.framework).or_insert_with(|| {
+        *self.redeemed.entry(party).or_insert_with(|| {
             let mut runs = state.runs(record.framework);
-            runs.any(|run| run.launched > last)
+            runs.any(|run| run.launched > last && run.role == record.claim.role)
         })
     }
 }

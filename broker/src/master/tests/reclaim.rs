@@ -6,7 +6,7 @@ use mete_state::{Ticket, TicketPhase, VictimEnd};
 
 use super::quota::cores;
 use super::world::*;
-use crate::request::FrameworkAction;
+use crate::request::{FrameworkAction, Refuse};
 
 /// Twenty cores of which two roles own ten each.
 struct Shared {
@@ -382,4 +382,40 @@ fn marks_survive_failover() {
     guarantee(&mut world, "a", 0);
     world.pass_alive(3000, &mut [&mut agent]);
     assert_eq!(owned(&world)[1], None, "nobody owns anything");
+}
+
+#[test]
+fn unused_tickets_pause_only_their_role() {
+    let mut shared = lent();
+    guarantee(&mut shared.world, "b", 5_000);
+    guarantee(&mut shared.world, "c", 5_000);
+    shared.owner = shared.world.framework("teams", &["b", "c"]);
+    let many = vec![claim("many", "a", 1000, 100)];
+    shared.world.demand(&mut shared.borrower, many);
+    for second in 0..400 {
+        if second == 20 {
+            shared.claim("picky", 1);
+        }
+        shared.world.take(&mut shared.borrower, "many");
+        shared.end_killed_tasks();
+        let offers = Vec::from_iter(shared.owner.offers().into_iter().map(|it| it.0));
+        if !offers.is_empty() {
+            let (reason, refuse) = ("not these".to_owned(), Refuse::For(Span::seconds(5)));
+            let decline = FrameworkAction::Decline {
+                offers,
+                reason,
+                refuse,
+            };
+            shared
+                .world
+                .call(&mut shared.owner, decline)
+                .expect("a decline");
+        }
+        shared.pass(1000);
+    }
+    assert_eq!(shared.tickets().len(), 3);
+    let other = vec![claim("other", "c", 1000, 1)];
+    shared.world.demand(&mut shared.owner, other);
+    shared.pass(5000);
+    assert_eq!(shared.tickets().len(), 4);
 }
