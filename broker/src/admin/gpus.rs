@@ -1,8 +1,11 @@
 //! Lists each GPU with its holders and its present load.
 
+use std::collections::BTreeSet;
+
 use mete_allocator::gpu_room::is_gpu;
 use mete_model::Device;
 use mete_proto::admin::v1::{GpuRow, ListGpusResponse};
+use mete_proto::kubelet::devices::HOLDER;
 use mete_proto::node::v1::DeviceLoad;
 use mete_state::accounting::Account;
 use mete_state::{Agent, AgentCondition, Run, State};
@@ -53,20 +56,37 @@ pub(crate) fn of_node(
     is_ready: bool,
 ) -> Vec<GpuRow> {
     let is_listed = |it: &&Device| is_gpu(&it.class) && agent.condition != AgentCondition::Gone;
+    let devices = || agent.inventory.devices.iter().filter(is_listed);
+    // The ledger charges a pod that took a GPU without a grant through a pod-only device. Its row is that
+    // of the real GPU.
+    let taken = BTreeSet::from_iter(
+        devices()
+            .filter_map(|it| it.attributes.get(HOLDER))
+            .map(String::as_str),
+    );
     let mut all = Vec::new();
-    for device in agent.inventory.devices.iter().filter(is_listed) {
+    for device in devices() {
+        let pod = device.attributes.get(HOLDER);
+        let is_healthy =
+            device.healthy || pod.is_some() && !device.attributes.contains_key("fault");
         let gpu = |word: &str| GpuRow {
             node: agent.node_name.clone(),
             id: device.id.to_string(),
             class: device.class.to_string(),
             fault: device.attributes.get("fault").cloned().unwrap_or_default(),
             index: device.attributes.get("index").cloned().unwrap_or_default(),
-            state: if device.healthy { word } else { "unhealthy" }.to_owned(),
+            state: if is_healthy { word } else { "unhealthy" }.to_owned(),
             ..GpuRow::default()
         };
         let (load, before) = (reports.get(agent.id, &device.id), all.len());
         all.extend(state.runs_on(agent.id).filter_map(|run| {
-            let share = run.resources.devices.iter().find(|it| it.id == device.id)?;
+            let task = run.id.task.as_str();
+            let share = run.resources.devices.iter().find(|it| {
+                match it.id.is_pod_only() && taken.contains(task) {
+                    true => pod.is_some_and(|it| it == task),
+                    false => it.id == device.id,
+                }
+            })?;
             let account = Account::of(run);
             Some(GpuRow {
                 share_milli: share.milli,
@@ -80,7 +100,15 @@ pub(crate) fn of_node(
                 ..gpu(activity(load))
             })
         }));
-        if all.len() == before {
+        if all.len() > before || device.id.is_pod_only() && !taken.is_empty() {
+            continue;
+        }
+        if let Some(uid) = pod {
+            all.push(GpuRow {
+                holder: uid.clone(),
+                ..gpu("held")
+            });
+        } else {
             let is_offered = is_ready && rows::state_name(state, agent) == "ready";
             all.push(gpu(if is_offered { "free" } else { "unavailable" }));
         }

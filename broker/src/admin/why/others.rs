@@ -392,7 +392,14 @@ pub(super) async fn node(
 
 fn unhealthy_devices(agent: &Agent) -> Option<wire::Reason> {
     let devices = agent.inventory.devices.iter();
-    let unhealthy = devices.filter(|device| !device.healthy).count();
+    let unhealthy = devices
+        .filter(|it| {
+            !it.healthy
+                && !it
+                    .attributes
+                    .contains_key(mete_proto::kubelet::devices::HOLDER)
+        })
+        .count();
     let text = format!("{unhealthy} devices are unhealthy and never offered");
     (unhealthy > 0).then(|| reason(Code::DeviceShort.as_str(), "node", text))
 }

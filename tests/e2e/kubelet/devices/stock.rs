@@ -213,6 +213,15 @@ fn bypass_is_charged_and_refused(bed: &Bed, spec: &Value) {
 pub(super) fn jobs_share_with_pods(node: &Fixture) {
     let bed = &node.bed;
     until_used(bed, "a", ("gpu/a100", 4000), 4);
+    poll("one row for each GPU, with its pod's role", || {
+        let rows = bed.site.json(&["node", "gpus"]);
+        let is_right =
+            |it: &Value| it["state"] == "held" && it["role"].is_string() && it["index"].is_string();
+        holds(
+            rows.items().len() == 8 && rows.items().iter().all(is_right),
+            || rows.0.to_string(),
+        )
+    });
     // Otherwise, b could borrow a GPU before a's new pods exist.
     bed.kubectl("-n b scale deployment work --replicas=4");
     for team in ["a", "b"] {
