@@ -49,7 +49,7 @@ fn follow_manual(bed: &Bed, text: &str) {
         if line.contains("rollout status") {
             until_done(bed, &format!("{line} --timeout=30s"));
         } else if line.contains("kubectl delete -f") {
-            sh(bed, &format!("{line} --wait=false")).done();
+            sh(bed, &line.replace("delete -f", "delete --wait=false -f")).done();
             until_done(bed, "! kubectl get namespace mete-system");
         } else {
             let answer = sh(
