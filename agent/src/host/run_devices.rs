@@ -328,9 +328,15 @@ impl RunDevices {
         // A pod's devices are cleaned up when the kubelet releases them.
         if let (Some(pod), Some(sharing)) = (hold.pod.get(), self.devices.sharing()) {
             let (uid, to_loop) = (pod.uid.clone(), self.to_loop.clone());
+            let devices = self.devices.clone();
             mete_client::spawn(async move {
                 sharing.released(&uid).await;
+                let shares = hold.shares.clone();
                 drop(hold);
+                // Another pod with the same claim keeps them, which the masters must know before they are free.
+                if devices.any_ungranted(&shares) {
+                    let _gone = to_loop.send(DeviceEvent::Listed(devices.list())).await;
+                }
                 let _gone = to_loop
                     .send(DeviceEvent::Core(Event::Ended { key, end }))
                     .await;

@@ -261,7 +261,14 @@ fn request(shared: &Shared, pod: &Pod, shape: &Shape, terms: &[PodAffinityTerm])
     let mut key = key.unwrap_or_default();
     // Volumes narrow a pod's nodes in ways that the rules do not show.
     key.extend(volume_claims(pod).flat_map(|name| [" ", name]));
-    key.extend(sources.names.iter().flat_map(|name| [" ", name]));
+    let selected = sources.nodes.iter().flatten().chain(&sources.dra_names);
+    key.extend(
+        sources
+            .names
+            .iter()
+            .chain(selected)
+            .flat_map(|name| [" ", name]),
+    );
     let id = format!("{CLAIM_PREFIX}{namespace}-{:016x}", hash(&key));
     Request { id, claim, rules }
 }

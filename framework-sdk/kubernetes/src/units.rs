@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
-use mete_proto::kubelet::devices::{DOMAIN, RESOURCE, SLICES, UNENFORCED, is_gpu, resource_of};
+use mete_proto::kubelet::devices::{
+    DOMAIN, DRA_NAME, RESOURCE, SLICES, UNENFORCED, is_gpu, resource_of,
+};
 use mete_sdk::model::constraints::POD_ONLY;
 use mete_sdk::model::details::KubeletGpus;
 use mete_sdk::model::device::WHOLE;
@@ -15,6 +17,9 @@ use mete_sdk::model::{ClassPath, Device, DeviceWant};
 use mete_sdk::{Claim, Resources, Shape};
 
 use crate::pod::whole;
+
+/// A longer list would make a constraint too long, and rules out little.
+const MAX_DRA_NAMES: usize = 16;
 
 /// Whether an extended resource counts GPUs or their partitions, and not such things as their memory.
 pub(crate) fn is_gpu_resource(resource: &str) -> bool {
@@ -170,10 +175,18 @@ pub(crate) struct Sources {
     pub(crate) names: BTreeSet<String>,
     /// The pod also asks for GPUs by class.
     pub(crate) has_others: bool,
+    /// The Nodes with GPUs that its selectors can match, if they rule out any.
+    pub(crate) nodes: Option<BTreeSet<String>>,
+    /// The names of those GPUs in their drivers; empty for any.
+    pub(crate) dra_names: BTreeSet<String>,
 }
 
 impl Sources {
-    pub(crate) fn constrain(&self, claim: Claim) -> Claim {
+    pub(crate) fn constrain(&self, mut claim: Claim) -> Claim {
+        if (1..=MAX_DRA_NAMES).contains(&self.dra_names.len()) {
+            let names = Vec::from_iter(self.dra_names.iter().map(String::as_str)).join("|");
+            claim = claim.only_where(&format!("dev/gpu:{DRA_NAME}={names}"));
+        }
         let names = Vec::from_iter(self.names.iter().map(String::as_str)).join("|");
         match (names.is_empty(), self.has_others) {
             (true, _) => claim,

@@ -162,7 +162,8 @@ impl Sharing {
         self.with_usage(conflict).map_or(Ok(()), Err)
     }
 
-    /// Who else holds a prepared GPU. The scheduler keeps the driver's own claims apart.
+    /// Who else holds a prepared GPU. If two schedulers have given it to two pods, the driver prepares it for
+    /// one. Holding that one back for the other's grant would leave both waiting.
     fn holder(&self, usage: &Usage<'_>, gpu: &Prepared, known: &[Listed]) -> Option<String> {
         let Some(Record { device, .. }) = gpu.record(known) else {
             // It could be any GPU of its vendor.
@@ -172,7 +173,13 @@ impl Sharing {
             return Some(format!("a mete task holds {}", held.uuid));
         };
         let mut runs = usage.holds.iter().filter(|it| it.has(&device.id));
-        if runs.any(|it| it.pod.get().is_none_or(|pod| !pod.has_claim(&gpu.claim))) {
+        if runs.any(|it| {
+            it.pod.get().is_none_or(|pod| {
+                pod.claimed
+                    .get(&device.id)
+                    .is_none_or(|it| it.name != gpu.name)
+            })
+        }) {
             return Some(format!("a mete task holds {}", device.id));
         }
         let mut records = usage.records.of_device(&device.id);

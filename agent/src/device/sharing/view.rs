@@ -161,6 +161,12 @@ impl Devices {
         })
     }
 
+    /// Whether a pod has one of these devices without a grant.
+    pub(crate) fn any_ungranted(&self, shares: &[DeviceShare]) -> bool {
+        let held = self.held_without_grant();
+        shares.iter().any(|it| held.contains_key(&it.id))
+    }
+
     /// The devices that the masters must not grant, because they do not know that a pod holds them.
     /// Each comes with the pod's UID, or with `None` if it only overlaps such a device.
     pub(in crate::device) fn held_without_grant(&self) -> BTreeMap<DeviceId, Option<String>> {

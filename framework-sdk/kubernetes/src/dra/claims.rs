@@ -18,7 +18,7 @@ use mete_sdk::node::groups::{ClaimUse, DriverClaim};
 use mete_sdk::{Code, ExtendedLaunch, Shape};
 
 use super::slices::device_name;
-use super::{CLASS, DRIVER, gpus, results, users};
+use super::{CLASS, DRIVER, gpus, results, selectors, users};
 use crate::capacity::Chosen;
 use crate::config::Mode;
 use crate::error::Refusal;
@@ -168,7 +168,27 @@ pub(crate) fn sources_of(shared: &Shared, pod: &Pod) -> Sources {
             .iter()
             .filter_map(|it| backing_class(shared, it)),
     );
+    // An extended resource has no selector.
+    let mut selected = classes.is_empty().then(BTreeSet::new);
     for claim in claims {
+        for request in requests(&claim) {
+            let selectors = request
+                .exactly
+                .as_ref()
+                .and_then(|it| it.selectors.as_deref());
+            let slices = || {
+                shared
+                    .dra
+                    .get()
+                    .map(|it| it.slices.state())
+                    .unwrap_or_default()
+            };
+            let class = class_and_count(request, None).and_then(|it| device_class(shared, it.0));
+            if class.is_some_and(|it| gpus::source_of(&it).is_some()) {
+                let own = selectors::matching(selectors.unwrap_or_default(), slices);
+                selected = selected.zip(own).map(|(all, own)| &all | &own);
+            }
+        }
         classes.extend(
             requests(&claim).filter_map(|it| device_class(shared, class_and_count(it, None)?.0)),
         );
@@ -190,6 +210,21 @@ pub(crate) fn sources_of(shared: &Shared, pod: &Pod) -> Sources {
             Some(unit) => sources.names.extend(source.filter(|_| is_gpu(&unit.class))),
             None => sources.has_others |= class.as_ref().is_some_and(is_gpu),
         }
+    }
+    let has_only_drivers = !sources.has_others
+        && !sources.names.is_empty()
+        && sources.names.iter().all(|it| gpus::driver_of(it).is_some());
+    if let Some(selected) = selected.filter(|_| has_only_drivers) {
+        let capacity = shared.capacity.lock();
+        let is_shared = |(node, _): &(String, String)| {
+            let devices = capacity.nodes().get(node).map(|it| &it.agent.devices);
+            devices.is_none_or(|all| all.iter().any(|it| gpus::shared_by(it).is_some()))
+        };
+        // Other GPUs have no names in the ledger.
+        let has_names = selected.iter().all(is_shared);
+        let (nodes, names) = selected.into_iter().unzip();
+        (sources.nodes, sources.dra_names) =
+            (Some(nodes), if has_names { names } else { BTreeSet::new() });
     }
     sources
 }
@@ -235,9 +270,17 @@ pub(crate) fn demand_of(shared: &Shared, pod: &Pod) -> Option<Shape> {
 /// The part of a pod's demand that comes through DRA.
 pub(crate) fn claimed_devices(shared: &Shared, pod: &Pod) -> Option<Vec<DeviceWant>> {
     let names = pod_claims(pod).into_iter().map(|it| it.name);
-    let names: BTreeSet<String> = names.collect::<Option<_>>()?;
+    let mut names: BTreeSet<String> = names.collect::<Option<_>>()?;
+    // After a failed bind, the scheduler deletes its claim for extended resources, but the pod still names it.
+    let extended = pod
+        .status
+        .as_ref()
+        .and_then(|it| it.extended_resource_claim_status.as_ref());
+    let is_deleted = extended
+        .map(|it| &it.resource_claim_name)
+        .is_some_and(|it| cached_claim(shared, pod, it).is_none() && names.remove(it));
     let mut shape = Shape::default();
-    if !has_extended_claim(pod) {
+    if extended.is_none() || is_deleted {
         let class = |want: &DeviceWant| ledger_class(shared, &*backing_class(shared, want)?);
         let wants = bridged(shared, pod).into_iter();
         add(
@@ -389,6 +432,14 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
     for (claim, _) in claims {
         let name = claim.name_any();
         let refuse = |code, why: String| Refusal::new(code, format!("ResourceClaim {name}: {why}"));
+        if let Some(device) =
+            gpus::allocated_twice(shared, &claim).filter(|_| node_of(pod).is_none())
+        {
+            return Err(refuse(
+                Code::NamesTaken,
+                format!("another claim has {device} too"),
+            ));
+        }
         let mut own = Vec::new();
         for result in results(&claim).filter(|result| result.driver == DRIVER) {
             if result.admin_access == Some(true) {

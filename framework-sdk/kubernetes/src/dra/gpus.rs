@@ -11,13 +11,15 @@ use k8s_openapi::api::resource::v1::{
 };
 use kube::ResourceExt as _;
 use mete_proto::kubelet::devices::{DRA_NAME, PRODUCT};
+use mete_sdk::FreeAgent;
 use mete_sdk::model::details::KubeletGpus;
 use mete_sdk::model::device::WHOLE;
-use mete_sdk::model::{Device, DeviceWant};
+use mete_sdk::model::{Device, DeviceShare, DeviceWant};
 
 use super::claims::{cached_claim, pod_claims};
 use super::{results, users};
-use crate::pod::fields::uid_of;
+use crate::capacity::Capacity;
+use crate::pod::fields::{is_finished, node_of, uid_of};
 use crate::pod::milli;
 use crate::shared::Shared;
 use crate::units;
@@ -50,7 +52,8 @@ pub(super) fn source_of(class: &DeviceClass) -> Option<String> {
     Some(source(driver, strings.clone().any(|it| it == MIG)))
 }
 
-fn text<'a>(driver: &str, device: &'a SliceDevice, name: &str) -> Option<&'a str> {
+/// A string attribute, whose name may omit the driver's domain.
+pub(super) fn text<'a>(driver: &str, device: &'a SliceDevice, name: &str) -> Option<&'a str> {
     let all = device.attributes.as_ref()?;
     let value = all
         .get(name)
@@ -140,6 +143,22 @@ pub(super) fn shared_by(device: &Device) -> Option<&str> {
     driver_of(units::source_of(device)?).filter(|_| !device.id.is_pod_only())
 }
 
+/// The claim of the oldest offer with a shared GPU of an agent. A scheduler takes the first GPUs that it
+/// finds free, but the masters may have set each aside for one claim. So the claims take turns: the
+/// scheduler sees only this one's GPUs, and only its pods pass the filter.
+pub(crate) fn turn<'a>(capacity: &'a Capacity, agent: &FreeAgent) -> Option<&'a str> {
+    let is_shared = |share: &DeviceShare| {
+        agent
+            .devices
+            .iter()
+            .any(|it| it.id == share.id && shared_by(it).is_some())
+    };
+    let mut offers = capacity
+        .offers()
+        .filter(|it| it.agent == agent.agent && it.resources.devices.iter().any(is_shared));
+    offers.find_map(|it| Some(it.claim.as_ref()?.as_str()))
+}
+
 /// The device among a node's that a driver has under this name, if tasks share it.
 pub(super) fn shared_device<'a>(
     devices: &'a [Device],
@@ -159,6 +178,30 @@ pub(super) fn charged<'a>(
     let is_first = users(claim).next() == Some(uid_of(pod));
     results(claim)
         .filter(move |it| is_first && is_gpu_driver(&it.driver) && it.admin_access != Some(true))
+}
+
+/// A GPU of a claim that a claim in use has as well. Schedulers do not see each other's latest choices.
+pub(super) fn allocated_twice(shared: &Shared, claim: &ResourceClaim) -> Option<String> {
+    let is_whole = |it: &&DeviceRequestAllocationResult| {
+        is_gpu_driver(&it.driver) && it.admin_access != Some(true) && it.share_id.is_none()
+    };
+    let own = Vec::from_iter(results(claim).filter(is_whole));
+    let others = shared.dra.get().filter(|_| !own.is_empty())?.claims.state();
+    let others = others.iter().filter(|it| {
+        it.uid() != claim.uid()
+            && users(it).any(|uid| {
+                shared
+                    .pods
+                    .get(uid)
+                    .is_some_and(|pod| node_of(&pod).is_some() && !is_finished(&pod))
+            })
+    });
+    let mut taken = others.flat_map(|it| results(it)).filter(is_whole);
+    let twice = taken.find(|it| {
+        own.iter()
+            .any(|own| (&own.driver, &own.pool, &own.device) == (&it.driver, &it.pool, &it.device))
+    });
+    twice.map(|it| it.device.clone())
 }
 
 /// The UIDs of the claims that only monitor GPUs, by the name of a pool that they use.

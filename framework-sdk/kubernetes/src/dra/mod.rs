@@ -5,6 +5,7 @@
 //! claims        reads a pod's ResourceClaims and the scheduler's allocation
 //! gpus          counts the GPUs of other drivers
 //! placeholders  hides those of them that tasks hold
+//! selectors     narrows them to those that a claim can get
 //! health        reports device health in the pod's status
 //! ```
 //!
@@ -15,6 +16,7 @@ mod claims;
 pub(crate) mod gpus;
 mod health;
 mod placeholders;
+mod selectors;
 mod slices;
 
 use std::time::Duration;

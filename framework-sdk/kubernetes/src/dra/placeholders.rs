@@ -13,10 +13,11 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt as _};
 
+use mete_sdk::Offer;
 use mete_sdk::model::device::WHOLE;
 use serde_json::{Value, json};
 
-use super::gpus::{is_gpu_driver, shared_by, shared_device};
+use super::gpus::{is_gpu_driver, shared_by, shared_device, turn};
 use super::results;
 use crate::manifests::SYSTEM_NAMESPACE;
 use crate::shared::{DraStores, Shared};
@@ -64,7 +65,17 @@ fn unavailable(shared: &Shared, stores: &DraStores) -> BTreeMap<String, BTreeSet
             }
             let is_free = shared_device(devices, &spec.driver, &device.name).is_some_and(|own| {
                 let mut free = node.available.devices.iter();
-                own.healthy && free.any(|it| it.id == own.id && it.milli >= WHOLE)
+                let is_own = |it: &&Offer| {
+                    it.agent == node.agent.agent
+                        && it.resources.devices.iter().any(|it| it.id == own.id)
+                };
+                let claim = capacity
+                    .offers()
+                    .find(is_own)
+                    .and_then(|it| it.claim.as_ref());
+                own.healthy
+                    && free.any(|it| it.id == own.id && it.milli >= WHOLE)
+                    && claim.is_none_or(|it| Some(it.as_str()) == turn(&capacity, &node.agent))
             });
             let gpu = (
                 spec.driver.clone(),

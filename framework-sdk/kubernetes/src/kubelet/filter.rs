@@ -14,6 +14,7 @@ use super::{KubeletBackend, annotations, unpaired};
 use crate::backend::{FilterRequest, FilterResult};
 use crate::bind::read_pod;
 use crate::capacity::{Capacity, NodeCapacity, Obstacle, node_of_run};
+use crate::dra::gpus::turn;
 use crate::dra::has_claims;
 use crate::error::Refusal;
 use crate::pod::fields::{namespace_and_name, uid_of};
@@ -219,6 +220,14 @@ pub(super) fn check<'a>(
             return Err(Refusal::new(
                 Code::Order,
                 "another pod, which goes first, is making room on the node",
+            ));
+        }
+        if needs.uses_driver()
+            && turn(&capacity, &node_capacity.agent).is_some_and(|it| it != needs.claim)
+        {
+            return Err(Refusal::new(
+                Code::Order,
+                "other pods take their GPUs of the node first",
             ));
         }
         let (mut available, agent) = (node_capacity.available.clone(), &node_capacity.agent);

@@ -85,6 +85,14 @@ impl Needs {
         fit_on(&shape, &free, topology)
     }
 
+    /// Whether a scheduler chooses GPUs of a vendor's driver for the pod.
+    pub(super) fn uses_driver(&self) -> bool {
+        self.sources
+            .names
+            .iter()
+            .any(|it| crate::dra::gpus::driver_of(it).is_some())
+    }
+
     /// Checks everything except the ledger's free resources. `requested` is what other pods on the
     /// node request of a resource.
     pub(super) fn admit(
@@ -146,7 +154,12 @@ impl Needs {
             each.and_then(|each| left.checked_div(*each))
                 .unwrap_or(u64::MAX)
         };
-        if self.admit(node, agent, |_| 0).is_err() {
+        let is_selected = self
+            .sources
+            .nodes
+            .as_ref()
+            .is_none_or(|it| it.contains(name));
+        if !is_selected || self.admit(node, agent, |_| 0).is_err() {
             return 0;
         }
         // The masters do not count these, so they free them only by chance.

@@ -3,7 +3,7 @@
 use mete_test_support::tool_path;
 use serde_json::{Value, json};
 
-use super::fixture::{Fixture, gpu_pod, poll};
+use super::fixture::{Fixture, GPU, gpu_pod, poll};
 use super::stock::{
     jobs_share_with_pods, limit_holds_and_owners_reclaim, quota, restart_framework, start,
     until_checked, until_used,
@@ -42,8 +42,8 @@ fn claim_of(request: Value) -> Value {
 fn create_class(bed: &Bed) {
     let expression =
         format!("device.driver == '{DRIVER}' && device.attributes['{DRIVER}'].type == 'gpu'");
-    let selectors = json!({ "selectors": [{ "cel": { "expression": expression } }] });
-    bed.apply(object("DeviceClass", json!({ "name": DRIVER }), selectors));
+    let class = json!({ "selectors": [{ "cel": { "expression": expression } }], "extendedResourceName": GPU });
+    bed.apply(object("DeviceClass", json!({ "name": DRIVER }), class));
     for namespace in ["a", "b", "default"] {
         bed.apply(object(
             "ResourceClaimTemplate",
@@ -85,6 +85,53 @@ fn shared_claim_counts_once(bed: &Bed, spec: &Value) {
     spec["resourceClaims"] = json!([{ "name": "gpu", "resourceClaimName": "both" }]);
     bed.apply(json!({ "apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": { "parallelism": 2, "template": { "spec": spec } } }));
     until_used(bed, "a", ("gpu/a100", 1000), 2);
+}
+
+/// A pod with a claim of its own name, and its lock of the GPUs that it gets.
+fn create_claiming(bed: &Bed, (namespace, name): (&str, &str), mut request: Value) {
+    let metadata = json!({ "name": name, "namespace": namespace });
+    request["deviceClassName"] = DRIVER.into();
+    bed.apply(object("ResourceClaim", metadata.clone(), claim_of(request)));
+    let mut pod = gpu_pod(name, "mete", claiming());
+    pod["metadata"] = metadata;
+    pod["spec"]["resourceClaims"] = json!([{ "name": "gpu", "resourceClaimName": name }]);
+    bed.apply(pod);
+}
+
+/// Batch borrows all GPUs, and each pod costs it only those that the pod takes.
+fn pods_reclaim_what_they_can_use(node: &Fixture) {
+    let (bed, started) = (&node.bed, |name| node.started(name));
+    quota(bed, "batch --guarantee gpu=0");
+    quota(bed, "a --limit gpu=4 --guarantee gpu=4");
+    quota(bed, "b --guarantee gpu=4");
+    // The oldest job would be the last victim.
+    let (first, gpu) = (node.submit("oldest", 1), started("oldest"));
+    let rest = bed
+        .site
+        .cli("submit --array 1-7 --cpus 0.1 --memory 16MiB --gpus 1 -- sleep 9999")
+        .done();
+    until_tasks(bed, "batch", 8);
+    bed.site.cli(&format!("batch hold {first} {rest}")).done();
+    let expression = format!("device.attributes['{DRIVER}'].uuid == '{}'", gpu[0]);
+    create_claiming(
+        bed,
+        ("a", "chooser"),
+        json!({ "selectors": [{ "cel": { "expression": expression } }] }),
+    );
+    assert_eq!(started("chooser"), gpu);
+    until_tasks(bed, "batch", 7);
+
+    // Their tickets end together, with GPUs in any order.
+    create_claiming(bed, ("a", "two"), json!({ "count": 2 }));
+    create_claiming(bed, ("b", "three"), json!({ "count": 3 }));
+    assert_eq!([started("two").len(), started("three").len()], [2, 3]);
+    until_tasks(bed, "batch", 2);
+    bed.site.cli(&format!("batch cancel {first} {rest}")).done();
+    for team in ["a", "b"] {
+        bed.kubectl(&format!("-n {team} delete pods --all"));
+    }
+    until_tasks(bed, "batch", 0);
+    node.wait_for_devices("GPU-", 8);
 }
 
 /// A pod of the default scheduler avoids the GPUs of jobs. One that cannot know of a job waits for it.
@@ -183,6 +230,7 @@ fn check_driver(options: Options<'_>) {
     node.bed
         .kubectl("-n a delete job both --cascade=foreground");
     node.wait_for_devices("GPU-", 8);
+    pods_reclaim_what_they_can_use(&node);
     pod_never_gets_a_jobs_gpu(&mut node);
     monitor_holds_nothing(&node);
     driver_restart_frees_nothing(&mut node);
