@@ -20,6 +20,9 @@ pub const OUTPUT: &str = "METE_OUTPUT";
 /// The variable with the path for stderr.
 pub const ERROR: &str = "METE_ERROR";
 
+/// The variable with a line for the task's user, which is written to stderr before the command starts.
+pub const START_NOTICE: &str = "METE_START_NOTICE";
+
 /// The variable that names the cgroup file whose `oom_kill` line counts the task's out-of-memory
 /// kills. It is set with [`Exec::mete`].
 pub const OOM_COUNTER: &str = "METE_OOM_COUNTER";

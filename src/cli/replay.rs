@@ -183,6 +183,9 @@ fn inputs(flags: &Replay, live: Option<&Live>) -> Outcome<Vec<(String, Cluster, 
             trace
                 .warnings
                 .extend(live.iter().flat_map(|it| it.warnings.clone()));
+            if let Some(checkpoints) = &setup.checkpoints {
+                trace.assume(checkpoints);
+            }
             cluster.start = trace.start.or(cluster.start);
             Ok((setup.describe(), cluster, trace))
         });

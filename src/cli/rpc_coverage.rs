@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 71] = [
+const REACHED: [(&str, &str); 72] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     ("AccountingService.ListGpus", "mete node gpus"),
     (
@@ -110,6 +110,10 @@ const REACHED: [(&str, &str); 71] = [
         "mete batch wait train-41 --timeout 5s",
     ),
     ("BatchService.Cancel", "mete batch cancel train-41/1-3"),
+    (
+        "BatchService.RecordCheckpoint",
+        "mete batch saved train-41/7",
+    ),
     ("BatchService.Requeue", "mete batch requeue train-41/7"),
     ("BatchService.Change", "mete batch hold train-41"),
     ("BatchService.Signal", "mete batch signal USR1 train-41"),

@@ -187,6 +187,8 @@ view! {
         priority: i32,
         group: Option<String> = cost.group.clone(),
         keeps_work: bool,
+        checkpoint_interval_ms: Option<u64>,
+        saved_at: Time = Time(cost.saved_at_ms),
     }
     struct TaskView(task: &Task) as "Task" | "TaskList"
     where run = task.run.clone().unwrap_or_default();
@@ -290,11 +292,17 @@ fn preemption_cost(task: &Task) -> String {
     let Some(cost) = &task.preemption_cost else {
         return String::new();
     };
-    let verb = if cost.keeps_work { "keeps" } else { "loses" };
-    let mut parts = vec![
-        format!("{verb} its work"),
-        format!("priority {}", cost.priority),
-    ];
+    let loss = match (
+        cost.keeps_work,
+        cost.checkpoint_interval_ms,
+        cost.saved_at_ms,
+    ) {
+        (true, ..) => "keeps its work".to_owned(),
+        (false, 0, 0) => "loses its work".to_owned(),
+        (false, interval, 0) => format!("saves every {}", display::span(interval)),
+        (false, _, at) => format!("saved {} ago", display::ago(at)),
+    };
+    let mut parts = vec![loss, format!("priority {}", cost.priority)];
     parts.extend(cost.protected.then(|| "protected".to_owned()));
     parts.extend(cost.group.iter().map(|it| format!("ends with group {it}")));
     parts.join("; ")

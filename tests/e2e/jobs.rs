@@ -66,6 +66,38 @@ fn dependencies_signals_and_slurm_scripts() {
     assert_eq!(site.mete(&["batch", "wait", &held]).code, 0);
 }
 
+#[test]
+fn checkpoints_reach_masters_and_losses_reach_user() {
+    let site = Site::dev(&["--nodes", "1"]);
+    let script = r#""$METE_PROGRAM" batch saved && touch "saved$METE_ATTEMPT"; exec sleep 1000"#;
+    let job = submit(&site, &["--checkpoint", "1h", "--out", "out"], script);
+    for attempt in 1..=2 {
+        wait_for_file(&site.path(&format!("work/saved{attempt}")));
+        until("the masters to know of the save", || {
+            let task = site.json(&["task", "show", &job]);
+            let cost = &task.one()["preemption_cost"];
+            let is_known =
+                cost["checkpoint_interval_ms"] == 3_600_000 && !cost["saved_at"].is_null();
+            holds(is_known, || cost.to_string())
+        });
+        assert!(!read_output(&site, "out").contains("preemptions"));
+        site.cli("node drain n1 --deadline 1s").done();
+        site.wait_for_job(&job, "state", "PENDING");
+        site.cli("node drain n1 --cancel").done();
+    }
+    wait_for_file(&site.path("work/saved3"));
+    for text in [
+        read_output(&site, "out"),
+        site.mete(&["why", "job", &job]).done(),
+    ] {
+        assert!(
+            text.contains("2 preemptions have cost this job") && text.contains("--checkpoint"),
+            "{text}"
+        );
+    }
+    site.mete(&["batch", "saved"]).stderr_has("name a job");
+}
+
 /// An executor that doubles numbers. It always fails on 13. On the first attempt, it exits on 5 and
 /// times out on 8.
 const DOUBLES: &str = r#"echo loaded >&2; echo '{"ready":true}'

@@ -222,6 +222,13 @@ fn check(what: &str, refused: &[Refused]) -> Outcome {
 
 fn spec(job: &Job, (tasks, shape): &(u32, Shape)) -> JobSpec {
     let gang = *tasks > 1;
+    let mut ends = Ends {
+        no_requeue: job.no_requeue,
+        ..Ends::default()
+    };
+    if let Some(checkpoint) = job.checkpoint {
+        mete_jobs::checkpoint::set(&mut ends, checkpoint);
+    }
     JobSpec {
         name: "job".to_owned(),
         role: job.role.to_string(),
@@ -243,10 +250,7 @@ fn spec(job: &Job, (tasks, shape): &(u32, Shape)) -> JobSpec {
             run_ms: job.runtime.0,
             exit_code: 0,
         }),
-        ends: job.no_requeue.then(|| Ends {
-            no_requeue: true,
-            ..Ends::default()
-        }),
+        ends: (ends != Ends::default()).then_some(ends),
         constraints: (gang && job.one_rack)
             .then(|| Constraints {
                 together: vec![RACK.to_owned()],

@@ -66,8 +66,8 @@ view! {
     struct ReplayResourceView(resource: &Resource, jobs: &[Replayed<'_>])
     where
         available = resource.available;
-        useful = resource.hours(jobs, |it| it.is_none());
-        lost = resource.hours(jobs, |it| it.is_some());
+        lost = resource.lost_hours(jobs, None);
+        useful = resource.used_hours(jobs) - lost;
     {
         name: String = resource.name.to_owned(),
         capacity: f64 = rounded(resource.capacity),
@@ -84,11 +84,11 @@ view! {
         usage: f64 = rounded(usage(jobs, resources)),
         used_hours: BTreeMap<String, f64> = resources
             .iter()
-            .map(|it| (it.name.to_owned(), rounded(it.hours(jobs, |_| true))))
+            .map(|it| (it.name.to_owned(), rounded(it.used_hours(jobs))))
             .collect(),
         wait: ReplayWaitView = ReplayWaitView::new(&times(jobs, Ownership::Borrower, History::wait)),
         owner_wait: ReplayWaitView = ReplayWaitView::new(&times(jobs, Ownership::Owner, History::wait)),
-        /// The waits, plus the time of the attempts that were lost.
+        /// The waits, plus the run time that was lost.
         delay: ReplayWaitView = ReplayWaitView::new(&times(jobs, Ownership::Borrower, History::delay)),
         /// The waits in the trace, if it has any.
         recorded_wait: ReplayWaitView = ReplayWaitView::new(&recorded_waits(jobs)),
@@ -101,7 +101,7 @@ view! {
             .count(),
         lost_hours: BTreeMap<String, f64> = resources
             .iter()
-            .map(|it| (it.name.to_owned(), rounded(it.hours(jobs, |it| it.is_some()))))
+            .map(|it| (it.name.to_owned(), rounded(it.lost_hours(jobs, None))))
             .collect(),
     }
 
@@ -110,7 +110,7 @@ view! {
         preemptions: usize = count,
         lost_hours: BTreeMap<String, f64> = resources
             .iter()
-            .map(|it| (it.name.to_owned(), rounded(it.hours(jobs, |by| by == Some(cause)))))
+            .map(|it| (it.name.to_owned(), rounded(it.lost_hours(jobs, Some(cause)))))
             .collect(),
     }
 
@@ -125,7 +125,7 @@ view! {
         rule: String = cause.to_string(),
         lost_hours: BTreeMap<String, f64> = resources
             .iter()
-            .map(|it| (it.name.to_owned(), rounded(it.to_hours(it.work(attempt)))))
+            .map(|it| (it.name.to_owned(), rounded(it.to_hours(it.work(attempt, attempt.lost)))))
             .collect(),
     }
 
@@ -138,16 +138,25 @@ view! {
 }
 
 impl Resource {
-    /// The resource-hours of the attempts that are selected by the rule that preempted them.
-    fn hours(&self, jobs: &[Replayed<'_>], selects: impl Fn(Option<Cause>) -> bool) -> f64 {
+    fn used_hours(&self, jobs: &[Replayed<'_>]) -> f64 {
         let attempts = jobs.iter().flat_map(|it| &it.history.attempts);
-        let selected = attempts.filter(|it| selects(it.preempted_by));
-        self.to_hours(selected.map(|it| self.work(it)).sum())
+        self.to_hours(
+            attempts
+                .map(|it| self.work(it, Span(it.ended.0 - it.started.0)))
+                .sum(),
+        )
     }
 
-    /// The amount that an attempt held, times its milliseconds.
-    fn work(&self, attempt: &Attempt) -> u128 {
-        u128::from(attempt.ended.0 - attempt.started.0) * u128::from(attempt.held.get(&self.kind))
+    /// What the preemptions by one rule, or by all, have cost.
+    fn lost_hours(&self, jobs: &[Replayed<'_>], rule: Option<Cause>) -> f64 {
+        let attempts = jobs.iter().flat_map(|it| &it.history.attempts);
+        let selected = attempts.filter(|it| rule.is_none() || it.preempted_by == rule);
+        self.to_hours(selected.map(|it| self.work(it, it.lost)).sum())
+    }
+
+    /// The amount that an attempt held, times milliseconds.
+    fn work(&self, attempt: &Attempt, time: Span) -> u128 {
+        u128::from(time.0) * u128::from(attempt.held.get(&self.kind))
     }
 
     fn to_hours(&self, work: u128) -> f64 {
@@ -163,7 +172,10 @@ fn largest_losses(jobs: &[Replayed<'_>], resources: &[Resource]) -> Vec<ReplayLo
     });
     let mut losses: Vec<_> = attempts.collect();
     losses.sort_by_cached_key(|(_, attempt, _)| {
-        let work: Vec<u128> = resources.iter().map(|it| it.work(attempt)).collect();
+        let work: Vec<u128> = resources
+            .iter()
+            .map(|it| it.work(attempt, attempt.lost))
+            .collect();
         Reverse(work)
     });
     let largest = losses.into_iter().take(LISTED_LOSSES);
@@ -176,7 +188,7 @@ fn largest_losses(jobs: &[Replayed<'_>], resources: &[Resource]) -> Vec<ReplayLo
 fn usage(jobs: &[Replayed<'_>], resources: &[Resource]) -> f64 {
     let parts = resources
         .iter()
-        .map(|it| it.hours(jobs, |_| true) / it.available);
+        .map(|it| it.used_hours(jobs) / it.available);
     parts.fold(0.0, f64::max)
 }
 

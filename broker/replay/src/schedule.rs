@@ -35,10 +35,21 @@ pub struct Attempt {
     pub started: Span,
     /// When they ended, or the replay did.
     pub ended: Span,
-    /// The rule of the preemption that ended it, if any. Its work is then lost.
+    /// The rule of the preemption that ended it, if any.
     pub preempted_by: Option<Cause>,
+    /// The run time that the preemption has cost: all of it, or what followed the last checkpoint.
+    pub lost: Span,
     /// What its tasks were granted. The policy may change what the job asked for.
     pub held: Charge,
+}
+
+impl Attempt {
+    /// The run time that a later attempt need not repeat.
+    pub(crate) fn kept(&self) -> Span {
+        self.preempted_by.map_or(Span::ZERO, |_| {
+            Span(self.ended.0 - self.started.0 - self.lost.0)
+        })
+    }
 }
 
 /// How a job ended.
@@ -78,11 +89,13 @@ impl History {
         Some(Span(self.ended()?.0.saturating_sub(submitted.0 + ran)))
     }
 
-    /// How much later it ended than on an idle cluster: its wait, and the attempts that were lost.
+    /// How much later it ended than on an idle cluster: its wait, and the work that was lost.
     #[must_use]
     pub fn delay(&self, submitted: Span) -> Option<Span> {
         let last = self.ended().and(self.attempts.last())?;
-        Some(Span(last.started.0.saturating_sub(submitted.0)))
+        let earlier = self.attempts.iter().rev().skip(1);
+        let kept: u64 = earlier.map(|it| it.kept().0).sum();
+        Some(Span(last.started.0.saturating_sub(submitted.0 + kept)))
     }
 
     /// How often it was preempted.

@@ -1,5 +1,6 @@
 //! The jobs of a trace, and the choice of its format and of each job's role.
 
+pub mod checkpoints;
 mod csv;
 mod dates;
 mod history;
@@ -129,6 +130,8 @@ pub struct Job {
     pub one_rack: bool,
     /// A preemption ends it for good.
     pub no_requeue: bool,
+    /// When it saves its state, from which a later attempt goes on.
+    pub checkpoint: Option<mete_model::details::Checkpoint>,
     /// `None` unless it is an element of an array.
     pub element: Option<Element>,
     /// Its partition and the like.

@@ -76,6 +76,9 @@ pub const SCHEDULER_LEVEL: u32 = 14;
 /// The feature level from which the ledger has the GPUs that a kubelet gives out by itself.
 pub const KUBELET_GPUS_LEVEL: u32 = 14;
 
+/// The feature level from which a preemption cost says when its task saves its state.
+pub const CHECKPOINT_LEVEL: u32 = 14;
+
 /// The feature level from which a teardown kills running tasks in batches.
 pub const TEARDOWN_LEVEL: u32 = 13;
 

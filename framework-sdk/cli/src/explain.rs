@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use futures_util::future::BoxFuture;
-use mete_model::Code;
+use mete_jobs::checkpoint;
+use mete_model::{Code, Span};
 use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState};
 use mete_proto::explain::v1::{Amount, ExplainRequest, ExplainResponse, Help, Reason, Subject};
 
@@ -89,6 +90,16 @@ pub async fn job(client: &Client, name: &str, nodes: bool) -> Outcome<ExplainRes
     }
     if let Some(row) = row.filter(|it| it.ended_ms == 0 && !it.is_session) {
         answer.title = title(&row);
+        if let Some(detail) = checkpoint::describe_losses(row.losses, Span(row.lost_ms)) {
+            answer
+                .reasons
+                .push(reason(Code::Evicted.as_str(), "framework", detail));
+            answer.helps.push(Help {
+                who: "change".to_owned(),
+                text: checkpoint::ADVICE.to_owned(),
+                command: String::new(),
+            });
+        }
         answer.expected_start_ms = Starts::fetch(client, &[&row], COUNTS_TIMEOUT)
             .await
             .of(&row.job);

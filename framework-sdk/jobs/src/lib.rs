@@ -5,6 +5,7 @@
 
 pub mod allocation;
 pub mod array;
+pub mod checkpoint;
 pub mod client;
 pub mod dependency;
 pub mod limits;

@@ -12,6 +12,7 @@ use kube::{Api, Client, ResourceExt as _};
 use mete_sdk::PreemptionCost;
 use mete_sdk::model::ClaimId;
 
+use crate::pod::checkpoint;
 use crate::pod::fields::uid_of;
 use crate::pod_group::{CLAIM_PREFIX, Group};
 
@@ -85,7 +86,9 @@ impl Budgets {
         });
         let mut cost = PreemptionCost::default()
             .protected(is_forbidden || !is_recreated)
-            .priority(priority(pod));
+            .priority(priority(pod))
+            .checkpoint(checkpoint::of(pod).unwrap_or_default())
+            .saved_at(checkpoint::saved_at(pod).unwrap_or_default());
         // Members beyond a gang's minimum have ordinary claims, and can end alone.
         if claim.is_some_and(|it| it.as_str().starts_with(CLAIM_PREFIX)) {
             cost.group =
@@ -150,6 +153,29 @@ mod tests {
         let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "u", "controller": has_controller });
         let metadata = json!({ "labels": { "mete/gang": "g" }, "ownerReferences": [owner] });
         from_value(json!({ "metadata": metadata, "spec": { "priority": 7 } })).expect("a pod")
+    }
+
+    #[test]
+    fn annotations_state_checkpoints() {
+        let cost = |name: &str, value: &str| {
+            let mut pod = pod(true);
+            pod.annotations_mut()
+                .insert(format!("mete/{name}"), value.to_owned());
+            let cost = Budgets::default().preemption_cost(&pod, None);
+            cost.unsaved(
+                mete_sdk::model::Span(70_000),
+                mete_sdk::model::Timestamp(100_000),
+            )
+            .0
+        };
+        assert_eq!(
+            ["1m", "notice", "often"].map(|it| cost("checkpoint", it)),
+            [10_000, 0, 70_000]
+        );
+        assert_eq!(
+            ["1970-01-01T01:01:35+01:00", "now"].map(|it| cost("saved", it)),
+            [5_000, 70_000]
+        );
     }
 
     #[test]

@@ -89,6 +89,8 @@ CASES = [
         "mail = {on = ['all', 'time-limit-90', 'array-tasks'], to = 'u1'}",
         {"mail_on": ["all", "time-limit-90", "array-tasks"], "mail_to": "u1"},
     ),
+    ("--checkpoint 30m", "ends.checkpoint = '30m'", {"checkpoint": 1800}),
+    ("--checkpoint notice", "ends.checkpoint = 'notice'", {"checkpoint": "notice"}),
     ("--end-with-device", "ends.end_with_device = true", {"end_with_device": True}),
     ("--switches 2@1h", "places.switches = '2@1h'", {"switches": "2@1h"}),
     ("--switches 1", "places.switches = 1", {"switches": 1}),

@@ -32,6 +32,7 @@ pub(crate) enum JobOption {
     Time(Span),
     TimeMin(Span),
     Signal(SignalAhead),
+    Checkpoint(String),
     Switches(Switches),
     MailOn(Vec<Event>),
     MailTo(String),
@@ -95,6 +96,7 @@ impl JobOption {
                 let words: Vec<String> = words.map(|it| it.get_name().to_owned()).collect();
                 ("mail-on", words.join(","))
             }
+            Self::Checkpoint(text) => ("checkpoint", text.clone()),
             Self::MailTo(text) => ("mail-to", text.clone()),
             Self::OneCpu => ("cpus", "1".to_owned()),
             Self::Cores(count) => ("cores", count.to_string()),
@@ -176,6 +178,7 @@ impl JobOption {
             Self::Launcher => job.launcher = true,
             Self::SlurmNames => job.slurm_names = true,
             Self::Hold => job.when.hold = true,
+            Self::Checkpoint(text) => job.ends.checkpoint = Some(text.parse()?),
             Self::NoRequeue => job.ends.no_requeue = true,
             Self::WholeCores => job.needs.whole_cores = true,
             Self::KeepUnmet => job.when.keep_unmet = true,

@@ -77,6 +77,12 @@ impl Request {
         }
     }
 
+    /// Also takes a time in Slurm's syntax, in which a number is minutes.
+    pub(super) fn checkpoint(&mut self, text: &str) -> Parsed {
+        let text = values::seconds(text).map_or(text.to_owned(), |it| format!("{it}s"));
+        self.set(JobOption::Checkpoint(text))
+    }
+
     pub(super) fn switches(&mut self, text: &str) -> Parsed {
         let time = |text: &str| values::seconds(text).map(Span::seconds);
         self.set(JobOption::Switches(

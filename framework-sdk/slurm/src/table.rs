@@ -82,7 +82,10 @@ pub(super) const TABLE: &[(Opt, Commands, Rule)] = &[
     (value("bcast-exclude", ' '), SRUN, Noted(BROADCAST)),
     (value("begin", 'b'), ALL, option!(Begin, moment_text)),
     (flag("bell", ' '), SALLOC, Noted("mete does not ring the terminal bell")),
+    // Slurm has no --checkpoint, so there this prefix is not ambiguous.
+    (value("ch", ' '), SBATCH, Alias("chdir")),
     (value("chdir", 'D'), ALL, option!(Chdir)),
+    (value("checkpoint", ' '), SBATCH, Job(Request::checkpoint)),
     (value("cluster", 'M'), ALL, Alias("clusters")),
     (value("cluster-constraint", ' '), ALL, Noted(CLUSTER)),
     (value("clusters", 'M'), ALL, Limited(values::is_own_cluster, CLUSTER)),

@@ -1,6 +1,6 @@
 //! Converts a task's preemption cost.
 
-use mete_model::PreemptionCost;
+use mete_model::{PreemptionCost, Span, Timestamp};
 
 use super::faults::{At, Faults};
 use super::text::read_name;
@@ -18,7 +18,9 @@ pub fn read_cost(
     let mut read = PreemptionCost::default()
         .protected(cost.protected)
         .priority(cost.priority)
-        .keeps_work(cost.keeps_work);
+        .keeps_work(cost.keeps_work)
+        .saved_at((cost.saved_at_ms > 0).then_some(Timestamp(cost.saved_at_ms)));
+    read.checkpoint_interval = Some(Span(cost.checkpoint_interval_ms)).filter(|it| it.0 > 0);
     if let Some(group) = cost.group {
         let max_len = PreemptionCost::MAX_GROUP_LEN;
         read.group = Some(read_name(group, max_len, at.field("group"), faults)?);
@@ -34,5 +36,7 @@ pub fn write_cost(cost: &PreemptionCost) -> wire::PreemptionCost {
         priority: cost.priority,
         group: cost.group.clone(),
         keeps_work: cost.keeps_work,
+        checkpoint_interval_ms: cost.checkpoint_interval.map_or(0, |it| it.0),
+        saved_at_ms: cost.saved_at.map_or(0, |it| it.0),
     }
 }

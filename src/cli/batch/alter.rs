@@ -1,4 +1,4 @@
-//! `mete batch hold`, `release`, `requeue`, `signal` and `set`: commands that change existing jobs.
+//! `mete batch hold`, `release`, `requeue`, `signal`, `saved` and `set`: commands that change existing jobs.
 
 use clap::Args;
 use mete_cli::client::completions;
@@ -9,7 +9,9 @@ use mete_client::admin::Error as AdminError;
 use mete_jobs::submit::moments::Moment;
 use mete_jobs::submit::rules;
 use mete_model::{Code, Span};
-use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest, SignalRequest};
+use mete_proto::batch::v1::{
+    ChangeRequest, Changes, RecordCheckpointRequest, RequeueRequest, SignalRequest,
+};
 use tonic_types::StatusExt as _;
 
 use crate::cli::support::verdicts;
@@ -30,6 +32,14 @@ pub struct Hold {
 pub struct Jobs {
     /// Jobs or elements: train-41, train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required = true, add = completions::jobs())]
+    pub jobs: Vec<String>,
+}
+
+/// `saved`.
+#[derive(Clone, Debug, Args)]
+pub struct Saved {
+    /// Jobs or elements [default: the one that runs this command]
+    #[arg(value_name = "JOB", add = completions::jobs())]
     pub jobs: Vec<String>,
 }
 
@@ -235,6 +245,38 @@ pub async fn requeue(client: &Client, names: Vec<String>) -> Outcome {
     let answer = answer.await?;
     let done = client.word("is requeued", "would be requeued");
     verdicts::show(client, "RequeuedJobs", &names, &answer.jobs, done, 0)
+}
+
+/// Records a checkpoint.
+///
+/// # Errors
+/// The first job that does not run; `USAGE` without a job.
+pub async fn saved(client: &Client, Saved { jobs: mut names }: Saved) -> Outcome {
+    let is_inside = names.is_empty();
+    if is_inside {
+        let outside = |_| CliError::new(Code::Usage, "name a job, or run this command inside one");
+        let job = std::env::var("METE_JOB").map_err(outside)?;
+        names.push(
+            std::env::var("METE_INDEX").map_or(job.clone(), |index| format!("{job}/{index}")),
+        );
+    }
+    let request = RecordCheckpointRequest {
+        jobs: names.clone(),
+        dry_run: client.globals.dry_run,
+    };
+    let answer = client
+        .cluster
+        .ask_batch(|mut batch| async move { batch.record_checkpoint(request).await });
+    let answer = answer.await?;
+    // The job's output is its own.
+    if is_inside
+        && !client.style.format.is_machine()
+        && answer.jobs.iter().all(|it| it.code == Code::Ok.as_str())
+    {
+        return Ok(());
+    }
+    let done = client.word("has saved its state", "would have saved its state");
+    verdicts::show(client, "ChangedJobs", &names, &answer.jobs, done, 0)
 }
 
 /// Sends a signal.

@@ -31,7 +31,7 @@ use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
 
-use self::alter::{Hold, Jobs, Release, Set, Signal};
+use self::alter::{Hold, Jobs, Release, Saved, Set, Signal};
 use self::cancel::Cancel;
 use self::exec::BatchExec;
 use self::history::History;
@@ -85,6 +85,9 @@ pub enum Batch {
     Requeue(Jobs),
     /// Send a signal to the running elements of jobs
     Signal(Signal),
+    /// Record that a running job has just saved its state
+    #[command(after_help = "Example:\n  mete batch saved train-41/7")]
+    Saved(Saved),
     /// Change the settings of a pending or running job
     Set(Set),
     /// Compare a job's resource usage with its request
@@ -133,6 +136,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Release(flags) => alter::release(&client()?, flags).await.map(done),
         Batch::Requeue(flags) => alter::requeue(&client()?, flags.jobs).await.map(done),
         Batch::Signal(flags) => alter::signal(&client()?, flags).await.map(done),
+        Batch::Saved(flags) => alter::saved(&client()?, flags).await.map(done),
         Batch::Set(flags) => alter::set(&client()?, flags).await.map(done),
         Batch::Stats(flags) => stats::stats(&client()?, &flags.job).await.map(done),
         Batch::Session(command) => session::run(&client()?, command).await,

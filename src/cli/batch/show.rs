@@ -135,6 +135,13 @@ fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<Stri
     if !row.held_elements.is_empty() {
         lines.push(("held", format!("elements {}", row.held_elements)));
     }
+    if row.losses > 0 {
+        let (lost, losses) = (
+            display::span(row.lost_ms),
+            display::count(row.losses, "preemption"),
+        );
+        lines.push(("lost", format!("{lost} of run time in {losses}")));
+    }
     if row.suspended > 0 {
         let count = format!("{} of {} running", row.suspended, row.running);
         lines.push(("suspended", count));

@@ -8,6 +8,7 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::display::count;
 use mete_model::{Inventory, MilliCpu};
 use mete_replay::cluster::Cluster;
+use mete_replay::trace::checkpoints::Checkpoints;
 
 use super::live::Live;
 use crate::cli::policy::import::failure;
@@ -46,6 +47,9 @@ pub(super) struct Setup {
     /// Policy file, as `mete policy export` or `mete policy import` writes it
     #[arg(long, value_name = "FILE", value_hint = FilePath)]
     policy: Option<PathBuf>,
+    /// Assume that jobs save their state: 1h, notice, or for a share of them 50%@1h
+    #[arg(long, value_name = "[SHARE@]WHEN")]
+    pub(super) checkpoints: Option<Checkpoints>,
     #[arg(skip)]
     added: Option<(u32, FakeSize)>,
 }
@@ -57,6 +61,9 @@ pub(super) struct Versus {
     /// Compare with this policy
     #[arg(long, value_name = "FILE", value_hint = FilePath)]
     vs_policy: Option<PathBuf>,
+    /// Compare with these checkpoints
+    #[arg(long, value_name = "[SHARE@]WHEN")]
+    vs_checkpoints: Option<Checkpoints>,
     /// Compare with these roles
     #[arg(long, value_name = "FILE", value_hint = FilePath)]
     vs_roles: Option<PathBuf>,
@@ -103,6 +110,7 @@ impl Setup {
         Ok(Some(Self {
             roles: flags.vs_roles.or(other.roles),
             policy: flags.vs_policy.or(other.policy),
+            checkpoints: flags.vs_checkpoints.or(other.checkpoints),
             ..other
         }))
     }
@@ -182,6 +190,11 @@ impl Setup {
             self.policy
                 .iter()
                 .map(|it| format!(", policy {}", it.display())),
+        );
+        text.extend(
+            self.checkpoints
+                .iter()
+                .map(|it| format!(", checkpoints {it}")),
         );
         text
     }

@@ -509,6 +509,7 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<Invocation<'_>> {
             0,
             Kind("SignalledJobs"),
         ),
+        ("batch saved", vec![running], 0, Kind("ChangedJobs")),
         ("task kill", vec![running], 0, Kind("KilledTasks")),
         ("batch hold", vec![huge], 0, Kind("ChangedJobs")),
         ("batch release", vec![huge], 0, Kind("ChangedJobs")),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use mete_common::tmpdir;
 use mete_model::details::Redirect;
-use mete_proto::exec::{ERROR, OUTPUT, open_output};
+use mete_proto::exec::{ERROR, OUTPUT, START_NOTICE, open_output};
 use mete_proto::internal::v1::{
     LaunchFailure, ShimGo, ShimSessionEvent, ShimSpec, ShimWindow, shim_session_event,
 };
@@ -266,6 +266,15 @@ impl Child {
     fn execute(&self, go: Option<ShimGo>) -> io::Error {
         let fallback = self.tmpdir_fallback();
         let spec = &self.plan.spec;
+        // Only the task's own command has a gate.
+        if let Some(notice) = spec
+            .environment
+            .get(START_NOTICE)
+            .filter(|_| self.gate.is_some())
+        {
+            let line = [notice.as_bytes(), b"\n"].map(io::IoSlice::new);
+            let _only_advice = rustix::io::writev(rustix::stdio::stderr(), &line);
+        }
         let is_script = spec.redirect_stdout
             && spec
                 .environment

@@ -87,6 +87,8 @@ pub struct Running<'a> {
     pub group: Option<Group<'a>>,
     /// How long it has run.
     pub age: Span,
+    /// The part of that time whose work it has not saved.
+    pub unsaved: Span,
     /// Orders tasks of equal age by their launch.
     pub sequence: u64,
     /// Its preemption cost, if its framework has set one.

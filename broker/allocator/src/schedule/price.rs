@@ -99,8 +99,7 @@ fn unsaved(running: &Running<'_>) -> Option<u64> {
     if running.has_idle_gpus {
         return Some(0);
     }
-    let cost = running.cost?;
-    Some(if cost.keeps_work { 0 } else { running.age.0 })
+    running.cost.map(|_| running.unsaved.0)
 }
 
 pub(super) fn is_protected(running: &Running<'_>) -> bool {

@@ -80,7 +80,7 @@ impl Framework {
     pub(super) fn submit(&mut self, spec: JobSpec, job: &Job) {
         let group = Some(job.request.group.clone()).filter(|it| !it.is_empty());
         let id = self.queue.submit(spec, group.as_slice(), self.now());
-        self.recorder.add(id, job.element.map_or(1, |it| it.count));
+        self.recorder.add(id, job);
         self.last_progress = self.elapsed();
     }
 
@@ -237,12 +237,13 @@ impl Framework {
             .into_iter()
             .zip(slots)
             .map(|(launch, offer)| AcceptLaunch {
+                spec: resumed(&spec, self.recorder.saved(&launch.run)),
                 run: launch.base.run,
                 claim: ClaimId::new(id).ok(),
                 agent: offer.bundle.and_then(|_| offer.agent_id.parse().ok()),
                 // The master picks them from the offer.
                 resources: Resources::default(),
-                spec: Arc::clone(&spec),
+
                 environment: launch.base.environment,
                 labels: launch.base.labels,
                 replaces: launch.base.replaces,
@@ -278,6 +279,16 @@ impl Framework {
         self.last_progress = self.elapsed();
         self.recorder.close(id, end);
     }
+}
+
+/// The spec of an attempt that goes on from a checkpoint.
+fn resumed(spec: &Arc<ExtendedSpec>, saved: Span) -> Arc<ExtendedSpec> {
+    let mut spec = Arc::clone(spec);
+    if saved > Span::ZERO {
+        // A run time of zero would never end.
+        Arc::make_mut(&mut spec).fake.run = Span(spec.fake.run.0.saturating_sub(saved.0).max(1));
+    }
+    spec
 }
 
 #[cfg(test)]

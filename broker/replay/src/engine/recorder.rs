@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use mete_model::{Code, RunId, Span, Status, TaskPhase};
+use mete_model::details::Checkpoint;
+use mete_model::{Code, PreemptionCost, RunId, Span, Status, TaskPhase};
 
 use crate::schedule::{Attempt, End, History};
 use crate::session::Session;
+use crate::trace::Job;
 
 #[derive(Default)]
 pub(super) struct Recorder {
@@ -25,6 +27,7 @@ struct Entry {
     live_tasks: usize,
     /// Why the first task of its last attempt ended.
     reason: Option<Code>,
+    checkpoint: Option<Checkpoint>,
 }
 
 impl Recorder {
@@ -33,8 +36,10 @@ impl Recorder {
     }
 
     /// Adds a job with the id that the queue gave it, or the code of its refusal.
-    pub(super) fn add(&mut self, id: Result<String, Code>, elements: u32) {
+    pub(super) fn add(&mut self, id: Result<String, Code>, job: &Job) {
+        let elements = job.element.map_or(1, |it| it.count);
         let entry = Entry {
+            checkpoint: job.checkpoint,
             end: id.as_ref().err().map(|code| End::Refused(*code)),
             ..Entry::default()
         };
@@ -71,6 +76,7 @@ impl Recorder {
                 started: now,
                 ended: now,
                 preempted_by: None,
+                lost: Span::ZERO,
                 held: session.held(runs),
             });
         }
@@ -94,6 +100,19 @@ impl Recorder {
         } else if is_element {
             entry.end = Some(End::Stopped(status.reason.unwrap_or(Code::Unknown)));
         }
+        if attempt.preempted_by.is_some() {
+            let cost = PreemptionCost::default().checkpoint(entry.checkpoint);
+            attempt.lost = cost.unsaved(Span(at.0 - attempt.started.0), status.at);
+        }
+    }
+
+    /// The run time that the earlier attempts of a run have saved.
+    pub(super) fn saved(&self, run: &RunId) -> Span {
+        let attempts = self
+            .index(run)
+            .into_iter()
+            .flat_map(|(index, _)| &self.entries[index].attempts);
+        Span(attempts.map(|it| it.kept().0).sum())
     }
 
     /// Ends a job. If it was stopped, its tasks' reason replaces the one in `end`.

@@ -90,6 +90,7 @@ fn record(row: &Row<'_>, roles: &mut Roles) -> Result<Record, String> {
         priority: row.optional("priority")?.unwrap_or(0),
         one_rack: cell(row, "one_rack", switch)?.unwrap_or(false),
         no_requeue: cell(row, "no_requeue", switch)?.unwrap_or(false),
+        checkpoint: None,
         element,
         request,
     }))

@@ -150,6 +150,8 @@ fn record(spec: &JobSpec, parts: &[&JobAllocation], eligible: u64, roles: &mut R
         priority: spec.priority,
         one_rack: false,
         no_requeue: spec.ends.as_ref().is_some_and(|it| it.no_requeue),
+
+        checkpoint: mete_jobs::checkpoint::of(spec),
         element: None,
         request,
         recorded_wait: Some(Span(start - eligible)),

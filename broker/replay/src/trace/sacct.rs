@@ -231,6 +231,7 @@ fn record(row: &Row<'_>, order: Order, roles: &mut Roles) -> Result<Record, Stri
         priority: 0,
         one_rack: false,
         no_requeue: false,
+        checkpoint: None,
         element: None,
         request,
         recorded_wait: Some(Span(start.0 - eligible.0)),

@@ -100,6 +100,7 @@ fn record(line: &str, gpu: Option<ClassPath>, roles: &mut Roles) -> Result<Recor
         priority: 0,
         one_rack: false,
         no_requeue: false,
+        checkpoint: None,
         element: None,
         request,
     }))

@@ -98,6 +98,27 @@ fn lost_attempts_count_as_delay() {
 }
 
 #[test]
+fn checkpoints_keep_work() {
+    // The guest is preempted after 90 minutes, and waits for the owner's hour.
+    let figures = |checkpoints: &str| {
+        let mut trace = trace("submit,runtime,role,gpus\n0,4h,guest,8\n80m,1h,owner,8");
+        trace.assume(&checkpoints.parse().expect("a share"));
+        let schedule = engine::replay(&trace.jobs, &cluster(&[NODE, OWNER].concat()), Pace::Skip);
+        let report = ReplayView::new("jobs", &trace, &schedule.expect("a schedule"));
+        let minutes = |ms: u64| (ms + 30_000) / 60_000;
+        let delay = report.roles[0].delay.mean_ms.map(minutes);
+        (
+            report.total.lost_hours["gpu"].round(),
+            delay,
+            minutes(report.duration_ms),
+        )
+    };
+    assert_eq!(figures("0%@1h"), (12.0, Some(150), 390));
+    assert_eq!(figures("1h"), (4.0, Some(90), 330));
+    assert_eq!(figures("notice"), (0.0, Some(60), 300));
+}
+
+#[test]
 fn preempted_owned_jobs_are_counted() {
     let trace = trace("submit,runtime,role,gpus\n0,3h,guest,4\n1,3h,guest,4\n1h,1h,owner,8");
     let schedule = engine::replay(&trace.jobs, &cluster(&[NODE, OWNER].concat()), Pace::Skip);

@@ -57,11 +57,11 @@ pub(super) fn obstacle(
         let age = now.since(run.started.unwrap_or(run.launched));
         if cost.protected && state.protect_for().is_none_or(|max| age < max) {
             protected = true;
-        } else if cost.keeps_work {
+        } else if cost.keeps_work || cost.checkpoint_interval.is_some() {
             return None;
         } else {
             costly = true;
-            has_younger |= age < now.since(record.submitted);
+            has_younger |= cost.unsaved(age, now) < now.since(record.submitted);
         }
     }
     // Credit grows by the role's shortfall, and the victims' cost by at least this claim's size.

@@ -215,6 +215,7 @@ impl<'a> Input<'a> {
             mark: self.preemption.marks.of(run.framework, &run.id),
             group: named.or(gang.map(|it| Group::Gang(it, run.terms.min))),
             age,
+            unsaved: cost.map_or(age, |it| it.unsaved(age, self.now)),
             sequence: run.grant.0,
             cost,
             ends: own_end(run),

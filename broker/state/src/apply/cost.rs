@@ -16,7 +16,15 @@ use crate::state::{Preview, State};
 pub(crate) struct SetCost<'a> {
     framework: FrameworkId,
     runs: &'a [RunId],
-    cost: Option<&'a PreemptionCost>,
+    cost: Option<PreemptionCost>,
+}
+
+/// The part of a cost that all masters can read.
+pub(super) fn readable(state: &State, mut cost: PreemptionCost) -> PreemptionCost {
+    if state.level() < crate::CHECKPOINT_LEVEL {
+        (cost.checkpoint_interval, cost.saved_at) = (None, None);
+    }
+    cost
 }
 
 pub(crate) fn set<'a>(
@@ -32,7 +40,7 @@ pub(crate) fn set<'a>(
     Ok(SetCost {
         framework,
         runs,
-        cost,
+        cost: cost.map(|it| readable(state, it.clone())),
     })
 }
 
@@ -50,14 +58,14 @@ impl Plan for SetCost<'_> {
             let Some(run) = runs.and_then(|runs| runs.get_mut(id)) else {
                 continue;
             };
-            if run.phase.is_terminal() || run.preemption_cost() == self.cost {
+            if run.phase.is_terminal() || run.preemption_cost() == self.cost.as_ref() {
                 continue;
             }
             let run = Arc::make_mut(run);
             let address = Arc::as_ptr(&run.spec).addr();
             let [_, new] = specs.entry(address).or_insert_with(|| {
                 let mut spec = ExtendedSpec::clone(&run.spec);
-                spec.details.preemption_cost = self.cost.cloned();
+                spec.details.preemption_cost.clone_from(&self.cost);
                 [Arc::clone(&run.spec), state.specs.share(&Arc::new(spec))]
             });
             run.spec = Arc::clone(new);

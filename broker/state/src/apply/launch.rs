@@ -657,6 +657,12 @@ impl State {
         if self.level() < crate::SHARING_LEVEL && run.preemption_cost().is_some() {
             Arc::make_mut(&mut run.spec).details.preemption_cost = None;
         }
+        if self.level() < crate::CHECKPOINT_LEVEL
+            && let Some(cost) = run.preemption_cost().cloned()
+        {
+            Arc::make_mut(&mut run.spec).details.preemption_cost =
+                Some(super::cost::readable(self, cost));
+        }
         if self.level() < crate::GPU_LEVEL && run.spec.details.node_group.is_some() {
             Arc::make_mut(&mut run.spec).details.node_group = None;
         }

@@ -12,7 +12,11 @@ use crate::support::{
 };
 
 fn cost(priority: Option<i32>) -> Option<PreemptionCost> {
-    priority.map(|it| PreemptionCost::default().priority(it))
+    priority.map(|it| {
+        PreemptionCost::default()
+            .priority(it)
+            .saved_at(Some(mete_model::Timestamp(7)))
+    })
 }
 
 fn launched(level: u32, priority: Option<i32>) -> Cluster {
@@ -87,4 +91,24 @@ fn dropped_below_their_level() {
     assert_eq!(stated.state.digest(), plain.state.digest());
     let refused = stated.step(set("a#1", Some(2))).expect_err("too early");
     assert_eq!(refused.code, Code::Unsupported);
+}
+
+#[test]
+fn saves_need_their_level() {
+    for (level, is_kept) in [
+        (mete_state::CHECKPOINT_LEVEL - 1, false),
+        (mete_state::CHECKPOINT_LEVEL, true),
+    ] {
+        let mut cluster = launched(level, Some(1));
+        cluster.step(set("a#1", Some(2))).expect("an update");
+        cluster.restore();
+        let costs = cluster
+            .state
+            .all_runs()
+            .filter_map(|it| it.preemption_cost());
+        assert_eq!(
+            Vec::from_iter(costs.map(|it| it.saved_at.is_some())),
+            [is_kept; 2]
+        );
+    }
 }

@@ -89,6 +89,10 @@ pub(crate) struct Job {
     pub holds: Holds,
     /// The running attempts that are or were suspended.
     pub suspensions: Vec<wire::Suspension>,
+    /// These three are as in [`wire::JobRecord`].
+    pub saved_at_ms: std::collections::BTreeMap<u32, u64>,
+    pub losses: u32,
+    pub lost_ms: u64,
     /// The mail events that have been sent, of those that the job gets only once.
     pub mailed: Vec<i32>,
     /// Set in the result of [`Job::components`].
@@ -273,6 +277,9 @@ impl Job {
             requeued: BTreeSet::new(),
             holds: Holds::default(),
             suspensions: Vec::new(),
+            saved_at_ms: std::collections::BTreeMap::new(),
+            losses: 0,
+            lost_ms: 0,
             mailed: Vec::new(),
             component: None,
             avoided: BTreeSet::new(),
@@ -386,7 +393,8 @@ impl Job {
         let is_final = self.spec.ends.as_ref().is_some_and(|it| it.no_requeue);
         let mut cost = PreemptionCost::default()
             .protected(is_final)
-            .priority(self.spec.priority);
+            .priority(self.spec.priority)
+            .checkpoint(mete_jobs::checkpoint::of(&self.spec));
         // A member's final end cancels its gang, even above the minimum that the masters know.
         cost.group = (is_final && self.is_elastic()).then(|| self.name.clone());
         cost
@@ -629,6 +637,8 @@ impl Job {
             held_by_operator: self.spec.decisions.is_some_and(|it| it.held),
             suspended: self.suspended_count(),
             held_elements: self.holds.to_string(),
+            losses: self.losses,
+            lost_ms: self.lost_ms,
             redacted: false,
             time_limit_ms: self.spec.time_limit_ms,
             full_name: self.spec.full_name.clone(),

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use mete_jobs::checkpoint::{ADVICE, describe_losses};
 use mete_jobs::pattern::Names;
 use mete_proto::batch::v1::{AllocatedNode, Element, OutputFiles, SlurmRequest};
 use mete_proto::exec::{ERROR, OUTPUT};
@@ -50,6 +51,8 @@ pub(crate) struct Start {
     pub rank: usize,
     /// As in [`Attempt`](crate::job::element::Attempt).
     pub partition: String,
+    /// What a restarted element, or the first rank of a gang, is told of the work that its job has lost.
+    pub losses: Option<String>,
 }
 
 impl Start {
@@ -64,6 +67,8 @@ impl Start {
             array: job.is_array(),
             is_gang: job.spec.gang,
             rank: at,
+            losses: describe_losses(job.losses, Span(job.lost_ms))
+                .filter(|_| attempt > 1 && (at == 0 || !job.spec.gang)),
         })
     }
 }
@@ -215,6 +220,12 @@ impl LaunchTemplate {
         let mut set = |name: &str, value: String| {
             launch.environment.insert(name.to_owned(), value);
         };
+        if let Some(losses) = &start.losses {
+            set(
+                mete_proto::exec::START_NOTICE,
+                format!("mete: {losses}; {ADVICE}"),
+            );
+        }
         if start.array {
             set("METE_INDEX", start.index.to_string());
         }
@@ -340,6 +351,7 @@ impl LaunchTemplate {
                 launch.run = allocation::run_at(&start.run, rank)?;
                 (launch.base.spec, launch.details) = companion.clone();
                 launch.environment.remove(STOP_NOTICE);
+                launch.environment.remove(mete_proto::exec::START_NOTICE);
             }
             let names = Names {
                 node_id: rank,

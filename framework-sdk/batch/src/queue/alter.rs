@@ -35,6 +35,8 @@ pub(crate) enum Alteration {
     RequeueHeld,
     /// Suspend it, or else resume it.
     Suspend(bool),
+    /// Record that it has saved its state.
+    Saved,
     Change(wire::Changes),
 }
 
@@ -184,6 +186,10 @@ impl Queue {
                     self.outbox.kill(kills);
                     self.alter_as(requester, selector, &hold, false, now)?;
                 }
+                Ok(Vec::new())
+            }
+            Alteration::Saved => {
+                self.record_checkpoint(selector, dry_run, now)?;
                 Ok(Vec::new())
             }
             Alteration::Suspend(suspends) => {

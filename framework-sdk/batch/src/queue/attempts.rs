@@ -204,12 +204,19 @@ impl Queue {
             .then(|| self.note_failure((number, at), update, next, now))
             .flatten();
         let next = requeue.unwrap_or(next);
+        if end.reason == Some(Code::Evicted)
+            && let Some(job) = self.jobs.get_mut(&number)
+        {
+            job.note_loss(at);
+            self.dirty.mark_job(number);
+        }
         match next {
             Next::Final(state) => self.end(number, at, state, now),
             Next::Again { free } => self.requeue((number, at), end, free, now),
         }
         if let Some(job) = self.jobs.get_mut(&number) {
             job.forget_suspension(at);
+            job.forget_save(at);
         }
         self.follow_gang(number, next, now);
         if let Some(task) =

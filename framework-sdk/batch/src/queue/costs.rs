@@ -34,7 +34,10 @@ impl Queue {
             .filter(|job| job.counts().running > 0 && !job.is_in_session())
         {
             let cost = job.preemption_cost();
-            if job.spec.session.is_some() || before.get(&job.number) != Some(&cost) {
+            if job.spec.session.is_some()
+                || !job.saved_at_ms.is_empty()
+                || before.get(&job.number) != Some(&cost)
+            {
                 let elements = job.elements.touched().iter().enumerate();
                 let running = elements.filter(|(_, it)| it.state == State::Running);
                 costs.extend(
@@ -57,7 +60,7 @@ fn element_costs(
     let Some(first) = job.run(at) else {
         return Vec::new();
     };
-    let mut cost = job.preemption_cost();
+    let mut cost = job.cost_at(at);
     if let Some(work) = sessions.current_work(job, at) {
         let owner = work.and_then(|run| jobs.get(&jobs.locate(run)?.0));
         cost.protected |= owner.is_some_and(|it| it.preemption_cost().protected);

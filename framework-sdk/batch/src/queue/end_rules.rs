@@ -115,6 +115,10 @@ pub(super) fn check(job: &Job) -> Result<(), Refused> {
             return bad("spec.ends.success_codes", detail);
         }
     }
+    if mete_jobs::checkpoint::of(spec).is_some() && (spec.reuse > 0 || job.is_in_session()) {
+        let detail = "--checkpoint has no effect in executors, which are preempted as a whole";
+        return bad("spec.ends", detail.to_owned());
+    }
     if spec.share_node && (!spec.gang || spec.launcher || job.min_size() < job.elements.len()) {
         return bad(
             "spec.share_node",

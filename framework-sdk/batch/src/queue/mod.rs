@@ -16,6 +16,7 @@ mod blocking;
 mod bulk;
 mod capacity;
 mod check;
+mod checkpoints;
 mod clock;
 mod companions;
 mod conditions;

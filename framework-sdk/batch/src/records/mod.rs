@@ -232,6 +232,9 @@ fn record_without_spec(job: &Job) -> wire::JobRecord {
         resources: None,
         held_elements: job.holds.to_string(),
         suspensions: job.suspensions.clone(),
+        saved_at_ms: job.saved_at_ms.clone(),
+        losses: job.losses,
+        lost_ms: job.lost_ms,
         mailed: job.mailed.clone(),
         rest: ended_rest(job),
     }
@@ -381,6 +384,8 @@ pub(crate) fn read_job(record: wire::JobRecord) -> Result<Box<Job>, String> {
     (job.holds, job.suspensions, job.mailed) = (holds, record.suspensions, record.mailed);
     job.is_recalled = record.recalled;
     job.past = record.past;
+    (job.saved_at_ms, job.losses, job.lost_ms) =
+        (record.saved_at_ms, record.losses, record.lost_ms);
     job.warned = record.warned;
     let requeued = record.requeued.into_iter();
     job.requeued = requeued.filter_map(|at| at.try_into().ok()).collect();

@@ -140,7 +140,10 @@ impl Api {
             caller: caller.clone(),
             ..Requester::default()
         };
-        if matches!(what, Alteration::Cancel | Alteration::Suspend(_)) {
+        if matches!(
+            what,
+            Alteration::Cancel | Alteration::Suspend(_) | Alteration::Saved
+        ) {
             return Ok(requester);
         }
         let site = self.shared.current_site().await;
@@ -148,7 +151,7 @@ impl Api {
             Alteration::Change(it) if is_move(it) => true,
             Alteration::Change(it) => it.held == Some(false) && !site.policy.is_empty(),
             Alteration::Requeue | Alteration::RequeueHeld => !site.policy.is_empty(),
-            Alteration::Cancel | Alteration::Suspend(_) => false,
+            Alteration::Cancel | Alteration::Suspend(_) | Alteration::Saved => false,
         };
         if !may_admit {
             return Ok(requester);

@@ -238,7 +238,10 @@ impl Api {
             }) => format!("held {held}: "),
             Alteration::RequeueHeld => "requeue held: ".to_owned(),
             Alteration::Suspend(suspends) => format!("suspended {suspends}: "),
-            Alteration::Change(_) | Alteration::Cancel | Alteration::Requeue => String::new(),
+            Alteration::Change(_)
+            | Alteration::Cancel
+            | Alteration::Requeue
+            | Alteration::Saved => String::new(),
         };
         describe(&caller, dry_run, || detail + &jobs.join(" "));
         let (mut reviews, mut reviewed) = (Vec::new(), Vec::new());
@@ -515,6 +518,16 @@ impl BatchService for Api {
             .alter(caller, jobs, Alteration::Requeue, dry_run)
             .await?;
         Ok(Response::new(wire::RequeueResponse { jobs }))
+    }
+
+    async fn record_checkpoint(
+        &self,
+        request: Request<wire::RecordCheckpointRequest>,
+    ) -> Result<Response<wire::RecordCheckpointResponse>, Status> {
+        let caller = Caller::of(&request);
+        let wire::RecordCheckpointRequest { jobs, dry_run } = request.into_inner();
+        let jobs = self.alter(caller, jobs, Alteration::Saved, dry_run).await?;
+        Ok(Response::new(wire::RecordCheckpointResponse { jobs }))
     }
 
     async fn change(

@@ -68,6 +68,7 @@ impl Access<'_> {
         let job = jobs.named(name)?;
         let checked = match alteration {
             Alteration::Cancel => self.manage(job, "cancel"),
+            Alteration::Saved => self.manage(job, "record a checkpoint of"),
             Alteration::Suspend(_) => self.manage(job, "suspend or resume"),
             Alteration::Requeue | Alteration::RequeueHeld => {
                 self.manage(job, "requeue").and_then(|()| {

@@ -278,10 +278,10 @@ fn end_rules_classify_exit_codes() {
     for (code, expected) in [(0, Completed), (3, Completed), (75, Pending), (1, Failed)] {
         let mut queue = Queue::new();
         let ends = wire::Ends {
-            end_with_device: false,
             success_codes: vec![3],
             retry_on: vec!["75".to_owned(), "SIGKILL".to_owned()],
             no_requeue: true,
+            ..wire::Ends::default()
         };
         let spec = wire::JobSpec {
             ends: Some(ends),

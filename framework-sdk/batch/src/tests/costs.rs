@@ -88,3 +88,40 @@ fn no_reclaim_reaches_the_claim() {
     let claim = crate::launch::demand::wire_claim(queue.find(&name).expect("the job"), 1);
     assert!(claim.terms.is_some_and(|terms| terms.no_reclaim));
 }
+
+#[test]
+fn saves_and_losses_are_stored() {
+    let ((mut queue, name), mut stored) = (queue_with("0-1", 0), BTreeMap::new());
+    let saved = |queue: &mut Queue, at| {
+        let what = crate::queue::Alteration::Saved;
+        queue
+            .alter(&format!("{name}/0"), &what, false, Timestamp(at))
+            .map_err(|it| it.code)
+    };
+    assert_eq!(saved(&mut queue, 1), Err(Code::NotReady));
+    let runs = [(); 2].map(|()| start(&mut queue, &name).expect("a run"));
+    saved(&mut queue, 9_000).expect("it runs");
+    let costs = queue.changed_costs(&mut BTreeMap::new());
+    assert_eq!(
+        Vec::from_iter(costs.iter().map(|it| it.1.saved_at)),
+        [Some(Timestamp(9_000)), None]
+    );
+    let job = |queue: &Queue| {
+        let job = queue.find(&name).expect("the job");
+        (job.saved_at_ms.len(), job.losses, job.lost_ms)
+    };
+    assert_eq!(job(&reloaded(&mut stored, &mut queue)), (1, 0, 0));
+
+    for run in &runs {
+        let mut update = ended(run, TaskPhase::Running, None, None);
+        update.at = Timestamp(2_000);
+        queue.update(&update, update.at);
+        let mut update = ended(run, TaskPhase::Killed, Some(Code::Evicted), None);
+        update.at = Timestamp(10_000);
+        queue.update(&update, update.at);
+    }
+    assert_eq!(
+        job(&reloaded(&mut stored, &mut queue)),
+        (0, 2, 1_000 + 8_000)
+    );
+}

@@ -5,6 +5,7 @@ use clap::Args;
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::{Conditions, JobSpec, OutputFiles, Warning};
 use mete_proto::types::v1::Constraints;
+use mete_sdk::model::details::Checkpoint;
 use mete_sdk::model::{Span, signal};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -50,6 +51,12 @@ pub struct Ends {
     #[arg(long, value_name = "SIGNAL@SPAN")]
     #[schemars(with = "String")]
     pub signal: Option<SignalAhead>,
+    /// How often the command saves its state, such as 30m, or notice if it does so on --signal or
+    /// SIGTERM. Preemption prefers the jobs that lose least
+    #[arg(long, value_name = "WHEN")]
+    #[serde(deserialize_with = "checkpoint")]
+    #[schemars(with = "String")]
+    pub checkpoint: Option<Checkpoint>,
     /// Retry only these failures: exit codes, signals such as SIGKILL, or reasons such as
     /// OUT_OF_MEMORY and TIME_LIMIT
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = values::some_text)]
@@ -63,6 +70,11 @@ pub struct Ends {
     /// Treat the failure of one of its devices as a node failure; by default the job continues
     #[arg(long)]
     pub end_with_device: bool,
+}
+
+fn checkpoint<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Checkpoint>, D::Error> {
+    let parsed = String::deserialize(from)?.parse();
+    parsed.map(Some).map_err(serde::de::Error::custom)
 }
 
 /// Where output goes.
@@ -253,6 +265,9 @@ fn apply_ends(ends: &Ends, spec: &mut JobSpec) {
     if !ends.success_codes.is_empty() {
         let codes = ends.success_codes.iter();
         all.success_codes = codes.map(|code| u32::from(*code)).collect();
+    }
+    if let Some(checkpoint) = ends.checkpoint {
+        crate::checkpoint::set(&mut all, checkpoint);
     }
     all.no_requeue |= ends.no_requeue;
     all.end_with_device |= ends.end_with_device;

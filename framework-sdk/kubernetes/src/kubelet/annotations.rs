@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::error::Refusal;
 use crate::patch::patch_pod;
+use crate::pod::checkpoint;
 use crate::pod::fields::uid_of;
 use crate::shared::Shared;
 use crate::util::PREFIX;
@@ -25,6 +26,7 @@ const FOR_PLACEMENT: [&str; 6] = [
     "switches",
     "together",
 ];
+const FOR_PREEMPTION: [&str; 2] = ["checkpoint", "saved"];
 /// Those that the framework writes.
 const WRITTEN: [&str; 8] = [
     "attempt",
@@ -44,7 +46,13 @@ fn names(pod: &Pod) -> impl Iterator<Item = &str> {
 }
 
 pub(super) fn warn_of_unknown(shared: &Shared, pod: &Pod) {
-    let known = [&FOR_CORES[..], &FOR_PLACEMENT].concat();
+    let known = [&FOR_CORES[..], &FOR_PLACEMENT, &FOR_PREEMPTION].concat();
+    for text in [checkpoint::of(pod).err(), checkpoint::saved_at(pod).err()]
+        .iter()
+        .flatten()
+    {
+        shared.publish_event(pod, ("InvalidAnnotation", text), true);
+    }
     for name in names(pod).filter(|it| !known.contains(it) && !WRITTEN.contains(it)) {
         let text = format!(
             "the annotation {PREFIX}{name} has no effect; mete reads {}",

@@ -11,6 +11,7 @@
 //! Everything except [`Gatherer`] is a pure function.
 
 mod accounted;
+pub(crate) mod checkpoint;
 mod credential;
 mod device;
 mod environment;

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from datetime import datetime
 
 from mete._errors import invalid
-from mete._units import whole
+from mete._units import Duration, optional_ms, whole
 from mete.types.v1 import types_pb2
 
 MAX_GROUP_BYTES = 256
@@ -21,15 +22,22 @@ class PreemptionCost:
         priority: Lower goes first. Priorities compare only within a role.
         group: The live tasks of one framework and role that name the same group end together.
         keeps_work: Ending the task loses none of the work that it has done.
+        checkpoint_interval: The task saves its state this often, counted from its start or from `saved_at`.
+        saved_at: When it last saved its state.
     """
 
     protected: bool = False
     priority: int = 0
     group: str | None = None
     keeps_work: bool = False
+    checkpoint_interval: Duration | None = None
+    saved_at: datetime | None = None
 
     def __post_init__(self) -> None:
         whole(self.priority, "priority", -(2**31), 2**31 - 1)
+        optional_ms(self.checkpoint_interval, "checkpoint_interval")
+        if not isinstance(self.saved_at, datetime | None):
+            raise invalid("saved_at", f"expected a datetime, not {self.saved_at!r}")
         if self.group is not None and not _is_group(self.group):
             raise invalid("group", f"expected text of 1 to {MAX_GROUP_BYTES} bytes without control characters")
 
@@ -46,5 +54,10 @@ def write_cost(cost: PreemptionCost) -> types_pb2.PreemptionCost:
     if not isinstance(cost, PreemptionCost):
         raise invalid("preemption_cost", f"expected a mete.PreemptionCost, not {cost!r}")
     return types_pb2.PreemptionCost(
-        protected=cost.protected, priority=cost.priority, group=cost.group, keeps_work=cost.keeps_work
+        protected=cost.protected,
+        priority=cost.priority,
+        group=cost.group,
+        keeps_work=cost.keeps_work,
+        checkpoint_interval_ms=optional_ms(cost.checkpoint_interval, "checkpoint_interval"),
+        saved_at_ms=max(round(cost.saved_at.timestamp() * 1000), 0) if cost.saved_at else 0,
     )

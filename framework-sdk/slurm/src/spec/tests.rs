@@ -117,3 +117,18 @@ fn gpus_per_socket_and_task() {
     let tasks = request("--tres-per-task=cpu=3,gres/gpu:t4=1").expect("a job");
     assert_eq!((tasks.cpus_per_task, tasks.gpus_per_task), (3, 1));
 }
+
+#[test]
+fn checkpoint_leaves_prefixes_of_chdir_alone() {
+    let interval = |line: &str| {
+        sbatch("", "", line).map(|it| it.ends.unwrap_or_default().checkpoint_interval_ms)
+    };
+    for line in [
+        "--checkpoint=90",
+        "--checkpoint 1:30:00",
+        "--che 1h30m --ch /tmp",
+    ] {
+        assert_eq!(interval(line).ok(), Some(5_400_000), "{line}");
+    }
+    assert!(interval("--checkpoint=often").is_err());
+}

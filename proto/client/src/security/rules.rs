@@ -97,7 +97,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         ) => (Person(Viewer), Refusals),
 
         (BATCH, "Answers") => (Person(User), Refusals),
-        (BATCH, "Submit" | "Cancel" | "Requeue" | "Change" | "Signal")
+        (BATCH, "Submit" | "Cancel" | "Requeue" | "Change" | "Signal" | "RecordCheckpoint")
         | (ADMIN, "KillTasks" | "RemoveFramework") => (Person(User), All),
         (FRAMEWORK, "Subscribe" | "Teardown")
         | (NODE, "Exec" | "Attach" | "Forward" | "SetTimeLimit")

@@ -9,7 +9,7 @@ mod status;
 mod steps;
 mod task;
 
-pub use self::cost::PreemptionCost;
+pub use self::cost::{Checkpoint, PreemptionCost};
 pub use self::status::{ExecFailure, GpuUsage, StatusDetails};
 pub use self::steps::{StepRecord, StepState, Steps};
 pub use self::task::{

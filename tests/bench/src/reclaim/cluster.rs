@@ -206,6 +206,7 @@ impl Source for Input<'_> {
                 age: task.age,
                 mark: None,
                 group: None,
+                unsaved: mete_model::Span::ZERO,
                 sequence: 0,
                 cost: None,
                 ends: None,

@@ -78,6 +78,7 @@ impl Trace {
             priority: job.priority,
             one_rack: false,
             no_requeue: false,
+            checkpoint: None,
             element: None,
             request: trace::Request::default(),
         });

@@ -160,7 +160,7 @@ fn cost(reader: &mut Reader<'_>, value: &Value<'_>) -> Result<PreemptionCost, St
     let table = value.get_ref().as_table();
     let table = table.ok_or("expected a table, such as { protected = true }")?;
     let mut cost = PreemptionCost::default();
-    let keys = ["protected", "priority", "group", "keeps_work"];
+    let keys = ["protected", "priority", "group", "keeps_work", "checkpoint"];
     reader.keys(table, &keys, |_, key, value| {
         match key {
             "protected" => cost.protected = boolean(value)?,
@@ -171,6 +171,11 @@ fn cost(reader: &mut Reader<'_>, value: &Value<'_>) -> Result<PreemptionCost, St
                 cost.group = Some(name.map_err(|faults| faults.to_string())?);
             }
             "keeps_work" => cost.keeps_work = boolean(value)?,
+            "checkpoint" => {
+                cost = cost
+                    .clone()
+                    .checkpoint(Some(plain(value.get_ref())?.parse()?))
+            }
             _ => return Ok(false),
         }
         Ok(true)

@@ -256,5 +256,10 @@ class Job:
         """Runs the job or one element again."""
         check(self._service.call(pb.RequeueRequest(jobs=[self._name(index)]), pb.RequeueResponse).jobs)
 
+    def saved(self, index: int | None = None) -> None:
+        """Records that the job or one element has just saved its state."""
+        request = pb.RecordCheckpointRequest(jobs=[self._name(index)])
+        check(self._service.call(request, pb.RecordCheckpointResponse).jobs)
+
     def signal(self, signal: int, index: int | None = None) -> None:
         check(self._service.call(pb.SignalRequest(jobs=[self._name(index)], signal=signal), pb.SignalResponse).jobs)

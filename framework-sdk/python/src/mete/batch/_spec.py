@@ -88,6 +88,7 @@ class JobOptions(WorkerOptions, ContainerOptions, total=False):
     tty: bool
     time_min: Duration
     signal: int | str
+    checkpoint: Duration
     end_with_device: bool
     array: int | str | Iterable[int]
     throttle: int
@@ -317,6 +318,10 @@ def add_mail(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
         spec.mail.per_element = "array-tasks" in names
 
 
+def checkpoint_ms(interval: Duration) -> int:
+    return whole(milliseconds(interval, "checkpoint"), "checkpoint, in milliseconds", 1000, 365 * 86_400_000)
+
+
 def warning_signal(value: int | str) -> dict[str, int]:
     text = value if isinstance(value, str) else str(whole(value, "signal"))
     name, has_time, before = text.partition("@")
@@ -333,6 +338,7 @@ def add_rules(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
         spec.time_min_ms = positive_ms(options["time_min"], "time_min")
     if "signal" in options:
         spec.MergeFrom(batch_pb2.JobSpec(warning=warning_signal(options["signal"])))
+    checkpoint = get("checkpoint")
     after = [f"afterok:{job}" for job in listed(get("after", ()))]
     parts = {
         "conditions": batch_pb2.Conditions(
@@ -347,6 +353,8 @@ def add_rules(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
             retry_on=listed(get("retry_on", ())),
             no_requeue=not get("requeue", True),
             end_with_device=get("end_with_device", False),
+            checkpoint_interval_ms=0 if checkpoint in (None, "notice") else checkpoint_ms(checkpoint),
+            checkpoints_on_notice=checkpoint == "notice",
         ),
         "files": batch_pb2.OutputFiles(
             output=os.fspath(get("out", "")), error=os.fspath(get("err", "")), append=get("append", False)
