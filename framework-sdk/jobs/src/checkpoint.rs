@@ -1,4 +1,4 @@
-//! What a job says of its checkpoints, and what it is told when it keeps losing work.
+//! A job's checkpoint setting, and the notice for a job that keeps losing work.
 
 use mete_proto::batch::v1::{Ends, JobSpec};
 use mete_sdk::model::Span;
@@ -17,7 +17,7 @@ pub fn of(spec: &JobSpec) -> Option<Checkpoint> {
         .or(interval.map(|it| Checkpoint::Every(Span(it))))
 }
 
-/// Replaces what a job says of its checkpoints.
+/// Replaces a job's checkpoint setting.
 pub fn set(ends: &mut Ends, checkpoint: Checkpoint) {
     ends.checkpoints_on_notice = checkpoint == Checkpoint::OnNotice;
     ends.checkpoint_interval_ms = if let Checkpoint::Every(it) = checkpoint {

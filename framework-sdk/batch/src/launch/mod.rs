@@ -51,7 +51,7 @@ pub(crate) struct Start {
     pub rank: usize,
     /// As in [`Attempt`](crate::job::element::Attempt).
     pub partition: String,
-    /// What a restarted element, or the first rank of a gang, is told of the work that its job has lost.
+    /// The notice of its job's lost work, for a restarted element or the first rank of a restarted gang.
     pub losses: Option<String>,
 }
 

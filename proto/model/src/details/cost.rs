@@ -10,7 +10,7 @@ use crate::{Span, Timestamp};
 pub enum Checkpoint {
     /// At this interval, counted from its start.
     Every(Span),
-    /// When it is told that it will be preempted.
+    /// On the notice of its preemption.
     OnNotice,
 }
 
