@@ -66,6 +66,12 @@ pub struct Hooks {
     pub prolog: Option<PathBuf>,
     /// Runs after a task has ended.
     pub epilog: Option<PathBuf>,
+    /// Makes a task give up its GPUs before it is suspended.
+    pub release_gpus: Option<PathBuf>,
+    /// Gives a resumed task its GPUs back.
+    pub restore_gpus: Option<PathBuf>,
+    /// The timeout of `release_gpus`, for which a claimant waits.
+    pub release_timeout: Span,
     /// A hook that takes longer is killed and counts as failed.
     pub timeout: Span,
 }
@@ -204,6 +210,9 @@ impl Config {
             hooks: Hooks {
                 prolog: None,
                 epilog: None,
+                release_gpus: None,
+                restore_gpus: None,
+                release_timeout: Span::seconds(10),
                 timeout: Span::minutes(5),
             },
             reserved_cpus: None,

@@ -15,7 +15,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::contact::{BootTime, LeaderContact};
-use crate::core::{Action, AgentCore, Event, ReclaimNotice, Record, ResizeTask, RunKey, StartTask};
+use crate::core::{
+    Action, AgentCore, Event, PauseStep, ReclaimNotice, Record, ResizeTask, RunKey, StartTask,
+};
 use crate::link::{FromLink, Hello, ToLink};
 
 /// The maximum events per iteration from each of link and host. A link message is never split.
@@ -42,6 +44,9 @@ pub trait Host: Send {
 
     /// Resizes the run to match `start`; [`Event::Resized`] follows.
     fn resize(&mut self, resize: ResizeTask, start: &StartTask);
+
+    /// Carries out a step of a suspension.
+    fn pause(&mut self, start: StartTask, step: PauseStep);
 
     /// Tells these runs of their eviction, and withdraws all other notices.
     fn set_reclaims(&mut self, _notices: Vec<ReclaimNotice>) {}
@@ -303,6 +308,7 @@ async fn execute<H: Host>(
             Action::Prepare(_)
             | Action::Open(_)
             | Action::Resize { .. }
+            | Action::Pause(..)
             | Action::Reclaims(_)
             | Action::Stop { .. }
             | Action::Adopt(_)
@@ -321,6 +327,7 @@ async fn execute<H: Host>(
             Action::Open(key) => host.open(&key),
             Action::Stop { key, grace } => host.stop(&key, grace),
             Action::Resize { resize, start } => host.resize(*resize, &start),
+            Action::Pause(start, step) => host.pause(*start, step),
             Action::Reclaims(notices) => host.set_reclaims(notices),
             Action::Adopt(key) => host.adopt(&key),
             Action::Release(key) => host.release(&key),
@@ -381,6 +388,7 @@ mod tests {
         fn open(&mut self, _key: &RunKey) {}
 
         fn resize(&mut self, _resize: ResizeTask, _start: &StartTask) {}
+        fn pause(&mut self, _start: StartTask, _step: PauseStep) {}
 
         fn stop(&mut self, _key: &RunKey, _grace: Span) {}
 

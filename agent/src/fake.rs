@@ -22,7 +22,9 @@ use tonic::transport::Channel;
 
 pub use self::inventory::{node, simulated_node};
 use crate::contact::BootTime;
-use crate::core::{AgentCore, Ending, Event, Record, ResizeTask, RunEnd, RunKey, StartTask};
+use crate::core::{
+    AgentCore, Ending, Event, PauseStep, Record, ResizeTask, RunEnd, RunKey, StartTask,
+};
 use crate::driver::{AgentState, Channels, Host, drive};
 use crate::link::{GpuChannel, Identity, LinkSettings, link};
 
@@ -130,6 +132,7 @@ pub fn wall_clock() -> Timestamp {
 #[derive(Debug)]
 enum Step {
     Resized(RunKey, u64),
+    Paused(RunKey),
     /// A run is ready, and begins if it is not held.
     Ready(StartTask),
     Start(StartTask),
@@ -152,6 +155,8 @@ struct FakeHost {
     held: BTreeMap<RunKey, StartTask>,
     /// Runs that were stopped, whose scheduled exit is ignored.
     stopped: BTreeSet<RunKey>,
+    /// The exits of suspended runs, with the time that is left until them.
+    postponed: BTreeMap<RunKey, (Duration, Step)>,
     started_at: Instant,
     /// The last contact with a leader.
     contact: BootTime,
@@ -168,6 +173,7 @@ impl FakeHost {
             live: BTreeMap::new(),
             held: BTreeMap::new(),
             stopped: BTreeSet::new(),
+            postponed: BTreeMap::new(),
             started_at: Instant::now(),
             contact: BootTime(0),
         }
@@ -184,6 +190,10 @@ impl FakeHost {
     /// Simulates one step; `None` if it is obsolete.
     fn play(&mut self, step: Step) -> Option<Event> {
         match step {
+            Step::Paused(key) => Some(Event::Paused {
+                key,
+                result: Ok(()),
+            }),
             Step::Resized(key, number) => Some(Event::Resized { key, number }),
             Step::Ready(start) if start.held && self.live.contains_key(&start.key) => {
                 let key = start.key.clone();
@@ -302,9 +312,24 @@ impl Host for FakeHost {
         self.after(Duration::ZERO, Step::Resized(resize.key, resize.number));
     }
 
+    fn pause(&mut self, start: StartTask, step: PauseStep) {
+        let key = start.key;
+        if step == PauseStep::Suspend {
+            let ends = self
+                .steps
+                .extract_if(.., |_, it| matches!(it, Step::End(of, _) if *of == key));
+            let left = ends.map(|((at, _), end)| (key.clone(), (at - Instant::now(), end)));
+            self.postponed.extend(left);
+        } else if let Some((left, end)) = self.postponed.remove(&key) {
+            self.after(left, end);
+        }
+        self.after(Duration::ZERO, Step::Paused(key));
+    }
+
     fn adopt(&mut self, _key: &RunKey) {}
 
     fn release(&mut self, key: &RunKey) {
+        self.postponed.remove(key);
         self.live.remove(key);
         self.held.remove(key);
         self.stopped.remove(key);

@@ -31,6 +31,7 @@ mod start;
 mod state_dir;
 mod store;
 mod stuck;
+mod suspensions;
 mod sweep;
 mod telemetry;
 mod topology;
@@ -54,7 +55,8 @@ use crate::cgroup::Isolation;
 use crate::checkpoint::records::to_entry;
 use crate::contact::BootTime;
 use crate::core::{
-    Ending, Event, KillTask, ReclaimNotice, Record, ResizeTask, RunEnd, RunKey, StartTask,
+    Ending, Event, KillTask, PauseStep, ReclaimNotice, Record, ResizeTask, RunEnd, RunKey,
+    StartTask,
 };
 use crate::cpu_list::format_list;
 use crate::cri::RuntimeHealth;
@@ -81,6 +83,7 @@ use self::run_devices::{DeviceEvent, RunDevices};
 use self::runtimes::Runtimes;
 use self::store::{SharedStore, Store};
 use self::stuck::StuckRuns;
+use self::suspensions::Suspensions;
 
 const ISOLATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -95,6 +98,7 @@ struct NodeHost {
     /// Devices of runs.
     run_devices: RunDevices,
     hooks: RunHooks,
+    suspensions: Suspensions,
     runtime: Runtimes,
     /// The container runtime's name and version, once it has answered.
     answering: watch::Receiver<Option<RuntimeHealth>>,
@@ -150,6 +154,7 @@ impl NodeHost {
             own_events: VecDeque::new(),
             keys: BTreeMap::new(),
             early_resizes: BTreeMap::new(),
+            suspensions: Suspensions::default(),
             reclaims: ReclaimFiles::new(state_directory.clone()),
             state_directory,
             isolation_checks,
@@ -367,6 +372,23 @@ impl NodeHost {
         }
     }
 
+    /// Reports the result of a suspension, once the devices that it lends are cleaned up.
+    fn paused(&mut self, (key, step, result): (RunKey, PauseStep, Result<(), String>)) {
+        if let Err(failure) = &result {
+            telemetry::task_span(&key)
+                .in_scope(|| tracing::warn!(failure, ?step, "evicting the task"));
+        }
+        let has_lent = step == PauseStep::Suspend && result.is_ok();
+        let mut event = Some(Event::Paused {
+            key: key.clone(),
+            result,
+        });
+        if has_lent && let Some(hold) = self.run_devices.lend(&key) {
+            event = event.and_then(|it| self.run_devices.clean_up(hold, it));
+        }
+        self.own_events.extend(event);
+    }
+
     /// Labels the node once its container runtime is usable.
     fn label_containers(&mut self) {
         let Some(answering) = self.answering.borrow_and_update().clone() else {
@@ -499,6 +521,7 @@ impl Host for NodeHost {
         if self.collides(key) || self.hooks.stop(key) {
             return;
         }
+        self.suspensions.cancel(key);
         if self.run_devices.cancel(key) {
             let end = RunEnd::bare(Ending::NeverStarted);
             let key = key.clone();
@@ -533,6 +556,25 @@ impl Host for NodeHost {
         }
     }
 
+    fn pause(&mut self, start: StartTask, step: PauseStep) {
+        if step == PauseStep::Adopt {
+            self.runtime
+                .processes
+                .lend_cores(&run_name(&start.key), true);
+            self.run_devices.lend(&start.key);
+            return;
+        }
+        let program = self.hooks.gpu_program(
+            &start,
+            self.run_devices.devices(),
+            step == PauseStep::Suspend,
+        );
+        let acquired = self.run_devices.take_back(&start);
+        let devices = async move { acquired.await.and(program) };
+        self.suspensions
+            .begin(self.runtime.processes.clone(), (&start, step), devices);
+    }
+
     fn set_reclaims(&mut self, notices: Vec<ReclaimNotice>) {
         self.reclaims.replace(notices, &self.keys);
     }
@@ -551,6 +593,7 @@ impl Host for NodeHost {
         self.run_devices.forget(key);
         self.hardware.update_ports(|ports| ports.release(key));
         self.early_resizes.remove(key);
+        self.suspensions.cancel(key);
         self.reclaims.forget(key);
         let run = run_name(key);
         self.keys.remove(&run);
@@ -593,6 +636,7 @@ impl Host for NodeHost {
                 machine = self.hardware.changed() => self.hardware.update_machine(machine),
                 update = self.run_devices.next() => self.handle_device_event(update),
                 event = self.hooks.next() => self.handle_hook_event(event),
+                done = self.suspensions.next() => self.paused(done),
                 // Never completes without a container runtime.
                 Ok(()) = self.answering.changed() => self.label_containers(),
                 Ok(()) = self.kubelet.sharing.changed() => {

@@ -61,6 +61,9 @@ pub(crate) fn message<'a>(state: &State, run: &Run, status: &'a ExtendedStatus) 
         "" => format!("preempted by {ticket}"),
         reported => format!("preempted by {ticket}; {reported}"),
     };
+    if run.lent().is_some() {
+        text += "; it was suspended, and then evicted because its room was needed or it had waited too long";
+    }
     text.truncate(text.floor_char_boundary(STATUS_BYTES));
     Cow::Owned(text)
 }

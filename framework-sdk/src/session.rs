@@ -171,6 +171,13 @@ impl Session {
         self.core.view().started(run)
     }
 
+    /// Whether and for how long a run has been suspended; `None` if it never was. Only a run whose
+    /// [`PreemptionCost`](crate::PreemptionCost) is `suspendable` can be.
+    #[must_use]
+    pub fn suspension(&self, run: &RunId) -> Option<mete_model::details::Suspension> {
+        self.core.view().suspension(run)
+    }
+
     /// Whether a live run is owned or borrowed. It needs [`Session::open_with_waiting`], and is `None` for
     /// about a second after the launch, or while no role has a guarantee or nodes.
     #[must_use]

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
+use mete_model::details::Suspension;
 use mete_model::quota::Ownership;
 use mete_model::{
     ClaimId, Code, PreemptionCost, RunId, Shape, StatusDetails, StatusSource, TaskPhase, Timestamp,
@@ -35,6 +36,7 @@ pub(crate) enum Receipt {
 struct Run {
     info: RunInfo,
     started: Option<Timestamp>,
+    suspension: Option<Box<Suspension>>,
     /// The preemption cost that the masters are known to have.
     cost: Option<PreemptionCost>,
     ownership: Option<Ownership>,
@@ -251,6 +253,10 @@ impl View {
         self.runs.get(run)?.started
     }
 
+    pub(crate) fn suspension(&self, run: &RunId) -> Option<Suspension> {
+        self.runs.get(run)?.suspension.as_deref().copied()
+    }
+
     pub(crate) fn ownership(&self, run: &RunId) -> Option<&Ownership> {
         self.runs
             .get(run)
@@ -370,6 +376,7 @@ impl View {
         known.received = update.sequence;
         if update.phase == TaskPhase::Running {
             known.started.get_or_insert(update.at);
+            known.suspension.clone_from(&update.details.suspension);
         }
         if update.details != StatusDetails::default() {
             known
@@ -505,6 +512,7 @@ impl View {
             run
         });
         known.started = known.started.or(snapshot.started);
+        known.suspension = snapshot.suspension.map(Box::new);
         let phase = known.info.phase;
         known.info = RunInfo {
             phase,
@@ -549,6 +557,7 @@ impl Run {
         Self {
             info,
             started: None,
+            suspension: None,
             cost: None,
             ownership: None,
             received: 0,

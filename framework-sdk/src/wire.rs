@@ -126,6 +126,7 @@ pub(crate) fn condition_from(wire: i32) -> AgentCondition {
 pub(crate) struct SnapshotRun {
     pub info: RunInfo,
     pub started: Option<Timestamp>,
+    pub suspension: Option<mete_model::details::Suspension>,
     pub acknowledged: u64,
     pub unacknowledged: Vec<ExtendedUpdate>,
 }
@@ -162,6 +163,10 @@ pub(crate) fn run_status_from(wire: fw::RunStatus) -> Result<SnapshotRun> {
             replaces: wire.replaces.and_then(|old| run_from(Some(old)).ok()),
         },
         started: (wire.started_ms > 0).then_some(Timestamp(wire.started_ms)),
+        suspension: wire
+            .suspension
+            .as_ref()
+            .map(mete_proto::convert::read_suspension),
         acknowledged: wire.acknowledged_sequence,
         unacknowledged,
     })

@@ -57,6 +57,7 @@ pub mod node;
 pub mod offer;
 pub mod policy;
 pub mod quota;
+pub mod rebalance;
 #[cfg(feature = "full")]
 pub mod replay;
 #[cfg(test)]
@@ -228,6 +229,8 @@ pub enum Command {
     /// Manage the site policy: partitions, QOS, caps and fair share between users
     #[command(subcommand)]
     Policy(policy::Command),
+    /// Show or make the moves that free whole nodes or restore a service's spread
+    Rebalance(rebalance::Rebalance),
     /// Report CPU, memory and GPU hours by user and role
     #[command(subcommand)]
     Usage(accounting::Command),
@@ -453,6 +456,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Quota(command) => quota::run(&client()?, command).await.map(done),
         Command::Calendar(command) => Box::pin(calendar::run(&client()?, command)).await.map(done),
         Command::Policy(command) => Box::pin(policy::run(globals, command)).await.map(done),
+        Command::Rebalance(flags) => Box::pin(rebalance::run(&client()?, &flags)).await.map(done),
         Command::Usage(command) => Box::pin(accounting::run(&client()?, command))
             .await
             .map(done),

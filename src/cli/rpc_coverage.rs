@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 72] = [
+const REACHED: [(&str, &str); 73] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     ("AccountingService.ListGpus", "mete node gpus"),
     (
@@ -46,6 +46,7 @@ const REACHED: [(&str, &str); 72] = [
     ("AdminService.GetRoleHistory", "mete quota history ml"),
     ("AdminService.WatchRoles", "mete quota tree --watch"),
     ("AdminService.RemoveRole", "mete quota rm ml"),
+    ("AdminService.MoveTask", "mete rebalance --apply"),
     ("AdminService.KillTasks", "mete task kill t --grace 5s"),
     (
         "AdminService.SetFramework",

@@ -68,6 +68,7 @@ const VIEWS: &[fn(&mut Builder)] = &[
     item::<super::node::NodeActivityView>,
     item::<super::node::NodeDrainedView>,
     item::<super::node::NodeRemovedView>,
+    item::<super::rebalance::MoveView>,
     item::<super::node::gpus::GpuView>,
     item::<super::node::capture::NodeCapturedView>,
     item::<super::node::fit::NodeFitView>,

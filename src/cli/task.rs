@@ -187,6 +187,7 @@ view! {
         priority: i32,
         group: Option<String> = cost.group.clone(),
         keeps_work: bool,
+        suspendable: bool,
         checkpoint_interval_ms: Option<u64>,
         saved_at: Time = Time(cost.saved_at_ms),
     }
@@ -232,8 +233,17 @@ view! {
             .gpu_usage.as_deref().map(GpuUsageView::new),
         preemption_cost: Option<PreemptionCostView> = task.preemption_cost.as_deref().map(PreemptionCostView::new),
         borrowed: Option<bool> = task.ownership.as_ref().map(|it| it.owner.is_empty()),
+        suspended_since: Time = Time(suspended_since(task)),
+        earlier_suspended_ms: u64 = task.suspension.map_or(0, |it| it.earlier_ms),
         owner: Option<String> = task.ownership.as_ref().map(|it| it.owner.clone()).filter(|it| !it.is_empty()),
     }
+}
+
+/// When a live task was suspended; 0 if it is not.
+fn suspended_since(task: &Task) -> u64 {
+    task.suspension
+        .filter(|_| task.ended_ms == 0)
+        .map_or(0, |it| it.since_ms)
 }
 
 /// The tasks among `objects`, sorted by framework and name.
@@ -303,6 +313,7 @@ fn preemption_cost(task: &Task) -> String {
         (false, _, at) => format!("saved {} ago", display::ago(at)),
     };
     let mut parts = vec![loss, format!("priority {}", cost.priority)];
+    parts.extend(cost.suspendable.then(|| "can be suspended".to_owned()));
     parts.extend(cost.protected.then(|| "protected".to_owned()));
     parts.extend(cost.group.iter().map(|it| format!("ends with group {it}")));
     parts.join("; ")
@@ -324,8 +335,16 @@ fn replacement(task: &Task) -> String {
     parts.join(", ")
 }
 
+fn phase_name(task: &Task) -> String {
+    if suspended_since(task) > 0 {
+        "suspended".to_owned()
+    } else {
+        display::phase(task.phase())
+    }
+}
+
 fn phase_cell(task: &Task) -> String {
-    let mut phase = display::phase(task.phase());
+    let mut phase = phase_name(task);
     if task.kill_owed {
         phase += ", to be killed";
     }
@@ -387,7 +406,7 @@ fn sheet(task: &Task) -> String {
         ("quota", tasks::ownership(task)),
         ("claim", task.claim.clone()),
         ("node", node),
-        ("phase", display::phase(task.phase())),
+        ("phase", phase_name(task)),
         ("replacement", replacement(task)),
         ("exit", display::exit(&task.exit)),
         ("reason", task.reason.clone()),

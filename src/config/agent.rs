@@ -580,9 +580,12 @@ fn hooks() -> Vec<Setting> {
             |agent| &mut agent.agent.hooks.epilog,
         )
         .flag("epilog", "PROGRAM"),
+Setting::maybe("hooks.release_gpus", "Program that makes a task give up its GPUs, so that it can be suspended", PROGRAM, "/etc/mete/release-gpus", |agent| &mut agent.agent.hooks.release_gpus).flag("release-gpus", "PROGRAM"),
+Setting::maybe("hooks.restore_gpus", "Program that gives a resumed task its GPUs back", PROGRAM, "/etc/mete/restore-gpus", |agent| &mut agent.agent.hooks.restore_gpus).flag("restore-gpus", "PROGRAM"),
+Setting::within("hooks.release_timeout", "Time after which a task that has not released its GPUs is evicted", TIME, permitted::HOOK_TIMEOUT, |agent| &mut agent.agent.hooks.release_timeout).flag("release-timeout", "TIME"),
         Setting::within(
             "hooks.timeout",
-            "Time after which a prolog or epilog is killed and counts as failed",
+            "Time after which a prolog, an epilog or a restore of GPUs is killed and counts as failed",
             TIME,
             permitted::HOOK_TIMEOUT,
             |agent| &mut agent.agent.hooks.timeout,

@@ -43,6 +43,7 @@ mod devices;
 mod disk;
 mod enforcement;
 mod files;
+mod freezer;
 mod interrupts;
 mod isolation;
 mod kubelet;

@@ -47,6 +47,8 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     cgroups: BTreeMap<String, Entry>,
+    /// Those of them that are frozen, and use no CPU.
+    pub(super) suspended: BTreeSet<String>,
     pub(super) containers: BTreeMap<String, Vec<ContainerCpus>>,
     /// The CPUs that may be shared at all: neither reserved nor isolated. None: all.
     pub(super) may_share: Option<BTreeSet<u32>>,
@@ -61,9 +63,15 @@ pub(super) struct Registry {
 }
 
 impl Registry {
+    fn active(&self) -> impl Iterator<Item = (&String, &Entry)> {
+        self.cgroups
+            .iter()
+            .filter(|(name, _)| !self.suspended.contains(*name))
+    }
+
     /// The exclusive cores of all task cgroups but `except`.
     pub(super) fn own(&self, except: &str) -> BTreeSet<u32> {
-        let others = self.cgroups.iter().filter(|(name, _)| *name != except);
+        let others = self.active().filter(|(name, _)| *name != except);
         others
             .flat_map(|(_, entry)| &entry.limits.cores)
             .copied()
@@ -123,7 +131,7 @@ impl Registry {
             is_orphan: false,
         };
         let before = self.cgroups.insert(name.to_owned(), entry);
-        let sharing = self.cgroups.values();
+        let sharing = self.active().map(|(_, entry)| entry);
         let sharing = sharing
             .filter(|entry| entry.limits.cores.is_empty() || entry.limits.also_shares)
             .count();
@@ -179,6 +187,7 @@ impl Registry {
     pub(super) fn release(&mut self, name: &str) -> bool {
         self.containers.remove(name);
         let removed = self.cgroups.remove(name);
+        self.suspended.remove(name);
         removed.is_some_and(|removed| !removed.limits.cores.is_empty())
     }
 
@@ -238,7 +247,7 @@ impl Registry {
 
     /// The CPU that is granted to tasks without exclusive cores.
     pub(super) fn shared_cpu_milli(&self) -> u64 {
-        let limits = self.cgroups.values().map(|it| &it.limits);
+        let limits = self.active().map(|(_, it)| &it.limits);
         limits
             .filter(|it| it.cores.is_empty())
             .map(|it| it.cpu_milli)

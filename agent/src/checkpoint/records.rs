@@ -6,13 +6,14 @@ use std::sync::Arc;
 use mete_model::{Code, GrantId, Local, RolePath, Span};
 use mete_proto::convert::{
     At, Faults, read_extended_spec, read_extended_status, read_phase, read_resources, read_run_ref,
-    whole, write_extended_spec, write_extended_status, write_phase, write_resources, write_run_ref,
+    read_suspension, whole, write_extended_spec, write_extended_status, write_phase,
+    write_resources, write_run_ref, write_suspension,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::types::v1::RunRef;
 
 use crate::checkpoint::{self, Entry};
-use crate::core::{Record, RecordedRun, RunKey, StartTask};
+use crate::core::{Pause, Record, RecordedRun, RunKey, StartTask};
 
 /// Converts a record to its stored form.
 #[must_use]
@@ -86,6 +87,8 @@ pub fn describe(start: &StartTask) -> stored::CheckpointRun {
             .unwrap_or_default(),
         framework_name: start.framework_name.clone(),
         held: start.held,
+        suspension: (start.pause.times.number > 0).then(|| write_suspension(&start.pause.times)),
+        is_changing: start.pause.is_changing,
         ..stored::CheckpointRun::default()
     }
 }
@@ -115,6 +118,10 @@ pub fn read_description(run: stored::CheckpointRun) -> Result<StartTask, Faults>
         role: RolePath::new(&run.role).ok(),
         framework_name: run.framework_name,
         held: run.held,
+        pause: Pause {
+            times: read_suspension(&run.suspension.unwrap_or_default()),
+            is_changing: run.is_changing,
+        },
     })
 }
 

@@ -22,6 +22,8 @@ pub enum Action {
         /// The run's description with the new size.
         start: Box<StartTask>,
     },
+    /// Suspend or resume the run.
+    Pause(Box<StartTask>, super::PauseStep),
     /// Tell these runs of their eviction, and withdraw all other notices.
     Reclaims(Vec<ReclaimNotice>),
     /// End the run.

@@ -134,6 +134,7 @@ impl AgentCore {
         match (found.map(|found| found.state), pending_kill) {
             (Some(FoundState::Adoptable), _) => {
                 actions.push(Action::Adopt(key.clone()));
+                self.adopt_pause(&key, now, actions);
                 if let Some(kill) = pending_kill {
                     actions.push(Action::Stop {
                         key,

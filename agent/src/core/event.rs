@@ -35,6 +35,27 @@ pub enum Event {
     Start(Box<StartTask>),
     /// A run to be ended; a later one may shorten the grace.
     Kill(KillTask),
+    /// A run to be suspended; harmless when repeated.
+    Suspend {
+        /// What happens if that fails.
+        kill: KillTask,
+        /// Identifies the request in the status that confirms it.
+        number: u64,
+    },
+    /// A run to be resumed; harmless when repeated.
+    Resume {
+        /// The run.
+        key: RunKey,
+        /// Identifies the request in the status that confirms it.
+        number: u64,
+    },
+    /// The host has tried to suspend or resume a run.
+    Paused {
+        /// The run.
+        key: RunKey,
+        /// An error says why it failed.
+        result: Result<(), String>,
+    },
     /// All pending evictions on this agent.
     Reclaims(Vec<ReclaimNotice>),
     /// A run is to be resized. The latest request wins.
@@ -130,6 +151,8 @@ pub struct StartTask {
     pub framework_name: String,
     /// Whether it waits at a gang barrier after it is prepared.
     pub held: bool,
+    /// Its suspensions.
+    pub pause: super::Pause,
 }
 
 impl StartTask {
@@ -146,6 +169,7 @@ impl StartTask {
             role: None,
             framework_name: String::new(),
             held: false,
+            pause: super::Pause::default(),
         }
     }
 }

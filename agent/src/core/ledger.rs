@@ -37,7 +37,7 @@ impl AgentCore {
     pub fn free(&self) -> Resources {
         let mut free = self.inventory.total.clone();
         for task in self.tasks.values().filter(|task| task.holds_resources()) {
-            free.saturating_subtract(&task.start.resources);
+            free.saturating_subtract(&task.held());
         }
         free
     }
@@ -50,7 +50,7 @@ impl AgentCore {
             .map(|(key, task)| LedgerRow {
                 key: key.clone(),
                 phase: task.phase,
-                resources: task.start.resources.clone(),
+                resources: task.held().into_owned(),
                 spec: Arc::clone(&task.start.spec),
                 labels: task.start.labels.clone(),
                 framework_name: task.start.framework_name.clone(),
@@ -75,7 +75,7 @@ impl AgentCore {
         self.tasks
             .iter()
             .filter(|(_, task)| task.holds_resources() && !task.waiting)
-            .find(|(_, task)| self.names_collide(wanted, &task.start.resources))
+            .find(|(_, task)| self.names_collide(wanted, &task.held()))
             .map(|(key, _)| key)
     }
 
@@ -100,7 +100,7 @@ impl AgentCore {
             let held: u32 = self
                 .tasks
                 .values()
-                .filter(|task| task.holds_resources() && !task.waiting)
+                .filter(|task| task.holds_resources() && !task.waiting && !task.is_suspended())
                 .flat_map(|task| &task.start.resources.devices)
                 .filter(|other| other.id == share.id)
                 .map(|other| other.milli)
@@ -121,7 +121,7 @@ impl AgentCore {
         let mut free = only_devices(total);
         let tasks = self.tasks.values();
         for task in tasks.filter(|task| task.holds_resources() && !task.waiting) {
-            free.saturating_subtract(&only_devices(&task.start.resources));
+            free.saturating_subtract(&only_devices(&task.held()));
         }
         let Some(Shortage::Counter(short)) = free.shortage(&wanted) else {
             return false;

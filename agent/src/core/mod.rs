@@ -14,6 +14,7 @@ mod event;
 mod health;
 mod ledger;
 mod resize;
+mod suspend;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ pub use self::ending::{Ending, RunEnd};
 pub use self::event::{Event, KillTask, ReclaimNotice, StartTask};
 pub use self::ledger::LedgerRow;
 pub use self::resize::ResizeTask;
+pub use self::suspend::{Pause, PauseStep};
 
 use self::task::Task;
 
@@ -105,6 +107,8 @@ impl AgentCore {
         self.resent_at = step.apply(self.resent_at);
         for task in self.tasks.values_mut() {
             task.since = step.apply(task.since);
+            let paused = &mut task.start.pause.times.since;
+            *paused = paused.map(|at| step.apply(at));
         }
     }
 
@@ -123,6 +127,9 @@ impl AgentCore {
             Event::Kill(kill) => self.kill(kill, now, &mut actions),
             Event::Resize(resize) => self.resize(resize, &mut actions),
             Event::Resized { key, number } => self.resized(&key, number, now, &mut actions),
+            Event::Suspend { kill, number } => self.suspend(kill, number, now, &mut actions),
+            Event::Resume { key, number } => self.resume(&key, number, &mut actions),
+            Event::Paused { key, result } => self.paused(&key, result, now, &mut actions),
             Event::Reclaims(notices) => actions.push(Action::Reclaims(notices)),
             Event::Discard(key) => self.discard(&key, now, &mut actions),
             Event::Forget { key, sequence } => self.forget(&key, sequence, now, &mut actions),
@@ -209,6 +216,7 @@ impl AgentCore {
         }
         // Resend what the last stream may have lost; the broker ignores duplicates.
         self.resend(|_| true, now, actions);
+        self.report_suspended(now, actions);
     }
 
     /// Sends what the broker has not confirmed, in order per run.

@@ -75,7 +75,7 @@ fn sized(start: &StartTask, size: &Size) -> StartTask {
 
 /// A run record replaces all earlier records of the run, so its unacknowledged statuses are written
 /// again after it.
-fn rewrite_records(task: &Task, actions: &mut Vec<Action>) {
+pub(super) fn rewrite_records(task: &Task, actions: &mut Vec<Action>) {
     actions.push(Action::Record(Record::Run {
         start: Box::new(task.start.clone()),
         phase: task.phase,

@@ -48,6 +48,10 @@ pub(super) struct Task {
     pub(super) quarantined: Option<String>,
     pub(super) health: Health,
     pub(super) resize: Option<Box<ResizeTask>>,
+    /// A request to suspend or resume it.
+    pub(super) request: Option<super::suspend::Request>,
+    /// Why such a request has ended in its eviction.
+    pub(super) pause_failure: Option<String>,
 }
 
 impl Task {
@@ -66,6 +70,8 @@ impl Task {
             quarantined: None,
             health: Health::default(),
             resize: None,
+            request: None,
+            pause_failure: None,
         }
     }
 
@@ -88,7 +94,13 @@ impl Task {
     /// Another `Running` status. Its message describes the task's faults, or else is `fallback`.
     pub(super) fn running_status(&self, fallback: &str, now: Timestamp) -> StatusDraft {
         let mut draft = StatusDraft::plain(TaskPhase::Running, now);
-        (draft.reason, draft.message) = match self.health.fault() {
+        draft.details.suspension = self.suspensions();
+        let suspended = self.start.pause.times.is_suspended().then(|| {
+            let text =
+                "it is suspended for other work, and resumes when its CPUs and GPUs are free";
+            (Code::Suspended, text.to_owned())
+        });
+        (draft.reason, draft.message) = match suspended.or_else(|| self.health.fault()) {
             Some((reason, message)) => (Some(reason), message),
             None => (None, fallback.to_owned()),
         };
@@ -451,7 +463,16 @@ impl AgentCore {
             }
             return;
         }
-        let mut verdict = final_status(end, task.kill.map(|kill| kill.reason), &task.start);
+        let (mut end, mut killed) = (end.clone(), task.kill.map(|kill| kill.reason));
+        // A task can die of the site's program, as when its memory cannot hold the state of its GPUs.
+        if task.moves_devices() && killed.is_none() && end.ending != super::Ending::Code(0) {
+            (end.stop_asked, killed) = (true, Some(Code::Evicted));
+            end.note = "it ended while its GPUs were being released or restored".to_owned();
+        }
+        end.note = task.pause_failure.take().unwrap_or(end.note);
+        let mut verdict = final_status(&end, killed, &task.start);
+        task.start.pause.times.set(false, end.at.unwrap_or(now));
+        verdict.details.suspension = task.suspensions();
         let lost = &task.health.lost_cores;
         let has_no_core = !lost.is_empty() && *lost == task.start.resources.cores;
         if has_no_core && verdict.reason == Some(Code::DeviceGone) {
@@ -532,6 +553,7 @@ impl AgentCore {
 
     /// Starts the waiting runs whose cores and devices have become free.
     pub(super) fn retry_waiting(&mut self, now: Timestamp, actions: &mut Vec<Action>) {
+        self.retry_resumes(actions);
         let waiting: Vec<RunKey> = self
             .tasks
             .iter()

@@ -198,13 +198,20 @@ pub(super) fn unmet(config: &Config) -> impl Iterator<Item = Row> {
     devices.chain(limits).chain(unusable_hooks(config))
 }
 
-/// A failure for each hook that is not an executable file.
+/// A failure for each hook that is not an executable file, or lacks its counterpart.
 pub fn unusable_hooks(config: &Config) -> impl Iterator<Item = Row> {
     let hooks = [
         ("prolog", &config.hooks.prolog),
         ("epilog", &config.hooks.epilog),
+        ("release-gpus", &config.hooks.release_gpus),
+        ("restore-gpus", &config.hooks.restore_gpus),
     ];
-    hooks.into_iter().filter_map(|(name, program)| {
+    let is_alone = config.hooks.release_gpus.is_some() != config.hooks.restore_gpus.is_some();
+    let alone = is_alone.then(|| {
+        let fact = "only one of --release-gpus and --restore-gpus is set".to_owned();
+        Row::new("release-gpus", Outcome::Fail, fact, "set both, or neither")
+    });
+    let unusable = hooks.into_iter().filter_map(|(name, program)| {
         let is_usable = |path: &Path| {
             path.is_file() && rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_ok()
         };
@@ -214,9 +221,14 @@ pub fn unusable_hooks(config: &Config) -> impl Iterator<Item = Row> {
             name,
             Outcome::Fail,
             fact,
-            "fix it, or the next task deactivates this node",
+            if name.ends_with("gpus") {
+                "fix it, or suspended GPU jobs are requeued"
+            } else {
+                "fix it, or the next task deactivates this node"
+            },
         ))
-    })
+    });
+    unusable.chain(alone)
 }
 
 fn containers(config: &Config) -> Row {

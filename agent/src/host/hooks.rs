@@ -19,6 +19,7 @@ use self::runner::Runner;
 use super::admission::RunAs;
 use super::health::Health;
 use super::instance::Instance;
+use super::suspensions::Program;
 use crate::config::Config;
 use crate::core::{Ending, Found, RunEnd, RunKey, StartTask};
 use crate::device::{Devices, Edits};
@@ -134,6 +135,35 @@ impl RunHooks {
             });
         }
         None
+    }
+
+    /// The program that releases or restores a run's GPUs, if it has any. An error says why it cannot lend them.
+    pub(super) fn gpu_program(
+        &self,
+        start: &StartTask,
+        devices: &Devices,
+        releases: bool,
+    ) -> Result<Option<Program>, String> {
+        let (settings, shares) = (&self.runner.settings, &start.resources.devices);
+        if let Some(other) = shares.iter().find(|it| !variables::is_gpu(it)) {
+            return Err(format!("it cannot release {}", other.id));
+        }
+        let (path, timeout) = match (&settings.release_gpus, &settings.restore_gpus) {
+            _ if shares.is_empty() => return Ok(None),
+            (Some(release), Some(_)) if releases => (release, settings.release_timeout),
+            (Some(_), Some(restore)) => (restore, settings.timeout),
+            _ => {
+                return Err(
+                    "its agent needs both --release-gpus and --restore-gpus to lend GPUs"
+                        .to_owned(),
+                );
+            }
+        };
+        Ok(Some((
+            self.runner
+                .command(path, &variables::of_task(start, devices)),
+            timeout,
+        )))
     }
 
     pub(super) fn is_in_prolog(&self, key: &RunKey) -> bool {

@@ -1,4 +1,4 @@
-//! Runs one of the operator's programs with a timeout: the health check, the prolog or the epilog.
+//! Runs one of the operator's programs with a timeout: the health check or a hook.
 
 use std::io::{self, Read};
 use std::path::Path;

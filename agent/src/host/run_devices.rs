@@ -58,6 +58,8 @@ pub(super) struct RunDevices {
     policy: Option<Arc<Policy>>,
     /// The devices of live runs.
     held: BTreeMap<RunKey, Arc<Hold>>,
+    /// The devices that suspended runs have lent.
+    lent: BTreeMap<RunKey, Arc<Hold>>,
     groups: NodeGroups,
     pub(super) gpu_channel: GpuChannel,
     /// The runs that end when any of their devices fails.
@@ -88,6 +90,7 @@ impl RunDevices {
             store,
             policy: policy.map(Arc::new),
             held: BTreeMap::new(),
+            lent: BTreeMap::new(),
             groups: NodeGroups::recover(home, found),
             gpu_channel: GpuChannel::default(),
             end_with_device: BTreeSet::new(),
@@ -343,6 +346,40 @@ impl RunDevices {
             });
             return None;
         }
+        self.clean_up(hold, Event::Ended { key, end })
+    }
+
+    /// Lets other runs have the devices of a suspended run, and returns them.
+    pub(super) fn lend(&mut self, key: &RunKey) -> Option<Arc<Hold>> {
+        let hold = self.held.remove(key)?;
+        self.devices.give_up(&hold);
+        self.lent.insert(key.clone(), Arc::clone(&hold));
+        Some(hold)
+    }
+
+    /// Acquires the devices that a run has lent, if any.
+    pub(super) fn take_back(
+        &mut self,
+        start: &StartTask,
+    ) -> impl Future<Output = Result<(), String>> + use<> {
+        let hold = self.lent.remove(&start.key);
+        self.held
+            .extend(hold.clone().map(|it| (start.key.clone(), it)));
+        let (devices, cleaned) = (self.devices.clone(), self.cleaned.subscribe());
+        let until =
+            Instant::now() + Duration::from(start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT));
+        async move {
+            match hold {
+                Some(hold) => acquire(&devices, &hold, cleaned, until)
+                    .await
+                    .map_err(|it| it.to_string()),
+                None => Ok(()),
+            }
+        }
+    }
+
+    /// Returns an event, or defers it until the devices that a run has left are cleaned up.
+    pub(super) fn clean_up(&self, hold: Arc<Hold>, event: Event) -> Option<Event> {
         let mut shares = hold.shares.clone();
         // A device that others have a share of is in use.
         let is_held = |id: &DeviceId| {
@@ -352,9 +389,8 @@ impl RunDevices {
                 .any(|share| share.id == *id)
         };
         shares.retain(|share| !is_held(&share.id));
-        let ended = Event::Ended { key, end };
         if !self.devices.cleans_up(&shares) {
-            return Some(ended);
+            return Some(event);
         }
         let (devices, to_loop) = (self.devices.clone(), self.to_loop.clone());
         let cleaned = self.cleaned.clone();
@@ -364,7 +400,7 @@ impl RunDevices {
             devices.released(&shares).await;
             drop(hold);
             cleaned.send_modify(|cleaned| cleaned.retain(|id| !ids.contains(id)));
-            let _gone = to_loop.send(DeviceEvent::Core(ended)).await;
+            let _gone = to_loop.send(DeviceEvent::Core(event)).await;
         });
         None
     }
@@ -373,6 +409,7 @@ impl RunDevices {
         self.leave_group(key, None);
         self.devices.set_kubelet_gpus(key, &[]);
         self.end_with_device.remove(key);
+        self.lent.remove(key);
         self.held.remove(key);
     }
 

@@ -139,6 +139,10 @@ pub fn incoming(message: master_message::Message) -> Vec<Event> {
                 one(event, "cannot decode a gang start request from the master")
             })
             .collect(),
+        master_message::Message::ResumeTask(wire::ResumeTask { run, number }) => one(
+            read_key(run, "run").map(|key| Event::Resume { key, number }),
+            "cannot decode a resume request from the master",
+        ),
         master_message::Message::ResizeTask(resize) => one(
             read_resize(resize),
             "cannot decode a resize request from the master",
@@ -214,11 +218,13 @@ fn read_kill(kill: wire::KillTask) -> Result<Event, Faults> {
     if reason == Code::NotFound {
         return Ok(Event::Discard(key));
     }
-    Ok(Event::Kill(KillTask {
-        key,
-        grace: kill.grace_ms.map(Span),
-        reason,
-    }))
+    let (grace, number) = (kill.grace_ms.map(Span), kill.suspension);
+    let kill = KillTask { key, grace, reason };
+    Ok(if number == 0 {
+        Event::Kill(kill)
+    } else {
+        Event::Suspend { kill, number }
+    })
 }
 
 fn read_resize(resize: wire::ResizeTask) -> Result<Event, Faults> {
@@ -275,6 +281,7 @@ fn read_start(task: wire::StartTask, spec: Arc<ExtendedSpec>) -> Result<StartTas
         role: RolePath::new(&task.role).ok(),
         framework_name: task.framework_name,
         held: task.held,
+        pause: crate::core::Pause::default(),
     })
 }
 
@@ -352,6 +359,7 @@ mod tests {
                 run: Some(run),
                 grace_ms: None,
                 reason: "NOT_FOUND".to_owned(),
+                suspension: 0,
             }],
         });
         for message in [now, before] {

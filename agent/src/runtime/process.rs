@@ -26,6 +26,7 @@ use super::{found, reconcile, supervise};
 use crate::cgroup::Isolation;
 use crate::private_dir::private_directory;
 
+mod freezing;
 pub(crate) mod sessions;
 
 /// The event queue's capacity. Runs wait while it is full; no event is dropped.

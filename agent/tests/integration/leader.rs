@@ -181,6 +181,7 @@ fn start(task: &str, wanted: &Wanted) -> MasterMessage {
 pub(crate) fn end(task: &str) -> MasterMessage {
     message(master_message::Message::KillTasks(wire::KillTasks {
         tasks: vec![wire::KillTask {
+            suspension: 0,
             run: Some(reference(task)),
             grace_ms: Some(100),
             reason: Code::KilledByFramework.as_str().to_owned(),

@@ -277,6 +277,8 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         | Command::SetAgentTimeout(_)
         | Command::ChargeIdleGpus(_)
         | Command::MarkRuns(_)
+        | Command::EndSuspensions { .. }
+        | Command::MoveRun { .. }
         | Command::Tick => Vec::new(),
     }
 }

@@ -57,7 +57,7 @@ pub(crate) async fn check(
 }
 
 fn start_of(run: &Run) -> Timestamp {
-    run.started.unwrap_or(run.launched)
+    run.running_since().unwrap_or(run.launched)
 }
 
 /// A run and the end that it would get.

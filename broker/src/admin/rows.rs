@@ -303,6 +303,7 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
             .map(mete_proto::convert::write_ownership)
             .map(Box::new),
         pod: pod_name(run).unwrap_or_default(),
+        suspension: run.suspensions().map(mete_proto::convert::write_suspension),
         grant_id: run.grant.0,
         agent_state: unready_agent
             .map(|agent| condition(agent.condition).to_owned())

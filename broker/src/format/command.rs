@@ -326,6 +326,23 @@ fn put(command: &Command) -> Stored {
         }),
         Command::SetAgentTimeout(timeout) => Stored::SetAgentTimeoutMs(timeout.0),
         Command::MarkRuns(marks) => Stored::MarkRuns(super::marks::put_marks(marks)),
+        Command::MoveRun {
+            run,
+            to,
+            within,
+            actor,
+        } => Stored::MoveRun(stored::StoredMoveRun {
+            run: Some(put_run_ref(run)),
+            to: put_uuid(to.0),
+            within_ms: within.0,
+            actor: actor.clone(),
+        }),
+        Command::EndSuspensions { runs, evicts } => {
+            Stored::EndSuspensions(stored::StoredEndSuspensions {
+                runs: runs.iter().map(put_run_ref).collect(),
+                evicts: *evicts,
+            })
+        }
         Command::ChargeIdleGpus(times) => Stored::ChargeIdleGpus(put_idle_gpus(times)),
         Command::Tick => Stored::Tick(stored::StoredTick {}),
     }
@@ -624,6 +641,20 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
         },
         Stored::SetAgentTimeoutMs(timeout) => Command::SetAgentTimeout(Span(timeout)),
         Stored::MarkRuns(it) => Command::MarkRuns(super::marks::read_marks(it, faults)?),
+        Stored::MoveRun(it) => Command::MoveRun {
+            run: read_run_ref(
+                required(it.run, At::root("run"), faults)?,
+                At::root("run"),
+                faults,
+            )?,
+            to: agent(&it.to, root("to"), faults)?,
+            within: Span(it.within_ms),
+            actor: it.actor,
+        },
+        Stored::EndSuspensions(it) => Command::EndSuspensions {
+            runs: each(it.runs, At::root("runs"), faults, read_run_ref)?,
+            evicts: it.evicts,
+        },
         Stored::ChargeIdleGpus(it) => Command::ChargeIdleGpus(read_idle_gpus(it, faults)?),
         Stored::Tick(stored::StoredTick {}) => Command::Tick,
     })

@@ -316,6 +316,14 @@ fn read_one_run(
         statuses,
         kill,
         ownership: super::marks::read_mark(record.ownership, at, faults)?,
+        suspension: match record.suspension {
+            Some(it) => Some(Box::new(read_run_suspension(
+                it,
+                at.field("suspension"),
+                faults,
+            )?)),
+            None => None,
+        },
         resizing: match record.resize {
             None => Resizing::default(),
             size => Resizing::to(
@@ -361,5 +369,19 @@ fn read_ended(record: stored::SnapshotEnded, at: At<'_>, faults: &mut Faults) ->
         grant: GrantId(record.grant),
         phase: read_phase(record.phase, at.field("phase"), faults)?,
         ended: Timestamp(record.ended_ms),
+    })
+}
+
+fn read_run_suspension(
+    stored: stored::SnapshotSuspension,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<mete_state::RunSuspension> {
+    let eviction = required(stored.eviction, at.field("eviction"), faults)?;
+    Some(mete_state::RunSuspension {
+        times: mete_proto::convert::read_suspension(&stored.times.unwrap_or_default()),
+        is_confirmed: stored.is_confirmed,
+        lent: read_resources(stored.lent, at.field("lent"), faults)?,
+        eviction: read_kill(eviction, at.field("eviction"), faults)?,
     })
 }

@@ -239,6 +239,15 @@ fn put_run(
             .map(|status| put_status(status, 0, false))
             .collect(),
         kill: run.kill.as_deref().map(put_kill),
+        suspension: run
+            .suspension
+            .as_ref()
+            .map(|it| stored::SnapshotSuspension {
+                times: Some(mete_proto::convert::write_suspension(&it.times)),
+                is_confirmed: it.is_confirmed,
+                lent: Some(write_resources(&it.lent)),
+                eviction: Some(put_kill(&it.eviction)),
+            }),
         revision: run.revision,
         replacement: put_replacement(&run.replacement),
         ownership: run

@@ -33,6 +33,7 @@ pub struct ToAgent {
     bytes: usize,
     gates: Vec<RunRef>,
     resizes: Vec<agent_wire::ResizeTask>,
+    resumes: Vec<agent_wire::ResumeTask>,
     kills: Vec<agent_wire::KillTask>,
     discards: Vec<RunRef>,
     forgets: Vec<agent_wire::ForgetStatus>,
@@ -50,7 +51,8 @@ impl ToAgent {
         let forgets = in_parts(self.forgets)
             .map(|items| Message::ForgetStatuses(agent_wire::ForgetStatuses { items }));
         let resizes = self.resizes.into_iter().map(Message::ResizeTask);
-        let starts = starts.chain(gates).chain(resizes);
+        let resumes = self.resumes.into_iter().map(Message::ResumeTask);
+        let starts = starts.chain(gates).chain(resizes).chain(resumes);
         starts.chain(kills).chain(discards).chain(forgets)
     }
 
@@ -162,6 +164,7 @@ impl Dispatched {
                 framework,
                 run,
             } => self.to(*agent).gates.push(write_run_ref(*framework, run)),
+            Effect::SuspendTask { framework, run, .. } => self.suspend(state.run(*framework, run)),
             Effect::ResizeTask { framework, run, .. } => self.resize(state.run(*framework, run)),
             Effect::KillTask {
                 agent,
@@ -229,6 +232,32 @@ impl Dispatched {
         }
     }
 
+    /// A suspension goes out as a kill, which is what an agent falls back to.
+    fn suspend(&mut self, run: Option<&Run>) {
+        let Some(run) = run.filter(|it| it.phase == mete_model::TaskPhase::Running) else {
+            return;
+        };
+        let Some(pending) = run.suspension.as_ref().filter(|it| !it.is_confirmed) else {
+            return;
+        };
+        let (name, number) = (
+            Some(write_run_ref(run.framework, &run.id)),
+            pending.times.number,
+        );
+        if pending.times.is_suspended() {
+            self.to(run.agent).kills.push(agent_wire::KillTask {
+                run: name,
+                grace_ms: pending.eviction.grace.map(|it| it.0),
+                reason: pending.eviction.by.as_str().to_owned(),
+                suspension: number,
+            });
+        } else {
+            self.to(run.agent)
+                .resumes
+                .push(agent_wire::ResumeTask { run: name, number });
+        }
+    }
+
     fn kill(&mut self, state: &State, agent: AgentId, framework: FrameworkId, run: &RunId) {
         let Some(record) = state.run(framework, run) else {
             return;
@@ -244,6 +273,7 @@ impl Dispatched {
                 run: Some(write_run_ref(framework, run)),
                 grace_ms: kill.grace.map(|grace| grace.0),
                 reason: kill.by.as_str().to_owned(),
+                suspension: 0,
             });
     }
 

@@ -143,7 +143,7 @@ impl DryRun {
         let now = input.now;
         let pause = input.timing.full_round;
         let term = LeaderTerm::simulate(input, &state, now);
-        let stopping = state.all_runs().filter(|run| run.kill.is_some());
+        let stopping = state.all_runs().filter(|run| run.is_leaving());
         let stopping = stopping.map(|run| (run.framework, run.id.clone()));
         Ok(Self {
             stopping: stopping.collect(),
@@ -469,7 +469,9 @@ impl DryRun {
                 .entry(run.agent)
                 .or_default()
                 .push((framework, status));
-            let is_preempted = run.kill.as_ref().is_some_and(|it| it.reclaimed.is_some());
+            // The copy has no agent that could suspend a run, so it is evicted.
+            let is_preempted = run.suspending().is_some()
+                || run.kill.as_ref().is_some_and(|it| it.reclaimed.is_some());
             if let Some(claim) = run.claim.clone().filter(|_| is_preempted) {
                 let entry = preempted.entry((framework, claim));
                 let (_, count) = entry.or_insert_with(|| (run.clone(), 0));

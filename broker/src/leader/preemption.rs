@@ -14,6 +14,7 @@ pub(crate) mod marks;
 mod overcommit;
 mod overdue;
 mod reasons;
+mod restarts;
 mod scheduler;
 
 use std::collections::BTreeMap;
@@ -50,6 +51,9 @@ pub(crate) struct Preemption {
     is_quiet: bool,
     /// Victims are about to be signalled, so the round plans whatever that costs.
     pub(crate) is_evicting: bool,
+    /// Suspended runs have their room, and a plan must show that no claim takes it.
+    pub(crate) is_resuming: bool,
+    pub(crate) restarts: restarts::Restarts,
 }
 
 /// When planning could next open a ticket, if the cluster does not change.

@@ -526,6 +526,34 @@ impl AdminService for Admin {
         Ok(Response::new(wire::SpareRunsResponse { revision }))
     }
 
+    async fn move_task(
+        &self,
+        request: Request<wire::MoveTaskRequest>,
+    ) -> Result<Response<wire::MoveTaskResponse>, Status> {
+        let (caller, actor, request) = with_actor(request);
+        let to = object::node(&self.handle, "node", &request.node)?;
+        let command = validate(|faults| {
+            let run = read_run_ref(request.run, At::root("run"), faults)?;
+            let within = Span(read_amount(
+                request.within_ms,
+                At::root("within_ms"),
+                faults,
+            )?);
+            Some(Command::MoveRun {
+                run,
+                to,
+                within,
+                actor,
+            })
+        })?;
+        let (revision, Verdict::TicketOpened(ticket)) = self.apply(&caller, command, false).await?
+        else {
+            return Err(wrong_reply());
+        };
+        let ticket = ticket.to_string();
+        Ok(Response::new(wire::MoveTaskResponse { revision, ticket }))
+    }
+
     async fn drain_node(
         &self,
         request: Request<wire::DrainNodeRequest>,

@@ -22,9 +22,8 @@ impl Run {
     /// When it reaches its time limit.
     #[must_use]
     pub fn latest_end(&self) -> Timestamp {
-        self.spec
-            .time_limit
-            .map_or(NEVER, |it| self.started.unwrap_or(self.launched).after(it))
+        let limit = self.running_since().zip(self.spec.time_limit);
+        limit.map_or(NEVER, |(since, limit)| since.after(limit))
     }
 }
 

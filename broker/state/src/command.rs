@@ -332,6 +332,24 @@ pub enum Command {
     ChargeIdleGpus(Vec<(crate::account::Account, Span)>),
     /// Records which live runs are owned and which are borrowed.
     MarkRuns(Vec<Mark>),
+    /// Opens a ticket that evicts a movable run, so that it restarts on another agent.
+    MoveRun {
+        /// The run.
+        run: (FrameworkId, RunId),
+        /// The agent, which must have room for it.
+        to: AgentId,
+        /// The time until the eviction.
+        within: Span,
+        /// The requester.
+        actor: String,
+    },
+    /// Resumes suspended runs, or evicts them so that they can restart elsewhere.
+    EndSuspensions {
+        /// The runs. Those that do not qualify are skipped.
+        runs: Vec<(FrameworkId, RunId)>,
+        /// They are evicted.
+        evicts: bool,
+    },
     /// Records the time. Expires history, tombstones and temporary deactivations.
     Tick,
 }
@@ -506,6 +524,7 @@ impl Command {
             | Self::RemoveRole { actor, .. }
             | Self::CancelTicket { actor, .. }
             | Self::DrainAgent { actor, .. }
+            | Self::MoveRun { actor, .. }
             | Self::SetUsageRetention { actor, .. }
             | Self::SetPolicy { actor, .. }
             | Self::MoveClock { actor, .. }
@@ -529,6 +548,7 @@ impl Command {
             | Self::SetAgentTimeout(_)
             | Self::ChargeIdleGpus(_)
             | Self::MarkRuns(_)
+            | Self::EndSuspensions { .. }
             | Self::Tick => Origin::Leader,
         }
     }

@@ -134,6 +134,15 @@ pub enum Effect {
         /// The run.
         run: RunId,
     },
+    /// Suspends or resumes a run, as the state says.
+    SuspendTask {
+        /// The agent.
+        agent: AgentId,
+        /// The framework.
+        framework: FrameworkId,
+        /// The run.
+        run: RunId,
+    },
     /// A run to be ended; grace and reason are in the state.
     KillTask {
         /// The agent.

@@ -19,7 +19,7 @@
 //!   `replace_after`. Its replacement refers back to it. Once the agent returns, one of the two has
 //!   ended or is being killed.
 //! - **I11**: a run is a victim of at most one open ticket, and is live on the agent that the
-//!   ticket names. Evicted victims are being killed. A closed ticket has no live victims.
+//!   ticket names. Evicted victims are being killed or suspended. A closed ticket has no live victims.
 //! - **I12**: the capacity that tickets hold is free, and no two hold the same. Every run that
 //!   a drain must end is in a ticket.
 //!
@@ -183,7 +183,7 @@ fn tickets(state: &State, violations: &mut Violations) {
         let are_killed = ticket.evicted.is_none()
             || ticket.live().all(|(_, victim)| {
                 let run = state.run(victim.framework, &victim.run);
-                run.is_some_and(|run| run.kill.is_some())
+                run.is_some_and(Run::is_leaving)
             });
         violations.expect(are_killed, "I11", || {
             format!("{id} was evicted but has victims that are not being killed")

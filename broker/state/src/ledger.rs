@@ -74,6 +74,8 @@ pub(crate) struct Ledger {
     members: CowMap<(FrameworkId, ClaimId), Arc<BTreeMap<AgentId, u32>>>,
     /// Tasks that wait at the gate of their gang, and those that have passed it.
     gates: CowMap<(FrameworkId, ClaimId), Gate>,
+    /// How many runs are suspended on each agent that has any.
+    pub(crate) suspended: CowMap<AgentId, u32>,
     pub(crate) caps: CapLedger,
 }
 
@@ -222,6 +224,10 @@ impl Ledger {
 
     pub(crate) fn book(&mut self, run: &Run) {
         self.caps.change(run, u64::saturating_add);
+        if run.lent().is_some() {
+            self.suspended
+                .change(run.agent, |count| *count = count.saturating_add(1));
+        }
         self.pass_gate(run, None, Stage::of(run));
         if let Some(key) = member_of(run) {
             self.members.change(key, |agents| {
@@ -283,6 +289,11 @@ impl Ledger {
     /// Releases a run's resources. The caller must do this only once.
     pub(crate) fn release(&mut self, run: &Run) {
         self.caps.change(run, u64::saturating_sub);
+        if run.lent().is_some()
+            && let Some(count @ 2..) = self.suspended.remove(&run.agent)
+        {
+            self.suspended.insert(run.agent, count.saturating_sub(1));
+        }
         self.remove_member(run);
         if let Some(holdings) = self.agents.get_mut(&run.agent) {
             let holdings = Arc::make_mut(holdings);

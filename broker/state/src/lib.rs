@@ -57,6 +57,7 @@ mod sharing_queries;
 pub mod snapshot;
 mod specs;
 mod state;
+pub mod suspension;
 pub mod texts;
 pub mod ticket;
 mod ticket_queries;
@@ -78,6 +79,9 @@ pub const KUBELET_GPUS_LEVEL: u32 = 14;
 
 /// The feature level from which a preemption cost says when its task saves its state.
 pub const CHECKPOINT_LEVEL: u32 = 14;
+
+/// The feature level from which victims can be suspended.
+pub const SUSPENSION_LEVEL: u32 = 14;
 
 /// The feature level from which a teardown kills running tasks in batches.
 pub const TEARDOWN_LEVEL: u32 = 13;
@@ -138,6 +142,7 @@ pub use rejection::{FieldFault, Rejection};
 pub use restore::RestoreParams;
 pub use snapshot::{BadParts, Part};
 pub use state::{Preview, State};
+pub use suspension::RunSuspension;
 pub use texts::Texts;
 pub use ticket::{
     Answer, AnswerKind, Claimant, Place, QuotaKinds, Reclaimed, Ticket, TicketPhase, Victim,

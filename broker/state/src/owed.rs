@@ -11,7 +11,7 @@ use crate::record::Run;
 use crate::state::State;
 
 impl State {
-    /// The agent's pending starts, gate openings, kills and resizes.
+    /// The agent's pending starts, gate openings, kills, suspensions and resizes.
     #[must_use]
     pub fn owed_to_agent(&self, agent: AgentId) -> Vec<Effect> {
         let owed = |run: &Run| owed_of_run(run).or_else(|| self.owed_gate(run));
@@ -86,6 +86,13 @@ fn owed_of_run(run: &Run) -> Option<Effect> {
     let (agent, framework, id) = (run.agent, run.framework, run.id.clone());
     if run.kill.is_some() {
         return Some(Effect::KillTask {
+            agent,
+            framework,
+            run: id,
+        });
+    }
+    if run.suspension.as_ref().is_some_and(|it| !it.is_confirmed) {
+        return Some(Effect::SuspendTask {
             agent,
             framework,
             run: id,

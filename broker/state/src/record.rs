@@ -283,6 +283,8 @@ pub struct Run {
     pub replacement: Replacement,
     /// A size that is not in force yet; until it is, `resources` hold the old one too.
     pub resizing: Resizing,
+    /// Set once it has been suspended. While it is, `resources` lack what it has lent.
+    pub suspension: Option<Box<crate::suspension::RunSuspension>>,
     /// As the scheduler last marked it; `None` if it has not.
     pub ownership: Option<mete_model::quota::Ownership>,
     /// The log index of the last change.

@@ -29,7 +29,7 @@ impl<'a> Leftovers<'a> {
                 continue;
             };
             let left = self.0.entry((victim.framework, &victim.run));
-            let left = left.or_insert_with(|| run.resources.clone());
+            let left = left.or_insert_with(|| run.frees().clone());
             supply.add(left);
             let wanted = need.clone();
             need.saturating_subtract(left);

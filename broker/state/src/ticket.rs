@@ -111,6 +111,8 @@ pub enum VictimEnd {
     Natural,
     /// It was no longer needed and keeps running.
     Spared,
+    /// It has lent its CPUs and devices, and resumes later.
+    Suspended,
 }
 
 /// A ticket's phase. Phases only advance.
@@ -198,12 +200,13 @@ impl TicketPhase {
 
 impl VictimEnd {
     /// All of them.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Live,
         Self::HandedBack,
         Self::Evicted,
         Self::Natural,
         Self::Spared,
+        Self::Suspended,
     ];
 
     /// The words that tables print.
@@ -215,13 +218,20 @@ impl VictimEnd {
             Self::Evicted => "evicted",
             Self::Natural => "ended by itself",
             Self::Spared => "spared",
+            Self::Suspended => "suspended",
         }
     }
 
-    /// It ended because of the ticket.
+    /// It ended or was suspended because of the ticket.
     #[must_use]
     pub fn is_reclaimed(self) -> bool {
-        matches!(self, Self::HandedBack | Self::Evicted)
+        matches!(self, Self::HandedBack | Self::Evicted | Self::Suspended)
+    }
+
+    /// It outlives the ticket, so its notice is withdrawn.
+    #[must_use]
+    pub fn goes_on(self) -> bool {
+        matches!(self, Self::Spared | Self::Suspended)
     }
 }
 
@@ -341,7 +351,8 @@ impl Ticket {
 }
 
 /// The intersection of `a` and `b`.
-pub(crate) fn common(a: &Resources, b: &Resources) -> Resources {
+#[must_use]
+pub fn common(a: &Resources, b: &Resources) -> Resources {
     let mut beyond = a.clone();
     beyond.saturating_subtract(b);
     let mut common = a.clone();

@@ -80,6 +80,7 @@ impl State {
         self.runs_on(agent).filter(move |run| {
             let limit = run
                 .started
+                .and(run.running_since())
                 .zip(run.spec.time_limit)
                 .filter(|_| self.level() >= crate::SHARING_LEVEL);
             (run.kill.is_some() || limit.is_some_and(|(at, limit)| at.after(limit) <= deadline))
@@ -152,7 +153,7 @@ impl State {
         let mut held = Resources::default();
         for victim in placement.live() {
             if let Some(run) = self.run(victim.framework, &victim.run) {
-                held.add(&run.resources);
+                held.add(run.frees());
             }
         }
         held

@@ -394,6 +394,7 @@ async fn large_run_lists_are_paged() {
             Hears::StartTasks(_)
             | Hears::OpenGates(_)
             | Hears::ResizeTask(_)
+            | Hears::ResumeTask(_)
             | Hears::ReclaimNotices(_)
             | Hears::Deactivated(_)
             | Hears::KillTasks(_)

@@ -107,7 +107,7 @@ pub(super) fn badge(state: &str) -> Markup {
         "ready" | "connected" | "completed" | "finished" | "leader" | "free" => "good",
         "running" | "starting" | "staging" | "finishing" | "held" | "busy" => "active",
         "pending" | "recovering" | "draining" | "drained" | "deactivated" | "candidate"
-        | "idle" => "warn",
+        | "idle" | "suspended" => "warn",
         "cancelled" | "follower" | "learner" | "joining" | "leaving" | "gone" | "unavailable" => "",
         _ => "bad",
     };

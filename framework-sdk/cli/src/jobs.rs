@@ -330,6 +330,15 @@ fn size_line(spec: &JobSpec) -> (&'static str, String) {
     ("executors", range)
 }
 
+/// A job's state for people: `SUSPENDED` if all its running elements are.
+pub fn shown_state(row: &JobRow) -> String {
+    if row.suspended > 0 && row.suspended == row.running {
+        "SUSPENDED".to_owned()
+    } else {
+        state_name(row.state())
+    }
+}
+
 /// `owned`, `borrowed`, or how many of the running elements are which. Empty if that is not known.
 #[must_use]
 pub fn ownership(row: &JobRow) -> String {
@@ -341,10 +350,32 @@ pub fn ownership(row: &JobRow) -> String {
     }
 }
 
+/// The longest time for which preemptions have suspended an element. Empty if they have not.
+fn paused(elements: &[mete_proto::batch::v1::Element]) -> String {
+    let times = elements
+        .iter()
+        .filter_map(|it| it.details.as_ref()?.suspension);
+    let longest = times
+        .map(|it| {
+            mete_proto::convert::read_suspension(&it)
+                .total(display::now())
+                .0
+        })
+        .max();
+    longest
+        .map(|it| {
+            format!(
+                "{}, which does not count against the limit",
+                display::span(it)
+            )
+        })
+        .unwrap_or_default()
+}
+
 /// The job's settings and progress, as names and values.
 pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
     let (row, spec, elements) = (&job.row, &job.spec, &job.elements);
-    let marks = [Code::TaskStuck, Code::GpuIdle].map(Code::as_str);
+    let marks = [Code::TaskStuck, Code::GpuIdle, Code::Suspended].map(Code::as_str);
     let marked = elements
         .iter()
         .find(|it| marks.contains(&it.reason.as_str()));
@@ -364,7 +395,7 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
     };
     vec![
         ("job", row.job.clone()),
-        ("state", state_name(row.state())),
+        ("state", shown_state(row)),
         ("reason", row.reason.clone()),
         ("warning", warning.unwrap_or_default()),
         ("exit", exit(row)),
@@ -403,6 +434,7 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
         ("elements", if row.array { counts } else { String::new() }),
         ("waited", display::elapsed(row.submitted_ms, row.started_ms)),
         ("elapsed", display::elapsed(row.started_ms, row.ended_ms)),
+        ("paused", paused(elements)),
         ("limit", limit),
         ("output", spec.files.clone().unwrap_or_default().output),
     ]

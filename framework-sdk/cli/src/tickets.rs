@@ -30,6 +30,7 @@ pub fn rule(ticket: &Ticket) -> String {
 /// What the ticket frees resources for.
 pub fn beneficiary(ticket: &Ticket) -> String {
     match (ticket.claim.as_str(), ticket.cause.as_str()) {
+        ("", "MOVE") => "a rebalance".to_owned(),
         ("", "DRAIN") => "a drained node".to_owned(),
         ("", _) if ticket.role.is_empty() => "a node's pods".to_owned(),
         ("", _) => "a limit".to_owned(),

@@ -110,6 +110,31 @@ def test_runs_are_owned_or_borrowed(cluster):
     cluster.run("quota", "set", "lab", "--guarantee", "cpu=0")
 
 
+def test_suspension(cluster, tmp_path):
+    def suspended():
+        return [run.task for run in session.runs if run.suspended]
+
+    def apply(policy):
+        (tmp_path / "policy.toml").write_text(policy)
+        cluster.run("policy", "apply", "-f", str(tmp_path / "policy.toml"), "--yes")
+
+    borrower = Recorder(mete.Task("t", fake_runtime="1h", preemption_cost=mete.PreemptionCost(suspendable=True)))
+    owner = Recorder(FOREVER)
+    cluster.run("quota", "set", "guest")
+    cluster.run("quota", "set", "host", "--guarantee", "cpu=4", "--grace", "1s")
+    apply("[roles.guest]\nsuspend = true\n")
+    with running(borrower, role="guest") as session, running(owner, role="host") as owning:
+        session.want("c", mete.Claim(cpus=4, count=6))
+        borrower.reached("running", 6)
+        owning.want("c", mete.Claim(cpus=4))
+        assert len(wait_until(suspended, "a suspended run")) == 1
+        owning.kill(owner.reached("running")[0].run)
+        wait_until(lambda: not suspended(), "the run to resume")
+        assert [(run.attempt, run.phase) for run in session.runs] == [(1, mete.Phase.RUNNING)] * 6
+    apply("[roles.guest]\nsuspend = false\n")
+    cluster.run("quota", "set", "host", "--guarantee", "cpu=0")
+
+
 def test_reclaim_notice_and_answers(cluster):
     borrower, owner = Recorder(FOREVER), Recorder(FOREVER)
     cluster.run("quota", "set", "owner", "--guarantee", "cpu=4", "--grace", "10m")

@@ -126,6 +126,7 @@ fn full_snapshot_detects_lost_runs() {
         runs: vec![SnapshotRun {
             info: launch("in#1", "c"),
             started: None,
+            suspension: None,
             acknowledged: 0,
             unacknowledged: vec![status("in#1", 1, TaskPhase::Running)],
         }],

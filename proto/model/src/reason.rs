@@ -348,6 +348,8 @@ codes! {
         KeptForGpus "KEPT_FOR_GPUS";
         /// The task's GPUs have been idle for longer than the site allows.
         GpuIdle "GPU_IDLE";
+        /// The task is frozen, and has lent its CPUs and GPUs to other work.
+        Suspended "SUSPENDED";
     }
     Waiting {
         /// It would not end before a maintenance window of the nodes that it needs.

@@ -158,6 +158,18 @@ impl Resources {
         self
     }
 
+    /// The CPUs and devices, which a suspended task lends to others.
+    #[must_use]
+    pub fn processors(&self) -> Self {
+        Self {
+            cpu: self.cpu,
+            cores: self.cores.clone(),
+            devices: self.devices.clone(),
+            counters: self.counters.clone(),
+            ..Self::default()
+        }
+    }
+
     /// The CPU amount without the named cores.
     #[must_use]
     pub fn shared_cpu(&self) -> MilliCpu {

@@ -1,5 +1,6 @@
-//! Converts a task's preemption cost.
+//! Converts a task's preemption cost and its suspensions.
 
+use mete_model::details::Suspension;
 use mete_model::{PreemptionCost, Span, Timestamp};
 
 use super::faults::{At, Faults};
@@ -19,6 +20,7 @@ pub fn read_cost(
         .protected(cost.protected)
         .priority(cost.priority)
         .keeps_work(cost.keeps_work)
+        .suspendable(cost.suspendable)
         .saved_at((cost.saved_at_ms > 0).then_some(Timestamp(cost.saved_at_ms)));
     read.checkpoint_interval = Some(Span(cost.checkpoint_interval_ms)).filter(|it| it.0 > 0);
     if let Some(group) = cost.group {
@@ -36,7 +38,27 @@ pub fn write_cost(cost: &PreemptionCost) -> wire::PreemptionCost {
         priority: cost.priority,
         group: cost.group.clone(),
         keeps_work: cost.keeps_work,
+        suspendable: cost.suspendable,
         checkpoint_interval_ms: cost.checkpoint_interval.map_or(0, |it| it.0),
         saved_at_ms: cost.saved_at.map_or(0, |it| it.0),
+    }
+}
+
+/// Reads the suspensions of a run.
+#[must_use]
+pub fn read_suspension(suspension: &wire::Suspension) -> Suspension {
+    let mut read = Suspension::default();
+    read.since = (suspension.since_ms > 0).then_some(Timestamp(suspension.since_ms));
+    (read.earlier, read.number) = (Span(suspension.earlier_ms), suspension.number);
+    read
+}
+
+/// Writes the suspensions of a run.
+#[must_use]
+pub fn write_suspension(suspension: &Suspension) -> wire::Suspension {
+    wire::Suspension {
+        since_ms: suspension.since.map_or(0, |it| it.0.max(1)),
+        earlier_ms: suspension.earlier.0,
+        number: suspension.number,
     }
 }

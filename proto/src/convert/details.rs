@@ -7,7 +7,7 @@ use mete_model::details::{
 };
 use mete_model::{ExtendedSpec, ExtendedStatus, FrameworkId, StatusDetails, TaskDetails, legacy};
 
-use super::cost::{read_cost, write_cost};
+use super::cost::{read_cost, read_suspension, write_cost, write_suspension};
 use super::faults::{At, Faults};
 use super::status::{read_status, write_status};
 use super::steps::{read_steps, write_steps};
@@ -263,6 +263,10 @@ pub fn read_status_details(details: Option<&wire::StatusDetails>) -> StatusDetai
     if let Some(details) = details {
         read.exec_failure = read_exec_failure(details.exec_failure);
         read.steps = details.steps.as_ref().map(|it| Box::new(read_steps(it)));
+        read.suspension = details
+            .suspension
+            .as_ref()
+            .map(|it| Box::new(read_suspension(it)));
         read.gpu_usage = details.gpu_usage.map(|it| {
             let memory = (it.peak_memory_mib, it.mean_memory_mib);
             Box::new(GpuUsage::new(
@@ -292,6 +296,7 @@ pub fn write_status_details(details: &StatusDetails) -> Option<Box<wire::StatusD
     let written = wire::StatusDetails {
         exec_failure: write_exec_failure(details.exec_failure),
         steps: details.steps.as_deref().map(write_steps),
+        suspension: details.suspension.as_deref().map(write_suspension),
         gpu_usage: details.gpu_usage.as_ref().map(|it| wire::GpuUsage {
             peak_percent: it.percent.unzip().0,
             mean_percent: it.percent.unzip().1,

@@ -40,7 +40,7 @@ pub mod topology;
 
 pub use claim::{read_claim, read_claims, write_claim};
 pub use container::{read_group, write_container, write_group};
-pub use cost::{read_cost, write_cost};
+pub use cost::{read_cost, read_suspension, write_cost, write_suspension};
 pub use details::{
     complete_status_details, read_exec_failure, read_extended_spec, read_extended_status,
     read_status_details, write_exec_failure, write_extended_spec, write_extended_status,

@@ -66,6 +66,7 @@ view! {
         elements: u32,
         pending: u32,
         running: u32,
+        suspended: u32,
         completed: u32,
         failed: u32,
         cancelled: u32,
@@ -148,7 +149,7 @@ fn listing(jobs: &[JobRow], waits: &Waits, starts: &Starts, is_wide: bool) -> Li
     };
     let mut table = Table::new("JobList", jobs, |job| JobView::new(job, waits, starts))
         .column("JOB", |job| &job.job)
-        .column("STATE", |job| state_name(job.state()))
+        .column("STATE", mete_cli::jobs::shown_state)
         .column("USER", |job| &job.user)
         .column("ROLE", |job| &job.role)
         .column("DONE", |job| format!("{}/{}", done(job), job.elements))

@@ -63,6 +63,7 @@ view! {
         max_time_ms: Option<u64> = rules.max_time().map(|it| it.0),
         band: Option<&'static str> = rules.band(None).map(|it| it.as_str()),
         preemptible: bool = rules.is_preemptible(),
+        suspend: bool = rules.suspends(),
         priority: i32 = rules.priority(),
         tier: i32 = rules.tier(),
         tables: Vec<PolicyTableView> = tables,
@@ -228,6 +229,10 @@ impl Job<'_> {
                 rules.band(None).map_or("", |it| it.as_str()).to_owned(),
             ),
             ("preemptible", yes_no(rules.is_preemptible())),
+            (
+                "suspend",
+                if rules.suspends() { "yes" } else { "" }.to_owned(),
+            ),
             ("tier", rules.tier().to_string()),
             ("priority", rules.priority().to_string()),
         ];

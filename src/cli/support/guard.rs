@@ -62,7 +62,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (CLIENT | OUTPUT, &["access export", "token create"]),
     (CHANGE, &[
         "batch hold", "batch release", "batch signal", "batch saved", "batch set", "batch session start",
-        "node deactivate", "node reactivate", "framework set", "offer rescind",
+        "node deactivate", "node reactivate", "rebalance", "framework set", "offer rescind",
         "ticket cancel", "quota set", "admin raft transfer",
         "admin member promote", "access grant", "access revoke", "token rm", "admin prepare-secure",
     ]),

@@ -193,6 +193,7 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<Invocation<'_>> {
         ("top", vec![], 0, Kind("Top")),
         ("why", vec!["job", huge], 0, Kind("Why")),
         ("events", vec!["--since", "1h"], 0, Kind("EventList")),
+        ("rebalance", vec![], 0, Kind("MoveList")),
         ("node list", vec![], 0, Kind("NodeList")),
         ("node show", vec!["n1"], 0, Kind("Node")),
         (

@@ -2,6 +2,7 @@
 
 mod health;
 mod idle;
+mod suspension;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -216,6 +216,16 @@ impl Devices {
         self.live_holds().iter().any(|it| Arc::ptr_eq(it, hold))
     }
 
+    /// Unregisters a suspended run. Its GPUs are not idle while others have them.
+    pub(crate) fn give_up(&self, hold: &Arc<Hold>) {
+        hold.totals.lock().idle = IdleTimes::default();
+        self.0
+            .discovery
+            .holds
+            .lock()
+            .retain(|it| !std::ptr::eq(it.as_ptr(), Arc::as_ptr(hold)));
+    }
+
     /// The holds of live runs, oldest first.
     pub(in crate::device) fn live_holds(&self) -> Vec<Arc<Hold>> {
         self.with_holds(<[_]>::to_vec)

@@ -153,6 +153,17 @@ impl Runner {
             .await;
     }
 
+    /// A program with only the node's and these variables.
+    pub(super) fn command(&self, path: &Path, all: &Variables) -> Command {
+        let mut command = Command::new(path);
+        command
+            .current_dir("/")
+            .env_clear()
+            .envs(&self.node_variables)
+            .envs(all);
+        command
+    }
+
     async fn execute(
         &self,
         hook: &str,
@@ -160,13 +171,8 @@ impl Runner {
         run: &RunName,
         all: Variables,
     ) -> Result<(), String> {
-        let mut command = Command::new(path);
-        command
-            .current_dir("/")
-            .env_clear()
-            .envs(&self.node_variables)
-            .envs(&all)
-            .env("SLURM_SCRIPT_CONTEXT", format!("{hook}_slurmd"));
+        let mut command = self.command(path, &all);
+        command.env("SLURM_SCRIPT_CONTEXT", format!("{hook}_slurmd"));
         let (journal, name) = (self.journal.clone(), run.clone());
         let spawned = move |pid| journal.record_process(&name, pid);
         let Some(failure) = program::run(command, self.settings.timeout, spawned).await else {

@@ -291,7 +291,7 @@ fn receiver(end: OwnedFd) -> Result<pipe::Receiver, SessionError> {
 
 /// Asks the shim to open a session. Returns its control socket and any descriptor that the shim
 /// sent.
-async fn request_session(
+pub(super) async fn request_session(
     mailbox: &Mailbox,
     what: shim_session::What,
     streams: Vec<OwnedFd>,
@@ -383,7 +383,7 @@ fn over() -> SessionError {
 }
 
 #[derive(Debug)]
-struct ControlSocket {
+pub(super) struct ControlSocket {
     stream: Arc<UnixStream>,
     incoming: Incoming,
     descriptors: VecDeque<OwnedFd>,

@@ -107,6 +107,18 @@ impl Processes {
         identity::signal_all(|| self.ids(), signal);
     }
 
+    /// Freezes or thaws them. Without a freezer, signals must do, which the task's user can undo.
+    pub(super) fn freeze(&self, is_frozen: bool) -> Result<(), crate::cgroup::IsolateError> {
+        if !self.isolation.freeze(&self.cgroup, is_frozen)? {
+            self.signal(if is_frozen {
+                Signal::STOP
+            } else {
+                Signal::CONT
+            });
+        }
+        Ok(())
+    }
+
     /// Signals `script` and then what it has started, apart from Slurm's commands and their steps.
     pub(super) fn signal_script(&self, script: Pid, signal: Signal) {
         let is_command = |pid: u32| {

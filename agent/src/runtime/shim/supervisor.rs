@@ -56,12 +56,14 @@ const GATE_GRACE: Duration = Duration::from_secs(1);
 /// No deadline is further away: a year. Keeps arithmetic on clocks from overflowing.
 const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
+mod freezing;
 mod requests;
 mod shutdown;
 mod start;
 mod steps;
 mod stop_notice;
 
+use self::freezing::Frozen;
 pub(super) use self::start::pipe;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,6 +103,9 @@ pub(super) struct Supervisor {
     forced_since: Option<Instant>,
     time_limit_at: Option<Instant>,
     started_at: Option<Instant>,
+    frozen: Option<Frozen>,
+    /// The length of its past suspensions.
+    paused: Duration,
     /// When the main process exited.
     exited_at: Option<Instant>,
     lease: Option<LeaseTimer>,
@@ -172,6 +177,8 @@ impl Supervisor {
             forced_since: None,
             time_limit_at: None,
             started_at: None,
+            frozen: None,
+            paused: Duration::ZERO,
             exited_at: None,
             lease,
             tick_at: None,
@@ -268,7 +275,9 @@ impl Supervisor {
     }
 
     fn stop(&mut self, stop: &ShimStop) {
+        let stays_frozen = !self.thaw_for_stop();
         let grace = match self.stage {
+            _ if stays_frozen => Duration::ZERO,
             Stage::Setup | Stage::Gated => {
                 self.gate = None;
                 self.go = None;
@@ -292,7 +301,7 @@ impl Supervisor {
         }
         let first = !self.ending.stop_asked;
         self.ending.stop_asked = true;
-        if first && matches!(self.stage, Stage::Opening | Stage::Running) {
+        if first && !stays_frozen && matches!(self.stage, Stage::Opening | Stage::Running) {
             let signal = i32::try_from(stop.signal)
                 .ok()
                 .and_then(Signal::from_named_raw);
@@ -353,19 +362,21 @@ impl Supervisor {
         }));
     }
 
-    /// The limit counts from the start; 0 = none.
+    /// The limit counts from the start, without suspensions; 0 = none.
     fn set_time_limit(&mut self, limit_ms: u64) {
         self.spec.time_limit_ms = limit_ms;
-        let started_at = self.started_at.filter(|_| limit_ms > 0);
+        let started_at = self
+            .started_at
+            .filter(|_| limit_ms > 0 && self.frozen.is_none());
         self.time_limit_at =
-            started_at.map(|at| at + Duration::from_millis(limit_ms).min(MAX_DELAY));
+            started_at.map(|at| at + self.paused + Duration::from_millis(limit_ms).min(MAX_DELAY));
     }
 
     /// Updates the task's deadline file. Before the start, the limit counts from now.
     fn publish_deadline(&self) {
         let limit = Duration::from_millis(self.spec.time_limit_ms).min(MAX_DELAY);
         let started_at = self.started_at.unwrap_or_else(Instant::now);
-        let deadline = (!limit.is_zero()).then(|| wall_time(started_at + limit));
+        let deadline = (!limit.is_zero()).then(|| wall_time(started_at + self.paused + limit));
         let _retried = notices::set_deadline(&self.spec.deadline_file, deadline);
     }
 

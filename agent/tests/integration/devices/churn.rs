@@ -141,6 +141,7 @@ impl World {
                 Action::Adopt(key) => assert!(self.live.contains_key(&key), "{key} is not there"),
                 Action::Open(_)
                 | Action::Resize { .. }
+                | Action::Pause(..)
                 | Action::Reclaims(_)
                 | Action::Stop { .. }
                 | Action::Release(_)

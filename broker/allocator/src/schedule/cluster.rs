@@ -100,6 +100,8 @@ pub(super) struct Task<'a> {
     pub(super) starts: Timestamp,
     pub(super) fate: Fate,
     pub(super) loss: Loss,
+    /// It is an offer that stands for room held for a suspended task.
+    pub(super) is_held: bool,
 }
 
 impl<'a> Task<'a> {
@@ -327,6 +329,7 @@ impl<'a> Cluster<'a> {
             starts: Timestamp::default(),
             fate: Fate::Stays,
             loss: Loss::default(),
+            is_held: false,
         }
     }
 

@@ -34,6 +34,8 @@ pub struct Work<'a> {
     pub tasks: Vec<Running<'a>>,
     /// The unanswered offers, apart from those of earmarks.
     pub offers: Vec<Placement>,
+    /// The idle room that is held for suspended tasks. It gives way like an offer.
+    pub held: Vec<Held<'a>>,
     /// The open tickets, oldest first.
     pub tickets: Vec<Ticket>,
     /// Roles that have exceeded their limit for longer than its delay.
@@ -48,6 +50,19 @@ pub struct Work<'a> {
     pub moves: Option<Pace>,
     /// Pairs of roles between which fair share is paused, in both orders.
     pub apart: BTreeSet<(&'a RolePath, &'a RolePath)>,
+}
+
+/// Idle room that a suspended task needs to resume.
+#[derive(Clone, Debug)]
+pub struct Held<'a> {
+    /// The task's role.
+    pub role: &'a RolePath,
+    /// Its band.
+    pub band: Band,
+    /// Its node.
+    pub agent: AgentId,
+    /// The room.
+    pub resources: Resources,
 }
 
 /// The rate limit on fair-share preemption or on moves.

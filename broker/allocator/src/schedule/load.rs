@@ -265,6 +265,23 @@ impl<'a> Cluster<'a> {
         self.mark_unstarted((first..self.tasks.len()).collect());
     }
 
+    /// Adds the room that is held for suspended tasks, as far as no open ticket uses it.
+    pub(super) fn add_held(&mut self) {
+        let first = self.tasks.len();
+        for held in &self.work.held {
+            let Some(place) = self.ledger.leaf(held.role).zip(self.node_of(held.agent)) else {
+                continue;
+            };
+            let (mut resources, mut taken) = (held.resources.clone(), held.resources.clone());
+            taken.saturating_subtract(&self.room(place.1, self.view.now()));
+            resources.saturating_subtract(&taken);
+            let mut task = self.task(Origin::Offer, place, Cow::Owned(resources));
+            (task.band, task.is_held) = (held.band, true);
+            self.add(task);
+        }
+        self.mark_unstarted((first..self.tasks.len()).collect());
+    }
+
     /// The tasks of an offer.
     fn divide(&self, offer: &Placement) -> Vec<Resources> {
         let claim = offer.claim.as_ref();

@@ -33,8 +33,8 @@ mod take;
 mod tickets;
 
 pub use input::{
-    Credit, Group, Overcommit, Pace, Progress, Rights, Rule, RunKey, Running, Schedule, Source,
-    Ticket, Work,
+    Credit, Group, Held, Overcommit, Pace, Progress, Rights, Rule, RunKey, Running, Schedule,
+    Source, Ticket, Work,
 };
 pub use ledger::share;
 pub use reasons::wants_room;
@@ -71,6 +71,8 @@ pub fn schedule(
     cluster.add_offers(&round.placements);
     // Only now is it known which idle room is left to spare a ticket's victims.
     cluster.reprieve_all();
+    // No task ends so that a suspended one can resume sooner.
+    cluster.add_held();
 
     let outcome = Stages::new(&mut cluster, &round, caps, source).run();
     cluster.spare();

@@ -35,6 +35,8 @@ impl<'a> Cluster<'a> {
         let is_outside = !self.ledger.is_within(task.role, by.scope);
         let is_borrowed = is_outside && self.standing(task, by.scope) != Standing::Owned;
         match by.rule {
+            // A suspended borrower goes after all owners, also those of its own role.
+            Rule::Guarantee | Rule::Swap if task.is_held && task.cover == ROOT => true,
             Rule::Guarantee => is_borrowed,
             Rule::Swap => is_borrowed || is_outside && task.tenure == Tenure::Counted,
             Rule::Band => {

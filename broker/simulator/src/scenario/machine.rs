@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_agent::core::{Action, AgentCore, Ending, Event, RunEnd, RunKey, StartTask};
+use mete_agent::core::{Action, AgentCore, Ending, Event, PauseStep, RunEnd, RunKey, StartTask};
 use mete_agent::link::wire::incoming;
 use mete_broker::event::{self, LinkId};
 use mete_broker::session::OUTBOX_BYTES;
@@ -25,6 +25,10 @@ pub(super) struct Machine {
     /// Iterations of the agent's loop.
     iterations: u64,
     live: BTreeMap<RunKey, StartTask>,
+    /// When each of them began.
+    began: BTreeMap<RunKey, Timestamp>,
+    /// When the runs that are or were suspended end by themselves.
+    postponed: BTreeMap<RunKey, Timestamp>,
     pub(super) ignores_kills: bool,
 }
 
@@ -48,6 +52,8 @@ impl Machine {
             stream: None,
             iterations: 0,
             live: BTreeMap::new(),
+            began: BTreeMap::new(),
+            postponed: BTreeMap::new(),
             ignores_kills: false,
         }
     }
@@ -120,9 +126,12 @@ impl Machine {
 
     /// Ends a run, unless it has already ended.
     pub(super) fn end(&mut self, key: RunKey, mut end: RunEnd, now: Timestamp) -> Effects {
-        if self.live.remove(&key).is_none() {
+        let is_early = !end.stop_asked && self.postponed.get(&key).is_some_and(|it| now < *it);
+        if is_early || self.live.remove(&key).is_none() {
             return Effects::default();
         }
+        self.began.remove(&key);
+        self.postponed.remove(&key);
         end.at = Some(now);
         self.handle(Event::Ended { key, end }, now)
     }
@@ -133,7 +142,29 @@ impl Machine {
         effects
             .ends
             .extend(self.live.get(&key).and_then(natural_end));
+        self.began.insert(key.clone(), now);
         effects.add(self.handle(Event::Started { key, at: now }, now));
+        effects
+    }
+
+    /// Suspends or resumes a run, which always succeeds.
+    fn pause(&mut self, start: &StartTask, step: PauseStep, now: Timestamp) -> Effects {
+        let (key, mut effects) = (start.key.clone(), Effects::default());
+        self.postponed.insert(key.clone(), Timestamp(u64::MAX));
+        if step == PauseStep::Resume
+            && let Some(((runs, _, end), began)) = natural_end(start).zip(self.began.get(&key))
+        {
+            let due = began.after(runs).after(start.pause.times.total(now));
+            self.postponed.insert(key.clone(), due);
+            effects.ends.push((due.since(now), key.clone(), end));
+        }
+        effects.add(self.handle(
+            Event::Paused {
+                key,
+                result: Ok(()),
+            },
+            now,
+        ));
         effects
     }
 
@@ -155,9 +186,15 @@ impl Machine {
                 Action::Stop { .. } if self.ignores_kills => {}
                 // No task here is made of containers.
                 Action::Resize { .. } | Action::Reclaims(_) => {}
+                Action::Pause(start, step) => effects.add(self.pause(&start, step, now)),
                 Action::Open(key) => effects.add(self.begin(key, now)),
                 Action::Stop { key, grace } => {
-                    let stops = self.live.get(&key).map_or(Span::ZERO, stops);
+                    let is_frozen = self.postponed.get(&key) == Some(&Timestamp(u64::MAX));
+                    let stops = self
+                        .live
+                        .get(&key)
+                        .filter(|_| !is_frozen)
+                        .map_or(Span::ZERO, stops);
                     let signal = if stops < grace { 15 } else { 9 };
                     let mut end = RunEnd::bare(Ending::Signal(signal));
                     end.stop_asked = true;

@@ -78,8 +78,8 @@ pub struct Reclaimed {
     pub cause: Cause,
     /// The ticket.
     pub ticket: TicketId,
-    /// Its framework ended it in time; else it was evicted.
-    pub is_handed_back: bool,
+    /// What became of it.
+    pub end: VictimEnd,
 }
 
 /// Capacity that is set aside on one node.
@@ -156,7 +156,7 @@ impl Observer {
                 continue;
             };
             let running = step.running.entry(claim.clone()).or_default();
-            *running = running.saturating_add(1);
+            *running = running.saturating_add(run.lent().is_none().into());
             live.insert((run.framework, run.id.clone()), (claim, run.role.clone()));
         }
         let new = live.iter().filter(|(run, _)| !self.live.contains_key(*run));
@@ -200,7 +200,7 @@ impl Observer {
                         role: run.role.clone(),
                         cause: ticket.cause,
                         ticket: ticket.id,
-                        is_handed_back: victim.end == VictimEnd::HandedBack,
+                        end: victim.end,
                     });
                 }
             }

@@ -419,7 +419,10 @@ impl World {
     fn act(&mut self, agent: usize, actions: Vec<Action>) {
         for action in actions {
             match action {
-                Action::Record(_) | Action::Resize { .. } | Action::Reclaims(_) => {}
+                Action::Record(_)
+                | Action::Resize { .. }
+                | Action::Pause(..)
+                | Action::Reclaims(_) => {}
                 Action::Prepare(start) => self.prepare(agent, *start),
                 Action::Open(key) => self.starts_in(MILLISECOND, agent, key),
                 Action::Stop { key, grace } => self.stop_run(agent, &key, grace),

@@ -41,6 +41,7 @@ fn run(of: u128, name: &str, phase: TaskPhase) -> Box<Run> {
         statuses: Vec::new(),
         kill: None,
         resizing: mete_state::Resizing::default(),
+        suspension: None,
         ownership: None,
         replacement: mete_state::Replacement::default(),
         revision: 1,

@@ -205,7 +205,28 @@ async fn waiting(
     };
     let name = framework_name(&state, framework);
     let title = title(&format!("{name}/{claim}"), record, now);
-    Ok(build_response((&state, now), record, title, details, nodes))
+    let lack = details
+        .as_ref()
+        .map(|it| it.reason().0)
+        .filter(|it| waits_for_capacity(*it));
+    let mut answer = build_response((&state, now), record, title, details, nodes);
+    answer
+        .reasons
+        .extend(lack.and_then(|code| held_room(&state, record, code)));
+    Ok(answer)
+}
+
+/// Names an idle node that would fit a claim's task, if it were not held for suspended tasks.
+fn held_room(state: &State, record: &ClaimRecord, code: Code) -> Option<wire::Reason> {
+    let fits = |agent: &mete_model::AgentId| {
+        (state.available(*agent))
+            .is_some_and(|it| mete_model::fit_on(&record.claim.shape, &it, None).is_ok())
+    };
+    let node = &state
+        .agent(state.agents_with_suspended().find(fits)?)?
+        .node_name;
+    let text = format!("the idle room on {node} is held for a suspended task, which resumes first");
+    Some(reason(code.as_str(), "node", text))
 }
 
 fn title(name: &str, record: &ClaimRecord, now: Timestamp) -> String {
@@ -519,7 +540,9 @@ pub(super) async fn job(
     let notices = preemption::notices((&handle.state(), now), |run| is_of_job(run, name));
     preemption::add(&mut answer, notices);
     match runs.fault {
-        Some(stuck) if task::is_stuck(&stuck) => answer.reasons.insert(0, stuck),
+        Some(stuck) if task::is_stuck(&stuck) || stuck.code == Code::Suspended.as_str() => {
+            answer.reasons.insert(0, stuck)
+        }
         fault => answer.reasons.extend(fault),
     }
     answer.reasons.extend(runs.marks.reason());

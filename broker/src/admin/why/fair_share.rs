@@ -54,7 +54,7 @@ pub(super) fn obstacle(
             continue;
         }
         let cost = run.preemption_cost()?;
-        let age = now.since(run.started.unwrap_or(run.launched));
+        let age = run.run_time(now);
         if cost.protected && state.protect_for().is_none_or(|max| age < max) {
             protected = true;
         } else if cost.keeps_work || cost.checkpoint_interval.is_some() {

@@ -117,13 +117,16 @@ fn ended(state: &State, caller: &Caller, run: &Run) -> wire::Reason {
     entry
 }
 
-/// Why a task is stuck, or what it has lost of its grant: a device, a CPU or its NUMA binding.
+/// Why a task is stuck or suspended, or what it has lost of its grant: a device, a CPU or its NUMA binding.
 pub(super) fn fault(run: &Run) -> Option<wire::Reason> {
     let status = run.statuses.last()?;
     let code = status
         .reason
         .filter(|code| run.phase == TaskPhase::Running || *code == Code::TaskStuck)?;
-    let text = format!("{}: {}", run.id, status.message);
+    let mut text = format!("{}: {}", run.id, status.message);
+    if let Some(suspension) = run.suspension.as_ref().filter(|_| code == Code::Suspended) {
+        text += &format!("; preempted by {}", suspension.eviction.reason);
+    }
     Some(reason(code.as_str(), "node", text))
 }
 
@@ -170,10 +173,7 @@ fn live(
         TaskPhase::Running if state.is_pod(&run.spec) => {
             format!("has held its grant {waited}; the node's kubelet runs the pod")
         }
-        TaskPhase::Running => {
-            let started = run.started.unwrap_or(run.launched);
-            format!("its command has been running {}", since(now.since(started)))
-        }
+        TaskPhase::Running => format!("its command has been running {}", since(run.run_time(now))),
         TaskPhase::Finishing => {
             format!("has existed {waited}; it was asked to stop and has not ended yet")
         }

@@ -27,6 +27,8 @@ pub struct StartForecast {
     /// The jobs that have no estimate yet.
     waiting: BTreeSet<String>,
     ends: BTreeSet<(Timestamp, FrameworkId, RunId)>,
+    /// Their ends are known once they resume.
+    suspended: Vec<(FrameworkId, RunId)>,
     /// The time of the last end or first start, or a later one at which a single window changes.
     last_event: Timestamp,
     horizon: Timestamp,
@@ -40,8 +42,8 @@ fn end_of(run: &Run, state: &State) -> Timestamp {
         .as_ref()
         .and_then(|it| state.claim(run.framework, it));
     let expected = claim.and_then(|it| it.claim.expected_runtime);
-    expected
-        .map_or(NEVER, |it| run.started.unwrap_or(run.launched).after(it))
+    (run.running_since().zip(expected))
+        .map_or(NEVER, |(since, runtime)| since.after(runtime))
         .min(run.latest_end())
 }
 
@@ -101,6 +103,11 @@ impl StartForecast {
                 .map(|it| (end_of(it, state), it.framework, it.id.clone()))
                 .filter(|it| it.0 < NEVER)
                 .collect(),
+            suspended: (state
+                .agents_with_suspended()
+                .flat_map(|it| state.suspended_on(it)))
+            .map(|(it, _)| (it.framework, it.id.clone()))
+            .collect(),
             last_event: periods.filter(|it| *it < NEVER).fold(now, Timestamp::max),
             horizon: now.after(HORIZON),
             found: Vec::new(),
@@ -148,6 +155,15 @@ impl StartForecast {
     /// Stops the tasks that have reached their limits or are evicted.
     fn due_ends(&mut self) -> BTreeSet<(FrameworkId, RunId)> {
         let run = &mut self.dry_run;
+        self.suspended.retain(|(framework, id)| {
+            let end = run
+                .state
+                .run(*framework, id)
+                .map_or(NEVER, |it| end_of(it, &run.state));
+            self.ends
+                .extend((end < NEVER).then(|| (end, *framework, id.clone())));
+            end == NEVER
+        });
         while self.ends.first().is_some_and(|it| it.0 <= run.now.at) {
             run.stopping
                 .extend(self.ends.pop_first().map(|it| (it.1, it.2)));
@@ -160,7 +176,7 @@ impl StartForecast {
             .filter_map(|(_, it)| run.state.run(it.framework, &it.run));
         run.stopping.extend(
             victims
-                .filter(|it| it.kill.is_some())
+                .filter(|it| it.is_leaving())
                 .map(|it| (it.framework, it.id.clone())),
         );
         run.stopping.clone()

@@ -2,7 +2,7 @@
 //! cancellations that it may have missed: those of tickets that spared a run that is still live.
 
 use mete_model::FrameworkId;
-use mete_state::{Effect, State, Ticket, VictimEnd};
+use mete_state::{Effect, State, Ticket};
 
 use crate::leader::dispatch::{Dispatched, ToFramework};
 use crate::session::framework::{Source, Step};
@@ -18,7 +18,7 @@ impl NoticeSource {
         let spares_live_run = |ticket: &&Ticket| {
             ticket.victims().any(|(_, it)| {
                 it.framework == framework
-                    && it.end == VictimEnd::Spared
+                    && it.end.goes_on()
                     && state
                         .run(framework, &it.run)
                         .is_some_and(|run| !run.phase.is_terminal())

@@ -256,6 +256,7 @@ pub fn write_run_status(
         )),
         labels,
         started_ms: start_time(run).map_or(0, |at| at.0),
+        suspension: run.suspensions().map(mete_proto::convert::write_suspension),
         grant_id: run.grant.0,
         agent_condition: condition.into(),
         agent_condition_since_ms: agent.filter(|_| !is_ready).map_or(0, |agent| agent.since.0),

@@ -68,15 +68,19 @@ impl Offers {
 
 /// A run's expected end, from its kill, its time limit or its claim's expected runtime.
 fn end_of<'a>(run: &'a Run, state: &State, now: Timestamp) -> End<'a> {
-    let started = run.started.unwrap_or(run.launched);
+    // Nobody knows when a suspended run goes on.
+    let running = run.running_since();
+    let started = running.unwrap_or(run.launched);
     let killed = run.kill.as_ref().map(|kill| kill.since);
-    let limit = run.spec.time_limit.map(|limit| started.after(limit));
+    let limit = running
+        .and(run.spec.time_limit)
+        .map(|limit| started.after(limit));
     let stopped = killed.into_iter().chain(limit);
     let stopped = stopped.map(|since| since.after(run.kill_grace()));
     let claim = run.claim.as_ref();
     let claim = claim.and_then(|claim| state.claim(run.framework, claim));
     let expected = claim.and_then(|record| record.claim.expected_runtime);
-    let expected = expected.map(|runtime| started.after(runtime));
+    let expected = running.and(expected).map(|runtime| started.after(runtime));
     // A run in a backfill window has a shorter limit than its claim's expected runtime.
     let hole = limit.filter(|_| run.terms.shortest.is_some());
     let expected = hole.or(expected).map(|end| not_before(now, end));

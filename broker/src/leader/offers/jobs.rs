@@ -16,12 +16,13 @@ use super::view::Stale;
 
 type ClaimKey = (FrameworkId, ClaimId);
 
-/// What the site policy, the calendar and fair share between users add to the allocator's view.
+/// What the site policy, the calendar, moves and fair share between users add to the allocator's view.
 #[derive(Debug, Default)]
 pub struct JobOrder {
     pub(crate) ranks: UserRanks,
     pub(crate) caps: CappedClaims,
     pub(super) calendar: Restrictions,
+    pub(super) moves: super::moves::Moves,
     /// The policy's revision when all claims were last read; `None` if they must be read again.
     revision: Option<u64>,
     /// The owned nodes at the last sweep. Work that cannot be preempted avoids them.
@@ -73,6 +74,7 @@ impl JobOrder {
                 .extend(claims.map(|it| (it.framework, it.claim.id.clone())));
         }
         self.calendar.update(&mut stale.claims, (state, book), now);
+        self.moves.update(&mut stale.claims, state, now);
         if !self.caps.is_empty() {
             self.note_usage(stale, state);
         }

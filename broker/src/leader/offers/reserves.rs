@@ -108,6 +108,15 @@ impl<'a> Reserves<'a> {
         fits
     }
 
+    /// Charges resources to a role, unless that would use the reserve of another.
+    pub(super) fn take_for(&mut self, role: &RolePath, agent: AgentId, need: &Charge) -> bool {
+        let fits = self.fits(role, agent, need);
+        if fits {
+            self.change(role, need, Charge::add);
+        }
+        fits
+    }
+
     /// The usage at an earlier time, without the tasks that have since ended outside tickets.
     fn usage_at(&self, at: Timestamp) -> Usage<'a> {
         let (state, mut usage) = (self.state, self.running.clone());

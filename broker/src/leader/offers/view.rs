@@ -476,6 +476,9 @@ fn agent_view(sources: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
     if let Some(offered) = sources.book.offered_of_agent(id) {
         free.saturating_subtract(offered);
     }
+    for (_, lent) in sources.state.suspended_on(id) {
+        free.saturating_subtract(lent);
+    }
     let mut total = agent.inventory.total.clone();
     let mut overhead = Charge::default();
     for run in sources.state.overhead_on(id) {
@@ -606,6 +609,10 @@ fn claim_view(sources: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) ->
     }
     let terms = sources.state.terms_of(framework, &record.claim);
     let (terms, waiting) = sources.jobs.calendar.restrict(record, terms, waiting);
+    let (terms, waiting) = sources
+        .jobs
+        .moves
+        .restrict(sources.state, record, terms, waiting);
     Some(ClaimView {
         role: record.claim.role.clone(),
         shape: record.claim.shape.clone(),

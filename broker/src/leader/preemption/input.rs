@@ -5,13 +5,13 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use mete_allocator::schedule::{
-    self, Group, Overcommit, Progress, Rights, Rule, Running, Source, Work,
+    self, Group, Held, Overcommit, Progress, Rights, Rule, Running, Source, Work,
 };
 use mete_allocator::{AgentView, Placement, Round};
 use mete_model::quota::{Cause, Charge, RoleQuota};
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Shape, Span, Timestamp};
 use mete_state::limits::EVICTION_GRACE;
-use mete_state::{AgentCondition, ClaimRecord, Run, State, Ticket, TicketPhase, VictimEnd};
+use mete_state::{AgentCondition, ClaimRecord, Run, State, Ticket, TicketPhase};
 
 use super::cycles::Pause;
 use super::lapses::RecentLapses;
@@ -63,6 +63,7 @@ impl Source for Input<'_> {
         let mut work = Work {
             counted: state.root_quota().counted.clone(),
             offers: self.open_offers(),
+            held: self.held(),
             tickets: state.open_tickets().map(|it| self.ticket(it)).collect(),
             over_limit: self.over_limit.clone(),
             overcommitted: self.overcommitted(),
@@ -184,15 +185,12 @@ impl<'a> Input<'a> {
     fn running(&self, run: &'a Run, agent: &AgentView) -> Running<'a> {
         let (state, starts) = (self.state, self.offers.starts());
         // Preemption cannot free a port that the node no longer offers.
-        let mut resources = Cow::Borrowed(&run.resources);
-        let ports = run.resources.ports().intersection(agent.total.ports());
-        if ports != *run.resources.ports() {
+        let mut resources = Cow::Borrowed(run.frees());
+        let ports = resources.ports().intersection(agent.total.ports());
+        if ports != *resources.ports() {
             resources.to_mut().set_ports(ports);
         }
-        let (age, cost) = (
-            self.now.since(run.started.unwrap_or(run.launched)),
-            run.preemption_cost(),
-        );
+        let (age, cost) = (run.run_time(self.now), run.preemption_cost());
         let named = cost
             .and_then(|it| it.group.as_deref())
             .map(|it| Group::Named(&run.role, it));
@@ -215,14 +213,14 @@ impl<'a> Input<'a> {
             mark: self.preemption.marks.of(run.framework, &run.id),
             group: named.or(gang.map(|it| Group::Gang(it, run.terms.min))),
             age,
-            unsaved: cost.map_or(age, |it| it.unsaved(age, self.now)),
+            unsaved: run.unsaved(self.now),
             sequence: run.grant.0,
             cost,
             ends: own_end(run),
             notice: state
                 .ticket_of_run(run.framework, &run.id)
                 .map(|it| it.deadline),
-            is_stopping: run.kill.is_some(),
+            is_stopping: run.is_leaving(),
             is_lost: false,
             predates_owner: state.node_owner(run.agent).is_some() && state.host_of(run).is_none(),
             no_reclaim: run.terms.no_reclaim,
@@ -235,6 +233,19 @@ impl<'a> Input<'a> {
             is_pod: state.is_pod(&run.spec),
             moves: None,
         }
+    }
+
+    fn held(&self) -> Vec<Held<'a>> {
+        let runs = self.offers.held_for_suspended(self.state).into_iter();
+        let held = runs
+            .filter(|it| !it.1.is_zero())
+            .map(|(run, resources)| Held {
+                role: &run.role,
+                band: run.terms.band,
+                agent: run.agent,
+                resources,
+            });
+        held.collect()
     }
 
     fn open_offers(&self) -> Vec<Placement> {
@@ -271,9 +282,7 @@ impl<'a> Input<'a> {
             .iter()
             .filter(|it| !closed.contains(&it.agent));
         let slots = places.flat_map(|it| it.slots.iter().map(|slot| (it.agent, slot.clone())));
-        let has_taken = ticket
-            .victims()
-            .any(|(_, it)| matches!(it.end, VictimEnd::HandedBack | VictimEnd::Evicted));
+        let has_taken = ticket.victims().any(|(_, it)| it.end.is_reclaimed());
         let is_chosen = |it: &mete_state::Answer| match &it.response {
             mete_state::AnswerKind::Accept(runs) => !runs.is_empty(),
             mete_state::AnswerKind::Counter(_) => true,
@@ -339,10 +348,17 @@ fn own_end(run: &Run) -> Option<Timestamp> {
                 .saturating_sub(EVICTION_GRACE.0),
         )
     };
-    if let Some(kill) = &run.kill {
+    if let Some(kill) = run
+        .kill
+        .as_deref()
+        .or(run.suspending().map(|it| &it.eviction))
+    {
         return Some(equivalent(kill.since));
     }
-    let limit = run.started?.after(run.spec.time_limit?);
+    let limit = run
+        .started
+        .and(run.running_since())?
+        .after(run.spec.time_limit?);
     Some(equivalent(limit).max(limit))
 }
 
@@ -364,7 +380,9 @@ fn movable_shape<'a>(state: &'a State, run: &Run) -> Option<&'a Shape> {
     let constraints = &run.terms.constraints;
     let is_soft = (constraints.spread.as_ref())
         .is_some_and(|it| it.most == 0 && it.label == mete_model::constraints::NODE);
-    let is_free = state.role(&run.role)?.quota.movable && constraints.len() == usize::from(is_soft);
+    let is_free = state.role(&run.role)?.quota.movable
+        && run.lent().is_none()
+        && constraints.len() == usize::from(is_soft);
     let claim = run
         .claim
         .as_ref()

@@ -66,11 +66,11 @@ impl Preemption {
             self.spending.visits < MAX_VISITS && self.spending.changes < MAX_CHANGES;
         let plans = if is_fair_round && (self.lacking.has_settled(self.rounds) || may_move()) {
             Plans::Always
-        } else if !(is_due || is_affordable || self.is_evicting)
+        } else if !(is_due || is_affordable || self.is_evicting || self.is_resuming)
             || !self.is_contested(offers, state)
         {
             Plans::Never
-        } else if self.is_under_way(offers, state) {
+        } else if self.is_resuming || self.is_under_way(offers, state) {
             Plans::Always
         } else if self.is_quiet && !offers.is_plan_due {
             Plans::IfOffering

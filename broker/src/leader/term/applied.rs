@@ -50,6 +50,14 @@ impl LeaderTerm {
                         self.offers.released_ports.note(run, now.monotonic);
                     }
                 }
+                if let Command::MoveRun {
+                    run, to, within, ..
+                } = &done.command
+                    && let Some(run) = state.run(run.0, &run.1)
+                {
+                    self.offers
+                        .steer(run, (*to, done.revision), done.at.after(*within));
+                }
                 // Neither a framework's key-value store nor the stored copy of the marks affects offers.
                 let is_marks = matches!(done.command, Command::MarkRuns(_));
                 let affects_offers =

@@ -51,7 +51,7 @@ impl LeaderTerm {
             .open_tickets()
             .flat_map(|it| [Some(it.deadline), it.earmarked_until]);
         let deadline = deadlines
-            .chain([state.next_calendar_change()])
+            .chain([state.next_calendar_change(), self.preemption.restarts.next])
             .flatten()
             .filter(|at| *at > now.at)
             .min()
@@ -159,7 +159,10 @@ fn next_threshold(view: &View, state: &State, now: Timestamp) -> Timestamp {
     }
     let (mut ends, mut unlimited) = (starts, Vec::new());
     for run in state.all_runs() {
-        let started = run.started.unwrap_or(run.launched);
+        // Nothing about a suspended run changes with time, apart from its restart.
+        let Some(started) = run.running_since() else {
+            continue;
+        };
         min_runtimes.iter().for_each(|it| add(started.after(*it)));
         add(run.launched.after(SETTLE_TIME));
         match stop_time(run, started) {

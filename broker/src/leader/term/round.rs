@@ -2,14 +2,15 @@
 
 use mete_common::metrics::{Histogram, start_timer};
 use mete_model::{FrameworkId, RolePath, RunId};
-use mete_state::State;
+use mete_state::limits::ITEMS_OF_A_CALL;
+use mete_state::{Command, State};
 
 use super::LeaderTerm;
 use crate::leader::clock::Now;
 use crate::leader::offers::Context;
 use crate::leader::offers::round::RoundEnd;
 use crate::leader::pending::Waiting;
-use crate::leader::preemption;
+use crate::leader::preemption::{self, Preemption};
 
 static ROUND_DURATION: Histogram = Histogram::latency(
     "allocator_round_duration_seconds",
@@ -25,12 +26,32 @@ impl LeaderTerm {
                 self.log_if_change(cancel, Waiting::Preemption, state, now);
             }
         }
-        !self.is_planning() && self.schedule(state, now)
+        // Before the round, room that has just become free is not offered yet. After it, the reasons are known.
+        self.restart_suspended(state, now);
+        let is_unfinished = !self.is_planning() && self.schedule(state, now);
+        self.restart_suspended(state, now);
+        is_unfinished
+    }
+
+    fn restart_suspended(&mut self, state: &State, now: Now) {
+        if self.is_planning() || self.offers.is_stopped() {
+            return;
+        }
+        let Preemption {
+            restarts, marks, ..
+        } = &mut self.preemption;
+        let cluster = (&self.offers, state, marks.covered());
+        if let Some(restart) = restarts.due(cluster, self.counters.rounds, now.at) {
+            self.pending.propose(restart, now, Waiting::Preemption);
+        }
     }
 
     /// Makes a round's offers, and proposes the changes of tickets that go with them.
     fn schedule(&mut self, state: &State, now: Now) -> bool {
         let is_due = self.offers.is_full_round_due(state, now) && !self.offers.is_stopped();
+        let resumable = self.offers.resumable(state);
+        self.offers.revisit(resumable.iter().map(|it| it.agent));
+        self.preemption.is_resuming = !resumable.is_empty();
         let inputs = self.begin_idle_check(state, now);
         self.preemption.prepare(
             &mut self.offers,
@@ -65,6 +86,16 @@ impl LeaderTerm {
             self.offer_earmarks(state, now);
             let pointless = preemption::cancel_pointless(&self.offers, state, now.at);
             commands.extend(pointless.filter(|_| is_due));
+            // No new ticket has displaced them.
+            commands.extend(resumable.chunks(ITEMS_OF_A_CALL).map(|runs| {
+                Command::EndSuspensions {
+                    runs: runs
+                        .iter()
+                        .map(|it| (it.framework, it.id.clone()))
+                        .collect(),
+                    evicts: false,
+                }
+            }));
         } else {
             // What the new tickets leave of the withheld offers is offered once they hold their room.
             self.offers.revisit(withheld.into_iter());

@@ -192,7 +192,7 @@ pub(super) fn is_replaced(state: &State, framework: FrameworkId, victim: &Victim
     let run = state.run(victim.framework, &victim.run);
     victim.framework == framework
         && victim.end == VictimEnd::Live
-        && run.is_some_and(|run| run.kill.is_none())
+        && run.is_some_and(|run| !run.is_leaving())
 }
 
 /// Validates the runs that a framework names as victims.

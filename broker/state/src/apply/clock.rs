@@ -184,6 +184,11 @@ fn step_run(run: &mut Run, ctx: &mut ApplyContext, shift: Shift<'_>) {
         .chain(&mut run.started)
         .chain(&mut run.ended)
         .chain(run.kill.as_mut().map(|kill| &mut kill.since))
+        .chain(
+            run.suspension
+                .as_mut()
+                .and_then(|it| it.times.since.as_mut()),
+        )
         .for_each(shift);
     run.replacement
         .change(|links| links.replaceable.iter_mut().for_each(shift));

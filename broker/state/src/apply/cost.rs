@@ -24,6 +24,7 @@ pub(super) fn readable(state: &State, mut cost: PreemptionCost) -> PreemptionCos
     if state.level() < crate::CHECKPOINT_LEVEL {
         (cost.checkpoint_interval, cost.saved_at) = (None, None);
     }
+    cost.suspendable &= state.level() >= crate::SUSPENSION_LEVEL;
     cost
 }
 

@@ -97,6 +97,8 @@ macro_rules! plan {
             Command::SetAgentTimeout(timeout) => super::unreachable::set_timeout($state, *timeout)?,
             Command::ChargeIdleGpus(times) => accounting::charge_idle_gpus($state, times)?,
             Command::MarkRuns(marks) => super::marks::mark($state, marks)?,
+            Command::MoveRun { run, to, within, actor } => super::moves::plan($state, run, (*to, *within), actor)?,
+            Command::EndSuspensions { runs, evicts } => super::suspend::end($state, runs, *evicts)?,
             Command::Tick => tick::tick($state, $at),
         )
     };

@@ -139,6 +139,34 @@ pub(super) fn check_growth(
     validator.take(more)
 }
 
+/// Checks that a suspended run can have back what it has lent. It is no new work, so its node need not take any.
+pub(crate) fn check_return(
+    state: &State,
+    run: &Run,
+    lent: &Resources,
+) -> Result<(), LaunchVerdict> {
+    let launch = Launch {
+        caller: Caller {
+            framework: run.framework,
+            incarnation: 0,
+            call: 0,
+            answered: 0,
+        },
+        role: run.role.clone(),
+        agent: run.agent,
+        topology_epoch: 0,
+        tasks: Vec::new(),
+        each_alone: false,
+    };
+    Validator::new(state, &launch).within_limits(lent)?;
+    policy::admit_growth(state, run, &Charge::of(lent))?;
+    let shortage = state
+        .available(run.agent)
+        .unwrap_or_default()
+        .shortage(lent);
+    shortage.map_or(Ok(()), |it| Err(refused(Code::NotEnough, it.to_string())))
+}
+
 pub(crate) fn refused(code: Code, detail: String) -> LaunchVerdict {
     LaunchVerdict {
         code,
@@ -617,6 +645,7 @@ fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &Launc
         statuses: Vec::new(),
         kill: None,
         resizing: Resizing::default(),
+        suspension: None,
         ownership: None,
         replacement: Replacement::from(Places {
             replaces: task.replaces.clone(),

@@ -37,6 +37,9 @@ pub(crate) fn set<'a>(
     if policy.tables.values().any(|it| it.has(Key::Tier)) {
         masters::require_level(state, crate::SCHEDULER_LEVEL, "tiers of partitions and QOS")?;
     }
+    if policy.tables.values().any(|it| it.has(Key::Suspend)) {
+        masters::require_level(state, crate::SUSPENSION_LEVEL, "suspension")?;
+    }
     let mut faults = Faults::default();
     faults.short_text("actor", actor);
     for (field, fault) in policy.validate() {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use mete_model::{Code, FrameworkId, GroupSize, Resources, RunId, Size, TaskPhase};
+use mete_model::{Code, FrameworkId, GroupSize, RunId, Size, TaskPhase};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, launch, masters};
@@ -95,7 +95,9 @@ impl Plan for Resize<'_> {
         let run = Arc::make_mut(run);
         let mut both = run.resources.clone();
         both.add(&self.size.growth(&run.resources));
-        regrant(&mut state.ledger, &mut state.accounting, ctx, run, both);
+        regrant(&mut state.ledger, &mut state.accounting, ctx, run, |run| {
+            run.resources = both
+        });
         if let Some(group) = &mut Arc::make_mut(&mut run.spec).containers {
             self.size.group.apply(group);
         }
@@ -122,22 +124,23 @@ pub(super) fn confirm(
 ) {
     if let Some((_, size)) = run.resizing.get().filter(|(last, _)| *last == number) {
         let grant = size.grant(&run.resources);
-        regrant(ledger, accounting, ctx, run, grant);
+        regrant(ledger, accounting, ctx, run, |run| run.resources = grant);
         run.resizing = Resizing::default();
     }
 }
 
-fn regrant(
+/// Changes what a live run holds.
+pub(super) fn regrant(
     ledger: &mut Ledger,
     accounting: &mut Accounting,
     ctx: &mut ApplyContext,
     run: &mut Run,
-    grant: Resources,
+    change: impl FnOnce(&mut Run),
 ) {
     ledger.pass_gate(run, Stage::of(run), None);
     ledger.release(run);
     accounting.stop(run, ctx.at);
-    run.resources = grant;
+    change(run);
     accounting.start(run, ctx.at);
     ledger.book(run);
     ctx.holdings_changed(run);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use mete_model::{Code, ExtendedStatus, FrameworkId, RunId, Status, StatusSource, TaskPhase};
 
-use super::{ApplyContext, gates, replace, resize};
+use super::{ApplyContext, gates, replace, resize, suspend};
 use crate::effect::{Change, Effect};
 use crate::ledger::Stage;
 use crate::limits::STATUSES_OF_A_RUN;
@@ -24,6 +24,7 @@ pub(crate) fn record(
     framework: FrameworkId,
     status: ExtendedStatus,
 ) {
+    suspend::follow(state, ctx, framework, &status);
     let has_recovery_rules = state.level() >= crate::RECOVERY_LEVEL;
     let ended_framework = state.tombstones.contains_key(&framework);
     let runs = state.runs.get_mut(&framework);

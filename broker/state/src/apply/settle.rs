@@ -120,6 +120,35 @@ fn record_ends(state: &State, ticket: &mut Ticket) {
     }
 }
 
+/// Records that a victim has lent these resources, in the tickets that were open when that was decided.
+/// A later ticket may need its memory, and spares it otherwise.
+pub(super) fn record_suspension(
+    state: &mut State,
+    ctx: &mut ApplyContext,
+    (agent, key): (AgentId, (FrameworkId, &mete_model::RunId)),
+    lent: &Resources,
+    decided: mete_model::Timestamp,
+) {
+    let tickets = state.tickets_on(agent).filter(|it| it.opened <= decided);
+    for before in tickets.cloned().collect::<Vec<_>>() {
+        let Some(mut ticket) = state.tickets.take(before.id) else {
+            continue;
+        };
+        for placement in &mut ticket.places {
+            let mut live = placement
+                .victims
+                .iter_mut()
+                .filter(|it| it.end == VictimEnd::Live);
+            if let Some(victim) = live.find(|it| (it.framework, &it.run) == key) {
+                victim.end = VictimEnd::Suspended;
+                placement.freed.add(lent);
+                ticket.revision = ctx.revision;
+            }
+        }
+        finish(state, ctx, ticket, &before);
+    }
+}
+
 /// Updates a ticket that has been taken out of the state.
 pub(crate) fn reconcile_ticket(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
     record_ends(state, ticket);
@@ -169,6 +198,7 @@ fn end_kind(id: TicketId, run: &Run) -> VictimEnd {
     match kill {
         Some(kill) if kill.by == Code::Evicted => VictimEnd::Evicted,
         Some(_) => VictimEnd::HandedBack,
+        None if run.suspending().is_some() => VictimEnd::Suspended,
         None => VictimEnd::Natural,
     }
 }
@@ -347,7 +377,7 @@ fn spare(state: &State, ticket: &mut Ticket) {
             let Some(run) = state.run(victim.framework, &victim.run) else {
                 continue;
             };
-            if run.kill.is_some() || is_gang_member(run) {
+            if run.is_leaving() || is_gang_member(run) {
                 continue;
             }
             let mut without = pool.clone();
@@ -371,13 +401,13 @@ fn spare_rest(state: &State, ticket: &mut Ticket) {
     let victims = ticket.places.iter_mut().flat_map(|it| &mut it.victims);
     for victim in victims.filter(|it| it.end == VictimEnd::Live) {
         let run = state.run(victim.framework, &victim.run);
-        if run.is_some_and(|run| run.kill.is_none()) {
+        if run.is_some_and(|run| !run.is_leaving()) {
             victim.end = VictimEnd::Spared;
         }
     }
 }
 
-fn is_gang_member(run: &Run) -> bool {
+pub(super) fn is_gang_member(run: &Run) -> bool {
     run.terms.min > 1 || run.preemption_cost().is_some_and(|it| it.group.is_some())
 }
 
@@ -451,9 +481,9 @@ pub(crate) fn finish(
     let id = ticket.id;
     let old = live_victims(before);
     let new = live_victims(&ticket);
-    // Notify about spared and new victims, but not ended ones.
+    // Notify about spared, suspended and new victims, but not ended ones.
     let spared = ticket.victims().filter(|(_, victim)| {
-        victim.end == VictimEnd::Spared && old.contains(&(victim.framework, victim.run.clone()))
+        victim.end.goes_on() && old.contains(&(victim.framework, victim.run.clone()))
     });
     let spared = spared.map(|(_, it)| (it.framework, &it.run, false));
     let added = new
@@ -513,7 +543,7 @@ fn close(state: &State, ctx: &ApplyContext, ticket: &mut Ticket) {
         for victim in &mut placement.victims {
             if victim.end == VictimEnd::Live {
                 let run = state.run(victim.framework, &victim.run);
-                let stopping = run.filter(|run| run.kill.is_some());
+                let stopping = run.filter(|run| run.is_leaving());
                 victim.end = stopping.map_or(VictimEnd::Spared, |run| end_kind(id, run));
             }
         }

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 
 use mete_model::quota::{Cause, TicketId};
-use mete_model::{Code, FrameworkId, Resources, RunId, Span};
+use mete_model::{Code, FrameworkId, Resources, RunId};
 
 use super::gangs::stranded_members;
 use super::settle::{can_notify, finish, notify, reconcile_ticket, shrink};
 use super::validate::Faults;
-use super::{ApplyContext, Plan, launch, masters, preview_of, roles, runs};
+use super::{ApplyContext, Plan, launch, masters, preview_of, roles, runs, suspend};
 use crate::command::{OpenTicket, PlacePlan};
 use crate::counted::counted_of;
 use crate::effect::{Change, Verdict};
@@ -26,7 +26,7 @@ use crate::timers::Timer;
 /// A validated plan.
 #[derive(Debug)]
 pub(crate) struct Open<'a> {
-    open: &'a OpenTicket,
+    pub(super) open: &'a OpenTicket,
 }
 
 pub(crate) fn open<'a>(state: &State, open: &'a OpenTicket) -> Result<Open<'a>, Rejection> {
@@ -238,7 +238,7 @@ pub(crate) fn begin(state: &mut State, ctx: &mut ApplyContext, mut ticket: Ticke
     // Victims that are already being killed need no notice.
     let is_running = |framework: FrameworkId, run: &RunId| {
         let run = state.run(framework, run);
-        run.is_some_and(|run| run.kill.is_none())
+        run.is_some_and(|run| !run.is_leaving())
     };
     let notified = ticket.live().map(|(_, victim)| victim);
     let notified = notified.filter(|victim| is_running(victim.framework, &victim.run));
@@ -481,6 +481,15 @@ fn evict_rest(state: &mut State, ctx: &mut ApplyContext, id: TicketId) {
         live.map(|(_, victim)| (victim.framework, victim.run.clone()))
             .collect()
     };
+    // If the claim needs the memory of some victims, those with the most work to lose keep theirs.
+    if !state.policy().is_empty() && state.level() >= crate::SUSPENSION_LEVEL {
+        victims.sort_by_cached_key(|(framework, id)| {
+            let run = state
+                .run(*framework, id)
+                .filter(|it| state.rules_of(&it.role, &it.terms).suspends());
+            std::cmp::Reverse(run.map(|it| it.unsaved(ctx.at)))
+        });
+    }
     victims.extend(stranded_members(state, &victims).into_iter().flatten());
     finish(state, ctx, ticket, &before);
     for (framework, run) in victims {
@@ -506,10 +515,23 @@ fn evict_run(
     (framework, id): (FrameworkId, &RunId),
     mut request: Kill,
 ) {
-    let own = state.run(framework, id);
-    let own = own.map_or(Span::ZERO, Run::kill_grace);
-    request.grace = request.grace.map(|longest| own.min(longest));
-    runs::kill(state, ctx, framework, id, &request);
+    let Some(run) = state.run(framework, id) else {
+        return;
+    };
+    request.grace = request.grace.map(|longest| run.kill_grace().min(longest));
+    // A ticket that is older than a pending suspension was taken into account by it.
+    let opened = request
+        .reclaimed
+        .and_then(|it| state.ticket(it.ticket))
+        .map(|it| it.opened);
+    if run.suspending().is_some_and(|it| opened <= it.times.since) {
+        return;
+    }
+    if suspend::applies(state, ctx, run) {
+        suspend::begin(state, ctx, (framework, id), request);
+    } else {
+        runs::kill(state, ctx, framework, id, &request);
+    }
 }
 
 /// Evicts victims before their tickets' deadlines.

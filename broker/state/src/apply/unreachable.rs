@@ -60,9 +60,12 @@ pub(crate) fn deadlines(state: &State, id: AgentId) -> impl Iterator<Item = (&Ru
         supervised.filter_map(move |run| {
             let grace = run.spec.kill_grace.unwrap_or(KILL_GRACE);
             let limit = Span(run.spec.time_limit?.0.saturating_add(grace.0));
+            // The limit of a run that may be frozen does not pass.
+            let is_running = (run.suspension.as_ref()).is_none_or(|it| it.is_confirmed);
+            let since = run.running_since().filter(|_| is_running)?;
             let end = state
                 .timeline
-                .after(run.started.unwrap_or(agent.since), limit);
+                .after(run.started.map_or(agent.since, |_| since), limit);
             Some((run, end.max(earliest)))
         })
     })

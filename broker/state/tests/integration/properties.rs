@@ -355,6 +355,11 @@ fn carry_out(cluster: &mut Cluster, effect: Effect) {
             framework,
             run,
         }
+        | Effect::SuspendTask {
+            agent,
+            framework,
+            run,
+        }
         | Effect::OpenGate {
             agent,
             framework,

@@ -4,7 +4,7 @@ use mete_state::timeline::Timeline;
 
 use super::*;
 
-pub(super) fn samples() -> [(&'static str, Stamped); 4] {
+pub(super) fn samples() -> [(&'static str, Stamped); 6] {
     let account = mete_state::accounting::Account {
         user: "u1".into(),
         role: "ml".parse().unwrap(),
@@ -24,6 +24,22 @@ pub(super) fn samples() -> [(&'static str, Stamped); 4] {
     [
         ("move-clock", step),
         ("mark-runs", Command::MarkRuns(marks.into())),
+        (
+            "end-suspensions",
+            Command::EndSuspensions {
+                runs: vec![run.clone()],
+                evicts: true,
+            },
+        ),
+        (
+            "move-run",
+            Command::MoveRun {
+                run,
+                to: mete_model::AgentId(uuid::Uuid::from_u128(2)),
+                within: Span(7),
+                actor: "ops".to_owned(),
+            },
+        ),
         ("agent-timeout", Command::SetAgentTimeout(Span(3))),
         (
             "idle-gpus",

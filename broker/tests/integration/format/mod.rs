@@ -471,6 +471,27 @@ fn run(rng: &mut Generator, spec: &Arc<ExtendedSpec>) -> Box<Run> {
             })
         }),
         ownership: None,
+        suspension: rng.maybe(|rng| {
+            let mut times = mete_model::details::Suspension::default();
+            (times.since, times.earlier, times.number) = (
+                rng.maybe(|rng| time(rng).after(Span(1))),
+                rng.long(),
+                rng.next_u64(),
+            );
+            Box::new(mete_state::RunSuspension {
+                times,
+                is_confirmed: rng.maybe(|_| ()).is_some(),
+                lent: rng.resources(),
+                eviction: Kill {
+                    since: time(rng),
+                    grace: None,
+                    by: Code::Evicted,
+                    actor: String::new(),
+                    reason: rng.text(),
+                    reclaimed: None,
+                },
+            })
+        }),
         resizing: rng
             .maybe(|rng| mete_state::Resizing::to(rng.next_u64(), rng.size()))
             .unwrap_or_default(),

@@ -55,7 +55,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     let sheet = sheet.chain(held).chain(dates.map(|it| (it.0, date(it.1))));
     Ok(html! {
         div #summary.toolbar {
-            p.summary { (badge(&state_name(row.state()))) " " (job.spec.full_name) }
+            p.summary { (badge(&jobs::shown_state(row))) " " (job.spec.full_name) }
             div.progress { (progress(row)) }
             @if row.ended_ms == 0 {
                 form.buttons method="post" action="action" {

@@ -263,7 +263,7 @@ fn row(job: &JobRow, waits: &Waits, has_partitions: bool) -> (String, Vec<Markup
                 div { span { (link_job(job)) } small { (command) } }
             }
         },
-        badge(&jobs::state_name(job.state())),
+        badge(&jobs::shown_state(job)),
         text(&job.user),
         html! { (job.role) @if job.owned > 0 || job.borrowed > 0 { small { (jobs::ownership(job)) } } },
         html! { (job.partition) @if !job.qos.is_empty() { small { "QOS\u{a0}" (job.qos) } } },

@@ -79,6 +79,7 @@ impl EventLoop {
         });
         self.adopt_claims();
         self.load_restore().await?;
+        self.load_suspensions(&runs);
         Box::pin(self.load_idle_warnings(&runs)).await;
         // The policy may have changed, and nothing would end an earlier process's exclusions.
         self.shared.change(Queue::resend_all_claims);
@@ -90,6 +91,26 @@ impl EventLoop {
             "loaded the job queue from the store"
         );
         Ok(())
+    }
+
+    /// Records the suspensions whose statuses an earlier process has acknowledged.
+    fn load_suspensions(&self, runs: &[RunInfo]) {
+        let now = self.shared.now();
+        for (run, times) in runs
+            .iter()
+            .filter_map(|it| Some((&it.run, self.session.suspension(&it.run)?)))
+        {
+            self.shared.change(|queue| {
+                queue.note_preemptions(run, times);
+                if times.is_suspended() {
+                    queue.update_mark(
+                        run,
+                        (Some(Code::Suspended), "it is suspended for other work"),
+                        now,
+                    );
+                }
+            });
+        }
     }
 
     /// Marks the runs whose warnings of idle GPUs an earlier process has acknowledged.

@@ -394,6 +394,7 @@ impl Job {
         let mut cost = PreemptionCost::default()
             .protected(is_final)
             .priority(self.spec.priority)
+            .suspendable(self.is_suspendable())
             .checkpoint(mete_jobs::checkpoint::of(&self.spec));
         // A member's final end cancels its gang, even above the minimum that the masters know.
         cost.group = (is_final && self.is_elastic()).then(|| self.name.clone());

@@ -109,6 +109,9 @@ impl Queue {
     pub(crate) fn update(&mut self, update: &ExtendedUpdate, now: Timestamp) {
         let update = &*unreachable::as_node_loss(update);
         self.update_mark(&update.run(), (update.reason, &update.message), now);
+        if let Some(times) = update.details.suspension.as_deref() {
+            self.note_preemptions(&update.run(), *times);
+        }
         if let Some(update) = self.endings.collect(&self.jobs, &mut self.outbox, update) {
             self.apply(&update, now);
         }
@@ -390,5 +393,11 @@ fn note_end(current: &mut Attempt, update: &ExtendedUpdate, cancelling: bool) {
     current.reason = reason.map_or_else(String::new, |code| code.as_str().to_owned());
     current.message.clone_from(&update.message);
     current.usage = update.usage;
+    // An end that the masters report says nothing of suspensions.
+    let mut suspension = current.details.suspension.take();
+    suspension
+        .iter_mut()
+        .for_each(|it| it.set(false, update.at));
     current.details.clone_from(&update.details);
+    current.details.suspension = suspension;
 }

@@ -33,9 +33,15 @@ impl Job {
         let Some(current) = current.filter(|it| counts && it.started.0 > 0) else {
             return;
         };
-        let lost = self
-            .cost_at(at)
-            .unsaved(current.ended.since(current.started), current.ended);
+        let paused = self.suspended_ms(at, current.ended);
+        let ran = Span(
+            current
+                .ended
+                .since(current.started)
+                .0
+                .saturating_sub(paused),
+        );
+        let lost = self.cost_at(at).unsaved(ran, current.ended);
         if lost > Span::ZERO && self.spec.session.is_none() {
             self.losses = self.losses.saturating_add(1);
             self.lost_ms = self.lost_ms.saturating_add(lost.0);

@@ -50,6 +50,9 @@ impl Queue {
                     && current.started.0 > 0
                 {
                     current.started = shift(current.started);
+                    if let Some(it) = &mut current.details.suspension {
+                        it.since = it.since.map(shift);
+                    }
                 }
             }
             self.dirty.mark_job(number);

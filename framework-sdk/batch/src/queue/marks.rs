@@ -1,5 +1,5 @@
-//! Marks the attempts whose tasks are stuck or leave their GPUs idle. The mark is not stored, because
-//! the masters keep it.
+//! Marks the attempts whose tasks are stuck, are suspended or leave their GPUs idle. The mark is not stored,
+//! because the masters keep it.
 
 use mete_proto::batch::v1::MailEvent;
 use mete_sdk::model::Timestamp;
@@ -8,7 +8,7 @@ use mete_sdk::{Code, RunId};
 use super::Queue;
 use crate::allocation::split_run;
 
-const MARKS: [Code; 2] = [Code::TaskStuck, Code::GpuIdle];
+const MARKS: [Code; 3] = [Code::TaskStuck, Code::GpuIdle, Code::Suspended];
 
 impl Queue {
     /// Sets or clears the mark according to a status of any of an attempt's runs.

@@ -1,10 +1,13 @@
 //! Records which attempts are suspended and for how long, and what that does to their time limits.
+//!
+//! An operator's suspension is the framework's own, with signals and a changed limit. One for a preemption
+//! is carried out by the masters and the agent, and only reported here.
 
 use std::collections::BTreeMap;
 
 use mete_jobs::step_helper::Target;
 use mete_proto::batch::v1::Suspension;
-use mete_sdk::model::Timestamp;
+use mete_sdk::model::{Timestamp, details};
 use mete_sdk::{Code, RunId};
 
 use super::decisions::{Authority, check_suspension};
@@ -36,23 +39,62 @@ impl Job {
         (self.suspensions.iter()).find(|it| is_at(it, at) && it.attempt == attempt)
     }
 
+    /// Whether preemption may suspend it. A job that takes a warning signal is expected to exit on it.
+    pub(crate) fn is_suspendable(&self) -> bool {
+        !self.spec.gang && self.spec.session.is_none() && self.spec.warning.is_none()
+    }
+
+    /// The suspensions of an element's attempt for preemptions.
+    fn preemptions(&self, at: usize) -> Option<&details::Suspension> {
+        self.elements
+            .get(at)?
+            .current
+            .as_ref()?
+            .details
+            .suspension
+            .as_deref()
+    }
+
+    fn is_live(&self, at: usize) -> bool {
+        (self.elements.get(at)).is_some_and(|it| it.state == State::Running)
+    }
+
+    fn is_stopped_by_operator(&self, at: usize) -> bool {
+        self.suspension(at).is_some_and(|it| it.since_ms > 0) && self.is_live(at)
+    }
+
+    fn is_preempted(&self, at: usize) -> bool {
+        self.is_live(at)
+            && self
+                .preemptions(at)
+                .is_some_and(details::Suspension::is_suspended)
+    }
+
     pub(crate) fn is_suspended(&self, at: usize) -> bool {
-        let is_live = |at| (self.elements.get(at)).is_some_and(|it| it.state == State::Running);
-        self.suspension(at).is_some_and(|it| it.since_ms > 0) && is_live(at)
+        self.is_stopped_by_operator(at) || self.is_preempted(at)
     }
 
     pub(crate) fn suspended_count(&self) -> u32 {
-        let all = self.suspensions.iter();
-        let suspended = all.filter(|it| self.is_suspended(it.position as usize));
-        u32::try_from(suspended.count()).unwrap_or(u32::MAX)
+        let preempted = (0..self.elements.touched().len()).filter(|at| self.is_preempted(*at));
+        let stopped = self.suspensions.iter().map(|it| it.position as usize);
+        let stopped =
+            stopped.filter(|at| self.is_stopped_by_operator(*at) && !self.is_preempted(*at));
+        u32::try_from(preempted.chain(stopped).count()).unwrap_or(u32::MAX)
     }
 
-    /// How long an element's attempt has been suspended until `now`.
-    pub(crate) fn suspended_ms(&self, at: usize, now: Timestamp) -> u64 {
+    /// How long an operator has stopped it. While it is also preempted, the time counts only as that.
+    fn stopped_ms(&self, at: usize, now: Timestamp) -> u64 {
+        let now = self.preemptions(at).and_then(|it| it.since).unwrap_or(now);
         self.suspension(at).map_or(0, |it| match it.since_ms {
             0 => it.earlier_ms,
             since => it.earlier_ms.saturating_add(now.0.saturating_sub(since)),
         })
+    }
+
+    /// How long an element's attempt has been suspended until `now`.
+    pub(crate) fn suspended_ms(&self, at: usize, now: Timestamp) -> u64 {
+        let preempted = self.preemptions(at).map_or(0, |it| it.total(now).0);
+        self.stopped_ms(at, now).saturating_add(preempted)
     }
 
     /// The run time that an element's attempt may take; 0 = no limit.
@@ -131,13 +173,23 @@ fn suspendable<'a>(
         let detail = format!("'{selector}' has already ended");
         return Err(Refused::new(Code::AlreadyTerminal, detail));
     }
+    let is_preempted =
+        |at: &usize| job.is_preempted(*at) && (suspends || !job.is_stopped_by_operator(*at));
+    if positions.iter().all(is_preempted) {
+        let detail = format!("'{selector}' is suspended for other work, and resumes by itself");
+        return Err(Refused::new(Code::Suspended, detail));
+    }
     positions.retain(|at| {
         let element = job
             .elements
             .get(*at)
             .filter(|it| it.state == State::Running);
         let runs = element.is_some_and(|it| it.current.as_ref().is_some_and(|it| it.running));
-        runs && (suspends || job.is_suspended(*at))
+        runs && if suspends {
+            !job.is_preempted(*at)
+        } else {
+            job.is_stopped_by_operator(*at)
+        }
     });
     if positions.is_empty() {
         let state = if suspends { "running" } else { "suspended" };
@@ -199,7 +251,7 @@ impl Queue {
                 position: u32::try_from(at).unwrap_or(u32::MAX),
                 attempt: job.run(at).map_or(0, |it| it.attempt),
                 since_ms: if suspends { now.0 } else { 0 },
-                earlier_ms: job.suspended_ms(at, now),
+                earlier_ms: job.stopped_ms(at, now),
                 time_limit_ms: job.time_limit_of(at),
             };
             job.forget_suspension(at);
@@ -208,6 +260,37 @@ impl Queue {
         self.dirty.mark_job(number);
         self.outbox.bump_revision();
         Ok(())
+    }
+
+    /// Records what the masters report of a live run's suspensions.
+    pub(crate) fn note_preemptions(
+        &mut self,
+        run: &RunId,
+        times: details::Suspension,
+    ) -> Option<()> {
+        self.jobs.live_attempt(run)?;
+        let (number, at) = self.jobs.locate(run)?;
+        let before = self
+            .jobs
+            .attempt_mut(number, at)?
+            .details
+            .suspension
+            .replace(Box::new(times));
+        let mut stops = self.jobs.get_mut(&number)?.suspensions.iter_mut();
+        if let Some(before) = before.filter(|it| it.is_suspended())
+            && let Some(stop) = stops.find(|it| is_at(it, at) && it.since_ms > 0)
+        {
+            // The agent has paused the time limit for this part of the operator's suspension.
+            stop.since_ms = stop
+                .since_ms
+                .saturating_add(times.earlier.0.saturating_sub(before.earlier.0));
+            self.dirty.mark_job(number);
+        }
+        self.mails.remove_reminders(&[(number, at)].into());
+        self.mails
+            .add_reminders(self.jobs.get(&number)?, at, self.now);
+        self.outbox.bump_revision();
+        Some(())
     }
 
     /// Continues the suspended ones among runs that are being killed, so that they can end in order.

@@ -24,6 +24,7 @@ class PreemptionCost:
         keeps_work: Ending the task loses none of the work that it has done.
         checkpoint_interval: The task saves its state this often, counted from its start or from `saved_at`.
         saved_at: When it last saved its state.
+        suspendable: The task can be suspended instead of ended, where the site policy chooses that.
     """
 
     protected: bool = False
@@ -32,6 +33,7 @@ class PreemptionCost:
     keeps_work: bool = False
     checkpoint_interval: Duration | None = None
     saved_at: datetime | None = None
+    suspendable: bool = False
 
     def __post_init__(self) -> None:
         whole(self.priority, "priority", -(2**31), 2**31 - 1)
@@ -58,6 +60,7 @@ def write_cost(cost: PreemptionCost) -> types_pb2.PreemptionCost:
         priority=cost.priority,
         group=cost.group,
         keeps_work=cost.keeps_work,
+        suspendable=cost.suspendable,
         checkpoint_interval_ms=optional_ms(cost.checkpoint_interval, "checkpoint_interval"),
         saved_at_ms=max(round(cost.saved_at.timestamp() * 1000), 0) if cost.saved_at else 0,
     )

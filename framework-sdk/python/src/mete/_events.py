@@ -52,6 +52,7 @@ class Run:
         borrowed: Whether no guarantee covers it, so that an owner may preempt it. It is `None` for about a second
             after the launch, or while no role has a guarantee or nodes.
         owner: The role whose guarantee covers it, if any.
+        suspended: It is frozen, and has lent its CPUs and GPUs to other work. Its phase stays `RUNNING`.
     """
 
     task: str
@@ -70,6 +71,7 @@ class Run:
     replaces: Run | None = field(default=None, compare=False, repr=False)
     borrowed: bool | None = field(default=None, compare=False, repr=False)
     owner: str = field(default="", compare=False, repr=False)
+    suspended: bool = field(default=False, compare=False, repr=False)
 
     def __str__(self) -> str:
         return f"{self.task}#{self.attempt}"

@@ -122,6 +122,8 @@ class View:
             log.warning("skipped an update of %s with the unknown phase %s", run, status.phase)
             return None
         entry.received, entry.end_received = status.sequence, phase.terminal
+        if (suspended := status.details.suspension.since_ms > 0) != entry.run.suspended:
+            entry.run = replace(entry.run, suspended=suspended)
         return Update(
             run=entry.run,
             sequence=status.sequence,
@@ -182,5 +184,6 @@ def _read_run_status(status: pb.RunStatus) -> Run:
         resources=read_resources(status.resources),
         agent_condition=CONDITIONS.get(status.agent_condition, "unspecified"),
         replaceable=bool(status.replaceable_since_ms),
+        suspended=status.suspension.since_ms > 0,
         replaces=read_run(status.replaces) if status.HasField("replaces") else None,
     )

@@ -127,6 +127,7 @@ const FIELDS: &[Field<Line>] = &[
 
 fn preempt_mode(line: &Line) -> Value {
     text(match line.rules.flag(Key::Preemptible) {
+        Some(true) | None if line.rules.flag(Key::Suspend) == Some(true) => "suspend",
         Some(true) => "requeue",
         Some(false) => "off",
         None => "cluster",

@@ -19,6 +19,8 @@ struct Class<'a> {
     neighbours: Vec<usize>,
     /// Those of them that it preempts.
     victims: Vec<usize>,
+    /// As victims, its jobs are suspended.
+    suspends: bool,
 }
 
 pub(super) fn translate(site: &mut Site<'_>, partitions: &[Partition<'_>], qos: &[Qos<'_>]) {
@@ -89,8 +91,14 @@ fn mode<'a>(conf: &'a Record, record: &'a Record, inherits: &[&str]) -> Option<&
     acting.iter().any(|it| words.contains(*it)).then_some(mode)
 }
 
+fn suspends(mode: Option<&Setting>) -> bool {
+    mode.is_some_and(|it| it.words().contains("suspend"))
+}
+
 fn note_mode(mode: &Setting) {
-    if !mode.words().contains("requeue") {
+    if suspends(Some(mode)) {
+        mode.approximated("a job is requeued if it has several nodes, if its memory is needed, or if it has GPUs and the site no programs that release them");
+    } else if !mode.words().contains("requeue") {
         mode.approximated("preempted jobs are requeued, unless they have --no-requeue");
     }
 }
@@ -111,6 +119,13 @@ fn by_partition<'a>(conf: &Record, all: &[Partition<'a>]) -> Vec<Class<'a>> {
         Class {
             scope: partition.scope(),
             record: partition.record,
+            suspends: suspends(
+                partition
+                    .record
+                    .peek("PreemptMode")
+                    .or(conf.peek("PreemptMode"))
+                    .map(|it| &**it),
+            ),
             victims: neighbours.iter().copied().filter(preempts).collect(),
             neighbours,
         }
@@ -124,7 +139,7 @@ fn by_qos<'a>(conf: &Record, all: &[Qos<'a>]) -> Vec<Class<'a>> {
         .iter()
         .map(|it| mode(conf, it.record, &inherits))
         .collect();
-    let classes = all.iter().map(|qos| {
+    let classes = all.iter().zip(&modes).map(|(qos, mode)| {
         let mut victims = Vec::new();
         if let Some(setting) = qos.record.take("Preempt") {
             for name in setting.words() {
@@ -137,6 +152,7 @@ fn by_qos<'a>(conf: &Record, all: &[Qos<'a>]) -> Vec<Class<'a>> {
         Class {
             scope: Scope::new(ScopeKind::Qos, &qos.name),
             record: qos.record,
+            suspends: suspends(*mode),
             neighbours: (0..all.len()).collect(),
             victims,
         }
@@ -176,6 +192,9 @@ fn write_bands(site: &mut Site<'_>, classes: &[Class<'_>]) {
         }
         if preemptible[index] {
             rules.set(Key::Preemptible, Value::Flag(true));
+            if class.suspends {
+                rules.set(Key::Suspend, Value::Flag(true));
+            }
         }
         for other in class.neighbours.iter().copied() {
             let preempts = preemptible[other] && bands[other] < bands[index];

@@ -590,6 +590,23 @@ mod order {
     }
 
     #[test]
+    fn suspend_is_carried() {
+        let conf = "PreemptType=preempt/partition_prio PreemptMode=SUSPEND,GANG\n\
+            PartitionName=top Nodes=a PriorityTier=9\nPartitionName=low Nodes=a\n\
+            PartitionName=short Nodes=a PreemptMode=REQUEUE";
+        let it = site(conf, "", "");
+        let suspends = |name| it.table(name).contains("suspend = true");
+        assert_eq!(
+            ["partitions.top", "partitions.low", "partitions.short"].map(suspends),
+            [false, true, false]
+        );
+        let list = "Name|Preempt|PreemptMode\nnormal|idle|cluster\nidle||suspend";
+        let it = site("PreemptType=preempt/qos PreemptMode=REQUEUE", "", list);
+        assert!(it.job("u1", "r", "idle", |it| it.suspends()));
+        assert!(!it.job("u1", "r", "normal", |it| it.suspends()));
+    }
+
+    #[test]
     fn qos_priority() {
         let list = "Name|Priority\nnormal|0\nhigh|50";
         let it = site(

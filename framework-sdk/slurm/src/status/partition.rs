@@ -106,7 +106,11 @@ impl Terms {
 
     pub(super) fn preempt_mode(&self) -> Value {
         let is_protected = self.rules.flag(Key::Preemptible) == Some(false);
-        text(if is_protected { "OFF" } else { "REQUEUE" })
+        text(match self.rules.flag(Key::Suspend) {
+            _ if is_protected => "OFF",
+            Some(true) => "SUSPEND",
+            Some(false) | None => "REQUEUE",
+        })
     }
 
     pub(super) fn priority_tier(&self) -> Value {

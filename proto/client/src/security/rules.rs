@@ -116,7 +116,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         (ADMIN, "SetRole" | "ChangeRoles" | "ApplyPlan" | "RemoveRole") => (Person(Operator), All),
         (ADMIN, "DeactivateNode" | "ReactivateNode") => (ClusterOrNode(Operator), All),
         (ADMIN, "SetFramework" | "RescindOffers" | "CancelTicket")
-        | (ADMIN, "DrainNode" | "RemoveNode")
+        | (ADMIN, "DrainNode" | "RemoveNode" | "MoveTask")
         | (POLICY, "SetPolicy") => (Cluster(Operator), All),
 
         (ACCESS, "ListAccess" | "GetRotation") => (Cluster(Admin), Refusals),

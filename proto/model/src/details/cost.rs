@@ -45,6 +45,8 @@ pub struct PreemptionCost {
     pub checkpoint_interval: Option<Span>,
     /// When it last saved its state.
     pub saved_at: Option<Timestamp>,
+    /// The task can be suspended instead of ended, where the site policy chooses that.
+    pub suspendable: bool,
 }
 
 impl PreemptionCost {
@@ -94,6 +96,13 @@ impl PreemptionCost {
     #[must_use]
     pub fn saved_at(mut self, at: Option<Timestamp>) -> Self {
         self.saved_at = at;
+        self
+    }
+
+    /// Sets whether the task can be suspended.
+    #[must_use]
+    pub fn suspendable(mut self, suspendable: bool) -> Self {
+        self.suspendable = suspendable;
         self
     }
 

@@ -7,11 +7,13 @@
 mod cost;
 mod status;
 mod steps;
+mod suspension;
 mod task;
 
 pub use self::cost::{Checkpoint, PreemptionCost};
 pub use self::status::{ExecFailure, GpuUsage, StatusDetails};
 pub use self::steps::{StepRecord, StepState, Steps};
+pub use self::suspension::Suspension;
 pub use self::task::{
     ClaimedDevice, DnsPolicy, Exec, KubeletGpus, NodeGroup, PodDetails, Redirect, TaskDetails,
     TaskFile, Trust,

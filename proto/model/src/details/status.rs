@@ -10,6 +10,8 @@ pub struct StatusDetails {
     pub exec_failure: Option<ExecFailure>,
     /// In the last status of a run that had job steps.
     pub steps: Option<Box<super::Steps>>,
+    /// In the `Running` and last statuses of a run that is or was suspended.
+    pub suspension: Option<Box<super::Suspension>>,
 }
 
 impl StatusDetails {

@@ -192,6 +192,8 @@ keys! {
     Band "band" Band [];
     /// Whether other jobs can preempt the jobs; true by default.
     Preemptible "preemptible" Flag [];
+    /// Whether preemption suspends the jobs where it can, instead of requeueing them; false by default.
+    Suspend "suspend" Flag [];
     /// The most that all the work may hold together: resources, `nodes`, `jobs`, `queued` and, for a role, `pods`.
     Cap "cap" Limits [];
     /// The same for the jobs of each user.

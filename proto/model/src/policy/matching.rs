@@ -240,6 +240,12 @@ impl<'a> JobRules<'a> {
         self.first(Rules::flag, Key::Preemptible).unwrap_or(true)
     }
 
+    /// Whether preemption suspends it where it can.
+    #[must_use]
+    pub fn suspends(&self) -> bool {
+        self.first(Rules::flag, Key::Suspend).unwrap_or(false)
+    }
+
     /// The tier of its QOS, or else of its partition.
     #[must_use]
     pub fn tier(&self) -> i32 {

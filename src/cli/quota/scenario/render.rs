@@ -10,6 +10,7 @@ use mete_model::quota::Kind;
 use mete_model::{RolePath, Span};
 use mete_simulator::scenario::expectation::when;
 use mete_simulator::scenario::{Earmark, Notice, Reclaimed, Refused, Step, Tasks, Waiting};
+use mete_state::VictimEnd;
 use serde_json::Value;
 
 /// Prints all steps: in a table one line per role and step, otherwise one item per step.
@@ -134,11 +135,15 @@ fn events_text(step: &Step, role: &RolePath) -> String {
 
 /// Counts the preempted tasks by outcome: `30 evicted`.
 fn preemption_counts(step: &Step, role: &RolePath) -> impl Iterator<Item = String> {
-    let outcomes = [(true, "handed back"), (false, "evicted")].into_iter();
-    outcomes.filter_map(move |(is_handed_back, text)| {
-        let matches = |it: &&Reclaimed| it.role == *role && it.is_handed_back == is_handed_back;
+    let outcomes = [
+        VictimEnd::HandedBack,
+        VictimEnd::Evicted,
+        VictimEnd::Suspended,
+    ];
+    outcomes.into_iter().filter_map(move |end| {
+        let matches = |it: &&Reclaimed| it.role == *role && it.end == end;
         let count = step.reclaimed.iter().filter(matches).count();
-        (count > 0).then(|| format!("{count} {text}"))
+        (count > 0).then(|| format!("{count} {}", end.word()))
     })
 }
 
@@ -180,7 +185,7 @@ view! {
         role: String = reclaimed.role.as_str().to_owned(),
         rule: String = reclaimed.cause.as_str().to_owned(),
         ticket: String = reclaimed.ticket.to_string(),
-        how: &'static str = if reclaimed.is_handed_back { "handed_back" } else { "evicted" },
+        how: String = reclaimed.end.word().replace(' ', "_"),
     }
     struct EarmarkView(earmark: &Earmark) {
         claim: String = earmark.claim.as_str().to_owned(),

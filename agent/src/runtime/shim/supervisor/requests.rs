@@ -1,4 +1,4 @@
-//! Handles the agent's session requests in the shim: exec, attach and time limit changes.
+//! Handles the agent's session requests in the shim: exec, attach, time limit changes and freezing.
 
 use std::fs::File;
 use std::io;
@@ -33,11 +33,19 @@ impl Supervisor {
         };
         let streams = [descriptors.next(), descriptors.next(), descriptors.next()];
         let refused = match session.what {
-            Some(shim_session::What::TimeLimitMs(_)) if self.ending.stop_asked => {
+            Some(shim_session::What::TimeLimitMs(_) | shim_session::What::Freeze(_))
+                if self.ending.stop_asked =>
+            {
                 let no = SessionError::stopping(self.ending.time_limit);
                 Some(refusal(no.code, no.detail))
             }
-            Some(shim_session::What::TimeLimitMs(_)) => self.closed_to_sessions(),
+            Some(shim_session::What::TimeLimitMs(_) | shim_session::What::Freeze(_)) => {
+                self.closed_to_sessions()
+            }
+            Some(shim_session::What::Exec(_)) if self.frozen.is_some() => Some(refusal(
+                Code::Suspended,
+                "the task is suspended for other work; try again when it has resumed",
+            )),
             Some(shim_session::What::Steps(_)) => None,
             Some(_) | None => self.closed_to_sessions().or_else(|| self.sessions.full()),
         };
@@ -61,6 +69,14 @@ impl Supervisor {
                     at_ms,
                 })));
             }
+            (None, Some(shim_session::What::Freeze(request))) => match self.freeze(request) {
+                Ok(()) => {
+                    return line.send(&event(shim_session_event::What::Started(
+                        ShimStarted::default(),
+                    )));
+                }
+                Err(error) => Err(refusal(Code::Internal, error.to_string())),
+            },
             (None, Some(shim_session::What::Steps(_))) => return self.report_steps(line),
             (None, None) => {
                 let text = "the task was started by an older release, which does not support this \

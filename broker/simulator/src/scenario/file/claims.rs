@@ -160,7 +160,14 @@ fn cost(reader: &mut Reader<'_>, value: &Value<'_>) -> Result<PreemptionCost, St
     let table = value.get_ref().as_table();
     let table = table.ok_or("expected a table, such as { protected = true }")?;
     let mut cost = PreemptionCost::default();
-    let keys = ["protected", "priority", "group", "keeps_work", "checkpoint"];
+    let keys = [
+        "protected",
+        "priority",
+        "group",
+        "keeps_work",
+        "checkpoint",
+        "suspendable",
+    ];
     reader.keys(table, &keys, |_, key, value| {
         match key {
             "protected" => cost.protected = boolean(value)?,
@@ -171,6 +178,7 @@ fn cost(reader: &mut Reader<'_>, value: &Value<'_>) -> Result<PreemptionCost, St
                 cost.group = Some(name.map_err(|faults| faults.to_string())?);
             }
             "keeps_work" => cost.keeps_work = boolean(value)?,
+            "suspendable" => cost.suspendable = boolean(value)?,
             "checkpoint" => {
                 cost = cost
                     .clone()

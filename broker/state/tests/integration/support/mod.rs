@@ -485,6 +485,7 @@ pub(crate) fn owed(state: &State) -> Vec<mete_state::Effect> {
         owed.filter(|effect| {
             let (mete_state::Effect::StartTask { framework, run, .. }
             | mete_state::Effect::ResizeTask { framework, run, .. }
+            | mete_state::Effect::SuspendTask { framework, run, .. }
             | mete_state::Effect::OpenGate { framework, run, .. }
             | mete_state::Effect::KillTask { framework, run, .. }) = effect
             else {

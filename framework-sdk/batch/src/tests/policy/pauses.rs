@@ -75,3 +75,35 @@ fn suspension_moves_time_limit() {
     assert_eq!(limits(&queue), [(3 * HOUR, vec![run])].into());
     assert!(queue.alter(&name, &resume, false, later).is_err());
 }
+
+#[test]
+fn overlapping_suspensions_count_once() {
+    let mut site = Site::new("");
+    let name = site.submit(wire::JobSpec {
+        time_limit_ms: HOUR,
+        ..sbatch!("")
+    });
+    let run = site.start_in(&name, "").run;
+    site.queue.update(&began(&run), NOW);
+    site.alter(
+        &person("op", Rank::Operator),
+        &name,
+        &Alteration::Suspend(true),
+    );
+    let (queue, hour) = (&mut site.queue, |count| NOW.after(Span(count * HOUR)));
+    // It is preempted for the second and third of four hours, which its agent does not count.
+    let mut times = mete_sdk::model::details::Suspension::default();
+    for (is_suspended, at) in [(true, 1), (false, 3)] {
+        times.set(is_suspended, hour(at));
+        queue.note_preemptions(&run, times);
+    }
+    assert_eq!(
+        queue.find(&name).expect("the job").suspended_ms(0, hour(4)),
+        4 * HOUR
+    );
+    queue
+        .alter(&name, &Alteration::Suspend(false), false, hour(4))
+        .expect("resumed");
+    let limits = time_limit_targets(queue.table(), &name).expect("the job");
+    assert_eq!(limits, [(3 * HOUR, vec![run])].into());
+}
