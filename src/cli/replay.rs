@@ -186,6 +186,9 @@ fn inputs(flags: &Replay, live: Option<&Live>) -> Outcome<Vec<(String, Cluster, 
             if let Some(checkpoints) = &setup.checkpoints {
                 trace.assume(checkpoints);
             }
+            if let Some(share) = setup.suspend {
+                trace.limit_suspension(share);
+            }
             cluster.start = trace.start.or(cluster.start);
             Ok((setup.describe(), cluster, trace))
         });

@@ -9,7 +9,7 @@ use mete_client::calendar::Clock;
 use mete_client::policy::PolicyFile;
 use mete_client::quota::Change;
 use mete_model::fit::carve_on;
-use mete_model::policy::Policy;
+use mete_model::policy::{Key, Policy, Scope, Value};
 use mete_model::{Bytes, Code, DeviceWant, Inventory, MilliCpu, Shape, Timestamp};
 use mete_simulator::scenario::{DEFAULT_START, ScenarioAction, file};
 
@@ -90,6 +90,12 @@ impl Cluster {
     /// Replaces the site policy.
     pub fn set_policy(&mut self, policy: Policy) {
         self.policy = Arc::new(policy);
+    }
+
+    /// Makes suspension the default way to preempt.
+    pub fn choose_suspension(&mut self) {
+        let rules = Arc::make_mut(&mut self.policy).table(Scope::CLUSTER);
+        rules.set(Key::Suspend, Value::Flag(true));
     }
 
     /// Applies a policy file, with the roles that it has.

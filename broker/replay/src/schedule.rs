@@ -28,7 +28,7 @@ pub struct History {
     pub end: End,
 }
 
-/// A period in which a job's tasks ran.
+/// A period in which a job's tasks ran. A suspension ends one without a loss.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
     /// When they started.

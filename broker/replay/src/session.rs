@@ -119,17 +119,15 @@ impl Session {
         }
     }
 
-    /// The rule that preempted a run, until its end is acknowledged.
+    /// The rule that ended or suspended a run, until its end is acknowledged.
     pub(crate) fn cause(&self, run: &RunId) -> Option<Cause> {
         self.testbed.master().read_state(|state| {
-            Some(
-                state
-                    .run(self.caller.framework, run)?
-                    .kill
-                    .as_ref()?
-                    .reclaimed?
-                    .cause,
-            )
+            let run = state.run(self.caller.framework, run)?;
+            let eviction = run
+                .kill
+                .as_deref()
+                .or(run.suspension.as_ref().map(|it| &it.eviction));
+            Some(eviction?.reclaimed?.cause)
         })
     }
 

@@ -132,6 +132,8 @@ pub struct Job {
     pub no_requeue: bool,
     /// When it saves its state, from which a later attempt goes on.
     pub checkpoint: Option<mete_model::details::Checkpoint>,
+    /// A policy that chooses suspension applies to it.
+    pub is_suspendable: bool,
     /// `None` unless it is an element of an array.
     pub element: Option<Element>,
     /// Its partition and the like.

@@ -8,7 +8,7 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::display::count;
 use mete_model::{Inventory, MilliCpu};
 use mete_replay::cluster::Cluster;
-use mete_replay::trace::checkpoints::Checkpoints;
+use mete_replay::trace::checkpoints::{Checkpoints, Share};
 
 use super::live::Live;
 use crate::cli::policy::import::failure;
@@ -50,6 +50,9 @@ pub(super) struct Setup {
     /// Assume that jobs save their state: 1h, notice, or for a share of them 50%@1h
     #[arg(long, value_name = "[SHARE@]WHEN")]
     pub(super) checkpoints: Option<Checkpoints>,
+    /// Assume that preemption suspends this share of the single-node jobs, such as 100%
+    #[arg(long, value_name = "SHARE")]
+    pub(super) suspend: Option<Share>,
     #[arg(skip)]
     added: Option<(u32, FakeSize)>,
 }
@@ -64,6 +67,9 @@ pub(super) struct Versus {
     /// Compare with these checkpoints
     #[arg(long, value_name = "[SHARE@]WHEN")]
     vs_checkpoints: Option<Checkpoints>,
+    /// Compare with suspension of this share of the jobs
+    #[arg(long, value_name = "SHARE")]
+    vs_suspend: Option<Share>,
     /// Compare with these roles
     #[arg(long, value_name = "FILE", value_hint = FilePath)]
     vs_roles: Option<PathBuf>,
@@ -111,6 +117,7 @@ impl Setup {
             roles: flags.vs_roles.or(other.roles),
             policy: flags.vs_policy.or(other.policy),
             checkpoints: flags.vs_checkpoints.or(other.checkpoints),
+            suspend: flags.vs_suspend.or(other.suspend),
             ..other
         }))
     }
@@ -142,6 +149,9 @@ impl Setup {
         match &self.policy {
             Some(path) => cluster.read_policy(path)?,
             None => cluster.set_policy(live.map(|it| it.policy.clone()).unwrap_or_default()),
+        }
+        if self.suspend.is_some() {
+            cluster.choose_suspension();
         }
         Ok(cluster)
     }
@@ -196,6 +206,7 @@ impl Setup {
                 .iter()
                 .map(|it| format!(", checkpoints {it}")),
         );
+        text.extend(self.suspend.map(|it| format!(", suspension of {it}")));
         text
     }
 }

@@ -123,6 +123,9 @@ impl Framework {
                         self.last_progress = at;
                     }
                     ended.push((status.run.clone(), status.sequence));
+                } else if status.phase == TaskPhase::Running {
+                    self.recorder
+                        .note(&status, status.at.since(self.start), &self.session);
                 }
                 self.queue.update(status, self.now());
             }
@@ -228,9 +231,13 @@ impl Framework {
                 })
                 .map(drop);
         };
+        let mut details = (*first.details).clone();
+        if let Some(cost) = &mut details.preemption_cost {
+            cost.suspendable &= self.recorder.is_suspendable(&first.run);
+        }
         let spec = Arc::new(ExtendedSpec {
             base: (*first.spec).clone(),
-            details: (*first.details).clone(),
+            details,
         });
         let runs: Vec<RunId> = launches.iter().map(|launch| launch.run.clone()).collect();
         let launches = launches

@@ -28,6 +28,10 @@ struct Entry {
     /// Why the first task of its last attempt ended.
     reason: Option<Code>,
     checkpoint: Option<Checkpoint>,
+    is_suspendable: bool,
+    is_suspended: bool,
+    /// The first of the periods since its last launch.
+    launched: usize,
 }
 
 impl Recorder {
@@ -40,6 +44,7 @@ impl Recorder {
         let elements = job.element.map_or(1, |it| it.count);
         let entry = Entry {
             checkpoint: job.checkpoint,
+            is_suspendable: job.is_suspendable,
             end: id.as_ref().err().map(|code| End::Refused(*code)),
             ..Entry::default()
         };
@@ -72,6 +77,7 @@ impl Recorder {
             };
             let entry = &mut self.entries[index];
             (entry.live_tasks, entry.reason) = (runs.len(), None);
+            (entry.launched, entry.is_suspended) = (entry.attempts.len(), false);
             entry.attempts.push(Attempt {
                 started: now,
                 ended: now,
@@ -80,6 +86,37 @@ impl Recorder {
                 held: session.held(runs),
             });
         }
+    }
+
+    /// Records a status of a running task, which may say that it is suspended or has resumed.
+    pub(super) fn note(&mut self, status: &Status, at: Span, session: &Session) -> Option<()> {
+        let (index, _) = self.index(&status.run)?;
+        let (entry, is_suspended) = (
+            &mut self.entries[index],
+            status.reason == Some(Code::Suspended),
+        );
+        let last = entry
+            .attempts
+            .last_mut()
+            .filter(|_| entry.is_suspended != is_suspended)?;
+        entry.is_suspended = is_suspended;
+        if is_suspended {
+            (last.ended, last.preempted_by) = (at, session.cause(&status.run));
+        } else {
+            let next = Attempt {
+                started: at,
+                ended: at,
+                preempted_by: None,
+                ..last.clone()
+            };
+            entry.attempts.push(next);
+        }
+        Some(())
+    }
+
+    pub(super) fn is_suspendable(&self, run: &RunId) -> bool {
+        self.index(run)
+            .is_some_and(|(index, _)| self.entries[index].is_suspendable)
     }
 
     pub(super) fn end_task(&mut self, status: &Status, at: Span, session: &Session) {
@@ -92,7 +129,9 @@ impl Recorder {
         };
         entry.live_tasks = entry.live_tasks.saturating_sub(1);
         entry.reason = entry.reason.or(status.reason);
-        attempt.ended = at;
+        if !entry.is_suspended {
+            attempt.ended = at;
+        }
         if status.phase == TaskPhase::Killed && status.reason == Some(Code::Evicted) {
             attempt.preempted_by = attempt.preempted_by.or(session.cause(&status.run));
         } else if is_element && status.phase == TaskPhase::Finished {
@@ -102,7 +141,16 @@ impl Recorder {
         }
         if attempt.preempted_by.is_some() {
             let cost = PreemptionCost::default().checkpoint(entry.checkpoint);
-            attempt.lost = cost.unsaved(Span(at.0 - attempt.started.0), status.at);
+            let periods = &mut entry.attempts[entry.launched..];
+            let length = |it: &Attempt| it.ended.0 - it.started.0;
+            let mut lost = cost
+                .unsaved(Span(periods.iter().map(length).sum()), status.at)
+                .0;
+            // The loss reaches back across its suspensions.
+            for period in periods.iter_mut().rev() {
+                period.lost = Span(lost.min(length(period)));
+                lost -= period.lost.0;
+            }
         }
     }
 
@@ -133,7 +181,9 @@ impl Recorder {
             let reason = session.reason(&id);
             for entry in self.entries[range].iter_mut().filter(|it| it.end.is_none()) {
                 if let Some(attempt) = entry.attempts.last_mut().filter(|_| entry.live_tasks > 0) {
-                    attempt.ended = now;
+                    if !entry.is_suspended {
+                        attempt.ended = now;
+                    }
                     entry.end = is_cut.then_some(End::Running);
                 } else {
                     entry.end = reason.map(End::Unfinished);

@@ -91,6 +91,7 @@ fn record(row: &Row<'_>, roles: &mut Roles) -> Result<Record, String> {
         one_rack: cell(row, "one_rack", switch)?.unwrap_or(false),
         no_requeue: cell(row, "no_requeue", switch)?.unwrap_or(false),
         checkpoint: None,
+        is_suspendable: true,
         element,
         request,
     }))

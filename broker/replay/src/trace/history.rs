@@ -152,6 +152,7 @@ fn record(spec: &JobSpec, parts: &[&JobAllocation], eligible: u64, roles: &mut R
         no_requeue: spec.ends.as_ref().is_some_and(|it| it.no_requeue),
 
         checkpoint: mete_jobs::checkpoint::of(spec),
+        is_suspendable: spec.warning.is_none(),
         element: None,
         request,
         recorded_wait: Some(Span(start - eligible)),

@@ -232,6 +232,7 @@ fn record(row: &Row<'_>, order: Order, roles: &mut Roles) -> Result<Record, Stri
         one_rack: false,
         no_requeue: false,
         checkpoint: None,
+        is_suspendable: true,
         element: None,
         request,
         recorded_wait: Some(Span(start.0 - eligible.0)),

@@ -101,6 +101,7 @@ fn record(line: &str, gpu: Option<ClassPath>, roles: &mut Roles) -> Result<Recor
         one_rack: false,
         no_requeue: false,
         checkpoint: None,
+        is_suspendable: true,
         element: None,
         request,
     }))

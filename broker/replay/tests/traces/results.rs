@@ -119,6 +119,33 @@ fn checkpoints_keep_work() {
 }
 
 #[test]
+fn suspension_keeps_work() {
+    // The guest is preempted after 90 minutes. After 90 more, it is evicted for a job that needs its idle GPUs.
+    let figures = |share: &str, more: &str| {
+        let mut trace = trace(&format!(
+            "submit,runtime,role,gpus\n0,4h,guest,8\n80m,{more}"
+        ));
+        trace.limit_suspension(share.parse().expect("a share"));
+        let mut cluster = cluster(&[NODE, OWNER].concat());
+        cluster.choose_suspension();
+        let schedule = engine::replay(&trace.jobs, &cluster, Pace::Skip);
+        let report = ReplayView::new("jobs", &trace, &schedule.expect("a schedule"));
+        let minutes = (report.duration_ms + 30_000) / 60_000;
+        (
+            report.total.preemptions,
+            report.total.lost_hours["gpu"].round(),
+            minutes,
+        )
+    };
+    assert_eq!(figures("0%", "1h,owner,8"), (1, 12.0, 390));
+    assert_eq!(figures("100%", "1h,owner,8"), (1, 0.0, 300));
+    assert_eq!(
+        figures("100%", "3h,owner,4\n100m,1m,guest,4"),
+        (1, 12.0, 510)
+    );
+}
+
+#[test]
 fn preempted_owned_jobs_are_counted() {
     let trace = trace("submit,runtime,role,gpus\n0,3h,guest,4\n1,3h,guest,4\n1h,1h,owner,8");
     let schedule = engine::replay(&trace.jobs, &cluster(&[NODE, OWNER].concat()), Pace::Skip);

@@ -79,6 +79,7 @@ impl Trace {
             one_rack: false,
             no_requeue: false,
             checkpoint: None,
+            is_suspendable: true,
             element: None,
             request: trace::Request::default(),
         });
