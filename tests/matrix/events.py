@@ -9,7 +9,7 @@ from functools import partial
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 
 from daemons import NODE_CPUS, NODES, install, items, mete
-from kinds import Array
+from kinds import WIDTH, Array
 from machine import ROOT, set_clock_offset, starved
 from mete.testing import wait_until
 
@@ -74,6 +74,33 @@ def preemption(s):
     mete(f"quota set batch --guarantee cpu={NODE_CPUS} --grace 5s")
     s.occupy("n1", f"--cpus {NODE_CPUS}")
     s.expect(yielded)
+
+
+def suspension(s):
+    """Processes that run by themselves are frozen, and go on after a restart of their agent. The rest is evicted."""
+
+    def yielded(kind):
+        tasks = [it for it in items(f"task list --role {kind.name}") if it["node"] == "n1" and not it["ended"]]
+        yield from (f"{it['name']} shares the owner's node" for it in tasks if not it["suspended_since"])
+        if len(tasks) != (WIDTH if kind.name in frozen else 0):
+            yield f"{len(tasks)} tasks are suspended"
+
+    def resumed(kind):
+        yield from (f"{it['name']} is suspended" for it in items(f"task list --role {kind.name}") if it["suspended_since"])
+        yield from (f"{it} has lost its work" for it in frozen.get(kind.name, []) if it.ended)
+
+    s.warm_up()
+    frozen = {kind.name: s.ledger.live(kind) for kind in s.kinds if kind.name in ("job", "array")}
+    (ROOT / "policy.toml").write_text("[cluster]\nsuspend = true\n")
+    mete(f"policy apply {ROOT}/policy.toml --yes")
+    mete(f"quota set batch --guarantee cpu={NODE_CPUS} --grace 5s")
+    s.last(90)  # A task that waits for longer than it has run restarts elsewhere.
+    owner = s.occupy("n1", f"--cpus {NODE_CPUS}")
+    s.expect(yielded)
+    s.n1.stop(SIGKILL)
+    s.n1.start()
+    mete(f"batch cancel {owner}")
+    s.expect(resumed)
 
 
 def time_limit(s):
@@ -219,6 +246,7 @@ EVENTS = [
     Event("upgrade", upgrade, release="earlier"),
     Event("drain", drain, interrupts=("n1",)),
     Event("preemption", preemption, interrupts=("n1",)),
+    Event("suspension", suspension, interrupts=("n1",)),
     Event("time_limit", time_limit, interrupts=NODES, limit=120),
     Event("missing_mount", partial(bad_node, *HIDE_HOMES)),
     Event("missing_user", partial(bad_node, *HIDE_USERS)),

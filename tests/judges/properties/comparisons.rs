@@ -35,8 +35,12 @@ pub(super) fn check_splitting(
         let tasks = history.frames.iter().flat_map(|frame| &frame.running);
         let own = tasks.filter(|task| *task.job.role() == array.claim.role);
         let started: BTreeSet<_> = own.filter_map(|it| Some(&it.run.as_ref()?.0)).collect();
-        let victims: usize = history.frames.iter().map(|it| it.preempted.len()).sum();
-        format!("{} starts and {victims} victims", started.len())
+        let preempted = history.frames.iter().flat_map(|frame| &frame.preempted);
+        // A task that is suspended first and evicted later is one victim.
+        let victims: BTreeSet<_> = preempted
+            .filter_map(|it| Some(&it.0.run.as_ref()?.0))
+            .collect();
+        format!("{} starts and {} victims", started.len(), victims.len())
     };
     let (whole, parts) = (outcome(history), outcome(&record(&split)?));
     let job = &array.claim.id;

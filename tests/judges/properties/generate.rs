@@ -8,6 +8,8 @@ use mete_simulator::random::Rng;
 pub(crate) enum Workload {
     /// Two to four nodes, on which borrowers meet owners while nodes fail and quotas change.
     Owners,
+    /// The same, where most victims can be suspended.
+    Suspensions,
     /// The same on 60 mixed nodes.
     Large,
     /// Backlogs of tasks that end, among them a job that needs most of the cluster.
@@ -19,7 +21,7 @@ impl Workload {
     #[must_use]
     pub(crate) fn properties(self) -> &'static [Property] {
         match self {
-            Self::Owners | Self::Backlogs => &Property::ALL,
+            Self::Owners | Self::Suspensions | Self::Backlogs => &Property::ALL,
             Self::Large => &[Property::Splitting, Property::Independence],
         }
     }
@@ -31,6 +33,7 @@ pub(crate) fn generate(workload: Workload, seed: u64) -> String {
     let mut generator = Generator {
         rng: Rng::new(seed).fork("properties"),
         costs: Rng::new(seed).fork("costs"),
+        suspends: workload == Workload::Suspensions,
         lines: Vec::new(),
         nodes: 0,
         capacity: [0; 4],
@@ -39,7 +42,7 @@ pub(crate) fn generate(workload: Workload, seed: u64) -> String {
         now: 0,
     };
     match workload {
-        Workload::Owners => generator.owners(2 + seed % 3),
+        Workload::Owners | Workload::Suspensions => generator.owners(2 + seed % 3),
         Workload::Large => generator.owners(60),
         Workload::Backlogs => generator.backlogs(),
     }
@@ -85,6 +88,7 @@ impl Role {
 struct Generator {
     rng: Rng,
     costs: Rng,
+    suspends: bool,
     lines: Vec<String>,
     nodes: u64,
     capacity: Amounts,
@@ -288,7 +292,9 @@ impl Generator {
             "cost = { protected = true }",
             "cost = { keeps_work = true }",
         ];
-        keys.extend(costs.get(self.costs.index(6)).map(|it| (*it).to_owned()));
+        let cost = costs.get(self.costs.index(6)).copied();
+        let suspendable = self.suspends.then_some("cost = { suspendable = true }");
+        keys.extend(cost.or(suspendable).map(str::to_owned));
         for _ in 0..jobs {
             self.table(&format!("claims.j{:03}", self.jobs), &keys);
             self.jobs += 1;

@@ -133,6 +133,8 @@ pub(super) struct Frame {
     pub(super) site: Rc<Site>,
     pub(super) running: Tasks,
     pub(super) stopping: Tasks,
+    /// What the suspended tasks have lent. No new borrower gets it. What they keep is in `running`.
+    pub(super) lent: Tasks,
     pub(super) marks: Marks,
     /// In queue order.
     pub(super) waiting: Vec<Waiting>,

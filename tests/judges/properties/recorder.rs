@@ -143,6 +143,14 @@ impl Recorder {
                 .run(*framework, id)
                 .or_else(|| state.past_run(*framework, id));
             let is_live = run.is_some_and(|run| !run.phase.is_terminal());
+            // A task that is suspended or resumes counts as another one, of another size.
+            if let Some(run) = run.filter(|it| is_live && it.resources != task.resources) {
+                let eviction = run.suspension.as_ref().filter(|_| run.lent().is_some());
+                frame.preempted.extend(
+                    eviction.and_then(|it| Some((Rc::clone(task), it.eviction.reclaimed?))),
+                );
+                return false;
+            }
             match run.and_then(|run| run.kill.as_ref()?.reclaimed) {
                 Some(_) if before.is_some_and(|it| it.stopping.contains(task)) => {}
                 Some(reclaimed) => frame.preempted.push((Rc::clone(task), reclaimed)),
@@ -157,10 +165,21 @@ impl Recorder {
                 .entry((run.framework, run.id.clone()))
                 .or_insert_with(|| {
                     Rc::new(Task {
-                        run: Some((run.id.clone(), at)),
+                        run: Some((
+                            run.id.clone(),
+                            if run.suspension.is_some() {
+                                Span(at.0.saturating_sub(run.run_time(state.clock()).0))
+                            } else {
+                                at
+                            },
+                        )),
                         ..Task::new(&self.history.jobs[claim], run.agent, run.resources.clone())
                     })
                 });
+            frame.lent.extend(
+                run.lent()
+                    .map(|it| Rc::new(Task::new(&task.job, run.agent, it.clone()))),
+            );
             match run.kill {
                 Some(_) => frame.stopping.push(Rc::clone(task)),
                 None => frame.running.push(Rc::clone(task)),

@@ -30,7 +30,9 @@ pub(super) fn check(history: &History) -> Option<String> {
 /// A fact that rules out a job's waiting reason.
 fn contradiction(frame: &Frame, Waiting { job, reason, .. }: &Waiting) -> Option<&'static str> {
     let site = &frame.site;
-    let mut all = Allocation::of(frame).with(&frame.stopping);
+    let mut all = Allocation::of(frame)
+        .with(&frame.stopping)
+        .with(&frame.lent);
     all.tasks
         .extend(frame.tickets.iter().flat_map(|it| it.slots.clone()));
     let has_ticket = || frame.tickets.iter().any(|it| it.job.role() == job.role());
@@ -124,6 +126,8 @@ fn wrong_plan(history: &History, index: usize, planned: &BTreeSet<RunId>) -> Opt
             .iter()
             .any(|it| it.is_preempting || !it.stopping.is_empty())
         || tickets.any(|ticket| ticket.cause.is_fair())
+        // An earlier preemption is not over: its victim has yet to resume or restart.
+        || !before.lent.is_empty()
     {
         return None;
     }

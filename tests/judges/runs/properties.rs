@@ -78,6 +78,11 @@ fn owners() {
 }
 
 #[test]
+fn suspensions() {
+    judge_seeds(Workload::Suspensions, 25, &[45, 70, 95]);
+}
+
+#[test]
 fn large_clusters() {
     judge_seeds(Workload::Large, 4, &[]);
 }

@@ -18,8 +18,10 @@ fn steps(pace: Pace, scenario: &Scenario) -> Vec<Step> {
 
 #[test]
 fn random_scenarios_give_the_same_steps() {
-    for seed in 0..env_number("METE_SCENARIOS").unwrap_or(8) {
-        let (mut scenario, mut pause) = (scenario(&generate(Workload::Owners, seed)), 0);
+    let seeds = 0..env_number("METE_SCENARIOS").unwrap_or(8);
+    let owners = seeds.clone().map(|it| (Workload::Owners, it));
+    for (workload, seed) in owners.chain(seeds.step_by(3).map(|it| (Workload::Suspensions, it))) {
+        let (mut scenario, mut pause) = (scenario(&generate(workload, seed)), 0);
         // The clock jumps only in the longer pauses. In the others, tickets overlap.
         for moment in scenario.moments.iter_mut().skip(1).step_by(2) {
             pause += 91_000;
@@ -33,9 +35,9 @@ fn random_scenarios_give_the_same_steps() {
         scenario.until = Span(last.0 + 120_000);
         let [skipped, ticked] = [Pace::Skip, Pace::Tick].map(|pace| steps(pace, &scenario));
         for (skipped, ticked) in skipped.iter().zip(&ticked) {
-            assert_eq!(skipped, ticked, "seed {seed}");
+            assert_eq!(skipped, ticked, "{workload:?} {seed}");
         }
-        assert_eq!(skipped.len(), ticked.len(), "seed {seed}");
+        assert_eq!(skipped.len(), ticked.len(), "{workload:?} {seed}");
     }
 }
 
