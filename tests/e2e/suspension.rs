@@ -77,7 +77,8 @@ fn computation_survives_three_suspensions() {
             .parse::<u64>()
             .expect("a time")
     };
-    let first_deadline = deadline(&trio.site);
+    let end_time = |site: &Site| site.cli("slurm squeue -h -O endtime").done();
+    let (first_deadline, first_end) = (deadline(&trio.site), end_time(&trio.site));
     for turn in 0..3 {
         let owner = start_owner(&trio.site, turn, "64MiB");
         match turn {
@@ -122,6 +123,7 @@ fn computation_survives_three_suspensions() {
         gained > 0 && gained <= paused + 2,
         "{gained} s for {paused} s"
     );
+    assert!(end_time(site) > first_end, "{first_end}");
     touch(site, "end");
     site.mete(&["batch", "wait", &job]).done();
     let steps = read(site, "progress").lines().count();

@@ -57,7 +57,7 @@ mod sharing_queries;
 pub mod snapshot;
 mod specs;
 mod state;
-pub mod suspension;
+mod suspension;
 pub mod texts;
 pub mod ticket;
 mod ticket_queries;
@@ -136,13 +136,12 @@ pub use effect::{Change, Effect, ItemVerdict, LaunchVerdict, Outcome, StoreVerdi
 pub use invariants::Violation;
 pub use record::{
     Agent, ClaimRecord, EndedRun, Framework, Kill, Master, Meta, NodeOwner, Places, Replacement,
-    Resizing, Restored, Role, Run, StoreRecord, StoredVerdict, Tombstone,
+    Resizing, Restored, Role, Run, RunSuspension, StoreRecord, StoredVerdict, Tombstone,
 };
 pub use rejection::{FieldFault, Rejection};
 pub use restore::RestoreParams;
 pub use snapshot::{BadParts, Part};
 pub use state::{Preview, State};
-pub use suspension::RunSuspension;
 pub use texts::Texts;
 pub use ticket::{
     Answer, AnswerKind, Claimant, Place, QuotaKinds, Reclaimed, Ticket, TicketPhase, Victim,

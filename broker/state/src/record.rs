@@ -284,7 +284,7 @@ pub struct Run {
     /// A size that is not in force yet; until it is, `resources` hold the old one too.
     pub resizing: Resizing,
     /// Set once it has been suspended. While it is, `resources` lack what it has lent.
-    pub suspension: Option<Box<crate::suspension::RunSuspension>>,
+    pub suspension: Option<Box<RunSuspension>>,
     /// As the scheduler last marked it; `None` if it has not.
     pub ownership: Option<mete_model::quota::Ownership>,
     /// The log index of the last change.
@@ -402,6 +402,19 @@ impl Resizing {
     pub fn get(&self) -> Option<&(u64, Size)> {
         self.0.as_deref()
     }
+}
+
+/// The record of a run that is or was suspended.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RunSuspension {
+    /// They follow the requests, and not the agent's confirmations.
+    pub times: mete_model::details::Suspension,
+    /// The agent has carried out the latest request. Until then the run holds its whole grant.
+    pub is_confirmed: bool,
+    /// What it gives up while it is suspended.
+    pub lent: Resources,
+    /// The eviction that the suspension replaces, which takes effect if the run cannot go on.
+    pub eviction: Kill,
 }
 
 /// A stored kill request.

@@ -3,21 +3,8 @@
 use mete_model::details::Suspension;
 use mete_model::{AgentId, Resources, Span, TaskPhase, Timestamp};
 
-use crate::record::{Kill, Run};
+use crate::record::{Run, RunSuspension};
 use crate::state::State;
-
-/// The record of a run that is or was suspended.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct RunSuspension {
-    /// They follow the requests, and not the agent's confirmations.
-    pub times: Suspension,
-    /// The agent has carried out the latest request. Until then the run holds its whole grant.
-    pub is_confirmed: bool,
-    /// What it gives up while it is suspended.
-    pub lent: Resources,
-    /// The eviction that the suspension replaces, which takes effect if the run cannot go on.
-    pub eviction: Kill,
-}
 
 impl Run {
     /// The record of a request to suspend it that its agent has or has not confirmed.

@@ -275,13 +275,13 @@ mod tests {
         let mut nodes = vec![Vec::new(); 4];
         for step in 0.. {
             let (node, size) = (
-                &mut nodes[random.below(4) as usize],
-                [1, 1, 2, 2, 3, 4][random.below(6) as usize],
+                &mut nodes[random.index(4)],
+                [1, 1, 2, 2, 3, 4][random.index(6)],
             );
             if node.iter().sum::<u64>() + size <= 8 {
                 node.push(size);
             } else {
-                node.swap_remove(random.below(node.len() as u64) as usize);
+                node.swap_remove(random.index(node.len()));
             }
             if step > 50
                 && nodes.iter().flatten().sum::<u64>() == 24

@@ -15,10 +15,9 @@ use super::{ApplyContext, Plan, masters, resize, runs, settle};
 use crate::cow_map::CowMap;
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::ITEMS_OF_A_CALL;
-use crate::record::{Kill, Run};
+use crate::record::{Kill, Run, RunSuspension};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
-use crate::suspension::RunSuspension;
 use crate::ticket::Ticket;
 
 type RunKey<'a> = (FrameworkId, &'a RunId);

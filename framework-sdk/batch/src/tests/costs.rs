@@ -13,7 +13,7 @@ fn no_requeue(mut spec: wire::JobSpec) -> wire::JobSpec {
 fn follows_the_priority() {
     let (mut queue, name) = queue_with("0-1", 0);
     let run = start(&mut queue, &name).expect("a run");
-    let (mut known, cost) = (BTreeMap::new(), PreemptionCost::default());
+    let (mut known, cost) = (BTreeMap::new(), PreemptionCost::default().suspendable(true));
     assert_eq!(
         queue.changed_costs(&mut known),
         [(run.clone(), cost.clone())]

@@ -480,7 +480,9 @@ pub(super) fn expected_start(row: &Row) -> u64 {
 
 pub(super) fn expected_end(row: &Row) -> Value {
     Time(match (expected_start(row), row.allocation.time_limit_ms) {
-        (start @ 1.., limit @ 1..) if row.is_active() => start.saturating_add(limit),
+        (start @ 1.., limit @ 1..) if row.is_active() => start
+            .saturating_add(limit)
+            .saturating_add(row.allocation.suspended_ms),
         _ => row.ended_ms(),
     })
 }
