@@ -90,9 +90,9 @@ def suspension(s):
         yield from (f"{it} has lost its work" for it in frozen.get(kind.name, []) if it.ended)
 
     s.warm_up()
-    frozen = {kind.name: s.ledger.live(kind) for kind in s.kinds if kind.name in ("job", "array")}
+    frozen = {kind.name: s.ledger.live(kind) for kind in s.kinds if kind.name in ("job", "array", "executor")}
     (ROOT / "policy.toml").write_text("[cluster]\nsuspend = true\n")
-    mete(f"policy apply {ROOT}/policy.toml --yes")
+    mete(f"policy apply -f {ROOT}/policy.toml --yes")
     mete(f"quota set batch --guarantee cpu={NODE_CPUS} --grace 5s")
     s.last(90)  # A task that waits for longer than it has run restarts elsewhere.
     owner = s.occupy("n1", f"--cpus {NODE_CPUS}")
