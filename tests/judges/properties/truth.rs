@@ -1,12 +1,13 @@
 //! Judges that waiting reasons and quota plans agree with what happens.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 use mete_model::quota::Charge;
 use mete_model::{Code, RunId};
 
 use super::allocation::Allocation;
-use super::history::{Frame, History, SLACK, Waiting};
+use super::history::{Frame, History, SLACK, Task, Waiting};
 
 pub(super) fn check(history: &History) -> Option<String> {
     let mut settled = history
@@ -126,15 +127,16 @@ fn wrong_plan(history: &History, index: usize, planned: &BTreeSet<RunId>) -> Opt
             .iter()
             .any(|it| it.is_preempting || !it.stopping.is_empty())
         || tickets.any(|ticket| ticket.cause.is_fair())
-        // An earlier preemption is not over: its victim has yet to resume or restart.
-        || !before.lent.is_empty()
     {
         return None;
     }
     before.running.iter().find_map(|task| {
         let (run, _) = task.run.as_ref()?;
+        let is_of_task = |it: &Rc<Task>| Rc::ptr_eq(&it.job, &task.job) && it.node == task.node;
         let fault = match (planned.contains(run), last.running.contains(task)) {
             (true, true) => "names a task that survives",
+            // A suspended task resumes or restarts by its own rule, whatever the quota does.
+            (false, false) if before.lent.iter().any(is_of_task) => return None,
             (false, false) => "omits a victim",
             (true, false) | (false, true) => return None,
         };
