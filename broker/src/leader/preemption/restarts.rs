@@ -1,7 +1,8 @@
 //! Decides when a suspended run stops waiting, and is evicted so that it can restart.
 //!
 //! It waits at least as long as the work that it would lose. The wait and the restart together then cost
-//! at most twice the better choice. Later it restarts only if that helps somebody.
+//! at most twice the better choice. After that it restarts only if another node or its guarantee has room
+//! for it, or if the room that is held for it blocks a claim.
 
 use mete_allocator::schedule::wants_room;
 use mete_model::quota::Charge;
