@@ -131,7 +131,7 @@ impl LogReader {
         };
         if let Some(wanted) = begin.tail {
             // Count the lines, then skip them: the files are bounded and this needs no memory.
-            let mut lines = 0_usize;
+            let (mut lines, mut is_unfinished) = (0_usize, false);
             loop {
                 let batch = reader.read()?;
                 if batch.is_empty() {
@@ -139,12 +139,10 @@ impl LogReader {
                 }
                 // A line split into parts counts once, at its last part.
                 lines += batch.iter().filter(|line| line.whole).count();
+                is_unfinished = batch.last().is_some_and(|line| !line.whole);
             }
             reader.at = None;
-            reader.skip = lines.saturating_sub(wanted);
-            if wanted == 0 {
-                reader.skip = lines;
-            }
+            reader.skip = lines.saturating_sub(wanted.saturating_sub(is_unfinished.into()));
         }
         Ok(reader)
     }

@@ -208,7 +208,10 @@ impl Child {
         if !spec.allow_setuid {
             rustix::thread::set_no_new_privs(true).map_err(at("set no_new_privs"))?;
         }
-        rustix::process::chdir(plan.working_directory.as_c_str()).map_err(at(stage::CHDIR))?;
+        rustix::process::chdir(plan.working_directory.as_c_str()).map_err(|error| Failed {
+            subject: spec.working_directory.as_bytes(),
+            ..at(stage::CHDIR)(error)
+        })?;
         // As the task's user, and before the gate: no member of a gang truncates what another wrote.
         redirect(spec).map_err(at(stage::OPEN_OUTPUT))?;
         // After the change of user, which would clear it.

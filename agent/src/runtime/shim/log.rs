@@ -6,10 +6,15 @@ use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use crate::private_dir::inherited_mode;
 use crate::runtime::logs::line::{MAX_CONTENT, Stream, head};
 use crate::runtime::logs::{MAX_FILES, file_path, shift_files};
+
+/// How long the start of a line waits for its end. A progress bar has none, and an ordinary line
+/// should not be split between two writes.
+const PARTIAL_DELAY: Duration = Duration::from_millis(250);
 
 /// Both streams of one run, into one file.
 #[derive(Debug)]
@@ -22,6 +27,8 @@ pub(super) struct LogWriter {
     files: u32,
     stdout: Vec<u8>,
     stderr: Vec<u8>,
+    /// When the unfinished lines in those two are written.
+    partial_at: Option<Instant>,
     /// Formatted lines not yet written.
     lines: Vec<u8>,
     /// How much of the task's own output is in `lines`.
@@ -49,6 +56,7 @@ impl LogWriter {
             files: files.clamp(1, MAX_FILES),
             stdout: Vec::new(),
             stderr: Vec::new(),
+            partial_at: None,
             lines: Vec::new(),
             content: 0,
             dropped: 0,
@@ -82,6 +90,33 @@ impl LogWriter {
         }
         rest.drain(..at.min(rest.len()));
         *self.partial(stream) = rest;
+        // Only the end of a waiting line restarts the delay, or a busy progress bar would never appear.
+        let is_only_line = self.stdout.is_empty() || self.stderr.is_empty();
+        let has_rest = !self.partial(stream).is_empty();
+        if self.stdout.is_empty() && self.stderr.is_empty() {
+            self.partial_at = None;
+        } else if self.partial_at.is_none() || (at > 0 && has_rest && is_only_line) {
+            self.partial_at = Some(Instant::now() + PARTIAL_DELAY);
+        }
+        self.flush();
+    }
+
+    /// When [`Self::write_partial`] is due.
+    pub(super) fn partial_at(&self) -> Option<Instant> {
+        self.partial_at
+    }
+
+    /// Writes the unfinished line of each stream, up to its last whole character.
+    pub(super) fn write_partial(&mut self, at_ns: u64) {
+        self.partial_at = None;
+        for stream in [Stream::Stdout, Stream::Stderr] {
+            let mut part = std::mem::take(self.partial(stream));
+            let cut = part.utf8_chunks().last().map_or(0, |it| it.invalid().len());
+            *self.partial(stream) = part.split_off(part.len() - cut);
+            if !part.is_empty() {
+                self.line(stream, &part, false, at_ns);
+            }
+        }
         self.flush();
     }
 

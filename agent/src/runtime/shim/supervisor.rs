@@ -549,6 +549,11 @@ impl Supervisor {
 
     fn timers(&mut self) {
         let now = Instant::now();
+        if let Some(log) = &mut self.log
+            && log.partial_at().is_some_and(|at| at <= now)
+        {
+            log.write_partial(now_ns());
+        }
         if self.sample_at <= now {
             self.processes.sample_memory();
             self.steps.iter_mut().for_each(Steps::sample_memory);
@@ -618,6 +623,7 @@ impl Supervisor {
             self.tick_at,
             self.force_at.filter(|_| self.tick_at.is_none()),
             self.sessions.next(),
+            self.log.as_ref().and_then(LogWriter::partial_at),
             self.steps.as_ref().and_then(Steps::next),
             (self.stage == Stage::Running).then_some(self.sample_at),
         ];

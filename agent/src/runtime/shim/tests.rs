@@ -1,4 +1,4 @@
-//! Tests the log writer on a full disk.
+//! Tests the log writer.
 
 use mete_test_support::SmallDisk;
 
@@ -31,4 +31,39 @@ fn full_disk_reports_dropped_output() {
         text,
         "before\n[mete: 10000 bytes of output dropped: the disk is full]\nafter\n"
     );
+}
+
+#[test]
+fn unfinished_line_is_written_up_to_a_whole_character() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut log = LogWriter::open(directory.path(), 10 << 20, 5).expect("a log");
+    let (start, rest) = "\r50%█\n".as_bytes().split_at(5);
+    log.write(Stream::Stderr, start, 1);
+    let due = log.partial_at().expect("a timer");
+    log.write(Stream::Stdout, b"line\n", 2);
+    assert_eq!(
+        log.partial_at(),
+        Some(due),
+        "other output does not delay it"
+    );
+    log.write_partial(3);
+    log.write(Stream::Stderr, rest, 4);
+
+    assert_eq!(log.partial_at(), None);
+    let mut reader = LogReader::open(directory.path(), Begin::default()).expect("readable");
+    let lines = reader.read().expect("readable");
+    assert_eq!(
+        Vec::from_iter(lines.iter().map(LogLine::bytes)),
+        ["line\n", "\r50%", "█\n"].map(str::as_bytes)
+    );
+    log.write(Stream::Stdout, b"last", 5);
+    log.finish(6);
+    let tail = Begin {
+        tail: Some(1),
+        since_ns: None,
+    };
+    let lines = LogReader::open(directory.path(), tail)
+        .and_then(|mut it| it.read())
+        .expect("readable");
+    assert_eq!(Vec::from_iter(lines.iter().map(LogLine::bytes)), [b"last"]);
 }
