@@ -18,7 +18,7 @@ pub(crate) use self::wire::read_key;
 use std::time::Duration;
 
 use mete_client::security::Credentials;
-use mete_client::{AuthError, Connector, Failure, RetryHint, RetryPolicy};
+use mete_client::{AuthError, Connector, Failure, Outage, RetryHint, RetryPolicy};
 use mete_model::{ExtendedStatus, FrameworkId, Inventory, NodeKey};
 use mete_proto::agent::v1::agent_service_client::AgentServiceClient;
 use mete_proto::agent::v1::{AgentMessage, MasterMessage, master_message};
@@ -159,6 +159,8 @@ pub enum ToLink {
 enum End {
     /// Another attempt follows.
     Retry(Failure),
+    /// The same, after no stream could be opened for this reason.
+    Unreachable(String),
     /// The master rejected this agent.
     Refused(Rejection),
     /// The loop is gone.
@@ -184,6 +186,7 @@ pub async fn link(
     mut from_driver: mpsc::Receiver<ToLink>,
 ) -> Result<(), Rejection> {
     let mut refusals = RejectionPolicy::new(identity.registered);
+    let mut outage = Outage::default();
     let mut connector = Connector::new(settings.masters, settings.dial, RETRY);
     while let Some(address) = connector.next_address() {
         let target = Target {
@@ -198,6 +201,7 @@ pub async fn link(
         let StreamOutcome { end, welcomed } = stream.await;
         if welcomed {
             connector.connected();
+            outage.connected();
             refusals.welcomed();
             let lost = FromLink::Events(vec![Event::LinkLost]);
             if to_driver.send(lost).await.is_err() {
@@ -216,6 +220,10 @@ pub async fn link(
                 Failure::Refused
             }
             End::Retry(failure) => failure,
+            End::Unreachable(cause) => {
+                outage.failed(&address, &cause);
+                Failure::Unavailable
+            }
         };
         if let Some(delay) = connector.failed(&address, failure) {
             let slept = discarding(&mut from_driver, tokio::time::sleep(delay));
@@ -285,10 +293,7 @@ async fn stream(
             return exchange(identity, target, opened, to_driver, from_driver).await;
         }
         Some(Ok(Err(end))) => end,
-        Some(Err(error)) => {
-            tracing::debug!(address, %error, "connecting to the master timed out");
-            LOST
-        }
+        Some(Err(_late)) => End::Unreachable(format!("no answer within {WELCOME_TIMEOUT:?}")),
         None => End::Closed,
     };
     StreamOutcome {
@@ -451,17 +456,16 @@ async fn open(
     to_driver: &mpsc::Sender<FromLink>,
 ) -> Result<Opened, End> {
     let channel = dialing.await.map_err(|error| {
-        // An unreachable master is routine, but these need an operator.
-        if AuthError::find(&error).is_some() {
-            let cause = mete_client::root_cause(&error);
-            tracing::warn!(
-                address,
-                cause,
-                "cannot authenticate; retrying while tasks keep running"
-            );
-        } else {
-            tracing::debug!(address, %error, "cannot connect to the master");
+        let cause = mete_client::root_cause(&error);
+        if AuthError::find(&error).is_none() {
+            return End::Unreachable(cause);
         }
+        // Unlike an unreachable master, this is never routine.
+        tracing::warn!(
+            address,
+            cause,
+            "cannot authenticate; retrying while tasks keep running"
+        );
         LOST
     })?;
     let (answer, hello) = oneshot::channel();
@@ -479,10 +483,14 @@ async fn open(
     let mut client = AgentServiceClient::new(channel)
         .max_decoding_message_size(MAX_BYTES)
         .max_encoding_message_size(MAX_BYTES);
-    let response = client
-        .link(ReceiverStream::new(outgoing))
-        .await
-        .map_err(|status| end_of(&status, identity, address))?;
+    let response =
+        client
+            .link(ReceiverStream::new(outgoing))
+            .await
+            .map_err(|status| match end_of(&status, identity, address) {
+                End::Retry(Failure::Unavailable) => End::Unreachable(status.message().to_owned()),
+                end => end,
+            })?;
     Ok((sender, response.into_inner()))
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mete_client::{Connector, Failure, RetryHint, RetryPolicy};
+use mete_client::{Connector, Failure, Outage, RetryHint, RetryPolicy};
 use mete_proto::framework::v1::{self as fw, event::Event as Wire};
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -62,6 +62,7 @@ impl From<Advice> for End {
 pub(crate) struct Driver {
     core: Arc<Core>,
     connector: Connector,
+    outage: Outage,
     /// The master of the current stream.
     address: String,
     identity: Option<Identity>,
@@ -76,6 +77,7 @@ impl Driver {
         Self {
             core,
             connector,
+            outage: Outage::default(),
             address: String::new(),
             identity: None,
             generation: 0,
@@ -115,6 +117,7 @@ impl Driver {
                 End::Lost { why, after } => {
                     tracing::debug!(%address, why, "event stream lost");
                     if after.is_zero() {
+                        self.outage.failed(&address, &why);
                         Failure::Unavailable
                     } else {
                         Failure::RetryAfter(after)
@@ -133,7 +136,12 @@ impl Driver {
         let channel = tokio::time::timeout(CONNECT_TIMEOUT, self.connector.dial(address))
             .await
             .map_err(|_| lost("timed out connecting"))?
-            .map_err(|error| lost(format!("cannot connect: {error}")))?;
+            .map_err(|error| {
+                lost(format!(
+                    "cannot connect: {}",
+                    mete_client::root_cause(&error)
+                ))
+            })?;
         let mut client = framework_client(channel);
         let heartbeat_timeout = self.core.config.silence;
         let request = self.subscribe_request();
@@ -148,6 +156,7 @@ impl Driver {
         *self.core.identity.lock() = Some(identity.clone());
         self.generation += 1;
         self.connector.connected();
+        self.outage.connected();
         let link = Arc::new(Link {
             generation: self.generation,
             client,

@@ -280,10 +280,13 @@ impl Reader<'_> {
                         masters = true;
                         self.masters(at, value);
                     }
-                    ("protected", DeValue::Boolean(_)) => {}
-                    ("protected", _) => self.mistakes.record(at, "protected must be true or false"),
+                    ("protected" | "export_all", DeValue::Boolean(_)) => {}
+                    (key @ ("protected" | "export_all"), _) => self
+                        .mistakes
+                        .record(at, format!("{key} must be true or false")),
                     (other, _) => {
-                        self.mistakes.unknown(at, other, &["masters", "protected"]);
+                        self.mistakes
+                            .unknown(at, other, &["masters", "protected", "export_all"]);
                     }
                 }
             }

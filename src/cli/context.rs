@@ -30,6 +30,9 @@ pub enum Command {
             default_missing_value = "true"
         )]
         protected: Option<bool>,
+        /// Give jobs your whole environment by default, as a new context does; =false turns this off
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        export_all: Option<bool>,
     },
     /// Show a context
     Show {
@@ -67,8 +70,12 @@ pub fn run(globals: &Globals, command: Command) -> Outcome {
             let message = format!("'{name}' is the current context");
             (name, message)
         }
-        Command::Set { name, protected } => {
-            let message = set(&mut config, globals, name.clone(), protected)?;
+        Command::Set {
+            name,
+            protected,
+            export_all,
+        } => {
+            let message = set(&mut config, globals, name.clone(), protected, export_all)?;
             (name, message)
         }
         Command::Rm { name } => {
@@ -101,6 +108,7 @@ view! {
         current: bool = config.current.as_deref() == Some(name),
         masters: Vec<String>,
         protected: bool,
+        export_all: Option<bool> = context.export_all,
     }
     struct ContextRemovedView as "ContextRemoved" { name: String, dry_run: bool }
 }
@@ -110,16 +118,23 @@ fn set(
     globals: &Globals,
     name: String,
     protected: Option<bool>,
+    export_all: Option<bool>,
 ) -> Outcome<String> {
-    let mut context = config.contexts.get(&name).cloned().unwrap_or_default();
+    let mut context = config
+        .contexts
+        .get(&name)
+        .cloned()
+        .unwrap_or_else(|| Context::new(Vec::new()));
+    context.export_all = export_all.or(context.export_all);
+    let has_switch = protected.or(export_all).is_some();
     context.protected = protected.unwrap_or(context.protected);
-    // When only --protected changes, METE_MASTER must not overwrite the context's masters.
-    let keeps_masters = protected.is_some() && !context.masters.is_empty();
+    // When only a switch changes, METE_MASTER must not overwrite the context's masters.
+    let keeps_masters = has_switch && !context.masters.is_empty();
     let is_given = !(keeps_masters && is_variable(&globals.masters));
     if is_given && !globals.masters.is_empty() {
         context.masters.clone_from(&globals.masters);
     }
-    if context.masters.is_empty() || (globals.masters.is_empty() && protected.is_none()) {
+    if context.masters.is_empty() || (globals.masters.is_empty() && !has_switch) {
         return Err(
             CliError::new(Code::Usage, format!("no master was given for '{name}'")).next(
                 format!("mete context set {name} --master 127.0.0.1:7443"),
@@ -174,6 +189,13 @@ fn listing(config: &ClientConfig, only: Option<&str>) -> Listing {
         .column("CURRENT", |it| if it.current { "*" } else { "" })
         .column("MASTERS", |it| it.masters.join(","))
         .column("PROTECTED", |it| if it.protected { "yes" } else { "" })
+        .column("ENVIRONMENT", |it| {
+            if it.export_all == Some(true) {
+                "all"
+            } else {
+                "basic"
+            }
+        })
         .finish(None)
 }
 
@@ -188,11 +210,11 @@ mod tests {
             masters: vec!["m1:7443".to_owned()],
             ..Globals::default()
         };
-        set(&mut config, &globals, "prod".to_owned(), Some(true)).expect("set");
-        set(&mut config, &globals, "dev".to_owned(), None).expect("set");
+        set(&mut config, &globals, "prod".to_owned(), Some(true), None).expect("set");
+        set(&mut config, &globals, "dev".to_owned(), None, None).expect("set");
         assert_eq!(config.current.as_deref(), Some("prod"));
         assert_eq!(config.contexts.len(), 2);
-        set(&mut config, &globals, "prod".to_owned(), None).expect("other masters");
+        set(&mut config, &globals, "prod".to_owned(), None, None).expect("other masters");
         assert!(config.contexts["prod"].protected, "it stays protected");
     }
 

@@ -11,6 +11,7 @@ const MAX_GROUP_EXAMPLES: usize = 4;
 
 const EXAMPLES: &str = "\
 mete dev
+mete dev --accept-machines
 mete dev --nodes 0 --fake 100 --role physics --role chemistry
 mete demo --seconds 20
 mete master init --secure --advertise m1:7443
@@ -67,6 +68,7 @@ mete status
 mete status --check
 mete top
 mete top --once -o wide
+mete why train-41
 mete why job train-41 --nodes
 mete why node n7
 mete events --since 10m

@@ -26,7 +26,7 @@ use tokio::runtime::Builder;
 
 use self::batch::Batch;
 use self::support::guard::{applies, guard, hide_unused, is_repeated};
-use self::support::usage;
+use self::support::{separator, usage};
 use crate::config::sources::load;
 #[cfg(feature = "full")]
 use crate::daemon::kube;
@@ -52,6 +52,7 @@ pub mod framework;
 #[cfg(feature = "full")]
 pub mod framework_test;
 pub mod help;
+mod help_layout;
 mod history_upkeep;
 pub mod node;
 pub mod offer;
@@ -94,7 +95,7 @@ const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
     arg_required_else_help = true,
     infer_long_args = false,
     max_term_width = 100,
-    after_help = "Get started: run `mete dev`, then in another terminal: mete run -- echo hello"
+    after_help = "Get started: run `mete dev`, then in another terminal: mete run echo hello"
 )]
 pub struct Cli {
     /// The global flags.
@@ -113,10 +114,12 @@ impl Cli {
     /// global flags that apply to each command. It is slower to build than the one that parses.
     #[must_use]
     pub fn documented() -> clap::Command {
-        let mut root = Self::command().mut_subcommands(examples::add());
+        let mut root = Self::command()
+            .mut_subcommands(examples::add())
+            .mut_subcommands(help_layout::common_flags_first);
         // Copies the global flags into the subcommands.
         root.build();
-        root.mut_subcommands(|command| hide_unused(command, ""))
+        help_layout::group_commands(root.mut_subcommands(|command| hide_unused(command, "")))
     }
 
     /// The tree that parses these words. Building all of it takes a large part of an `sbatch`.
@@ -142,8 +145,9 @@ impl Cli {
     {
         let words = commands::normalize(words.into_iter().map(Into::into).collect());
         let words = mete_slurm::script::decode_arguments(words);
-        let words = with_numbers(words.into_iter());
-        let mut matches = Self::command_for(&words)
+        let command = Self::command_for(&words);
+        let words = with_numbers(separator::insert(&command, words)?.into_iter());
+        let mut matches = command
             .try_get_matches_from(&words)
             .or_else(|_| Self::documented().try_get_matches_from(&words))?;
         let levels = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
@@ -158,7 +162,7 @@ impl Cli {
 /// Top-level commands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
-    /// Run a whole cluster in one process, for experiments and tests
+    /// Run a whole cluster in one process, which other machines can join
     Dev(dev::Dev),
     /// Show two teams lending and reclaiming GPUs on a temporary cluster
     Demo(demo::Demo),
@@ -180,17 +184,28 @@ pub enum Command {
     #[cfg(feature = "full")]
     #[command(subcommand)]
     Kube(kube::Command),
-    /// Submit and manage batch jobs, or run the batch framework
+    /// Hold, change, signal or enter jobs, and more; or run the batch framework
     #[command(subcommand)]
     Batch(Batch),
-    /// Run a job, stream its output and exit with its code (same as `batch run`)
+    /// Run a command on the cluster, show its output and exit with its code
     Run(batch::run::Run),
-    /// Submit a job without waiting for it (same as `batch submit`)
+    /// Submit a job or an array without waiting for it
     Submit(batch::submit::Submit),
-    /// List jobs (same as `batch list`)
+    /// List your jobs, and why they wait
+    #[command(visible_alias = "jobs")]
     Ps(batch::list::List),
-    /// Print a job's output (same as `batch logs`)
+    /// Show a job and its elements, the failed ones first
+    #[command(after_help = "Example:\n  mete show train-41")]
+    Show(batch::show::Show),
+    /// Print a job's output
     Logs(batch::logs::Logs),
+    /// Wait for jobs and exit with their exit code
+    Wait(batch::wait::Wait),
+    /// Cancel jobs or array elements
+    #[command(visible_alias = "kill")]
+    Cancel(batch::cancel::Cancel),
+    /// Run jobs again, or only their failed elements
+    Requeue(batch::alter::Requeue),
     /// Run or install Slurm's commands: sbatch, srun, squeue and others
     #[command(subcommand)]
     #[command(after_help = "Examples:\n  mete slurm link ~/.local/bin\n  mete slurm sbatch job.sh")]
@@ -199,9 +214,9 @@ pub enum Command {
     Status,
     /// Show a live view of roles, nodes and waiting claims
     Top(top::Top),
-    /// Show quota, nodes and jobs in a browser
+    /// Show your jobs and the cluster in a browser
     Ui(mete_ui::Ui),
-    /// Explain the state of a job, task, pod, framework, node, role or claim
+    /// Explain why a job waits or has failed, or the state of a node, role, pod or task
     Why(why::Why),
     /// List or follow cluster events
     Events(events::Events),
@@ -443,7 +458,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Ui(flags) => mete_ui::run(client()?, &flags, why::pod::explain)
             .await
             .map(done),
-        Command::Why(flags) => why::run(&client()?, flags).await.map(done),
+        Command::Why(flags) => why::run(globals, flags).await.map(done),
         Command::Events(flags) => events::run(&client()?, flags).await.map(done),
         Command::Node(command) => node::run(globals, command).await.map(done),
         Command::Framework(command) => Box::pin(framework::run(globals, command)).await,
@@ -470,6 +485,10 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Submit(flags) => jobs(globals, Batch::Submit(flags)).await,
         Command::Ps(flags) => jobs(globals, Batch::List(flags)).await,
         Command::Logs(flags) => jobs(globals, Batch::Logs(flags)).await,
+        Command::Show(flags) => jobs(globals, Batch::Show(flags)).await,
+        Command::Wait(flags) => jobs(globals, Batch::Wait(flags)).await,
+        Command::Cancel(flags) => jobs(globals, Batch::Cancel(flags)).await,
+        Command::Requeue(flags) => jobs(globals, Batch::Requeue(flags)).await,
         Command::Slurm(command) => Box::pin(commands::run(globals, command)).await,
         Command::Context(command) => context::run(globals, command).map(done),
         Command::Config(command) => config::run(globals, command).map(done),
@@ -518,8 +537,8 @@ async fn run(cli: Cli) -> Outcome<u8> {
 }
 
 /// Serves the web page of a cluster that runs in this process, and returns its link.
-fn start_page(master: &str) -> Outcome<String> {
-    mete_ui::start_embedded(master, why::pod::explain)
+fn start_page(master: &str, view: &'static str) -> Outcome<String> {
+    mete_ui::start_embedded(master, view, why::pod::explain)
 }
 
 /// Starts the log, if the command runs components that write one.

@@ -18,14 +18,16 @@ pub(super) mod pod {
     }
 }
 
-use clap::Args;
+use clap::{Args, ValueEnum as _};
 use mete_cli::client::completions;
 use mete_cli::command::Client;
-use mete_cli::error::Outcome;
+use mete_cli::error::{CliError, Outcome};
 use mete_cli::explain::{Kind, amount_text, answered};
+use mete_cli::globals::Globals;
 use mete_cli::jobs::starts;
 use mete_cli::output::view::Time;
 use mete_cli::output::{View, display, view};
+use mete_common::suggest::did_you_mean;
 use mete_model::Code;
 use mete_proto::explain::v1::{Amount, ExplainResponse, Help, NodeGroup, Reason};
 
@@ -35,21 +37,48 @@ const MAX_NAMED_NODES: usize = 8;
 /// `why`.
 #[derive(Clone, Debug, Args)]
 pub struct Why {
-    /// Kind of object
-    #[arg(value_name = "KIND", value_enum)]
-    pub subject: Kind,
-    /// Name or unique prefix
+    /// A job; or one of job, task, pod, framework, node, role and claim
+    #[arg(value_name = "JOB|KIND", add = completions::jobs())]
+    first: String,
+    /// After a kind: the name, or a unique prefix
     #[arg(value_name = "NAME", add = completions::anything())]
-    pub name: String,
+    name: Option<String>,
     /// For a job, task or claim, also list the nodes, grouped by why they do not fit
     #[arg(long)]
     pub nodes: bool,
+}
+
+impl Why {
+    /// A single operand names a job.
+    fn subject(&self) -> Outcome<(Kind, &str)> {
+        let first = &self.first;
+        let message = match (Kind::from_str(first, false), &self.name) {
+            (Ok(kind), Some(name)) => return Ok((kind, name)),
+            (Err(_), None) => return Ok((Kind::Job, first)),
+            (Ok(_), None) => format!("the name of the {first} is missing"),
+            (Err(_), Some(_)) => {
+                let values = Vec::from_iter(
+                    Kind::value_variants()
+                        .iter()
+                        .filter_map(Kind::to_possible_value),
+                );
+                let kinds = Vec::from_iter(values.iter().map(|it| it.get_name()));
+                format!(
+                    "'{first}' is not one of {}{}",
+                    kinds.join(", "),
+                    did_you_mean(first, &kinds)
+                )
+            }
+        };
+        Err(CliError::new(Code::Usage, message).next("mete why --help", "show the usage"))
+    }
 }
 
 view! {
     struct WhyView(answer: &ExplainResponse, name: &str) as "Why" {
         name: String = name.to_owned(),
         title: String,
+        summary: Option<String>,
         state: String,
         reasons: Vec<ReasonView> = answer.reasons.iter().map(ReasonView::new).collect(),
         nodes: Vec<NodeGroupView> = answer.nodes.iter().map(NodeGroupView::new).collect(),
@@ -76,18 +105,26 @@ view! {
 }
 
 /// Runs the command.
-pub async fn run(client: &Client, why: Why) -> Outcome {
-    let answer = answered(client, why.subject, &why.name, why.nodes, pod::explain).await?;
+pub async fn run(globals: &Globals, why: Why) -> Outcome {
+    let (kind, name) = why.subject()?;
+    let client = &Client::new(globals)?;
+    let answer = answered(client, kind, name, why.nodes, pod::explain).await;
+    let answer = answer.map_err(|error| match &why.name {
+        None if error.is(Code::NotFound) => {
+            error.next("mete why --help", "explain a node, a role or another kind")
+        }
+        _ => error,
+    })?;
     let text = text(&answer, why.nodes);
-    let item = WhyView::new(&answer, &why.name);
+    let item = WhyView::new(&answer, name);
     item.print_checked(&client.style, answer.revision, &text, &problem(&answer))
 }
 
 /// The explanation as text, for `mete top`.
-pub async fn explanation(client: &Client, why: &Why) -> Outcome<String> {
+pub async fn explanation(client: &Client, kind: Kind, name: &str) -> Outcome<String> {
     Ok(text(
-        &answered(client, why.subject, &why.name, why.nodes, pod::explain).await?,
-        why.nodes,
+        &answered(client, kind, name, false, pod::explain).await?,
+        false,
     ))
 }
 
@@ -120,7 +157,11 @@ fn problem(answer: &ExplainResponse) -> String {
 }
 
 fn text(answer: &ExplainResponse, nodes: bool) -> String {
-    let mut text = answer.title.clone();
+    let mut text = answer.summary.clone();
+    if !text.is_empty() {
+        text += "\n\n";
+    }
+    text += &answer.title;
     if answer.decided_ms_ago > 0 {
         text += &format!("   decided {} ago", display::span(answer.decided_ms_ago));
     }

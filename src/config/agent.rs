@@ -254,6 +254,10 @@ impl Daemon for Agent {
         Credentials::of_daemon(&self.agent.state_directory)
     }
 
+    fn state_directory(&mut self) -> Option<&mut PathBuf> {
+        Some(&mut self.agent.state_directory)
+    }
+
     fn public_listener(&mut self) -> Option<&mut String> {
         Some(&mut self.listen)
     }
@@ -307,7 +311,8 @@ fn process() -> Vec<Setting> {
         common::masters(|agent| &mut agent.agent.masters),
         Setting::one(
             "state_dir",
-            "Directory for the checkpoint, task directories and logs; created if missing",
+            "Directory for the checkpoint, task directories and logs; created if missing. Without \
+             root, the default is ~/.local/state/mete/agent/HOST",
             DIRECTORY,
             |agent| &mut agent.agent.state_directory,
         )

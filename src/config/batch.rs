@@ -175,7 +175,8 @@ impl Daemon for Batch {
             .flag("role", "NAME"),
             Setting::switch(
                 "framework.all_roles",
-                "Let jobs use every role of the cluster, including those created later",
+                "Let jobs use every role of the cluster, including those created later. A new cluster \
+                 does so unless this or framework.roles is set",
                 |batch| &mut batch.role_settings.all,
             )
             .flag("all-roles", ""),

@@ -70,6 +70,10 @@ impl Daemon for Master {
         [process(), offers(), liveness(), calls(), elections(), log()].concat()
     }
 
+    fn state_directory(&mut self) -> Option<&mut PathBuf> {
+        Some(&mut self.state_directory)
+    }
+
     fn fixed() -> Vec<(&'static str, String)> {
         let same = |what: String| {
             format!("{what} on every master, because replicas must apply the log identically")
@@ -114,7 +118,8 @@ fn process() -> Vec<Setting> {
     vec![
         Setting::one(
             "state_dir",
-            "Directory for the Raft log and snapshots",
+            "Directory for the Raft log and snapshots. Without root, the default is \
+             ~/.local/state/mete/master/HOST",
             DIRECTORY,
             |master| &mut master.state_directory,
         )

@@ -26,6 +26,7 @@ pub mod batch;
 mod common;
 pub mod file;
 pub mod flags;
+pub mod home;
 pub mod kinds;
 #[cfg(feature = "full")]
 pub mod kube;
@@ -70,6 +71,11 @@ pub trait Daemon: Clone + Debug + Default + Send + Sync + 'static {
 
     /// The listen address of a server that, in a secure cluster, other machines reach by default.
     fn public_listener(&mut self) -> Option<&mut String> {
+        None
+    }
+
+    /// Its state directory, if that belongs to one machine.
+    fn state_directory(&mut self) -> Option<&mut PathBuf> {
         None
     }
 

@@ -206,7 +206,14 @@ pub fn load_local<S: Daemon>(flags: &Flags<S>) -> Outcome<Resolved<S>> {
     };
     errors.extend(unknown);
     match resolved {
-        Some(resolved) if errors.is_empty() => Ok(resolved),
+        Some(mut resolved) if errors.is_empty() => {
+            if !resolved.origins.contains_key("state_dir")
+                && let Some(directory) = resolved.settings.state_directory()
+            {
+                *directory = super::home::of(S::NAME);
+            }
+            Ok(resolved)
+        }
         Some(_) | None => {
             let subject = format!("the {} configuration", S::NAME);
             Err(refusal(&subject, "", errors))

@@ -3,6 +3,9 @@
 //!
 //! It needs no root and listens on loopback by default. `mete demo` and the benchmarks build on it.
 
+mod banner;
+
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +19,7 @@ use mete_batch::queue::Limits;
 use mete_batch::{Database, HookSettings};
 use mete_broker::config::{Config as MasterConfig, Storage};
 use mete_broker::server::Listeners;
-use mete_cli::client::context::{ClientConfig, Context, config_path};
+
 use mete_cli::client::{Cluster, admin};
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::{note, out, view};
@@ -24,7 +27,7 @@ use mete_cli::signals::stop_signal;
 use mete_client::security::Credentials;
 use mete_client::security::wire::{MemberKind, Profile};
 use mete_model::task::FakeTask;
-use mete_model::{Code, Inventory, MilliCpu, NodeKey, Span};
+use mete_model::{Code, Inventory, NodeKey, Span};
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Filter, GetStatusResponse, Kind, SetRoleRequest};
 use tokio::net::TcpListener;
@@ -32,14 +35,17 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
+use self::banner::banner;
 use super::dev_home;
 use super::dev_security::{self, enrol};
 use super::fake_size::FakeSize;
 use super::leftovers::{self, TempStateDir};
 use super::teardown::tear_down;
-use super::{address_of, bind, machine, publish};
+use super::{bind, machine, publish};
 use crate::config::agent::Agent;
 use crate::config::batch::{Batch, HISTORY_FILE};
+use crate::config::home;
+use crate::config::master::DEFAULT_PORT;
 use crate::config::sources::load_variables;
 use crate::values;
 
@@ -53,14 +59,17 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for one API call during shutdown.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+const AGENT_PORT: u16 = 7444;
+const BATCH_PORT: u16 = 7445;
+
 /// Default behaviour of a task on a simulated agent.
 const DEFAULT_FAKE_TASK: FakeTask = FakeTask {
     run: Span::seconds(2),
     exit_code: 0,
 };
 
-/// Serves the web page for the master at an address, and returns its link.
-pub type StartPage = fn(&str) -> Outcome<String>;
+/// Serves the web page for the master at an address, and returns a link that opens on a view.
+pub type StartPage = fn(&str, &'static str) -> Outcome<String>;
 
 /// Completes the configuration of a real agent, given its number from 1 and the number of agents.
 pub type SetUpAgent = fn(&mut mete_agent::config::Config, u32, u32);
@@ -97,8 +106,17 @@ pub struct Dev {
     /// Keep the state in this directory; by default it is deleted on exit
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: Option<PathBuf>,
+    /// Let other machines join: be secure, listen on all interfaces, keep the state in
+    /// ~/.local/state/mete/dev/HOST (for root, /var/lib/mete/dev), and print the line that adds a machine
+    #[arg(long, conflicts_with_all = ["insecure", "headless"])]
+    pub accept_machines: bool,
     /// Address that the master listens on; port 0 picks a free port
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7443")]
+    #[arg(
+        long,
+        value_name = "ADDR",
+        default_value = "127.0.0.1:7443",
+        default_value_if("accept_machines", "true", "0.0.0.0:7443")
+    )]
     pub listen: String,
     /// Allow non-loopback addresses and other users, although nothing is authenticated or encrypted
     #[arg(long)]
@@ -203,6 +221,11 @@ pub struct DevCluster {
     pub ready_in: Duration,
     /// The master's status at that moment.
     pub status: GetStatusResponse,
+    listening: SocketAddr,
+    /// Whether other machines can connect.
+    is_exposed: bool,
+    /// The name of the first real agent's node.
+    first_node: String,
     parts: JoinSet<Outcome>,
     stop: watch::Sender<Stop>,
     /// The temporary directory, if there is no state directory. It is removed at shutdown.
@@ -220,14 +243,6 @@ impl DevCluster {
             Some(_) => Agent::default().agent,
             None => load_variables::<Agent>("METE_TASKS__")?.agent,
         });
-        if !settings.insecure
-            && !rustix::process::geteuid().is_root()
-            && let Err(error) = mete_client::owner::restrict_servers()
-        {
-            note(&format!(
-                "warning: every local user can run commands as you through this cluster, because the kernel does not identify callers: {error}"
-            ));
-        }
         let master_directory = settings
             .state_directory
             .as_ref()
@@ -238,7 +253,21 @@ impl DevCluster {
             Credentials::set_for_process(None);
         }
         let listener = bind(&settings.listen, settings.insecure || is_secure).await?;
-        let address = address_of(&listener);
+        let listening = listener
+            .local_addr()
+            .map_err(|error| CliError::io("cannot listen", &error))?;
+        let is_exposed = !listening.ip().is_loopback();
+        // Callers on other machines have no local uid. TLS identifies them.
+        if !settings.insecure
+            && !is_exposed
+            && !rustix::process::geteuid().is_root()
+            && let Err(error) = mete_client::owner::restrict_servers()
+        {
+            note(&format!(
+                "warning: every local user can run commands as you through this cluster, because the kernel does not identify callers: {error}"
+            ));
+        }
+        let address = publish(&listener, None, &[]).await;
         let (home, temporary) =
             dev_home::open(settings.state_directory.as_deref(), settings.is_demo)?;
         if is_secure {
@@ -249,6 +278,9 @@ impl DevCluster {
             address: address.clone(),
             ready_in: Duration::ZERO,
             status: GetStatusResponse::default(),
+            listening,
+            is_exposed,
+            first_node: String::new(),
             parts: JoinSet::new(),
             stop,
             temporary,
@@ -356,11 +388,16 @@ impl DevCluster {
         });
     }
 
-    /// Binds a free port on the master's interface, so that the master's clients can reach the
-    /// other components too. Returns the listener and the address to publish.
-    async fn bind_component(&self) -> Outcome<(TcpListener, String)> {
-        let (host, _port) = self.address.rsplit_once(':').unwrap_or_default();
-        let listener = bind(&format!("{host}:0"), true).await?;
+    /// Binds a port on the master's interface, so that the master's clients can reach the other
+    /// components too. Returns the listener and the address to publish.
+    async fn bind_component(&self, usual_port: u16) -> Outcome<(TcpListener, String)> {
+        let at = |port| SocketAddr::new(self.listening.ip(), port).to_string();
+        // A firewall can be opened only for known ports.
+        let is_usual = self.is_exposed && self.listening.port() == DEFAULT_PORT;
+        let listener = match bind(&at(if is_usual { usual_port } else { 0 }), true).await {
+            Err(error) if error.is(Code::AddressInUse) => bind(&at(0), true).await?,
+            bound => bound?,
+        };
         let published = publish(&listener, None, &[]).await;
         Ok((listener, published))
     }
@@ -375,17 +412,22 @@ impl DevCluster {
         // A separate directory, so that dev clusters on one machine do not count each other's runs.
         let run_directory = dev_home::run_directory(home)?;
         for (number, part) in (1_u32..).zip(parts) {
-            let name = format!("n{number}");
-            let (listener, published) = self.bind_component().await?;
+            let own = home.join(format!("n{number}"));
+            let name = dev_security::node_name(&own, self.is_exposed && settings.nodes == 1);
+            if number == 1 {
+                self.first_node.clone_from(&name);
+            }
+            let (listener, published) = self.bind_component(AGENT_PORT).await?;
             let mut config = base.clone();
             config.masters = vec![self.address.clone()];
-            config.state_directory = home.join(&name);
+
             let profile = Profile {
                 kind: MemberKind::Agent.into(),
                 name: name.clone(),
                 ..Profile::default()
             };
-            config.credentials = enrol(&self.client(READY_TIMEOUT), profile, home).await?;
+            config.credentials = enrol(&self.client(READY_TIMEOUT), profile, &own).await?;
+            config.state_directory = own;
             config.dial = mete_client::Dialer::new(config.credentials.clone()).shared();
             config.node_name = Some(name);
             if number == 1 && settings.nodes > 1 {
@@ -437,7 +479,7 @@ impl DevCluster {
     }
 
     async fn spawn_batch(&mut self, settings: &Settings, home: &Path) -> Outcome {
-        let (listener, published) = self.bind_component().await?;
+        let (listener, published) = self.bind_component(BATCH_PORT).await?;
         let mut roles = vec!["batch".to_owned()];
         for role in &settings.roles {
             if !roles.contains(role) {
@@ -457,7 +499,8 @@ impl DevCluster {
             run_as: vec!["*".to_owned()],
             ..Profile::default()
         };
-        config.credentials = enrol(&self.client(READY_TIMEOUT), profile, home).await?;
+        config.credentials =
+            enrol(&self.client(READY_TIMEOUT), profile, &home.join("batch")).await?;
         let stopped = self.stopped(Stop::Frameworks);
         let leaving = self.stopped(Stop::Frameworks);
         self.parts.spawn(async move {
@@ -569,10 +612,12 @@ pub async fn run(flags: Dev, start_page: StartPage) -> Outcome {
         fake: flags.fake,
         fake_size: flags.fake_size,
         fake_labels: machine::FakeLabels::new(flags.fake_label, flags.fake_rack_size)?,
-        state_directory: flags.state_dir,
+        state_directory: flags
+            .state_dir
+            .or_else(|| flags.accept_machines.then(|| home::of("dev"))),
         listen: flags.listen,
         insecure: flags.insecure,
-        secure: flags.secure,
+        secure: flags.secure || flags.accept_machines,
         roles: flags.roles,
         ..Settings::default()
     };
@@ -587,7 +632,7 @@ pub async fn run(flags: Dev, start_page: StartPage) -> Outcome {
         out(&format!("{}\n", view::to_json(&DevReady::new(&cluster))))?;
     }
     if !headless {
-        banner(&settings, &cluster, &start_page(&cluster.address)?).await?;
+        banner(&settings, &cluster, &start_page(&cluster.address, "mine")?).await?;
     }
     tokio::select! {
         error = cluster.failed() => return Err(error),
@@ -595,144 +640,14 @@ pub async fn run(flags: Dev, start_page: StartPage) -> Outcome {
     }
     if let Some(directory) = settings.state_directory.as_ref().filter(|_| !headless) {
         let directory = directory.display();
+        let more = if flags.accept_machines {
+            " --accept-machines"
+        } else {
+            ""
+        };
         note(&format!(
-            "tasks keep running; resume with: mete dev --state-dir {directory}"
+            "tasks keep running; resume with: mete dev{more} --state-dir {directory}"
         ));
     }
     cluster.stop().await
-}
-
-async fn banner(settings: &Settings, cluster: &DevCluster, link: &str) -> Outcome {
-    let state = match &settings.state_directory {
-        Some(directory) => format!("in {}", directory.display()),
-        None => "in memory, lost on exit (keep it with --state-dir DIR)".to_owned(),
-    };
-    note(&format!(
-        "mete {} dev cluster ready in {:.1}s",
-        env!("CARGO_PKG_VERSION"),
-        cluster.ready_in.as_secs_f64()
-    ));
-    note(&format!("  masters    1 ({})", cluster.address));
-    note(&format!(
-        "  agents     {} real (process runtime), {} simulated",
-        settings.nodes, settings.fake
-    ));
-    if settings.fake > 0 {
-        note(&format!(
-            "             simulated agents run no commands: their tasks end after {} with exit \
-             code {},\n             except `sleep N`, which takes N seconds",
-            DEFAULT_FAKE_TASK.run, DEFAULT_FAKE_TASK.exit_code
-        ));
-    }
-    note(&format!(
-        "  frameworks {}",
-        if settings.batch { "batch" } else { "none" }
-    ));
-    note(&format!("  state      {state}"));
-    note(&format!(
-        "  caveats    {}",
-        machine::differences(settings.secure)
-    ));
-    let (context, cluster_flag) = save_context(&cluster.address)?;
-    note(&format!("  context    {context}"));
-    note(&format!("  web page   {link}"));
-    match tip(settings, cluster, &cluster_flag).await? {
-        Some(tip) => note(&format!("try: {tip}")),
-        None => note("no real agent is running; add one with: mete agent start"),
-    }
-    Ok(())
-}
-
-/// Suggests a first command that fits a node: it requests one CPU, or all of a smaller node.
-async fn tip(
-    settings: &Settings,
-    cluster: &DevCluster,
-    cluster_flag: &str,
-) -> Outcome<Option<String>> {
-    if settings.nodes == 0 || !settings.batch {
-        return Ok(None);
-    }
-    // All real agents of one cluster have equal parts of the machine.
-    let (_, object) = cluster.client(CALL_TIMEOUT).get(Kind::Node, "n1").await?;
-    let total = match object.object {
-        Some(Row::Node(node)) => node.total.unwrap_or_default(),
-        _ => return Ok(None),
-    };
-    let cpus = MilliCpu(total.cpu_milli.min(1000));
-    Ok(Some(format!(
-        "mete run{cluster_flag} --cpus {cpus} -- echo hello"
-    )))
-}
-
-/// The address of another running dev cluster that the context `dev` points to, if any.
-fn other_dev(config: &ClientConfig, address: &str) -> Option<String> {
-    let known = config.contexts.get("dev")?.masters.first()?;
-    let socket = known.parse().ok().filter(|_| known != address)?;
-    let answers = std::net::TcpStream::connect_timeout(&socket, Duration::from_millis(200));
-    answers.is_ok().then(|| known.clone())
-}
-
-/// Writes the context `dev`, and makes it current only if no other context exists. Returns a
-/// description for the banner and the flag that commands need to reach this cluster.
-fn save_context(address: &str) -> Outcome<(String, String)> {
-    let by_address = format!(" --master {address}");
-    let path = config_path();
-    let mut config = ClientConfig::load(&path)?;
-    if let Some(other) = other_dev(&config, address) {
-        let text = format!("'dev' points to the cluster at {other}, so pass{by_address}");
-        return Ok((text, by_address));
-    }
-    config.contexts.insert(
-        "dev".to_owned(),
-        Context {
-            masters: vec![address.to_owned()],
-            protected: false,
-        },
-    );
-    // A user of a login host has a cluster without having a context.
-    let has_other = Credentials::on_host(&[], None)
-        .is_some_and(|it| !it.masters().iter().any(|it| it == address));
-    let text = match (&config.current, config.contexts.len() == 1 && !has_other) {
-        (Some(current), _) if current != "dev" => {
-            format!("'dev' written; the current context is '{current}', so pass --context dev")
-        }
-        (Some(_), _) => "'dev' is current".to_owned(),
-        (None, true) => {
-            config.current = Some("dev".to_owned());
-            "'dev' added and made current, because no other context exists".to_owned()
-        }
-        (None, false) => "'dev' written; pass --context dev".to_owned(),
-    };
-    let is_current = config.current.as_deref() == Some("dev");
-    let flag = if is_current { "" } else { " --context dev" };
-    Ok(match config.save(&path) {
-        Ok(()) => (text, flag.to_owned()),
-        // A read-only home directory must not stop the cluster.
-        Err(error) => {
-            let text = format!("not written ({}); pass{by_address}", error.message);
-            (text, by_address)
-        }
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn running_cluster_keeps_its_context() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let other = listener.local_addr().expect("its address").to_string();
-        let mut config = ClientConfig::default();
-        assert_eq!(other_dev(&config, "127.0.0.1:1"), None);
-        let masters = vec![other.clone()];
-        let protected = false;
-        let context = Context { masters, protected };
-        config.contexts.insert("dev".to_owned(), context);
-
-        assert_eq!(other_dev(&config, &other), None, "it is this one");
-        assert_eq!(other_dev(&config, "127.0.0.1:1"), Some(other));
-        drop(listener);
-        assert_eq!(other_dev(&config, "127.0.0.1:1"), None, "it is gone");
-    }
 }

@@ -11,6 +11,8 @@ use mete_client::security::wire::Profile;
 use mete_client::security::{Credentials, join};
 
 use super::secure::failed;
+use crate::config::home::host_name;
+use crate::values;
 
 pub(super) fn prepare(home: &Path, is_temporary: bool) -> Outcome {
     let master = home.join("master");
@@ -32,11 +34,24 @@ pub(super) fn prepare(home: &Path, is_temporary: bool) -> Outcome {
 pub(super) async fn enrol(
     cluster: &Cluster,
     profile: Profile,
-    home: &Path,
+    own: &Path,
 ) -> Outcome<Option<Credentials>> {
     if Credentials::of_process().is_none() {
         return Ok(None);
     }
-    let own = home.join(&profile.name);
-    Ok(Some(Box::pin(join::enrol(cluster, profile, &own)).await?))
+
+    Ok(Some(Box::pin(join::enrol(cluster, profile, own)).await?))
+}
+
+/// The name of the node whose agent has this directory. A new one that other machines will join is
+/// named after its host, as they are, and any other after the directory.
+pub(super) fn node_name(own: &Path, is_one_of_many: bool) -> String {
+    let enrolled = Credentials::of_daemon(own).and_then(|it| it.subject().ok());
+    let is_host = is_one_of_many && Credentials::of_process().is_some() && !own.exists();
+    let host = values::node_name(&host_name()).ok().filter(|_| is_host);
+    let directory = || own.file_name().unwrap_or_default().display().to_string();
+    enrolled
+        .map(|it| it.name)
+        .or(host)
+        .unwrap_or_else(directory)
 }

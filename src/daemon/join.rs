@@ -23,6 +23,7 @@ use mete_proto::admin::v1::AddMasterRequest;
 use super::{master, secure};
 use crate::config::agent::Agent;
 use crate::config::flags::Flags;
+use crate::config::home::host_name;
 use crate::config::master::DEFAULT_PORT;
 use crate::config::sources::load_local;
 use crate::values;
@@ -81,8 +82,7 @@ pub async fn run(flags: Join, globals: &Globals) -> Outcome {
         .parse()
         .map_err(usage)?;
     let invitation = Invitation::check(token, flags.kind.unwrap_or_default()).await;
-    let hint = "a daemon that has already joined needs no token: use its own start command";
-    let invitation = invitation.map_err(|error| CliError::from(error).detail(hint))?;
+    let invitation = invitation.map_err(|error| explain(error.into()))?;
     let (kind, fixed) = (invitation.profile.kind(), &invitation.profile.name);
     let (home, configured, daemon) = match kind {
         MemberKind::Master => (master::state_directory(None)?, None, Some("master")),
@@ -109,18 +109,12 @@ pub async fn run(flags: Join, globals: &Globals) -> Outcome {
         ));
     }
     let home = flags.state_dir.clone().unwrap_or(home);
-    let host = || {
-        rustix::system::uname()
-            .nodename()
-            .to_string_lossy()
-            .into_owned()
-    };
     let name = flags
         .name
         .clone()
         .or(view::non_empty(fixed))
         .or(configured)
-        .unwrap_or_else(host);
+        .unwrap_or_else(host_name);
     // A running agent may join again, under its own name, which `Invitation::accept` checks.
     if let Err(error @ LockError::Held { .. }) = DirectoryLock::probe(&home)
         && kind != MemberKind::Agent
@@ -155,6 +149,22 @@ pub async fn run(flags: Join, globals: &Globals) -> Outcome {
         None => {}
     }
     Ok(())
+}
+
+/// Adds what to do when the masters cannot be reached or refuse the token.
+fn explain(mut error: CliError) -> CliError {
+    if !error.is(Code::Unreachable) {
+        return error.detail("a daemon that has already joined needs no token: use its own start command, such as `mete agent start`");
+    }
+    // The usual advice is about contexts, but the address is the token's.
+    error.next.clear();
+    if error.facts.iter().any(|it| it.contains("clock")) {
+        return error.next(
+            "timedatectl",
+            "compare this machine's time with the master's",
+        );
+    }
+    error.detail("the token names this address: check that the master runs, that its name resolves here, and that no firewall closes the port")
 }
 
 /// Whether the package's unit would run this daemon from this state directory.

@@ -131,11 +131,12 @@ pub fn check_gpus(flag: &str, size: &FakeSize, nodes: u32) -> Outcome {
 
 /// Describes how a dev cluster differs from production.
 #[must_use]
-pub fn differences(is_secure: bool) -> String {
-    let network = if is_secure {
-        "loopback only"
-    } else {
-        "no encryption (loopback only)"
+pub fn differences(is_secure: bool, is_exposed: bool) -> String {
+    let network = match (is_secure, is_exposed) {
+        (true, true) => "one master",
+        (true, false) => "loopback only",
+        (false, true) => "no encryption, and anyone on the network may run commands",
+        (false, false) => "no encryption (loopback only)",
     };
     if rustix::process::geteuid().is_root() {
         network.to_owned()

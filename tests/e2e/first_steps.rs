@@ -460,7 +460,7 @@ fn demo_succeeds() {
         "$ mete service start",
         "product 4 4 0 0 - 0 |- research 4 4 0 0 - 4",
         "$ squeue JOBID PARTITION",
-        "$ mete why job 1 train-1 4 of 8 waiting",
+        "$ mete why job 1 4 of 8 elements of train-1 wait",
         "QUOTA_BORROW_EXHAUSTED",
         "4 tasks preempted",
         "$ sacct",

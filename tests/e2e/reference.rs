@@ -91,7 +91,10 @@ fn commands(site: &Site, path: &[&str]) -> String {
     let level = if path.len() < 2 { "##" } else { "###" };
     let title = [&["mete"], path].concat().join(" ");
     let mut text = format!("\n{level} {title}\n\n```text\n{}\n```\n", shown.trim_end());
-    for line in section(&help, "Commands:").lines() {
+    let headings = help
+        .lines()
+        .filter(|it| it.ends_with("ommands:") && !it.starts_with(' '));
+    for line in headings.flat_map(|it| section(&help, it).lines()) {
         // A wrapped description is indented further, and so has an empty first word.
         let name = line.get(2..).and_then(|rest| rest.split(' ').next());
         if let Some(name) = name.filter(|name| !name.is_empty()) {

@@ -101,6 +101,8 @@ fn computation_survives_three_suspensions() {
         for line in ["ps", "task list", "slurm squeue -O state"] {
             assert!(site.cli(line).done().contains("SUSPENDED"), "{line}");
         }
+        let record = site.cli("slurm scontrol show job 1").done();
+        assert!(record.contains("SuspendTime=2"), "{record}");
         let held = &site.json(&["task", "show", &job]).one()["resources"].clone();
         assert!(
             held["cpu_milli"] == 0 && held["memory_bytes"] == 256 << 20,

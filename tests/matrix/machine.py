@@ -16,6 +16,8 @@ HERE = Path(__file__).resolve().parent
 ROOT = Path("/mnt")
 USERS = {"user1": 23101, "user2": 23102, "user3": 23103}
 IMAGE, PAUSE = "mete.test/bash:1", "mete.test/pause:1"
+# The PID namespace ends all daemons and tasks with the scenario, even if pytest is killed.
+ISOLATE = "setpriv --pdeathsig KILL unshare --net --mount --pid --mount-proc --kill-child"
 
 
 def run(*command):
@@ -28,7 +30,7 @@ def home(user):
 
 def prepare(mounts):
     """`mounts` maps names below `ROOT` to the host's files and directories."""
-    assert os.getppid() == 1, "test_matrix.py starts this in new namespaces"
+    assert os.getppid() == 1, "this must run under ISOLATE"
     os.umask(0o022)
     run("ip", "link", "set", "lo", "up")
     hide_host({ROOT / name: path for name, path in mounts.items()})

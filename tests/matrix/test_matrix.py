@@ -11,14 +11,12 @@ import pytest
 from events import EVENTS
 from kinds import KINDS, STEP_KINDS
 from kubelets import MISSING, NAMESPACE
-from machine import HERE, remove_cgroups
+from machine import HERE, ISOLATE, remove_cgroups
 from mete.testing import wait_until
 
 pytestmark = pytest.mark.long
 
 TOOLS = ("cc", "containerd", "ctr", "ip", "openssl", "pgrep", "runc")
-# The PID namespace ends all daemons and tasks with the scenario, even if pytest is killed.
-ISOLATE = "setpriv --pdeathsig KILL unshare --net --mount --pid --mount-proc --kill-child"
 
 
 @pytest.fixture(scope="module", params=EVENTS, ids=lambda it: it.name)

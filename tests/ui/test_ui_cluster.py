@@ -79,7 +79,7 @@ def test_heat_map_shows_where_a_task_fits(show):
 def test_page_recovers_from_the_loss_of_the_leader_and_of_the_quorum(show):
     with Cluster(masters=3, batch=True) as cluster:
         job = submit(cluster, "early", "--cpus=0.75")
-        page = show(cluster)
+        page = show(cluster, "./")
         chart = page.locator("figure").first
         # Two samples at this height, and the current value.
         expect(chart.locator(".own")).to_have_attribute("points", re.compile(r"(,25\.0 .*){3}"))

@@ -155,3 +155,21 @@ def test_page_stops_asking_for_a_log_that_is_gone(cluster, show):
     cluster.run("batch", "wait", job)
     page = show(cluster, f"job?name={job}&attempt=9")
     expect(page.locator("[data-ended] p")).to_contain_text("#9")
+
+
+def test_page_opens_on_own_jobs_and_limits(cluster, show):
+    (cluster.directory / "policy.toml").write_text(
+        '[cluster]\ndefault_partition = "short"\ndefault_role = "batch"\ncap_per_user = { cpu = 3 }\n'
+        '[partitions.short]\nmax_time = "2h"\n[partitions.staff]\nallow_users = ["other"]\n[qos.long]\nmax_time = "7d"\n'
+    )
+    cluster.run("policy", "apply", "-f", cluster.directory / "policy.toml", "--yes")
+    own = submit(cluster, "own", "--cpus=1")
+    cluster.spawn(cluster.binary, "submit", "--name=other", "--hold", "true", env={"USER": "other"}).wait()
+    assert len(cluster.json("ps", "--all")) == 2
+    page = show(cluster)
+    expect(page.locator("#jobs tbody a")).to_have_text([own])
+    expect(cell(page, "partitions.short", "Longest time")).to_have_text("2h")
+    expect(cell(page, "partitions.staff", "Access")).to_contain_text("refused")
+    expect(page.locator("#qos")).to_contain_text("long")
+    expect(cell(page, "cap-0", "In use")).to_have_text("1 cpu")
+    expect(cell(page, "cap-0", "Limit")).to_have_text("3 cpu")

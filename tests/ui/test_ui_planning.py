@@ -76,7 +76,7 @@ def test_usage(cluster, show):
 @pytest.mark.long
 def test_accessibility(cluster, show):
     page = show(cluster)
-    for view in ("timeline", "usage", "jobs?sort=-gpus", "framework?name=batch", "task?name=serve-1"):
+    for view in ("mine", "timeline", "usage", "jobs?sort=-gpus", "framework?name=batch", "task?name=serve-1"):
         page.goto(view)
         expect(page.locator("#view")).not_to_contain_text("Loading")
         audit(page, f"planning-{view.split('?')[0]}")

@@ -318,6 +318,7 @@ pub async fn status(
     warnings.extend(now.freshness.sentence(revision).filter(|_| local));
     Ok(wire::GetStatusResponse {
         revision,
+        is_new: state.is_new(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: now.cluster,
         leader_address: now.leader_address,

@@ -87,16 +87,12 @@ fn placement_text(code: Code, short: &Short) -> Option<String> {
         "tasks" if never => Some(format!(
             "{want} tasks must start together, but only {have} would fit on an idle cluster"
         )),
-        "tasks" if want < 2 => {
-            Some("its constraints allow no node that has room for another task".to_owned())
-        }
+        "tasks" if want < 2 => Some("no node that it may use has room for another task".to_owned()),
         "tasks" => Some(format!(
             "{want} tasks must start together, but only {have} fit in the free capacity"
         )),
-        "nodes" if never => {
-            Some("its constraints exclude every node that is large enough".to_owned())
-        }
-        "nodes" => Some("its constraints exclude the nodes that have free capacity".to_owned()),
+        "nodes" if never => Some("no node that it may use is large enough".to_owned()),
+        "nodes" => Some("only nodes that it may not use have free capacity".to_owned()),
         port if port.starts_with("port/") => {
             let port = amount(port, 1);
             Some(if never {

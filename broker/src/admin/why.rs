@@ -238,7 +238,7 @@ pub(super) fn of_waiting(
         |bound| quota_text(code, bound),
     );
     if let Some(explanation) = explanation {
-        detail = constraints::named(detail, claim, explanation);
+        detail = constraints::named(detail, claim, explanation, state);
     }
     let detail = overhead::named(detail, code, claim, state);
     let mut first = reason(code.as_str(), layer(code), detail);

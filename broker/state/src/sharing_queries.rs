@@ -15,6 +15,12 @@ impl State {
         self.meta.hides_holders
     }
 
+    /// Whether the cluster ran no task under an earlier release, whose defaults it would have to keep.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.meta.hides_holders || self.meta.last_grant.0 == 0
+    }
+
     /// The root's settings, as they are stored.
     #[must_use]
     pub fn root_sharing(&self) -> &Sharing {

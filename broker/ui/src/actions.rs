@@ -1,4 +1,4 @@
-//! Cancels, holds and releases jobs.
+//! Cancels, holds and releases jobs, and runs their failed elements again.
 
 use axum::http::StatusCode;
 use mete_cli::command::Client;
@@ -64,9 +64,13 @@ async fn send(
                 "is being cancelled",
             ));
         }
+        "rerun" => {
+            let verdicts = jobs::requeue::requeue(client, &jobs, true, false).await?;
+            return Ok((verdicts, "runs its failed part again"));
+        }
         "hold" => (true, "is held: nothing more of it starts"),
         "release" => (false, "is released"),
-        _ => return refuse("the action must be cancel, hold or release"),
+        _ => return refuse("the action must be cancel, hold, release or rerun"),
     };
     let changes = Changes {
         held: Some(held),

@@ -51,18 +51,19 @@ pub async fn run(mut client: Client, flags: &Ui, pod: ExplainPod) -> Outcome {
         client.cluster.set_timeout(DEFAULT_TIMEOUT);
     }
     let protected = confirm::protected(&client.chosen)?;
-    let link = start(client, flags.port.unwrap_or(0), protected, pod)?;
+    let link = start(client, flags.port.unwrap_or(0), protected, ("mine", pod))?;
     note("open this link in a browser on this machine; Ctrl-C stops the page");
     out(&format!("{link}\n"))?;
     stop_signal().await;
     Ok(())
 }
 
-/// Serves the page for a master in this process, until the process exits. Returns its link.
+/// Serves the page for a master in this process, until the process exits. Returns a link that
+/// opens on `view`.
 ///
 /// # Errors
 /// There is no free port.
-pub fn start_embedded(master: &str, pod: ExplainPod) -> Outcome<String> {
+pub fn start_embedded(master: &str, view: &'static str, pod: ExplainPod) -> Outcome<String> {
     let masters = vec![master.to_owned()];
     let client = Client {
         cluster: Cluster::new(masters.clone(), DEFAULT_TIMEOUT),
@@ -74,11 +75,16 @@ pub fn start_embedded(master: &str, pod: ExplainPod) -> Outcome<String> {
         style: Style::default(),
         globals: Globals::default(),
     };
-    start(client, 0, None, pod)
+    start(client, 0, None, (view, pod))
 }
 
-fn start(client: Client, port: u16, protected: Option<String>, pod: ExplainPod) -> Outcome<String> {
-    server::spawn(client, port, protected, pod).map_err(|error| {
+fn start(
+    client: Client,
+    port: u16,
+    protected: Option<String>,
+    (view, pod): (&'static str, ExplainPod),
+) -> Outcome<String> {
+    server::spawn(client, port, protected, view, pod).map_err(|error| {
         let is_taken = error.kind() == std::io::ErrorKind::AddrInUse;
         let code = if is_taken {
             Code::AddressInUse

@@ -53,6 +53,8 @@ struct Server {
     pod: ExplainPod,
     /// The context's name, if it is protected.
     protected: Option<String>,
+    /// The view that a link opens on.
+    first_view: &'static str,
 }
 
 /// Starts serving, and returns the first link.
@@ -60,6 +62,7 @@ pub(super) fn spawn(
     client: Client,
     port: u16,
     protected: Option<String>,
+    first_view: &'static str,
     pod: ExplainPod,
 ) -> std::io::Result<String> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
@@ -72,6 +75,7 @@ pub(super) fn spawn(
         cache: Cache::default(),
         pod,
         protected,
+        first_view,
     };
     let router = Router::new().fallback(handle).with_state(Arc::new(server));
     mete_client::spawn(
@@ -100,7 +104,8 @@ impl Server {
                     "a browser opened the page; for another, use {}",
                     self.auth.link()
                 ));
-                return ([(SET_COOKIE, cookie)], Redirect::to(&self.auth.prefix)).into_response();
+                let view = format!("{}{}", self.auth.prefix, self.first_view);
+                return ([(SET_COOKIE, cookie)], Redirect::to(&view)).into_response();
             }
             if self.auth.has_cookie(request.headers()) {
                 return self.route(&path, &query, request).await;

@@ -54,7 +54,7 @@ async fn until_vacant(config: &mut Config) -> Result<(), Error> {
         let state = found
             .as_ref()
             .map(drop)
-            .map_err(|error| format!("not connected to a master: {error}"));
+            .map_err(|error| format!("not connected to a master: {}", error.with_causes()));
         if readiness.send_replace(state.clone()) != state
             && let Err(why) = state
         {
@@ -67,6 +67,7 @@ async fn until_vacant(config: &mut Config) -> Result<(), Error> {
                 let roles = &config.session.roles;
                 if !is_known
                     && !config.roles.all
+                    && !config.roles.all_if_new
                     && let Some(role) = row.roles.iter().find(|it| !roles.contains(it))
                 {
                     tracing::warn!(

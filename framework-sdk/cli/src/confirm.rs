@@ -163,6 +163,7 @@ mod tests {
     fn protection_applies_by_address() {
         let mut config = ClientConfig::default();
         let context = |address: &str, protected| Context {
+            export_all: None,
             masters: vec![address.to_owned()],
             protected,
         };

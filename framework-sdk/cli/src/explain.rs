@@ -1,6 +1,8 @@
 //! Fetches the leader's explanation of an object. For jobs, it adds what only the batch framework
 //! knows.
 
+mod summary;
+
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -72,21 +74,37 @@ pub async fn job(client: &Client, name: &str, nodes: bool) -> Outcome<ExplainRes
         // The master knows whole names only; the batch framework knows what a prefix means.
         Err(error) if error.is(Code::NotFound) => {
             let row = jobs::summary(client, name).await?;
+            if let Some(answer) = of_element(client, name, &row).await {
+                return Ok(answer);
+            }
             let answer = by_row(client, &row, nodes).await.or_else(|| ended(&row));
             (answer.ok_or(error)?, Some(row))
         }
         answer => (answer?, None),
     };
+    let mut failure = None;
     if answer.reasons.first().is_some_and(is_nothing) {
         if let Ok((latest, spec, elements)) = jobs::get(client, name).await {
             explain_unclaimed(&mut answer, &latest, &spec, &elements);
             explain_failure(&mut answer, &latest, &elements);
+            failure = first_failure(&latest, &elements);
             unreachable::explain(&mut answer, &elements, spec.time_limit_ms);
             row = Some(latest);
         }
     } else if row.is_none() {
         let found = tokio::time::timeout(COUNTS_TIMEOUT, jobs::summary(client, name)).await;
         row = found.ok().and_then(Result::ok).filter(|it| it.job == name);
+    }
+    if let Some(row) = &row {
+        explain_avoidance(&mut answer, row);
+        answer.summary = summary::of(row, answer.reasons.first(), failure.as_deref());
+        if row.failed > 0 && row.array && !row.is_session {
+            answer.helps.push(Help {
+                who: "change".to_owned(),
+                text: "run only the failed elements again".to_owned(),
+                command: format!("mete requeue --failed {}", row.job),
+            });
+        }
     }
     if let Some(row) = row.filter(|it| it.ended_ms == 0 && !it.is_session) {
         answer.title = title(&row);
@@ -105,6 +123,44 @@ pub async fn job(client: &Client, name: &str, nodes: bool) -> Outcome<ExplainRes
             .of(&row.job);
     }
     Ok(answer)
+}
+
+/// Explains the element of an array that `name` selects, unless it waits: that is for its job's reason.
+async fn of_element(client: &Client, name: &str, row: &JobRow) -> Option<ExplainResponse> {
+    if !row.array || !name.contains(['/', '_']) {
+        return None;
+    }
+    let (row, _, elements) = jobs::get(client, name).await.ok()?;
+    let [element] = elements.as_slice() else {
+        return None;
+    };
+    if element.state() == JobState::Pending || row.elements == 1 {
+        return None;
+    }
+    let own = jobs::as_job(&row, &elements);
+    let failure = jobs::has_failed(element).then(|| failure_cause(element));
+    let summary = summary::of(&own, None, failure.as_deref());
+    let state = if own.ended_ms == 0 {
+        "running"
+    } else {
+        "ended"
+    };
+    Some(ExplainResponse {
+        title: format!("{}  {state}", own.job),
+        state: state.to_owned(),
+        reasons: vec![reason(
+            Code::NothingWaits.as_str(),
+            "framework",
+            "the element does not wait".to_owned(),
+        )],
+        helps: vec![Help {
+            who: "change".to_owned(),
+            text: "read its output".to_owned(),
+            command: format!("mete logs {}", own.job),
+        }],
+        summary,
+        ..ExplainResponse::default()
+    })
 }
 
 /// Explains an ended job of which the master has no task: it never ran, or ran long ago.
@@ -174,22 +230,49 @@ fn failure_cause(element: &Element) -> String {
     }
 }
 
+/// The cause of the earliest failure among a job's elements.
+fn first_failure(row: &JobRow, elements: &[Element]) -> Option<String> {
+    let failed = elements
+        .iter()
+        .filter(|it| jobs::has_failed(it) && !it.reason.is_empty());
+    let first = failed.min_by_key(|it| it.ended_ms)?;
+    let cause = failure_cause(first);
+    Some(if row.array {
+        format!("element {}, {cause}", first.index)
+    } else {
+        cause
+    })
+}
+
+/// Says why the framework keeps a waiting job off some nodes. The masters know only that it does.
+fn explain_avoidance(answer: &mut ExplainResponse, row: &JobRow) {
+    if row.avoids.is_empty() || row.pending == 0 {
+        return;
+    }
+    let avoids = format!("it avoids {}", row.avoids);
+    match answer.reasons.first_mut() {
+        Some(first) if summary::lacks_room(&first.code) => {
+            first.detail = format!("{avoids}; the other nodes have no room for it now");
+            first.amounts.clear();
+            // More nodes are not the remedy.
+            answer.helps.retain(|it| it.who != "admin");
+        }
+        _ => answer
+            .reasons
+            .push(reason(Code::Constrained.as_str(), "framework", avoids)),
+    }
+}
+
 /// Says why a job has failed. The master knows only that it has no waiting tasks.
 fn explain_failure(answer: &mut ExplainResponse, row: &JobRow, elements: &[Element]) {
     let (JobState::Failed, Some(first)) = (row.state(), answer.reasons.first_mut()) else {
         return;
     };
-    let failed = elements
-        .iter()
-        .filter(|it| it.state() == JobState::Failed && !it.reason.is_empty());
-    first.detail = match failed.min_by_key(|it| it.ended_ms) {
-        Some(element) => format!("job {} has failed: {}", row.job, failure_cause(element)),
+    first.detail = match first_failure(row, elements) {
+        Some(cause) => format!("job {} has failed: {cause}", row.job),
         None => format!("job {} has failed", row.job),
     };
-    let steps = [
-        ("see the exit codes", "batch show"),
-        ("read its output", "logs"),
-    ];
+    let steps = [("see the exit codes", "show"), ("read its output", "logs")];
     let helps = steps.map(|(text, command)| Help {
         who: "change".to_owned(),
         text: text.to_owned(),

@@ -3,6 +3,7 @@
 pub mod list;
 pub mod missing;
 pub mod reasons;
+pub mod requeue;
 pub mod sizing;
 pub mod starts;
 pub mod submission;
@@ -28,6 +29,7 @@ use crate::command::Client;
 use crate::error::{CliError, Outcome};
 use crate::logs::Source;
 use crate::output::display::{self, band_name};
+use crate::output::shared::{exit_code, exit_signal};
 
 /// The claim label that holds the job's id.
 const LABEL: &str = "job";
@@ -61,12 +63,12 @@ pub async fn own_user(client: &Client) -> Outcome<String> {
     Ok(answer.rights.unwrap_or_default().user)
 }
 
-/// A job's command line, or a placeholder for another user's.
+/// A job's command line, quoted for a shell, or a placeholder for another user's.
 pub fn command(row: &JobRow) -> String {
     if row.redacted {
         "(hidden)".to_owned()
     } else {
-        row.command.join(" ")
+        Vec::from_iter(row.command.iter().map(mete_common::shell::quote)).join(" ")
     }
 }
 
@@ -94,9 +96,9 @@ impl From<Reason> for Wait {
 /// Why jobs wait, by name.
 pub type Waits = BTreeMap<String, Wait>;
 
-/// Fetches the leader's waiting reason for every pending job that the framework does not hold back.
+/// Fetches the leader's waiting reason for every waiting job that the framework does not hold back.
 pub async fn waits(client: &Client, jobs: &[JobRow]) -> Outcome<Waits> {
-    waits_of(client, jobs, |job| job.state() == JobState::Pending).await
+    waits_of(client, jobs, reasons::is_waiting).await
 }
 
 /// The same for the jobs that match `which`.
@@ -339,6 +341,93 @@ pub fn shown_state(row: &JobRow) -> String {
     }
 }
 
+/// The time since a job's start, without the suspensions of a single one.
+#[must_use]
+pub fn run_time(row: &JobRow) -> String {
+    if row.started_ms == 0 {
+        return display::elapsed(0, 0);
+    }
+    let end = if row.ended_ms > 0 {
+        row.ended_ms
+    } else {
+        row.suspended_since_ms
+    };
+    display::elapsed(row.started_ms.saturating_add(row.suspended_ms), end)
+}
+
+/// `16 running, 8 waiting`: the states that an array's elements are in.
+#[must_use]
+pub fn counts(row: &JobRow) -> String {
+    let parts = [
+        (row.running.saturating_sub(row.suspended), "running"),
+        (row.suspended, "suspended"),
+        (row.pending, "waiting"),
+        (row.completed, "completed"),
+        (row.failed, "failed"),
+        (row.cancelled, "cancelled"),
+    ];
+    let parts = parts.iter().filter(|it| it.0 > 0 && row.array);
+    Vec::from_iter(parts.map(|(count, word)| format!("{count} {word}"))).join(", ")
+}
+
+/// Whether an element counts as failed: it has ended, and neither completed nor was cancelled.
+#[must_use]
+pub fn has_failed(element: &Element) -> bool {
+    use JobState::{Cancelled, Completed, Pending, Running};
+    ![Pending, Running, Completed, Cancelled].contains(&element.state())
+}
+
+/// The summary that some elements of an array would have as a job of their own.
+#[must_use]
+pub fn as_job(row: &JobRow, elements: &[Element]) -> JobRow {
+    let count = |wanted: fn(&Element) -> bool| {
+        u32::try_from(elements.iter().filter(|it| wanted(it)).count()).unwrap_or(u32::MAX)
+    };
+    // The one that decides the state comes first.
+    let order = |it: &&Element| match it.state() {
+        JobState::Running => 0,
+        JobState::Pending => 1,
+        JobState::Cancelled => 3,
+        JobState::Completed => 4,
+        _ => 2,
+    };
+    let worst = elements
+        .iter()
+        .min_by_key(order)
+        .cloned()
+        .unwrap_or_default();
+    let has_ended = order(&&worst) > 1;
+    let indices = Vec::from_iter(elements.iter().map(|it| it.index));
+    JobRow {
+        job: format!("{}/{}", row.job, ranges(&indices)),
+        state: worst.state,
+        array: elements.len() > 1,
+        elements: count(|_| true),
+        pending: count(|it| it.state() == JobState::Pending),
+        running: count(|it| it.state() == JobState::Running),
+        completed: count(|it| it.state() == JobState::Completed),
+        cancelled: count(|it| it.state() == JobState::Cancelled),
+        failed: count(has_failed),
+        ended_ms: if has_ended { worst.ended_ms.max(1) } else { 0 },
+        exit_code: exit_code(&worst.exit).unwrap_or(0),
+        exit_signal: exit_signal(&worst.exit).unwrap_or(0),
+        reason: worst.reason,
+        ..JobRow::default()
+    }
+}
+
+/// `0-2,7`, for ascending indices.
+#[must_use]
+pub fn ranges(indices: &[u32]) -> String {
+    let ranges = indices
+        .chunk_by(|a, b| a + 1 == *b)
+        .map(|range| match range {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => range[0].to_string(),
+        });
+    ranges.collect::<Vec<_>>().join(",")
+}
+
 /// `owned`, `borrowed`, or how many of the running elements are which. Empty if that is not known.
 #[must_use]
 pub fn ownership(row: &JobRow) -> String {
@@ -395,8 +484,9 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
     };
     vec![
         ("job", row.job.clone()),
+        ("name", row.full_name.clone()),
         ("state", shown_state(row)),
-        ("reason", row.reason.clone()),
+        ("reason", reasons::current(row).to_owned()),
         ("warning", warning.unwrap_or_default()),
         ("exit", exit(row)),
         ("user", row.user.clone()),
@@ -417,6 +507,15 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
         ("band", band_name(spec.band()).to_owned()),
         ("command", command(row)),
         ("directory", spec.working_directory.clone()),
+        (
+            "variables",
+            if spec.export_all() {
+                "all of the submitter's"
+            } else {
+                ""
+            }
+            .to_owned(),
+        ),
         if row.in_session.is_empty() {
             ("requests", display::shape_text(&spec.shape))
         } else {
@@ -433,7 +532,7 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
         size_line(spec),
         ("elements", if row.array { counts } else { String::new() }),
         ("waited", display::elapsed(row.submitted_ms, row.started_ms)),
-        ("elapsed", display::elapsed(row.started_ms, row.ended_ms)),
+        ("elapsed", run_time(row)),
         ("paused", paused(elements)),
         ("limit", limit),
         ("output", spec.files.clone().unwrap_or_default().output),

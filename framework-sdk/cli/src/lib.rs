@@ -19,6 +19,7 @@ pub mod membership;
 pub mod nodes;
 pub mod objects;
 pub mod output;
+pub mod policy;
 pub mod sessions;
 pub mod signals;
 pub mod tasks;

@@ -9,6 +9,7 @@ use mete_proto::types::v1 as types;
 use mete_sdk::node::{
     LogChunk, LogEnd, LogLine, LogOptions, LogPreparing, LogStream, Logs, NodeClient,
 };
+use parking_lot::Mutex;
 
 use crate::client::Cluster;
 use crate::command::Client;
@@ -129,7 +130,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, options: CopyOptions) -
         .since
         .map(|since| display::now().0.saturating_sub(since.0));
     let mut has_warned = false;
-    let mut mid_line = false;
+
     let mut progress = Progress::new(options.progress, &source.label, "Ctrl-C to detach");
     loop {
         let mut logs = open(&source, &options, since_ms, position.clone());
@@ -142,7 +143,7 @@ pub async fn copy(cluster: &Cluster, mut source: Source, options: CopyOptions) -
                 Ok(Some(LogChunk::Lines(lines))) => {
                     progress.clear();
                     has_warned = false;
-                    write(&source, &options, &lines, &mut mid_line)?;
+                    write(&source, &options, &lines)?;
                     if reader_is_gone() {
                         return Ok(LogEnd {
                             reason: "stdout was closed".to_owned(),
@@ -267,13 +268,11 @@ fn outcome(task: &Task) -> Option<String> {
     })
 }
 
-/// Writes lines in order. `mid_line` tracks whether the last line was partial.
-fn write(
-    source: &Source,
-    options: &CopyOptions,
-    lines: &[LogLine],
-    mid_line: &mut bool,
-) -> Outcome {
+/// Writes lines in order.
+fn write(source: &Source, options: &CopyOptions, lines: &[LogLine]) -> Outcome {
+    /// Held while writing, because the logs of an array are copied at the same time.
+    static PREFIXES: Mutex<[Prefixer; 2]> = Mutex::new([Prefixer(None), Prefixer(None)]);
+    let [of_stdout, of_stderr] = &mut *PREFIXES.lock();
     let mut bytes = Vec::new();
     let mut to_stderr = false;
     for line in lines {
@@ -291,16 +290,42 @@ fn write(
             bytes.extend_from_slice(format!("{item}\n").as_bytes());
             continue;
         }
-        if options.reading.prefix && !*mid_line {
-            bytes.extend_from_slice(format!("{}: ", source.label).as_bytes());
+        if options.reading.prefix {
+            let prefixer = if stderr {
+                &mut *of_stderr
+            } else {
+                &mut *of_stdout
+            };
+            prefixer.add(&mut bytes, &source.label, &line.text, line.partial);
+        } else {
+            bytes.extend_from_slice(&line.text);
         }
-        bytes.extend_from_slice(&line.text);
         if !line.partial {
             bytes.push(b'\n');
         }
-        *mid_line = line.partial;
     }
     flush(&bytes, to_stderr)
+}
+
+/// Prefixes the lines of one output stream. It holds the source whose line is unfinished.
+struct Prefixer(Option<String>);
+
+impl Prefixer {
+    fn add(&mut self, bytes: &mut Vec<u8>, label: &str, text: &[u8], is_partial: bool) {
+        let prefix = format!("{label}: ");
+        match std::mem::replace(&mut self.0, is_partial.then(|| label.to_owned())) {
+            Some(open) if open == label => {}
+            Some(_) => bytes.extend(format!("\n{prefix}").bytes()),
+            None => bytes.extend(prefix.bytes()),
+        }
+        // A progress bar returns to the start of the line, and would overwrite the prefix.
+        for (at, part) in text.split_inclusive(|it| *it == b'\r').enumerate() {
+            if at > 0 {
+                bytes.extend(prefix.bytes());
+            }
+            bytes.extend_from_slice(part);
+        }
+    }
 }
 
 fn flush(bytes: &[u8], to_stderr: bool) -> Outcome {
@@ -383,6 +408,15 @@ mod tests {
             end_summary(&end("log removed by retention", None)),
             "log removed by retention"
         );
+    }
+
+    #[test]
+    fn unfinished_lines_of_two_sources_stay_apart() {
+        let (mut prefixer, mut bytes) = (Prefixer(None), Vec::new());
+        for (label, text) in [("a", "1%"), ("a", "\r2%"), ("b", "load"), ("a", "!")] {
+            prefixer.add(&mut bytes, label, text.as_bytes(), true);
+        }
+        assert_eq!(bytes, b"a: 1%\ra: 2%\nb: load\na: !");
     }
 
     #[test]

@@ -184,3 +184,35 @@ def test_image_flag_keeps_file_keys(cluster, batch, tmp_path):
 @pytest.mark.parametrize("flag", ["--pull=missing", "--network=own", "--entrypoint=e"])
 def test_flag_needs_image(cluster, flag):
     assert "need an --image" in cluster.run("submit", "--hold", flag, "--", "true", check=False).stderr
+
+
+@pytest.mark.parametrize("name", ["lr=0.1", "résumé", "训练", "a/b", "plain-"])
+def test_any_name(cluster, batch, name):
+    job = batch.submit(["true"], hold=True, name=name)
+    assert spec(batch, job) == spec(batch, cluster.run("submit", "--hold", f"--name={name}", "true").stdout)
+    assert (job.status().full_name or job.id.rpartition("-")[0]) == name
+
+
+def test_default_environment(cluster, monkeypatch):
+    monkeypatch.setenv("A", "1")
+    monkeypatch.setenv("METE_EXPORT_ALL", "true")
+    with Batch() as batch:
+        jobs = [batch.submit(["true"], hold=True, **it) for it in ({}, {"export_all": False}, {"image": "a"})]
+        assert ["A" in spec(batch, it).environment for it in jobs] == [True, False, False]
+
+
+def test_only_failed_elements_run_again(cluster, batch):
+    job = batch.submit(["sh", "-c", "echo $METE_INDEX >>ran; test -e mended -o $METE_INDEX != 1"], array=3, cpus=0.1)
+    job.wait(check=False)
+    assert [it.index for it in job.failed()] == [1]
+    (cluster.directory / "mended").touch()
+    job.requeue(failed=True)
+    job.wait()
+    assert sorted((cluster.directory / "ran").read_text().split()) == ["0", "1", "1", "2"]
+    with pytest.raises(mete.NotFoundError):
+        job.requeue(failed=True)
+
+
+def test_claim_with_switches():
+    terms = mete.Claim(cpus=1, gang=2, switches="1@30m")._message.terms
+    assert (terms.max_switches, terms.switch_wait_ms) == (1, 1_800_000)

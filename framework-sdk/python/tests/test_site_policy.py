@@ -13,7 +13,7 @@ from dask import config
 from distributed import Client
 
 import mete
-from mete.admin import ServerWarning
+from mete.admin import Admin, ServerWarning
 from mete.batch import Batch, Executor
 from mete.batch.v1 import batch_pb2, batch_pb2_grpc
 from mete.dask import MeteCluster, WorkerError
@@ -224,3 +224,16 @@ def test_dask_outlives_policy_limit():
             wait_until(lambda: dask.observed and "worker-0" not in dask.observed, "the handover", timeout=120)
             assert data.result(60) == 42
             assert "TIME_LIMIT" not in dask.get_logs(workers=False)["Cluster"]
+
+
+def test_admin_changes_the_policy(cluster):
+    with Admin() as admin:
+        before = admin.policy()
+        changed = type(before.policy)(tables=before.policy.tables)
+        changed.tables.add(scope={"kind": "POLICY_SCOPE_KIND_QOS", "name": "added"}).rules["priority"].number = 3
+        revision = admin.set_policy(changed, revision=before.revision)
+        assert "priority = 3" in cluster.run("policy", "export").stdout
+        with pytest.raises(mete.ConflictError):
+            admin.set_policy(before.policy, revision=before.revision)
+        admin.set_policy(before.policy, revision=revision)
+        assert "science" in [it.role for it in admin.shares().shares]

@@ -5,7 +5,7 @@ mod components;
 mod tests;
 
 use mete_jobs::submit::export::{self, Environment};
-use mete_jobs::submit::job::{apply, keep_name_whole, user};
+use mete_jobs::submit::job::{apply, user};
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 
 pub use self::components::heterogeneous;
@@ -196,9 +196,7 @@ pub(crate) fn build(
         ..JobSpec::default()
     };
     apply(&flags, &mut spec);
-    if flags.name.is_some() {
-        keep_name_whole(&mut spec);
-    }
+
     if let Some(warning) = &mut spec.warning {
         warning.steps = request.signals_steps;
     }

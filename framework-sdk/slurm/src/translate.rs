@@ -60,7 +60,8 @@ impl Translated {
         for item in export::items(self.export.as_deref()) {
             match item.to_uppercase().as_str() {
                 "ALL" => lines.push(vec!["--export-all".to_owned()]),
-                "NONE" | "NIL" | "" => {}
+                "NONE" | "NIL" => lines.push(vec!["--export-all=false".to_owned()]),
+                "" => {}
                 _ if item.contains('=') => lines.push(set(item.to_owned())),
                 _ => lost.push(item),
             }

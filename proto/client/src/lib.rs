@@ -16,6 +16,7 @@ pub mod calendar;
 mod connector;
 mod dial;
 pub mod metrics;
+mod outage;
 pub mod owner;
 pub mod peer;
 pub mod policy;
@@ -27,6 +28,7 @@ mod task;
 
 pub use connector::{Connector, Failure, RetryHint, RetryPolicy};
 pub use dial::{AuthError, Dialer, connect, dialer, root_cause};
+pub use outage::Outage;
 pub use server::{Server, incoming};
 pub use status::{cause_of, with_cause};
 pub use task::spawn;

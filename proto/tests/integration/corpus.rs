@@ -649,6 +649,7 @@ fn events_and_explanations() -> Vec<Sample> {
         nodes: true,
     };
     let answer = explain::v1::ExplainResponse {
+        summary: String::new(),
         expected_start_ms: 0,
         revision: 88_213,
         title: "train-41  4 of 4 waiting  14m  role ml/vision".to_owned(),

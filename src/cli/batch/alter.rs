@@ -9,9 +9,7 @@ use mete_client::admin::Error as AdminError;
 use mete_jobs::submit::moments::Moment;
 use mete_jobs::submit::rules;
 use mete_model::{Code, Span};
-use mete_proto::batch::v1::{
-    ChangeRequest, Changes, RecordCheckpointRequest, RequeueRequest, SignalRequest,
-};
+use mete_proto::batch::v1::{ChangeRequest, Changes, RecordCheckpointRequest, SignalRequest};
 use tonic_types::StatusExt as _;
 
 use crate::cli::support::verdicts;
@@ -29,10 +27,14 @@ pub struct Hold {
 
 /// `requeue`.
 #[derive(Clone, Debug, Args)]
-pub struct Jobs {
+#[command(after_help = "Examples:\n  mete requeue --failed sweep-42\n  mete requeue train-41/1-3")]
+pub struct Requeue {
     /// Jobs or elements: train-41, train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
+    /// Run only the elements that have failed
+    #[arg(long)]
+    pub failed: bool,
 }
 
 /// `saved`.
@@ -230,21 +232,21 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
 ///
 /// # Errors
 /// The first rejected job; `USAGE` if the context is protected and was not confirmed.
-pub async fn requeue(client: &Client, names: Vec<String>) -> Outcome {
+pub async fn requeue(
+    client: &Client,
+    Requeue {
+        jobs: names,
+        failed,
+    }: Requeue,
+) -> Outcome {
     let ending = names
         .iter()
         .map(|job| format!("job {job} will be restarted"));
     confirm_protected(client, &ending.collect::<Vec<_>>())?;
-    let request = RequeueRequest {
-        jobs: names.clone(),
-        dry_run: client.globals.dry_run,
-    };
-    let answer = client
-        .cluster
-        .ask_batch(|mut batch| async move { batch.requeue(request).await });
-    let answer = answer.await?;
+    let answer =
+        mete_cli::jobs::requeue::requeue(client, &names, failed, client.globals.dry_run).await?;
     let done = client.word("is requeued", "would be requeued");
-    verdicts::show(client, "RequeuedJobs", &names, &answer.jobs, done, 0)
+    verdicts::show(client, "RequeuedJobs", &names, &answer, done, 0)
 }
 
 /// Records a checkpoint.

@@ -16,7 +16,7 @@ const JOBS_PER_CALL: usize = 1_000;
 
 /// `cancel`.
 #[derive(Clone, Debug, Args)]
-#[command(after_help = "Example:\n  mete batch cancel train-41 sweep-42/1-3")]
+#[command(after_help = "Example:\n  mete cancel train-41 sweep-42/1-3")]
 pub struct Cancel {
     /// Jobs or elements: train-41, train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required_unless_present = "user", add = completions::jobs())]

@@ -3,19 +3,21 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mete_cli::client::context::{ClientConfig, config_path};
+use mete_cli::client::context::{self, ClientConfig, config_path};
+use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
 use mete_cli::jobs::submission::add_umask;
 use mete_cli::output::{View, note, out_bytes, view};
 use mete_cli::text_file;
 use mete_jobs::submit::flags::JobFlags;
-use mete_jobs::submit::{Fault, Roles, SubmitError, Submitter, job};
+use mete_jobs::submit::{Fault, Roles, SubmitError, Submitter, export, job};
 use mete_model::Code;
 use mete_proto::batch::v1::JobSpec;
 use mete_slurm::submit;
 
 const SUBMITTER: Submitter = Submitter {
+    export_all: None,
     apply_sbatch: submit::apply,
     allocations: true,
     slurm_roles,
@@ -46,13 +48,40 @@ fn slurm_roles() -> Result<Roles, SubmitError> {
     Ok(config.slurm_roles)
 }
 
-/// Builds a job from its flags, file and command.
+/// Builds a job from its flags, file and command, with the defaults for this cluster.
 pub(super) fn build(
+    client: &Client,
     flags: &JobFlags,
     file: Option<&PathBuf>,
     command: Vec<String>,
 ) -> Outcome<JobSpec> {
-    let mut spec = job::spec(flags, file, command, SUBMITTER)?;
+    let spec = build_with(context::export_all(&client.chosen)?, flags, file, command)?;
+    let dropped = export::dropped(&spec.environment);
+    if spec.export_all.is_none() && spec.containers.is_none() && !dropped.is_empty() {
+        let total = u32::try_from(dropped.len()).unwrap_or(u32::MAX);
+        let names = crate::cli::why::name_nodes(dropped.into_iter(), ", ", total);
+        note(&format!(
+            "note: the job does not get {names}; pass --export-all, or set METE_EXPORT_ALL to true or false"
+        ));
+    }
+    Ok(spec)
+}
+
+fn build_with(
+    export_all: Option<bool>,
+    flags: &JobFlags,
+    file: Option<&PathBuf>,
+    command: Vec<String>,
+) -> Outcome<JobSpec> {
+    let mut spec = job::spec(
+        flags,
+        file,
+        command,
+        Submitter {
+            export_all,
+            ..SUBMITTER
+        },
+    )?;
     add_umask(&mut spec);
     Ok(spec)
 }
@@ -98,7 +127,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("job.toml");
         std::fs::write(&path, text).expect("written");
-        build(&JobFlags::default(), Some(&path), Vec::new())
+        build_with(None, &JobFlags::default(), Some(&path), Vec::new())
     }
 
     #[test]

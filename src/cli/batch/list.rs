@@ -13,6 +13,7 @@ use mete_model::Code;
 use mete_proto::batch::v1::{JobRow, JobState};
 
 const MAX_NODES_WIDTH: usize = 32;
+const MAX_NAME_WIDTH: usize = 40;
 
 /// `list`.
 #[derive(Clone, Debug, Default, Args)]
@@ -54,6 +55,7 @@ view! {
     struct JobSummary(row: &JobRow) {
         job: String,
         name: String = row.job.clone(),
+        full_name: Option<String>,
         state: String = state_name(row.state()),
         user: String,
         role: String,
@@ -142,19 +144,21 @@ fn state(word: &str) -> Outcome<JobState> {
 
 fn listing(jobs: &[JobRow], waits: &Waits, starts: &Starts, is_wide: bool) -> Listing {
     let reason = |job: &JobRow| {
-        waits
+        let own = reasons::current(job);
+        // A fault of the running part matters more than why the rest waits.
+        let waiting = waits
             .get(&job.job)
-            .map_or(&job.reason, |it| &it.code)
-            .clone()
+            .filter(|_| own.is_empty() || job.state() != JobState::Running);
+        waiting.map_or(own, |it| &it.code).to_owned()
     };
     let mut table = Table::new("JobList", jobs, |job| JobView::new(job, waits, starts))
         .column("JOB", |job| &job.job)
         .column("STATE", mete_cli::jobs::shown_state)
         .column("USER", |job| &job.user)
         .column("ROLE", |job| &job.role)
-        .column("DONE", |job| format!("{}/{}", done(job), job.elements))
+        .column("DONE", |job| format!("{}/{}", job.completed, job.elements))
         .column("AGE", |job| display::ago(job.submitted_ms))
-        .column("TIME", |job| display::elapsed(job.started_ms, job.ended_ms))
+        .column("TIME", jobs::run_time)
         .column("EXIT", exit)
         .column("REASON", reason);
     // New columns come last in both forms, because scripts count the others.
@@ -184,6 +188,14 @@ fn listing(jobs: &[JobRow], waits: &Waits, starts: &Starts, is_wide: bool) -> Li
     }
     if jobs.iter().any(|job| job.owned > 0 || job.borrowed > 0) {
         table = table.column("QUOTA", jobs::ownership);
+    }
+    if jobs.iter().any(|job| !job.full_name.is_empty()) {
+        table = table.column("NAME", |job| {
+            String::from_iter(job.full_name.chars().take(MAX_NAME_WIDTH))
+        });
+    }
+    if jobs.iter().any(|job| job.array) {
+        table = table.column("ELEMENTS", jobs::counts);
     }
     table
         .problem(|job| problem(job.state(), &reason(job)))
@@ -233,6 +245,43 @@ mod tests {
     use super::*;
 
     #[test]
+    fn array_shows_counts_and_present_reason() {
+        let row = JobRow {
+            job: "a-1".to_owned(),
+            state: JobState::Running.into(),
+            array: true,
+            elements: 30,
+            running: 16,
+            pending: 8,
+            completed: 5,
+            failed: 1,
+            reason: "EVICTED".to_owned(),
+            ..JobRow::default()
+        };
+        let text = |waits| {
+            listing(
+                std::slice::from_ref(&row),
+                &waits,
+                &Starts::default(),
+                false,
+            )
+            .text(&Style::default())
+            .expect("a table")
+        };
+        let plain = text(Waits::new());
+        assert!(
+            plain.contains(" 5/30 ") && !plain.contains("EVICTED"),
+            "{plain}"
+        );
+        assert!(
+            plain.ends_with("16 running, 8 waiting, 5 completed, 1 failed\n"),
+            "{plain}"
+        );
+        let why = reasons::reason("NO_CAPACITY", "", String::new()).into();
+        assert!(text(Waits::from([("a-1".to_owned(), why)])).contains("NO_CAPACITY"));
+    }
+
+    #[test]
     fn shows_state_progress_and_exit() {
         let row = JobRow {
             job: "train-41".to_owned(),
@@ -257,7 +306,7 @@ mod tests {
         assert_eq!(
             text,
             "JOB       STATE   USER  ROLE  DONE  AGE  TIME  EXIT  REASON     LIMIT  NODES\n\
-             train-41  FAILED  ada   ml    4/4   -    1m    7:9   EXIT_CODE  1h30m  n[9-10]\n"
+             train-41  FAILED  ada   ml    3/4   -    1m    7:9   EXIT_CODE  1h30m  n[9-10]\n"
         );
     }
 

@@ -131,9 +131,12 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
 #[must_use]
 pub fn launch_failure(label: &str, element: &Element) -> Option<String> {
     let failed = ["EXEC_FAILED", "PREPARE_FAILED", "LAUNCH_TIMEOUT"];
-    failed
-        .contains(&element.reason.as_str())
-        .then(|| format!("-- {label} could not be started: {} --", element.message))
+    failed.contains(&element.reason.as_str()).then(|| {
+        format!(
+            "-- {label} could not be started on {}: {} --",
+            element.node, element.message
+        )
+    })
 }
 
 async fn no_log_error(client: &Client, row: &JobRow) -> CliError {

@@ -31,7 +31,7 @@ use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
 
-use self::alter::{Hold, Jobs, Release, Saved, Set, Signal};
+use self::alter::{Hold, Release, Requeue, Saved, Set, Signal};
 use self::cancel::Cancel;
 use self::exec::BatchExec;
 use self::history::History;
@@ -50,7 +50,7 @@ use crate::config::flags::Flags;
 #[derive(Clone, Debug, Subcommand)]
 pub enum Batch {
     /// Run the batch framework; stopping it leaves its tasks running
-    #[command(after_help = "Example:\n  mete batch start --role batch")]
+    #[command(after_help = "Example:\n  mete batch start")]
     Start(Flags<crate::config::batch::Batch>),
     /// Submit a job and print its id
     Submit(Submit),
@@ -81,8 +81,7 @@ pub enum Batch {
     #[command(after_help = "Example:\n  mete batch release train-41")]
     Release(Release),
     /// Restart running or ended jobs or array elements from the beginning
-    #[command(after_help = "Example:\n  mete batch requeue train-41/1-3")]
-    Requeue(Jobs),
+    Requeue(Requeue),
     /// Send a signal to the running elements of jobs
     Signal(Signal),
     /// Record that a running job has just saved its state
@@ -110,7 +109,10 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
     let runner = || client().map_err(CliError::with_mete_exit_code);
     match command {
         Batch::Start(flags) => {
-            let loaded = crate::config::sources::load(&flags, globals)?;
+            let mut loaded = crate::config::sources::load(&flags, globals)?;
+            let is_set = |key| loaded.origins.contains_key(key);
+            loaded.settings.role_settings.all_if_new =
+                !is_set("framework.roles") && !is_set("framework.all_roles");
             crate::daemon::start_log(globals.verbose, true)?;
             crate::daemon::supervised(
                 "batch",
@@ -134,7 +136,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
             .map(done),
         Batch::Hold(flags) => alter::hold(&client()?, flags).await.map(done),
         Batch::Release(flags) => alter::release(&client()?, flags).await.map(done),
-        Batch::Requeue(flags) => alter::requeue(&client()?, flags.jobs).await.map(done),
+        Batch::Requeue(flags) => alter::requeue(&client()?, flags).await.map(done),
         Batch::Signal(flags) => alter::signal(&client()?, flags).await.map(done),
         Batch::Saved(flags) => alter::saved(&client()?, flags).await.map(done),
         Batch::Set(flags) => alter::set(&client()?, flags).await.map(done),

@@ -46,7 +46,7 @@ environment variables.
 With -o json, the command's output goes to stderr and the job's result to stdout.
 
 Example:
-  mete run --cpus 2 --memory 4GiB -- ./analyse")]
+  mete run --cpus 2 --memory 4GiB ./analyse")]
 #[command(mut_args = completions::with_roles)]
 pub struct Run {
     /// The job.
@@ -55,7 +55,7 @@ pub struct Run {
     /// Cancel the job on the first Ctrl-C
     #[arg(long)]
     pub kill_on_interrupt: bool,
-    /// The command and its arguments, after `--`
+    /// The command and its arguments; put `--` before it if it shares a flag with mete
     #[arg(last = true, value_name = "CMD")]
     pub command: Vec<String>,
 }
@@ -65,7 +65,7 @@ pub struct Run {
 /// # Errors
 /// Exit code 125 if mete could not start the command or lost its output; 2 for an invalid job.
 pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
-    let mut spec = job_spec::build(&flags.job, None, flags.command)?;
+    let mut spec = job_spec::build(client, &flags.job, None, flags.command)?;
     interactive::check(&spec)?;
     if spec.reuse > 0 {
         let message = "mete run does not support --reuse: the elements share their executors' logs";
@@ -116,7 +116,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
         let message = format!("timed out waiting for {job}; the job continues");
         Err(CliError::new(Code::TimedOut, message)
             .next(format!("mete logs -f {job}"), "follow it again")
-            .next(format!("mete batch cancel {job}"), "cancel it"))
+            .next(format!("mete cancel {job}"), "cancel it"))
     });
     let Some((row, ending)) = watched? else {
         return Ok(INTERRUPTED);
@@ -140,7 +140,7 @@ pub(super) fn report_end(row: &JobRow, ending: JobExit) {
     }
     if row.state() == JobState::Evicted {
         note(&format!(
-            "the job was preempted; for details: mete batch show {job}"
+            "the job was preempted; for details: mete show {job}"
         ));
     }
 }
@@ -337,7 +337,7 @@ impl<'a> JobFollower<'a> {
         let job = &self.job;
         note(&format!("-- detached; {job} continues --"));
         note(&format!("  follow:  mete logs -f {job}"));
-        note(&format!("  cancel:  mete batch cancel {job}"));
+        note(&format!("  cancel:  mete cancel {job}"));
         if self.detach_only {
             return true;
         }

@@ -88,6 +88,7 @@ view! {
         priority: i32,
         band: Option<String> = non_empty(band_name(spec.band())),
         no_reclaim: bool,
+        export_all: bool = spec.export_all(),
         dependency: Option<String> = non_empty(&conditions.dependency),
         held: bool = conditions.held,
         begin: Time = Time(conditions.begin_ms),
@@ -159,6 +160,12 @@ fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<Stri
         ));
     }
     footers.extend(dropped(elements));
+    if row.failed > 0 && row.array && !job.spec.gang && !row.is_session {
+        footers.push(format!(
+            "to run only the failed elements again: mete requeue --failed {}",
+            row.job
+        ));
+    }
     table.footer = footers.join("\n");
     Ok(sheet + "\n" + &table.text(&client.style.as_table())?)
 }

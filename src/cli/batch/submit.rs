@@ -30,6 +30,7 @@ lines, use `mete slurm sbatch`; their translation by this command is frozen.
 
 Examples:
   mete submit --array 0-99%8 --cpus 2 --time 1h -- ./simulate
+  mete submit --gpus 1 python3 train.py
   mete submit job.sh")]
 #[command(mut_args = completions::with_roles)]
 pub struct Submit {
@@ -51,7 +52,8 @@ pub struct Submit {
         add = completions::jobs()
     )]
     pub session: Option<String>,
-    /// The command and its arguments, after `--`; for a script, only the arguments
+    /// The command and its arguments, or those of the script; put `--` before them if they share a
+    /// flag with mete
     #[arg(last = true, value_name = "CMD")]
     pub command: Vec<String>,
 }
@@ -117,7 +119,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     let (mut spec, input) = match (&flags.session, &flags.path) {
         (Some(session), Some(path)) => session::tasks(&flags.job, session, path)?,
         _ => (
-            job_spec::build(&flags.job, flags.path.as_ref(), flags.command)?,
+            job_spec::build(client, &flags.job, flags.path.as_ref(), flags.command)?,
             Vec::new(),
         ),
     };
@@ -149,7 +151,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     }
     note(&format!("{elements} {} submitted; next:", noun(elements)));
     note(&format!("  mete logs -f {job}"));
-    note(&format!("  mete why job {job}"));
-    note(&format!("  mete batch cancel {job}"));
+    note(&format!("  mete why {job}"));
+    note(&format!("  mete cancel {job}"));
     Ok(0)
 }

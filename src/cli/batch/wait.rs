@@ -33,9 +33,9 @@ pub enum WaitFor {
 Exit code: the job's, or the highest among several jobs; 7 if --timeout expires.
 
 Example:
-  mete batch wait train-41 --for running")]
+  mete wait train-41 --for running")]
 pub struct Wait {
-    /// The jobs to wait for
+    /// Jobs or elements: train-41, train-41/7, train-41/1-3
     #[arg(value_name = "JOB", required = true, add = completions::jobs())]
     pub jobs: Vec<String>,
     /// The state to wait for
@@ -64,6 +64,16 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
         .column("REASON", |row| &row.reason)
         .finish(None)
         .print(&client.style)?;
+    for row in rows
+        .iter()
+        .filter(|it| it.array && it.failed > 0 && it.ended_ms != 0)
+    {
+        note(&format!(
+            "{}; to see which: mete show {}",
+            jobs::counts(row),
+            row.job
+        ));
+    }
     Ok(rows.iter().filter_map(code).max().unwrap_or(0))
 }
 
@@ -106,6 +116,32 @@ fn report(progress: &mut Progress, row: &JobRow) {
     ));
 }
 
+/// Waits for the elements that `name` selects. Returns `unknown` if there are none.
+async fn poll_elements(
+    client: &Client,
+    name: &str,
+    until: WaitFor,
+    unknown: CliError,
+) -> Outcome<JobRow> {
+    let (mut row, _, mut elements) = jobs::get(client, name).await.map_err(|_| unknown)?;
+    loop {
+        let selected = jobs::as_job(&row, &elements);
+        if selected.ended_ms != 0 || (until == WaitFor::Running && selected.running > 0) {
+            return Ok(selected);
+        }
+        if tokio::time::timeout(TICK, tokio::signal::ctrl_c())
+            .await
+            .is_ok()
+        {
+            return Err(interrupted(name));
+        }
+        match jobs::get(client, name).await {
+            Err(error) if error.is_transient() => {}
+            found => (row, _, elements) = found?,
+        }
+    }
+}
+
 async fn wait_for_job(
     client: &Client,
     job: &str,
@@ -124,7 +160,14 @@ async fn wait_for_job(
         loop {
             tokio::select! {
                 change = following.next() => {
-                    let Some(change) = change? else { break };
+                    let change = match change {
+                        // The framework streams only whole jobs.
+                        Err(error) if error.is(Code::NotFound) && last.is_none() => {
+                            return Box::pin(poll_elements(client, job, until, error)).await;
+                        }
+                        change => change?,
+                    };
+                    let Some(change) = change else { break };
                     let Some(row) = change.row else { continue };
                     if row.ended_ms != 0 || (until == WaitFor::Running && row.running > 0) {
                         return Ok(row);

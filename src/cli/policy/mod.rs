@@ -20,11 +20,9 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
 use mete_cli::jobs::own_user;
 use mete_cli::output::{View, view};
-use mete_client::admin::{Cluster, serves_batch};
+
 use mete_client::policy::{fetch, render};
 use mete_model::Code;
-use mete_proto::admin::v1::{Filter, Kind};
-use mete_proto::batch::v1::{PartitionsRequest, PartitionsResponse};
 
 /// `policy …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -121,17 +119,4 @@ fn explain_unsupported(error: CliError) -> CliError {
     }
     let message = "site policies need a newer release on every master; upgrade them first";
     CliError::new(Code::Unsupported, message).next("mete admin upgrade check", "list the versions")
-}
-
-/// The roles that the batch framework serves; `None`, without waiting, if none is connected.
-async fn batch_roles(cluster: &Cluster) -> Option<PartitionsResponse> {
-    let (_, rows) = cluster
-        .list(Kind::Framework, Filter::default())
-        .await
-        .ok()?;
-    let mut frameworks = rows.into_iter().filter_map(mete_cli::objects::framework_of);
-    frameworks.find(|it| serves_batch(it) && it.state == "connected")?;
-    let response = cluster
-        .ask_batch(|mut it| async move { it.partitions(PartitionsRequest::default()).await });
-    Box::pin(response).await.ok()
 }

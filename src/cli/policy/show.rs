@@ -7,22 +7,13 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs::own_user;
 use mete_cli::output::view::{Counts, Ordered, non_empty};
 use mete_cli::output::{Table, View, display, view};
-use mete_client::policy::{fetch, render, render_value};
-use mete_client::security::rights::is_within;
+use mete_cli::policy::{Job, Viewer, amounts, nodes, time, yes_no};
+use mete_client::policy::{fetch, render};
 use mete_common::suggest::did_you_mean;
-use mete_model::policy::{
-    DefaultMemory, JobRules, Key, Limits, Policy, Rules, Scope, ScopeKind, Submission, Value,
-};
-use mete_model::{Code, RolePath, Span};
-use mete_proto::batch::v1::Partition;
+use mete_model::Code;
+use mete_model::policy::{Key, Policy, Rules, Scope, ScopeKind, Value};
 use schemars::JsonSchema;
 use serde::Serialize;
-
-use super::batch_roles;
-use super::waiting::groups_of;
-
-/// A longer list of nodes is cut in the table of partitions.
-const MAX_NODES_WIDTH: usize = 40;
 
 /// `policy show`.
 #[derive(Clone, Debug, Args)]
@@ -106,171 +97,6 @@ fn rule_view(key: Key, value: &Value) -> (String, PolicyRuleView) {
     (format!("{}{unit}", key.name()), value)
 }
 
-/// The person whose jobs are described.
-struct Viewer {
-    user: String,
-    groups: Vec<String>,
-    /// The role that was asked for.
-    role: Option<RolePath>,
-    /// The batch framework's role for each partition, where the policy names none.
-    partitions: Vec<Partition>,
-    /// Its role for other jobs.
-    fallback: RolePath,
-}
-
-/// A job that states at most its partition or QOS.
-pub(crate) struct Job<'a> {
-    policy: &'a Policy,
-    user: &'a str,
-    groups: &'a [String],
-    role: RolePath,
-    partition: &'a str,
-    qos: &'a str,
-}
-
-impl Viewer {
-    async fn new(client: &Client, args: &PolicyShow) -> Outcome<Self> {
-        let named = |kind| args.name.clone().filter(|_| args.kind == Some(kind));
-        let path = |role: &str| RolePath::new(role).map_err(|it| CliError::flag("ROLE", it));
-        let role = named(Subject::Role).or_else(|| args.role.clone());
-        let user = match named(Subject::User) {
-            Some(user) => user,
-            None => own_user(client).await?,
-        };
-        let served = batch_roles(&client.cluster).await.unwrap_or_default();
-        let first = served.partitions.first().and_then(|it| path(&it.role).ok());
-        Ok(Self {
-            groups: groups_of(&user),
-            user,
-            role: role.as_deref().map(path).transpose()?,
-            fallback: first.map_or_else(|| path("batch"), Ok)?,
-            partitions: served.partitions,
-        })
-    }
-
-    /// The viewer's job in the partition or QOS of a table, or else in the default ones.
-    fn job<'a>(&'a self, policy: &'a Policy, scope: &'a Scope) -> Job<'a> {
-        let named = |kind| {
-            if scope.kind == kind {
-                scope.name.as_str()
-            } else {
-                ""
-            }
-        };
-        let role = |partition: &str| {
-            let role = self.role.clone();
-            let role = role.or_else(|| policy.default_role(&self.user, partition));
-            let listed = self.partitions.iter().find(|it| it.name == partition);
-            let role = role.or_else(|| RolePath::new(&listed?.role).ok());
-            role.unwrap_or_else(|| self.fallback.clone())
-        };
-        let mut job = Job {
-            policy,
-            user: &self.user,
-            groups: &self.groups,
-            role: role(named(ScopeKind::Partition)),
-            partition: named(ScopeKind::Partition),
-            qos: named(ScopeKind::Qos),
-        };
-        // The default partition may have its own default role.
-        let partition = job.rules().partition.to_owned();
-        job.role = role(&partition);
-        job
-    }
-}
-
-impl Job<'_> {
-    fn rules(&self) -> JobRules<'_> {
-        self.policy.rules_with_defaults(Submission {
-            user: self.user,
-            role: &self.role,
-            partition: self.partition,
-            qos: self.qos,
-        })
-    }
-
-    fn refusal(&self) -> Option<String> {
-        Some(self.rules().check_access(self.groups).err()?.detail)
-    }
-
-    fn matches(&self, rules: &JobRules<'_>, scope: &Scope) -> bool {
-        match scope.kind {
-            ScopeKind::Cluster => true,
-            ScopeKind::Partition => scope.name == rules.partition,
-            ScopeKind::Qos => scope.name == rules.qos,
-            ScopeKind::Role => is_within(self.role.as_str(), &scope.name),
-            ScopeKind::User => scope.name == self.user,
-            ScopeKind::RoleUser => scope.name == self.role.as_str() && scope.user == self.user,
-        }
-    }
-
-    /// What the matching tables amount to.
-    fn sheet(&self) -> String {
-        let rules = self.rules();
-        let memory = |has_gpus| match rules.default_memory(has_gpus) {
-            Some(DefaultMemory::PerNode(it)) if !has_gpus => format!("{it} per node"),
-            Some(DefaultMemory::PerCpu(it)) if !has_gpus => format!("{it} per CPU"),
-            Some(DefaultMemory::PerGpu(it)) => format!("{it} per GPU"),
-            Some(_) | None => String::new(),
-        };
-        let access = self.refusal().map(|it| format!("refused: {it}"));
-        let mut lines = vec![
-            ("user", self.user.to_owned()),
-            ("role", self.role.to_string()),
-            ("partition", rules.partition.to_owned()),
-            ("qos", rules.qos.to_owned()),
-            ("access", access.unwrap_or_else(|| "allowed".to_owned())),
-            ("default time", time(rules.default_time())),
-            ("max time", time(rules.max_time())),
-            ("default memory", memory(false)),
-            ("default memory", memory(true)),
-            (
-                "band",
-                rules.band(None).map_or("", |it| it.as_str()).to_owned(),
-            ),
-            ("preemptible", yes_no(rules.is_preemptible())),
-            (
-                "suspend",
-                if rules.suspends() { "yes" } else { "" }.to_owned(),
-            ),
-            ("tier", rules.tier().to_string()),
-            ("priority", rules.priority().to_string()),
-        ];
-        let caps = rules.caps().into_iter().filter(|it| !it.1.is_empty());
-        lines.extend(caps.map(|(cap, limits)| {
-            let (table, key) = (cap.scope, cap.key.name());
-            ("cap", format!("{} ({table}.{key})", amounts(Some(&limits))))
-        }));
-        display::sheet(&lines)
-    }
-}
-
-fn time(span: Option<Span>) -> String {
-    let text = span.map(|it| render_value(Key::MaxTime, &Value::Time(it)));
-    text.unwrap_or_default().replace('"', "")
-}
-
-fn yes_no(is: bool) -> String {
-    if is { "yes" } else { "no" }.to_owned()
-}
-
-fn amounts(limits: Option<&Limits>) -> String {
-    let amounts = limits.into_iter().flatten().map(|it| it.0.amount(*it.1));
-    amounts.collect::<Vec<_>>().join(", ")
-}
-
-fn nodes(rules: &Rules) -> String {
-    let keys = [Key::Nodes, Key::NodeLabels].into_iter();
-    let parts = keys.filter_map(|key| Some(render_value(key, rules.0.get(&key)?)));
-    let parts = parts.map(|it| it.replace("[\"", "").replace("\"]", "").replace('"', ""));
-    let text = parts.collect::<Vec<_>>().join(" with ");
-    match rules.names(Key::Nodes) {
-        Some(names) if text.len() > MAX_NODES_WIDTH => display::count(names.len(), "node"),
-        _ if text.is_empty() => "all".to_owned(),
-        Some(_) | None => text,
-    }
-}
-
 /// The table of all partitions or all QOS, with a blank line after it.
 fn overview(client: &Client, policy: &Policy, viewer: &Viewer, kind: ScopeKind) -> Outcome<String> {
     let rows: Vec<(&Scope, &Rules)> = policy.of_kind(kind).collect();
@@ -329,7 +155,13 @@ fn subject(policy: &Policy, args: &PolicyShow) -> Outcome<Scope> {
 pub(super) async fn show(client: &Client, args: PolicyShow) -> Outcome {
     let (revision, policy) = fetch(&client.cluster).await?;
     let subject = subject(&policy, &args)?;
-    let viewer = Box::pin(Viewer::new(client, &args)).await?;
+    let named = |kind| args.name.clone().filter(|_| args.kind == Some(kind));
+    let user = match named(Subject::User) {
+        Some(user) => user,
+        None => own_user(client).await?,
+    };
+    let role = named(Subject::Role).or_else(|| args.role.clone());
+    let viewer = Box::pin(Viewer::new(&client.cluster, user, role)).await?;
     let job = viewer.job(&policy, &subject);
     let (rules, is_overview) = (job.rules(), args.kind.is_none());
     let is_choice = |it: &Scope| matches!(it.kind, ScopeKind::Partition | ScopeKind::Qos);
@@ -347,9 +179,11 @@ pub(super) async fn show(client: &Client, args: PolicyShow) -> Outcome {
         "the cluster has no policy".to_owned()
     } else if is_overview {
         let partitions = overview(client, &policy, &viewer, ScopeKind::Partition)?;
-        partitions + &overview(client, &policy, &viewer, ScopeKind::Qos)? + &job.sheet()
+        partitions
+            + &overview(client, &policy, &viewer, ScopeKind::Qos)?
+            + &display::sheet(&job.sheet())
     } else {
-        format!("{}\n{}", job.sheet(), render(&shown))
+        format!("{}\n{}", display::sheet(&job.sheet()), render(&shown))
     };
     let tables = shown.tables.iter().map(|(scope, rules)| {
         let refusal = is_choice(scope).then(|| viewer.job(&policy, scope).refusal());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
-use mete_client::security::local;
+use mete_client::security::local::groups_of;
 use mete_model::policy::{JobSize, Policy, Submission};
 use mete_model::quota::{Charge, Kind};
 use mete_model::{RolePath, Span};
@@ -71,11 +71,6 @@ async fn full_spec(client: &Client, job: &str) -> Outcome<Option<JobSpec>> {
 }
 
 /// A user's groups on this machine; none if it does not know the user.
-pub(super) fn groups_of(user: &str) -> Vec<String> {
-    let account = uzers::get_user_by_name(user).and_then(|it| local::account(it.uid()).ok());
-    account.unwrap_or_default().groups
-}
-
 /// The size of one element, or of a whole gang.
 fn size(job: &QueriedJob, elements: u32) -> Option<JobSize> {
     let spec = job.spec.as_ref()?;

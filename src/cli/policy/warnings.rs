@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::objects::{role_of, root_row};
+use mete_cli::policy::batch_roles;
 use mete_cli::{jobs, nodes};
 use mete_client::policy::measure_name;
 use mete_client::security::local::{has_group, has_user};
@@ -18,7 +19,7 @@ use mete_proto::batch::v1::JobRow;
 use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1::RoleQuota;
 
-use super::{batch_roles, waiting};
+use super::waiting;
 use crate::cli::quota::warnings::kinds;
 
 /// The most names in one warning.

@@ -42,7 +42,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
         "status", "node show", "framework show", "task show", "quota show",
     ]),
     (QUERY | WATCH | CHECK | ROWS, &[
-        "ps", "batch list", "batch history", "batch show", "batch session list",
+        "ps", "show", "batch list", "batch history", "batch show", "batch session list",
         "admin upgrade check", "node gpus",
     ]),
     (QUERY | WATCH | CHECK, &["why", "node fit", "agent show"]),
@@ -56,7 +56,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     ]),
     (QUERY | CHECK, &["quota plan", "policy plan"]),
     (QUERY | PROGRESS, &["logs", "batch logs", "task logs", "replay"]),
-    (QUERY | PROGRESS | ROWS, &["batch wait", "admin upgrade wait"]),
+    (QUERY | PROGRESS | ROWS, &["wait", "batch wait", "admin upgrade wait"]),
     (QUERY | ROWS, &["config show", "access list", "access members", "token list"]),
     (QUERY, &["access whoami"]),
     (CLIENT | OUTPUT, &["access export", "token create"]),
@@ -67,6 +67,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
         "admin member promote", "access grant", "access revoke", "token rm", "admin prepare-secure",
     ]),
     (CHANGE | YES, &[
+        "cancel", "requeue",
         "batch cancel", "batch requeue", "batch session stop", "node rm", "framework rm",
         "task kill", "quota apply", "quota rm", "admin member rm", "access rm", "usage retention",
         "access rotate-ca", "admin member add",

@@ -100,7 +100,7 @@ fn typed_command<'a>(root: &'a Command, arguments: &[OsString]) -> (&'a Command,
 }
 
 /// The command that an unknown `word` after `path` stands for. At the top level this includes the
-/// commands of all groups: `wait` is `batch wait`.
+/// commands of all groups: `hold` is `batch hold`.
 fn meant_command(root: &Command, path: &str, word: &str) -> Option<String> {
     let typed = format!("{path} {word}");
     if let Some((_, meant)) = SUGGESTIONS
@@ -153,9 +153,9 @@ mod tests {
 
     #[test]
     fn bare_subcommand_suggests_group() {
-        let error = usage_error("mete wait sleep-1");
+        let error = usage_error("mete hold sleep-1");
         assert!(
-            error.message.contains("did you mean 'batch wait'"),
+            error.message.contains("did you mean 'batch hold'"),
             "{}",
             error.message
         );
@@ -218,13 +218,11 @@ mod tests {
             error.message
         );
         assert_eq!(error.next[0].0, "mete run --help");
-        let error = usage_error("mete why jub x");
-        assert_eq!(error.facts[0], "tip: a similar value exists: 'job'");
     }
 
     #[test]
     fn missing_separator_gets_hint() {
-        let error = usage_error("mete run echo hello");
+        let error = usage_error("mete run cargo run -- x");
         assert!(error.facts[0].contains("`--`"), "{error}");
     }
 

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use super::draw::{self, Line, Pane, Subject};
 use super::{Frame, fetch};
-use crate::cli::why::{self, Why};
+use crate::cli::why;
 
 /// Capacity of the queue of terminal events.
 const MAX_QUEUED_EVENTS: usize = 64;
@@ -253,12 +253,7 @@ async fn explain(client: &Client, subject: Option<Subject>) -> String {
         "role" => Kind::Role,
         _ => Kind::Claim,
     };
-    let why = Why {
-        subject: kind,
-        name,
-        nodes: false,
-    };
-    why::explanation(client, &why)
+    why::explanation(client, kind, &name)
         .await
         .unwrap_or_else(|error| error.to_string())
 }

@@ -95,7 +95,7 @@ async fn announce(cluster: &Cluster, address: &str, start_page: StartPage) -> Ou
         "Four teams share {NODES} simulated nodes. Physics borrows what is idle, and every \
          {CYCLE}s\nthe owners take it back. Ctrl-C stops the cluster.\n\n  web page  {}\n  \
          commands  {} --master {address} quota tree",
-        start_page(address)?,
+        start_page(address, "")?,
         program()
     ))
 }

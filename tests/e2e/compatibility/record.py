@@ -244,8 +244,8 @@ def describe(path: str) -> dict[str, dict[str, list[str]]]:
         # These parse their own options, which a probe lists.
         return {path: {"operands": [""], "flags": []}}
     text = mete(f"{path} --help")
-    if section := re.search(r"^Commands:\n(.*?)\n\n", text, re.MULTILINE | re.DOTALL):
-        children = re.findall(r"^  (\S+)", section[1], re.MULTILINE)
+    if groups := re.findall(r"^(?:\S+ c|C)ommands:\n(.*?)\n\n", text, re.MULTILINE | re.DOTALL):
+        children = re.findall(r"^  (\S+)", "\n".join(groups), re.MULTILINE)
         nested = [describe(f"{path} {child}".strip()) for child in children]
         return {name: command for group in nested for name, command in group.items()}
     entry = r"^ {2,6}([-<[].*?)(?: {2}|$)(.*(?:\n(?: {8}.*)?$)*)"

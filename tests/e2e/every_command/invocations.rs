@@ -487,6 +487,7 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<Invocation<'_>> {
         ("batch history", vec!["-A"], 0, Kind("JobList")),
         ("ps", vec!["-A"], 0, Kind("JobList")),
         ("batch show", vec![huge], 0, Kind("Job")),
+        ("show", vec![huge], 0, Kind("Job")),
         ("batch submit", quick.to_vec(), 0, Kind("Submitted")),
         (
             "submit",
@@ -502,6 +503,7 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<Invocation<'_>> {
             Kind("Submitted"),
         ),
         ("batch wait", vec![done], 3, Kind("JobEndList")),
+        ("wait", vec![done], 3, Kind("JobEndList")),
         ("batch logs", vec![done], 0, Lines("log_line")),
         ("logs", vec![done], 0, Lines("log_line")),
         (
@@ -521,6 +523,12 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<Invocation<'_>> {
             Kind("ChangedJobs"),
         ),
         ("batch stats", vec![done], 0, Kind("JobStats")),
+        (
+            "requeue",
+            vec![done, "--failed", "--dry-run"],
+            0,
+            Kind("RequeuedJobs"),
+        ),
         ("batch requeue", vec![done], 0, Kind("RequeuedJobs")),
         (
             "batch session start",
@@ -536,6 +544,7 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<Invocation<'_>> {
             Kind("CancelledJobs"),
         ),
         ("batch convert", vec![&fixture.script], 0, Kind("Converted")),
+        ("cancel", vec![huge, "--dry-run"], 0, Kind("CancelledJobs")),
         ("batch cancel", vec![huge], 0, Kind("CancelledJobs")),
         (
             "framework rm",

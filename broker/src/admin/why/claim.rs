@@ -5,7 +5,9 @@ use mete_allocator::gpu_room::wanted_gpus;
 use mete_allocator::usage::{Precedence, role_ahead};
 use mete_allocator::{Reservation, Short};
 use mete_common::shell::quote;
-use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Span, TaskPhase, Timestamp};
+use mete_model::{
+    AgentId, Claim, ClaimId, Code, FrameworkId, RolePath, Span, TaskPhase, Timestamp,
+};
 use mete_proto::explain::v1 as wire;
 use mete_state::{ClaimRecord, Run, State};
 
@@ -284,7 +286,7 @@ fn build_response(
     }
     if let Some(explanation) = explanation.filter(|_| constraints::may_cause(code, short.as_ref()))
     {
-        first.detail = constraints::named(first.detail, &record.claim, explanation);
+        first.detail = constraints::named(first.detail, &record.claim, explanation, state);
     }
     first.detail = overhead::named(first.detail, code, &record.claim, state);
     if let Some(switches) = record.claim.terms.switches()
@@ -386,7 +388,7 @@ fn build_response(
         .as_ref()
         .map_or(0, |record| now.since(record.decided).0);
     if let Some(explanation) = explanation {
-        add_nodes(&mut answer, explanation, state);
+        add_nodes(&mut answer, &record.claim, explanation, state);
     }
     answer
 }
@@ -475,7 +477,12 @@ fn others(
     list
 }
 
-fn add_nodes(answer: &mut wire::ExplainResponse, explanation: &Explanation, state: &State) {
+fn add_nodes(
+    answer: &mut wire::ExplainResponse,
+    claim: &Claim,
+    explanation: &Explanation,
+    state: &State,
+) {
     let name = |id: AgentId| {
         state
             .agent(id)
@@ -488,9 +495,11 @@ fn add_nodes(answer: &mut wire::ExplainResponse, explanation: &Explanation, stat
         let detail = match (&group.nearest, group.code) {
             _ if group.because.is_some() => {
                 let because = group.because.as_deref().unwrap_or_default();
-                let tainted = group.code == Some(Code::Tainted);
-                let verb = if tainted { "has the taint" } else { "fails" };
-                format!("{verb} {because}")
+                match constraints::meaning(because, claim, state) {
+                    _ if group.code == Some(Code::Tainted) => format!("has the taint {because}"),
+                    Some(meaning) => format!("excluded by {meaning}"),
+                    None => format!("fails {because}"),
+                }
             }
             (Some((agent, short)), _) => {
                 let lack =

@@ -159,7 +159,7 @@ impl Reporter {
             && let Some(nodes) = mete_allocator::explain(leader.view(), record.framework, &claim.id)
         {
             return overhead::named(
-                constraints::named(message, claim, &nodes),
+                constraints::named(message, claim, &nodes, state),
                 code,
                 claim,
                 state,

@@ -2,11 +2,12 @@
 
 use maud::{Markup, html};
 use mete_cli::explain;
+use mete_cli::jobs::reasons::is_waiting;
 use mete_cli::jobs::{self, JobDetails, state_name, unreachable};
 use mete_cli::output::display;
 use mete_proto::batch::v1::{Element, JobState};
 
-use super::jobs::{command, is_waiting, progress};
+use super::jobs::progress;
 use super::{explanation, job_log, job_usage};
 use crate::query::{Query, link};
 use crate::reader::{Loaded, Reader};
@@ -39,14 +40,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     let unreachable = unreachable::summary_with_limit(&job.elements, job.spec.time_limit_ms);
     let sheet = jobs::sheet(&job)
         .into_iter()
-        .filter(|it| !["job", "state", "elements"].contains(&it.0))
-        .map(|it| {
-            if it.0 == "command" {
-                (it.0, command(row))
-            } else {
-                it
-            }
-        });
+        .filter(|it| !["job", "name", "state", "elements"].contains(&it.0));
     let dates = [
         ("submitted", row.submitted_ms),
         ("started", row.started_ms),
@@ -57,6 +51,14 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
         div #summary.toolbar {
             p.summary { (badge(&jobs::shown_state(row))) " " (job.spec.full_name) }
             div.progress { (progress(row)) }
+            @if row.failed > 0 && !row.is_session {
+                form #again.buttons method="post" action="action" {
+                    input type="hidden" name="job" value=(row.job);
+                    button #rerun name="verb" value="rerun" {
+                        @if row.array && !job.spec.gang { "Run the " (row.failed) " failed again" } @else { "Run again" }
+                    }
+                }
+            }
             @if row.ended_ms == 0 {
                 form.buttons method="post" action="action" {
                     input type="hidden" name="job" value=(row.job);
@@ -132,10 +134,7 @@ async fn why_waiting(reader: &Reader<'_>, job: &JobDetails) -> Markup {
 }
 
 fn first_failed(job: &JobDetails) -> Option<&Element> {
-    use JobState::{Cancelled, Completed, Pending, Running};
-    job.elements
-        .iter()
-        .find(|it| ![Pending, Running, Completed, Cancelled].contains(&it.state()))
+    job.elements.iter().find(|it| jobs::has_failed(it))
 }
 
 fn why_ended(job: &JobDetails) -> Markup {

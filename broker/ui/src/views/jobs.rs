@@ -7,6 +7,7 @@ use std::sync::Arc;
 use maud::{Markup, html};
 use mete_cli::error::CliError;
 use mete_cli::jobs::list::{self, ACTIVE_STATES, ENDED_STATES, Listed, Selection};
+use mete_cli::jobs::reasons::is_waiting;
 use mete_cli::jobs::{self, Wait, Waits, reasons};
 use mete_cli::output::display;
 use mete_model::MilliCpu;
@@ -79,11 +80,6 @@ const STATES_WITH_FAILURES: [JobState; 8] = [
 
 /// Jobs, and why they wait.
 type Part = Arc<(Listed, Waits)>;
-
-/// An array may wait and run at once.
-pub(super) fn is_waiting(job: &JobRow) -> bool {
-    (job.pending > 0 || job.state() == JobState::Pending) && job.ended_ms == 0
-}
 
 async fn read(
     reader: &Reader<'_>,
@@ -161,7 +157,8 @@ fn other_parts(query: &Query, older: Option<u64>, is_newest: bool) -> Markup {
     }
 }
 
-pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup> {
+/// With `is_own`, it has only the user's jobs, and no way to show others.
+pub(super) async fn render(reader: &Reader<'_>, query: &Query, is_own: bool) -> Loaded<Markup> {
     let state = query.get("state");
     let unknown = || CliError::flag("state", "expected waiting, running, finished or failed");
     let group = GROUPS.iter().find(|it| it.0 == state).ok_or_else(unknown)?;
@@ -171,7 +168,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
         ));
     }
     let user = reader.user().await?;
-    let only_mine = !["", "0", "false"].contains(&query.get("mine"));
+    let only_mine = is_own || !["", "0", "false"].contains(&query.get("mine"));
     let (owner, below) = (
         if only_mine { user.as_str() } else { "" },
         query.get("below").parse().ok(),
@@ -199,13 +196,14 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     jobs.sort_by_key(|it| it.user != *user);
     job_order::sort(query, &mut jobs)?;
     let (shown, pages) = paged(query, &jobs, PAGE_SIZE);
-    let if_empty = if is_whole && below.is_none() && !only_mine && listed.jobs.is_empty() {
-        "There are no jobs yet. Submit one with: mete submit -- sleep 60"
-    } else {
-        "No job matches these filters."
-    };
+    let if_empty =
+        if is_whole && below.is_none() && (is_own || !only_mine) && listed.jobs.is_empty() {
+            "There are no jobs yet. Submit one with: mete submit -- sleep 60"
+        } else {
+            "No job matches these filters."
+        };
     let mine = html! {
-        label { input type="checkbox" name="mine" value="1" checked[only_mine]; "Only mine" }
+        @if !is_own { label { input type="checkbox" name="mine" value="1" checked[only_mine]; "Only mine" } }
         @if !query.get("sort").is_empty() { input type="hidden" name="sort" value=(query.get("sort")); }
     };
     let mut headings = HEADINGS.to_vec();
@@ -249,12 +247,12 @@ fn reason(job: &JobRow, waits: &Waits) -> (String, String) {
         .or_else(|| waits.get(&job.job).cloned())
         .filter(|_| is_waiting(job))
         .map(|it| (it.code, it.detail));
-    waiting.unwrap_or_else(|| (job.reason.clone(), String::new()))
+    waiting.unwrap_or_else(|| (reasons::current(job).to_owned(), String::new()))
 }
 
 fn row(job: &JobRow, waits: &Waits, has_partitions: bool) -> (String, Vec<Markup>) {
     let (code, detail) = reason(job, waits);
-    let command: String = command(job).chars().take(MAX_COMMAND_CHARS).collect();
+    let command: String = jobs::command(job).chars().take(MAX_COMMAND_CHARS).collect();
     let mut cells = vec![
         html! {
             div.job {
@@ -272,7 +270,7 @@ fn row(job: &JobRow, waits: &Waits, has_partitions: bool) -> (String, Vec<Markup
         text(node_list(&job.nodes)),
         progress(job),
         html! {
-            (display::elapsed(job.started_ms, job.ended_ms))
+            (jobs::run_time(job))
             @if job.ended_ms != 0 { small { (display::ago(job.ended_ms)) " ago" } }
             @else if job.started_ms == 0 { small { "waits " (display::ago(job.submitted_ms)) } }
         },
@@ -285,15 +283,6 @@ fn row(job: &JobRow, waits: &Waits, has_partitions: bool) -> (String, Vec<Markup
         cells.remove(PARTITION_COLUMN);
     }
     (format!("job-{}", job.job), cells)
-}
-
-/// The command line, quoted so that it can be pasted into a shell.
-pub(super) fn command(job: &JobRow) -> String {
-    let quoted = shlex::try_join(job.command.iter().map(String::as_str));
-    quoted
-        .ok()
-        .filter(|_| !job.redacted)
-        .unwrap_or_else(|| jobs::command(job))
 }
 
 /// One bar for all elements of an array; nothing for a single job.

@@ -8,6 +8,7 @@ mod job_log;
 mod job_order;
 mod job_usage;
 mod jobs;
+mod mine;
 mod node;
 mod nodes;
 mod numa_map;
@@ -28,7 +29,8 @@ use super::query::Query;
 use super::reader::{Loaded, Reader};
 
 /// The paths and names in the navigation.
-pub(super) const SECTIONS: [(&str, &str); 8] = [
+pub(super) const SECTIONS: [(&str, &str); 9] = [
+    ("mine", "My jobs"),
     ("", "Overview"),
     ("quota", "Quota"),
     ("nodes", "Nodes"),
@@ -54,7 +56,8 @@ pub(super) async fn render(reader: &Reader<'_>, path: &str, query: &Query) -> Op
         "nodes" => ("nodes", "Nodes", nodes::render(reader, query).await),
         "node" => ("nodes", "Node", node::render(reader, query).await),
         "gpus" => ("gpus", "GPUs", gpus::render(reader, query).await),
-        "jobs" => ("jobs", "Jobs", jobs::render(reader, query).await),
+        "jobs" => ("jobs", "Jobs", jobs::render(reader, query, false).await),
+        "mine" => ("mine", "My jobs", mine::render(reader, query).await),
         "job" => ("jobs", "Job", job::render(reader, query).await),
         "timeline" => (
             "timeline",

@@ -99,6 +99,8 @@ pub(crate) struct Job {
     pub component: Option<u32>,
     /// The nodes that its claim excludes because of failures there. Not stored.
     pub avoided: BTreeSet<String>,
+    /// Why, for its user.
+    pub avoids: Box<str>,
     /// For a session job, the input of each task.
     pub input: Input,
     /// For a session job, the size of each stored record of answers.
@@ -283,6 +285,7 @@ impl Job {
             mailed: Vec::new(),
             component: None,
             avoided: BTreeSet::new(),
+            avoids: Box::default(),
             input: Input::default(),
             answers: Vec::new(),
             answered: 0,
@@ -591,6 +594,11 @@ impl Job {
             let count = attempts.filter(|it| it.is_owned == Some(is_owned)).count();
             u32::try_from(count).unwrap_or(u32::MAX)
         };
+        let since = if elements == 1 {
+            self.suspended_since_ms(0)
+        } else {
+            0
+        };
         wire::JobRow {
             owned: marked(true),
             borrowed: marked(false),
@@ -637,6 +645,17 @@ impl Job {
             qos: self.spec.qos.clone(),
             held_by_operator: self.spec.decisions.is_some_and(|it| it.held),
             suspended: self.suspended_count(),
+            suspended_since_ms: since,
+            suspended_ms: if elements == 1 {
+                self.suspended_ms(0, Timestamp(since))
+            } else {
+                0
+            },
+            avoids: if self.avoided.is_empty() {
+                String::new()
+            } else {
+                self.avoids.to_string()
+            },
             held_elements: self.holds.to_string(),
             losses: self.losses,
             lost_ms: self.lost_ms,

@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use mete_common::clock::Step;
 use mete_jobs::array::read_indices;
+use mete_jobs::submit::job::name_of;
 use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, ExtendedUpdate, RunId};
 
@@ -191,12 +192,19 @@ impl JobTable {
 
     /// The only job with exactly this name, or among several, the only unfinished one.
     fn called(&self, name: &str) -> Option<u64> {
+        // An id has only what fits of a name such as `lr=0.1`.
+        let in_full = || self.with_id_name(&name_of(name), |job| job.full_name() == name);
+        self.with_id_name(name, |_| true).or_else(in_full)
+    }
+
+    fn with_id_name(&self, name: &str, wanted: impl Fn(&Job) -> bool) -> Option<u64> {
         let ids = format!("{name}-");
         let is_number = |rest: &str| rest.bytes().all(|byte| byte.is_ascii_digit());
         let jobs = self.by_name.range(ids.clone()..);
         let jobs = jobs.take_while(|(id, _)| id.starts_with(&ids));
         let jobs = jobs.filter(|(id, _)| id.strip_prefix(&ids).is_some_and(is_number));
         let jobs = jobs.map(|(_, number)| *number);
+        let jobs = jobs.filter(|number| self.get(number).is_some_and(&wanted));
         let is_open = |number: &u64| self.get(number).is_some_and(|job| !job.is_over());
         only(jobs.clone()).or_else(|| only(jobs.filter(is_open)))
     }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mete_jobs::submit::export::{DEFAULT_THREADS, EXPORT_ALL, THREADS};
+use mete_proto::batch::v1::JobSpec;
 use mete_proto::convert::{At, read_group, read_spec, whole, write_extended_spec};
 use mete_proto::types::v1::ContainerGroup;
 use mete_sdk::TaskSpec;
@@ -16,6 +18,8 @@ pub(crate) const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
 
 /// The variable that tells an attempt its time limit, in seconds.
 pub(crate) const TIME_LIMIT: &str = "METE_TIME_LIMIT";
+
+const UNBUFFERED: &str = "PYTHONUNBUFFERED";
 
 /// Validates a job's task with the rules that the broker applies at launch.
 pub(crate) fn check_task(job: &Job) -> Result<(), String> {
@@ -64,6 +68,39 @@ fn containers(job: &Job) -> Option<ContainerGroup> {
     Some(group)
 }
 
+/// Variables that make a command behave as it would in a shell on a machine of the job's size. Slurm
+/// sets none of them, and an image may have its own.
+fn defaults(spec: &JobSpec) -> Vec<(&'static str, String)> {
+    let mut defaults = Vec::new();
+    // A job has no context, so the jobs that it submits follow its own choice.
+    if let Some(all) = spec
+        .export_all
+        .filter(|_| !spec.environment.contains_key(EXPORT_ALL) && !spec.slurm_names)
+    {
+        defaults.push((EXPORT_ALL, all.to_string()));
+    }
+    if spec.slurm.is_some() || spec.slurm_names || spec.containers.is_some() {
+        return defaults;
+    }
+    if let Some(shape) = spec
+        .shape
+        .as_ref()
+        .filter(|_| !spec.environment.contains_key(THREADS))
+    {
+        let threads = shape
+            .cpu_milli
+            .div_ceil(1000)
+            .max(shape.cores.into())
+            .max(1);
+        defaults.extend([THREADS, DEFAULT_THREADS].map(|it| (it, threads.to_string())));
+    }
+    // Python holds back 8 KiB of what it prints to a pipe. Lines in a shared file must stay whole.
+    if spec.files.is_none() && !spec.environment.contains_key(UNBUFFERED) {
+        defaults.push((UNBUFFERED, "1".to_owned()));
+    }
+    defaults
+}
+
 pub(crate) fn task_spec(job: &Job) -> ExtendedSpec {
     let full = job.full_spec();
     let (exec, command) = argv::command(job, &full);
@@ -75,6 +112,9 @@ pub(crate) fn task_spec(job: &Job) -> ExtendedSpec {
         spec = spec.env(name, value);
     }
     spec = spec.env("METE_JOB", &job.name);
+    for (name, value) in defaults(&full) {
+        spec = spec.env(name, &value);
+    }
     for (name, value) in launcher::VARIABLES.iter().filter(|_| job.spec.launcher) {
         spec = spec.env(name, value);
     }

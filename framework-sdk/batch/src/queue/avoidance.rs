@@ -10,7 +10,7 @@ use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
 
 use super::Queue;
-use super::failures::{Failures, MAX_ATTEMPTS, Names};
+use super::failures::{Failures, MAX_ATTEMPTS, MAX_CAUSE_BYTES, Names};
 use crate::allocation::inventory::Node;
 use crate::job::Job;
 use crate::job::element::{Attempt, State};
@@ -21,8 +21,6 @@ use crate::job::table::JobTable;
 
 /// How long agents take to find a new leader.
 const RECONNECT_TIME: Span = Span::seconds(10);
-
-const MAX_CAUSE_BYTES: usize = 512;
 
 /// What to do about a command that never ran. Its element waits again without using a retry.
 enum Remedy {
@@ -150,6 +148,7 @@ impl Avoidance {
             .entry(owner.number)
             .or_insert_with(|| Failures::new(has_started(owner)));
         let is_requeued = if is_failed_start(update) {
+            failures.note_cause(node, &update.message);
             let cause = update
                 .details
                 .exec_failure
@@ -238,6 +237,11 @@ impl Avoidance {
             let avoided = next.map(|at| self.avoided(job, at)).reduce(|a, b| &a & &b);
             let avoided = avoided.unwrap_or_default();
             if job.avoided != avoided {
+                job.avoids = self
+                    .failures
+                    .get(&number)
+                    .map(|it| it.describe(&avoided).into())
+                    .unwrap_or_default();
                 job.avoided = avoided;
                 outbox.spec_changed(job);
             }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_common::clock::Step;
+use mete_common::hostlist;
 use mete_sdk::model::details::ExecFailure;
 use mete_sdk::model::{Span, Timestamp};
 
@@ -31,6 +32,8 @@ const RETRY_WAIT: Span = Span::minutes(10);
 const FIRST_PAUSE: Span = Span::seconds(2);
 const MAX_PAUSE_DOUBLINGS: u8 = 7;
 
+pub(super) const MAX_CAUSE_BYTES: usize = 512;
+
 pub(super) type Names = BTreeSet<String>;
 
 /// The failures of one element, or of all those of a gang or session.
@@ -51,6 +54,8 @@ pub(super) struct Failures {
     /// For each node that failed a start: how often in a row it was paused, and until when.
     paused: BTreeMap<String, (u8, Timestamp)>,
     prolog_failed_on: Names,
+    /// The message of the last failed start on each node.
+    causes: BTreeMap<String, String>,
     /// Some element has started, so the job itself is sound.
     has_started: bool,
     /// An element has been given up before any started. The others get one attempt each.
@@ -166,6 +171,21 @@ impl Failures {
         let tried = self.prolog_failed_on.clone();
         !self.has_started
             && (tried.len() > 1 || nodes.is_some_and(|it| !self.can_exclude(job, it, &tried)))
+    }
+
+    pub(super) fn note_cause(&mut self, node: &str, message: &str) {
+        let cause = message.get(..message.floor_char_boundary(MAX_CAUSE_BYTES));
+        self.causes
+            .insert(node.to_owned(), cause.unwrap_or_default().to_owned());
+    }
+
+    /// Names nodes that the job avoids, and what happened on the first of them.
+    pub(super) fn describe(&self, avoided: &Names) -> String {
+        let nodes = hostlist::compress(&Vec::from_iter(avoided.iter().map(String::as_str)));
+        match avoided.iter().find_map(|it| self.causes.get(it)) {
+            Some(cause) => format!("{nodes}, where it could not start: {cause}"),
+            None => format!("{nodes}, where an earlier attempt failed"),
+        }
     }
 
     /// Describes an element's failed starts, if there were several.

@@ -97,6 +97,13 @@ impl Job {
         self.stopped_ms(at, now).saturating_add(preempted)
     }
 
+    /// When an element's present suspension began; 0 if it is not suspended.
+    pub(crate) fn suspended_since_ms(&self, at: usize) -> u64 {
+        let preempted = self.preemptions(at).and_then(|it| it.since).map(|it| it.0);
+        let since = preempted.or(self.suspension(at).map(|it| it.since_ms));
+        since.filter(|_| self.is_suspended(at)).unwrap_or(0)
+    }
+
     /// The run time that an element's attempt may take; 0 = no limit.
     pub(crate) fn time_limit_of(&self, at: usize) -> u64 {
         let current = self.elements.get(at).and_then(|it| it.current.as_deref());

@@ -28,9 +28,9 @@ async fn groups_of(caller: &Caller, user: &str) -> Vec<String> {
         return rights.groups.clone();
     }
     let user = user.to_owned();
-    let lookup = move || local::account(uzers::get_user_by_name(&user)?.uid()).ok();
-    let account = tokio::task::spawn_blocking(lookup).await.ok().flatten();
-    account.map(|it| it.groups).unwrap_or_default()
+    tokio::task::spawn_blocking(move || local::groups_of(&user))
+        .await
+        .unwrap_or_default()
 }
 
 fn by_hook(refused: Refused) -> Refused {

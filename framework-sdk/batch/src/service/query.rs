@@ -258,6 +258,7 @@ impl<'a> Query<'a> {
         let mut found = wire::JobAllocation {
             suspended: job.is_suspended(at),
             suspended_ms: job.suspended_ms(at, self.now),
+            suspended_since_ms: job.suspended_since_ms(at),
             ..allocation(job, at, element, requested, self.framework)
         };
         if !self.caller.acts_for(&job.spec.user) {

@@ -20,7 +20,8 @@ pub(crate) fn row(caller: &Caller, row: wire::JobRow) -> wire::JobRow {
         completed, failed, cancelled, exit_code, exit_signal, reason, array, throttle, waits,
         waits_detail, is_session, in_session, time_limit_ms, nodes, dependency_never_met,
         unmet_dependency, open_dependencies, failed_dependencies, owner_blocked, partition, qos,
-        held_by_operator, suspended, held_elements, cpu_milli, gpu_milli
+        held_by_operator, suspended, held_elements, cpu_milli, gpu_milli,
+        suspended_ms, suspended_since_ms
     );
     public.redacted = true;
     public

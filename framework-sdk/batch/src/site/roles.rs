@@ -9,9 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use mete_client::admin::{Cluster, name_of};
+use mete_client::Outage;
+use mete_client::admin::{self, Cluster, name_of};
 use mete_client::security::rights::is_within;
 use mete_client::security::wire::Profile;
+use mete_common::metrics;
 use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::batch::v1::{JobSpec, Partition, PartitionsResponse};
 use mete_sdk::model::policy::{Key, Policy, Scope, ScopeKind};
@@ -34,6 +36,8 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct RoleSettings {
     /// Jobs may use every role of the cluster.
     pub all: bool,
+    /// Sets `all` if the cluster is new. An older one may rely on other roles being refused.
+    pub all_if_new: bool,
     /// The roles of partitions.
     pub partitions: BTreeMap<String, String>,
     /// The roles of accounts.
@@ -340,19 +344,25 @@ impl Roles {
     }
 }
 
-/// Reads the roles that the previous process was subscribed to. Subscribing without them would
-/// withdraw their claims.
+/// Decides whether the framework serves all roles. If so, it reads those that the previous process was
+/// subscribed to, because subscribing without them would withdraw their claims.
 pub(crate) async fn recall(config: &mut Config) {
-    let mut cluster = registration::client(config);
+    let _readiness = metrics::readiness(|| Err("not connected to a master".to_owned()));
+    let (mut cluster, mut outage) = (registration::client(config), Outage::default());
     loop {
-        match registration::find(&mut cluster, config).await {
+        let reading = async {
+            let found = registration::find(&mut cluster, config).await?;
+            config.roles.all = config.roles.all || cluster.status().await?.is_new;
+            Ok::<_, admin::Error>(found.filter(|_| config.roles.all))
+        };
+        match reading.await {
             Ok(found) => {
                 config.previous_roles = found.map(|it| it.roles).unwrap_or_default();
                 return;
             }
             // The session reports this.
             Err(error) if error.code() == Code::Denied => return,
-            Err(error) => tracing::warn!(%error, "cannot read the framework's roles; will retry"),
+            Err(error) => outage.failed(&cluster.masters().join(","), &error.with_causes()),
         }
         sleep(RECONCILE_INTERVAL).await;
     }

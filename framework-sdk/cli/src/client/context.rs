@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use mete_client::security::Credentials;
 use mete_common::fs;
+use mete_jobs::submit::export::EXPORT_ALL;
 use mete_model::Code;
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +38,44 @@ pub struct Context {
     /// Irreversible commands require the context's name as confirmation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub protected: bool,
+    /// Jobs get the whole environment, unless they say otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub export_all: Option<bool>,
+}
+
+impl Context {
+    /// A context as it is first written. Those of earlier releases keep their defaults.
+    #[must_use]
+    pub fn new(masters: Vec<String>) -> Self {
+        Self {
+            masters,
+            protected: false,
+            export_all: Some(true),
+        }
+    }
+}
+
+/// Whether jobs get the whole environment by default, if `METE_EXPORT_ALL` or the context says.
+///
+/// # Errors
+/// `USAGE` for a value that is not a boolean.
+pub fn export_all(chosen: &SelectedCluster) -> Outcome<Option<bool>> {
+    let given = std::env::var(EXPORT_ALL).unwrap_or_default();
+    match given.trim().to_lowercase().as_str() {
+        "true" | "yes" | "1" => Ok(Some(true)),
+        "false" | "no" | "0" => Ok(Some(false)),
+        "" => match &chosen.context {
+            Some(name) => Ok(ClientConfig::load(&config_path())?
+                .contexts
+                .get(name)
+                .and_then(|it| it.export_all)),
+            None => Ok(None),
+        },
+        _ => Err(CliError::flag(
+            EXPORT_ALL,
+            format!("expected true or false, not '{given}'"),
+        )),
+    }
 }
 
 /// The path of the user's configuration file.
@@ -227,6 +266,7 @@ mod tests {
         let context = Context {
             masters: vec!["127.0.0.1:7443".to_owned()],
             protected: true,
+            export_all: Some(false),
         };
         config.contexts.insert("dev".to_owned(), context.clone());
         config.save(&path).expect("saved");

@@ -15,6 +15,26 @@ pub fn reason(code: &str, layer: &str, detail: String) -> Reason {
     }
 }
 
+/// Whether any of a job waits. An array may wait and run at once.
+#[must_use]
+pub fn is_waiting(row: &JobRow) -> bool {
+    (row.pending > 0 || row.state() == JobState::Pending) && row.ended_ms == 0
+}
+
+/// The row's reason code, unless it only says how an earlier attempt of a running job ended.
+#[must_use]
+pub fn current(row: &JobRow) -> &str {
+    let lasting = [
+        Code::NodeUnreachable,
+        Code::TaskStuck,
+        Code::GpuIdle,
+        Code::Suspended,
+    ];
+    let is_past =
+        row.state() == JobState::Running && !lasting.iter().any(|it| it.as_str() == row.reason);
+    if is_past { "" } else { &row.reason }
+}
+
 /// Whether a job is eligible, but beyond the queue's depth. That is not a hold.
 #[must_use]
 pub fn is_backlog(row: &JobRow) -> bool {

@@ -2,6 +2,48 @@
 
 use std::collections::BTreeMap;
 
+/// Whether jobs get the whole environment by default.
+pub const EXPORT_ALL: &str = "METE_EXPORT_ALL";
+
+/// OpenMP's number of threads, which BLAS libraries and PyTorch follow too.
+pub const THREADS: &str = "OMP_NUM_THREADS";
+
+/// Repeats [`THREADS`] in a job if mete chose it, so that the jobs which it submits get their own.
+pub const DEFAULT_THREADS: &str = "METE_THREADS";
+
+/// Prefixes of variables that describe a login session or mete's client, and that no job misses.
+const OF_SESSION: &[&str] = &[
+    "_",
+    "COLORTERM",
+    "DBUS_",
+    "DISPLAY",
+    "HOSTNAME",
+    "LESS",
+    "LOGNAME",
+    "LS_COLORS",
+    "MAIL",
+    "MOTD_",
+    "NO_COLOR",
+    "OLDPWD",
+    "PS1",
+    "PWD",
+    "SHLVL",
+    "SSH_",
+    "SUDO_",
+    "TERM",
+    "TMUX",
+    "XDG_",
+];
+
+/// The submitter's variables that a job with this environment lacks, and might need.
+#[must_use]
+pub fn dropped(passed: &Environment) -> Vec<String> {
+    let all = listed(None, &environment()).unwrap_or_default().into_keys();
+    let is_needed = |name: &String| !OF_SESSION.iter().any(|it| name.starts_with(it));
+    all.filter(|it| !passed.contains_key(it) && is_needed(it))
+        .collect()
+}
+
 /// The variables that `--export` selects; by default all. Slurm's own are always included.
 ///
 /// # Errors
@@ -63,6 +105,7 @@ fn is_inherited(name: &str, value: &str, all: &Environment) -> bool {
         .filter_map(|name| all.get(*name).filter(|path| !path.is_empty()));
     !(name.is_empty()
         || name.starts_with("METE_")
+        || (name == THREADS && all.get(DEFAULT_THREADS).is_some_and(|it| it == value))
         || (has_other_devices && name.ends_with("_VISIBLE_DEVICES"))
         || launcher_files.any(|path| value.starts_with(path.as_str())))
 }

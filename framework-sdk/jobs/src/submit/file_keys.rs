@@ -51,7 +51,7 @@ impl Amount {
 /// The TOML type of a key, chosen by its flag's action and value name.
 #[derive(Clone, Copy)]
 enum Form {
-    /// A flag without a value.
+    /// A flag without a value, or `BOOL`.
     Boolean,
     /// `N`.
     Integer,
@@ -85,7 +85,7 @@ impl Key<'_> {
             self.flag.get_action(),
             names.first().map_or("", |it| it.as_str()),
         ) {
-            (ArgAction::SetTrue, _) => Form::Boolean,
+            (ArgAction::SetTrue, _) | (_, "BOOL") => Form::Boolean,
             (ArgAction::Append, "NAME=VALUE") => Form::TextTable,
             (ArgAction::Append, name) if name.ends_with("=N") => Form::AmountTable,
             (ArgAction::Append, _) => Form::List,
@@ -139,6 +139,9 @@ impl Key<'_> {
         let at = value.span().start;
         let value = ValueDeserializer::from(value);
         let texts: Vec<(usize, String)> = match self.form() {
+            Form::Boolean if self.flag.get_action().takes_values() => {
+                vec![(at, bool::deserialize(value)?.to_string())]
+            }
             Form::Boolean => {
                 return Ok(Vec::from_iter(
                     bool::deserialize(value)?.then_some((at, flag)),

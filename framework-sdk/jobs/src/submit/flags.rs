@@ -134,9 +134,10 @@ pub struct Needs {
     /// Set an environment variable; may be repeated
     #[arg(long = "env", value_name = "NAME=VALUE", value_parser = values::key_value)]
     pub environment: Vec<(String, String)>,
-    /// Pass on your whole environment, not only PATH, HOME and a few others
-    #[arg(long)]
-    pub export_all: bool,
+    /// Pass on your whole environment; with false, only PATH, HOME and a few others [default:
+    /// METE_EXPORT_ALL, or the context's]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
+    pub export_all: Option<bool>,
     /// Working directory on the node or in the container; defaults to the current directory, or to
     /// the image's in a container
     #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
@@ -156,7 +157,7 @@ pub struct JobFlags {
     /// Also set Slurm's environment variables (SLURM_JOB_ID and others)
     #[arg(long)]
     pub slurm_names: bool,
-    /// Name of the job; defaults to the name of the command
+    /// Name of the job, in any text; defaults to the name of the command
     #[arg(long, value_name = "NAME", value_parser = values::some_text)]
     pub name: Option<String>,
     /// The resources of each element.

@@ -1,6 +1,5 @@
 //! Builds a `JobSpec` from a job file, flags, defaults and the submitter's environment.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use mete_common::text_file;
@@ -13,7 +12,7 @@ use mete_sdk::model::{Bytes, Code, MilliCpu};
 
 use super::flags::JobFlags;
 use super::values::{DeviceCount, once};
-use super::{Outcome, SubmitError, Submitter, absolute, gpus, image, job_file, rules};
+use super::{Outcome, SubmitError, Submitter, absolute, gpus, image, job_file, rules, source};
 use crate::submit::export;
 
 const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
@@ -22,7 +21,15 @@ const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
 const MAX_NAME_BYTES: usize = 64;
 
 /// Environment variables that a job inherits from its submitter.
-const INHERITED: [&str; 6] = ["PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR"];
+const INHERITED: [&str; 7] = [
+    "PATH",
+    "HOME",
+    "USER",
+    "LANG",
+    "SHELL",
+    "TMPDIR",
+    export::THREADS,
+];
 
 /// Reads the file, applies the flags over it and fills in defaults.
 ///
@@ -34,6 +41,10 @@ pub fn spec(
     command: Vec<String>,
     mut submitter: Submitter,
 ) -> Outcome<JobSpec> {
+    if let Some(path) = file.filter(|it| source::is_source(it)) {
+        let command = [vec![path.display().to_string()], command].concat();
+        return build(flags, None, command, submitter);
+    }
     // The file is read only once, because it may be a pipe.
     let path = file.or(flags.file.as_ref()).map(PathBuf::as_path);
     let text = path.map(|it| text_file::read(it, "job file")).transpose()?;
@@ -69,14 +80,29 @@ fn build(
     let has_image = spec.containers.is_some() || flags.image.is_some();
     if spec.command.is_empty() && !has_image {
         return Err(SubmitError::new(Code::Usage, "the job has no command")
-            .next("mete run -- echo hello", "put the command after `--`")
+            .next("mete run echo hello", "put the command after the flags")
             .next("mete submit job.toml", "or put it in a job file"));
     }
     apply(flags, &mut spec);
+    spec.export_all = spec
+        .export_all
+        .or(submitter.export_all.filter(|_| !has_image));
+    if spec.export_all() {
+        export_all(&mut spec);
+    }
     crate::submit::overrides::apply_overrides(&mut spec)?;
     spec.containers.iter().try_for_each(image::check_shm_size)?;
     image::require_image(flags, &spec)?;
     fill_defaults(&mut spec);
+    let is_here = spec.script.is_empty() && !has_image && spec.working_directory.is_empty();
+    if let Some(first) = spec.command.first_mut().filter(|_| is_here)
+        && let Some(interpreter) = source::needed_interpreter(first)
+    {
+        if flags.needs.chdir.is_some() {
+            *first = absolute(Path::new(first))?.display().to_string();
+        }
+        spec.command.insert(0, interpreter.to_owned());
+    }
     add_submitter_context(flags, &mut spec)?;
     Ok(spec)
 }
@@ -91,6 +117,7 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
     };
     if let Some(name) = &flags.name {
         (spec.name, spec.full_name) = (name.clone(), String::new());
+        keep_name_whole(spec);
     }
     set(&mut spec.role, &flags.needs.role);
     set(&mut spec.partition, &flags.needs.partition);
@@ -102,9 +129,7 @@ pub fn apply(flags: &JobFlags, spec: &mut JobSpec) {
         spec.gang = true;
         spec.gang_min = flags.gang_min.unwrap_or(0);
     }
-    if flags.needs.export_all {
-        export_all(spec);
-    }
+    spec.export_all = flags.needs.export_all.or(spec.export_all);
     spec.launcher |= flags.launcher;
     spec.no_reclaim |= flags.no_reclaim;
     spec.slurm_names |= flags.slurm_names;
@@ -273,13 +298,8 @@ fn add_submitter_context(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
         }
         spec.working_directory = text;
     }
-    let inherited = INHERITED
-        .iter()
-        .filter(|_name| spec.containers.is_none())
-        .filter_map(|name| Some((*name, std::env::var(name).ok()?)));
-    let mut environment: BTreeMap<String, String> = inherited
-        .map(|(name, value)| (name.to_owned(), value))
-        .collect();
+    let mut environment = export::listed(None, &export::environment()).unwrap_or_default();
+    environment.retain(|name, _| spec.containers.is_none() && INHERITED.contains(&name.as_str()));
     if spec.slurm_names && spec.shape.as_ref().is_some_and(|it| !it.devices.is_empty()) {
         // The submitter's choice of devices would hide those that the job is granted.
         spec.environment.retain(|name, value| {

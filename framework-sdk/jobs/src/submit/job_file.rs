@@ -20,7 +20,7 @@ use super::image::{self, ExtraContainer};
 use super::mail::Mail;
 use super::rules::{self, Ends, Files, Places, When};
 use super::values::{self, DeviceCount};
-use super::{Outcome, SubmitError, Submitter, gpus, job, script, text_file};
+use super::{Outcome, SubmitError, Submitter, gpus, job, script, source, text_file};
 
 /// The only supported schema version.
 const SCHEMA: &str = "mete.job/v1";
@@ -172,7 +172,17 @@ pub fn parse(
         return script::read(path, text, command_line.lenient, submitter);
     }
     let invalid = |error: toml::de::Error| SubmitError::toml(path, text, &error);
-    let mut document = text_file::DeTable::parse(text).map_err(invalid)?;
+    let mut document = text_file::DeTable::parse(text).map_err(|error| {
+        let is_toml = path.extension().is_some_and(|it| it == "toml");
+        let hint =
+            "it was read as a job file (TOML); a script needs a first line such as #!/bin/bash";
+        if is_toml { invalid(error) } else if source::has_directives(text) {
+ let message = format!("{} has directives, so it must begin with a line such as #!/bin/bash or #!/usr/bin/env python3", path.display());
+ SubmitError::new(Code::Usage, message)
+} else {
+            invalid(error).detail(hint)
+        }
+    })?;
     let mut flags = file_keys::take(path, text, document.get_mut(), schema().as_value())?;
     // The file's container keys also apply to an image from the command line.
     flags.image = flags.image.or_else(|| command_line.image.clone());

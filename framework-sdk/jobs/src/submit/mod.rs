@@ -17,6 +17,7 @@ pub mod moments;
 pub mod overrides;
 pub mod rules;
 pub mod script;
+pub mod source;
 pub mod values;
 
 use std::collections::BTreeMap;
@@ -107,6 +108,8 @@ pub struct Submitter {
     pub warn: fn(&str),
     /// A script may become a Slurm allocation. Otherwise, what needs one counts as unsupported.
     pub allocations: bool,
+    /// Whether a job outside a container gets the whole environment, unless its flags or file say.
+    pub export_all: Option<bool>,
 }
 
 /// Resolves a directory against the current one.

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use clap::Parser;
+
 use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::Code;
 
@@ -57,6 +58,10 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
         return Err(faulty(fault.to_owned()));
     }
     let has_sbatch = (submitter.apply_sbatch)(path, text, lenient, submitter, &mut spec)?;
+    if has_sbatch {
+        // Its --export has chosen the variables.
+        spec.export_all.get_or_insert(false);
+    }
     if spec.name.is_empty() {
         job::name_after(&mut spec, stem);
     }
@@ -94,9 +99,7 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
 /// Applies one directive's flags to the spec.
 pub fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     job::apply(flags, spec);
-    if flags.name.is_some() {
-        job::keep_name_whole(spec);
-    }
+
     spec.environment
         .extend(flags.needs.environment.iter().cloned());
     if let Some(directory) = &flags.needs.chdir {

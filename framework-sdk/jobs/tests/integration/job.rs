@@ -16,7 +16,7 @@ fn words(text: &str) -> Vec<String> {
 fn missing_command_suggests_syntax() {
     let error = spec(&JobFlags::default(), None, Vec::new(), SUBMITTER).expect_err("no command");
     assert_eq!(error.code, Code::Usage);
-    assert_eq!(error.next[0].0, "mete run -- echo hello");
+    assert_eq!(error.next[0].0, "mete run echo hello");
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod script;
 use mete_jobs::submit::{Roles, Submitter};
 
 const SUBMITTER: Submitter = Submitter {
+    export_all: None,
     apply_sbatch: |_, _, _, _, _| Ok(false),
     allocations: true,
     slurm_roles: || Ok(Roles::new()),

@@ -15,6 +15,7 @@ from mete._units import (
     enum_value,
     memory_bytes,
     milli,
+    milliseconds,
     optional_ms,
     size_bytes,
     string_map,
@@ -24,6 +25,14 @@ from mete._units import (
 from mete.types.v1 import types_pb2
 
 MAX_COUNT = 100_000
+
+
+def read_switches(value: int | str) -> tuple[int, int]:
+    """The number of racks, and the milliseconds to wait for them."""
+    count, has_wait, wait = str(value).partition("@")
+    if not count.isdecimal():
+        raise invalid("switches", "expected a number, optionally with @ and a time")
+    return whole(int(count), "switches"), milliseconds(wait if has_wait else "5m", "switches")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +67,7 @@ class Claim:
         tolerate: Tolerated taints.
         together: Labels that must be equal on all nodes, such as "rack"; "rack?" prefers it.
         spread: A label to spread tasks over: "zone" evenly, "node:2" at most two each.
+        switches: Prefers at most this many racks for a gang, and waits for them: 1, or "1@30m".
         expected_runtime: How long a task runs, for backfill.
         shortest: The shortest time limit that a task accepts to start earlier; see `Slot.longest`.
         reserve_after: The waiting time after which the claim gets a backfill reservation.
@@ -96,6 +106,7 @@ class Claim:
     tolerate: str | Sequence[str] = ()
     together: str | Sequence[str] = ()
     spread: str | None = None
+    switches: int | str | None = None
     expected_runtime: Duration | None = None
     shortest: Duration | None = None
     reserve_after: Duration | None = None
@@ -148,7 +159,10 @@ class Claim:
     def _terms(self) -> types_pb2.ClaimTerms:
         constraints = self._constraints()
         job = types_pb2.JobTerms(partition=self.partition, qos=self.qos)
+        max_switches, switch_wait_ms = (0, 0) if self.switches is None else read_switches(self.switches)
         return types_pb2.ClaimTerms(
+            max_switches=max_switches,
+            switch_wait_ms=switch_wait_ms,
             min=whole(self.gang, "gang"),
             barrier=self.barrier,
             sets=strings(self.sets),

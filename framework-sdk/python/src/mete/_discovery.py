@@ -65,8 +65,27 @@ def _directory(variable: str, default: str) -> Path:
     return Path(os.environ.get(variable) or os.path.expanduser(default))
 
 
+def export_all(masters: str | Sequence[str] | None, context: str | None) -> bool | None:
+    """Whether jobs get the whole environment by default, if `METE_EXPORT_ALL` or the context says."""
+    if given := os.environ.get("METE_EXPORT_ALL", "").strip().lower():
+        if given not in ("true", "yes", "1", "false", "no", "0"):
+            raise invalid("METE_EXPORT_ALL", f"expected true or false, not {given!r}")
+        return given in ("true", "yes", "1")
+    context = context or os.environ.get("METE_CONTEXT")
+    if masters is not None or (not context and {"METE_MASTER", "METE_CREDENTIALS"} & os.environ.keys()):
+        return None
+    chosen = _read_context(context)[1].get("export_all")
+    return chosen if isinstance(chosen, bool) else None
+
+
 def _context(name: str | None) -> list[str]:
     """The masters of this context, or of the current one if there is any."""
+    where, settings = _read_context(name)
+    return _addresses(settings.get("masters", []), f"{where}.masters") if where else []
+
+
+def _read_context(name: str | None) -> tuple[str, dict[str, Any]]:
+    """The place and the settings of a context; both are empty if there is no current one."""
     path = Path(os.environ.get("METE_CONFIG") or _directory("XDG_CONFIG_HOME", "~/.config") / "mete/config.toml")
     config: dict[str, Any] = {}
     try:
@@ -76,10 +95,10 @@ def _context(name: str | None) -> list[str]:
         raise invalid(str(path), str(failure)) from None
     name, contexts = name or config.get("current"), config.get("contexts", {})
     if not name:
-        return []
+        return "", {}
     if name not in contexts:
         raise error("NO_CONTEXT", f"no context {name!r}; {path} has: {', '.join(contexts) or 'none'}")
-    return _addresses(contexts[name].get("masters", []), f"{path}: contexts.{name}.masters")
+    return f"{path}: contexts.{name}", contexts[name]
 
 
 def _on_host(framework: str | None) -> Iterator[Credentials]:

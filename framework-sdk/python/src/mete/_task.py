@@ -14,12 +14,20 @@ from mete._units import Duration, Size, enum_value, milli, optional_ms, size_byt
 from mete.types.v1 import types_pb2
 
 MAX_SPEC_BYTES = 1 << 20
-INHERITED = ("PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR")
+INHERITED = ("PATH", "HOME", "USER", "LANG", "SHELL", "TMPDIR", "OMP_NUM_THREADS")
+
+
+def own_variables() -> dict[str, str]:
+    """This process's environment, without a thread count that mete chose for it."""
+    variables = dict(os.environ)
+    if variables.get("OMP_NUM_THREADS") == variables.get("METE_THREADS"):
+        variables.pop("OMP_NUM_THREADS", None)
+    return variables
 
 
 def inherited_variables() -> dict[str, str]:
     """What jobs and workers outside an image get from the submitter's environment."""
-    return {name: os.environ[name] for name in INHERITED if name in os.environ}
+    return {name: value for name, value in own_variables().items() if name in INHERITED}
 
 
 @dataclass(frozen=True)

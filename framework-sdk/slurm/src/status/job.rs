@@ -205,13 +205,7 @@ fn name_for(given: &str, role: &str, by_role: &BTreeMap<&str, &str>) -> String {
 
 /// `0-3,7` for ascending indices.
 pub(super) fn ranges(members: &[(u32, u64)]) -> String {
-    let ranges = members
-        .chunk_by(|a, b| a.0 + 1 == b.0)
-        .map(|range| match range {
-            [first, .., last] => format!("{}-{}", first.0, last.0),
-            _ => range[0].0.to_string(),
-        });
-    ranges.collect::<Vec<_>>().join(",")
+    mete_cli::jobs::ranges(&Vec::from_iter(members.iter().map(|it| it.0)))
 }
 
 impl Row {
@@ -280,6 +274,7 @@ impl Row {
             completing: false,
             suspended: false,
             suspended_ms: 0,
+            suspended_since_ms: 0,
             ..(*self.allocation).clone()
         };
         Some(Self {

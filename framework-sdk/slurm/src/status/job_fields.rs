@@ -139,6 +139,8 @@ pub const JOB: &[Field<Row>] = &[
     absent("tres-per-socket", "TRES_PER_SOCKET", "", "N/A"),
 
     // Only for `JOB_RECORD`.
+    field("SuspendedAt", "", "", |it| if it.allocation.suspended_since_ms > 0 { Time(it.allocation.suspended_since_ms) } else { text("None") }),
+    field("PreSuspend", "", "", |it| number(it.elapsed_seconds().filter(|_| it.allocation.suspended).unwrap_or(0))),
     field("Leader", "", "", |it| it.component().map_or(Missing, |_| number(it.job.number))),
     field("Offset", "", "", |it| it.component().map_or(Missing, number)),
     field("Components", "", "", |it| component_ids(it).map_or(Missing, text)),
@@ -182,7 +184,7 @@ pub const JOB_RECORD: &str = "
     SubmitTime=$SubmitTime EligibleTime=$EligibleTime
     AccrueTime=$AccrueTime
     StartTime=$StartTime EndTime=$EndTime Deadline=$Deadline
-    SuspendTime=None SecsPreSuspend=0 LastSchedEval=$LastSchedEval Scheduler=Main
+    SuspendTime=$SuspendedAt SecsPreSuspend=$PreSuspend LastSchedEval=$LastSchedEval Scheduler=Main
     Partition=$Partition AllocNode:Sid=(null):0
     ReqNodeList=$Required ExcNodeList=$Excluded
     NodeList=$NodeList SchedNodeList=?SchedNodes

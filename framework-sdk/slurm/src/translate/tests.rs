@@ -14,6 +14,7 @@ use mete_sdk::model::Code;
 use super::{Translated, translate};
 
 const SUBMITTER: Submitter = Submitter {
+    export_all: None,
     apply_sbatch: crate::submit::apply,
     allocations: true,
     slurm_roles: || Ok(BTreeMap::new()),

@@ -94,6 +94,16 @@ impl Error {
         }
     }
 
+    /// The message, with the error of each connection that failed.
+    #[must_use]
+    pub fn with_causes(&self) -> String {
+        match self {
+            Self::NoMaster { causes, .. } => causes.join("; "),
+            Self::Unreachable { cause, .. } => format!("{self}: {cause}"),
+            _ => self.to_string(),
+        }
+    }
+
     pub(super) fn unreachable(
         daemon: &'static str,
         address: &str,

@@ -220,10 +220,11 @@ impl Credentials {
 
     /// Keeps the stored certificates and addresses current while a daemon opens no connection.
     pub async fn maintain(&self, interval: Duration) -> Infallible {
-        let mut delay = interval;
+        let (mut delay, mut outage) = (interval, crate::Outage::default());
         loop {
             match Box::pin(self.synchronize()).await {
                 Ok(is_rotating) => {
+                    outage.connected();
                     *self.0.refusal.lock() = None;
                     delay = if is_rotating {
                         ROTATION_INTERVAL
@@ -235,6 +236,14 @@ impl Credentials {
                     if self.0.refusal.lock().replace(error.to_string()).is_none() {
                         tracing::warn!(%error, "the masters refuse this daemon");
                     }
+                }
+                // Other daemons report this for their own streams.
+                Err(error)
+                    if self
+                        .subject()
+                        .is_ok_and(|it| it.kind() == MemberKind::Login) =>
+                {
+                    outage.failed(&self.masters().join(","), &error.with_causes());
                 }
                 Err(error) => tracing::debug!(%error, "cannot refresh the masters' addresses"),
             }

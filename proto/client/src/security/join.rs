@@ -79,7 +79,9 @@ pub async fn enrol(
     let mut token = create_token(cluster, profile, TIMEOUT * 4, 1, false).await?;
     token.masters = cluster.masters().to_vec();
     let invitation = Invitation::check(token, MemberKind::Unspecified).await?;
-    invitation.accept("", state_directory).await
+    invitation
+        .accept(&invitation.profile.name, state_directory)
+        .await
 }
 
 /// A token that its cluster has recognized.

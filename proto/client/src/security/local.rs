@@ -57,6 +57,13 @@ pub fn account(uid: u32) -> Result<Subject, String> {
     })
 }
 
+/// The groups of the user with this name; none if this host does not know the user. It may block.
+#[must_use]
+pub fn groups_of(user: &str) -> Vec<String> {
+    let account = uzers::get_user_by_name(user).and_then(|it| account(it.uid()).ok());
+    account.unwrap_or_default().groups
+}
+
 /// Whether this host has a user of exactly this name. It may block.
 #[must_use]
 pub fn has_user(name: &str) -> bool {

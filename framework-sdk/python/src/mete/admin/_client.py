@@ -19,11 +19,12 @@ from mete.admin._resume import Subscription, deadline_after
 from mete.admin._sharing import sharing_settings
 from mete.admin._streams import Change, EventReader, Informer, key_of, names_of, pages, rows_of
 from mete.admin._warnings import warn
-from mete.admin.v1 import accounting_pb2
+from mete.admin.v1 import accounting_pb2, policy_pb2
 from mete.admin.v1 import admin_pb2 as pb
 from mete.events.v1 import events_pb2
 from mete.explain.v1 import explain_pb2
 from mete.types.v1 import calendar_pb2, types_pb2
+from mete.types.v1.policy_pb2 import Policy
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -354,6 +355,19 @@ class Admin:
 
     def remove_role(self, role: str, *, dry_run: bool = False) -> None:
         self.call(pb.RemoveRoleRequest(path=self.role(role).path, dry_run=dry_run), pb.RemoveRoleResponse)
+
+    def policy(self) -> policy_pb2.GetPolicyResponse:
+        """The site's `policy`, and the `revision` of its last change."""
+        return self.call(policy_pb2.GetPolicyRequest(), policy_pb2.GetPolicyResponse)
+
+    def set_policy(self, policy: Policy, *, revision: int | None = None, dry_run: bool = False) -> int:
+        """Replaces the whole policy and returns its revision. A change since `revision` raises `ConflictError`."""
+        request = policy_pb2.SetPolicyRequest(policy=policy, expected_revision=revision, dry_run=dry_run)
+        return self.call(request, policy_pb2.SetPolicyResponse).revision
+
+    def shares(self, *users: str, role: str = "") -> policy_pb2.GetSharesResponse:
+        """The recent usage of roles and users, and the use of the policy's caps."""
+        return self.call(policy_pb2.GetSharesRequest(users=users, role=role), policy_pb2.GetSharesResponse)
 
     def calendar(self) -> list[calendar_pb2.CalendarEntry]:
         """The bookings and maintenance windows that have not ended."""

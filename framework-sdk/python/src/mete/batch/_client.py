@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import Message
 
 from mete._connection import Connection
+from mete._discovery import export_all
 from mete._errors import MeteError, error, invalid
 from mete._policy import require_in_policy
 from mete._units import Duration, enum_value, milliseconds, strings
@@ -55,6 +56,7 @@ class Batch:
         seconds = milliseconds(timeout, "timeout") / 1000
         self._connection = Connection(masters, context=context, credentials=credentials, timeout=seconds)
         self._service = Service(self._connection, framework)
+        self._export_all = export_all(masters, context)
 
     def close(self) -> None:
         """Closes the connections. Jobs continue."""
@@ -79,6 +81,8 @@ class Batch:
         another command. The other arguments are not compared. Notes from the site's policy and its
         submit hook become warnings, and their refusals raise `PolicyError`.
         """
+        if options.get("export_all") is None and self._export_all is not None and not options.get("image"):
+            options["export_all"] = self._export_all
         spec = job_spec(command, options, secure=self._connection.secure)
         if spec.gang or spec.band or spec.partition or spec.qos or spec.reservation:
             warn(self._check_quota(spec))

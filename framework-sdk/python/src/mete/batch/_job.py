@@ -35,6 +35,10 @@ def state_name(state: int) -> str:
     return str(pb.JobState.Name(state)).removeprefix("JOB_STATE_").lower()
 
 
+def has_failed(element: pb.Element) -> bool:
+    return element.state not in (*ACTIVE, pb.JOB_STATE_COMPLETED, pb.JOB_STATE_CANCELLED)
+
+
 def describe_end(name: str, element: pb.Element) -> str:
     how = {"code": f" with exit code {element.exit.code}", "signal": f" with signal {element.exit.signal}"}
     text = f"{name} ended as {state_name(element.state)}{how.get(element.exit.WhichOneof('how') or '', '')}"
@@ -163,6 +167,8 @@ class Job:
             return explain_pb2.Reason(code="NOT_DECIDED", detail="the job has not asked for resources yet")
         if reason.code == "NOTHING_WAITS" and row.started_ms and row.pending == row.elements:
             return explain_pb2.Reason(code="BEGIN_TIME", detail="the job waits for a retry")
+        if row.avoids:
+            reason.detail += f"; it avoids {row.avoids}"
         return reason
 
     def logs(self, index: int | None = None, *, stream: Output = None, tail: int | None = None) -> str:
@@ -252,9 +258,21 @@ class Job:
     def _change(self, changes: pb.Changes) -> None:
         check(self._service.call(pb.ChangeRequest(jobs=[self.id], changes=changes), pb.ChangeResponse).jobs)
 
-    def requeue(self, index: int | None = None) -> None:
-        """Runs the job or one element again."""
-        check(self._service.call(pb.RequeueRequest(jobs=[self._name(index)]), pb.RequeueResponse).jobs)
+    def failed(self) -> list[pb.Element]:
+        """The elements that have ended, and neither completed nor were cancelled."""
+        return [it for it in self._elements(None) if has_failed(it)]
+
+    def requeue(self, index: int | None = None, *, failed: bool = False) -> None:
+        """Runs the job or one element again. With `failed`, only what has failed; a gang runs as a whole."""
+        name = self._name(index)
+        if failed:
+            # They are named, because an earlier release would ignore a flag and run all of them.
+            indices = [str(it.index) for it in self._elements(index) if has_failed(it)]
+            if not indices:
+                raise error("NOT_FOUND", f"no element of {name} has failed")
+            if self.status().array:
+                name = f"{self.id}/{','.join(indices)}"
+        check(self._service.call(pb.RequeueRequest(jobs=[name]), pb.RequeueResponse).jobs)
 
     def saved(self, index: int | None = None) -> None:
         """Records that the job or one element has just saved its state."""

@@ -12,9 +12,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Literal, TypedDict
 
-from mete._claim import Claim
+from mete._claim import Claim, read_switches
 from mete._errors import invalid
-from mete._task import Task, inherited_variables
+from mete._task import Task, inherited_variables, own_variables
 from mete._units import Duration, Size, enum_value, memory_bytes, milliseconds, policy_names, string_map, strings, whole
 from mete.batch._job import Job
 from mete.batch.v1 import batch_pb2
@@ -156,7 +156,9 @@ def add_program(spec: batch_pb2.JobSpec, command: Sequence[str | os.PathLike[str
         if isinstance(command, str):
             raise invalid("command", "expected a list of arguments for the script")
         spec.script, command = read_script(script), [script.name, *command]
-    if options.get("export_all"):
+    if "export_all" in options:
+        spec.export_all = bool(options["export_all"])
+    if spec.export_all:
         own["env"] = exported_variables() | string_map(own.get("env"), "env")
     if not command and not image:
         raise invalid("command", "must name a program, as in ['echo', 'hi']")
@@ -180,9 +182,17 @@ def add_program(spec: batch_pb2.JobSpec, command: Sequence[str | os.PathLike[str
         spec.containers.CopyFrom(task.containers)
     base = re.split("[:@]", os.path.basename(image))[0] if image else os.path.basename(spec.command[0])
     base = script.stem if script else base
-    spec.name = options.get("name") or re.sub(r"[^A-Za-z0-9_.]", "-", base)[:64].strip("-.") or "job"
-    if "name" not in options and base != spec.name and base.isprintable():
-        spec.full_name = base
+    add_name(spec, options.get("name"), base)
+
+
+def add_name(spec: batch_pb2.JobSpec, given: str | None, program: str) -> None:
+    """The job's id gets what fits of its name, and `full_name` the rest."""
+    name = given or program
+    spec.name = re.sub(r"[^A-Za-z0-9_.]", "-", name.rpartition("/")[2])[:64].strip("-.") or "job"
+    if given and len(given) <= 64 and spec.name == given.rstrip("-."):
+        spec.name = given
+    elif name != spec.name and (given or name.isprintable()):
+        spec.full_name = name
 
 
 def read_script(path: Path) -> str:
@@ -207,7 +217,7 @@ def exported_variables() -> dict[str, str]:
     launcher_files = tuple(filter(None, map(os.environ.get, ("METE_HOSTFILE", "METE_REMOTE"))))
     return {
         name: value
-        for name, value in os.environ.items()
+        for name, value in own_variables().items()
         if name and not name.startswith(prefixes) and not name.endswith("_VISIBLE_DEVICES")
         if not value.startswith(launcher_files) and not re.search(r"[\udc80-\udcff]", name + value)
     }
@@ -261,11 +271,7 @@ def add_elements(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
     spec.launcher = options.get("launcher", False)
     spec.share_node = options.get("share_node", False)
     if "switches" in options:
-        count, has_wait, wait = str(options["switches"]).partition("@")
-        if not count.isdecimal():
-            raise invalid("switches", "expected a number, optionally with @ and a time")
-        spec.max_switches = whole(int(count), "switches")
-        spec.switch_wait_ms = milliseconds(wait if has_wait else "5m", "switches")
+        spec.max_switches, spec.switch_wait_ms = read_switches(options["switches"])
     if "gang" in options:
         if "array" in options:
             raise invalid("gang", "cannot be combined with array")
