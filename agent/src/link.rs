@@ -489,7 +489,7 @@ async fn open(
             .await
             .map_err(|status| match end_of(&status, identity, address) {
                 End::Retry(Failure::Unavailable) => End::Unreachable(status.message().to_owned()),
-                end => end,
+                end @ (End::Retry(_) | End::Unreachable(_) | End::Refused(_) | End::Closed) => end,
             })?;
     Ok((sender, response.into_inner()))
 }

@@ -401,7 +401,7 @@ fn help_covers_codes_and_commands() {
     assert!(
         site.mete(&["--help"])
             .done()
-            .contains("mete run -- echo hello")
+            .contains("mete run echo hello")
     );
     let version = site.mete(&["version"]).done();
     assert!(version.contains(env!("CARGO_PKG_VERSION")), "{version}");

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use mete_client::admin::access;
 use mete_client::security::Credentials;
 use mete_client::security::wire::WhoAmIRequest;
+use mete_jobs::array::read_indices;
 use mete_jobs::submit::job;
 use mete_model::Code;
 use mete_proto::admin::v1::object::Object as Content;
@@ -283,6 +284,21 @@ pub async fn get_for_step(client: &Client, name: &str) -> Outcome<(JobRow, JobSp
     }
 }
 
+/// Like [`details`], but also takes several elements, as in `train-41/1-3`. The framework gets only one or all.
+pub async fn selection(client: &Client, name: &str) -> Outcome<JobDetails> {
+    let range = name
+        .split_once('/')
+        .and_then(|(job, range)| Some((job, read_indices(range).ok()?)));
+    let Some((whole, indices)) = range.filter(|it| it.1.len() > 1) else {
+        return details(client, name).await;
+    };
+    let mut job = details(client, whole).await?;
+    job.elements
+        .retain(|it| indices.binary_search(&it.index).is_ok());
+    job.elements.first().ok_or_else(|| no_job(name))?;
+    Ok(job)
+}
+
 /// Like [`get`], but includes earlier attempts.
 pub async fn details(client: &Client, name: &str) -> Outcome<JobDetails> {
     let (mut elements, mut past) = (Vec::new(), Vec::new());
@@ -389,7 +405,13 @@ pub fn as_job(row: &JobRow, elements: &[Element]) -> JobRow {
         JobState::Pending => 1,
         JobState::Cancelled => 3,
         JobState::Completed => 4,
-        _ => 2,
+        JobState::Unspecified
+        | JobState::Failed
+        | JobState::Timeout
+        | JobState::NodeFail
+        | JobState::OutOfMemory
+        | JobState::Evicted
+        | JobState::Deadline => 2,
     };
     let worst = elements
         .iter()

@@ -12,6 +12,7 @@ from mete.testing import Cluster
 
 PAGE = (ROOT / "docs/develop/task-environment.md").read_text()
 INHERITED = {"HOME": "/", "USER": "tester", "LANG": "C", "SHELL": "/bin/sh", "TMPDIR": "/tmp"}
+DEFAULTS = ("OMP_NUM_THREADS", "METE_THREADS", "PYTHONUNBUFFERED")
 # What the shell received, without the variables that it adds.
 DUMP = r"tr '\0' '\n' </proc/$$/environ"
 SBATCH = ("slurm", "sbatch", "--wait")
@@ -117,4 +118,4 @@ def test_files(cluster):
 def test_secure_clusters():
     with Cluster(secure=True, batch=True) as cluster:
         received = names(job(cluster, "--", "env"))
-    assert received == documented("Every task", "Secure clusters") | {"METE_JOB", *INHERITED}
+    assert received == documented("Every task", "Secure clusters") | {"METE_JOB", *INHERITED, *DEFAULTS}

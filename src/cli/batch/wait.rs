@@ -123,9 +123,9 @@ async fn poll_elements(
     until: WaitFor,
     unknown: CliError,
 ) -> Outcome<JobRow> {
-    let (mut row, _, mut elements) = jobs::get(client, name).await.map_err(|_| unknown)?;
+    let mut job = jobs::selection(client, name).await.map_err(|_| unknown)?;
     loop {
-        let selected = jobs::as_job(&row, &elements);
+        let selected = jobs::as_job(&job.row, &job.elements);
         if selected.ended_ms != 0 || (until == WaitFor::Running && selected.running > 0) {
             return Ok(selected);
         }
@@ -135,9 +135,9 @@ async fn poll_elements(
         {
             return Err(interrupted(name));
         }
-        match jobs::get(client, name).await {
+        match jobs::selection(client, name).await {
             Err(error) if error.is_transient() => {}
-            found => (row, _, elements) = found?,
+            found => job = found?,
         }
     }
 }

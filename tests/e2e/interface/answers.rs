@@ -66,5 +66,5 @@ fn why_reports_failed_job() {
     let site = Site::dev(&["--nodes", "1"]);
     let job = site.sh("submit --cpus 0.1", "exit 2").done();
     site.wait_for_reason(&job, &format!("job {job} has failed"));
-    site.wait_for_reason(&job, &format!("mete batch show {job}"));
+    site.wait_for_reason(&job, &format!("mete show {job}"));
 }

@@ -4,7 +4,7 @@ use mete_model::Code;
 use mete_proto::batch::v1::{JobState, RequeueRequest};
 use mete_proto::types::v1::Verdict;
 
-use super::{JobDetails, details, has_failed, ranges};
+use super::{JobDetails, has_failed, ranges, selection};
 use crate::command::Client;
 use crate::error::Outcome;
 use crate::output::display::count;
@@ -24,7 +24,7 @@ pub async fn requeue(
 ) -> Outcome<Vec<Verdict>> {
     let (mut verdicts, mut jobs) = (Vec::new(), Vec::new());
     for name in names {
-        let selection = match details(client, name).await {
+        let selected = match selection(client, name).await {
             Ok(job) if only_failed => failed(name, &job),
             Ok(job) => Ok((name.clone(), repeated_work(&job))),
             Err(error) if error.is_transient() => return Err(error),
@@ -32,7 +32,7 @@ pub async fn requeue(
             // The framework has its own words for this.
             Err(_) => Ok((name.clone(), String::new())),
         };
-        verdicts.push(selection.map_or_else(
+        verdicts.push(selected.map_or_else(
             |refusal| refusal,
             |(selector, detail)| {
                 jobs.push(selector);

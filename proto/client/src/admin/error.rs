@@ -97,10 +97,12 @@ impl Error {
     /// The message, with the error of each connection that failed.
     #[must_use]
     pub fn with_causes(&self) -> String {
-        match self {
-            Self::NoMaster { causes, .. } => causes.join("; "),
-            Self::Unreachable { cause, .. } => format!("{self}: {cause}"),
-            _ => self.to_string(),
+        if let Self::NoMaster { causes, .. } = self {
+            causes.join("; ")
+        } else if let Self::Unreachable { cause, .. } = self {
+            format!("{self}: {cause}")
+        } else {
+            self.to_string()
         }
     }
 
