@@ -153,15 +153,6 @@ pub(super) fn describe(
         mete_proto::exec::LABEL.to_owned(),
         mete_proto::exec::NODE_GROUPS.to_string(),
     );
-    let has_gpus = devices
-        .iter()
-        .any(|it| it.class.as_str().split('/').next() == Some("gpu"));
-    if has_gpus && config.hooks.release_gpus.is_none() {
-        labels.insert(
-            mete_model::details::KEEPS_GPUS.to_owned(),
-            "true".to_owned(),
-        );
-    }
     Inventory {
         total: Resources {
             cpu: MilliCpu(cpu),

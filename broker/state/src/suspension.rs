@@ -1,6 +1,6 @@
 //! Suspended runs: victims that lend their CPUs and devices instead of ending, and their run time.
 
-use mete_model::details::{KEEPS_GPUS, Suspension};
+use mete_model::details::Suspension;
 use mete_model::{AgentId, Resources, Span, TaskPhase, Timestamp};
 
 use crate::record::{Run, RunSuspension};
@@ -76,27 +76,6 @@ impl Run {
 }
 
 impl State {
-    /// Whether a run would probably be suspended as a victim: it may be, it can give up its devices,
-    /// and a task of its own size would fit beside its memory.
-    #[must_use]
-    pub fn would_suspend(&self, run: &Run) -> bool {
-        let lends_devices = || {
-            let agent = self.agent(run.agent);
-            agent.is_some_and(|it| !it.inventory.labels.contains_key(KEEPS_GPUS))
-                && run
-                    .resources
-                    .devices
-                    .iter()
-                    .all(|it| it.class.as_str().split('/').next() == Some("gpu"))
-        };
-        crate::apply::suspend::is_eligible(self, run)
-            && run.lent().is_none()
-            && (run.resources.devices.is_empty() || lends_devices())
-            && self
-                .free(run.agent)
-                .is_some_and(|it| it.memory >= run.resources.memory)
-    }
-
     /// The agents that have suspended runs.
     pub fn agents_with_suspended(&self) -> impl Iterator<Item = AgentId> {
         self.ledger.suspended.keys().copied()

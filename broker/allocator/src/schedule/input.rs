@@ -104,8 +104,6 @@ pub struct Running<'a> {
     pub age: Span,
     /// The part of that time whose work it has not saved.
     pub unsaved: Span,
-    /// As a victim, it would probably be suspended and keep that work.
-    pub is_suspendable: bool,
     /// Orders tasks of equal age by their launch.
     pub sequence: u64,
     /// Its preemption cost, if its framework has set one.

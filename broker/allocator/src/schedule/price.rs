@@ -11,9 +11,6 @@ use super::input::{Credit, Rule, Running};
 /// The work that a task is assumed to lose if its framework states no cost: an hour, in ms.
 const UNSTATED_LOSS: u64 = 3_600_000;
 
-/// A suspended task loses its work only if it later restarts, so it counts with this fraction of it.
-const SUSPENSION_DISCOUNT: u64 = 10;
-
 /// What no saved work outweighs: a victim's standing, its band, and whether it is protected.
 pub(super) type Severity = (Standing, Option<Band>, bool);
 
@@ -121,11 +118,6 @@ impl<'a> Cluster<'a> {
                 continue;
             };
             let time = unsaved(running).unwrap_or(UNSTATED_LOSS);
-            let time = if running.is_suspendable {
-                time / SUSPENSION_DISCOUNT
-            } else {
-                time
-            };
             task.loss = (task.size.saturating_mul(time.into()), running.age.0, index);
             let priority = running.cost.map_or(0, |it| it.priority);
             let priority = if running.has_idle_gpus {

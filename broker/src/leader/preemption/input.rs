@@ -214,7 +214,6 @@ impl<'a> Input<'a> {
             group: named.or(gang.map(|it| Group::Gang(it, run.terms.min))),
             age,
             unsaved: run.unsaved(self.now),
-            is_suspendable: state.would_suspend(run),
             sequence: run.grant.0,
             cost,
             ends: own_end(run),

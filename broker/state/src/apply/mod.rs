@@ -43,7 +43,7 @@ mod shared_answer;
 pub(crate) mod status;
 pub(crate) mod store;
 mod successor;
-pub(crate) mod suspend;
+mod suspend;
 pub(crate) mod teardown;
 pub(crate) mod tick;
 pub(crate) mod tickets;

@@ -22,22 +22,15 @@ use crate::ticket::Ticket;
 
 type RunKey<'a> = (FrameworkId, &'a RunId);
 
-/// Whether a run and its policy allow suspension, whatever the ticket needs.
-pub(crate) fn is_eligible(state: &State, run: &Run) -> bool {
-    !state.policy().is_empty()
-        && run
-            .preemption_cost()
-            .is_some_and(|it| it.suspendable && !it.keeps_work)
-        && !settle::is_gang_member(run)
-        && run.spec.containers.is_none()
-        && state.rules_of(&run.role, &run.terms).suspends()
-}
-
 /// Whether a victim whose ticket is due is suspended.
 pub(super) fn applies(state: &State, ctx: &ApplyContext, run: &Run) -> bool {
     let is_steady = run.phase == TaskPhase::Running
         && (run.suspension.as_ref()).is_none_or(|it| it.is_confirmed && !it.times.is_suspended());
-    if !(is_steady && is_eligible(state, run)) {
+    let is_chosen = run
+        .preemption_cost()
+        .is_some_and(|it| it.suspendable && !it.keeps_work)
+        && state.rules_of(&run.role, &run.terms).suspends();
+    if !(is_steady && is_chosen) || settle::is_gang_member(run) || run.spec.containers.is_some() {
         return false;
     }
     let mut kept = run.resources.clone();

@@ -13,7 +13,7 @@ mod task;
 pub use self::cost::{Checkpoint, PreemptionCost};
 pub use self::status::{ExecFailure, GpuUsage, StatusDetails};
 pub use self::steps::{StepRecord, StepState, Steps};
-pub use self::suspension::{KEEPS_GPUS, Suspension};
+pub use self::suspension::Suspension;
 pub use self::task::{
     ClaimedDevice, DnsPolicy, Exec, KubeletGpus, NodeGroup, PodDetails, Redirect, TaskDetails,
     TaskFile, Trust,

@@ -2,9 +2,6 @@
 
 use crate::{Span, Timestamp};
 
-/// The label of a node that has GPUs, but no program with which a suspended task gives them up.
-pub const KEEPS_GPUS: &str = "no-gpu-release";
-
 /// The suspensions of a run. A suspended run is frozen, and keeps only its memory, disk, ports and
 /// counted resources. That time does not count against its time limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

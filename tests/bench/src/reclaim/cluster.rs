@@ -216,7 +216,6 @@ impl Source for Input<'_> {
                 predates_owner: false,
                 no_reclaim: false,
                 is_fixed: false,
-                is_suspendable: false,
                 is_exempt: false,
                 is_settling: false,
                 started_ago: None,
