@@ -215,3 +215,12 @@ def test_first_machine_restarts_with_its_nodes_and_jobs(lab):
     read_until(lab.spawn("lab1", "mete dev --accept-machines"), r"mete join .*\n")
     lab.run("lab1", f"touch end; mete wait {job}")
     lab.run("lab3", "mete run --gang 3 --spread node:1 true")
+
+
+def test_separate_daemons_need_no_root_and_serve_a_new_role(lab):
+    own = "mkdir -p /tmp/home; cd /tmp/home; export HOME=$PWD;"
+    joins = dict(re.findall(r"(\w+) +(mete join .*)", lab.run("lab4", f"{own} mete master init --secure")))
+    read_until(lab.spawn("lab4", f"{own} mete master start"), "master listens")
+    read_until(lab.spawn("lab4", f"{own} {joins['agent']}"), "is registered")
+    read_until(lab.spawn("lab4", f"{own} {joins['framework']}"), "batch listens")
+    lab.run("lab4", f"{own} mete quota set chemistry --guarantee cpu=1 && mete run --role chemistry true")

@@ -13,10 +13,21 @@ use mete_proto::admin::v1::Kind;
 use mete_proto::admin::v1::object::Object as Row;
 
 use super::super::machine;
-use super::{CALL_TIMEOUT, DEFAULT_FAKE_TASK, DevCluster, Settings};
+use super::{CALL_TIMEOUT, DEFAULT_FAKE_TASK, DevCluster, MIN_POLL_INTERVAL, Settings};
 
 const TOKEN_LIFETIME: Duration = Duration::from_hours(24);
 const TOKEN_USES: u32 = 200;
+
+/// Waits until this host's users find their credentials for the address. The master lists it shortly
+/// after its first election, and until then its socket looks like another cluster's.
+async fn wait_until_listed(address: &str) {
+    let listed = async {
+        while Credentials::on_host(&[address.to_owned()], None).is_none() {
+            tokio::time::sleep(MIN_POLL_INTERVAL).await;
+        }
+    };
+    let _late = tokio::time::timeout(CALL_TIMEOUT, listed).await;
+}
 
 /// The command that adds a machine. Its users can submit there too, so it is also a login host.
 async fn join_line(cluster: &DevCluster) -> Outcome<String> {
@@ -62,6 +73,9 @@ pub(super) async fn banner(settings: &Settings, cluster: &DevCluster, link: &str
         "  caveats    {}",
         machine::differences(is_secure, cluster.is_exposed)
     ));
+    if is_secure {
+        wait_until_listed(&cluster.address).await;
+    }
     let (context, cluster_flag) = save_context(&cluster.address)?;
     note(&format!("  context    {context}"));
     note(&format!("  web page   {link}"));
