@@ -81,7 +81,7 @@ def test_page_opens_on_own_jobs_and_runs_failed_elements_again(lab, tmp_path):
     wrapper = tmp_path / "chromium"
     wrapper.write_text(f'#!/bin/sh\nexec nsenter --net={lab.network("lab1")} {program} "$@"\n')
     wrapper.chmod(0o755)
-    script = "echo $METE_INDEX >>ledger; [ -e mended ] || [ $((METE_INDEX % 7)) != 3 ]"
+    script = "echo $METE_INDEX >>ledger; [ -e fixed ] || [ $((METE_INDEX % 7)) != 3 ]"
     job = lab.run("lab1", f"mete submit -q --name 'lr=0.1 résumé' --array 0-19 sh -c '{script}' 2>/dev/null").strip()
     lab.run("lab1", f"mete wait {job}", succeeds=False)
     assert re.search(r"17/20 .* lr=0.1 résumé +17 completed, 3 failed", lab.run("lab1", "mete jobs"))
@@ -93,7 +93,7 @@ def test_page_opens_on_own_jobs_and_runs_failed_elements_again(lab, tmp_path):
     assert "17 completed elements" in lab.run("lab1", f"mete requeue --dry-run {job}")
     assert "3 failed elements: 3,10,17" in lab.run("lab1", f"mete requeue --failed {job}")
     lab.run("lab1", f"mete wait {job}", succeeds=False)
-    lab.run("lab1", "touch mended")
+    lab.run("lab1", "touch fixed")
 
     with sync_playwright() as playwright:
         expect.set_options(timeout=120_000)

@@ -202,10 +202,10 @@ def test_default_environment(cluster, monkeypatch):
 
 
 def test_only_failed_elements_run_again(cluster, batch):
-    job = batch.submit(["sh", "-c", "echo $METE_INDEX >>ran; test -e mended -o $METE_INDEX != 1"], array=3, cpus=0.1)
+    job = batch.submit(["sh", "-c", "echo $METE_INDEX >>ran; test -e fixed -o $METE_INDEX != 1"], array=3, cpus=0.1)
     job.wait(check=False)
     assert [it.index for it in job.failed()] == [1]
-    (cluster.directory / "mended").touch()
+    (cluster.directory / "fixed").touch()
     job.requeue(failed=True)
     job.wait()
     assert sorted((cluster.directory / "ran").read_text().split()) == ["0", "1", "1", "2"]
