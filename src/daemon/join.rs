@@ -158,7 +158,7 @@ fn explain(mut error: CliError) -> CliError {
     }
     // The usual advice is about contexts, but the address is the token's.
     error.next.clear();
-    if error.facts.iter().any(|it| it.contains("clock")) {
+    if error.facts.iter().any(|it| it.contains("machine's clock")) {
         return error.next(
             "timedatectl",
             "compare this machine's time with the master's",
