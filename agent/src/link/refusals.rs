@@ -11,6 +11,8 @@ use tonic_types::StatusExt as _;
 /// notice that a machine lost power, and a wiped node that returns at once must not be rejected
 /// because of its own former session.
 const NAME_IN_USE_TIMEOUT: Duration = Duration::from_secs(25);
+/// How often the same rejection is logged.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A rejection that retrying or asking another master will not fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,6 +43,8 @@ impl Rejection {
 pub(super) struct RejectionPolicy {
     registered: bool,
     name_taken_since: Option<Instant>,
+    /// The last rejection that was logged, and when.
+    logged: Option<(Code, Instant)>,
 }
 
 impl RejectionPolicy {
@@ -49,12 +53,24 @@ impl RejectionPolicy {
         Self {
             registered,
             name_taken_since: None,
+            logged: None,
         }
     }
 
     pub(super) fn welcomed(&mut self) {
         self.registered = true;
         self.name_taken_since = None;
+        self.logged = None;
+    }
+
+    fn is_due(&mut self, code: Code, now: Instant) -> bool {
+        let is_repeat = self.logged.is_some_and(|(last, at)| {
+            last == code && now.saturating_duration_since(at) < REPEAT_INTERVAL
+        });
+        if !is_repeat {
+            self.logged = Some((code, now));
+        }
+        !is_repeat
     }
 
     /// Logs a rejection and returns whether the agent must exit. A clone always exits. So does an
@@ -66,11 +82,13 @@ impl RejectionPolicy {
             return true;
         }
         if self.registered || code == Code::Denied {
-            tracing::error!(
-                %code,
-                %refused,
-                "the master rejected this agent; retrying while its tasks keep running"
-            );
+            if self.is_due(code, now) {
+                tracing::error!(
+                    %code,
+                    %refused,
+                    "the master rejected this agent; retrying while its tasks keep running"
+                );
+            }
             return false;
         }
         if code != Code::InUse {
@@ -202,5 +220,19 @@ mod tests {
         assert!(is_removal("reworded", Some(ErrorCause::NodeRemoved)));
         assert!(is_removal(old, None));
         assert!(!is_removal(old, Some(ErrorCause::Forbidden)));
+    }
+
+    #[test]
+    fn repeated_rejection_is_logged_once_a_minute() {
+        let (mut policy, start) = (RejectionPolicy::new(true), Instant::now());
+        let attempts = [
+            (Code::Denied, 0),
+            (Code::Denied, 5),
+            (Code::InUse, 6),
+            (Code::InUse, 66),
+        ];
+        let logged =
+            attempts.map(|(code, at)| policy.is_due(code, start + Duration::from_secs(at)));
+        assert_eq!(logged, [true, false, true, true]);
     }
 }
