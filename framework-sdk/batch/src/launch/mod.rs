@@ -242,7 +242,9 @@ impl LaunchTemplate {
                 _ if pattern.is_empty() => {}
                 Some(_) => set(name, names.fill(pattern)),
                 None => {
+                    // A name is any text, and must not choose the directory.
                     let names = Names {
+                        name: &names.name.replace('/', "_"),
                         node_id: start.rank,
                         task: start.rank,
                         ..names
