@@ -93,6 +93,8 @@ fn deadline(client: &Client) -> Option<Instant> {
 
 /// How often the progress line is redrawn.
 const TICK: Duration = Duration::from_millis(500);
+/// The longest time between two polls of some elements.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// How often the waiting reason of a pending job is fetched.
 const REASON_INTERVAL: Duration = Duration::from_secs(2);
@@ -123,18 +125,22 @@ async fn poll_elements(
     until: WaitFor,
     unknown: CliError,
 ) -> Outcome<JobRow> {
+    let mut asked = Instant::now();
     let mut job = jobs::selection(client, name).await.map_err(|_| unknown)?;
     loop {
+        // A large array takes long to read, and must not keep the framework busy.
+        let pause = TICK.max(asked.elapsed() * 10).min(MAX_PAUSE);
         let selected = jobs::as_job(&job.row, &job.elements);
         if selected.ended_ms != 0 || (until == WaitFor::Running && selected.running > 0) {
             return Ok(selected);
         }
-        if tokio::time::timeout(TICK, tokio::signal::ctrl_c())
+        if tokio::time::timeout(pause, tokio::signal::ctrl_c())
             .await
             .is_ok()
         {
             return Err(interrupted(name));
         }
+        asked = Instant::now();
         match jobs::selection(client, name).await {
             Err(error) if error.is_transient() => {}
             found => job = found?,
