@@ -190,14 +190,19 @@ pub fn label(row: &JobRow, element: &Element) -> String {
     }
 }
 
-/// The log of an element's latest attempt, or of the one before.
+/// The log of an element's latest attempt, or of the previous one.
 ///
 /// # Errors
 /// `NOT_FOUND` if there is no previous attempt; otherwise as [`Source::new`].
 pub fn source(row: &JobRow, element: &Element, previous: bool) -> Outcome<Source> {
     let mut reference = element.run.clone();
     let label = label(row, element);
-    if previous && let Some(run) = reference.as_mut().and_then(|it| it.run.as_mut()) {
+    // While it waits to run again, the attempt that has ended is the previous one.
+    let is_requeued = element.state() == JobState::Pending && element.ended_ms != 0;
+    if previous
+        && !is_requeued
+        && let Some(run) = reference.as_mut().and_then(|it| it.run.as_mut())
+    {
         if run.attempt <= 1 {
             let message = format!("{label} has no previous attempt");
             return Err(CliError::new(Code::NotFound, message));

@@ -256,6 +256,22 @@ mod tests {
     }
 
     #[test]
+    fn requeued_element_has_a_previous_attempt() {
+        let waiting = Element {
+            state: mete_proto::batch::v1::JobState::Pending.into(),
+            ended_ms: 1,
+            ..element(1)
+        };
+        assert_eq!(
+            source(&job(), &waiting, true)
+                .expect("a source")
+                .run
+                .attempt,
+            1
+        );
+    }
+
+    #[test]
     fn node_without_logs_is_unsupported() {
         let element = Element {
             node_address: String::new(),
