@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use mete_client::admin::Error as AdminError;
+use mete_client::security::Credentials;
 use mete_client::security::join::Error as JoinError;
 use mete_model::Code;
 use mete_model::cause::ErrorCause;
@@ -402,6 +403,9 @@ impl From<AdminError> for CliError {
             AdminError::Status(status) => Self::from_status(&status),
             AdminError::NoMaster { causes, .. } => {
                 base.facts = causes;
+                if Credentials::of_process().is_some() {
+                    return base.next("mete status", "try again once a master runs there");
+                }
                 base.next("mete dev", "start a local cluster")
                     .next("mete context list", "list the configured clusters")
             }
