@@ -190,12 +190,25 @@ def test_threads_follow_the_cpus_unless_they_are_set(lab):
 
 def test_dropped_variables_are_named(lab):
     line = "TZ=Asia/Tokyo {} mete run {} sh -c 'echo [$TZ]'"
-    bare = "--master 10.0.0.1:7443"
+    lab.run("lab1", """printf 'current = "a"\\n[contexts.a]\\nmasters = ["10.0.0.1:7443"]' >earlier.toml""")
+    earlier = "METE_CONFIG=earlier.toml"
     assert lab.run("lab1", line.format("", "")) == "[Asia/Tokyo]\n"
     assert lab.run("lab1", line.format("", "--export-all=false")) == "[]\n"
     assert lab.run("lab1", line.format("", "--cpus 0.1 -- mete run")) == "[Asia/Tokyo]\n"
-    assert lab.run("lab1", line.format("METE_EXPORT_ALL=true", bare)) == "[Asia/Tokyo]\n"
-    assert re.fullmatch(r"note: the job does not get TZ; .*\n\[\]\n", lab.run("lab1", line.format("", bare)))
+    assert lab.run("lab1", line.format(f"{earlier} METE_EXPORT_ALL=true", "")) == "[Asia/Tokyo]\n"
+    assert lab.run("lab2", line.format("METE_CONFIG=absent.toml", "")) == "[Asia/Tokyo]\n"
+    assert re.fullmatch(r"note: the job does not get TZ; .*\n\[\]\n", lab.run("lab1", line.format(earlier, "")))
+
+
+def test_name_does_not_choose_the_output_directory(lab):
+    lab.run("lab1", "mete submit --wait --name lr/0.1 --out %x.out echo hi")
+    assert lab.run("lab1", "cat lr_0.1.out") == "hi\n"
+
+
+def test_ignored_directives_are_named(lab):
+    lab.run("lab1", "printf '#!/bin/sh\\n#BATCH --cpus 1\\n' >one.sh; chmod +x one.sh")
+    assert "without its directives" in lab.run("lab1", "mete run ./one.sh")
+    assert "directives" not in lab.run("lab1", "mete submit --wait ./one.sh")
 
 
 def test_source_file_runs_in_place_with_its_own_flags(lab, project):
@@ -212,6 +225,7 @@ def test_first_machine_restarts_with_its_nodes_and_jobs(lab):
     lab.run("lab1", f"mete wait --for running {job}")
     lab.run("lab1", "pkill -f '^mete dev'")
     assert lab.dev.wait() == 0
+    assert "mete dev" not in lab.run("lab2", "mete ps", succeeds=False)
     read_until(lab.spawn("lab1", "mete dev --accept-machines"), r"mete join .*\n")
     lab.run("lab1", f"touch end; mete wait {job}")
     lab.run("lab3", "mete run --gang 3 --spread node:1 true")

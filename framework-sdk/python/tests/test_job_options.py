@@ -1,12 +1,13 @@
 """`mete submit`, job files and `Batch.submit` offer the same options, with the same effect."""
 
+import os
 import re
 import signal
 
 import pytest
 
 import mete
-from mete.batch import Batch
+from mete.batch import Batch, Executor
 from mete.batch._spec import JobOptions
 from mete.batch.v1 import batch_pb2
 from mete.types.v1 import types_pb2
@@ -199,6 +200,23 @@ def test_default_environment(cluster, monkeypatch):
     with Batch() as batch:
         jobs = [batch.submit(["true"], hold=True, **it) for it in ({}, {"export_all": False}, {"image": "a"})]
         assert ["A" in spec(batch, it).environment for it in jobs] == [True, False, False]
+
+
+def test_dropped_variables_are_logged_once(cluster, monkeypatch, caplog):
+    monkeypatch.setenv("A", "1")
+    with Batch(cluster.address) as batch:
+        batch.submit(["true"], hold=True, export_all=False)
+        assert not caplog.messages
+        for _ in range(2):
+            batch.submit(["true"], hold=True)
+    assert [it.startswith("the job does not get A, ") for it in caplog.messages] == [True]
+
+
+def test_executor_follows_the_default_environment(cluster, monkeypatch):
+    monkeypatch.setenv("A", "1")
+    monkeypatch.setenv("METE_EXPORT_ALL", "true")
+    with Executor(1, cpus=0.1) as pool:
+        assert pool.submit(os.getenv, "A").result() == "1"
 
 
 def test_only_failed_elements_run_again(cluster, batch):

@@ -10,8 +10,9 @@ use mete_cli::globals::Globals;
 use mete_cli::jobs::submission::add_umask;
 use mete_cli::output::{View, note, out_bytes, view};
 use mete_cli::text_file;
+use mete_client::security::Credentials;
 use mete_jobs::submit::flags::JobFlags;
-use mete_jobs::submit::{Fault, Roles, SubmitError, Submitter, export, job};
+use mete_jobs::submit::{Fault, Roles, SubmitError, Submitter, export, job, source};
 use mete_model::Code;
 use mete_proto::batch::v1::JobSpec;
 use mete_slurm::submit;
@@ -49,13 +50,19 @@ fn slurm_roles() -> Result<Roles, SubmitError> {
 }
 
 /// Builds a job from its flags, file and command, with the defaults for this cluster.
-pub(super) fn build(
+pub(super) async fn build(
     client: &Client,
     flags: &JobFlags,
     file: Option<&PathBuf>,
     command: Vec<String>,
 ) -> Outcome<JobSpec> {
-    let spec = build_with(context::export_all(&client.chosen)?, flags, file, command)?;
+    let program = command.first().cloned().unwrap_or_default();
+    let spec = build_with(exports_all(client).await?, flags, file, command)?;
+    if spec.script.is_empty() && source::has_unread_directives(&program) {
+        note(&format!(
+            "note: {program} runs as a command, without its directives; to apply them: mete submit {program}"
+        ));
+    }
     let dropped = export::dropped(&spec.environment);
     if spec.export_all.is_none() && spec.containers.is_none() && !dropped.is_empty() {
         let total = u32::try_from(dropped.len()).unwrap_or(u32::MAX);
@@ -65,6 +72,16 @@ pub(super) fn build(
         ));
     }
     Ok(spec)
+}
+
+/// Whether jobs get the whole environment by default. Users of a cluster that root has set up have no
+/// context, so a new cluster counts as a new context. An open one does not: anyone can read its jobs.
+async fn exports_all(client: &Client) -> Outcome<Option<bool>> {
+    let chosen = context::export_all(&client.chosen)?;
+    if chosen.is_some() || client.chosen.context.is_some() || Credentials::of_process().is_none() {
+        return Ok(chosen);
+    }
+    Ok(client.cluster.status().await?.is_new.then_some(true))
 }
 
 fn build_with(

@@ -65,7 +65,11 @@ pub struct Run {
 /// # Errors
 /// Exit code 125 if mete could not start the command or lost its output; 2 for an invalid job.
 pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
-    let mut spec = job_spec::build(client, &flags.job, None, flags.command)?;
+    let as_mete_failure = |error: CliError| error.exit(exit::METE_FAILED);
+    let mut spec = match job_spec::build(client, &flags.job, None, flags.command).await {
+        Err(error) if error.exit != exit::USAGE => return Err(as_mete_failure(error)),
+        built => built?,
+    };
     interactive::check(&spec)?;
     if spec.reuse > 0 {
         let message = "mete run does not support --reuse: the elements share their executors' logs";
@@ -75,7 +79,6 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
         ));
     }
     let (has_input, has_terminal) = (spec.stdin, spec.terminal);
-    let as_mete_failure = |error: CliError| error.exit(exit::METE_FAILED);
     let is_dry_run = client.globals.dry_run;
     slurm_names::apply(client, &mut spec, flags.job.needs.role.is_some())
         .await

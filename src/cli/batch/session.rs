@@ -107,7 +107,7 @@ pub async fn run(client: &Client, command: Session) -> Outcome<u8> {
 }
 
 async fn start(client: &Client, flags: StartSession) -> Outcome {
-    let spec = spec(client, flags)?;
+    let spec = spec(client, flags).await?;
     let answer = submit::send(client, spec, Vec::new()).await?;
     let name = &answer.job;
     if client.globals.dry_run {
@@ -121,13 +121,13 @@ async fn start(client: &Client, flags: StartSession) -> Outcome {
     Ok(())
 }
 
-fn spec(client: &Client, flags: StartSession) -> Outcome<JobSpec> {
+async fn spec(client: &Client, flags: StartSession) -> Outcome<JobSpec> {
     let executor = JobFlags {
         name: Some(flags.name),
         needs: flags.needs,
         ..JobFlags::default()
     };
-    let mut spec = job_spec::build(client, &executor, None, flags.command)?;
+    let mut spec = job_spec::build(client, &executor, None, flags.command).await?;
     spec.session = Some(Settings {
         min: flags.min,
         max: flags.max,

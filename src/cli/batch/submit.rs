@@ -119,7 +119,7 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
     let (mut spec, input) = match (&flags.session, &flags.path) {
         (Some(session), Some(path)) => session::tasks(&flags.job, session, path)?,
         _ => (
-            job_spec::build(client, &flags.job, flags.path.as_ref(), flags.command)?,
+            job_spec::build(client, &flags.job, flags.path.as_ref(), flags.command).await?,
             Vec::new(),
         ),
     };

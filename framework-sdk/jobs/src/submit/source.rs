@@ -35,6 +35,14 @@ pub(super) fn has_directives(text: &str) -> bool {
         .any(|it| it.starts_with("#BATCH") || it.starts_with("#SBATCH"))
 }
 
+/// Whether a command's first word names a script here with `#BATCH` or `#SBATCH` lines.
+#[must_use]
+pub fn has_unread_directives(program: &str) -> bool {
+    let path = Path::new(program);
+    let is_small = path.metadata().is_ok_and(|it| it.len() < 1 << 20);
+    is_small && !is_on_path(path) && read(path).is_some_and(|it| has_directives(&it))
+}
+
 /// Whether a file may be executed.
 #[must_use]
 pub fn is_executable(path: &Path) -> bool {

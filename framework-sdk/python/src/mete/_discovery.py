@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from mete._credentials import Credentials
 from mete._errors import error, invalid
@@ -65,16 +65,19 @@ def _directory(variable: str, default: str) -> Path:
     return Path(os.environ.get(variable) or os.path.expanduser(default))
 
 
-def export_all(masters: str | Sequence[str] | None, context: str | None) -> bool | None:
-    """Whether jobs get the whole environment by default, if `METE_EXPORT_ALL` or the context says."""
+def export_all(masters: str | Sequence[str] | None, context: str | None) -> bool | Literal["cluster"] | None:
+    """Whether jobs get the whole environment by default. Without a variable or context, the cluster decides."""
     if given := os.environ.get("METE_EXPORT_ALL", "").strip().lower():
         if given not in ("true", "yes", "1", "false", "no", "0"):
             raise invalid("METE_EXPORT_ALL", f"expected true or false, not {given!r}")
         return given in ("true", "yes", "1")
     context = context or os.environ.get("METE_CONTEXT")
     if masters is not None or (not context and {"METE_MASTER", "METE_CREDENTIALS"} & os.environ.keys()):
-        return None
-    chosen = _read_context(context)[1].get("export_all")
+        return "cluster"
+    where, settings = _read_context(context)
+    if not where:
+        return "cluster"
+    chosen = settings.get("export_all")
     return chosen if isinstance(chosen, bool) else None
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import time
 import uuid
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
 
@@ -18,14 +19,17 @@ from mete._policy import require_in_policy
 from mete._units import Duration, enum_value, milliseconds, strings
 from mete.admin._client import not_named
 from mete.admin._warnings import warn
+from mete.admin.v1 import admin_pb2
 from mete.batch._job import Job
 from mete.batch._service import Response, Service
-from mete.batch._spec import JobOptions, job_spec
+from mete.batch._spec import JobOptions, dropped_variables, job_spec
 from mete.batch.v1 import batch_pb2 as pb
 from mete.explain.v1 import explain_pb2
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
+
+log = logging.getLogger("mete.batch")
 
 PAGE_SIZE = 1000
 
@@ -57,6 +61,7 @@ class Batch:
         self._connection = Connection(masters, context=context, credentials=credentials, timeout=seconds)
         self._service = Service(self._connection, framework)
         self._export_all = export_all(masters, context)
+        self._has_noted = False
 
     def close(self) -> None:
         """Closes the connections. Jobs continue."""
@@ -81,15 +86,28 @@ class Batch:
         another command. The other arguments are not compared. Notes from the site's policy and its
         submit hook become warnings, and their refusals raise `PolicyError`.
         """
-        if options.get("export_all") is None and self._export_all is not None and not options.get("image"):
-            options["export_all"] = self._export_all
-        spec = job_spec(command, options, secure=self._connection.secure)
+        spec = job_spec(command, self._with_environment(options), secure=self._connection.secure)
         if spec.gang or spec.band or spec.partition or spec.qos or spec.reservation:
             warn(self._check_quota(spec))
         job = self._submit(spec, key)
         if key and (earlier := list(job._get().spec.command)) != list(spec.command):
             raise error("CONFLICT", f"key {key!r} belongs to job {job}, which has another command: {earlier}")
         return job
+
+    def _with_environment(self, options: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Adds the default of `export_all`. If there is none, logs once which variables a job lacks."""
+        if options.get("export_all") is not None or options.get("image"):
+            return options
+        if self._export_all == "cluster":
+            # Anyone can read the jobs of an open cluster.
+            request = admin_pb2.GetStatusRequest()
+            is_new = self._connection.secure and self._connection.call(request, admin_pb2.GetStatusResponse).is_new
+            self._export_all = is_new or None
+        if self._export_all is None and not self._has_noted and (names := dropped_variables(options.get("env"))):
+            self._has_noted = True
+            shown = ", ".join(names[:5]) + (f" and {len(names) - 5} more" if names[5:] else "")
+            log.warning("the job does not get %s; pass export_all=True, or set METE_EXPORT_ALL to true or false", shown)
+        return {**options, "export_all": self._export_all}
 
     def _submit(self, spec: pb.JobSpec, key: str | None = None) -> Job:
         request = pb.SubmitRequest(spec=spec, key=key or str(uuid.uuid4()))

@@ -76,7 +76,7 @@ class Executor(concurrent.futures.Executor):
                 initializer(*arguments)
 
         client = batch or Batch()
-        spec = worker_spec(python, options, client._connection.secure)
+        spec = worker_spec(python, client._with_environment(options), client._connection.secure)
         start_timeout = optional_seconds(start_timeout, "start_timeout")
         # Dask and others read this attribute of the standard executors.
         self._max_workers = whole(max_workers or DEFAULT_WORKERS, "max_workers")

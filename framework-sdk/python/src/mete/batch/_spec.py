@@ -22,6 +22,11 @@ from mete.types.v1 import types_pb2
 
 DEFAULT_CPUS = 0.5
 MAX_SCRIPT_BYTES = 240 << 10
+# Variables that describe a login session, and that no job misses.
+OF_SESSION = re.compile(
+    "_|COLORTERM|DBUS_|DISPLAY|HOSTNAME|LESS|LOGNAME|LS_COLORS|MAIL|MOTD_|NO_COLOR|OLDPWD|PS1|PWD|SHLVL|SSH_|SUDO_|TERM"
+    "|TMUX|XDG_"
+)
 
 
 class ClaimOptions(TypedDict, total=False):
@@ -78,11 +83,11 @@ class WorkerOptions(ClaimOptions, TaskOptions, total=False):
     partition: str | Sequence[str]
     qos: str
     reservation: str
+    export_all: bool
 
 
 class JobOptions(WorkerOptions, ContainerOptions, total=False):
     script: str | os.PathLike[str]
-    export_all: bool
     slurm_names: bool
     stdin: bool
     tty: bool
@@ -221,6 +226,12 @@ def exported_variables() -> dict[str, str]:
         if name and not name.startswith(prefixes) and not name.endswith("_VISIBLE_DEVICES")
         if not value.startswith(launcher_files) and not re.search(r"[\udc80-\udcff]", name + value)
     }
+
+
+def dropped_variables(given: Mapping[str, str] | None) -> list[str]:
+    """The variables that a job lacks without `export_all`, and might need."""
+    lacking = exported_variables().keys() - inherited_variables() - string_map(given, "env").keys()
+    return sorted(name for name in lacking if not OF_SESSION.match(name))
 
 
 def add_containers(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
