@@ -1,20 +1,28 @@
 //! The entry point of `mete __shim`, through which the agent starts its helper processes.
 //!
-//! The single argument selects the helper: a run's shim, the shims' fork server, the containers'
-//! deadline watchdog, the holder of the CRI connection, or the GPU probe.
+//! The first argument selects the helper: a run's shim, the shims' fork server, the containers'
+//! deadline watchdog, the holder of the CRI connection, the GPU probe, or a script's wrapper.
 
 use std::ffi::OsString;
 use std::io;
 
 use crate::cri::{connection, watchdog};
 use crate::device::gpu::probe;
+use crate::runtime::login_environment;
 use crate::runtime::shim::{self, log_error, system};
 
 /// Runs the helper that `arguments` (what follows `__shim`) select, and returns its exit code.
 #[must_use]
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> i32 {
     let mut arguments = arguments.into_iter();
-    let (Some(argument), None) = (arguments.next(), arguments.next()) else {
+    let first = arguments.next();
+    if first
+        .as_ref()
+        .is_some_and(|it| it == login_environment::FLAG)
+    {
+        return login_environment::main(arguments);
+    }
+    let (Some(argument), None) = (first, arguments.next()) else {
         log_error("expected one argument, a run directory; this command is internal to the agent");
         return 2;
     };

@@ -17,6 +17,14 @@ def test_out_of_memory_has_slurms_exit_code(mete):
     job = mete.submit("head -c 200M /dev/zero | tail", "--mem=30M")
     assert mete.wait(job) == "OUT_OF_MEMORY"
     assert mete.out(f"sacct -XnPj {job} -o exitcode") == "0:125"
+    assert f"Detected 1 oom-kill event(s) in StepId={job}.batch." in mete.read(f"slurm-{job}.out")
+
+
+@pytest.mark.parametrize("export", ["ALL", "NONE"])
+def test_a_bad_interpreter_is_named_in_the_error_file(site, export):
+    job = site.submit("#!/bin/nope\n", f"--export={export}", "-e", "errors")
+    assert site.wait(job) == "FAILED"
+    assert site.read("errors").endswith(" error: execve(): bad interpreter(/bin/nope): No such file or directory\n")
 
 
 def test_srun_does_not_blame_the_network_for_memory(mete):

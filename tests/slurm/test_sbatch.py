@@ -1,6 +1,7 @@
 """`sbatch`, `mete slurm link`, and Slurm scripts under `mete submit`."""
 
 import re
+from pathlib import Path
 
 import pytest
 
@@ -132,3 +133,29 @@ def test_convert_keeps_the_environment(mete):
         in mete.run("mete batch convert job >new").stderr
     )
     assert mete.out("A=3 mete run -f new") == "3 2 1"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "option", ["", "--export=ALL", "--export=NONE", "--export=A=7", "--export=B", "--export=ALL,A=7", "--get-user-env"]
+)
+def test_lmod_works_as_under_slurm(slurm, mete, option):
+    if not Path("/etc/profile.d/lmod.sh").exists():
+        pytest.skip("Lmod needs `cargo xtask setup --long`")
+    script = """#!/bin/bash
+    module use modules 2>/dev/null && module load tool
+    echo "${TOOL-none} ${A-none} ${B-none} $(command -v tool || echo none) $HOME $USER"
+    """
+    results = []
+    for site in (slurm, mete):
+        site.write("modules/tool.lua", 'setenv("TOOL", "loaded")')
+        site.write("mine/tool", "")
+        line = f"env -i SLURM_CONF=$SLURM_CONF $(env | grep ^METE_) PATH=mine:$PATH HOME=/a A=1 B=2 sbatch {option}"
+        results.append(output(site, line, input=script).replace(str(site.directory), "").replace("/mine", "mine"))
+    assert results[1] == results[0]
+    assert results[0].startswith("none" if option in ("", "--export=ALL") else "loaded")
+
+
+def test_hostname_is_the_nodes_only_in_the_script(site):
+    line = "HOSTNAME=login sbatch -w n2 --wrap 'printenv HOSTNAME; HOSTNAME=mine srun printenv HOSTNAME'"
+    assert output(site, line).split() == ["n2", "mine"]

@@ -44,14 +44,14 @@ def add(archive, name, data):
     archive.addfile(info, io.BytesIO(data))
 
 
-def docker_image(site):
+def docker_image(site, *variables):
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as archive:
         archive.add(site.directory / "root", ".")
     config = {
         "architecture": site.out("dpkg --print-architecture"),
         "os": "linux",
-        "config": {"Env": ["PATH=/bin", "A=image", "B=image"], "Entrypoint": ["echo", "entrypoint"]},
+        "config": {"Env": ["PATH=/bin", "A=image", "B=image", *variables], "Entrypoint": ["echo", "entrypoint"]},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer.getvalue()).hexdigest()}"]},
     }
     manifest = [{"Config": "config.json", "RepoTags": ["test:1"], "Layers": ["layer.tar"]}]
@@ -62,9 +62,9 @@ def docker_image(site):
     return f"--container-image=docker-archive:{site.directory}/image.tar"
 
 
-def enroot_image(site):
+def enroot_image(site, *variables):
     site.write("root/etc/rc", ENROOT_SCRIPT)
-    site.write("root/etc/environment", "PATH=/bin\nA=image\nB=image\n")
+    site.write("root/etc/environment", "PATH=/bin\nA=image\nB=image\n" + "\n".join(variables))
     site.run("mksquashfs root image.sqsh -noappend -quiet -no-progress -mem 64M")
     return "--container-image=./image.sqsh"
 
@@ -138,3 +138,15 @@ def test_unprivileged_user_becomes_root():
         plain, remapped = output(site, f"srun {image} id -u; srun {image} --container-remap-root id -u")
         assert (plain != "0", remapped) == (True, "0")
         assert mpi_output(site, "--container-remap-root") == ["0 1"]
+
+
+@pytest.mark.parametrize("image", [docker_image, enroot_image])
+def test_pytorch_images_get_ranks(site, image):
+    step = "sh -c 'echo $RANK $LOCAL_RANK $WORLD_SIZE $MASTER_ADDR $MASTER_PORT'"
+    script = f"srun --container-entrypoint-log {image(site, 'PYTORCH_VERSION=2')} {step} | sort"
+    assert re.fullmatch(r"0 0 2 n2 (\d+)\n1 0 2 n2 \1", "\n".join(output(site, script, "-N2", "-wn2,n3")))
+    assert output(site, f"srun {image(site)} {step}") == [""]
+
+
+def test_images_of_a_daemon_are_refused_by_name(site):
+    assert "dockerd:// is not supported" in site.run("! srun --container-image=dockerd://a:1 true").stderr

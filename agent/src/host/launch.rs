@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
 use mete_model::{Resources, Span, legacy};
+use mete_proto::exec::START_NOTICE;
 use prost::Message;
 use serde_json::json;
 
@@ -17,6 +18,9 @@ use crate::device::Edits;
 use crate::runtime::view::pids;
 use crate::runtime::{Gate, GrantFile, Launch, ResourceLimit, TaskUser};
 use crate::task_dir::{run_name, task_directory};
+
+/// The variable with the submitter's current group, if that is not the default one.
+const GROUP: &str = "METE_GID";
 
 /// The node's defaults and capabilities that affect a launch.
 #[derive(Clone, Debug)]
@@ -62,7 +66,7 @@ pub(super) fn launch(
     state_directory: &Path,
     start: &StartTask,
     defaults: &LaunchDefaults,
-    user: Option<TaskUser>,
+    mut user: Option<TaskUser>,
     edits: Edits,
 ) -> Launch {
     let run = run_name(&start.key);
@@ -74,10 +78,14 @@ pub(super) fn launch(
         PathBuf::from(&spec.working_directory)
     };
     let cores: Vec<u32> = start.resources.cores.iter().collect();
+    let mut environment = environment(start, &defaults.variables);
+    if let Some(user) = user.as_mut().filter(|_| spec.containers.is_none()) {
+        switch_group(user, &mut environment);
+    }
     Launch {
         reference: records::describe(start).encode_to_vec(),
         command: spec.command.clone(),
-        environment: environment(start, &defaults.variables),
+        environment,
         edits,
         working_directory,
         make_working_directory: spec.working_directory.is_empty(),
@@ -110,6 +118,23 @@ pub(super) fn launch(
         confinement: None,
         run,
     }
+}
+
+/// Makes the submitter's current group the primary one, as `newgrp` does, if this node lists the user in it.
+fn switch_group(user: &mut TaskUser, environment: &mut BTreeMap<String, String>) {
+    let wanted = environment.get(GROUP).and_then(|it| it.parse::<u32>().ok());
+    let Some(gid) = wanted.filter(|it| *it != user.gid) else {
+        return;
+    };
+    if let Some(listed) = user.groups.iter_mut().find(|it| **it == gid) {
+        std::mem::swap(listed, &mut user.gid);
+        return;
+    }
+    let notice = environment.entry(START_NOTICE.to_owned()).or_default();
+    let line = format!(
+        "mete: this node does not list you in group {gid}, so the job has your default group"
+    );
+    *notice = format!("{notice}\n{line}").trim_start().to_owned();
 }
 
 fn submitter(start: &StartTask) -> Option<&str> {

@@ -8,7 +8,7 @@ use std::path::Path;
 use mete_model::details::{Exec, TaskFile};
 use mete_proto::exec::{OOM_COUNTER, SLURM_COMMANDS, SMALL_HEAP, STEP_HELPER, STEPS};
 
-use super::Launch;
+use super::{Launch, login_environment};
 use crate::cgroup::{Controller, TaskCgroup};
 
 /// The default `PATH` of a task.
@@ -46,6 +46,7 @@ pub(super) fn prepare(
     }
     if let Some(script) = &exec.script {
         let directory = launch.log_directory.with_file_name("script");
+        command.extend(login_environment::wrapper(launch));
         command.extend(interpreter(&script.text));
         command.push(write(launch, &directory, script)?);
     }

@@ -45,6 +45,7 @@ pub(crate) mod gpu_access;
 pub(crate) mod launch;
 pub(crate) mod leftovers;
 pub(crate) mod listening;
+pub(crate) mod login_environment;
 pub(crate) mod mailbox;
 pub(crate) mod node_stop;
 pub(crate) mod notices;

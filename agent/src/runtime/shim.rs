@@ -23,7 +23,7 @@ use std::path::PathBuf;
 use super::frame;
 use super::records::RunDirectory;
 
-mod batch_script;
+pub(super) mod batch_script;
 mod child;
 mod control;
 mod ending;

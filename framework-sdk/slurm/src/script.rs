@@ -80,6 +80,7 @@ impl Script {
         }
         let mut spec = spec::heterogeneous(components, caller_environment)?;
         let options = components.first().ok_or("the job has no options")?;
+        spec::leave_to_login(&mut spec.environment, options, caller_environment)?;
         spec.environment
             .extend([propagate::variable(options.get("propagate"))?]);
         if let Some(pattern) = options.get("input") {

@@ -32,8 +32,24 @@ const RECORDED: [&str; 6] = ["constraint", "exclude", "gres", "licenses", "nice"
 /// The variable that stands in for `--nodefile`.
 const HOST_FILE: &str = "SLURM_HOSTFILE";
 
-/// Stands in for the login environment that Slurm loads when not everything is exported.
+/// What a job keeps of the caller's variables if it neither exports them nor loads the login environment.
 const LOGIN_VARIABLES: [&str; 5] = ["HOME", "LOGNAME", "PATH", "SHELL", "USER"];
+
+/// The variable that makes the node load the user's login environment for a batch script.
+const LOADS_LOGIN: &str = "SLURM_GET_USER_ENV";
+
+/// Removes the caller's variables that `--export` does not name, if the node will set its own.
+pub(crate) fn leave_to_login(
+    job: &mut Environment,
+    options: &Options,
+    caller: &Environment,
+) -> Result<(), String> {
+    if job.contains_key(LOADS_LOGIN) && !options.has("export-file") {
+        let named = export::listed(options.get("export"), caller)?;
+        job.retain(|name, _| !LOGIN_VARIABLES.contains(&name.as_str()) || named.contains_key(name));
+    }
+    Ok(())
+}
 
 /// The nodes, tasks and amounts that the options name.
 ///
@@ -97,6 +113,7 @@ fn variables(options: &Options, caller_environment: &Environment) -> Result<Envi
     let gid = uzers::get_current_gid().to_string();
     let is_batch = options.command == Command::Sbatch;
     let export = export.filter(|_| is_batch && !is("ALL"));
+    let loads_login = export.is_some() && !is("NIL") || is_batch && options.has("get-user-env");
     let hint = options
         .get("hint")
         .filter(|_| !options.has("ntasks-per-core") && !options.has("threads-per-core"));
@@ -104,7 +121,7 @@ fn variables(options: &Options, caller_environment: &Environment) -> Result<Envi
         ("ENVIRONMENT", is_batch.then_some("BATCH")),
         ("SLURM_CLUSTER_NAME", Some("mete")),
         ("SLURM_EXPORT_ENV", export),
-        ("SLURM_GET_USER_ENV", export.map(|_| "1")),
+        (LOADS_LOGIN, loads_login.then_some("1")),
         ("SLURM_HINT", hint),
         ("SLURM_JOB_DEPENDENCY", options.get("dependency")),
         ("SLURM_JOB_GID", Some(&gid)),

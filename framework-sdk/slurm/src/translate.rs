@@ -153,7 +153,7 @@ pub fn translate(text: &str, found: &[Directive], roles: &Roles, allocations: bo
         let (list, verdict) = match given.name {
             "input" | "test-only" | "wait" => (&mut translated.refused, "not supported"),
             "reservation" if !given.value.is_empty() => (&mut translated.refused, "not supported"),
-            "propagate" => (&mut translated.notes, "ignored"),
+            "get-user-env" | "propagate" => (&mut translated.notes, "ignored"),
             _ => continue,
         };
         let (source, name) = (&given.source, given.name);

@@ -7,7 +7,7 @@ use mete_cli::client::context::{self, ClientConfig, config_path};
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
-use mete_cli::jobs::submission::add_umask;
+use mete_cli::jobs::submission::add_identity;
 use mete_cli::output::{View, note, out_bytes, view};
 use mete_cli::text_file;
 use mete_client::security::Credentials;
@@ -99,7 +99,7 @@ fn build_with(
             ..SUBMITTER
         },
     )?;
-    add_umask(&mut spec);
+    add_identity(&mut spec);
     Ok(spec)
 }
 

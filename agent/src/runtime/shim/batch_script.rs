@@ -9,7 +9,7 @@ use rustix::fs::Mode;
 use rustix::process::{Rlimit, getrlimit, getuid, setrlimit, umask};
 
 /// The variable with the umask and limits. Every script from `sbatch` has it.
-pub(super) const PROPAGATE: &str = "METE_PROPAGATE";
+pub(crate) const PROPAGATE: &str = "METE_PROPAGATE";
 
 /// Applies the settings that the batch framework passes in the task's variables.
 pub(super) fn prepare(environment: &BTreeMap<String, String>) -> io::Result<()> {
@@ -34,4 +34,13 @@ pub(super) fn prepare(environment: &BTreeMap<String, String>) -> io::Result<()> 
         }
     }
     Ok(())
+}
+
+/// Tells the script's error file why its `#!` line failed.
+pub(crate) fn report_exec_failure(interpreter: &str, error: &io::Error) {
+    let text = error.to_string();
+    let text = text.split(" (os error").next().unwrap_or_default();
+    super::log_error(&format!(
+        "slurmstepd: error: execve(): bad interpreter({interpreter}): {text}"
+    ));
 }

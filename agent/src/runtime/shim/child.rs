@@ -293,10 +293,14 @@ impl Child {
         if is_script {
             environment.insert("SLURM_TASK_PID".to_owned(), std::process::id().to_string());
         }
-        match Program::new(&spec.command, &environment) {
+        let error = match Program::new(&spec.command, &environment) {
             Ok(program) => program.execute(),
             Err(error) => error,
+        };
+        if let Some(interpreter) = spec.command.first().filter(|_| is_script) {
+            super::batch_script::report_exec_failure(interpreter, &error);
         }
+        error
     }
 }
 

@@ -258,8 +258,11 @@ fn make_dev(view: &ShimView) -> Result<(), Failed> {
     for path in ["/dev/pts", "/dev/shm"] {
         std::fs::create_dir(path).map_err(at(path))?;
     }
-    let terminals = c"newinstance,ptmxmode=0666,mode=0620";
-    mount("devpts", "/dev/pts", "devpts", flags, terminals).map_err(at("mount /dev/pts"))?;
+    // sshd needs terminals of the group `tty`, as on the host. A user namespace may lack that group.
+    let terminals = |options| mount("devpts", "/dev/pts", "devpts", flags, options);
+    terminals(c"newinstance,ptmxmode=0666,mode=0620,gid=5")
+        .or_else(|_| terminals(c"newinstance,ptmxmode=0666,mode=0620"))
+        .map_err(at("mount /dev/pts"))?;
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     mount("tmpfs", "/dev/shm", "tmpfs", flags, c"mode=1777").map_err(at("mount /dev/shm"))?;
     for (name, to) in [

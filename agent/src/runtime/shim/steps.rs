@@ -205,6 +205,11 @@ impl Steps {
         stats.oom_kills
     }
 
+    /// The kills that no ended step has reported.
+    pub(super) fn oom_kills_outside(&self) -> u64 {
+        self.oom_kills().saturating_sub(self.events.oom_kills)
+    }
+
     /// Records a step's end, and returns the number of its processes that the kernel killed.
     fn end(&mut self, step: Step, reported: &StepRecord) -> u64 {
         let (record, stats, cgroup) = step.end(&self.isolation, reported);

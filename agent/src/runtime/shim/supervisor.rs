@@ -484,6 +484,9 @@ impl Supervisor {
             }
             self.ending.main = end;
             self.exited_at = Some(Instant::now());
+            if let Err(error) = self.write_memory_notice() {
+                super::log_error(&format!("cannot write the out-of-memory notice: {error}"));
+            }
             if self.stage == Stage::Opening && self.ending.failure.is_none() {
                 // Killed between the gate and the report: whether it executed is unknown.
                 self.started();

@@ -229,6 +229,10 @@ impl LaunchTemplate {
         if start.array {
             set("METE_INDEX", start.index.to_string());
         }
+        // Profiles export the login host's name. Slurm replaces it only for a batch script.
+        if self.request.is_some() && self.details.exec.script.is_some() {
+            set("HOSTNAME", node.to_owned());
+        }
         let names = self.names(start, node);
         if let Some((name, pattern)) = self
             .spec

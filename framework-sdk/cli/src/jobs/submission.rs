@@ -35,13 +35,20 @@ pub async fn forecast(
     client.cluster.read(call).await
 }
 
-/// Gives the job its submitter's umask in a secure cluster.
-pub fn add_umask(spec: &mut JobSpec) {
+/// Gives the job its submitter's umask and current group in a secure cluster.
+pub fn add_identity(spec: &mut JobSpec) {
     // In an open cluster, a strict umask would hide the agent's files from their submitter.
-    if Credentials::of_process().is_some()
-        && let Some(umask) = umask()
+    if Credentials::of_process().is_none() {
+        return;
+    }
+    spec.environment
+        .extend(umask().map(|it| (UMASK.to_owned(), it)));
+    let gid = uzers::get_current_gid();
+    if uzers::get_user_by_uid(uzers::get_current_uid())
+        .is_some_and(|it| it.primary_group_id() != gid)
     {
-        spec.environment.insert(UMASK.to_owned(), umask);
+        spec.environment
+            .insert("METE_GID".to_owned(), gid.to_string());
     }
 }
 

@@ -3,7 +3,7 @@
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
-use mete_cli::jobs::submission::{self, add_umask};
+use mete_cli::jobs::submission::{self, add_identity};
 use mete_cli::jobs::watch::JobWatch;
 use mete_cli::output::{display, note, out};
 use mete_common::hostlist;
@@ -157,7 +157,7 @@ pub(super) fn print_notes(caller: &str, answer: &SubmitResponse) {
 
 /// Submits a job that has a Slurm request.
 pub(super) async fn submit(client: &Client, mut spec: JobSpec) -> Outcome<SubmitResponse> {
-    add_umask(&mut spec);
+    add_identity(&mut spec);
     let has_licences = spec
         .slurm
         .iter()

@@ -8,6 +8,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use mete_common::hostlist;
 use mete_proto::exec::{CONTAINERS, STEPS};
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +62,14 @@ impl Container {
                 .first()
                 .map(|it| format!("--container-{it} needs --container-image"));
             return needless.map_or(Ok(None), Err);
+        }
+        let mut daemons = ["dockerd://", "podman://"].into_iter();
+        if let Some(scheme) =
+            daemons.find(|it| get("image").is_some_and(|image| image.starts_with(it)))
+        {
+            return Err(format!(
+                "--container-image: {scheme} is not supported; save the image, and pass docker-archive:FILE"
+            ));
         }
         // Flags such as `:exec` follow the name, and choose among ways to reuse the container.
         let name = get("name").and_then(|it| it.split(':').next());
@@ -216,6 +225,17 @@ impl Container {
                 .into_iter()
                 .filter(|it| variable(it.0).is_none()),
         );
+        let settings = [
+            read("etc/environment"),
+            read(".singularity.d/env/10-docker2singularity.sh"),
+        ];
+        let mut lines = settings.iter().flat_map(|it| it.lines());
+        if lines.any(|it| {
+            it.trim_start_matches("export ")
+                .starts_with("PYTORCH_VERSION=")
+        }) {
+            command.envs(pytorch_variables(variable));
+        }
         command.args(words);
         Ok(command)
     }
@@ -279,6 +299,43 @@ impl Mount {
             field("destination", &self.target)
         ))
     }
+}
+
+/// What pyxis and enroot set for an image with PyTorch. Without it, each task would take itself for the only one.
+fn pytorch_variables(variable: impl Fn(&str) -> Option<String>) -> Vec<(&'static str, String)> {
+    /// The first of the dynamic ports, and their number.
+    const PORTS: (u64, u64) = (49_152, 16_384);
+    let number = |name| {
+        variable(name)
+            .and_then(|it| it.parse::<u64>().ok())
+            .unwrap_or(0)
+    };
+    // Steps and jobs that share a node should not meet on one port.
+    let port = PORTS.0
+        + number("SLURM_JOB_ID")
+            .wrapping_mul(61)
+            .wrapping_add(number("SLURM_STEP_ID"))
+            % PORTS.1;
+    let nodes = variable("SLURM_STEP_NODELIST").and_then(|it| hostlist::expand(&it).ok());
+    let all = [
+        ("RANK", variable("SLURM_PROCID")),
+        ("LOCAL_RANK", variable("SLURM_LOCALID")),
+        (
+            "WORLD_SIZE",
+            variable("WORLD_SIZE").or(variable("SLURM_STEP_NUM_TASKS")),
+        ),
+        (
+            "MASTER_ADDR",
+            variable("MASTER_ADDR").or(nodes.and_then(|it| it.into_iter().next())),
+        ),
+        (
+            "MASTER_PORT",
+            variable("MASTER_PORT").or(Some(port.to_string())),
+        ),
+    ];
+    all.into_iter()
+        .filter_map(|(name, value)| Some((name, value?)))
+        .collect()
 }
 
 /// Resolves the image's symbolic links within `root`, so that nothing is created outside it.

@@ -1,4 +1,4 @@
-//! Notes in a batch job's error file that the job is being stopped.
+//! Notes in a batch job's error file that the job is being stopped, or has run out of memory.
 //!
 //! A command in the run writes the line, so the shim neither opens a user's file with its own rights
 //! nor hangs on the file system.
@@ -20,19 +20,14 @@ const NOTICE: &str = "METE_STOP_NOTICE";
 
 const SCRIPT: &str =
     r#"printf '%s CANCELLED AT %s%s ***\n' "$0" "$(command -p date +%FT%T)" "$1" >&2"#;
+const PRINT_LINE: &str = r#"printf '%s\n' "$0" >&2"#;
 
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
 impl Supervisor {
     /// Writes the line if the task asks for it, within a part of its grace period.
     pub(super) fn write_stop_notice(&self, grace: Duration) -> io::Result<()> {
-        let variables = &self.spec.environment;
-        let path = if self.spec.redirect_stderr {
-            variables.get(ERROR)
-        } else {
-            variables.get(OUTPUT).filter(|_| self.spec.redirect_stdout)
-        };
-        let (Some(notice), Some(path)) = (variables.get(NOTICE), path) else {
+        let Some(notice) = self.spec.environment.get(NOTICE) else {
             return Ok(());
         };
         let cause = if self.ending.time_limit {
@@ -40,10 +35,46 @@ impl Supervisor {
         } else {
             ""
         };
+        self.write_to_error_file(&[SCRIPT, notice, cause], MAX_WAIT.min(grace / 3))
+    }
+
+    /// Writes Slurm's line if the kernel has killed processes outside the steps, which write their own.
+    pub(super) fn write_memory_notice(&mut self) -> io::Result<()> {
+        let variables = &self.spec.environment;
+        let Some(job) = variables.get(NOTICE).and(variables.get("SLURM_JOB_ID")) else {
+            return Ok(());
+        };
+        let kills = match &self.steps {
+            Some(steps) => steps.oom_kills_outside(),
+            None => self.processes.stats().oom_kills,
+        };
+        if kills == 0 {
+            return Ok(());
+        }
+        let line = format!(
+            "slurmstepd: error: Detected {kills} oom-kill event(s) in StepId={job}.batch. Some of the \
+         job's processes were killed for lack of memory."
+        );
+        self.write_to_error_file(&[PRINT_LINE, &line], MAX_WAIT)
+    }
+
+    /// Runs a shell script, given with its arguments, whose stderr is that file.
+    fn write_to_error_file(&self, script: &[&str], timeout: Duration) -> io::Result<()> {
+        let variables = &self.spec.environment;
+        let path = if self.spec.redirect_stderr {
+            variables.get(ERROR)
+        } else {
+            variables.get(OUTPUT).filter(|_| self.spec.redirect_stdout)
+        };
+        let Some(path) = path else {
+            return Ok(());
+        };
         let mut spec = ShimSpec {
-            command: ["/bin/sh", "-c", SCRIPT, notice.as_str(), cause]
-                .map(str::to_owned)
-                .to_vec(),
+            command: ["/bin/sh", "-c"]
+                .iter()
+                .chain(script)
+                .map(|it| (*it).to_owned())
+                .collect(),
             redirect_stdout: false,
             redirect_stderr: true,
             redirect_append: true,
@@ -70,6 +101,6 @@ impl Supervisor {
         let pid = self
             .start_command(spec, &ends, None)
             .map_err(|(_, error)| error)?;
-        ProcessHandle::new(pid)?.wait_for_exit(MAX_WAIT.min(grace / 3))
+        ProcessHandle::new(pid)?.wait_for_exit(timeout)
     }
 }

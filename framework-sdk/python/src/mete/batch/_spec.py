@@ -4,6 +4,7 @@ import contextlib
 import difflib
 import getpass
 import os
+import pwd
 import re
 import signal
 import time
@@ -143,6 +144,9 @@ def job_spec(command: Sequence[str | os.PathLike[str]], given: Mapping[str, Any]
     with contextlib.suppress(OSError):
         if secure and (umask := re.search(rb"Umask:\s*(\d+)", Path("/proc/self/status").read_bytes())):
             spec.environment["METE_UMASK"] = umask[1].decode()
+    with contextlib.suppress(KeyError):
+        if secure and os.getgid() != pwd.getpwuid(os.getuid()).pw_gid:
+            spec.environment["METE_GID"] = str(os.getgid())
     return spec
 
 
