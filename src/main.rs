@@ -1,5 +1,5 @@
 //! The `mete` binary. [`cli`] parses the command line and holds the client commands, [`daemon`] runs
-//! the long-lived processes and [`config`] holds their settings.
+//! the long-lived processes and [`config`] holds their settings. [`ssh_server`] runs inside jobs.
 //!
 //! A module imports only those that are named after it here, and [`values`]. Errors, output and
 //! cluster queries come from [`mete_cli`].
@@ -25,6 +25,7 @@ pub mod config;
 pub mod daemon;
 #[cfg(not(feature = "full"))]
 pub mod demo_build;
+pub mod ssh_server;
 pub mod values;
 
 fn main() -> ExitCode {
@@ -36,6 +37,7 @@ fn main() -> ExitCode {
             return ExitCode::from(u8::try_from(code).unwrap_or(error::exit::FAILED));
         }
         Some(step_helper::ARGUMENT) => return step::main(arguments),
+        Some(ssh_server::ARGUMENT) => return ssh_server::main(arguments),
         // The same holds for the benchmarks' helper processes.
         #[cfg(feature = "full")]
         Some(neighbour::WORK) => return neighbour::work(arguments),

@@ -4,6 +4,7 @@
 //! watches free disk space, hardware changes and grants that cannot be enforced.
 
 mod admission;
+pub mod adoption;
 mod binding;
 mod cgroups;
 pub mod check;

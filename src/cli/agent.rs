@@ -34,6 +34,9 @@ pub enum Command {
         #[command(flatten)]
         flags: Flags<Agent>,
     },
+    /// For pam_exec: admit a user who has a job on this host, and move the session into that job
+    #[command(after_help = "Example, as root:\n  PAM_TYPE=account PAM_USER=ada mete agent adopt")]
+    Adopt(Flags<Agent>),
     /// Show an agent's own record of its grants and runs
     Show(AgentShow),
 }

@@ -8,7 +8,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Daily commands", &[
         "run", "submit", "ps", "show", "logs", "why", "wait", "cancel", "requeue", "status", "top", "ui",
     ]),
-    ("More commands", &["batch", "slurm", "service", "task", "usage", "context", "completion", "man", "help", "version"]),
+    ("More commands", &["ssh", "batch", "slurm", "service", "task", "usage", "context", "completion", "man", "help", "version"]),
     ("Set-up commands", &["demo", "dev", "join", "master", "agent", "login", "kube", "token", "config"]),
     ("Administrators' commands", &[
         "node", "quota", "policy", "calendar", "access", "events", "ticket", "rebalance", "replay", "admin",

@@ -206,6 +206,8 @@ pub enum Command {
     Cancel(batch::cancel::Cancel),
     /// Run jobs again, or only their failed elements
     Requeue(batch::alter::Requeue),
+    /// Open a shell inside one of your jobs, or connect an editor to it
+    Ssh(batch::ssh::Ssh),
     /// Run or install Slurm's commands: sbatch, srun, squeue and others
     #[command(subcommand)]
     #[command(after_help = "Examples:\n  mete slurm link ~/.local/bin\n  mete slurm sbatch job.sh")]
@@ -489,6 +491,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Wait(flags) => jobs(globals, Batch::Wait(flags)).await,
         Command::Cancel(flags) => jobs(globals, Batch::Cancel(flags)).await,
         Command::Requeue(flags) => jobs(globals, Batch::Requeue(flags)).await,
+        Command::Ssh(flags) => Box::pin(batch::ssh::run(&client()?, flags)).await,
         Command::Slurm(command) => Box::pin(commands::run(globals, command)).await,
         Command::Context(command) => context::run(globals, command).map(done),
         Command::Config(command) => config::run(globals, command).map(done),
@@ -519,6 +522,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Agent(agent::Command::ClearGpu { gpu, flags }) => {
             daemon::agent::clear_gpu(&gpu, &flags).map(done)
         }
+        Command::Agent(agent::Command::Adopt(flags)) => daemon::agent::adopt(&flags).map(done),
         Command::Service(service::Command::Start(flags)) => {
             let settings = load(&flags, globals)?.settings;
             daemon::supervised(

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use mete_agent::device::gpu::{self, ClearError, GpuName};
 use mete_agent::driver::AgentState;
 use mete_agent::host::StartError;
+use mete_agent::host::adoption;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::note;
 use mete_cli::signals::stop_signal;
@@ -81,6 +82,32 @@ pub fn clear_gpu(name: &GpuName, flags: &Flags<Agent>) -> Outcome {
         None => format!("GPU {name} had no fault"),
     });
     Ok(())
+}
+
+/// `mete agent adopt`, which `pam_exec` runs as a child of the process that will start the session.
+///
+/// # Errors
+/// `DENIED` if the user has no job that a session can join.
+pub fn adopt(flags: &Flags<Agent>) -> Outcome {
+    let (Ok(phase), Ok(user)) = (std::env::var("PAM_TYPE"), std::env::var("PAM_USER")) else {
+        return Err(CliError::new(
+            Code::Usage,
+            "PAM_TYPE or PAM_USER is not set; this command is for pam_exec",
+        ));
+    };
+    let config = load_local(flags)?.settings.config()?;
+    let outcome = match phase.as_str() {
+        "account" => adoption::admit(&config, &user),
+        "open_session" => adoption::adopt(&config, &user, std::os::unix::process::parent_id()),
+        // It must never count as authentication.
+        _ => {
+            return Err(CliError::new(
+                Code::Usage,
+                format!("PAM_TYPE is {phase}, but must be account or open_session"),
+            ));
+        }
+    };
+    outcome.map_err(|error| CliError::new(Code::Denied, error.to_string()))
 }
 
 /// The environment variables that let a task run this binary against its own cluster.

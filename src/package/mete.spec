@@ -46,6 +46,7 @@ mv %{buildroot}/usr/share/zsh/vendor-completions %{buildroot}/usr/share/zsh/site
 %dir /etc/mete
 %dir /etc/mete/services
 %config(noreplace) /etc/mete/*.*
+%config(noreplace) /etc/pam.d/mete
 /usr/bin/mete
 /usr/lib/systemd/system/*
 /usr/lib/sysusers.d/mete.conf
@@ -54,6 +55,7 @@ mv %{buildroot}/usr/share/zsh/vendor-completions %{buildroot}/usr/share/zsh/site
 /usr/share/fish
 /usr/share/man/man1/*
 /usr/share/mete
+/usr/share/pam-configs
 /usr/share/zsh
 %dir /usr/share/doc/mete
 %doc /usr/share/doc/mete/*.md

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -12,7 +13,6 @@ from machine import ISOLATE, ROOT, run
 
 HOSTS = ("lab1", "lab2", "lab3", "lab4")
 USER = "user1"
-HOME = machine.home(USER)
 BOOT = """
 hostname $0
 for it in /tmp /dev/shm; do mount -t tmpfs -o mode=1777 own $it; done
@@ -36,18 +36,29 @@ class Lab:
         """The path of a host's network namespace."""
         return f"/proc/{self.init}/root/proc/{self.hosts[host]}/ns/net"
 
-    def spawn(self, host, line):
-        """Start a line in the shell of an ordinary user. Its stdout has its stderr too."""
-        user = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--init-groups"]
-        env = ["env", "-i", f"-C{HOME}", f"HOME={HOME}", f"USER={USER}", f"PATH={ROOT}/bin:/usr/bin:/bin"]
+    def spawn(self, host, line, user=USER):
+        """Start a line in a user's shell. Its stdout has its stderr too."""
+        home = machine.home(user)
+        switch = ["setpriv", f"--reuid={user}", f"--regid={user}", "--init-groups"]
+        env = ["env", "-i", f"-C{home}", f"HOME={home}", f"USER={user}", f"PATH={ROOT}/bin:/usr/bin:/usr/sbin:/bin"]
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        return subprocess.Popen([*self.as_root(host), *user, *env, "bash", "-c", line], **pipes)
+        return subprocess.Popen([*self.as_root(host), *switch, *env, "bash", "-c", line], **pipes)
 
-    def run(self, host, line, succeeds=True):
-        with self.spawn(host, line) as child:
+    def run(self, host, line, succeeds=True, user=USER):
+        with self.spawn(host, line, user) as child:
             output = child.stdout.read().decode()
         assert succeeds is None or (child.returncode == 0) == succeeds, f"{line}: {output}"
         return output
+
+
+def read_until(process, pattern):
+    """What a process prints, up to the first match."""
+    output = b""
+    while not re.search(pattern, output.decode(errors="replace")):
+        more = process.stdout.read1()
+        assert more, f"it ended without {pattern}: {output.decode()}"
+        output += more
+    return output.decode()
 
 
 @contextmanager
@@ -60,6 +71,7 @@ def start():
 
 def main():
     machine.prepare({"bin/mete": os.environ["METE_BINARY"]})
+    machine.home("root").mkdir()
     run("ip", "link", "add", "switch", "up", "type", "bridge")
     hosts = {}
     for number, name in enumerate(HOSTS, 1):

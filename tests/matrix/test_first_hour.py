@@ -11,6 +11,7 @@ from pathlib import Path
 import lab as hosts
 import pytest
 import tqdm
+from lab import read_until
 from machine import HERE
 from mete.testing import wait_until
 from playwright.sync_api import expect, sync_playwright
@@ -26,16 +27,6 @@ for step in tqdm(range(STEPS), mininterval=0, bar_format="step {n} of {total}"):
     while step == 2 and not os.path.exists(sys.argv[1]):
         time.sleep(0.05)
 """
-
-
-def read_until(process, pattern):
-    """What a process prints, up to the first match."""
-    output = b""
-    while not re.search(pattern, output.decode(errors="replace")):
-        more = process.stdout.read1()
-        assert more, f"it ended without {pattern}: {output.decode()}"
-        output += more
-    return output.decode()
 
 
 def steps():

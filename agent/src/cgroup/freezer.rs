@@ -1,5 +1,7 @@
 //! Freezes a task's cgroup for a suspension, and lends its cores meanwhile.
 
+use std::path::PathBuf;
+
 use super::{Controller, IsolateError, Isolation, TaskCgroup, files};
 
 impl Isolation {
@@ -9,6 +11,20 @@ impl Isolation {
         cgroup: &TaskCgroup,
         is_frozen: bool,
     ) -> Result<bool, IsolateError> {
+        let Some((path, [thawed, frozen])) = self.freezer(cgroup) else {
+            return Ok(false);
+        };
+        files::write(&*self.files, &path, if is_frozen { frozen } else { thawed }).map(|()| true)
+    }
+
+    pub(crate) fn is_frozen(&self, cgroup: &TaskCgroup) -> bool {
+        self.freezer(cgroup).is_some_and(|(path, [thawed, _])| {
+            self.files.read(&path).is_ok_and(|it| it.trim() != thawed)
+        })
+    }
+
+    /// The file that freezes a cgroup, with its values for thawed and frozen.
+    fn freezer(&self, cgroup: &TaskCgroup) -> Option<(PathBuf, [&'static str; 2])> {
         let v2 = cgroup
             .v2
             .as_ref()
@@ -16,11 +32,7 @@ impl Isolation {
         let v1 = cgroup.v1.get(&Controller::Freezer).filter(|it| it.owned);
         let v1 = v1.map(|it| (it.directory.join("freezer.state"), ["THAWED", "FROZEN"]));
         // Kernels before 5.2 lack the file in v2.
-        let Some((path, [thawed, frozen])) = v2.or(v1).filter(|it| self.files.read(&it.0).is_ok())
-        else {
-            return Ok(false);
-        };
-        files::write(&*self.files, &path, if is_frozen { frozen } else { thawed }).map(|()| true)
+        v2.or(v1).filter(|it| self.files.read(&it.0).is_ok())
     }
 
     /// Sets whether a task counts as having no CPUs. Its own cpuset stays as it is.

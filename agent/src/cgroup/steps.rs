@@ -16,6 +16,8 @@ use super::{Controller, IsolateError, Isolation, Limits, TaskCgroup, files, limi
 const V1_CONTROLLERS: [Controller; 3] =
     [Controller::Memory, Controller::Cpuacct, Controller::Freezer];
 
+const MAIN: &str = "main";
+
 impl Isolation {
     /// Prepares a run's empty cgroup for steps. Returns the cgroup for its other processes.
     pub(crate) fn subdivide(&self, run: &TaskCgroup) -> Result<TaskCgroup, IsolateError> {
@@ -29,7 +31,7 @@ impl Isolation {
                     "+memory",
                 )?;
             }
-            directory.push("main");
+            directory.push(MAIN);
             files::make(&*self.files, directory)?;
         }
         Ok(main)
@@ -93,6 +95,23 @@ impl Isolation {
                 &directory.join("cgroup.procs"),
                 &pid.to_string(),
             )
+        })
+    }
+
+    /// Moves a process from outside into the cgroups of a run's main process.
+    pub(crate) fn adopt_process(
+        &self,
+        pid: u32,
+        run: &TaskCgroup,
+        has_steps: bool,
+    ) -> Result<(), IsolateError> {
+        let v2 = run
+            .v2
+            .as_ref()
+            .map(|it| if has_steps { it.join(MAIN) } else { it.clone() });
+        let mut all = v2.as_deref().into_iter().chain(run.entered_v1());
+        all.try_for_each(|it| {
+            files::write(&*self.files, &it.join("cgroup.procs"), &pid.to_string())
         })
     }
 

@@ -1,4 +1,4 @@
-//! Issues certificates to this node's tasks and root, and to its users if it is a login host.
+//! Issues certificates to this node's tasks, their users and root, and to all its users if it is a login host.
 
 use std::convert::Infallible;
 use std::io;
@@ -19,11 +19,18 @@ use crate::task_dir::{END_FILE, read_owner, task_directory};
 
 const MAINTAIN_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const NO_LOGIN: &str = "you have no running job on this node, and it is not a login host or has not \
+                        reached a master yet; to make it one, join it with a token from \
+                        `mete token create agent --login`";
 
 /// Binds the socket of the agent with this state directory.
 pub(super) fn bind(home: &Path) -> io::Result<Socket> {
+    bind_as("agent", home)
+}
+
+fn bind_as(kind: &str, home: &Path) -> io::Result<Socket> {
     let digest = fingerprint(home.canonicalize()?.as_os_str().as_encoded_bytes());
-    Socket::bind(&format!("agent-{digest:.12}"))
+    Socket::bind(&format!("{kind}-{digest:.12}"))
 }
 
 /// Serves the socket and keeps the agent's own certificate current.
@@ -37,16 +44,15 @@ pub(super) async fn serve(
         return std::future::pending().await;
     };
     let is_login = Arc::new(AtomicBool::new(false));
-    let (home, runs, serves_users) = (home.to_owned(), runs.to_owned(), Arc::clone(&is_login));
+    let (own_home, runs, serves_users) = (home.to_owned(), runs.to_owned(), Arc::clone(&is_login));
     let vouch: Vouch = Arc::new(move |uid: u32, run: &str| {
-        if run.is_empty() {
-            return if uid == 0 || serves_users.load(Ordering::Relaxed) {
-                local::person(uid)
-            } else {
-                Err("this node is not a login host, or has not reached a master yet".to_owned())
-            };
-        }
-        let user = live_owner(&home, &runs, uid, run).ok_or_else(|| {
+        let run = match run {
+            "" if uid == 0 || serves_users.load(Ordering::Relaxed) => return local::person(uid),
+            // A login session lacks the task's variables. It could name any run of its uid anyway.
+            "" => &any_run(&own_home, &runs, uid).ok_or(NO_LOGIN)?,
+            named => named,
+        };
+        let user = live_owner(&own_home, &runs, uid, run).ok_or_else(|| {
             format!("uid {uid} has no running task {run:?} here; root's tasks get no credentials")
         })?;
         // On a shared agent the uid is not the owner's, and the owner may be unknown.
@@ -70,13 +76,39 @@ pub(super) async fn serve(
             is_login.store(true, Ordering::Relaxed);
             return socket.keep_published(&credentials).await;
         }
-        socket.keep_published_for_root(&credentials).await
+        tokio::select! {
+            never = socket.keep_published_for_root(&credentials) => never,
+            never = serve_sessions(home, &credentials, Arc::clone(&vouch)) => never,
+        }
     };
     tokio::select! {
-        never = socket.serve(&credentials, vouch) => never,
-        never = Box::pin(credentials.maintain(MAINTAIN_INTERVAL)) => never,
+        never = socket.serve(&credentials, Arc::clone(&vouch)) => never, never = Box::pin(credentials.maintain(MAINTAIN_INTERVAL)) => never,
         never = login => never,
     }
+}
+
+/// Serves a second socket that all users find. Its name makes clients prefer any login host's.
+async fn serve_sessions(home: &Path, credentials: &Credentials, vouch: Vouch) -> Infallible {
+    match bind_as("adopted", home) {
+        Ok(socket) => tokio::select! {
+            never = socket.serve(credentials, vouch) => never,
+            never = socket.keep_published(credentials) => never,
+        },
+        Err(error) => {
+            tracing::warn!(%error, "commands in login sessions will not find the cluster");
+            std::future::pending().await
+        }
+    }
+}
+
+/// A live run that executes as `uid` and belongs to that user, which it need not on a shared agent.
+fn any_run(home: &Path, runs: &Path, uid: u32) -> Option<String> {
+    let user = local::account(uid).ok()?.user;
+    let names = std::fs::read_dir(runs).ok()?.flatten();
+    let owners = names.filter_map(|it| read_owner(&home.join("tasks").join(it.file_name())));
+    owners
+        .map(|it| it.run)
+        .find(|run| live_owner(home, runs, uid, run).as_ref() == Some(&user))
 }
 
 /// The owner of `run`, if that is live and executes as `uid`.

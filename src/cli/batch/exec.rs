@@ -8,7 +8,7 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::jobs::{self, label, source};
 use mete_cli::logs::{Source, refresh_source};
 use mete_model::Code;
-use mete_proto::batch::v1::{Element, JobRow, JobState};
+use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState};
 
 use crate::cli::sessions;
 use crate::cli::sessions::exec::{EXEC_HELP, ExecOptions};
@@ -43,8 +43,20 @@ pub async fn exec(client: &Client, flags: BatchExec) -> Outcome<u8> {
     sessions::exec::exec(client, &target, flags.options, flags.command).await
 }
 
-/// Finds the one running element that `job` names. Several matches are an error.
 async fn find_running(client: &Client, job: &str) -> Outcome<Source> {
+    let (row, _, elements) = get_own(client, job).await?;
+    source(
+        &row,
+        only_running(&row, &elements, "mete batch exec")?,
+        false,
+    )
+}
+
+/// Reads a job in which the caller may run commands.
+pub(super) async fn get_own(
+    client: &Client,
+    job: &str,
+) -> Outcome<(JobRow, JobSpec, Vec<Element>)> {
     let (row, spec, elements) = jobs::get(client, job).await?;
     let given = job.split_once('/').map_or(job, |(name, _)| name);
     if given != spec.name && row.job.starts_with(given) && !abbreviates(given, &row.job) {
@@ -62,19 +74,28 @@ async fn find_running(client: &Client, job: &str) -> Outcome<Source> {
             "run the command in one of the executors",
         ));
     }
+    Ok((row, spec, elements))
+}
+
+/// The one element that runs. Several are an error, which suggests `command` for the first.
+pub(super) fn only_running<'a>(
+    row: &JobRow,
+    elements: &'a [Element],
+    command: &str,
+) -> Outcome<&'a Element> {
     let running: Vec<&Element> = elements.iter().filter(is_running).collect();
     let several = match running.as_slice() {
-        [] => return Err(not_running_error(&row)),
-        [only] => return source(&row, only, false),
+        [] => return Err(not_running_error(row)),
+        [only] => return Ok(only),
         several => several.len(),
     };
     let message = format!("{several} elements of {} are running; choose one", row.job);
     let named = running.iter().take(MAX_LISTED_ELEMENTS);
-    let named: Vec<String> = named.map(|element| label(&row, element)).collect();
+    let named: Vec<String> = named.map(|element| label(row, element)).collect();
     let more = if several > named.len() { ", …" } else { "" };
     let mut error = CliError::new(Code::Ambiguous, message).detail(named.join(", ") + more);
     if let Some(first) = named.first() {
-        let command = format!("mete batch exec {first} -- …");
+        let command = format!("{command} {first} -- …");
         error = error.next(command, "run the command in the first one");
     }
     Err(error)

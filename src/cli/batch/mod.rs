@@ -21,6 +21,7 @@ pub mod run;
 pub mod session;
 pub mod show;
 mod slurm_names;
+pub mod ssh;
 pub mod stats;
 pub mod submit;
 pub mod wait;

@@ -87,6 +87,13 @@ pub async fn ended(client: &Client, job: &str) -> Outcome<u8> {
     Ok(exit_code::of_row(&row).code)
 }
 
+/// Waits until a job is running or has ended.
+pub(super) async fn running(client: &Client, job: &str) -> Outcome {
+    wait_for_job(client, job, false, WaitFor::Running, deadline(client))
+        .await
+        .map(drop)
+}
+
 fn deadline(client: &Client) -> Option<Instant> {
     client.globals.timeout.map(|it| Instant::now() + it.into())
 }

@@ -10,8 +10,10 @@ use super::{bash, copy, licenses, with_parent};
 use crate::process::{output, root, run};
 
 /// A file or directory of the checkout, and its path in the package.
-const FILES: [(&str, &str); 12] = [
+const FILES: [(&str, &str); 14] = [
     ("src/package/etc", "etc/mete"),
+    ("src/package/pam/mete", "etc/pam.d/mete"),
+    ("src/package/pam/profile", "usr/share/pam-configs/mete"),
     ("src/package/systemd", "usr/lib/systemd/system"),
     ("src/package/sysusers.conf", "usr/lib/sysusers.d/mete.conf"),
     ("src/package/tmpfiles.conf", "usr/lib/tmpfiles.d/mete.conf"),

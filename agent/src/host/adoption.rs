@@ -1,0 +1,102 @@
+//! Moves a login session of sshd into its user's task on this host.
+//!
+//! It reads the shims' records, so it also works while the agent or the masters are down. The shim
+//! then counts and ends the session like any other process in the task's cgroup.
+
+use std::path::Path;
+use std::{fs, io};
+
+use mete_proto::internal::v1::RunRecord;
+
+use super::instance::run_directory;
+use crate::cgroup::{Isolation, TaskCgroup};
+use crate::config::Config;
+use crate::runtime::identity::ProcessStat;
+use crate::runtime::records::{RunDirectory, cgroup_from_wire};
+use crate::runtime::user;
+
+/// Why a session is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum Refusal {
+    /// The user has no task that a session can join.
+    #[error(
+        "{0} has no running job on this node; one that is suspended, in a container or without a cgroup does not count"
+    )]
+    NoTask(String),
+    /// This host failed.
+    #[error("cannot {0}: {1}")]
+    Failed(&'static str, String),
+}
+
+#[derive(Debug)]
+struct Task {
+    record: RunRecord,
+    cgroup: TaskCgroup,
+    has_steps: bool,
+}
+
+impl Task {
+    fn read(directory: &RunDirectory, uid: u32) -> Option<Self> {
+        let spec = directory.spec().ok()?;
+        let task = Self {
+            record: directory.run_record().ok()??,
+            cgroup: cgroup_from_wire(spec.cgroups.as_ref()?),
+            has_steps: !spec.step_directory.is_empty(),
+        };
+        // A session that joined a frozen cgroup would hang.
+        let is_open = task.cgroup.tracks() && !Isolation::detached().is_frozen(&task.cgroup);
+        (spec.user?.uid == uid && is_open && task.is_running()).then_some(task)
+    }
+
+    fn is_running(&self) -> bool {
+        let main = ProcessStat::read(Path::new("/proc"), self.record.pid);
+        main.is_some_and(|it| it.start_ticks == self.record.start_ticks)
+    }
+}
+
+/// The user's newest task, among those of all agents on this host.
+fn find(config: &Config, name: &str) -> Result<Task, Refusal> {
+    let found =
+        user::account(name).map_err(|it| Refusal::Failed("look up the user", it.to_string()));
+    let uid = found?.1.uid;
+    let agents = match fs::read_dir(run_directory(config, "")) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(Refusal::Failed(
+                "read the agent's run directory",
+                error.to_string(),
+            ));
+        }
+        agents => agents.into_iter().flatten().flatten(),
+    };
+    let runs = agents
+        .flat_map(|it| fs::read_dir(it.path()))
+        .flatten()
+        .flatten();
+    let tasks = runs.filter_map(|it| Task::read(&RunDirectory::at(it.path()), uid));
+    tasks
+        .max_by_key(|it| it.record.start_ticks)
+        .ok_or_else(|| Refusal::NoTask(name.to_owned()))
+}
+
+/// Checks that a session of this user could be adopted.
+///
+/// # Errors
+/// It could not.
+pub fn admit(config: &Config, user: &str) -> Result<(), Refusal> {
+    find(config, user).map(drop)
+}
+
+/// Moves the process that will start a user's session.
+///
+/// # Errors
+/// The session must not start.
+pub fn adopt(config: &Config, user: &str, pid: u32) -> Result<(), Refusal> {
+    let task = find(config, user)?;
+    let moved = Isolation::detached().adopt_process(pid, &task.cgroup, task.has_steps);
+    moved.map_err(|it| Refusal::Failed("move the session into its job", it.to_string()))?;
+    // The shim empties the cgroup after the main process has ended, and would miss a later arrival.
+    if !task.is_running() {
+        return Err(Refusal::NoTask(user.to_owned()));
+    }
+    Ok(())
+}
