@@ -48,6 +48,7 @@ def normalizations(script, result):
         (r"^(CUDA_VISIBLE_DEVICES|SLURM_(JOB|STEP)_GPUS)=[01]$", r"\1=<gpu>"),
         # Notices that depend on timing, or on this Slurm's lack of a task plugin.
         (r"^srun: (Job .* step creation \w+ disabled|Step created for).*\n", ""),
+        (r"^slurmstepd: error: _handle_signal_container: failed signal 18 .* No such process\n", ""),
         (r"^srun: cluster configuration lacks support for cpu binding\n", ""),
         # mete's sacct omits the uid, as the manual says.
         (r"\|CANCELLED by \d+", "|CANCELLED"),
