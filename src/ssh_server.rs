@@ -10,6 +10,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
+use mete_agent::runtime::login_environment;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 /// The first argument that selects this helper.
@@ -166,9 +167,17 @@ fn serve(client_key: &str) -> io::Result<()> {
 /// Executes the user's shell with the job's variables, which sshd has replaced with its own.
 fn session(helper: &Path) -> io::Result<()> {
     const REQUEST: &str = "SSH_ORIGINAL_COMMAND";
-    // No login shell, whose profile would reset the job's PATH.
-    let mut shell = Command::new(std::env::var_os("SHELL").unwrap_or_else(|| "/bin/sh".into()));
     let variables = fs::read(helper.join("environ"))?;
+    // No login shell, whose profile would reset the job's PATH.
+    let program = std::env::var_os("SHELL").unwrap_or_else(|| "/bin/sh".into());
+    let mut shell = match login_environment::wrapper_for_session(&variables).as_slice() {
+        [wrapper, words @ ..] => {
+            let mut wrapper = Command::new(wrapper);
+            wrapper.args(words).arg(program);
+            wrapper
+        }
+        [] => Command::new(program),
+    };
     for entry in variables.split(|it| *it == 0) {
         if let Some(at) = entry.iter().position(|it| *it == b'=')
             && !OF_LOGIN.iter().any(|it| entry.starts_with(it.as_bytes()))

@@ -200,6 +200,22 @@ def test_waiting_job_is_waited_for(lab):
     assert session.stdout.read().decode().endswith(f"{job}\n")
 
 
+def test_suspension_reaches_sessions(lab, ssh):
+    job = lab.run("lab1", "sbatch --parsable -J dev -w lab2 --wrap 'sleep infinity'").strip()
+    lab.run("lab1", f"mete wait --for running {job}")
+    read_until(lab.spawn("lab1", f"{ssh} 'echo ready; exec sleep 4244'"), "ready")
+
+    def state():
+        return lab.run("lab2", "ps -o state= -p $(pgrep -fx 'sleep 4244')", succeeds=None)
+
+    wait_until(lambda: state() == "S\n")
+    lab.run("lab1", f"scontrol suspend {job}", user="root")
+    wait_until(lambda: state() == "T\n")
+    assert "suspended" in lab.run("lab1", f"{ssh.replace('-q', '')} true", succeeds=False)
+    lab.run("lab1", f"scontrol resume {job}", user="root")
+    wait_until(lambda: state() == "S\n")
+
+
 def test_slurms_commands_work_in_a_session(lab):
     job = lab.run("lab1", "sbatch --parsable -w lab2 --wrap 'sleep infinity'").strip()
     lab.run("lab1", f"mete wait --for running {job}")
@@ -212,7 +228,8 @@ def test_job_has_the_current_group(lab):
     for submit in ('sbatch -QW -o group --wrap "id -gn"; cat group', "mete run id -gn"):
         assert lab.run("lab1", f"sg lab -c '{submit}'") == "lab\n"
         assert lab.run("lab1", submit) == "user1\n"
-    assert re.fullmatch(r"mete: .* group 501.*\nuser1\n", lab.run("lab1", "mete run --env METE_GID=501 id -gn"))
+    notice, group = sorted(lab.run("lab1", "mete run --env METE_GID=501 id -gn").splitlines())
+    assert "does not list you in group 501" in notice and group == "user1"
     lab.run("lab1", "sg lab -c 'mete submit --name dev sleep infinity'")
     assert lab.run("lab1", "mete ssh dev -tt id -gn 2>/dev/null") == "lab\r\n"
 
@@ -224,5 +241,7 @@ def test_export_none_loads_the_users_profile(lab):
     assert lab.run("lab1", line.format("NONE")) == f"/scratch/user1 profile {ROOT}/home/user1/bin\n"
     assert lab.run("lab1", line.format("A=7,PATH")) == "/scratch/user1 7 /mine\n"
     assert lab.run("lab1", line.format("ALL")) == "/mine\n"
+    lab.run("lab1", "sbatch -J dev --export=NONE --wrap 'sleep infinity'")
+    assert lab.run("lab1", "mete ssh dev -o LogLevel=QUIET printenv SCRATCH 2>/dev/null") == "/scratch/user1\n"
     output = lab.run("lab1", f"echo exit >.profile; {line.format('NONE')}; rm .profile")
     assert re.fullmatch(r".*Unable to get user's local environment.*\n/usr/local/bin\n", output)

@@ -150,7 +150,7 @@ def test_lmod_works_as_under_slurm(slurm, mete, option):
     for site in (slurm, mete):
         site.write("modules/tool.lua", 'setenv("TOOL", "loaded")')
         site.write("mine/tool", "")
-        line = f"env -i SLURM_CONF=$SLURM_CONF $(env | grep ^METE_) PATH=mine:$PATH HOME=/a A=1 B=2 sbatch {option}"
+        line = f"env -i $(env | grep -E '^(METE|SBATCH|SLURM)_') PATH=mine:$PATH HOME=/a A=1 B=2 sbatch {option}"
         results.append(output(site, line, input=script).replace(str(site.directory), "").replace("/mine", "mine"))
     assert results[1] == results[0]
     assert results[0].startswith("none" if option in ("", "--export=ALL") else "loaded")

@@ -48,9 +48,10 @@ impl Task {
         (spec.user?.uid == uid && is_open && task.is_running()).then_some(task)
     }
 
+    /// False too if an operator has suspended the task, which stops it with a signal.
     fn is_running(&self) -> bool {
         let main = ProcessStat::read(Path::new("/proc"), self.record.pid);
-        main.is_some_and(|it| it.start_ticks == self.record.start_ticks)
+        main.is_some_and(|it| it.start_ticks == self.record.start_ticks && it.state != 'T')
     }
 }
 

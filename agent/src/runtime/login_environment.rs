@@ -37,10 +37,34 @@ type Variables = BTreeMap<OsString, OsString>;
 /// The words that go before the launch's script; none unless it asks for the login environment.
 pub(super) fn wrapper(launch: &Launch) -> Vec<String> {
     let has = |name: &str| launch.environment.contains_key(name);
+    wrap(has, DEFAULTED.into_iter().filter(|it| !has(it)))
+}
+
+/// The same for a shell in that job, given the job's variables as `/proc/PID/environ` lists them.
+#[must_use]
+pub fn wrapper_for_session(variables: &[u8]) -> Vec<String> {
+    let variables = String::from_utf8_lossy(variables);
+    let get = |name: &str| {
+        variables
+            .split('\0')
+            .find_map(|it| it.strip_prefix(name)?.strip_prefix('='))
+    };
+    // The agent's defaults are among the variables by now, so only `--export` tells them apart.
+    let is_exported = |name: &str| {
+        let mut items = get("SLURM_EXPORT_ENV").unwrap_or("ALL").split(',');
+        items.any(|it| it.eq_ignore_ascii_case("ALL") || it.split('=').next() == Some(name))
+    };
+    wrap(
+        |name| get(name).is_some(),
+        DEFAULTED.into_iter().filter(|it| !is_exported(it)),
+    )
+}
+
+fn wrap(has: impl Fn(&str) -> bool, replaced: impl Iterator<Item = &'static str>) -> Vec<String> {
     if !has("SLURM_GET_USER_ENV") || !has(batch_script::PROPAGATE) {
         return Vec::new();
     }
-    let replaced = Vec::from_iter(DEFAULTED.into_iter().filter(|it| !has(it))).join(",");
+    let replaced = Vec::from_iter(replaced).join(",");
     ["/proc/self/exe", "__shim", FLAG, &replaced]
         .map(str::to_owned)
         .into()

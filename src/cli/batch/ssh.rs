@@ -4,7 +4,7 @@
 //! only satisfy the protocol, which is why the host key is not checked.
 
 use std::fs::DirBuilder;
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use std::process::Command;
 use clap::Args;
 use mete_cli::client::completions;
 use mete_cli::command::Client;
-use mete_cli::error::{CliError, Outcome};
+use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::jobs::list::{ACTIVE_STATES, Selection, list};
 use mete_cli::jobs::{self, own_user};
 use mete_cli::logs::{Source, refresh_source};
@@ -51,7 +51,7 @@ pub struct Ssh {
     /// A job or element; JOB+NODE selects one of its nodes instead of the first
     #[arg(value_name = "JOB", required_unless_present = "print_config", add = completions::jobs())]
     job: Option<String>,
-    /// Options for ssh, and a command. Put `--` first if mete has an option of the same name
+    /// Options for ssh, and a command; they must follow the job
     #[arg(
         value_name = "ARGS",
         trailing_var_arg = true,
@@ -65,9 +65,13 @@ pub struct Ssh {
 /// # Errors
 /// Exit code 125 if mete could not connect.
 pub async fn run(client: &Client, flags: Ssh) -> Outcome<u8> {
-    let outcome = match &flags.job {
+    let outcome = match flags
+        .job
+        .as_deref()
+        .map(|it| it.strip_suffix(DOMAIN).unwrap_or(it))
+    {
         None => print_config(client).map(|()| 0),
-        Some(host) if flags.proxy => proxy(client, host.strip_suffix(DOMAIN).unwrap_or(host)).await,
+        Some(job) if flags.proxy => proxy(client, job).await,
         Some(job) => connect(client, job, &flags.arguments).await,
     };
     outcome.map_err(CliError::with_mete_exit_code)
@@ -76,7 +80,10 @@ pub async fn run(client: &Client, flags: Ssh) -> Outcome<u8> {
 fn print_config(client: &Client) -> Outcome {
     let options = options(client, &mete_jobs::submit::job::user(), "%n")?;
     let lines = options.map(|it| format!("  {it}\n"));
-    out(&format!("\nHost *{DOMAIN}\n{}", lines.concat()))
+    out(&format!(
+        "\n# ssh takes the first value that it finds, so keep this above any `Host *`.\nHost *{DOMAIN}\n{}",
+        lines.concat()
+    ))
 }
 
 /// Replaces this process with ssh.
@@ -145,12 +152,20 @@ fn needs_client(program: &Path, error: &io::Error) -> CliError {
 
 async fn proxy(client: &Client, job: &str) -> Outcome<u8> {
     let (_, target) = find(client, job).await?;
+    let key = key()?;
     let public = ssh_server::output(
         Command::new("ssh-keygen")
             .args(["-y", "-P", "", "-f"])
-            .arg(key()?),
+            .arg(&key),
     );
-    let public = public.map_err(|error| needs_client("ssh-keygen".as_ref(), &error))?;
+    let public = public.map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => needs_client("ssh-keygen".as_ref(), &error),
+        _ => CliError::new(
+            Code::File,
+            format!("{} is damaged, or others can read it", key.display()),
+        )
+        .detail("delete it, and mete makes a new key"),
+    })?;
     let session = start(client, &target, &[SERVE, public.trim()]).await?;
     let options = RelayOptions {
         input: true,
@@ -158,10 +173,11 @@ async fn proxy(client: &Client, job: &str) -> Outcome<u8> {
     };
     match relay(&target, session, options).await? {
         SessionEnd::Ended(Some(exit)) => Ok(code(exit)),
-        SessionEnd::Ended(None) => Err(CliError::new(
-            Code::AlreadyTerminal,
-            format!("{} has ended", target.label),
-        )),
+        SessionEnd::Ended(None) => {
+            // ssh may have put the terminal in raw mode.
+            let _closed = write!(io::stderr(), "\r\n{} has ended\r\n", target.label);
+            Ok(exit::METE_FAILED)
+        }
         SessionEnd::Left | SessionEnd::Signal(_) => Ok(0),
     }
 }
@@ -225,8 +241,8 @@ fn split_node(name: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// The caller's only active job of this name. Many users call theirs `dev`.
-async fn own_job(client: &Client, name: &str) -> Outcome<Option<String>> {
+/// The caller's only active job of a name that several jobs have. Many users call theirs `dev`.
+async fn own_job(client: &Client, name: &str, ambiguous: CliError) -> Outcome<String> {
     let selection = Selection {
         user: own_user(client).await?,
         states: ACTIVE_STATES.into(),
@@ -234,24 +250,36 @@ async fn own_job(client: &Client, name: &str) -> Outcome<Option<String>> {
     };
     let mut all = list(client, &selection).await?.jobs;
     all.retain(|it| it.job.rsplit_once('-').is_some_and(|it| it.0 == name));
-    Ok(all.pop().filter(|_| all.is_empty()).map(|it| it.job))
+    match all.as_slice() {
+        [only] => Ok(only.job.clone()),
+        [] => Err(CliError::new(
+            Code::NotFound,
+            format!("you have no waiting or running job named '{name}'"),
+        )
+        .next("mete ps", "list your jobs")),
+        _ => Err(ambiguous),
+    }
 }
 
 /// Waits until the job runs. Returns its run on the chosen node, and a name that can mean no other.
 async fn find(client: &Client, name: &str) -> Outcome<(String, Source)> {
     let (job, node) = split_node(name);
-    let (mut job, mut found) = (job.to_owned(), exec::get_own(client, job).await);
-    if found.as_ref().is_err_and(|it| it.is(Code::Ambiguous))
-        && let Some(own) = own_job(client, &job).await?
-    {
-        found = exec::get_own(client, &own).await;
-        job = own;
-    }
-    let (mut row, spec, mut elements) = found?;
+    let (mut row, spec, mut elements) = match exec::get_own(client, job).await {
+        Err(error) if error.is(Code::Ambiguous) && !job.contains('/') => {
+            exec::get_own(client, &own_job(client, job, error).await?).await?
+        }
+        found => found?,
+    };
     if spec.containers.is_some() {
         return Err(without_ssh(&row.job, "it runs in a container"));
     }
     if row.ended_ms == 0 && !elements.iter().any(|it| exec::is_running(&it)) {
+        // A name could mean another job later.
+        let job = match elements.as_slice() {
+            [only] if row.array => format!("{}/{}", row.job, only.index),
+            _ if elements.len() < row.elements as usize => job.to_owned(),
+            _ => row.job.clone(),
+        };
         wait::running(client, &job).await?;
         (row, _, elements) = exec::get_own(client, &job).await?;
     }
@@ -270,6 +298,12 @@ async fn find(client: &Client, name: &str) -> Outcome<(String, Source)> {
         elements.truncate(1);
     }
     let element = exec::only_running(&row, &elements, "mete ssh")?;
+    if row.suspended > 0 && row.suspended >= row.running {
+        return Err(CliError::new(
+            Code::Suspended,
+            format!("{} is suspended", row.job),
+        ));
+    }
     let mut host = row.job.clone();
     if row.array {
         host += &format!("_{}", element.index);

@@ -14,6 +14,7 @@ use mete_jobs::submit::source::{is_executable, is_on_path, is_source};
 
 /// So many programs have this flag that it is taken as the command's.
 const COMMON_FLAG: &str = "verbose";
+const SSH: &str = "ssh";
 
 /// Inserts `--` before the command, if the line has one and no `--`.
 ///
@@ -26,6 +27,11 @@ pub fn insert(root: &Command, mut words: Vec<OsString>) -> Result<Vec<OsString>,
     let Some((command, at)) = command_start(root, &words) else {
         return Ok(words);
     };
+    if command.get_name() == SSH {
+        // All that follows the job is for ssh, whose `-o` and `-v` mete has too.
+        words.insert(at + 1, "--".into());
+        return Ok(words);
+    }
     let longs = words
         .iter()
         .skip(at)
@@ -97,7 +103,7 @@ fn command_start<'a>(root: &'a Command, words: &[OsString]) -> Option<(&'a Comma
             let runs_command = command
                 .get_positionals()
                 .any(|it| it.is_last_set() && is_named(it, "CMD"));
-            if !runs_command && !command.has_subcommands() {
+            if !runs_command && !command.has_subcommands() && command.get_name() != SSH {
                 return None;
             }
             false
@@ -108,7 +114,7 @@ fn command_start<'a>(root: &'a Command, words: &[OsString]) -> Option<(&'a Comma
                     && !has_flag("--session")
                     && is_program(word, has_flag("--image"))
             };
-            if operand.is_last_set() || is_command() {
+            if operand.is_last_set() || is_command() || command.get_name() == SSH {
                 return Some((command, at));
             }
             operands += 1;
@@ -165,6 +171,7 @@ mod tests {
             "mete submit --image a -- unknown-program",
             "mete submit job.sh --cpus 2 -- first",
             "mete batch exec train-1 -it -- bash",
+            "mete --context a ssh dev -- -o A=b -v true",
         ] {
             assert_eq!(
                 inserted(&expected.replace(" -- ", " ")).expect(expected),

@@ -120,6 +120,7 @@ impl Processes {
     }
 
     /// Signals `script` and then what it has started, apart from Slurm's commands and their steps.
+    /// A suspension also reaches the run's other processes, such as login sessions.
     pub(super) fn signal_script(&self, script: Pid, signal: Signal) {
         let is_command = |pid: u32| {
             let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
@@ -127,8 +128,24 @@ impl Processes {
         };
         let script = script.as_raw_nonzero().get().unsigned_abs();
         let list = || {
-            let (all, mut parents) = (self.descendants(), vec![script]);
-            let mut chosen = BTreeSet::from([script]);
+            let mut all = self.descendants();
+            if signal == Signal::STOP || signal == Signal::CONT {
+                let ids = self.ids();
+                let stat = |pid: &u32| ProcessStat::read(Path::new("/proc"), *pid);
+                // A process whose parent is outside the run counts as the script's child.
+                let parent = |it: ProcessStat| {
+                    if ids.contains(&it.parent) {
+                        it.parent
+                    } else {
+                        script
+                    }
+                };
+                all.extend(
+                    ids.iter()
+                        .filter_map(|pid| Some((*pid, parent(stat(pid)?)))),
+                );
+            }
+            let (mut parents, mut chosen) = (vec![script], BTreeSet::from([script]));
             while let Some(parent) = parents.pop() {
                 let children = all.iter().filter(|it| *it.1 == parent).map(|it| *it.0);
                 parents.extend(children.filter(|pid| !is_command(*pid) && chosen.insert(*pid)));
