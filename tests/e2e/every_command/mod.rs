@@ -51,6 +51,8 @@ const EXEMPT: &[(&str, &str)] = &[
         "prints what the task writes, and nothing of ours",
     ),
     ("batch remote", "runs under a launcher; tested in mpi"),
+    ("ssh", "prints what ssh prints; tested in test_logins.py"),
+    ("agent adopt", "runs under PAM; tested in test_logins.py"),
     ("batch executor", "runs in a session; tested in jobs"),
     ("slurm link", "creates links"),
     ("slurm sacct", "prints Slurm's format"),
@@ -336,7 +338,7 @@ fn readiness_errors_and_progress_match_schema() {
             "{answer}"
         );
     }
-    let silent = site.mete(&["run", "--progress", "none", "--cpus", "0.1", "--", "true"]);
+    let silent = site.cli("run --progress none --export-all=false --cpus 0.1 -- true");
     assert_eq!(silent.stderr, "", "{silent}");
 }
 

@@ -230,7 +230,13 @@ fn interrupted_prolog_gets_epilog() {
     wait_for_calls(&site, &["prolog 1", "epilog 1", "prolog 1"]);
 
     site.mete(&["batch", "cancel", &job]).done();
-    site.wait_for_reason(&job, "finishing");
+    // The master shows this phase before the agent has heard of the kill.
+    until("the agent to stop the run", || {
+        let ledger = site.cli("agent show n1");
+        holds(ledger.stdout.to_lowercase().contains("finishing"), || {
+            ledger.to_string()
+        })
+    });
     remove(&site, "prolog.hang");
     site.wait_for_job(&job, "state", "CANCELLED");
     wait_for_calls(&site, &["prolog 1", "epilog 1", "prolog 1", "epilog 1"]);

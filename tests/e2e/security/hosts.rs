@@ -16,7 +16,7 @@ fn root_drains_own_node() {
         cluster.fails(root, &format!("mete batch cancel --yes {job}"), "DENIED");
         cluster.fails(root, "mete node deactivate n2", "DENIED");
     }
-    cluster.fails("u1@n1", "mete status", "NO_CONTEXT");
+    cluster.fails("u1@n1", "mete status", "no running job on this node");
 
     let drain = "mete slurm scontrol update nodename=n1 state=drain reason=fan";
     let resume = "mete slurm scontrol update nodename=n1 state=resume";
