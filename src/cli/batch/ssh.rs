@@ -158,13 +158,12 @@ async fn proxy(client: &Client, job: &str) -> Outcome<u8> {
             .args(["-y", "-P", "", "-f"])
             .arg(&key),
     );
-    let public = public.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => needs_client("ssh-keygen".as_ref(), &error),
-        _ => CliError::new(
-            Code::File,
-            format!("{} is damaged, or others can read it", key.display()),
-        )
-        .detail("delete it, and mete makes a new key"),
+    let public = public.map_err(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            return needs_client("ssh-keygen".as_ref(), &error);
+        }
+        let text = format!("{} is damaged, or others can read it", key.display());
+        CliError::new(Code::File, text).detail("delete it, and mete makes a new key")
     })?;
     let session = start(client, &target, &[SERVE, public.trim()]).await?;
     let options = RelayOptions {
