@@ -31,7 +31,7 @@ def test_ps_ends_with_limit_and_nodes(user):
 
 
 def test_the_whole_environment_is_exported_on_request(user):
-    env = {"A": "outer", "B": "outer"}
+    env = {"A": "outer", "B": "outer", "METE_EXPORT_ALL": "false"}
     user.write("job.toml", '[run]\nexport_all = true\nenv = { B = "set" }\n')
     for flags, expected in {"": "-", "--export-all --env B=set": "outer-set", "-f job.toml": "outer-set"}.items():
         assert user.out(f"mete run {flags} -- sh -c 'echo $A-$B'", env=env) == expected
