@@ -82,12 +82,14 @@ pub(super) async fn serve(
         }
     };
     tokio::select! {
-        never = socket.serve(&credentials, Arc::clone(&vouch)) => never, never = Box::pin(credentials.maintain(MAINTAIN_INTERVAL)) => never,
+        never = socket.serve(&credentials, Arc::clone(&vouch)) => never,
+        never = Box::pin(credentials.maintain(MAINTAIN_INTERVAL)) => never,
         never = login => never,
     }
 }
 
-/// Serves a second socket that all users find. Its name makes clients prefer any login host's.
+/// Serves a second socket that all users can find. Clients try sockets in reverse order of their names,
+/// so they reach this one only if the host has no master, login daemon or login agent.
 async fn serve_sessions(home: &Path, credentials: &Credentials, vouch: Vouch) -> Infallible {
     match bind_as("adopted", home) {
         Ok(socket) => tokio::select! {
@@ -101,7 +103,7 @@ async fn serve_sessions(home: &Path, credentials: &Credentials, vouch: Vouch) ->
     }
 }
 
-/// A live run that executes as `uid` and belongs to that user, which it need not on a shared agent.
+/// A live run of the user with this uid. On a shared agent, other users' runs execute as that uid too.
 fn any_run(home: &Path, runs: &Path, uid: u32) -> Option<String> {
     let user = local::account(uid).ok()?.user;
     let names = std::fs::read_dir(runs).ok()?.flatten();

@@ -230,7 +230,7 @@ fn interrupted_prolog_gets_epilog() {
     wait_for_calls(&site, &["prolog 1", "epilog 1", "prolog 1"]);
 
     site.mete(&["batch", "cancel", &job]).done();
-    // The master shows this phase before the agent has heard of the kill.
+    // The master shows this phase before the agent has received the kill.
     until("the agent to stop the run", || {
         let ledger = site.cli("agent show n1");
         holds(ledger.stdout.to_lowercase().contains("finishing"), || {
