@@ -57,6 +57,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".mete.admin.v1.Task.preemption_cost")
         .boxed(".mete.admin.v1.Task.ownership")
         .boxed(".mete.batch.v1.JobSpec.requested_size")
+        .boxed(".mete.batch.v1.Changes.request")
+        .boxed(".mete.batch.v1.Changes.constraints")
         .boxed(".mete.batch.v1.Element.details")
         .boxed(".mete.batch.v1.EndedElement.details")
         .codec_path("crate::codec::SmallBuffers")

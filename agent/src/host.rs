@@ -68,6 +68,7 @@ use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
 use crate::runtime::saved_exit::{EXIT_FILE, SavedExit};
 use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop, notices};
+use crate::runtime::stop_cause::StopCause;
 use crate::task_dir::{COLLECTED_FILE, END_FILE, log_directory, run_name, task_directory};
 
 pub use self::cgroups::remove_groups;
@@ -328,6 +329,7 @@ impl NodeHost {
             COLLECTED_FILE,
             final_status::DISCARDED_FILE,
             final_status::WARNED_FILE,
+            mete_proto::exec::STOP_CAUSE,
         ] {
             let _none = std::fs::remove_file(task_directory(home, &launch.run).join(file));
         }
@@ -485,6 +487,11 @@ impl Host for NodeHost {
             } = record
             {
                 let _may_run_again = final_status::keep_discarded(&self.state_directory, key);
+            } else if let Record::Kill { key, reason, .. } = record
+                && *reason == Code::Evicted
+            {
+                let directory = task_directory(&self.state_directory, &run_name(key));
+                let _not_prepared = StopCause::Preemption.write(&directory);
             }
         }
         Ok(())

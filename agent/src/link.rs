@@ -6,6 +6,7 @@
 //! network.
 
 mod gpus;
+mod load;
 mod refusals;
 pub mod wire;
 
@@ -31,6 +32,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::Streaming;
 use tonic_types::StatusExt;
 
+use self::load::LoadReports;
 use self::refusals::RejectionPolicy;
 use crate::core::{Event, HeldRun};
 
@@ -75,6 +77,8 @@ pub struct LinkSettings {
     problems: watch::Receiver<Vec<String>>,
     deactivation: watch::Sender<Option<String>>,
     gpus: GpuChannel,
+    /// `None` for a simulated machine.
+    load: Option<LoadReports>,
 }
 
 impl LinkSettings {
@@ -88,13 +92,19 @@ impl LinkSettings {
             problems: watch::channel(Vec::new()).1,
             deactivation: watch::Sender::default(),
             gpus: GpuChannel::default(),
+            load: None,
         }
     }
 
-    /// Reports the node's problems to the leader, at registration and when they change.
+    /// Reports a real machine's health to the leader: its problems, at registration and when they
+    /// change, and its load.
     #[must_use]
     pub fn with_problems(self, problems: watch::Receiver<Vec<String>>) -> Self {
-        Self { problems, ..self }
+        Self {
+            problems,
+            load: Some(LoadReports::default()),
+            ..self
+        }
     }
 
     /// While `deactivation` has a reason, asks the leader to deactivate the node, and then clears it.
@@ -196,6 +206,7 @@ pub async fn link(
             problems: settings.problems.clone(),
             deactivation: settings.deactivation.clone(),
             gpus: settings.gpus.clone(),
+            load: settings.load.clone(),
         };
         let stream = stream(&identity, target, &to_driver, &mut from_driver);
         let StreamOutcome { end, welcomed } = stream.await;
@@ -271,6 +282,7 @@ struct Target<'a> {
     problems: watch::Receiver<Vec<String>>,
     deactivation: watch::Sender<Option<String>>,
     gpus: GpuChannel,
+    load: Option<LoadReports>,
 }
 
 async fn stream(
@@ -322,6 +334,7 @@ async fn exchange(
         mut problems,
         deactivation,
         gpus,
+        mut load,
     } = target;
     let mut requests = deactivation.subscribe();
     if requests.borrow().is_some() {
@@ -369,8 +382,12 @@ async fn exchange(
             }
             message = from_driver.recv() => {
                 let Some(message) = message else { break End::Closed };
+                let mut message = wire::outgoing(message);
+                if let Some(load) = &mut load {
+                    load.add_to(&mut message);
+                }
                 // The loop blocks while this waits, hence the timeout.
-                let sending = sender.send_timeout(wire::outgoing(message), SEND_TIMEOUT);
+                let sending = sender.send_timeout(message, SEND_TIMEOUT);
                 if sending.await.is_err() {
                     break LOST;
                 }
@@ -587,6 +604,7 @@ mod tests {
             problems: watch::channel(Vec::new()).1,
             deactivation: watch::Sender::default(),
             gpus: GpuChannel::default(),
+            load: None,
         };
         let (sender, mut sent) = mpsc::channel(1);
         let (from_master, incoming) = mpsc::channel(1);

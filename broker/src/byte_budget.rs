@@ -82,6 +82,7 @@ impl Event {
                 loads.iter().map(|it| size_of_val(it) + it.id.len()).sum()
             }
             Self::AgentBeacon { .. }
+            | Self::AgentLoad { .. }
             | Self::AgentDrained { .. }
             | Self::AgentClosed { .. }
             | Self::StreamDrained { .. }

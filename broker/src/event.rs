@@ -96,6 +96,13 @@ pub enum Event {
         /// Rises with each turn of the agent's loop.
         progress: u64,
     },
+    /// The load of an agent's machine, which some heartbeats carry.
+    AgentLoad {
+        /// The stream.
+        link: LinkId,
+        /// Replaces the last report.
+        load: mete_proto::types::v1::HostLoad,
+    },
     /// The agent's hardware has changed.
     AgentInventory {
         /// The stream.
@@ -318,6 +325,7 @@ impl fmt::Debug for Event {
             Self::AgentBeacon { link, progress } => write!(f, "AgentBeacon({link:?}, {progress})"),
             Self::AgentInventory { link, .. } => write!(f, "AgentInventory({link:?})"),
             Self::AgentHealth { link, .. } => write!(f, "AgentHealth({link:?})"),
+            Self::AgentLoad { link, .. } => write!(f, "AgentLoad({link:?})"),
             Self::AgentGpuLoads { link, .. } => write!(f, "AgentGpuLoads({link:?})"),
             Self::AgentDrained { link } => write!(f, "AgentDrained({link:?})"),
             Self::AgentClosed { link } => write!(f, "AgentClosed({link:?})"),

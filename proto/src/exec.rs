@@ -42,10 +42,17 @@ pub const STEP_SOCKET: &str = "shim";
 /// The directory in it that holds the files of containers, which are removed when the run ends.
 pub const CONTAINERS: &str = "containers";
 
+/// The file beside the step directory that says why the run is being stopped, unless it was
+/// cancelled. It holds the end of Slurm's line about that, such as ` DUE TO TIME LIMIT`.
+pub const STOP_CAUSE: &str = "stop-cause";
+
+/// The variable with the Slurm release that a job follows, unless that is 22.05.
+pub const SLURM_VERSION: &str = "METE_SLURM_VERSION";
+
 /// The names under which `mete` acts as a Slurm command.
-pub const SLURM_COMMANDS: [&str; 13] = [
-    "sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "seff", "sinfo", "sprio",
-    "squeue", "srun", "sshare", "sstat",
+pub const SLURM_COMMANDS: [&str; 18] = [
+    "sacct", "sacctmgr", "salloc", "sattach", "sbatch", "sbcast", "scancel", "scontrol",
+    "scrontab", "sdiag", "seff", "sinfo", "sprio", "squeue", "sreport", "srun", "sshare", "sstat",
 ];
 
 /// The name under which `mete` starts the tasks of a job step.

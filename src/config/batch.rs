@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mete_batch::queue::{Limits, LostNodes};
-use mete_batch::{Database, HookSettings, MailSettings, RoleSettings, is_address};
+use mete_batch::{Database, HookSettings, MailSettings, RoleSettings, SlurmSettings, is_address};
 use mete_client::security::wire::MemberKind;
 use mete_client::security::{Credentials, default_home};
-use mete_jobs::limits::KILL_WAIT;
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
@@ -27,6 +27,11 @@ const LOST_NODE_ACTION: Kind<bool> = Kind {
 const DATABASE: Kind<Database> = Kind {
     read: str::parse,
     show: ToString::to_string,
+};
+
+const SLURM_VERSION: Kind<SlurmVersion> = Kind {
+    read: str::parse,
+    show: |version| version.as_str().to_owned(),
 };
 
 const MAIL_DOMAIN: Kind<String> = Kind {
@@ -75,8 +80,8 @@ pub struct Batch {
     pub hook: HookSettings,
     /// How mail about jobs is sent.
     pub mail: MailSettings,
-    /// The time between SIGTERM and SIGKILL for Slurm jobs.
-    pub kill_wait: Duration,
+    /// How Slurm's commands and their jobs behave.
+    pub slurm: SlurmSettings,
     /// The size of the queue.
     pub limits: Limits,
     /// The history database, unless it is the default file.
@@ -100,7 +105,7 @@ impl Default for Batch {
             lost_nodes: LostNodes::default(),
             hook: HookSettings::default(),
             mail: MailSettings::default(),
-            kill_wait: KILL_WAIT,
+            slurm: SlurmSettings::default(),
             limits: Limits::default(),
             history: None,
         }
@@ -138,7 +143,7 @@ impl Batch {
         config.lost_nodes = self.lost_nodes;
         config.hook = self.hook.clone();
         config.mail = self.mail.clone();
-        config.kill_wait = self.kill_wait;
+        config.slurm = self.slurm.clone();
         config.limits = self.limits;
         config.history = Some(self.database());
         config.steps_down = self.standby;
@@ -296,9 +301,24 @@ impl Daemon for Batch {
                  limit; preemption allows at most 10s",
                 DURATION,
                 Duration::from_secs(1)..=Duration::from_secs(86_400),
-                |batch| &mut batch.kill_wait,
+                |batch| &mut batch.slurm.kill_wait,
             )
             .flag("kill-wait", "TIME"),
+            Setting::maybe(
+                "slurm.version",
+                "Slurm release that the commands and new jobs follow: 25.11 or 22.05. By default \
+                 25.11, or 22.05 in a cluster that ran tasks under mete 0.2.0 or earlier",
+                SLURM_VERSION,
+                "25.11",
+                |batch| &mut batch.slurm.version,
+            )
+            .flag("slurm-version", "VERSION"),
+            Setting::switch(
+                "slurm.interactive_step",
+                "Let salloc without a command open its shell on the job's first node",
+                |batch| &mut batch.slurm.interactive_step,
+            )
+            .flag("interactive-step", ""),
             Setting::maybe(
                 "slurm.default_partition",
                 "Partition of Slurm jobs that name none; by default the first role",
@@ -321,6 +341,14 @@ impl Daemon for Batch {
                 |batch| &mut batch.role_settings.accounts,
             )
             .flag("account", "NAME=ROLE"),
+            Setting::pairs(
+                "slurm.gpu_types",
+                "The site's name of a GPU type, with the model or the part of a product name that it \
+                 stands for",
+                &["ampere=a100"],
+                |batch| &mut batch.slurm.gpu_types,
+            )
+            .flag("gpu-type", "NAME=MODEL"),
         ]
     }
 

@@ -131,7 +131,7 @@ fn invalid_gpu_requests_are_refused() {
             "no GPU is requested",
         ),
         (
-            &file("d.sh", "#!/bin/sh\n#SBATCH -G 1 -C intel|amd\n"),
+            &file("d.sh", "#!/bin/sh\n#SBATCH -G 1 -C [intel|amd]\n"),
             "for alternatives",
         ),
     ] {

@@ -150,3 +150,12 @@ def test_pytorch_images_get_ranks(site, image):
 
 def test_images_of_a_daemon_are_refused_by_name(site):
     assert "dockerd:// is not supported" in site.run("! srun --container-image=dockerd://a:1 true").stderr
+
+
+@pytest.mark.parametrize("export", ["ALL", "PATH"])
+def test_a_batch_script_in_a_container(site, export):
+    site.write("data/file", "text\n")
+    header = f"#!/bin/sh\n#SBATCH {enroot_image(site)}\n#SBATCH --container-mounts=./data:/data --container-readonly\n"
+    site.write("job.sh", header + 'echo $A "$1" $(cat /data/file); ls /usr/lib 2>&-; touch /new 2>&- || exit 7')
+    done = site.run(f"sbatch --wait -o out --export={export} job.sh 'an argument'", check=False)
+    assert (done.returncode, site.read("out")) == (7, "image an argument text\n")

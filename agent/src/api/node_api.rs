@@ -40,6 +40,7 @@ use crate::cri::CriRuntime;
 use crate::driver::{self, LedgerSnapshot, Query};
 use crate::link::read_key;
 use crate::runtime::logs::{self, Begin, LogReader, Position};
+use crate::runtime::stop_cause::StopCause;
 use crate::runtime::{RunName, Sessions};
 use crate::task_dir::{
     COLLECTED_FILE, END_FILE, log_directory, owner_name, read_owner, run_name, task_directory,
@@ -265,8 +266,13 @@ impl NodeService for NodeApi {
         let (caller, request) = (Caller::of(&request), request.into_inner());
         let key = self.running(&caller, request.run).await?.key;
         access::require_framework(&caller, key.framework, "note a preemption warning")?;
-        crate::final_status::note_warning(&self.state_directory, &key, request.notice_ms)
-            .map_err(|error| refuse(Code::File, &format!("cannot note the warning: {error}")))?;
+        let home = &self.state_directory;
+        let noted = if request.is_requeue {
+            StopCause::Requeue.write(&task_directory(home, &run_name(&key)))
+        } else {
+            crate::final_status::note_warning(home, &key, request.notice_ms)
+        };
+        noted.map_err(|error| refuse(Code::File, &format!("cannot note the warning: {error}")))?;
         Ok(Response::new(NoteWarningResponse {}))
     }
 

@@ -77,7 +77,10 @@ pub(super) fn outgoing(message: ToLink) -> wire::AgentMessage {
         ToLink::Inventory(inventory) => {
             agent_message::Message::Inventory(write_inventory(&inventory))
         }
-        ToLink::Beacon(progress) => agent_message::Message::Beacon(wire::Beacon { progress }),
+        ToLink::Beacon(progress) => agent_message::Message::Beacon(wire::Beacon {
+            progress,
+            load: None,
+        }),
     };
     wire::AgentMessage {
         message: Some(message),

@@ -34,6 +34,9 @@ pub(super) fn prepare(
         add_step_commands(&mut prepared, exec.slurm)?;
     }
     let mut command = Vec::new();
+    if exec.script.is_some() {
+        command.extend(login_environment::wrapper(launch));
+    }
     if !exec.mete.is_empty() {
         let program = launch.environment.get("METE_PROGRAM");
         command.push(program.map_or("mete", String::as_str).to_owned());
@@ -46,7 +49,6 @@ pub(super) fn prepare(
     }
     if let Some(script) = &exec.script {
         let directory = launch.log_directory.with_file_name("script");
-        command.extend(login_environment::wrapper(launch));
         command.extend(interpreter(&script.text));
         command.push(write(launch, &directory, script)?);
     }

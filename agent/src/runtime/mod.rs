@@ -51,6 +51,7 @@ pub(crate) mod node_stop;
 pub(crate) mod notices;
 pub(crate) mod saved_exit;
 pub(crate) mod shim;
+pub(crate) mod stop_cause;
 pub(crate) mod user;
 
 mod exec;

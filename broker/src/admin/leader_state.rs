@@ -9,6 +9,7 @@ use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, FrameworkId, Offer, OfferId, RolePath, Timestamp};
 use mete_proto::admin::v1::{self as wire, object::Object as Row};
 use mete_proto::convert::write_resources;
+use mete_proto::types::v1::HostLoad;
 use mete_state::{Change, State};
 
 use super::numbers;
@@ -26,6 +27,7 @@ use crate::request::Refusal;
 enum LeaderFields {
     Node {
         connected: bool,
+        load: Option<HostLoad>,
         /// Set while the agent has not reconnected to this leader; the start of the term.
         recovering: Option<Timestamp>,
         unhealthy: Option<Unhealthy>,
@@ -129,6 +131,7 @@ fn leader_fields(leader: &LeaderTerm, roles: &Roles, change: &Change) -> LeaderF
     match change {
         Change::Agent(id) => LeaderFields::Node {
             connected: leader.agent_is_connected(*id),
+            load: leader.agent_load(*id),
             unhealthy: leader.agent_unhealthy(*id).cloned(),
             failed_starts: leader.failing_agents().get(id).cloned(),
             recovering: leader.agent_is_recovering(*id).then(|| leader.started().at),
@@ -170,6 +173,7 @@ fn apply(row: &mut Row, fields: LeaderFields) {
             Row::Node(node),
             LeaderFields::Node {
                 connected,
+                load,
                 recovering,
                 unhealthy,
                 failed_starts,
@@ -191,6 +195,7 @@ fn apply(row: &mut Row, fields: LeaderFields) {
                 node.problems.splice(..0, unhealthy.problems);
             }
             node.connected = Some(connected);
+            node.load = load;
             node.offered = offered.as_ref().map(write_resources);
         }
         (

@@ -81,6 +81,7 @@ pub fn node(state: &State, agent: &Agent) -> wire::Node {
             by_cordon: why.actor == mete_state::Drain::CORDON,
         }),
         task_usage: None,
+        load: None,
         total: Some(write_resources(&inventory.total)),
         granted: state.granted(agent.id).map(write_resources),
         offered: None,

@@ -22,7 +22,7 @@ use mete_model::{AgentId, ExtendedStatus, FrameworkId, Inventory, RunId, Span};
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::agent::v1::{MasterBeacon, Redirect, Welcome};
 use mete_proto::convert::write_run_ref;
-use mete_proto::types::v1::RunRef;
+use mete_proto::types::v1::{HostLoad, RunRef};
 use mete_state::command::{AdmitAgent, HeldRun};
 use mete_state::{AgentCondition, Command, State};
 
@@ -73,6 +73,7 @@ struct Link {
     /// Other processes that tried to register with this agent's identity.
     rivals: Rivals,
     unhealthy: Option<health::Unhealthy>,
+    load: Option<HostLoad>,
 }
 
 impl Link {
@@ -216,6 +217,7 @@ impl Agents {
             statuses: Vec::new(),
             rivals: Rivals::default(),
             unhealthy: None,
+            load: None,
         };
         self.links.insert(link, entry);
         if existing.is_some() {
@@ -415,6 +417,16 @@ impl Agents {
             entry.progressed(progress, &self.lease);
             self.presence.record_heartbeat(link, now.monotonic);
         }
+    }
+
+    pub(crate) fn set_load(&mut self, link: LinkId, load: HostLoad) {
+        if let Some(entry) = self.links.get_mut(&link) {
+            entry.load = Some(load);
+        }
+    }
+
+    pub(crate) fn load(&self, agent: AgentId) -> Option<HostLoad> {
+        self.links.get(&self.presence.link(agent)?)?.load
     }
 
     pub(crate) fn send_heartbeats(&mut self, state: &State, now: Now) {

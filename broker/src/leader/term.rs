@@ -148,6 +148,7 @@ impl LeaderTerm {
             Event::AgentBeacon { link, progress } => {
                 self.agents.receive_heartbeat(link, progress, now)
             }
+            Event::AgentLoad { link, load } => self.agents.set_load(link, load),
             Event::AgentInventory { link, inventory } => {
                 if let Some(agent) = self.agents.set_inventory(link, *inventory) {
                     self.readmit(agent, state, now);
@@ -437,6 +438,11 @@ impl LeaderTerm {
         self.agents.is_connected(agent)
     }
 
+    /// The load that a connected agent has reported last.
+    pub(crate) fn agent_load(&self, agent: AgentId) -> Option<mete_proto::types::v1::HostLoad> {
+        self.agents.load(agent)
+    }
+
     /// Whether the agent is ready in the state but has not connected to this leader yet.
     #[must_use]
     pub fn agent_is_recovering(&self, agent: AgentId) -> bool {
@@ -482,6 +488,7 @@ pub(crate) fn refuse_event(event: Event, why: &Refusal) -> Option<Output> {
         }
         Event::AgentStatuses { .. }
         | Event::AgentBeacon { .. }
+        | Event::AgentLoad { .. }
         | Event::AgentInventory { .. }
         | Event::AgentHealth { .. }
         | Event::AgentGpuLoads { .. }

@@ -166,6 +166,12 @@ async fn receive_messages(
             // A message of a newer agent that this release does not know.
             continue;
         };
+        if let wire::agent_message::Message::Beacon(beacon) = &message
+            && let Some(load) = beacon.load
+        {
+            let event = Event::AgentLoad { link, load };
+            handle.send_with_backpressure(event).await?;
+        }
         let Some(event) = read_message(link, message)? else {
             // A stream that the master ends does not count as flapping.
             end_outbox(

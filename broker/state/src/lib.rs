@@ -83,6 +83,9 @@ pub const CHECKPOINT_LEVEL: u32 = 14;
 /// The feature level from which victims can be suspended.
 pub const SUSPENSION_LEVEL: u32 = 14;
 
+/// The level from which a claim may ask for any of several node labels.
+pub const ALTERNATIVES_LEVEL: u32 = 14;
+
 /// The feature level from which a teardown kills running tasks in batches.
 pub const TEARDOWN_LEVEL: u32 = 13;
 

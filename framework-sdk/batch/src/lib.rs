@@ -28,7 +28,6 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mete_client::security::{Credentials, Guard};
-use mete_jobs::limits::KILL_WAIT;
 use mete_proto::batch::v1::batch_service_server::BatchServiceServer;
 use mete_proto::batch::v1::executor_service_server::ExecutorServiceServer;
 use mete_sdk::model::Timestamp;
@@ -47,6 +46,7 @@ use crate::shared::{Settings, Shared};
 pub use crate::site::hook::HookSettings;
 pub use crate::site::mail::MailSettings;
 pub use crate::site::roles::RoleSettings;
+pub use crate::site::slurm::SlurmSettings;
 
 /// How often the certificate and the masters' addresses are checked.
 const MAINTAIN_INTERVAL: Duration = Duration::from_secs(5);
@@ -74,8 +74,8 @@ pub struct Config {
     pub hook: HookSettings,
     /// The site's program that sends mail about jobs.
     pub mail: MailSettings,
-    /// The time between SIGTERM and SIGKILL for a Slurm job that states none.
-    pub kill_wait: Duration,
+    /// How Slurm's commands and their jobs behave.
+    pub slurm: SlurmSettings,
     /// The size of the queue.
     pub limits: queue::Limits,
     /// Where ended jobs are kept for good. Without one, they are gone once they leave the queue.
@@ -103,7 +103,7 @@ impl Config {
             roles: RoleSettings::default(),
             hook: HookSettings::default(),
             mail: MailSettings::default(),
-            kill_wait: KILL_WAIT,
+            slurm: SlurmSettings::default(),
             limits: queue::Limits::default(),
             history: None,
             previous_roles: Vec::new(),
@@ -151,7 +151,7 @@ async fn run_until(
         config.session.service_address = address.to_string();
     }
     let mut shutdown = std::pin::pin!(shutdown);
-    if config.roles.all || config.roles.all_if_new {
+    if config.roles.all || config.roles.all_if_new || config.slurm.version.is_none() {
         tokio::select! {
             () = Box::pin(site::roles::recall(&mut config)) => {}
             () = &mut shutdown => return Ok(()),
@@ -204,7 +204,7 @@ where
         Settings {
             clock: config.clock,
             mail: config.mail,
-            kill_wait_ms: u64::try_from(config.kill_wait.as_millis()).unwrap_or(u64::MAX),
+            slurm: config.slurm,
         },
         credentials.clone(),
     );

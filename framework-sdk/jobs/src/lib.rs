@@ -10,5 +10,6 @@ pub mod client;
 pub mod dependency;
 pub mod limits;
 pub mod pattern;
+pub mod slurm_version;
 pub mod step_helper;
 pub mod submit;

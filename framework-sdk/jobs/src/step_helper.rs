@@ -20,6 +20,9 @@ pub const INPUT: &str = "METE_STDIN_FILE";
 /// The first argument that makes the mete binary run the helper.
 pub const ARGUMENT: &str = "__step";
 
+/// The helper's mode in which it prepares a command, such as by entering a container, and executes it.
+pub const TASK: &str = "task";
+
 /// The variable that marks a job that has its GPUs only through `--exclusive`.
 pub const IMPLICIT_GPUS: &str = "METE_IMPLICIT_GPUS";
 

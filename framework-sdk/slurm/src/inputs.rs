@@ -39,7 +39,7 @@ const INPUTS: [(Commands, &str); 8] = [
          export=EXPORT_ENV export=SRUN_EXPORT_ENV input=STDINMODE kill-on-bad-exit=KILL_BAD_EXIT \
          label=LABELIO mpi=MPI_TYPE nodes=NNODES nodes=JOB_NUM_NODES ntasks=NPROCS ntasks \
          ntasks-per-core ntasks-per-gpu ntasks-per-node output=STDOUTMODE overlap prolog \
-         task-epilog task-prolog unbuffered=UNBUFFEREDIO wait",
+         task-epilog task-prolog unbuffered=UNBUFFEREDIO wait x11=METE_X11",
     ),
 ];
 
@@ -53,7 +53,7 @@ pub(super) fn of(command: Command) -> impl Iterator<Item = (&'static str, String
     let lists = INPUTS.into_iter().filter(move |it| command.is_in(it.0));
     lists.flat_map(|it| it.1.split(' ')).map(move |word| {
         let (option, name) = word.split_once('=').unwrap_or((word, word));
-        let is_whole = ["SLURM_", "SRUN_", "PYXIS_"]
+        let is_whole = ["SLURM_", "SRUN_", "PYXIS_", "METE_"]
             .iter()
             .any(|it| name.starts_with(it));
         (option, variable(if is_whole { "" } else { prefix }, name))

@@ -1,5 +1,7 @@
 //! A job's parsed options, and the parsers that the option table names.
 
+mod features;
+
 use mete_jobs::submit::rules::{SignalAhead, signal_number};
 use mete_proto::batch::v1::SlurmRequest;
 use mete_proto::types::v1::DeviceWant;
@@ -182,28 +184,34 @@ impl Request {
         Ok(())
     }
 
-    /// Maps features to node labels: `a&b` requires both, and `cpu=a|b` either value. Alternatives
-    /// that all name GPUs, such as `v100|t4`, are the acceptable GPU models.
+    /// Maps features to node labels. Alternatives that all name GPUs, such as `v100|t4`, are the
+    /// acceptable GPU models.
     pub(super) fn features(&mut self, text: &str) -> Parsed {
-        for (at, term) in text.split_terminator(['&', ',']).enumerate() {
-            let inner = term.strip_prefix('(').and_then(|it| it.strip_suffix(')'));
-            // Slurm reads `a&b|c` from left to right, as `(a&b)|c`.
-            let is_grouped = at == 0 || inner.is_some();
-            let term = inner.unwrap_or(term);
-            if is_grouped && term.contains('|') && term.split('|').all(values::is_gpu_model) {
-                self.set(JobOption::GpuModels(term.replace('|', ",")))?;
-            } else if term.contains(['[', '(', '*']) || (term.contains('|') && !term.contains('='))
-            {
-                return Err(
-                    "this expression is not supported; join features with &, and for \
-                            alternatives write LABEL=a|b or GPU models such as v100|t4"
-                        .to_owned(),
-                );
+        for clause in features::clauses(text)? {
+            if clause.contains('|') && clause.split('|').all(values::is_gpu_model) {
+                self.set(JobOption::GpuModels(clause.replace('|', ",")))?;
             } else {
-                self.set(JobOption::Constraint(term.to_owned()))?;
+                self.set(JobOption::Constraint(clause))?;
             }
         }
         Ok(())
+    }
+
+    /// A feature that looks like a GPU model is one in a job with GPUs, and otherwise a label.
+    pub(crate) fn classify_features(&mut self) {
+        let has_gpus = self.has_gpus();
+        for option in &mut self.options {
+            if let JobOption::Constraint(feature) = option
+                && has_gpus
+                && values::is_gpu_model(feature)
+            {
+                *option = JobOption::GpuModels(feature.clone());
+            } else if let JobOption::GpuModels(models) = option
+                && !has_gpus
+            {
+                *option = JobOption::Constraint(models.replace(',', "|"));
+            }
+        }
     }
 
     /// `[B:]USR1[@SECONDS]`. `R:` is ignored, since no job must end for a booking.

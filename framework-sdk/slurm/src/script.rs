@@ -15,7 +15,7 @@ pub use self::latin1::decode_arguments;
 use super::options::{Options, SEPARATORS};
 use super::values;
 use crate::table::Command;
-use crate::{options, spec};
+use crate::{options, spec, step};
 
 mod latin1;
 mod propagate;
@@ -87,6 +87,15 @@ impl Script {
             let pattern = values::file(pattern).map_err(|why| format!("--input: {why}"))?;
             spec.environment
                 .insert(INPUT.to_owned(), pattern.to_owned());
+        }
+        let container = step::container_options(options)?;
+        let first = spec
+            .components
+            .iter_mut()
+            .take(1)
+            .flat_map(|it| &mut it.request);
+        for request in first.chain(&mut spec.slurm) {
+            request.container.clone_from(&container);
         }
         notes.truncate(1);
         for options in &*components {

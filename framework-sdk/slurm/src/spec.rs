@@ -5,6 +5,7 @@ mod components;
 mod tests;
 
 use mete_jobs::submit::export::{self, Environment};
+use mete_jobs::submit::flags::JobFlags;
 use mete_jobs::submit::job::{apply, user};
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 
@@ -26,8 +27,16 @@ const ECHOED: [&str; 7] = [
     "threads-per-core",
 ];
 
-/// The options whose text the status commands show.
-const RECORDED: [&str; 6] = ["constraint", "exclude", "gres", "licenses", "nice", "wckey"];
+/// The options whose text the status commands show or `scontrol update` needs.
+const RECORDED: [&str; 7] = [
+    "constraint",
+    "exclude",
+    "gres",
+    "licenses",
+    "nice",
+    "nodes",
+    "wckey",
+];
 
 /// The variable that stands in for `--nodefile`.
 const HOST_FILE: &str = "SLURM_HOSTFILE";
@@ -170,34 +179,32 @@ fn strict(options: &Options) -> Result<Request, String> {
     errors.into_iter().next().map_or(Ok(request), Err)
 }
 
-pub(crate) fn build(
-    mut request: Request,
-    options: &Options,
-    caller_environment: &Environment,
-) -> Result<JobSpec, String> {
-    request.check_gpu_models()?;
-    let has_gpus = request.has_gpus();
-    let may_imply_gpus = request.slurm.exclusive || request.slurm.tasks_per_gpu > 0;
-    if request.slurm.memory_per_gpu_bytes > 0 && !has_gpus && !may_imply_gpus {
-        return Err("--mem-per-gpu needs GPUs; add --gpus or --gres".to_owned());
-    }
+/// The part of a request that mete's own flags express.
+pub(crate) fn flags(request: &mut Request) -> Result<JobFlags, String> {
     request
         .options
         .retain(|it| *it != JobOption::Name(String::new()));
-    for option in &mut request.options {
-        if let JobOption::Constraint(feature) = option
-            && has_gpus
-            && values::is_gpu_model(feature)
-        {
-            *option = JobOption::GpuModels(feature.clone());
-        }
-    }
+    request.classify_features();
     let mut flags = job_option::collect(&request.options)?;
     let models = flags.needs.gpu_model.take();
     flags
         .places
         .constraint
         .extend(models.map(|it| it.to_string()));
+    Ok(flags)
+}
+
+pub(crate) fn build(
+    mut request: Request,
+    options: &Options,
+    caller_environment: &Environment,
+) -> Result<JobSpec, String> {
+    let has_gpus = request.has_gpus();
+    let may_imply_gpus = request.slurm.exclusive || request.slurm.tasks_per_gpu > 0;
+    if request.slurm.memory_per_gpu_bytes > 0 && !has_gpus && !may_imply_gpus {
+        return Err("--mem-per-gpu needs GPUs; add --gpus or --gres".to_owned());
+    }
+    let flags = flags(&mut request)?;
     let directory = std::path::absolute(flags.needs.chdir.as_deref().unwrap_or(".".as_ref()))
         .map_err(|error| format!("cannot find the working directory: {error}"))?;
     let directory = directory

@@ -232,6 +232,21 @@ impl NodeClient {
         let request = pb::NoteWarningRequest {
             run: Some(reference(framework_id, run)),
             notice_ms: crate::util::span(notice).0,
+            is_requeue: false,
+        };
+        let answer = self.client().await?.note_warning(request).await;
+        answer.map(drop).map_err(|status| node_error(&status))
+    }
+
+    /// Notes on the node that a task is about to be killed in order to run again.
+    ///
+    /// # Errors
+    /// As for [`Self::note_warning`].
+    pub async fn note_requeue(&self, framework_id: &str, run: &RunId) -> Result<()> {
+        let request = pb::NoteWarningRequest {
+            run: Some(reference(framework_id, run)),
+            notice_ms: 0,
+            is_requeue: true,
         };
         let answer = self.client().await?.note_warning(request).await;
         answer.map(drop).map_err(|status| node_error(&status))

@@ -75,7 +75,31 @@ impl Predicate {
     /// Whether it holds for these labels.
     #[must_use]
     pub fn holds(&self, labels: &BTreeMap<String, String>) -> bool {
+        if self.has_alternatives() {
+            return self.label.split('|').any(|it| labels.contains_key(it));
+        }
         self.test.holds(labels.get(&self.label).map(String::as_str))
+    }
+
+    /// Whether it has the form `a|b`, for which any of several labels must exist.
+    #[must_use]
+    pub fn has_alternatives(&self) -> bool {
+        self.test == Test::Exists && self.label.contains('|')
+    }
+
+    /// Parses a claim's condition on nodes. Unlike other conditions, it may have the form `a|b`.
+    ///
+    /// # Errors
+    /// The text is no condition.
+    pub fn of_claim(text: &str) -> Result<Self, BadText> {
+        let labels: Vec<&str> = text.split('|').map(str::trim).collect();
+        if !labels.iter().all(|it| is_name(it)) {
+            return text.parse();
+        }
+        Ok(Self {
+            label: labels.join("|"),
+            test: Test::Exists,
+        })
     }
 }
 
@@ -388,11 +412,19 @@ macro_rules! as_text {
 
 as_text!(Predicate DevicePredicate Toleration Together Spread);
 
+fn deserialize_nodes<'de, D: serde::Deserializer<'de>>(
+    from: D,
+) -> Result<Vec<Predicate>, D::Error> {
+    let read = |text: &String| Predicate::of_claim(text).map_err(serde::de::Error::custom);
+    Vec::<String>::deserialize(from)?.iter().map(read).collect()
+}
+
 /// All placement constraints of a claim. Every one must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Constraints {
     /// Conditions on node labels.
+    #[serde(deserialize_with = "deserialize_nodes")]
     pub nodes: Vec<Predicate>,
     /// Conditions on device attributes.
     pub devices: Vec<DevicePredicate>,
@@ -454,7 +486,7 @@ impl Constraints {
             if one.trim().starts_with("dev/") {
                 self.devices.push(one.parse()?);
             } else {
-                self.nodes.push(one.parse()?);
+                self.nodes.push(Predicate::of_claim(one)?);
             }
         }
         Ok(())

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use mete_model::constraints::MOST_CONSTRAINTS;
+use mete_model::constraints::{MOST_CONSTRAINTS, Predicate};
 use mete_model::text::BadText;
 use mete_model::{
     ClaimDetails, ClaimTerms, Constraints, Extended, JobTerms, Sets, Span, Switches, Terms,
@@ -144,10 +144,30 @@ fn read_constraints(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Constraints> {
-    let nodes = read_each(&constraints.nodes, at.field("nodes"), faults);
-    let devices = read_each(&constraints.devices, at.field("devices"), faults);
-    let tolerates = read_each(&constraints.tolerates, at.field("tolerates"), faults);
-    let together = read_each(&constraints.together, at.field("together"), faults);
+    let nodes = read_each(
+        &constraints.nodes,
+        Predicate::of_claim,
+        at.field("nodes"),
+        faults,
+    );
+    let devices = read_each(
+        &constraints.devices,
+        str::parse,
+        at.field("devices"),
+        faults,
+    );
+    let tolerates = read_each(
+        &constraints.tolerates,
+        str::parse,
+        at.field("tolerates"),
+        faults,
+    );
+    let together = read_each(
+        &constraints.together,
+        str::parse,
+        at.field("together"),
+        faults,
+    );
     let spread = match constraints.spread.as_str() {
         "" => Some(None),
         text => read_one(text, at.field("spread"), faults).map(Some),
@@ -170,8 +190,9 @@ fn read_constraints(
     Some(read)
 }
 
-fn read_each<T: FromStr<Err = BadText>>(
+fn read_each<T>(
     texts: &[String],
+    parse: fn(&str) -> Result<T, BadText>,
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Vec<T>> {
@@ -179,7 +200,11 @@ fn read_each<T: FromStr<Err = BadText>>(
     let read = texts.iter().take(MOST_CONSTRAINTS.saturating_add(1));
     let read = read.enumerate();
     let read: Vec<Option<T>> = read
-        .map(|(index, text)| read_one(text, at.index(index), faults))
+        .map(|(index, text)| {
+            parse(text)
+                .map_err(|it| faults.add(at.index(index), it))
+                .ok()
+        })
         .collect();
     read.into_iter().collect()
 }

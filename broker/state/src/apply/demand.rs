@@ -66,6 +66,10 @@ pub(crate) fn update<'a>(
     if upsert.iter().any(|claim| !claim.shape.ports().is_empty()) {
         super::masters::require_level(state, crate::PORTS_LEVEL, "ports")?;
     }
+    let mut conditions = upsert.iter().flat_map(|it| &it.terms.constraints.nodes);
+    if conditions.any(|it| it.has_alternatives()) {
+        super::masters::require_level(state, crate::ALTERNATIVES_LEVEL, "alternative labels")?;
+    }
     for (at, id) in remove.iter().enumerate() {
         if named.contains(id) {
             faults.add(format!("remove[{at}]"), "is also upserted by this call");

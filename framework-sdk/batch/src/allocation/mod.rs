@@ -7,6 +7,7 @@
 
 pub(crate) mod bounds;
 pub(crate) mod components;
+pub(crate) mod gpu_types;
 pub(crate) mod inventory;
 pub(crate) mod layout;
 pub(crate) mod request;
@@ -89,10 +90,12 @@ pub(crate) fn fit(
         Err(Some(violation)) => Err(violation.into()),
         Err(None) if request.expects(nodes) => {
             bounds::check_partition(&request, rules, nodes)?;
-            Err(Refused::field(
-                FIELD,
-                "Requested node configuration is not available",
-            ))
+            let mut detail = "Requested node configuration is not available".to_owned();
+            let given = spec.slurm.as_ref();
+            if let Some(why) = given.and_then(|it| gpu_types::unknown(it, nodes)) {
+                detail = format!("{detail}: {why}");
+            }
+            Err(Refused::field(FIELD, detail))
         }
         Err(None) => Ok(None),
     }

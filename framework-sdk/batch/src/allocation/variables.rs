@@ -83,6 +83,10 @@ pub(crate) fn of_job(job: &Job) -> Variables {
                 positive(given.memory_per_gpu_bytes >> 20),
             ),
             ("SLURM_OVERCOMMIT", positive(given.overcommit)),
+            (
+                mete_proto::exec::SLURM_VERSION,
+                text(&given.version).filter(|it| !it.is_empty()),
+            ),
             ("SLURM_GTIDS", text(0)),
             ("SLURM_PRIO_PROCESS", text(0)),
             ("SLURM_NODE_ALIASES", text("(null)")),

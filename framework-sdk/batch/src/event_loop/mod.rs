@@ -36,6 +36,7 @@ mod node_list;
 mod old_agents;
 mod reclaim;
 mod rejections;
+mod requeue_notes;
 mod restore;
 mod retained;
 mod sessions;
@@ -296,7 +297,10 @@ impl EventLoop {
             Event::Replaceable(replaceable) => self.mark_lost(&replaceable.runs),
             Event::Offers(offers) => {
                 for batch in self.suspects.isolate(offers) {
+                    let began = tokio::time::Instant::now();
                     self.offers(batch).await?;
+                    let took = began.elapsed();
+                    self.shared.change(|queue| queue.activity.count_cycle(took));
                 }
             }
             Event::Update(update) => {
@@ -422,12 +426,13 @@ impl EventLoop {
         let (claim, filter) = (target.claim_id(name), self.node_filter(name, target));
         let (mut launched, mut is_outdated) = (0_u32, false);
         let mut unused = Vec::new();
-        while let Some(slot) = offers.take(&claim) {
+        while let Some(mut slot) = offers.take(&claim) {
             if !filter.admits(&slot) {
                 is_outdated = true;
                 unused.push(slot);
                 continue;
             }
+            plan.end_by_deadline(&mut slot, self.shared.now());
             let attempt = attempt_in(&slot, target);
             let Some(start) = self.shared.change(|queue| queue.start_next(name, attempt)) else {
                 unused.push(slot);
@@ -716,8 +721,11 @@ impl EventLoop {
         if self.killing.is_none() && !self.kills.is_empty() {
             let runs: Vec<RunId> = self.kills.iter().cloned().collect();
             let (session, targets) = (self.session.clone(), runs.clone());
-            let verdicts =
-                mete_client::spawn(async move { session.kill(&targets, None, "cancelled").await });
+            let requeued = self.shared.read(|it| requeue_notes::due(it.table(), &runs));
+            let verdicts = mete_client::spawn(async move {
+                requeue_notes::send(&session, requeued).await;
+                session.kill(&targets, None, "cancelled").await
+            });
             self.killing = Some(Killing { runs, verdicts });
         }
         let Some(killing) = &mut self.killing else {

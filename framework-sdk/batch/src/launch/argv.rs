@@ -1,6 +1,7 @@
 //! The argv of a job's elements. Scripts, output files, launchers and executors need the agent's
 //! help ([`Exec`]); no shell stands between the agent and the job.
 
+use mete_jobs::step_helper::{ARGUMENT, TASK};
 use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::details::{Exec, Redirect, TaskFile};
 use mete_sdk::model::legacy;
@@ -23,6 +24,14 @@ pub(crate) fn command(job: &Job, spec: &JobSpec) -> (Exec, Vec<String>) {
     } else {
         inline(spec)
     };
+    if let Some(request) = spec.slurm.as_ref().filter(|it| !it.container.is_empty()) {
+        let options = request.container.iter().map(|option| match option {
+            (name, value) if value.is_empty() => format!("--{name}"),
+            (name, value) => format!("--{name}={value}"),
+        });
+        exec.mete = [ARGUMENT, TASK].map(str::to_owned).into();
+        exec.mete.extend(options.chain(["--".to_owned()]));
+    }
     if spec.launcher {
         launcher::add_files(&mut exec, job);
     }

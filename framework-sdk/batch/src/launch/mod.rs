@@ -120,6 +120,8 @@ pub(crate) struct LaunchTemplate {
     node: AllocatedNode,
     /// Whether to label runs with their launch time, which warning signals need after a restart.
     labels_launch_time: bool,
+    /// Of a Slurm job; 0 = none.
+    deadline_ms: u64,
 }
 
 /// The time limit of a backfill slot, in milliseconds.
@@ -192,6 +194,8 @@ impl LaunchTemplate {
             components: job.components(),
             node,
             labels_launch_time: job.spec.warning.is_some(),
+            deadline_ms: (job.spec.slurm.as_ref().and(job.spec.conditions.as_ref()))
+                .map_or(0, |it| it.deadline_ms),
         }
     }
 
@@ -376,10 +380,22 @@ impl LaunchTemplate {
         launches.collect()
     }
 
+    fn is_shorter(&self, limit_ms: u64) -> bool {
+        self.spec.time_limit.is_none_or(|it| limit_ms < it.0)
+    }
+
+    /// Shortens a slot to the whole minutes that are left until the job's deadline, as Slurm does.
+    pub(crate) fn end_by_deadline(&self, slot: &mut Slot, now: Timestamp) {
+        let left_ms = self.deadline_ms.saturating_sub(now.0) / 60_000 * 60_000;
+        if left_ms > 0 && self.is_shorter(left_ms) && limit_of(slot).is_none_or(|it| left_ms < it) {
+            slot.longest = Some(Span(left_ms).into());
+        }
+    }
+
     /// The launch of one element in a slot, which may shorten its time limit.
     pub(crate) fn launch_in(&self, start: &Start, slot: &Slot, now: Timestamp) -> ExtendedLaunch {
         let mut launch = self.launch(start, &slot.node, now);
-        if let Some(limit) = limit_of(slot).filter(|it| Some(Span(*it)) < self.spec.time_limit) {
+        if let Some(limit) = limit_of(slot).filter(|it| self.is_shorter(*it)) {
             let spec = Arc::make_mut(&mut launch.spec);
             spec.time_limit = Some(Span(limit));
             spec.environment

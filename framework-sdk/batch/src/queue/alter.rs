@@ -1,5 +1,7 @@
 //! User commands that change existing jobs: cancel, requeue, hold, release and set.
 
+mod element_limits;
+
 use std::collections::BTreeSet;
 use std::mem::take;
 
@@ -56,7 +58,30 @@ impl Alteration {
 }
 
 pub(crate) fn is_resize(changes: &wire::Changes) -> bool {
+    sets_memory(changes) || changes.request.is_some() || changes.constraints.is_some()
+}
+
+fn sets_memory(changes: &wire::Changes) -> bool {
     changes.memory_per_node_bytes.is_some() || changes.memory_per_cpu_bytes.is_some()
+}
+
+/// The new request, with the parts of the old one that are no resources.
+fn replaced(mut old: wire::SlurmRequest, new: &wire::SlurmRequest) -> wire::SlurmRequest {
+    // An operator's copy of the request has none of these. Admission reads `time`.
+    let texts = new.recorded.clone().into_iter();
+    old.recorded.extend(texts.filter(|it| it.0 != "time"));
+    old.recorded.retain(|_, text| !text.is_empty());
+    wire::SlurmRequest {
+        partition: old.partition,
+        account: old.account,
+        qos: old.qos,
+        comment: old.comment,
+        recorded: old.recorded,
+        wait_for_nodes: old.wait_for_nodes,
+        version: old.version,
+        container: old.container,
+        ..new.clone()
+    }
 }
 
 /// Whether the job must be admitted again.
@@ -86,7 +111,16 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
             request.comment.clone_from(comment);
         }
     }
-    if let Some(request) = spec.slurm.as_mut().filter(|_| is_resize(changes)) {
+    if let Some(new) = &changes.request {
+        spec.slurm = spec.slurm.take().map(|old| replaced(old, new));
+    }
+    if let Some(constraints) = &changes.constraints {
+        spec.constraints = Some((**constraints).clone()).filter(|it| *it != Default::default());
+    }
+    if changes.mail.is_some() {
+        spec.mail.clone_from(&changes.mail);
+    }
+    if let Some(request) = spec.slurm.as_mut().filter(|_| sets_memory(changes)) {
         // As at submission, 0 stands for all memory in either field.
         let all = changes.memory_per_cpu_bytes.filter(|it| *it == 0);
         request.memory_per_node_bytes = changes.memory_per_node_bytes.or(all);
@@ -135,11 +169,18 @@ pub(crate) fn unreachable_node<'a>(jobs: &'a JobTable, selector: &str) -> Option
     unreachable::node_among(jobs.get(&number)?, &positions)
 }
 
-/// The runs of a job that agents have, under the job's present time limit.
-pub(crate) fn time_limit_targets(jobs: &JobTable, job: &str) -> Result<RunLimits, Refused> {
-    let job = jobs.named(job)?;
-    let positions = 0..job.elements.touched().len();
-    Ok(job.run_limits(positions, |_| job.spec.time_limit_ms))
+/// The runs of a job or of its selected elements that agents have, under this time limit.
+pub(crate) fn time_limit_targets(
+    jobs: &JobTable,
+    selector: &str,
+    limit_ms: u64,
+) -> Result<RunLimits, Refused> {
+    let Some((name, _)) = selector.split_once('/') else {
+        let job = jobs.named(selector)?;
+        return Ok(job.run_limits(0..job.elements.touched().len(), |_| limit_ms));
+    };
+    let positions = jobs.select(selector)?.1.into_iter();
+    Ok(jobs.named(name)?.run_limits(positions, |_| limit_ms))
 }
 
 impl Queue {
@@ -200,6 +241,10 @@ impl Queue {
                 if holds::is_hold(changes) && self.jobs.spell_out(selector).contains('/') =>
             {
                 self.hold_elements(requester, selector, changes, dry_run)?;
+                Ok(Vec::new())
+            }
+            Alteration::Change(changes) if element_limits::applies(selector, changes) => {
+                self.limit_elements(&requester.caller, selector, changes, dry_run)?;
                 Ok(Vec::new())
             }
             Alteration::Change(changes) => {
@@ -371,6 +416,11 @@ impl Queue {
             ));
         }
         let mut spec = changed(&job.spec, changes);
+        if changes.mail.is_some()
+            && let Some(fault) = super::mail::message::admit(&mut spec)
+        {
+            return Err(Refused::field("changes.mail", fault));
+        }
         let is_readmitted = self
             .policy
             .admit_changed(&self.jobs, job, &mut spec, changes, requester)?;
@@ -434,6 +484,14 @@ impl Queue {
         }
         self.jobs.index_name(number);
         self.conditions.replay_parents(&self.jobs, number);
+        if let Some(job) = self.jobs.get(&number).filter(|_| changes.mail.is_some()) {
+            let running = job.positions(State::Running);
+            let keys = running.iter().map(|at| (number, *at));
+            self.mails.remove_reminders(&keys.collect());
+            for at in running.into_iter().filter(|at| !job.is_suspended(*at)) {
+                self.mails.add_reminders(job, at, self.now);
+            }
+        }
         self.dirty.mark_job(number);
         self.demand_changed(number);
         self.outbox.bump_revision();

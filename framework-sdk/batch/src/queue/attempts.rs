@@ -147,6 +147,7 @@ impl Queue {
             self.dirty.mark_job(number);
         }
         if is_running || update.exit.is_some() {
+            self.activity.count_start(job);
             self.mails
                 .notify_start(&mut self.jobs, &mut self.dirty, (number, at), now);
         }

@@ -182,7 +182,7 @@ impl Queue {
         if deadline == 0 {
             return None;
         }
-        let latest = Timestamp(deadline.saturating_sub(job.spec.time_limit_ms));
+        let latest = Timestamp(deadline.saturating_sub(super::conditions::time_needed_ms(job)));
         if now < latest {
             return Some(latest);
         }

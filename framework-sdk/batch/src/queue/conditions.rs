@@ -346,11 +346,18 @@ fn leads_to(jobs: &JobTable, from: &Job, to: u64) -> bool {
     false
 }
 
+/// How long before its deadline a job must start. A Slurm job's limit shrinks down to its minimum.
+pub(super) fn time_needed_ms(job: &Job) -> u64 {
+    let min = job.spec.slurm.as_ref().map(|_| job.spec.time_min_ms);
+    let limits = min.into_iter().chain([job.spec.time_limit_ms]);
+    limits.filter(|it| *it > 0).min().unwrap_or(0)
+}
+
 /// What would keep a job that is not submitted yet from starting now.
 pub(crate) fn would_block(jobs: &JobTable, job: &Job, now: Timestamp) -> Option<Blocked> {
     let conditions = job.spec.conditions.clone().unwrap_or_default();
     let start = now.0.max(conditions.begin_ms);
-    let end = start.saturating_add(job.spec.time_limit_ms);
+    let end = start.saturating_add(time_needed_ms(job));
     let mut parents = corresponding(&job.depends).filter_map(|number| jobs.get(&number));
     let (code, detail) = if (1..=end).contains(&conditions.deadline_ms) {
         (

@@ -9,6 +9,7 @@
 //! transitions that span several parts: submission here, and the others in the submodules. What
 //! concerns one part is a method of that part, and what only reads jobs takes the `JobTable`.
 
+mod activity;
 mod alter;
 mod attempts;
 mod avoidance;
@@ -141,6 +142,7 @@ pub(crate) struct Queue {
     is_secure: bool,
     /// The elements that have ended since the queue was loaded, by role and state.
     pub(crate) ended: BTreeMap<(String, crate::job::element::State), u64>,
+    pub(crate) activity: activity::Activity,
 }
 
 impl Queue {
@@ -262,6 +264,7 @@ impl Queue {
         for payload in self.payloads.unknown(&job) {
             self.dirty.mark_payload(payload, true);
         }
+        self.activity.count_submission(&job);
         let submitted = Submitted::of(&job, true);
         self.insert(Box::new(job));
         Ok(submitted)
@@ -330,11 +333,12 @@ impl Queue {
         self.capacity.roles().cloned().collect()
     }
 
-    /// How full the queue is.
+    /// How full the queue is, and what it has done.
     pub(crate) fn status(&self) -> wire::GetQueueStatusResponse {
         wire::GetQueueStatusResponse {
             backlog: self.window.backlog() as u64,
             unarchived: self.ended_jobs.unarchived() as u64,
+            activity: Some(self.activity.report(&self.ended)),
             ..self.capacity.status(self.payloads.bytes())
         }
     }

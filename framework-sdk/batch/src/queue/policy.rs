@@ -50,20 +50,20 @@ pub(super) fn blocked(job: &Job) -> Option<Blocked> {
     Some(Blocked::new(Code::Policy, detail))
 }
 
-/// Checks that a change of partition, QOS or memory would have an effect.
+/// Checks that a change of partition, QOS or request would have an effect.
 fn check_movable(job: &Job, changes: &Changes, has_role: bool) -> Result<(), Refused> {
     let name = &job.name;
     if job.is_heterogeneous() {
         let detail =
-            format!("{name} is heterogeneous, so its partitions, QOS and memory are fixed");
+            format!("{name} is heterogeneous, so its partitions, QOS and resources are fixed");
         return Err(Refused::new(Code::Unsupported, detail));
     }
     if is_resize(changes) && job.spec.slurm.is_none() {
-        let detail = "only the memory of a Slurm job can change";
+        let detail = "only the resources of a Slurm job can change";
         return Err(Refused::field("changes", detail));
     }
     if (is_resize(changes) || has_role) && job.counts().running > 0 {
-        let detail = format!("{name} has started, so its role and memory cannot change");
+        let detail = format!("{name} has started, so its role and resources cannot change");
         return Err(Refused::new(Code::NotReady, detail));
     }
     if job.spawns() || (job.is_in_session() && job.spec.reuse == 0) {

@@ -24,7 +24,7 @@ pub(crate) const SIGCONT: u8 = 18;
 pub(crate) const SIGSTOP: u8 = 19;
 
 /// The most that one suspension takes in a job's record.
-const STORED_BYTES: usize = 40;
+pub(super) const STORED_BYTES: usize = 40;
 
 /// Runs by the time limit that their agents should enforce, in milliseconds; 0 = none.
 pub(crate) type RunLimits = BTreeMap<u64, Vec<RunId>>;
@@ -155,6 +155,18 @@ impl Job {
                 notice: None,
             })
         })
+    }
+
+    /// Stores a limit for a running attempt alone. One that was never suspended gets a record for it.
+    pub(super) fn store_time_limit(&mut self, at: usize, time_limit_ms: u64) {
+        let record = Suspension {
+            position: u32::try_from(at).unwrap_or(u32::MAX),
+            attempt: self.run(at).map_or(0, |it| it.attempt),
+            time_limit_ms,
+            ..self.suspension(at).copied().unwrap_or_default()
+        };
+        self.forget_suspension(at);
+        self.suspensions.push(record);
     }
 
     /// Drops the record of an element's attempt.

@@ -6,21 +6,22 @@ use std::collections::BTreeSet;
 use mete_client::Caller;
 use mete_client::security::local;
 use mete_client::security::wire::Rank;
-use mete_proto::batch::v1::{JobSpec, SubmitRequest};
+use mete_proto::batch::v1::{JobSpec, SlurmRequest, SubmitRequest};
+use mete_proto::types::v1::Constraints;
 use mete_sdk::Code;
 use mete_sdk::model::policy::{Scope, ScopeKind};
 use tonic::Status;
 
 use super::Api;
 use crate::admission::{Admission, Waived, set_names};
-use crate::allocation::components;
+use crate::allocation::{components, gpu_types};
 use crate::job::input::Input;
+use crate::queue::mail::message as mail;
 use crate::queue::{Alteration, Requester, check_launch, is_move, is_resize, spec_for_hook};
 use crate::refused::Refused;
 use crate::shared::access::refuse_system_account;
 use crate::site::Site;
 use crate::site::hook::Event;
-use crate::site::mail;
 
 /// A user's Unix groups: those that the masters have verified, or else this host's.
 async fn groups_of(caller: &Caller, user: &str) -> Vec<String> {
@@ -59,6 +60,10 @@ impl Api {
         let (dry_run, priority) = (request.dry_run, spec.priority);
         let (mut notes, mut parts) = (Vec::new(), components::split(std::mem::take(spec)));
         for part in &mut parts {
+            // Before the hook, whose rules about a model must hold for each of its names.
+            if let Some(request) = &mut part.slurm {
+                Box::pin(self.resolve_gpu_types(request, &mut part.constraints)).await?;
+            }
             let reviewed = shared.hook.review(Event::Submit { dry_run }, &groups, part);
             notes.extend(Box::pin(reviewed).await.map_err(by_hook)?);
             notes.extend(Box::pin(shared.assign_role(&site.policy, part)).await?);
@@ -68,9 +73,7 @@ impl Api {
         spec.decisions = spec.decisions.filter(|_| caller.rights().is_some());
         spec.cluster_decisions = spec.decisions;
         notes.extend(mail::admit(spec));
-        if spec.slurm.is_some() && spec.kill_grace_ms == 0 {
-            spec.kill_grace_ms = shared.settings.kill_wait_ms;
-        }
+        shared.settings.slurm.stamp(spec);
         shared.read(|queue| queue.join_session(spec, input))?;
         shared.read(|queue| shared.access(caller, queue).submit(spec, priority))?;
         // The policy copies the spec several times, and does not look at this.
@@ -85,6 +88,28 @@ impl Api {
         refuse_system_account(caller, shared.roles.profile.get(), &spec.user).await?;
         shared.subscribe(&spec.role).await?;
         Ok(notes)
+    }
+
+    pub(super) async fn resolve_gpu_types(
+        &self,
+        request: &mut SlurmRequest,
+        constraints: &mut Option<Constraints>,
+    ) -> Result<(), Refused> {
+        if !gpu_types::has_type(request) {
+            return Ok(());
+        }
+        let (inventory, aliases) = (
+            &self.shared.inventory,
+            &self.shared.settings.slurm.gpu_types,
+        );
+        if let Some(nodes) = inventory.recent() {
+            gpu_types::resolve(request, constraints, aliases, &nodes);
+            if gpu_types::unknown(request, &nodes).is_none() {
+                return Ok(());
+            }
+        }
+        gpu_types::resolve(request, constraints, aliases, &inventory.refresh().await?);
+        Ok(())
     }
 
     /// A recent list of the nodes serves to accept a job, but a refusal uses a new one.
@@ -239,7 +264,7 @@ impl Api {
         };
         let groups = groups_of(caller, &spec.user).await;
         if is_resize(changes) {
-            let reviewed = Box::pin(self.shared.hook.review_memory(&groups, &spec));
+            let reviewed = Box::pin(self.shared.hook.review_resize(&groups, &spec, changes));
             reviewed.await.map_err(by_hook)?;
         }
         let reviewed = Box::pin(self.shared.hook.review(Event::Change, &groups, &mut spec));

@@ -456,10 +456,8 @@ impl BatchService for Api {
         self.loaded().await?;
         self.load_profile().await?;
         let policy = self.shared.current_site().await.policy;
-        Ok(Response::new(wire::PartitionsResponse {
-            kill_wait_ms: self.shared.settings.kill_wait_ms,
-            ..self.shared.roles.partitions(&policy).await?
-        }))
+        let names = self.shared.roles.partitions(&policy).await?;
+        Ok(Response::new(self.shared.settings.slurm.describe(names)))
     }
 
     type WatchStream = Watching;
@@ -542,22 +540,28 @@ impl BatchService for Api {
             dry_run,
         } = request.into_inner();
         let changes = changes.filter(|changes| *changes != wire::Changes::default());
-        let changes = changes.ok_or_else(|| Refused::field("changes", "no change given"))?;
-        let has_time_limit = changes.time_limit_ms.is_some() && !dry_run;
+        let mut changes = changes.ok_or_else(|| Refused::field("changes", "no change given"))?;
+        // A site's name of a GPU type may need a constraint, so it counts only beside the others.
+        if let (Some(request), Some(given)) = (&mut changes.request, &mut changes.constraints) {
+            let mut constraints = Some(std::mem::take(&mut **given));
+            Box::pin(self.resolve_gpu_types(request, &mut constraints)).await?;
+            **given = constraints.unwrap_or_default();
+        }
+        let new_limit = changes.time_limit_ms.filter(|_| !dry_run);
         let what = Alteration::of(changes)?;
         if let Alteration::Suspend(suspends) = what {
             let jobs = Box::pin(self.suspend(caller, jobs, suspends, dry_run)).await?;
             return Ok(Response::new(wire::ChangeResponse { jobs }));
         }
         // During a change the masters know no limit, so they could not check another change.
-        let _guard = match has_time_limit {
+        let _guard = match new_limit.is_some() {
             true => Some(self.shared.changing_time_limit.lock().await),
             false => None,
         };
         let mut verdicts = self.alter(caller, jobs.clone(), what, dry_run).await?;
         for (job, answer) in jobs.iter().zip(&mut verdicts) {
-            if has_time_limit && answer.code == Code::Ok.as_str() {
-                *answer = verdict(time_limit::apply(&self.shared, job).await);
+            if let Some(limit_ms) = new_limit.filter(|_| answer.code == Code::Ok.as_str()) {
+                *answer = verdict(time_limit::apply(&self.shared, job, limit_ms).await);
             }
         }
         Ok(Response::new(wire::ChangeResponse { jobs: verdicts }))

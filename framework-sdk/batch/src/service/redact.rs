@@ -58,7 +58,7 @@ fn request(request: wire::SlurmRequest) -> wire::SlurmRequest {
         min_nodes, max_nodes, tasks, tasks_per_node, cpus_per_task, min_cpus_per_node,
         memory_per_node_bytes, memory_per_cpu_bytes, memory_per_gpu_bytes, gpus, gpus_per_node,
         gpus_per_task, gpu_type, cpus_per_gpu, tasks_per_gpu, exclusive, overcommit,
-        required_nodes, extra, spread, partition, account, qos
+        required_nodes, extra, spread, partition, account, qos, version, site_gpu_type
     )
 }
 

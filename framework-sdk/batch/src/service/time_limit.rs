@@ -45,7 +45,7 @@ pub(crate) async fn check_extension(
 ) -> Result<(), Refused> {
     let runs = shared.read(|queue| {
         // A `--reuse` job's elements have no claims, and its executors have no limit.
-        let firsts: Vec<RunId> = time_limit_targets(queue.table(), job)?
+        let firsts: Vec<RunId> = time_limit_targets(queue.table(), job, limit_ms)?
             .into_values()
             .flatten()
             .collect();
@@ -110,13 +110,14 @@ async fn delays(
     }
 }
 
-/// Gives the running elements of a job the limit that the job has now.
+/// Gives the running elements of a job, or those that `job` selects, their new limit.
 ///
 /// # Errors
 /// The first element that keeps its old limit, and how many do.
-pub(crate) async fn apply(shared: &Shared, job: &str) -> Result<(), Refused> {
-    let limits = shared.read(|queue| time_limit_targets(queue.table(), job))?;
-    let missed = shared.read(|queue| queue.executors_without_timeout(job))?;
+pub(crate) async fn apply(shared: &Shared, job: &str, limit_ms: u64) -> Result<(), Refused> {
+    let limits = shared.read(|queue| time_limit_targets(queue.table(), job, limit_ms))?;
+    let missed = shared
+        .read(|queue| queue.executors_without_timeout(job.split('/').next().unwrap_or(job)))?;
     enforce(shared, job, limits, missed).await
 }
 

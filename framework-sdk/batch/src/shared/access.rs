@@ -118,6 +118,9 @@ impl Access<'_> {
         if changes.full_name.is_some() {
             require_owner(self.caller, job, "rename")?;
         }
+        if changes.mail.is_some() {
+            require_owner(self.caller, job, "change the mail of")?;
+        }
         self.manage(job, "change")?;
         let raised = changes.priority.filter(|it| *it > spec.priority);
         self.priority(spec, raised.unwrap_or(0))

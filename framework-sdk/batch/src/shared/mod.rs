@@ -86,7 +86,7 @@ pub(crate) enum ExecutorEvent {
 pub(crate) struct Settings {
     pub clock: fn() -> Timestamp,
     pub mail: MailSettings,
-    pub kill_wait_ms: u64,
+    pub slurm: crate::SlurmSettings,
 }
 
 /// The state that the event loop shares with the gRPC services.
@@ -176,7 +176,10 @@ impl Shared {
     }
 
     pub(crate) fn ready(&self, framework: String) {
-        let _only_once = self.framework.set(framework);
+        if self.framework.set(framework).is_ok() {
+            let now = self.now();
+            self.change(|queue| queue.activity.begin(now));
+        }
         self.ready.send_replace(true);
     }
 

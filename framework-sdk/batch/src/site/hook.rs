@@ -154,10 +154,11 @@ impl Hook {
     }
 
     /// Refuses a change to a job's memory, unless the hook would leave that alone in a new job.
-    pub(crate) async fn review_memory(
+    pub(crate) async fn review_resize(
         &self,
         groups: &[String],
         spec: &JobSpec,
+        changes: &mete_proto::batch::v1::Changes,
     ) -> Result<(), Refused> {
         let mut hooked = spec.clone();
         Box::pin(self.review(Event::Submit { dry_run: true }, groups, &mut hooked)).await?;
@@ -165,10 +166,26 @@ impl Hook {
             let request = it.slurm.as_ref()?;
             Some((request.memory_per_node_bytes, request.memory_per_cpu_bytes))
         };
-        if memory(&hooked) == memory(spec) {
-            return Ok(());
+        if memory(&hooked) != memory(spec) {
+            return Err(refusal(Event::Change, "it sets the job's memory"));
         }
-        Err(refusal(Event::Change, "it sets the job's memory"))
+        // A hook may route a job by its size, so the names and the hold count too.
+        let terms = |it: &JobSpec| {
+            let mut request = it.slurm.clone().unwrap_or_default();
+            request.comment.clear();
+            let tests = it.constraints.clone().unwrap_or_default();
+            let tests =
+                std::collections::BTreeSet::from_iter([tests.nodes, tests.devices].concat());
+            let is_held = it.conditions.as_ref().is_some_and(|it| it.held);
+            let names = [&it.role, &it.partition, &it.qos].map(String::clone);
+            (request, tests, names, is_held, it.time_limit_ms)
+        };
+        let is_reshaped = changes.request.is_some() || changes.constraints.is_some();
+        if is_reshaped && terms(&hooked) != terms(spec) {
+            let why = "it would alter a job with this request; submit the job again";
+            return Err(refusal(Event::Change, why));
+        }
+        Ok(())
     }
 
     /// Whether a hook that answers `held` does more than repeat the user's hold. Otherwise a user

@@ -4,13 +4,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mete_proto::batch::v1::{JobSpec, MailRecord};
+use mete_proto::batch::v1::MailRecord;
 use tokio::process::Command;
 
-use crate::queue::mail::message::is_address;
 use crate::site::program;
-
-const MAX_RECIPIENTS: usize = 8;
 
 /// What the program gets of the framework's own environment.
 const INHERITED: [&str; 3] = ["HOME", "LANG", "PATH"];
@@ -71,35 +68,4 @@ impl MailSettings {
             tracing::warn!(to, subject, ?stderr, "the mail program {fault}");
         })
     }
-}
-
-/// Leaves a new job only the recipients that are addresses, and returns a note about the others.
-pub(crate) fn admit(spec: &mut JobSpec) -> Option<String> {
-    let mut mail = spec.mail.take()?;
-    mail.events = mail.events().map(i32::from).filter(|it| *it > 0).collect();
-    mail.events.sort_unstable();
-    mail.events.dedup();
-    if mail.events.is_empty() {
-        return None;
-    }
-    let named = Some(&mail.recipients).filter(|it| !it.is_empty());
-    let all = named.unwrap_or(&spec.user).split(',').map(str::trim);
-    let (mut valid, invalid): (Vec<&str>, Vec<&str>) = all.partition(|it| is_address(it));
-    let note = match (invalid.first(), valid.get(MAX_RECIPIENTS)) {
-        (Some(text), _) => Some(format!(
-            "no mail is sent to '{:.64}', which is not an address",
-            text.escape_debug().to_string()
-        )),
-        (None, Some(_)) => Some(format!(
-            "mail is sent only to the first {MAX_RECIPIENTS} recipients"
-        )),
-        (None, None) => None,
-    };
-    valid.truncate(MAX_RECIPIENTS);
-    let recipients = valid.join(",");
-    if !recipients.is_empty() {
-        mail.recipients = recipients;
-        spec.mail = Some(mail);
-    }
-    note
 }

@@ -8,6 +8,7 @@ pub(crate) mod mail;
 mod program;
 pub(crate) mod registration;
 pub(crate) mod roles;
+pub(crate) mod slurm;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,6 +14,7 @@ use mete_client::admin::{self, Cluster, name_of};
 use mete_client::security::rights::is_within;
 use mete_client::security::wire::Profile;
 use mete_common::metrics;
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::batch::v1::{JobSpec, Partition, PartitionsResponse};
 use mete_sdk::model::policy::{Key, Policy, Scope, ScopeKind};
@@ -344,15 +345,18 @@ impl Roles {
     }
 }
 
-/// Decides whether the framework serves all roles. If so, it reads those that the previous process was
-/// subscribed to, because subscribing without them would withdraw their claims.
+/// Applies the defaults of a new cluster. If the framework serves all roles, it reads those that the
+/// previous process was subscribed to, because subscribing without them would withdraw their claims.
 pub(crate) async fn recall(config: &mut Config) {
     let _readiness = metrics::readiness(|| Err("not connected to a master".to_owned()));
     let (mut cluster, mut outage) = (registration::client(config), Outage::default());
     loop {
         let reading = async {
             let found = registration::find(&mut cluster, config).await?;
-            config.roles.all = config.roles.all || cluster.status().await?.is_new;
+            if cluster.status().await?.is_new {
+                config.roles.all |= config.roles.all_if_new;
+                config.slurm.version.get_or_insert(SlurmVersion::V2511);
+            }
             Ok::<_, admin::Error>(found.filter(|_| config.roles.all))
         };
         match reading.await {

@@ -1,6 +1,6 @@
-//! `salloc`: holds an allocation while a command or shell runs on this machine.
+//! `salloc`: holds an allocation while a command or shell runs.
 
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::os::unix::process::ExitStatusExt;
 
 use mete_cli::command::Client;
@@ -16,16 +16,17 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::allocation::Allocation;
 use super::watchdog::cluster_variable;
-use super::{NAMES, srun, usage};
-use crate::step::QUEUE;
+use super::{NAMES, query, srun, usage};
+use crate::step::{QUEUE, x11};
 use crate::table::Command;
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut environment = export::environment();
-    let (components, mut command) = match srun::parse(Command::Salloc, words, &environment)? {
-        Ok(parsed) => parsed,
-        Err(code) => return Ok(code),
-    };
+    let (components, mut command) =
+        match srun::parse(globals, Command::Salloc, words, &environment).await? {
+            Ok(parsed) => parsed,
+            Err(code) => return Ok(code),
+        };
     let options = &components[0];
     let on_revoke = options.get("kill-command").map(|name| {
         let number = signal_number(if name.is_empty() { "TERM" } else { name }).ok();
@@ -33,7 +34,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         signal.ok_or_else(|| usage(format!("Invalid --kill-command specification '{name}'")))
     });
     let on_revoke = on_revoke.transpose()?;
-    if command.is_empty() {
+    let display = x11::Display::of(options).map_err(usage)?;
+    let is_shell = command.is_empty();
+    if is_shell {
         command.push(
             environment
                 .get("SHELL")
@@ -42,6 +45,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         );
     }
     let client = Client::new(globals)?;
+    let enters_job = is_shell && query::partitions(&client).await?.interactive_step;
     let mut allocation = Box::pin(Allocation::new(
         &client,
         "salloc",
@@ -74,6 +78,14 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     });
     let (name, cluster) = cluster_variable(&client);
     environment.insert(name.to_owned(), cluster);
+    environment.remove(x11::VARIABLE);
+    environment.extend(display.map(|it| (x11::VARIABLE.to_owned(), it.nodes.to_owned())));
+    if enters_job {
+        let mut step = vec!["srun".to_owned(), "--interactive".to_owned()];
+        step.extend(io::stdin().is_terminal().then(|| "--pty".to_owned()));
+        step.extend(options.get("chdir").map(|it| format!("--chdir={it}")));
+        command.splice(..0, step);
+    }
     let outcome = Box::pin(supervise(&mut allocation, &command, environment, on_revoke)).await;
     info("Relinquishing");
     Box::pin(allocation.release(*outcome.as_ref().unwrap_or(&exit::FAILED))).await;

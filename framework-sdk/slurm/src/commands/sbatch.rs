@@ -33,7 +33,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     };
     let options = merged(&components);
     if options.has("version") {
-        return version();
+        return version::print(globals).await;
     }
     if options.has("help") || options.has("usage") {
         return out(&options::help(Command::Sbatch)).map(|()| 0);
@@ -158,6 +158,16 @@ pub(super) fn print_notes(caller: &str, answer: &SubmitResponse) {
 /// Submits a job that has a Slurm request.
 pub(super) async fn submit(client: &Client, mut spec: JobSpec) -> Outcome<SubmitResponse> {
     add_identity(&mut spec);
+    // An older framework would run the script on the host.
+    if spec
+        .slurm
+        .as_ref()
+        .is_some_and(|it| !it.container.is_empty())
+        && query::partitions(client).await?.slurm_version.is_empty()
+    {
+        let message = "the batch framework is too old for sbatch --container-image; upgrade it";
+        return Err(CliError::new(Code::Unsupported, message));
+    }
     let has_licences = spec
         .slurm
         .iter()

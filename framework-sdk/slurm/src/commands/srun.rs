@@ -71,7 +71,8 @@ fn components(
 type Arguments = (Vec<Options>, Vec<String>);
 
 /// Parses the arguments of `srun` or `salloc`. The inner `Err` is an exit code to return at once.
-pub(super) fn parse(
+pub(super) async fn parse(
+    globals: &Globals,
     command: Command,
     words: &[String],
     environment: &Environment,
@@ -90,7 +91,7 @@ pub(super) fn parse(
     };
     let options = &all[0];
     if options.has("version") {
-        return version().map(Err);
+        return version::print(globals).await.map(Err);
     }
     if options.has("help") || options.has("usage") {
         return out(&options::help(command)).map(|()| Err(0));
@@ -125,7 +126,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         }
         _ => None,
     };
-    let (components, command) = match parse(Command::Srun, words, &environment)? {
+    let (components, command) = match parse(globals, Command::Srun, words, &environment).await? {
         Ok(parsed) => parsed,
         Err(code) => return Ok(code),
     };

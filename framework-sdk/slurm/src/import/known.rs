@@ -12,16 +12,16 @@ const GLOBAL: &str = "
     CommunicationParameters CompleteWait Control* CoreSpecPlugin CpuFreq* CredType CryptoType
     DataParserParameters DebugFlags DefaultStorage* EioTimeout EpilogMsgTime EpilogTimeout
     ExtSensors* FastSchedule FirstJobId GetEnvTimeout GpuFreqDef GresTypes GroupUpdate* HashPlugin
-    HttpParserType InactiveLimit InteractiveStepOptions JobAcctGather* JobCheckpointDir JobComp*
-    JobContainerType JobCredential* JobFileAppend KeepAliveTime KillOnBadExit Launch*
+    HttpParserType InactiveLimit JobAcctGather* JobCheckpointDir JobComp*
+    JobCredential* JobFileAppend KeepAliveTime KillOnBadExit Launch*
     LogTimeFormat MaxBatchRequeue MaxDBDMsgs MaxJobId MaxNodeCount MaxStepCount
-    MemLimitEnforce MessageTimeout MetricsType MinJobAge Mpi* MsgAggregationParams NamespaceType
+    MemLimitEnforce MessageTimeout MetricsType MinJobAge Mpi* MsgAggregationParams
     PluginDir PrEp* PriorityCalcPeriod ProctrackType PrologEpilogTimeout PrologFlags PrologTimeout
     Propagate* RebootProgram ReconfigFlags ResumeFailProgram ResumeRate ResumeTimeout
-    ReturnToService RoutePlugin SallocDefaultCommand SbcastParameters SchedulerAuth SchedulerPort
+    ReturnToService RoutePlugin SbcastParameters SchedulerAuth SchedulerPort
     SchedulerRootFilter SchedulerTimeSlice SlurmSched* SlurmUser Slurmctld* Slurmd* SrunPortRange
     StateSaveLocation SuspendExc* SuspendRate SuspendTimeout SwitchParameters SwitchType
-    TCPTimeout TLS* TaskPlugin* TmpFS TrackWCKey TreeWidth Unkillable* UrlParserType UsePAM
+    TCPTimeout TLS* TaskPlugin* TmpFS TrackWCKey TreeWidth Unkillable* UrlParserType
     VSizeFactor WaitTime X11Parameters";
 
 /// Agents detect the hardware and report their addresses.
@@ -53,6 +53,21 @@ const GLOBAL_GAPS: &[Gap] = &[
         "Prolog Epilog",
         OFF,
         "set it as the agents' prolog or epilog",
+    ),
+    (
+        "UsePAM",
+        OFF,
+        "jobs open no PAM session, so they get neither the limits of pam_limits nor its other effects",
+    ),
+    (
+        "JobContainerType NamespaceType",
+        OFF,
+        "jobs share the node's /tmp unless the agents' settings give each its own",
+    ),
+    (
+        "InteractiveStepOptions SallocDefaultCommand",
+        OFF,
+        "salloc opens the user's shell, which is on the job's first node only with slurm.interactive_step",
     ),
     ("HealthCheck*", OFF, "set up the agents' health check"),
     (

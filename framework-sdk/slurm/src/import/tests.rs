@@ -704,3 +704,14 @@ fn framework_settings_are_listed() {
         assert!(report.contains(setting), "{report}");
     }
 }
+
+#[test]
+fn settings_of_sessions_are_reported() {
+    let conf = "PrologFlags=Alloc,Contain,X11\nLaunchParameters=use_interactive_step\nUsePAM=1\n\
+                JobContainerType=job_container/tmpfs\n";
+    let it = site(conf, "", "");
+    assert!(it.report.contains("slurm.interactive_step = true"));
+    it.assert_outcome("PrologFlags", Outcome::NotCarried, "PAM rules");
+    it.assert_outcome("UsePAM", Outcome::NotCarried, "pam_limits");
+    it.assert_outcome("JobContainerType", Outcome::NotCarried, "/tmp");
+}

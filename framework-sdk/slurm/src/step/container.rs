@@ -3,6 +3,7 @@
 //! The first task on a node unpacks the image as the job's user. Apptainer then runs each task in
 //! that directory, in the job's network, process list, `/dev` and cgroup.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use mete_proto::exec::{CONTAINERS, STEPS};
 use serde::{Deserialize, Serialize};
 
 use super::strerror;
+use crate::getopt::Takes;
 use crate::options::Options;
 
 /// Each task has its own user namespace, so MPI cannot read the memory of the others directly.
@@ -47,6 +49,24 @@ pub(super) struct Container {
     flags: Vec<String>,
 }
 
+/// The options of `sbatch` that put its script in a container, for [`super::wrapper`] on the node.
+pub(crate) fn container_options(options: &Options) -> Result<BTreeMap<String, String>, String> {
+    let has_container = Container::of(options)?.is_some();
+    if has_container && !options.has("container-image") {
+        return Err("--container-name needs --container-image in a new job".to_owned());
+    }
+    let given = options.given.iter().filter(|it| {
+        let is_flag = options
+            .command
+            .row(it.name)
+            .is_some_and(|row| row.0.takes == Takes::Nothing);
+        has_container && it.name.contains("container-") && (is_flag || !it.value.is_empty())
+    });
+    Ok(given
+        .map(|it| (it.name.to_owned(), it.value.clone()))
+        .collect())
+}
+
 impl Container {
     /// `None` if no option names an image or a container.
     pub(super) fn of(options: &Options) -> Result<Option<Self>, String> {
@@ -62,6 +82,9 @@ impl Container {
                 .first()
                 .map(|it| format!("--container-{it} needs --container-image"));
             return needless.map_or(Ok(None), Err);
+        }
+        if get("image") == Some("") {
+            return Err("--container-image must not be empty".to_owned());
         }
         let mut daemons = ["dockerd://", "podman://"].into_iter();
         if let Some(scheme) =
@@ -90,6 +113,21 @@ impl Container {
             save: get("save").map(PathBuf::from),
             flags,
         }))
+    }
+
+    /// Mounts a batch script where its command line has it, in the run's directory.
+    pub(super) fn mount_script(&mut self, command: &[String]) {
+        let run = std::env::var_os(STEPS).map(|it| Path::new(&it).with_file_name(""));
+        let is_script = |word: &&String| {
+            run.as_ref()
+                .is_some_and(|it| Path::new(word).starts_with(it))
+        };
+        self.mounts
+            .extend(command.iter().find(is_script).map(|it| Mount {
+                source: it.into(),
+                target: it.into(),
+                is_read_only: true,
+            }));
     }
 
     pub(super) fn has(&self, flag: &str) -> bool {

@@ -2,11 +2,13 @@
 
 use std::io;
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::time::Duration;
 
 use mete_jobs::step_helper::{self, Sender};
 use mete_jobs::submit::export::environment;
 use mete_model::details::StepState;
+use mete_proto::exec::{STEPS, STOP_CAUSE};
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe;
@@ -101,7 +103,8 @@ pub(super) async fn serve(
                     return Ok(());
                 }
                 is_stopping = true;
-                helper.replies.send(&Reply::Event(Event::Stopping));
+                let cause = stop_cause().unwrap_or_default();
+                helper.replies.send_bytes(&Reply::Event(Event::Stopping), &cause, None);
             }
             _ = children.recv() => {}
             request = requests.recv() => match request {
@@ -127,6 +130,10 @@ pub(super) async fn serve(
     drop(helper.tasks);
     helper.reservation.shutdown().await;
     Ok(())
+}
+
+fn stop_cause() -> Option<Vec<u8>> {
+    std::fs::read(Path::new(&std::env::var_os(STEPS)?).with_file_name(STOP_CAUSE)).ok()
 }
 
 impl Helper {
@@ -191,6 +198,9 @@ impl Helper {
             (Request::Signal(number), Some(tasks)) => tasks.signal(number),
             (Request::TimedOut, Some(tasks)) => tasks.outcome.stop = Some(StepState::Timeout),
             (Request::Mpi(message), Some(tasks)) => tasks.mpi.receive(message),
+            (Request::X11(message), Some(Tasks { x11: Some(it), .. })) => {
+                it.tunnel.receive(message, bytes);
+            }
             _ => {}
         }
         Ok(())

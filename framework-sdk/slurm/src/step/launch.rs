@@ -10,7 +10,6 @@ use rustix::termios::tcgetwinsize;
 
 use super::binding::Binding;
 use super::components::Part;
-use super::join;
 use super::link::Link;
 use super::placement::{self, Demand, NO_NODES, Node, Share};
 use super::registry::Registry;
@@ -18,6 +17,7 @@ use super::settings::Settings;
 use super::tasks::LIMITS;
 use super::wire::{Identity, Launch, Reply, Request, Task, WindowSize};
 use super::wrapper::Wrapper;
+use super::{join, x11};
 use crate::mpi;
 use crate::options::Options;
 use crate::table::Command;
@@ -208,6 +208,13 @@ impl Step {
         for stale in ["SLURM_TASK_PID", "SLURM_STEP_GPUS", "SLURM_GPUS_ON_NODE"] {
             all.remove(stale);
         }
+        if let Some(display) = &self.settings().x11 {
+            all.insert(x11::VARIABLE.to_owned(), display.nodes.to_owned());
+        }
+        if options.has("interactive") {
+            // The shell's own steps would take these as options.
+            return Ok(all);
+        }
         let names: Vec<&str> = self
             .shares
             .iter()
@@ -307,6 +314,8 @@ impl Step {
             );
             Ok(Launch {
                 position,
+                x11: (self.settings().x11.as_ref())
+                    .and_then(|it| it.cookie_for(share.node, self.nodes.len())),
                 tasks: self.tasks(position, &share)?,
                 share,
                 environment,

@@ -31,6 +31,7 @@ mod tasks;
 mod waiting;
 mod wire;
 mod wrapper;
+pub(crate) mod x11;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -38,11 +39,12 @@ use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use components::{Part, parts, segments};
+pub(crate) use container::container_options;
 pub use control::list;
 pub use detached::{RESUME, START};
 pub use launch::Step;
 pub use link::{Link, Streams};
-use mete_jobs::step_helper::ARGUMENT;
+use mete_jobs::step_helper::{ARGUMENT, TASK};
 use mete_proto::exec::STEP_HELPER;
 pub use placement::{ALLOCATION, local_node};
 pub use registry::StepInfo;
@@ -65,7 +67,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
             .unwrap_or_default()
     };
     let mode = word();
-    let outcome = if mode == wrapper::TASK {
+    let outcome = if mode == TASK {
         wrapper::main(arguments)
     } else {
         run(&mode, &word())

@@ -16,11 +16,12 @@ use tokio::sync::{Mutex, Semaphore, mpsc};
 
 use super::link::{Failure, Link};
 use super::wire::{Event, Reply, Request};
+use super::x11::Display;
 
 const FOREGROUND_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A node's position in the job with its event, or with the error that ended its link.
-pub(super) type NodeEvent = (usize, Result<Event, Failure>);
+/// A node's position in the job with its event and its bytes, or with the error that ended its link.
+pub(super) type NodeEvent = (usize, Result<(Event, Vec<u8>), Failure>);
 
 /// Stdout and stderr of each component. They share a lock, because they may be the same pipe.
 pub(super) type Outputs = Arc<Mutex<BTreeMap<usize, [File; 2]>>>;
@@ -32,10 +33,16 @@ pub(super) async fn replies(
     (outputs, group): (Outputs, usize),
     window: Arc<Semaphore>,
     events: mpsc::Sender<NodeEvent>,
+    display: Option<Display>,
 ) {
+    let x11 = display.map(|it| it.tunnel(link.requests.clone()));
     let error = loop {
         match link.receive().await {
-            Ok((Reply::Event(event), _)) => drop(events.send((node, Ok(event))).await),
+            Ok((Reply::Event(event), bytes)) => drop(events.send((node, Ok((event, bytes)))).await),
+            Ok((Reply::X11(message), bytes)) => match &x11 {
+                Some(receive) => receive(message, bytes),
+                None => break Failure::Other(UNEXPECTED.to_owned()),
+            },
             Ok((Reply::InputTaken, _)) => window.add_permits(1),
             Ok((kind @ (Reply::Stdout | Reply::Stderr), bytes)) => {
                 let files = Arc::clone(&outputs).lock_owned().await;

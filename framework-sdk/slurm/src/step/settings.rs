@@ -13,7 +13,9 @@ use super::binding::{Binding, Rule};
 use super::placement::{Demand, NO_NODES, Node};
 use super::print;
 use super::wrapper::{Wrapper, hook};
+use super::x11::Display;
 use crate::options::Options;
+use crate::table::Command;
 use crate::{mpi, spec, values};
 
 /// The daemons of `mpirun`, which start the real tasks and so need all GPUs of their node.
@@ -48,6 +50,7 @@ pub struct Settings {
     /// How long the other tasks may run after the first has exited.
     pub(super) wait: Option<Duration>,
     pub(super) wrapper: Option<Wrapper>,
+    pub(super) x11: Option<Display>,
     pub(super) is_remote_shell: bool,
     /// It has no GPU option, and so takes what the job asked for.
     inherits_gpus: bool,
@@ -65,6 +68,9 @@ impl Settings {
     pub fn new(mut options: Options, command: Vec<String>) -> Result<Self, String> {
         let program = command.first().ok_or("No command given to execute.")?;
         let mut name = program.rsplit('/').next().unwrap_or(program).to_owned();
+        if options.has("interactive") {
+            options = interactive(&options)?;
+        }
         // The job's own amounts arrive as variables. A step shares them and reserves none.
         let inherited = [
             "mem",
@@ -92,6 +98,7 @@ impl Settings {
         Ok(Self {
             name,
             wrapper: Wrapper::of(&options)?,
+            x11: Display::of(&options)?,
             is_remote_shell: false,
             inherits_gpus: !is_mpi_daemon && !GPU_OPTIONS.iter().any(|it| options.has(it)),
             directory: directory.map_err(|error| format!("invalid working directory: {error}"))?,
@@ -383,6 +390,16 @@ impl Settings {
             .chain(self.command.iter().skip(1).cloned())
             .collect())
     }
+}
+
+/// The shell of `salloc` stands in for a batch script: it has all of the job's first node, whatever
+/// the job's variables say about tasks, and leaves that to the steps that it starts.
+fn interactive(given: &Options) -> Result<Options, String> {
+    let words = "--interactive --job-name=interactive --overlap --mpi=none -N1 -n1 -r0 -mblock";
+    let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
+    let (mut options, _) = Options::parse(Command::Srun, &words, &Environment::new())?;
+    options.inherit(&given.only(&["chdir", "pty", "quiet", "x11"]));
+    Ok(options)
 }
 
 fn read_hostfile(path: &str) -> Result<String, String> {

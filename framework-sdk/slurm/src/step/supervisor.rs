@@ -158,6 +158,7 @@ impl Step {
                 (Arc::clone(&outputs), self.part_on(node).group),
                 window,
                 reports.clone(),
+                self.settings().x11.clone(),
             ));
         }
         drop(reports);
@@ -244,8 +245,14 @@ fn listen() -> std::io::Result<mpsc::Receiver<Signal>> {
 }
 
 impl Supervisor {
-    fn on_event(&mut self, node: usize, event: Result<Event, Failure>) {
-        match event {
+    fn on_event(&mut self, node: usize, event: Result<(Event, Vec<u8>), Failure>) {
+        // Only the first node knows the cause. A shell ignores SIGTERM, so its user needs this line.
+        if let (0, Ok((Event::Stopping, cause))) = (node, &event)
+            && !self.step.settings().is_remote_shell
+        {
+            self.report_cancel(&String::from_utf8_lossy(cause));
+        }
+        match event.map(|it| it.0) {
             Ok(Event::Exited { rank, exit }) => self.on_exit(node, rank, exit),
             Ok(Event::Finished) => {
                 self.unfinished.remove(&node);

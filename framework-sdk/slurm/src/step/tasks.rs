@@ -24,7 +24,7 @@ use super::outcome::Outcome;
 use super::streams::Streams;
 use super::wire::{Event, Exit, Launch, Reply, Task};
 use super::wrapper::Wrapper;
-use super::{exec, strerror};
+use super::{exec, strerror, x11};
 use crate::mpi;
 
 /// The resource limits that tasks take from `srun`.
@@ -44,6 +44,7 @@ pub(super) struct Tasks {
     pub outcome: Outcome,
     pub streams: Streams,
     pub mpi: mpi::Server,
+    pub x11: Option<x11::Proxy>,
 }
 
 impl Tasks {
@@ -63,6 +64,8 @@ impl Tasks {
             })?;
             localize(&mut launch.environment, environment());
         }
+        let proxy = |cookie| x11::Proxy::start(cookie, &mut launch.environment, replies.clone());
+        let x11 = launch.x11.take().map(proxy).transpose()?;
         let hub = replies.clone();
         let to_hub = move |message| hub.send(&Reply::Event(Event::Mpi(message)));
         let mut tasks = Self {
@@ -70,6 +73,7 @@ impl Tasks {
             replies: replies.clone(),
             streams: Streams::new(replies.clone()),
             mpi: mpi::Server::start(&launch.mpi, launch.position, to_hub)?,
+            x11,
             launch: None,
             outcome: Outcome::begin(&launch)?,
         };

@@ -11,6 +11,7 @@ use super::binding::Binding;
 use super::placement::{Demand, Share};
 use super::registry::StepInfo;
 use super::wrapper::Wrapper;
+use super::x11;
 use crate::mpi;
 
 /// How many chunks of input or output may be in flight per node.
@@ -50,6 +51,8 @@ pub(super) enum Request {
     Close,
     /// The step has reached its time limit. Only for a helper of this release.
     TimedOut,
+    /// Only in answer to [`Reply::X11`].
+    X11(x11::Message),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -74,6 +77,7 @@ pub(super) enum Reply {
     Resumable,
     /// From a relay: its helper has exited.
     Gone,
+    X11(x11::Message),
 }
 
 /// What a helper reports about a running step.
@@ -87,7 +91,7 @@ pub(super) enum Event {
     Finished,
     /// `scancel` or `--signal` addressed the step.
     Signalled(u8),
-    /// The agent has sent SIGTERM to all processes of the run.
+    /// The agent has sent SIGTERM to all processes of the run. The frame's bytes are the cause.
     Stopping,
     Mpi(mpi::Message),
     /// The kernel has killed a process of the step on this node.
@@ -143,6 +147,9 @@ pub(super) struct Launch {
     /// The task has the variables and the directory of the node's run, and none of Slurm's.
     #[serde(default)]
     pub is_remote_shell: bool,
+    /// The tasks get a display with this cookie.
+    #[serde(default)]
+    pub x11: Option<Vec<u8>>,
 }
 
 /// What the step's record is filed under.

@@ -8,16 +8,14 @@ use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use mete_jobs::step_helper::ARGUMENT;
+use mete_jobs::step_helper::{ARGUMENT, TASK};
+use mete_jobs::submit::export::Environment;
 use serde::{Deserialize, Serialize};
 
 use super::container::{self, Container};
 use super::strerror;
 use super::wire::Launch;
 use crate::options::Options;
-
-/// The helper's mode for this. It is followed by a [`Wrapper`] in JSON and the command.
-pub(super) const TASK: &str = "task";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Wrapper {
@@ -95,17 +93,32 @@ fn not_run(program: &str, error: &io::Error) -> io::Error {
     io::Error::other(format!("cannot run {program}: {}", strerror(error)))
 }
 
+/// Reads what precedes the command: a wrapper in JSON from a step, or the options of a batch script.
+fn split(words: &[String]) -> io::Result<(Wrapper, Vec<String>)> {
+    if let Some((json, command)) = words.split_first().filter(|it| it.0.starts_with('{')) {
+        return Ok((serde_json::from_str(json)?, command.to_vec()));
+    }
+    let parsed = Options::parse(crate::table::Command::Sbatch, words, &Environment::new());
+    let (options, command) = parsed.map_err(io::Error::other)?;
+    let wrapper = Wrapper::of(&options).map_err(io::Error::other)?;
+    let mut wrapper = wrapper.ok_or(io::ErrorKind::InvalidInput)?;
+    if let Some(container) = &mut wrapper.container {
+        container.mount_script(&command);
+    }
+    Ok((wrapper, command))
+}
+
 /// Executes the task. Returns only on failure.
 pub(super) fn main(arguments: impl Iterator<Item = OsString>) -> io::Result<u8> {
     let words: Vec<String> = arguments
         .map(|it| it.to_string_lossy().into_owned())
         .collect();
-    let [json, program, rest @ ..] = words.as_slice() else {
+    let (wrapper, words) = split(&words)?;
+    let [program, rest @ ..] = words.as_slice() else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
-    let wrapper: Wrapper = serde_json::from_str(json)?;
     let mut command = match &wrapper.container {
-        Some(container) => container.command(&words[1..])?,
+        Some(container) => container.command(&words)?,
         None => Command::new(program),
     };
     if let Some(prolog) = &wrapper.prolog {

@@ -25,12 +25,13 @@ impl Supervisor {
             // The remaining processes get the whole grace, as after any other stop.
             (self.ending.stop_asked, self.force_at) = (true, None);
         }
+        self.ending.node_stopped |= is_shutdown;
         self.stop(&ShimStop {
             grace_ms: self.spec.kill_grace_ms,
             signal: 0,
         });
         if is_shutdown {
-            (self.ending.stop_asked, self.ending.node_stopped) = (true, true);
+            self.ending.stop_asked = true;
             let saved = SavedExit::beside(&self.spec.log_directory);
             if let Err(error) = saved.write_node_stop(self.ending.started_ms) {
                 log_error(&format!("cannot record the node's shutdown: {error}"));

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::time::Duration;
 
 use mete_proto::exec::{ERROR, OUTPUT};
@@ -14,6 +15,7 @@ use mete_proto::internal::v1::ShimSpec;
 use super::super::child::{Ends, Streams};
 use super::Supervisor;
 use crate::runtime::handle::ProcessHandle;
+use crate::runtime::stop_cause::{self, StopCause};
 
 /// The variable with the start of the line.
 const NOTICE: &str = "METE_STOP_NOTICE";
@@ -27,15 +29,26 @@ const MAX_WAIT: Duration = Duration::from_secs(3);
 impl Supervisor {
     /// Writes the line if the task asks for it, within a part of its grace period.
     pub(super) fn write_stop_notice(&self, grace: Duration) -> io::Result<()> {
+        let directory = Path::new(&self.spec.log_directory).with_file_name("");
+        let own = self.own_stop_cause();
+        if let Some(cause) = own.filter(|_| self.steps.is_some()) {
+            let _steps_name_no_cause = cause.write(&directory);
+        }
         let Some(notice) = self.spec.environment.get(NOTICE) else {
             return Ok(());
         };
-        let cause = if self.ending.time_limit {
-            " DUE TO TIME LIMIT"
-        } else {
-            ""
-        };
-        self.write_to_error_file(&[SCRIPT, notice, cause], MAX_WAIT.min(grace / 3))
+        let cause = own.map_or_else(|| stop_cause::read(&directory), |it| it.text().to_owned());
+        self.write_to_error_file(&[SCRIPT, notice, &cause], MAX_WAIT.min(grace / 3))
+    }
+
+    /// The cause of a stop that the agent did not ask for.
+    fn own_stop_cause(&self) -> Option<StopCause> {
+        let ending = &self.ending;
+        if ending.time_limit {
+            return Some(StopCause::TimeLimit);
+        }
+        (ending.step_lost || ending.out_of_contact || ending.node_stopped)
+            .then_some(StopCause::NodeFailure)
     }
 
     /// Writes Slurm's line if the kernel has killed processes outside the steps, which write their own.

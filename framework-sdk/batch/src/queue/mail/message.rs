@@ -1,7 +1,7 @@
 //! Composes a mail with Slurm's subject and variables, which sites' programs and users' filters parse.
 
 use mete_common::hostlist::compress;
-use mete_proto::batch::v1::{JobState, MailEvent, MailRecord};
+use mete_proto::batch::v1::{JobSpec, JobState, MailEvent, MailRecord};
 use mete_sdk::Exit;
 use mete_sdk::model::Timestamp;
 
@@ -19,6 +19,39 @@ type Variables = Vec<(&'static str, String)>;
 
 /// The longest address that SMTP carries (RFC 5321, section 4.5.3.1.3).
 const MAX_ADDRESS_BYTES: usize = 254;
+
+const MAX_RECIPIENTS: usize = 8;
+
+/// Leaves a new job only the recipients that are addresses, and returns a note about the others.
+pub(crate) fn admit(spec: &mut JobSpec) -> Option<String> {
+    let mut mail = spec.mail.take()?;
+    mail.events = mail.events().map(i32::from).filter(|it| *it > 0).collect();
+    mail.events.sort_unstable();
+    mail.events.dedup();
+    if mail.events.is_empty() {
+        return None;
+    }
+    let named = Some(&mail.recipients).filter(|it| !it.is_empty());
+    let all = named.unwrap_or(&spec.user).split(',').map(str::trim);
+    let (mut valid, invalid): (Vec<&str>, Vec<&str>) = all.partition(|it| is_address(it));
+    let note = match (invalid.first(), valid.get(MAX_RECIPIENTS)) {
+        (Some(text), _) => Some(format!(
+            "no mail is sent to '{:.64}', which is not an address",
+            text.escape_debug().to_string()
+        )),
+        (None, Some(_)) => Some(format!(
+            "mail is sent only to the first {MAX_RECIPIENTS} recipients"
+        )),
+        (None, None) => None,
+    };
+    valid.truncate(MAX_RECIPIENTS);
+    let recipients = valid.join(",");
+    if !recipients.is_empty() {
+        mail.recipients = recipients;
+        spec.mail = Some(mail);
+    }
+    note
+}
 
 /// Whether every mail program takes this for an address or a user name. Other text can be an
 /// option (`-`), a pipe (`|`), a file (`/`, `+`) or a further header.

@@ -66,7 +66,14 @@ fn suspension_moves_time_limit() {
     let refusal = site.alter(&person("u1", Rank::User), &name, &suspend);
     assert!(refusal.contains("only an operator"));
     site.alter(&person("op", Rank::Operator), &name, &suspend);
-    let limits = |queue: &Queue| time_limit_targets(queue.table(), &name).expect("the job");
+    let limits = |queue: &Queue| {
+        time_limit_targets(
+            queue.table(),
+            &name,
+            queue.find(&name).expect("the job").spec.time_limit_ms,
+        )
+        .expect("the job")
+    };
     let mut queue = reloaded(&mut BTreeMap::new(), &mut site.queue);
     queue.recover(&[running(&run)], |_| Some(NOW), NOW);
     assert_eq!(limits(&queue), [(0, vec![run.clone()])].into());
@@ -104,6 +111,11 @@ fn overlapping_suspensions_count_once() {
     queue
         .alter(&name, &Alteration::Suspend(false), false, hour(4))
         .expect("resumed");
-    let limits = time_limit_targets(queue.table(), &name).expect("the job");
+    let limits = time_limit_targets(
+        queue.table(),
+        &name,
+        queue.find(&name).expect("the job").spec.time_limit_ms,
+    )
+    .expect("the job");
     assert_eq!(limits, [(3 * HOUR, vec![run])].into());
 }

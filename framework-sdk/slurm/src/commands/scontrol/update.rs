@@ -1,5 +1,7 @@
 //! `scontrol hold`, `uhold`, `release`, `requeue`, `requeuehold`, `suspend`, `resume` and `update`.
 
+mod request;
+
 use mete_cli::client::admin;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
@@ -17,11 +19,15 @@ use crate::status::select::{Filter, JobId, Target};
 use crate::values;
 
 const JOB_KEYS: &str = "JobId TimeLimit JobName Name Comment Dependency StartTime EligibleTime \
-    Deadline Nice ArrayTaskThrottle Partition QOS MinMemoryNode MinMemoryCPU";
+    Deadline Nice ArrayTaskThrottle Partition QOS MinMemoryNode MinMemoryCPU NumNodes NumTasks \
+    TasksPerNode CPUsPerTask NumCPUs MinCPUsNode Gres TresPerNode Features ReqNodeList ExcNodeList \
+    MailType MailUser";
 
 /// The jobs that a command names.
 struct Selection {
     targets: Vec<Target>,
+    /// The time limit, if a single running element is selected.
+    own_limit_ms: Option<u64>,
     /// An error was reported for one of them.
     has_failed: bool,
 }
@@ -43,7 +49,12 @@ impl Selection {
             ended_after = query::ACTIVE;
             query::default_to_own_jobs(client, &mut filter).await?;
         }
-        let (targets, missing) = filter.targets(&query::jobs(client, &filter, ended_after).await?);
+        let rows = query::jobs(client, &filter, ended_after).await?;
+        let (targets, missing) = filter.targets(&rows);
+        let own_limit_ms = match (&rows[..], &targets[..]) {
+            ([row], [only]) if only.selector.contains('/') => Some(row.allocation.time_limit_ms),
+            _ => None,
+        };
         if targets.is_empty() && missing.is_empty() {
             return Err(usage(format!("no job is named {value}")));
         }
@@ -52,14 +63,21 @@ impl Selection {
         }
         Ok(Self {
             targets,
+            own_limit_ms,
             has_failed: !missing.is_empty(),
         })
     }
 
-    /// Drops the jobs that have started, and checks that the framework can move the others.
-    async fn retain_movable(&mut self, client: &Client, changes: &Changes) -> Outcome {
+    /// Drops the jobs that have started if the changes are for waiting ones, and checks that the
+    /// framework knows the changes.
+    async fn retain_changeable(&mut self, client: &Client, changes: &Changes) -> Outcome {
+        let memory = changes
+            .memory_per_node_bytes
+            .or(changes.memory_per_cpu_bytes);
+        let is_move = changes.partition.is_some() || changes.qos.is_some();
+        let must_wait = is_move || memory.is_some() || changes.request.is_some();
         self.targets.retain(|Target { id, job, .. }| {
-            let has_started = job.summary.pending == 0 && job.summary.running > 0;
+            let has_started = must_wait && job.summary.pending == 0 && job.summary.running > 0;
             if has_started {
                 report("Job is no longer pending execution", id);
                 self.has_failed = true;
@@ -80,7 +98,12 @@ impl Selection {
             memory_per_cpu_bytes: changes.memory_per_cpu_bytes,
             ..Changes::default()
         };
-        for changes in [names, memory] {
+        let request = Changes {
+            request: changes.request.clone(),
+            mail: changes.mail.clone(),
+            ..Changes::default()
+        };
+        for changes in [names, memory, request] {
             if changes != Changes::default() {
                 change(client, vec![first.selector.clone()], changes, true).await?;
             }
@@ -128,7 +151,8 @@ impl Selection {
                 "INVALID" if !is_requeue && suspends.is_none() && target.selector.contains('/') => {
                     let (id, array) = (&target.id.text, target.job.number);
                     note(&format!(
-                        "Cannot change {id}: only the whole array, {array}, can be changed"
+                        "Cannot change {id}: only the whole array, {array}, can be changed, or the TimeLimit \
+                         of a running element"
                     ));
                     self.has_failed = true;
                     continue;
@@ -254,10 +278,11 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
     let mut jobs = Selection::find(client, ids).await?;
     let mut changes = Changes::default();
     for (key, value) in &settings {
-        set(&mut changes, key, value, &jobs.targets)
+        set(&mut changes, key, value, &jobs)
             .map_err(|why| usage(format!("Invalid {key} value: {why}")))?;
     }
-    if changes == Changes::default() {
+    let is_per_job = settings.iter().any(|it| request::handles(it.0));
+    if changes == Changes::default() && !is_per_job {
         return Err(usage("No changes specified"));
     }
     if changes.full_name.is_some() && jobs.targets.iter().any(Target::is_later_component) {
@@ -265,13 +290,23 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
             "Only the first component of a heterogeneous job can be renamed",
         ));
     }
-    let memory = changes
-        .memory_per_node_bytes
-        .or(changes.memory_per_cpu_bytes);
-    if changes.partition.is_some() || changes.qos.is_some() || memory.is_some() {
-        jobs.retain_movable(client, &changes).await?;
+    if !is_per_job {
+        jobs.retain_changeable(client, &changes).await?;
+        return jobs.apply(client, Some(changes)).await;
     }
-    jobs.apply(client, Some(changes)).await
+    let mut code = u8::from(jobs.has_failed);
+    for target in jobs.targets {
+        let mut changes = changes.clone();
+        request::add(&mut changes, &settings, &target.job.spec).map_err(usage)?;
+        let mut job = Selection {
+            targets: vec![target],
+            own_limit_ms: None,
+            has_failed: false,
+        };
+        job.retain_changeable(client, &changes).await?;
+        code |= job.apply(client, Some(changes)).await?;
+    }
+    Ok(code)
 }
 
 /// Reads `Key=value`, `Key+=value`, and `job 41` for `JobId=41`.
@@ -289,9 +324,9 @@ fn settings(words: &[String], keys: &'static str) -> Outcome<Vec<(&'static str, 
     Ok(settings)
 }
 
-fn set(changes: &mut Changes, key: &str, value: &str, targets: &[Target]) -> Result<(), String> {
+fn set(changes: &mut Changes, key: &str, value: &str, jobs: &Selection) -> Result<(), String> {
     match key {
-        "TimeLimit" => changes.time_limit_ms = Some(time_limit(value, targets)?),
+        "TimeLimit" => changes.time_limit_ms = Some(time_limit(value, jobs)?),
         "JobName" | "Name" => changes.full_name = Some(value.to_owned()),
         "Partition" => changes.partition = Some(value.to_owned()),
         "QOS" => changes.qos = Some(value.to_owned()),
@@ -314,14 +349,16 @@ fn set(changes: &mut Changes, key: &str, value: &str, targets: &[Target]) -> Res
 }
 
 /// A limit, or with a sign, a change of the job's present limit.
-fn time_limit(value: &str, targets: &[Target]) -> Result<u64, String> {
+fn time_limit(value: &str, jobs: &Selection) -> Result<u64, String> {
     let Some(amount) = value.strip_prefix(['+', '-']) else {
         return values::time_limit(value);
     };
-    let (old, amount) = match targets {
-        [only] if only.job.spec.time_limit_ms > 0 => {
-            (only.job.spec.time_limit_ms, values::time_limit(amount)?)
-        }
+    let limits = jobs
+        .targets
+        .iter()
+        .map(|it| jobs.own_limit_ms.unwrap_or(it.job.spec.time_limit_ms));
+    let (old, amount) = match Vec::from_iter(limits)[..] {
+        [old] if old > 0 => (old, values::time_limit(amount)?),
         _ => return Err("+ and - need a single job that has a limit".to_owned()),
     };
     let new = if value.starts_with('+') {
