@@ -4,6 +4,9 @@ Both have the nodes n1 to n3, each with 4 CPUs, 8 GiB and two A100s, and the par
 default) and `gpu`. With root, each node has its own host name, which resolves on all nodes.
 With `users`, a site also knows the Unix users u1 to u4 and their groups; the machine does not.
 
+A site's `version` is 25.11, or 22.05 if `METE_TEST_SLURM` says so. For 22.05, Slurm is the host's. For 25.11,
+which no Debian suite has, it is the 26.05 that `unpack-slurm` fetches.
+
 `python sites.py slurm|mete FILE` keeps one running until it is terminated. Source FILE to use it.
 """
 
@@ -17,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack, contextmanager
+from itertools import pairwise
 from pathlib import Path
 
 from mete.testing import Cluster, CommandError, wait_until
@@ -27,6 +31,9 @@ ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_F
 IS_ROOT = os.geteuid() == 0
 HOST_CPUS = len(os.sched_getaffinity(0))
 SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+VERSION = os.environ.get("METE_TEST_SLURM", "25.11")
+UNPACKED = HERE.parents[1] / "target/tools/slurm"
+MANUALS = {"25.11": UNPACKED / "man", "22.05": Path("/usr/share/man")}
 USERS = {"u1": 61001, "u2": 61002, "u3": 61003, "u4": 61004}
 GROUPS = {"chem": (61101, "u1,u2"), "phys": (61102, "u2,u3")}
 
@@ -34,8 +41,9 @@ GROUPS = {"chem": (61101, "u1,u2"), "phys": (61102, "u2,u3")}
 class Site:
     """Runs Slurm's commands in `directory` with `env`. `cluster` is None under Slurm."""
 
-    def __init__(self, name, env, directory, cluster=None):
+    def __init__(self, name, env, directory, cluster=None, version=VERSION):
         self.name = name
+        self.version = version
         self.env = {key: it for key, it in env.items() if not key.startswith(("SLURM", "SBATCH_", "SRUN_"))}
         # Keeps Slurm's own commands away from any cluster that this machine belongs to.
         self.env["SLURM_CONF"] = str(directory.parent / "slurm.conf") if cluster is None else os.devnull
@@ -143,17 +151,25 @@ def with_users(directory):
     return ["unshare", "--mount", HERE / "with-users", directory]
 
 
-class NamedHostsCluster(Cluster):
-    """Runs each agent under its own host name and with simulated GPUs. Needs root."""
-
-    def __init__(self, *, users=False, batch_flags=(), **options):
-        self.has_users = users
+class BatchFlagsCluster(Cluster):
+    def __init__(self, *, batch_flags=(), **options):
         self.batch_flags = batch_flags
         super().__init__(**options)
 
     def spawn(self, *command, **options):
-        if command[1:3] == ("batch", "start"):
+        if ("batch", "start") in pairwise(command):
             command += tuple(self.batch_flags)
+        return super().spawn(*command, **options)
+
+
+class NamedHostsCluster(BatchFlagsCluster):
+    """Runs each agent under its own host name and with simulated GPUs. Needs root."""
+
+    def __init__(self, *, users=False, **options):
+        self.has_users = users
+        super().__init__(**options)
+
+    def spawn(self, *command, **options):
         if command[1:3] == ("batch", "start") and self.has_users:
             command = (*with_users(self.directory.parent), *command, "--all-roles")
         if command[1:4] == ("agent", "start", "--name"):
@@ -165,13 +181,15 @@ class NamedHostsCluster(Cluster):
 
 
 @contextmanager
-def start_mete(**options):
+def start_mete(version=VERSION, **options):
     """`options` are `users`, `batch_flags` and those of `Cluster`.
 
     A secure cluster's agents are not root, and may have fewer CPUs.
     """
     has_namespaces = IS_ROOT and not options.get("secure")
-    kind = NamedHostsCluster if has_namespaces else Cluster
+    kind = NamedHostsCluster if has_namespaces else BatchFlagsCluster
+    if version != "25.11":  # the default of a new cluster
+        options["batch_flags"] = [*options.get("batch_flags", ()), f"--slurm-version={version}"]
     with kind(**{"agents": 0, "batch": True, "roles": ["gpu"], **options}) as cluster:
         for node in NODES:
             gpus = ["--gpus=0,1"] if has_namespaces else [f"--device=gpu/a100={node}-{it}" for it in (0, 1)]
@@ -179,7 +197,8 @@ def start_mete(**options):
         links = cluster.directory.parent / "slurm-bin"
         links.mkdir()
         cluster.run("slurm", "link", links)
-        site = Site("mete", cluster.env | {"PATH": f"{links}:{cluster.env['PATH']}"}, cluster.directory, cluster)
+        env = cluster.env | {"PATH": f"{links}:{cluster.env['PATH']}"}
+        site = Site("mete", env, cluster.directory, cluster, version)
         site.prefix = with_users(cluster.directory.parent) if options.get("users") else []
         yield site
 
@@ -242,9 +261,24 @@ StorageUser=root
 """
 
 
-def can_start_slurm():
-    programs = ("munged", "mariadbd", "slurmdbd", "slurmctld", "slurmd", "sbatch")
-    return IS_ROOT and all(shutil.which(it, path=SYSTEM_PATH) for it in programs)
+def can_start_slurm(version=VERSION):
+    own = {"25.11": ("patchelf", UNPACKED / "bin/slurmd"), "22.05": ("slurmdbd", "slurmctld", "slurmd", "sbatch")}
+    return IS_ROOT and all(shutil.which(it, path=SYSTEM_PATH) for it in ("munged", "mariadbd", *own[version]))
+
+
+def copy_unpacked_slurm(home):
+    """Other users cannot read root's cache, so a site runs a copy. Returns the directory of its plugins.
+
+    Each program names its own loader and libraries, because jobs would inherit LD_LIBRARY_PATH.
+    """
+    for name in ("bin", "lib"):
+        shutil.copytree(UNPACKED / name, home / name, symlinks=True)
+    [loader] = home.glob("lib/ld-linux*")
+    plugins = home / "lib/slurm-wlm"
+    # Unlike RUNPATH, RPATH also finds the libraries that plugins need.
+    for change in (["--set-interpreter", loader], ["--force-rpath", "--set-rpath", f"{home}/lib:{plugins}"]):
+        subprocess.run(["patchelf", *change, *home.glob("bin/*")], check=True)
+    return plugins
 
 
 def reserve_port(cleanup):
@@ -256,25 +290,29 @@ def reserve_port(cleanup):
 
 
 @contextmanager
-def start_slurm(rules=RULES, accounts=ACCOUNTS, users=False):
+def start_slurm(rules=RULES, accounts=ACCOUNTS, users=False, version=VERSION):
     """`rules` are lines of slurm.conf, and `accounts` commands of sacctmgr."""
     with ExitStack() as cleanup:
         temporary = tempfile.TemporaryDirectory(prefix="slurm-test-", ignore_cleanup_errors=True)
         home = Path(cleanup.enter_context(temporary)).resolve()
         ports = [reserve_port(cleanup) for _ in range(5)]
-        common = SLURM_CONF.format(home=home, ports=ports)
+        plugins, path = "", SYSTEM_PATH
+        if version != "22.05":
+            plugins, path = f"PluginDir={copy_unpacked_slurm(home)}\n", f"{home}/bin:{SYSTEM_PATH}"
+            (home / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
+        common = plugins + SLURM_CONF.format(home=home, ports=ports)
         (home / "slurm.conf").write_text(common + RULES)
-        (home / "slurmdbd.conf").write_text(SLURMDBD_CONF.format(home=home, ports=ports))
+        (home / "slurmdbd.conf").write_text(plugins + SLURMDBD_CONF.format(home=home, ports=ports))
         (home / "slurmdbd.conf").chmod(0o600)
         (home / "gres.conf").write_text(f"Name=gpu Type=a100 File={home}/gpu[0-1] Flags=nvidia_gpu_env\n")
         for name, device in {"gpu0": "/dev/null", "gpu1": "/dev/zero"}.items():
             (home / name).symlink_to(device)
         (home / "work").mkdir()
-        site = Site("slurm", os.environ, home / "work")
+        site = Site("slurm", os.environ | {"PATH": f"{home}/bin:{os.environ['PATH']}"}, home / "work", version=version)
         if users:
             home.chmod(0o755)
             site.prefix = with_users(home)
-        env = {"PATH": SYSTEM_PATH, "MYSQL_UNIX_PORT": f"{home}/db.socket"}
+        env = {"PATH": path, "MYSQL_UNIX_PORT": f"{home}/db.socket"}
 
         def daemon(name, line):
             # The PID namespace ends a daemon's jobs with it, even if this process is killed.
@@ -315,9 +353,13 @@ def start_slurm(rules=RULES, accounts=ACCOUNTS, users=False):
         daemon("slurmctld", "slurmctld -D -c")
         for node in NODES:
             (home / f"tmp-{node}").mkdir()
+        slurmd = ["slurmd", "-D", "-d", shutil.which("slurmstepd", path=path)]
         # One PID namespace for all nodes, which MPICH's shared memory needs.
-        nodes = (shlex.join(map(str, [*as_node(it, home), "slurmd", "-D", "-N", it])) for it in NODES)
-        daemon("slurmd", " & ".join(nodes))
+        nodes = (shlex.join(map(str, [*as_node(it, home), *slurmd, "-N", it])) for it in NODES)
+        # A login shell resets PATH, so on the nodes the unpacked commands also cover the host's.
+        commands = (it for it in home.glob("bin/*") if Path("/usr/bin", it.name).exists())
+        mounts = "".join(f"mount --bind {it} /usr/bin/{it.name}; " for it in commands)
+        daemon("slurmd", mounts + " & ".join(nodes))
         wait_for('test "$(sinfo -h -o %t)" = idle')
         yield site
 

@@ -26,6 +26,9 @@ OMITTED = [
     "SLURM_*_PACK_GROUP_*",
 ]
 
+# The reference for 25.11 is 26.05, which added these.
+SINCE_26_05 = r"^SLURM_(JOB_(EXCLUSIVE|OVERSUBSCRIBE|SLUID)\w*=.*|STEP_?ID=-5)\n"
+
 # Differences that the manual states, and the lines that they may affect. They count as unequal.
 DOCUMENTED = {}
 
@@ -39,8 +42,10 @@ def normalizations(script, result):
         # Paths, pids, ids and times.
         (re.escape(str(result.directory)), "<directory>"),
         (r"(?<=^SLURM_TASK_PID=)\d+", "<pid>"),
+        (r"^(SLURM_JOB_(START|END)_TIME)=\d{10}$", r"\1=<time>"),
         (r"\d+", lambda number: ids.get(number[0], number[0])),
         (r"\d{4}-\d\d-\d\dT[\d:]{8}", "<time>"),
+        (r"(?<=<time>\.)\d{3}", "<milliseconds>"),
         # Which nodes and which GPU, but not how many.
         (r"\bslurmstepd-n\d", "slurmstepd"),
         (r"\bn[123]\b", "<node>"),
@@ -48,10 +53,11 @@ def normalizations(script, result):
         (r"^(CUDA_VISIBLE_DEVICES|SLURM_(JOB|STEP)_GPUS)=[01]$", r"\1=<gpu>"),
         # Notices that depend on timing, or on this Slurm's lack of a task plugin.
         (r"^srun: (Job .* step creation \w+ disabled|Step created for).*\n", ""),
-        (r"^slurmstepd: error: _handle_signal_container: failed signal 18 .* No such process\n", ""),
+        (r"^\S+ error: _handle_signal_container: failed signal 18 .* No such process\n", ""),
         (r"^srun: cluster configuration lacks support for cpu binding\n", ""),
         # mete's sacct omits the uid, as the manual says.
         (r"\|CANCELLED by \d+", "|CANCELLED"),
+        (SINCE_26_05, ""),
     ]
     if not re.search("--account|-A ", script.read_text()):
         # The default account is the user's in Slurm and the partition's in mete, as the manual says.
@@ -113,6 +119,9 @@ def verdict(script, expected, actual):
 @pytest.mark.long
 def test_scripts_behave_as_under_slurm(slurm, mete):
     scripts = [it for it in corpus.SCRIPTS if re.search(os.environ.get("METE_SCRIPTS", ""), it.name)]
+    if "pmix" not in slurm.out("srun --mpi=list 2>&1"):
+        # Debian builds 26.05 without PMIx.
+        scripts = [it for it in scripts if "--mpi=pmix" not in it.read_text()]
     with ThreadPoolExecutor() as pool:
         expected, actual = pool.map(corpus.run, [slurm, mete], [scripts] * 2)
     for script in scripts:

@@ -21,7 +21,7 @@ MORE_LAYOUTS = {
     "-N1-5": "3 1(x3) 1(x3) - -",
     "-N1-3 -n2": "2 1(x2) 1(x2) 2 -",
     "--ntasks-per-node=2": "1 2 2 2 -",
-    "--ntasks-per-node=2 -n5 --gres=gpu:2": "3 2(x3) 2(x3) 5 2",
+    "--ntasks-per-node=2 -n5 --gres=gpu:2": "3 2(x2),1 2(x3) 5 2",
     "-w n1,n3": "2 1(x2) 1(x2) - -",
     "-w n3 -n6": "2 2,4 2,4 6 -",
     "--exclusive -c2": "1 2 4 - 2",
@@ -30,9 +30,15 @@ MORE_LAYOUTS = {
     "-G2 --gpus-per-task=1": "1 2 2 2 2",
     "-G2 --ntasks-per-gpu=2": "1 4 4 4 2",
     "--gres=gpu:2 --cpus-per-gpu=2 --mem-per-gpu=1G": "1 4 4 - 2",
-    "-O -n9 -N2 -c2": "2 5,4 2(x2) 9 -",
-    "--spread-job -n5": "3 3,1(x2) 3,1(x2) 5 -",
+    "-O -n9 -N2": "2 5,4 1(x2) 9 -",
+    "--spread-job -n5": "3 2(x2),1 2(x2),1 5 -",
 }
+if sites.VERSION == "22.05":
+    MORE_LAYOUTS |= {
+        "--ntasks-per-node=2 -n5 --gres=gpu:2": "3 2(x3) 2(x3) 5 2",
+        "-O -n9 -N2 -c2": "2 5,4 2(x2) 9 -",  # the newer Slurm leaves this job pending
+        "--spread-job -n5": "3 3,1(x2) 3,1(x2) 5 -",
+    }
 
 
 @pytest.mark.parametrize("options", [*LAYOUTS, *(pytest.param(it, marks=pytest.mark.long) for it in MORE_LAYOUTS)])
@@ -71,7 +77,8 @@ def test_array_of_multi_node_jobs(mete):
     mete.write("go", "")
     assert mete.wait(after) == "COMPLETED"
     assert mete.read("log").splitlines() == [f"{job + 1} 2 -", f"{job + 2} 2 -", f"{job + 2} 2 1"]
-    assert re.search(rf"\*\*\* JOB {job + 1} ON n\d CANCELLED AT \S+ \*\*\*", mete.read(f"{job + 1}.out"))
+    cause = {"22.05": "", "25.11": " DUE to SIGNAL Terminated"}[mete.version]
+    assert re.search(rf"\*\*\* JOB {job + 1} ON n\d CANCELLED AT \S+{cause} \*\*\*", mete.read(f"{job + 1}.out"))
 
 
 def test_output_names_the_time_limit(mete):

@@ -11,8 +11,8 @@ VALUES = {
     "acctg-freq": "task=30",
     "array core-spec cores-per-socket cpus-per-task delay-boot gpus gpus-per-node mincpus nice nodes ntasks": "1",
     "ntasks-per-core ntasks-per-node ntasks-per-socket sockets-per-node switches thread-spec threads": "1",
-    "threads-per-core time time-min": "1",
-    "bb bcast-exclude cluster-constraint comment job-name mcs-label wckey": "x",
+    "extra-node-info threads-per-core time time-min": "1",
+    "bb bcast-exclude cluster-constraint comment container-id job-name mcs-label wckey": "x",
     "reservation": "",
     "bbf export-file": "/dev/null",
     "begin": "now",
@@ -45,6 +45,8 @@ VALUES = {
     "qos": "normal",
     "signal": "USR1@60",
     "slurmd-debug": "error",
+    "tres-bind": "gres/gpu:closest -G1",
+    "tres-per-task": "cpu=1",
     "wrap": "true",
 }
 VALUES = {name: value for names, value in VALUES.items() for name in names.split()}
@@ -52,6 +54,11 @@ WORDS = {name: shlex.split(f"--{name}={value}") for name, value in VALUES.items(
 
 # These need a terminal or a job, or would not return, so `--usage` ends the command once they are read.
 PARSED_ONLY = {"hold", "jobid", "no-allocate", "pty", "reboot"}
+
+# The reference for 25.11 is 26.05, which added these.
+SINCE_26_05 = r"\w+ --container-type|srun --(async|ignore-signals|parsable)"
+# Its help still lists these.
+REMOVED = r"\w+ --power|salloc --get-user-env"
 
 
 def attempt(site, command, name):
@@ -70,7 +77,9 @@ def attempt(site, command, name):
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["sbatch", "srun", "salloc"])
 def test_accepts_most_of_slurms_options(slurm, mete, command):
-    names = sorted(set(re.findall(r"^ +(?:-\w, +)?--([\w-]+)", slurm.out(command, "--help"), re.MULTILINE)))
+    names = sorted(set(re.findall(r"^ +(?:-\w,? +)?--([\w-]+)", slurm.out(command, "--help"), re.MULTILINE)))
+    if slurm.version == "25.11":
+        names = [it for it in names if not re.fullmatch(f"{SINCE_26_05}|{REMOVED}", f"{command} --{it}")]
     for site in (slurm, mete):
         site.write("nodes", "n1\n")
         site.write("tasks", "0 true\n")
@@ -91,10 +100,16 @@ def test_accepts_most_of_slurms_options(slurm, mete, command):
 
 
 @pytest.mark.parametrize(
-    "options", ["--reservation= --time-min=5", "-d afterok:9999999", "--ntasks-per-socket=1 --switches=1"]
+    "options", ["--reservation= --time-min=5", "-d afterany:9999999", "--ntasks-per-socket=1 --switches=1"]
 )
 def test_runs_despite(site, options):
     site.run(f"sbatch -W {options} --wrap true", timeout=30)
+
+
+def test_afterok_on_an_unknown_job(site):
+    done = site.run("sbatch -W -d afterok:9999999 --wrap true", check=False, timeout=30)
+    expected = {"22.05": (0, False), "25.11": (1, True)}[site.version]
+    assert (done.returncode, "Job dependency problem" in done.stderr) == expected
 
 
 def test_names_the_cluster(site):

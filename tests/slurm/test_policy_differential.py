@@ -21,7 +21,8 @@ TRANSIENT = {"None", "Resources", "Priority"}
 FILES = ("slurm.conf", "accounts", "submissions")
 VIEWS = [
     "sinfo",
-    "sinfo -a -o '%P %a %l %L %s %g %h %B %N'",
+    # 26.05, the reference for 25.11, no longer shows EXCLUSIVE under %h.
+    f"sinfo -a -o '%P %a %l %L %s %g {'%h' if sites.VERSION == '22.05' else ''} %B %N'",
     "sinfo -aN",
     r"scontrol -ao show partition | grep -oP '\b(PartitionName|Deny\w+|AllowQos|M..(Time|Nodes)|State|JobDefaults=D)\S*'",
 ]
@@ -46,8 +47,9 @@ def describe(site, job):
     record = dict(it.split("=", 1) for it in record.split() if "=" in it)
     keys = ["JobState", "Reason", "Partition", "TimeLimit"]
     if record["JobState"] == "RUNNING":
-        record["TRES"] = re.sub(r",billing=\d+", "", record["TRES"])
-        keys += ["NumNodes", "NumCPUs", "TRES"]
+        tres = "TRES" if site.version == "22.05" else "AllocTRES"
+        record[tres] = re.sub(r",billing=\d+", "", record[tres])
+        keys += ["NumNodes", "NumCPUs", tres]
     elif record["Reason"] in TRANSIENT:
         return None
     if site.has_accounts:

@@ -62,6 +62,16 @@ def test_distribution_streams_and_exit_codes(site):
     ]
 
 
+def test_steps_inherit_cpus_per_task(site):
+    script = """
+        srun -n1 printenv SLURM_CPUS_ON_NODE
+        SRUN_CPUS_PER_TASK=1 srun -n1 printenv SLURM_CPUS_ON_NODE
+        srun -n4 true 2>/dev/null; echo $?
+    """
+    expected = {"22.05": ["4", "1", "0"], "25.11": ["2", "2", "1"]}[site.version]
+    assert output(site, script, "-N1", "-n2", "-c2") == expected
+
+
 def test_steps_wait_for_cpus_and_get_their_own_gpus(mete):
     script = """
         step() { srun -n1 --exact --mem=100 --gres=gpu:1 "$@"; }

@@ -45,6 +45,7 @@ const LONG: &[Package] = &[
     ("nc.openbsd", "netcat-openbsd"),
     ("nft", "nftables"),
     ("openssl", "openssl"),
+    ("patchelf", "patchelf"),
     ("pgrep", "procps"),
     ("prodigal", "prodigal"),
     ("prometheus", "prometheus"),

@@ -1,5 +1,5 @@
-//! Tools that come from language registries, at pinned versions. Each is installed in the cache and
-//! linked as `target/tools/NAME`, where the tests look for it.
+//! Tools that come from registries, all but Slurm at pinned versions. Each is installed in the cache
+//! and linked as `target/tools/NAME`, where the tests look for it.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
@@ -20,6 +20,7 @@ const PYTHON_REQUIREMENTS: &str = "tests/xtask/requirements.txt";
 const WORKFLOW_REQUIREMENTS: &str = "tests/slurm/tools/requirements.txt";
 const CLIENT_REQUIREMENTS: &str = "tests/slurm/tools/clients.txt";
 const NEXTFLOW_POM: &str = "tests/slurm/tools/pom.xml";
+const UNPACK_SLURM: &str = "tests/slurm/unpack-slurm";
 
 /// Marks the error of a tool that this host cannot get. Whatever needs the tool is skipped.
 #[derive(Debug)]
@@ -47,6 +48,8 @@ pub(crate) enum Tool {
     Clients,
     /// The jar files of Nextflow.
     Nextflow,
+    /// The Slurm of a newer Debian suite than the host's, with its libraries.
+    Slurm,
     /// The programs of the Go module `tests/NAME`, which its file `build` lists.
     Go(&'static str),
     /// A name, and packages of conda-forge. Their programs are in `bin`.
@@ -90,6 +93,7 @@ impl Tool {
         Self::Clients,
         Self::Conda("apptainer", "apptainer=1.4.5"),
         Self::Nextflow,
+        Self::Slurm,
         Self::SemverChecks,
     ];
 
@@ -104,6 +108,7 @@ impl Tool {
             Self::Workflows => "workflows",
             Self::Clients => "clients",
             Self::Nextflow => "nextflow",
+            Self::Slurm => "slurm",
             Self::Go(name) | Self::Conda(name, _) => name,
             Self::ReleaseSource(commit) => return format!("source-{commit}"),
             Self::Release(commit) => return format!("release-{commit}"),
@@ -118,6 +123,7 @@ impl Tool {
             Self::Buf | Self::Web => "npm",
             Self::Python | Self::Workflows | Self::Clients => "python3",
             Self::Nextflow => "mvn",
+            Self::Slurm => "apt-get",
             Self::Go(_) => "go",
             Self::Deny | Self::Conda(..) => "micromamba",
             Self::ReleaseSource(_) | Self::Release(_) => "git",
@@ -136,6 +142,7 @@ impl Tool {
             Self::Workflows => pip_install(WORKFLOW_REQUIREMENTS, to),
             Self::Clients => pip_install(CLIENT_REQUIREMENTS, to),
             Self::Nextflow => maven_install(NEXTFLOW_POM, to),
+            Self::Slurm => run(command(root().join(UNPACK_SLURM)).arg(to)),
             Self::Go(module) => go_build(&root().join("tests").join(module), to),
             Self::Conda(_, packages) => conda_install(packages, to),
             Self::ReleaseSource(commit) => check_out(commit, to),
@@ -171,6 +178,7 @@ impl Tool {
             Self::Workflows => read(&root().join(WORKFLOW_REQUIREMENTS))?,
             Self::Clients => read(&root().join(CLIENT_REQUIREMENTS))?,
             Self::Nextflow => read(&root().join(NEXTFLOW_POM))?,
+            Self::Slurm => read(&root().join(UNPACK_SLURM))?,
             Self::Conda(_, packages) => packages.to_owned(),
             Self::ReleaseSource(commit) | Self::Release(commit) => commit.to_owned(),
             Self::Go(module) => {
