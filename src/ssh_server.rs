@@ -14,7 +14,7 @@ use mete_agent::runtime::login_environment;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 /// The first argument that selects this helper.
-pub const ARGUMENT: &str = "__ssh";
+pub const ARGUMENT: &str = mete_agent::runtime::SSH_SERVER;
 /// The mode that prints the job's account, if a server could start.
 pub const ACCOUNT: &str = "account";
 /// The mode that serves stdin and stdout. The client's public key follows.

@@ -131,7 +131,13 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
             sessions::exec::exec(client, &source, flags.options, flags.command).await
         }
         Command::Attach(flags) => {
-            let source = source(client, &flags.task).await?;
+            let source = match source(client, &flags.task).await {
+                Err(error) if error.is(Code::Ambiguous) => {
+                    let job = super::batch::ssh::own_job(client, &flags.task, error.clone()).await;
+                    source(client, &job.map_err(|_| error)?).await?
+                }
+                found => found?,
+            };
             sessions::attach::attach(client, &source, &flags).await
         }
         Command::PortForward(flags) => {

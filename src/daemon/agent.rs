@@ -95,6 +95,13 @@ pub fn adopt(flags: &Flags<Agent>) -> Outcome {
             "PAM_TYPE or PAM_USER is not set; this command is for pam_exec",
         ));
     };
+    let directories = ["/etc/pam.d", "/usr/lib/pam.d"].map(std::path::Path::new);
+    let service = std::env::var("PAM_SERVICE").unwrap_or_default();
+    if let Some(rule) = super::pam_order::unsafe_rule(&directories, &service) {
+        let text = format!("the PAM rules of {service} would give your variables to root");
+        let advice = format!("an administrator must move this after mete's session rule: {rule}");
+        return Err(CliError::new(Code::Denied, text).detail(advice));
+    }
     let config = load_local(flags)?.settings.config()?;
     let outcome = match phase.as_str() {
         "account" => adoption::admit(&config, &user),

@@ -37,6 +37,7 @@ mod logging;
 pub mod login;
 pub mod machine;
 pub mod master;
+mod pam_order;
 pub mod secure;
 pub mod service;
 pub mod teardown;

@@ -151,6 +151,27 @@ def test_users_variables_do_not_reach_the_helper(lab):
     assert lab.run("lab1", "ssh -q lab2 printenv METE_RUN_DIR; rm .pam_environment") == "/nowhere\n"
 
 
+def test_rules_in_an_unsafe_order_admit_no_user(lab):
+    start_job(lab)
+    lab.run("lab2", "sed -i '1i session required pam_env.so user_readenv=1' /etc/pam.d/sshd", user="root")
+    try:
+        assert "your variables to root" in lab.run("lab1", "! ssh lab2 true")
+    finally:
+        lab.run("lab1", "ssh -q lab2 sed -i 1d /etc/pam.d/sshd", user="root")
+
+
+def test_job_without_its_directory_can_be_entered(lab):
+    start_job(lab, prefix="mkdir gone && cd gone &&")
+    assert lab.run("lab1", "rmdir gone && mete ssh dev echo in") == "in\n"
+
+
+def test_attach_takes_the_name_of_ones_own_job(lab):
+    start_job(lab, user="user2")
+    script = "mete submit -q --name dev --cpus 0.1 -- yes mine 2>/dev/null"
+    lab.run("lab1", f"mete wait --for running $({script})")
+    assert "mine" in lab.run("lab1", "mete task attach dev | head -3", None)
+
+
 def test_session_survives_a_restart_of_the_master(lab, ssh):
     start_job(lab)
     session = lab.spawn("lab1", f"rm -f go; {ssh} 'echo ready; until [ -e go ]; do sleep 0.1; done; echo still here'")

@@ -216,6 +216,9 @@ impl Launch {
     }
 }
 
+/// The argument with which `mete` serves SSH inside a run.
+pub const SSH_SERVER: &str = "__ssh";
+
 /// How a run is to be ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stop {

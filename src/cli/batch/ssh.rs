@@ -241,7 +241,7 @@ fn split_node(name: &str) -> (&str, Option<&str>) {
 }
 
 /// The caller's only active job of a name that several jobs have. Many users call theirs `dev`.
-async fn own_job(client: &Client, name: &str, ambiguous: CliError) -> Outcome<String> {
+pub(crate) async fn own_job(client: &Client, name: &str, ambiguous: CliError) -> Outcome<String> {
     let selection = Selection {
         user: own_user(client).await?,
         states: ACTIVE_STATES.into(),

@@ -208,7 +208,12 @@ impl Child {
         if !spec.allow_setuid {
             rustix::thread::set_no_new_privs(true).map_err(at("set no_new_privs"))?;
         }
-        rustix::process::chdir(plan.working_directory.as_c_str()).map_err(|error| Failed {
+        let mut entered = rustix::process::chdir(plan.working_directory.as_c_str());
+        // The job's directory may be gone. Any other command could do harm in the wrong one.
+        if entered.is_err() && spec.command.get(1).is_some_and(|it| it == crate::runtime::SSH_SERVER) {
+            entered = rustix::process::chdir(c"/");
+        }
+        entered.map_err(|error| Failed {
             subject: spec.working_directory.as_bytes(),
             ..at(stage::CHDIR)(error)
         })?;

@@ -12,6 +12,7 @@ mod whole_nodes;
 use std::cmp::Reverse;
 
 use mete_jobs::array::Array;
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::batch::v1::{JobSpec, RequestedSize};
 use mete_proto::convert::{At, read_band, whole};
 use mete_sdk::model::policy::{
@@ -189,7 +190,7 @@ impl<'a> Admission<'a> {
             let mut draft = admitted.clone().unwrap_or_else(|| Draft::new(spec.clone()));
             match self.add_partition(&mut draft, name, &role, extent) {
                 Ok(()) => admitted = Some(draft),
-                Err(refused) if needs_all || is_closed_to_user(&refused) => return Err(refused),
+                Err(refused) if needs_all || is_closed_to_user(spec, &refused) => return Err(refused),
                 Err(refused) => refusals.push((name, refused)),
             }
         }
@@ -405,8 +406,12 @@ impl Draft {
     }
 }
 
-/// As in Slurm, a user may not even name a partition that belongs to others.
-fn is_closed_to_user(refused: &Refused) -> bool {
+/// As in Slurm 22.05, a user may not even name a partition that belongs to others.
+fn is_closed_to_user(spec: &JobSpec, refused: &Refused) -> bool {
+    let version = spec.slurm.as_ref().map_or("", |it| &it.version);
+    if SlurmVersion::from_wire(version) > SlurmVersion::V2205 {
+        return false;
+    }
     let keys = [Key::AllowUsers, Key::AllowGroups].map(Key::name);
     let mut facts = refused.facts.iter();
     facts.any(|(name, value)| *name == "rule" && keys.contains(&value.as_str()))
