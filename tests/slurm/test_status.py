@@ -44,7 +44,7 @@ def test_formats_and_cancels_parts_of_an_array(site):
         f"{job}_3| 1:30:00|2G |(null)|N/A",
     )
     expect(site, "squeue -O 'Partition:.7|,state:'", "PARTITI|STATE", "  batch|PENDING")
-    for option in ("-p gpu", "-t R", "-n other", "-u nobody", "-A gpu"):
+    for option in ("-p gpu", "-t R", "-n other", "-u daemon", "-A gpu"):
         site.run(f"scancel {option}")
         expect(site, f"squeue -h {option}")
     assert "PENDING" in site.state(job)
@@ -165,7 +165,7 @@ def test_refuses_by_name_and_escapes_text(mete):
         ("sacct -o", "Colour"),
         ("sinfo -t", "sleepy"),
         ("scontrol", "takeover"),
-        (f"scontrol update JobId={job} Comment=new", "NumNodes=2"),
+        (f"scontrol update JobId={job} Comment=new", "BurstBuffer=2"),
         ("scontrol show node", "n9"),
     ]:
         assert name.split("=")[0] in refusal(mete, f"{command} {name}")
@@ -202,7 +202,8 @@ def test_a_secure_cluster_hides_and_protects_other_users_jobs():
         ).stdout.strip()
         cluster.run("join", token, "--state-dir", site.directory / "ada")
         ada = {"METE_CREDENTIALS": str(site.directory / "ada")}
-        for command in ("squeue -o %all", "sacct -aPo all", "scontrol show job"):
+        documents = ("scontrol show job --json", "sacct -a --json")
+        for command in ("squeue -o %all", "sacct -aPo all", "scontrol show job", *documents):
             assert "secret" in site.out(command)
             assert set(re.findall("secret|PENDING", site.out(command, env=ada))) == {
                 "PENDING"
@@ -211,3 +212,6 @@ def test_a_secure_cluster_hides_and_protects_other_users_jobs():
             assert "Access/permission denied" in refusal(
                 site, f"{command} {job}", env=ada
             )
+        running = site.submit("sleep 600", "--gres=gpu:2", "-o/dev/null", "-D/")
+        site.wait(running, "RUNNING")
+        assert "GRES=gpu:a100:2(IDX:0-1)" in site.out(f"scontrol -d show job {running}", env=ada)

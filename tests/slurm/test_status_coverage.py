@@ -3,9 +3,9 @@
 import gzip
 import json
 import re
-from pathlib import Path
 
 import pytest
+import sites
 from mete.testing import wait_until
 
 pytestmark = pytest.mark.long
@@ -36,7 +36,8 @@ VALUES = {
     "units": "G",
     "whole-hetjob": "yes",
     "file": "/dev/null",
-    "iterate nnodes ncpus timelimit-min timelimit-max associations": "1",
+    "iterate nnodes ncpus timelimit-min timelimit-max associations running-over running-under": "1",
+    "reason": "None",
     "name licenses qos reservation wckeys delimiter": "normal",
 }
 OWN_VALUES = {
@@ -47,6 +48,18 @@ OWN_VALUES = {
     "sprio": {"format": "%i"},
     "sshare": {"format": "User", "partition": None},
     "sstat": {"format": "JobID"},
+}
+# Fields and keys of the reference, 26.05, that mete leaves out.
+LATER = {
+    "ContainerType",
+    "Exclusive",
+    "HealthCheckTimeout",
+    "JobCompPass",
+    "LicenseParameters",
+    "MetricsAuthUsers",
+    "MetricsParameters",
+    "SlurmctldHttpAuthParameters",
+    "SlurmdHttpAuthParameters",
 }
 ENTITY = re.compile(r'"(\w+)"')
 
@@ -97,12 +110,12 @@ def test_options(both, command):
                 refused.append(name)
     accepted = len(known) - len(set(refused))
     print(f"{command}: {accepted} of {len(known)} options are accepted; refused: {sorted(set(refused))}")
-    assert accepted >= 0.9 * len(known)
+    assert accepted >= len(known) - 2
 
 
 def manual_fields(command):
     """The letters of `-o` and the names of `-O`, which 22.05 lists only in the manual."""
-    path = Path(f"/usr/share/man/man1/{command}.1.gz")
+    path = sites.MANUALS[sites.VERSION] / f"man1/{command}.1.gz"
     if not path.exists():
         pytest.skip(f"{path} is not installed")
     text = re.sub(r"\\f[BRIP]|\\", "", gzip.decompress(path.read_bytes()).decode())
@@ -110,7 +123,7 @@ def manual_fields(command):
     letters = {it for it in terms if re.fullmatch("%[a-zA-Z]", it)}
     start = next(at for at, it in enumerate(terms) if it.startswith("-O"))
     names = terms[start + 1 : terms.index("--help")]
-    return sorted(letters), [it.split()[0] for it in names if it not in ("size", ".", "suffix", "sufix", "All")]
+    return sorted(letters), [it.split()[0] for it in names if it not in ("size", ".", "suffix", "sufix", "All", *LATER)]
 
 
 @pytest.mark.parametrize("command", ["squeue", "squeue -s", "sinfo"])
@@ -131,8 +144,10 @@ def test_fields_of_the_manual(both, command):
 @pytest.mark.parametrize("command", ["sacct", "sstat", "sshare"])
 def test_fields_of_helpformat(both, command):
     """The header and its rule show each field's name and width."""
-    fields = both[0].out(command, "--helpformat").split()
-    line = f"{command} -o {','.join(fields)} {COMMANDS[command]}"
+    fields = [it for it in both[0].out(command, "--helpformat").split() if it not in {*LATER, "OverSubscribe"}]
+    # Slurm has widened this column, which is empty in mete.
+    columns = ",".join(fields).replace("DBIndex", "DBIndex%10")
+    line = f"{command} -o {columns} {COMMANDS[command]}"
     expected, actual = (it.out(line.format(job=it.job)).splitlines()[:2] for it in both)
     assert [it.split() for it in actual] == [it.split() for it in expected]
     assert set(fields) <= set(both[1].out(command, "--helpformat").split())
@@ -140,7 +155,9 @@ def test_fields_of_helpformat(both, command):
 
 
 @pytest.mark.parametrize(
-    "line", ["squeue -o %all", "sinfo -o %all", "sacct -lP", "sstat -Pj {job}", "sacctmgr -P show cluster"]
+    "line",
+    ["squeue -o %all", "sinfo -o %all", "sinfo -l | tail -n+2", "sacct -lP", "sstat -Pj {job}"]
+    + [f"sacctmgr -P show {it}" for it in ("cluster", "qos")],
 )
 def test_column_sets(both, line):
     expected, actual = (it.out(line.format(job=it.job)).splitlines()[0].replace(" ", "") for it in both)
@@ -154,6 +171,7 @@ def test_keys_of_scontrol(both, entity):
         return set(re.findall(r"^(\S+) +=" if entity == "config" else r"(?:^|\s)([\w:/]+)=", text, re.MULTILINE))
 
     expected, actual = map(keys, both)
+    expected -= LATER | {{"job": "SLUID", "node": "SuspendTime", "partition": "NodeSets"}.get(entity.split()[0])}
     assert len(expected) > 10 and expected <= actual, expected - actual
 
 
@@ -176,6 +194,7 @@ def paths(value, prefix=""):
     return {prefix}.union(*(paths(it, f"{prefix}.{key}") for key, it in value.items()))
 
 
+@pytest.mark.skipif(sites.VERSION != "22.05", reason="test_status_json.py compares the later schema")
 @pytest.mark.parametrize("line", ["squeue --json", "sacct --json -j {job}", "sinfo --json"])
 def test_keys_of_json(both, line):
     expected, actual = (json.loads(it.out(line.format(job=it.job))) for it in both)

@@ -6,7 +6,7 @@ import re
 import pytest
 import sites
 from mete.testing import wait_until
-from test_status import expect
+from test_status import expect, refusal
 
 UNREACHABLE = "Unable to contact slurm controller"
 # Uses CPU time for about a tenth of a second.
@@ -91,7 +91,8 @@ def test_every_step_has_a_row(site):
     expect(site, f"{report} | grep -E '^{job}.[01]'", *ended)
     expect(site, f"sacct -nPj {job}.2 -o State | grep -o ^CANCELLED", "CANCELLED")
     expect(site, f"sacct -XnPj {job} -o DerivedExitCode", "1:0")
-    assert f"No steps running for job {job}" in site.run(f"sstat -j {job}").stderr
+    errors = site.run(f"sstat -j {job}").stderr
+    assert f"No steps running for {'job ' if site.version == '22.05' else 'JobId='}{job}" in errors
 
 
 def test_steps_add_up_to_the_job(mete):
@@ -103,8 +104,9 @@ def test_steps_add_up_to_the_job(mete):
     assert (report["State"], report["Nodes"]) == ("COMPLETED (exit code 0)", "2")
     assert re.fullmatch(r"[1-9][\d.]*% of 400.00 MB \(200.00 MB/node\)", report["Memory Efficiency"])
     assert mete.run("seff 9999999", check=False).returncode == 2
-    [record] = json.loads(mete.out(f"sacct --json -j {job}"))["jobs"]
-    assert [(it["step"]["id"], it["state"]) for it in record["steps"]] == [("batch", "COMPLETED"), (0, "COMPLETED")]
+    [record] = json.loads(mete.out(f"sacct --json=v0.0.44 -j {job}"))["jobs"]
+    steps = {it["step"]["id"]: it["state"] for it in record["steps"]}
+    assert steps == {f"{job}.batch": ["COMPLETED"], f"{job}.0": ["COMPLETED"]}
 
 
 def test_sstat_shows_present_memory(mete):
@@ -148,12 +150,14 @@ def test_heterogeneous_ids(site):
         f"{job}+0|{job}|{job}|0|{ids}|1G",
         f"{job}+1|{second}|{job}|1|{ids}|2G",
     )
+    record = set(site.out(f"scontrol show job {job}+1").split())
+    assert {f"JobId={second}", f"HetJobId={job}", "HetJobOffset=1", f"HetJobIdSet={ids}"} < record
+    if not site.cluster and site.version != "22.05":
+        return  # this Slurm's sacct does not find the components of a held job
     for words in (f"{job}+1", second):
         expect(site, f"sacct -nPj {words} -o JobID,JobIDRaw", f"{job}+1|{second}")
     expect(site, f"sacct -nPj {job} --whole-hetjob=no -o JobID", f"{job}+0")
     expect(site, f"sacct -nPj {second} --whole-hetjob=yes -o JobID", f"{job}+0", f"{job}+1")
-    record = set(site.out(f"scontrol show job {job}+1").split())
-    assert {f"JobId={second}", f"HetJobId={job}", "HetJobOffset=1", f"HetJobIdSet={ids}"} < record
 
 
 def test_suspended_state(site):
@@ -164,3 +168,70 @@ def test_suspended_state(site):
     expect(site, f"sacct -XnPj {job} -o State", "SUSPENDED")
     site.run("scontrol", "resume", job)
     expect(site, "squeue -h -o %T", "RUNNING")
+
+
+@pytest.mark.skipif(sites.VERSION == "22.05", reason="these came later")
+def test_options_and_spellings_of_25_11(site):
+    job = site.submit("kill -SEGV $$", "-H", "-n1", "-c2", "--gpus-per-task=a100:1", "-o%j.log")
+    expect(site, f"squeue --only-job-state -hj {job}", f"{job:>18} PD")
+    for options in ("--only-job-state -j 9999999", "--notme", "--running-over=5"):
+        expect(site, f"squeue -h {options}")
+    expect(site, "squeue -hO tres-per-task:'|',StdOut:", f"cpu=2,gres/gpu:a100=1|{site.directory}/%j.log")
+    expect(site, f"sacct -nPj {job} -o NCPUS,StdErr,StdOut --expand-patterns", f"0||{site.directory}/{job}.log")
+    assert {"AllocTRES=(null)", "StdErr="} < set(site.out(f"scontrol show job {job}").split())
+    site.run("scontrol", "release", job)
+    expect(site, f"squeue -htF -j {job} -O exit_code:'|',Reason:", "0:11|RaisedSignal:11(Segmentation fault)")
+    assert "Reason=RaisedSignal:11(Segmentation_fault)" in site.out(f"scontrol show job {job}")
+
+
+def test_details_name_the_gpus(site):
+    jobs = [site.submit("echo $SLURM_JOB_GPUS; touch $SLURM_JOB_ID; sleep 600", "-wn1", "--gres=gpu:1") for _ in "ab"]
+    for job in jobs:
+        site.wait_for_file(job)
+        index = site.read(f"slurm-{job}.out").strip()
+        lines = rf"\n   JOB_GRES=gpu:a100:1\n     Nodes=n1 CPU_IDs=[\d,-]+ Mem=\d+ GRES=gpu:a100:1\(IDX:{index}\)\n"
+        assert re.search(lines, site.out(f"scontrol show jobid -dd {job}"))
+    expect(site, "sinfo -hN -p batch -n n1,n2 -O GresUsed:", "gpu:a100:2(IDX:0-1)", "gpu:a100:0(IDX:N/A)")
+    wide = site.submit("sleep 600", "-N2", "--gres=gpu:2", "--exclusive")
+    site.wait(wide, "RUNNING")
+    assert {"JOB_GRES=gpu:a100:4", "Nodes=n[2-3]"} < set(site.out(f"scontrol -d show job {wide}").split())
+
+
+def test_node_figures_are_numbers(site):
+    pattern = r"\d+\.\d\d [1-9]\d* [1-9]\d*:[1-9]\d*:[1-9]"
+    wait_until(lambda: re.fullmatch(pattern, site.out("sinfo -hn n1 -o '%O %e %z'")), "the load")
+
+
+def test_missing_commands_name_another_way(mete):
+    assert "srun --jobid" in refusal(mete, "scontrol listpids")
+    assert "Nice=" in refusal(mete, "scontrol top 1")
+
+
+LIMITS = """
+[cluster]
+default_qos = "normal"
+
+[qos.normal]
+cap_per_user = { gpu = 1 }
+
+[roles.batch]
+cap = { cpu = 6 }
+cap_per_user = { jobs = 3, mem = "2GiB" }
+max_time = "1h"
+"""
+
+
+@pytest.mark.skipif(not sites.IS_ROOT, reason="the jobs are root's")
+def test_assoc_mgr_has_limits_and_usage():
+    with sites.start_mete() as site:
+        site.write("policy.toml", LIMITS)
+        site.run("mete policy apply -f policy.toml --yes")
+        site.submit("true", "-H", "-a1-2", "--mem=1G")
+        site.wait(site.submit("sleep 600", "-c2", "--mem=1G", "-G1"), "RUNNING")
+        text = site.out("scontrol -o show assoc_mgr users=root account=batch flags=Assoc")
+        account, user = (it.split() for it in text.splitlines()[2:])
+        assert user[:4] == ["ClusterName=mete", "Account=batch", "UserName=root(0)", "Partition="]
+        assert {"GrpSubmitJobs=N(3)", "GrpTRES=cpu=6(2),mem=N(1024),node=N(1),gres/gpu=N(1)"} < set(account)
+        assert {"MaxJobs=3(1)", "MaxWallPJ=60", "GrpTRES=cpu=N(2),mem=2048(1024),node=N(1),gres/gpu=N(1)"} < set(user)
+        assert re.search(r"MaxTRESPU=\S*gres/gpu=1\(1\)", site.out("scontrol show assoc_mgr flags=qos"))
+        assert "colour" in refusal(site, "scontrol show assoc_mgr colour=red")

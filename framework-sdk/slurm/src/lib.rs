@@ -21,6 +21,3 @@ pub mod translate;
 pub mod values;
 
 pub use mete_proto::exec::SLURM_COMMANDS as NAMES;
-
-/// The Slurm release that the commands report, and whose behaviour they follow.
-pub const VERSION: &str = "22.05.8";

@@ -9,6 +9,7 @@ use mete_client::admin::access;
 use mete_client::security::rights::RightsExt as _;
 use mete_client::security::wire::{Rank, Rights, WhoAmIRequest};
 use mete_client::security::{Credentials, local};
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::RolePath;
 use mete_model::policy::{Key, Policy, ScopeKind, Submission};
 use mete_proto::batch::v1::Partition;
@@ -69,6 +70,7 @@ pub(super) struct Accounts {
     pub all: Vec<Partition>,
     pub policy: Policy,
     pub caller: Caller,
+    pub version: SlurmVersion,
     /// The part of the policy that [`ACCESS`] names.
     access: Policy,
     names_groups: bool,
@@ -77,7 +79,8 @@ pub(super) struct Accounts {
 impl Accounts {
     pub(super) async fn fetch(client: &Client) -> Outcome<Self> {
         let policy = query::policy(client).await?;
-        let (mut all, mut seen) = (query::partitions(client).await?.accounts, BTreeSet::new());
+        let names = query::partitions(client).await?;
+        let (mut all, mut seen) = (names.accounts, BTreeSet::new());
         for account in all.iter_mut().filter(|it| it.name == it.role) {
             policy
                 .account_of_role(&account.role)
@@ -91,6 +94,7 @@ impl Accounts {
         let mut tables = access.tables.values();
         Ok(Self {
             names_groups: tables.any(|it| it.has(Key::AllowGroups) || it.has(Key::DenyGroups)),
+            version: SlurmVersion::from_wire(&names.slurm_version),
             caller: Caller::find(client).await?,
             all,
             policy,

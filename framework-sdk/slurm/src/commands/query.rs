@@ -16,6 +16,7 @@ use mete_client::calendar::Calendar;
 use mete_client::policy::service;
 use mete_common::hostlist;
 use mete_jobs::client::BatchConnection;
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Code;
 use mete_model::policy::{Key, Policy, ScopeKind};
 use mete_proto::admin::v1::{self as admin, Kind, Node};
@@ -55,6 +56,9 @@ pub(super) async fn filter(client: &Client, options: &Parsed) -> Outcome<Filter>
     let mut filter = Filter::read(options).map_err(usage)?;
     if options.has("me") {
         filter.users = Some(vec![own_user(client).await?]);
+    }
+    if options.has("notme") {
+        filter.except_user = Some(own_user(client).await?);
     }
     Ok(filter)
 }
@@ -156,43 +160,85 @@ pub(super) async fn jobs(
     filter: &Filter,
     ended_after_ms: u64,
 ) -> Outcome<Vec<Row>> {
-    let request = filter.request(ended_after_ms);
-    let select = |row| filter.narrow(row);
-    Ok(Box::pin(search(client, request, select)).await?.0)
+    Queue::open(client)
+        .await?
+        .jobs(filter, ended_after_ms)
+        .await
 }
 
 /// The rows of a query that `select` returns, and the periods that they may lack.
 pub(super) async fn search(
     client: &Client,
     request: QueryRequest,
-    mut select: impl FnMut(Row) -> Option<Row>,
+    select: impl FnMut(Row) -> Option<Row>,
 ) -> Outcome<(Vec<Row>, MissingPeriods)> {
-    let policy = Arc::new(policy(client).await?);
-    let batch = BatchConnection::open(&client.cluster).await?;
-    let names = batch.ask(|mut batch| async move {
-        let names = batch.partitions(PartitionsRequest {}).await;
-        names.map_err(explain_old_release)
-    });
-    let names = names.await?;
-    let (sender, mut fetched) = mpsc::channel(1);
-    // The next page is fetched while one is converted.
-    let fetching = mete_client::spawn(fetch_pages(batch, request, sender));
-    let (mut rows, mut pages, mut last_job) = (Vec::new(), Vec::new(), None);
-    let mut convert = |pages| {
-        let converted = job::rows(pages, &names, &policy).into_iter();
-        rows.extend(converted.filter_map(&mut select));
-    };
-    while let Some(page) = fetched.recv().await {
-        // The pages of one array are converted together, so that its waiting elements share a row.
-        if page.jobs.first().map(|it| it.number) != last_job {
-            convert(std::mem::take(&mut pages));
-        }
-        last_job = page.jobs.last().map(|it| it.number);
-        pages.push(page);
+    Queue::open(client).await?.search(request, select).await
+}
+
+/// A connection for one query, for commands that need the version before they make it.
+pub(super) struct Queue {
+    batch: BatchConnection,
+    names: PartitionsResponse,
+    policy: Arc<Policy>,
+}
+
+impl Queue {
+    pub(super) async fn open(client: &Client) -> Outcome<Self> {
+        let policy = Arc::new(policy(client).await?);
+        let batch = Box::pin(BatchConnection::open(&client.cluster)).await?;
+        let names = batch.ask(|mut batch| async move {
+            let names = batch.partitions(PartitionsRequest {}).await;
+            names.map_err(explain_old_release)
+        });
+        let names = Box::pin(names).await?;
+        Ok(Self {
+            batch,
+            names,
+            policy,
+        })
     }
-    convert(pages);
-    let failed = |error: JoinError| CliError::new(Code::Internal, error.to_string());
-    Ok((rows, fetching.await.map_err(failed)??))
+
+    pub(super) fn version(&self) -> SlurmVersion {
+        SlurmVersion::from_wire(&self.names.slurm_version)
+    }
+
+    /// See [`jobs`].
+    pub(super) async fn jobs(self, filter: &Filter, ended_after_ms: u64) -> Outcome<Vec<Row>> {
+        let search = self.search(filter.request(ended_after_ms), |row| filter.narrow(row));
+        Ok(Box::pin(search).await?.0)
+    }
+
+    /// See [`search`].
+    pub(super) async fn search(
+        self,
+        request: QueryRequest,
+        mut select: impl FnMut(Row) -> Option<Row>,
+    ) -> Outcome<(Vec<Row>, MissingPeriods)> {
+        let Self {
+            batch,
+            names,
+            policy,
+        } = self;
+        let (sender, mut fetched) = mpsc::channel(1);
+        // The next page is fetched while one is converted.
+        let fetching = mete_client::spawn(fetch_pages(batch, request, sender));
+        let (mut rows, mut pages, mut last_job) = (Vec::new(), Vec::new(), None);
+        let mut convert = |pages| {
+            let converted = job::rows(pages, &names, &policy).into_iter();
+            rows.extend(converted.filter_map(&mut select));
+        };
+        while let Some(page) = fetched.recv().await {
+            // The pages of one array are converted together, so that its waiting elements share a row.
+            if page.jobs.first().map(|it| it.number) != last_job {
+                convert(std::mem::take(&mut pages));
+            }
+            last_job = page.jobs.last().map(|it| it.number);
+            pages.push(page);
+        }
+        convert(pages);
+        let failed = |error: JoinError| CliError::new(Code::Internal, error.to_string());
+        Ok((rows, fetching.await.map_err(failed)??))
+    }
 }
 
 async fn fetch_pages(

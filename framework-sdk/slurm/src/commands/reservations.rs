@@ -5,12 +5,14 @@ use mete_cli::error::{Outcome, exit};
 use mete_cli::output::out;
 use mete_client::calendar::Calendar;
 use mete_common::hostlist;
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Span;
 use mete_model::calendar::{Entry, NEVER, Running};
 use mete_model::quota::Kind;
 
-use super::query;
+use super::{query, version};
 use crate::status::format::escape;
+use crate::status::json::{EMPTY, list, number, object, unset};
 use crate::time;
 
 /// How a reservation is printed.
@@ -21,13 +23,89 @@ pub(super) enum Form {
     Table { has_header: bool },
 }
 
-/// Prints all reservations, or the named one.
-pub(super) async fn show(client: &Client, name: Option<&str>, form: Form) -> Outcome<u8> {
+/// The present or next occurrence of an entry.
+pub(super) struct Reservation {
+    entry: Entry,
+    start_ms: u64,
+    end_ms: u64,
+    state: &'static str,
+    nodes: Vec<String>,
+    cpus: u64,
+    account: String,
+    users: String,
+}
+
+/// All reservations, or the named one.
+pub(super) async fn fetch(client: &Client, name: Option<&str>) -> Outcome<Vec<Reservation>> {
     let Calendar {
         mut entries, now, ..
     } = Calendar::fetch(&client.cluster).await?;
     entries.retain(|it| name.is_none_or(|name| it.name == name));
-    let Some((now, width)) = now.zip(entries.iter().map(|it| it.name.len().max(9)).max()) else {
+    let Some(now) = now.filter(|_| !entries.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let (all, policy) = (
+        query::nodes(client, None, false).await?,
+        query::policy(client).await?,
+    );
+    let reservations = entries.into_iter().map(|entry| {
+        let window = entry.schedule.next(now).unwrap_or_default();
+        // Slurm shows an unlimited reservation as one of a year.
+        let end = if window.end == NEVER {
+            window.start.after(Span::days(365))
+        } else {
+            window.end
+        };
+        let nodes = all.iter().filter(|it| entry.covers(&it.name));
+        let milli = nodes
+            .clone()
+            .filter_map(|it| Some(it.total.as_ref()?.cpu_milli));
+        Reservation {
+            start_ms: window.start.0,
+            end_ms: end.0,
+            state: if window.start <= now {
+                "ACTIVE"
+            } else {
+                "INACTIVE"
+            },
+            cpus: milli
+                .chain(entry.guarantee.get(&Kind::Cpu).copied())
+                .sum::<u64>()
+                / 1000,
+            nodes: nodes.map(|it| it.name.clone()).collect(),
+            account: entry
+                .role
+                .iter()
+                .map(|it| policy.account_of_role(it.as_str()))
+                .collect(),
+            users: Vec::from_iter(entry.users.iter().cloned()).join(","),
+            entry,
+        }
+    });
+    Ok(reservations.collect())
+}
+
+impl Reservation {
+    pub(super) fn json(&self) -> serde_json::Value {
+        let (tres, licenses) = amounts(&self.entry);
+        object! {
+            "name": self.entry.name.as_str(), "flags": list(flags(&self.entry)),
+            "start_time": number(self.start_ms / 1_000), "end_time": number(self.end_ms / 1_000),
+            "node_list": hostlist::compress(&self.nodes), "node_count": self.nodes.len(),
+            "core_count": self.cpus, "tres": format!("cpu={}{tres}", self.cpus),
+            "accounts": self.account.as_str(), "users": self.users.as_str(), "licenses": licenses,
+            "core_specializations": EMPTY, "max_start_delay": 0;
+            "" => "burst_buffer features groups partition",
+            unset() => "purge_completed.time",
+            serde_json::Map::new() => "watts",
+        }
+    }
+}
+
+/// Prints all reservations, or the named one.
+pub(super) async fn show(client: &Client, name: Option<&str>, form: Form) -> Outcome<u8> {
+    let all = Box::pin(fetch(client, name)).await?;
+    let Some(width) = all.iter().map(|it| it.entry.name.len().max(9)).max() else {
         return match name {
             Some(name) => {
                 out(&format!("Reservation {} not found\n", escape(name))).map(|()| exit::FAILED)
@@ -35,10 +113,8 @@ pub(super) async fn show(client: &Client, name: Option<&str>, form: Form) -> Out
             None => out("No reservations in the system\n").map(|()| 0),
         };
     };
-    let (all, policy) = (
-        query::nodes(client, None, false).await?,
-        query::policy(client).await?,
-    );
+    let has_watts = !matches!(form, Form::Table { .. })
+        && Box::pin(version::of_cluster(client)).await? < SlurmVersion::V2511;
     let row = |[name, state, start, end, duration, nodes]: [&str; 6]| {
         format!("{name:<width$}  {state:>8}  {start:>19}  {end:>19}  {duration:>11}  {nodes}\n")
     };
@@ -52,57 +128,29 @@ pub(super) async fn show(client: &Client, name: Option<&str>, form: Form) -> Out
             "NODELIST",
         ]))?;
     }
-    for entry in &entries {
-        let window = entry.schedule.next(now).unwrap_or_default();
-        // Slurm shows an unlimited reservation as one of a year.
-        let length = if window.end == NEVER {
-            Span::days(365)
-        } else {
-            window.end.since(window.start)
-        };
-        let [start, end] =
-            [window.start, window.start.after(length)].map(|it| time::timestamp(it.0));
-        let (name, duration, state) = (
-            &entry.name,
-            time::clock(length.0),
-            if window.start <= now {
-                "ACTIVE"
-            } else {
-                "INACTIVE"
-            },
-        );
-        let nodes: Vec<_> = all.iter().filter(|it| entry.covers(&it.name)).collect();
-        let list = or_null(hostlist::compress(
-            &nodes.iter().map(|it| &it.name).collect::<Vec<_>>(),
-        ));
-        let cpus = nodes
-            .iter()
-            .filter_map(|it| Some(it.total.as_ref()?.cpu_milli));
-        let cpus = cpus
-            .chain(entry.guarantee.get(&Kind::Cpu).copied())
-            .sum::<u64>()
-            / 1000;
-        let account = or_null(
-            entry
-                .role
-                .iter()
-                .map(|it| policy.account_of_role(it.as_str()))
-                .collect(),
-        );
-        let users = or_null(escape(
-            &Vec::from_iter(entry.users.iter().cloned()).join(","),
-        ));
-        let (tres, licenses) = amounts(entry);
+    for it in all {
+        let (name, state, cpus) = (&it.entry.name, it.state, it.cpus);
+        let [start, end] = [it.start_ms, it.end_ms].map(time::timestamp);
+        let duration = time::clock(it.end_ms.saturating_sub(it.start_ms));
+        let (tres, licenses) = amounts(&it.entry);
+        let [list, users, account, licenses] = [
+            hostlist::compress(&it.nodes),
+            escape(&it.users),
+            it.account,
+            licenses,
+        ]
+        .map(or_null);
         let lines = [
             format!("ReservationName={name} StartTime={start} EndTime={end} Duration={duration}"),
             format!(
                 "Nodes={list} NodeCnt={} CoreCnt={cpus} Features=(null) PartitionName=(null) Flags={}",
-                nodes.len(),
-                flags(entry)
+                it.nodes.len(),
+                flags(&it.entry)
             ),
             format!("TRES=cpu={cpus}{tres}"),
             format!(
-                "Users={users} Groups=(null) Accounts={account} Licenses={licenses} State={state} BurstBuffer=(null) Watts=n/a"
+                "Users={users} Groups=(null) Accounts={account} Licenses={licenses} State={state} BurstBuffer=(null){}",
+                if has_watts { " Watts=n/a" } else { "" }
             ),
             "MaxStartDelay=(null)".to_owned(),
         ];
@@ -140,7 +188,7 @@ fn amounts(entry: &Entry) -> (String, String) {
             Kind::Cpu | Kind::PinnedCpu | Kind::Disk => {}
         }
     }
-    (tres, or_null(licenses.join(",")))
+    (tres, licenses.join(","))
 }
 
 fn flags(entry: &Entry) -> String {

@@ -9,17 +9,21 @@ use mete_cli::error::{Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::jobs::missing::MissingPeriods;
 use mete_cli::output::{display, note, out};
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::batch::v1::QueryRequest;
 
 use self::bounds::Bounds;
+use super::query::Queue;
 use super::syntax::{
     FEDERATION, JSON, Syntax, YAML, accounting_table, print, print_document, wants_document,
+    wants_v38,
 };
 use super::{live_steps, query, usage};
 use crate::getopt::{Parsed, flag, optional, value};
-use crate::status::accounting_fields::ACCOUNTING;
-use crate::status::job::Row;
-use crate::status::select::{Filter, JobId, joined, was_in_state};
+use crate::status::accounting_fields::{ACCOUNTING, OLD_ACCOUNTING};
+use crate::status::job::{REASONS, Row};
+use crate::status::json::{object, v38, v44};
+use crate::status::select::{Filter, JobId, joined, state_help, was_in_state};
 use crate::status::{format, json};
 use crate::time::past_moment;
 
@@ -61,6 +65,9 @@ const SYNTAX: Syntax = Syntax {
         (flag("brief", 'b'), "Only id, state and exit code"),
         (flag("long", 'l'), "Add resources and usage"),
         (flag("helpformat", 'e'), "List the fields"),
+        (flag("helpstate", ' '), "List the states"),
+        (flag("helpreason", ' '), "List the reasons, apart from the names of limits"),
+        (flag("expand-patterns", ' '), "Fill in the patterns of StdOut and StdErr"),
         (flag("noheader", 'n'), "Leave out the header"),
         (flag("parsable", 'p'), "End each value with |"),
         (flag("parsable2", 'P'), "Separate values by |"),
@@ -91,14 +98,20 @@ const LONG: &str = "JobID,JobIDRaw,JobName,Partition,MaxVMSize,MaxVMSizeNode,Max
     TRESUsageOutMaxNode,TRESUsageOutMaxTask,TRESUsageOutAve,TRESUsageOutTot";
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let Some(options) = SYNTAX.parse(words)? else {
+    let Some(options) = SYNTAX.parse(globals, words).await? else {
         return Ok(0);
     };
     if options.has("helpformat") {
         return out(&format::accounting_help(&ACCOUNTING)).map(|()| 0);
     }
+    if options.has("helpstate") {
+        return out(&state_help()).map(|()| 0);
+    }
+    if options.has("helpreason") {
+        return out(&(REASONS.replace(' ', "\n") + "\n")).map(|()| 0);
+    }
     let table = accounting_table(&options, &ACCOUNTING, &columns(&options));
-    let table = table.map_err(|it| it.detail("--helpformat lists the supported fields"))?;
+    let mut table = table.map_err(|it| it.detail("--helpformat lists the supported fields"))?;
     let (unit, (from, to)) = (unit(&options)?, period(&options)?);
     let wants_texts = options.has("batch-script") || options.has("env-vars");
     if wants_texts && !options.has("jobs") {
@@ -109,7 +122,14 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if !options.has("allusers") {
         query::default_to_own_jobs(&client, &mut filter).await?;
     }
-    let (mut jobs, missing) = Box::pin(select(&client, &options, &mut filter, from, to)).await?;
+    let queue = Queue::open(&client).await?;
+    let version = queue.version();
+    if version < SlurmVersion::V2511 {
+        // Later fields must not change what `all` or an abbreviation means.
+        table = accounting_table(&options, &OLD_ACCOUNTING, &columns(&options)).unwrap_or(table);
+    }
+    let (mut jobs, missing) =
+        Box::pin(select(&client, queue, &options, &mut filter, from, to)).await?;
     if options.has("verbose") {
         let date = |ms: u64| query::date(ms.min(display::now().0));
         let from = if from == 0 {
@@ -141,6 +161,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         }
         let jobs = jobs.into_iter().map(|mut job| {
             job.unit = unit;
+            job.expands_patterns |= options.has("expand-patterns");
             let mut steps = steps(&options, &filter, &job);
             if options.has("truncate") {
                 steps
@@ -150,9 +171,12 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
             }
             (job, steps)
         });
-        if is_document {
-            let jobs = jobs.map(|(job, steps)| json::accounted(&job, &steps));
-            print_document(&options, &json::document("jobs", jobs.collect(), true))?;
+        if is_document && wants_v38(&options, version) {
+            let jobs = jobs.map(|(job, steps)| v38::accounted(&job, &steps));
+            print_document(&options, &v38::document("jobs", jobs.collect(), true))?;
+        } else if is_document {
+            let jobs = Vec::from_iter(jobs.map(|(job, steps)| v44::accounted(&job, &steps)));
+            print_document(&options, &json::document(object! { "jobs": jobs }, version))?;
         } else {
             let mut report = table.render(&[], !options.has("noheader"));
             for (job, steps) in jobs {
@@ -178,6 +202,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
 /// The jobs, and with `--duplicates` the attempts, that the options select.
 async fn select(
     client: &Client,
+    queue: Queue,
     options: &Parsed,
     filter: &mut Filter,
     from: u64,
@@ -190,7 +215,7 @@ async fn select(
         let row = filter.narrow(row).filter(|it| bounds.allow(it));
         row.filter(|it| is_in_period(it) || (with_past && it.restarts() > 0))
     };
-    let search = query::search(client, request(filter, from, to), select);
+    let search = queue.search(request(filter, from, to), select);
     let (mut jobs, missing) = Box::pin(search).await?;
     if with_past {
         let attempts = stream::iter(jobs).map(|job| Box::pin(attempts(client, job)));
@@ -284,7 +309,12 @@ async fn print_texts(client: &Client, options: &Parsed, jobs: &[Row]) -> Outcome
             )
         };
         let text = if text.is_empty() { "NONE\n" } else { &text };
-        out(&format!("{title}\n{}\n{text}\n", "-".repeat(80)))?;
+        let end = if job.version < SlurmVersion::V2511 {
+            "\n"
+        } else {
+            ""
+        };
+        out(&format!("{title}\n{}\n{text}{end}", "-".repeat(80)))?;
     }
     Ok(())
 }
@@ -357,7 +387,7 @@ mod tests {
 
     fn request_of(line: &str) -> QueryRequest {
         let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        let options = SYNTAX.parse(&words).expect("options").expect("no help");
+        let options = SYNTAX.read(&words).expect("options").expect("no help");
         let (from, to) = period(&options).expect("a period");
         request(&Filter::read(&options).expect("a filter"), from, to)
     }

@@ -1,5 +1,6 @@
 //! `sacctmgr`: lists accounts, users, associations and QOS with the limits of the site policy.
 
+pub(super) mod assoc_mgr;
 mod other;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::RolePath;
 use mete_model::policy::Measure::{Jobs, Nodes, Queued};
 use mete_model::policy::{Key, Measure, Policy, Rules, Scope, ScopeKind, Value as Rule};
@@ -16,7 +18,7 @@ use mete_proto::batch::v1::Partition;
 use super::accounts::Accounts;
 use super::syntax::{Syntax, accounting_table, print};
 use super::{query, usage};
-use crate::getopt::flag;
+use crate::getopt::{flag, optional};
 use crate::status::CLUSTER;
 use crate::status::format::Value::{self, Missing};
 use crate::status::format::{Field, absent, field, number, text};
@@ -36,6 +38,8 @@ const SYNTAX: Syntax = Syntax {
         (flag("immediate", 'i'), "Ask no questions, which is the default"),
         (flag("oneliner", 'o'), "One line per record, which is the default"),
         (flag("verbose", 'v'), "No effect: there is nothing more to report"),
+        (optional("json", ' '), "Refused: use -P, or `mete policy show -o json`"),
+        (optional("yaml", ' '), "Refused: use -P, or `mete policy show -o yaml`"),
         (flag("help", 'h'), "--help"),
     ],
     variables: &[],
@@ -64,10 +68,12 @@ const MODIFIERS: &str = "where tree withcoord withdeleted withrawqos withrawqosl
 struct Line {
     /// Of the QOS or the account.
     name: String,
+    role: String,
     user: String,
     default_account: String,
     parent: String,
     rules: Rules,
+    version: SlurmVersion,
 }
 
 #[rustfmt::skip]
@@ -120,7 +126,8 @@ const FIELDS: &[Field<Line>] = &[
     absent("", "", "MinPrioThreshold%12 LimitFactor%11 QOSLevel%20 WithRawQOS%10 Federation%10", ""),
     absent("", "", "Classification%9 ClusterNodes%20 ControlHost%15 ControlPort%12 NodeCount%9", ""),
     absent("", "", "PluginIDSelect%14 TRES%20", ""),
-    absent("", "", "RPC%5", "9728"),
+    absent("", "", "MaxTRESRunMinsPA%16 MaxTRESRunMinsPU%16 Lineage%20", ""),
+    field("", "", "RPC%5", |it| text(if it.version < SlurmVersion::V2511 { "9728" } else { "11264" })),
     absent("", "Coord Accounts", "Coordinators%20", ""),
     absent("", "Def WCKey", "DefaultWCKey%10", ""),
 ];
@@ -160,6 +167,8 @@ struct Listing<'a> {
     /// The QOS of which an association must allow one.
     qos: Option<BTreeSet<String>>,
     with_associations: bool,
+    /// Accounts have their own lines even if users are selected.
+    with_parents: bool,
     only_defaults: bool,
     /// A condition names another cluster or a partition, which no line has.
     matches_nothing: bool,
@@ -221,19 +230,26 @@ impl<'a> Listing<'a> {
         self.names.as_ref().is_none_or(|it| it.contains(name))
     }
 
-    /// Without a policy there are no limits to show.
-    fn columns(&self, has_policy: bool) -> &str {
-        self.format.unwrap_or(match (self.entity, has_policy) {
-            ("qos", _) => QOS_COLUMNS,
-            ("cluster", _) => CLUSTER_COLUMNS,
-            ("account", true) if self.with_associations => ASSOCIATION_COLUMNS,
-            ("account", _) => "Account",
-            ("user", false) => "User,Account",
-            ("user", true) if self.with_associations => USER_COLUMNS,
-            ("user", true) => "User,DefaultAccount,AdminLevel",
-            (_, false) => "Cluster,Account,User",
-            (_, true) => ASSOCIATION_COLUMNS,
-        })
+    /// Under 22.05, a site without a policy gets no columns for limits.
+    fn columns(&self, has_policy: bool, is_new: bool) -> String {
+        let columns = self
+            .format
+            .unwrap_or(match (self.entity, has_policy || is_new) {
+                ("qos", _) => QOS_COLUMNS,
+                ("cluster", _) => CLUSTER_COLUMNS,
+                ("account", true) if self.with_associations => ASSOCIATION_COLUMNS,
+                ("account", _) if is_new => "Account,Description,Organization",
+                ("account", _) => "Account",
+                ("user", false) => "User,Account",
+                ("user", true) if self.with_associations => USER_COLUMNS,
+                ("user", true) => "User,DefaultAccount,AdminLevel",
+                (_, false) => "Cluster,Account,User",
+                (_, true) => ASSOCIATION_COLUMNS,
+            });
+        if is_new && self.format.is_none() {
+            return columns.replace("MaxTRESPA,", "MaxTRESPA,MaxTRESRunMinsPA,MaxTRESRunMinsPU,");
+        }
+        columns.to_owned()
     }
 
     fn qos_lines(&self, policy: &Policy) -> Vec<Line> {
@@ -257,7 +273,7 @@ impl<'a> Listing<'a> {
         let has_policy = !accounts.policy.is_empty();
         let users = self.users.clone().unwrap_or_else(|| accounts.known_users());
         let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        if has_policy && self.users.is_none() && self.entity != "user" {
+        if self.with_parents || (has_policy && self.users.is_none() && self.entity != "user") {
             members.extend(accounts.all.iter().map(|it| (it.name.as_str(), vec![""])));
         }
         for user in &users {
@@ -322,6 +338,7 @@ fn association(policy: &Policy, account: &Partition, user: &str, weight: Option<
     let parent = account.role.rsplit_once('/').map_or("root", |it| it.0);
     Line {
         name: account.name.clone(),
+        role: account.role.clone(),
         user: user.to_owned(),
         default_account: default_role
             .map(|it| name_of(it.as_str()))
@@ -332,19 +349,23 @@ fn association(policy: &Policy, account: &Partition, user: &str, weight: Option<
             String::new()
         },
         rules,
+        ..Line::default()
     }
 }
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let Some(options) = SYNTAX.parse(words)? else {
+    let Some(options) = SYNTAX.parse(globals, words).await? else {
         return Ok(0);
     };
+    if options.operands == ["ping"] {
+        return Box::pin(other::ping(globals)).await;
+    }
     let mut listing = Listing::read(&options.operands)?;
     listing.with_associations |= options.has("associations");
     if other::entities().any(|it| it == listing.entity) {
-        return print(&other::report(&options, &listing)?);
+        return print(&Box::pin(other::report(globals, &options, &listing)).await?);
     }
-    accounting_table(&options, FIELDS, listing.columns(true))?;
+    accounting_table(&options, FIELDS, &listing.columns(true, true))?;
     let client = Client::new(globals)?;
     let accounts = Box::pin(Accounts::fetch(&client)).await?;
     let has_policy = !accounts.policy.is_empty();
@@ -355,6 +376,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         rules.set(Key::Weight, Rule::Weight(1_000));
         vec![Line {
             name: CLUSTER.to_owned(),
+            version: accounts.version,
             rules,
             ..Line::default()
         }]
@@ -366,13 +388,14 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         let weights = weights.map(|it| (it.role, it.weight_milli)).collect();
         listing.association_lines(&accounts, &weights)
     };
-    let columns = listing.columns(has_policy);
+    let is_new = accounts.version >= SlurmVersion::V2511;
+    let columns = &listing.columns(has_policy, is_new);
     // A format that names accounts needs a line for each.
     let names_accounts = columns
         .split(',')
         .any(|it| it.to_lowercase().starts_with("acc"));
     match listing.entity {
-        _ if listing.with_associations || !has_policy => {}
+        _ if listing.with_associations || !(has_policy || is_new) => {}
         "account" => lines.dedup_by(|a, b| a.name == b.name),
         "user" if !names_accounts => lines.dedup_by(|a, b| a.user == b.user),
         _ => {}

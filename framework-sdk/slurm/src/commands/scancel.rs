@@ -31,12 +31,18 @@ const SYNTAX: Syntax = Syntax {
         (value("qos", 'q'), "Only these QOS names"),
         (value("wckeys", ' '), "Only these workload keys"),
         (value("nodelist", 'w'), "Only jobs on these nodes"),
+        (value("reservation", 'R'), "Only jobs in this reservation"),
         (value("signal", 's'), "Send this signal to the job's steps instead of cancelling"),
         (flag("batch", 'b'), "Signal only the script"),
         (flag("full", 'f'), "Signal the script, its children and the steps"),
         (flag("interactive", 'i'), "Ask for each job"),
         (flag("quiet", 'Q'), "Do not report jobs that have ended"),
         (flag("verbose", 'v'), "Report each job"),
+        (flag("ctld", ' '), "Send the request to the controller, which is the default"),
+        (flag("cron", 'c'), "No effect: no job comes from scrontab"),
+        (flag("hurry", 'H'), "No effect: there are no burst buffers"),
+        (value("sibling", ' '), "Refused: there is one cluster"),
+        (value("admin-comment", ' '), "Refused: jobs have no administrator's comment"),
     ],
     variables: &[
         ("SCANCEL_USER", "users"), ("SCANCEL_NAME", "names"), ("SCANCEL_STATE", "states"),
@@ -46,7 +52,7 @@ const SYNTAX: Syntax = Syntax {
     ],
 };
 
-const FILTERS: &str = "users me names states partitions accounts qos wckeys nodelist";
+const FILTERS: &str = "users me names states partitions accounts qos wckeys nodelist reservation";
 
 const SIGKILL: u8 = 9;
 
@@ -63,7 +69,7 @@ enum Action {
 }
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let Some(mut options) = SYNTAX.parse(words)? else {
+    let Some(mut options) = SYNTAX.parse(globals, words).await? else {
         return Ok(0);
     };
     let has_filter = FILTERS.split(' ').any(|it| options.has(it));

@@ -1,6 +1,7 @@
 //! `scontrol`: shows and changes jobs, nodes and reservations.
 
 mod job;
+mod placements;
 mod reservation;
 mod show;
 mod update;
@@ -9,7 +10,7 @@ use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 
-use super::syntax::{FEDERATION, SIBLING, Syntax};
+use super::syntax::{FEDERATION, JSON, SIBLING, Syntax, YAML};
 use super::{outage, usage, version};
 use crate::getopt::{flag, value};
 
@@ -19,6 +20,7 @@ const SYNTAX: Syntax = Syntax {
     operands: "COMMAND
 
   show job|step|node|partition|reservation|licenses|config [NAME]
+  show assoc_mgr [users=LIST] [accounts=LIST] [qos=LIST] [flags=users,assoc,qos]
   show hostnames|hostlist|hostlistsorted [LIST]
   hold|uhold|release|requeue|requeuehold|suspend|resume JOB_ID,...
   update JobId=ID KEY=VALUE...   TimeLimit, JobName, Comment, Dependency, StartTime, Deadline,
@@ -35,14 +37,14 @@ const SYNTAX: Syntax = Syntax {
   ping",
     options: &[
         (flag("oneliner", 'o'), "One line per record"),
-        (flag("details", 'd'), "Add a job's derived exit code"),
+        (flag("details", 'd'), "Add the CPUs and GPUs in use, and a job's derived exit code"),
         (flag("all", 'a'), "Show all partitions and jobs, which is the default"),
         (flag("quiet", 'Q'), "Print only results and errors, which is the default"),
         (flag("hide", ' '), "No effect: nothing is hidden"),
         (flag("future", 'F'), "No effect: no node is in the state FUTURE"),
         (flag("verbose", 'v'), "No effect: there is nothing more to report"),
         (value("uid", 'u'), "Refused: commands run as the user who gives them"),
-        FEDERATION, SIBLING,
+        JSON, YAML, FEDERATION, SIBLING,
         (flag("help", 'h'), "--help"),
     ],
     variables: &[],
@@ -52,17 +54,36 @@ const COMMANDS: &str = "show update hold holdu uhold release requeue requeuehold
     write wait_job completing ping version help create delete";
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let Some(options) = SYNTAX.parse(words)? else {
+    let Some(options) = SYNTAX.parse(globals, words).await? else {
         return Ok(0);
     };
     let Some((command, rest)) = options.operands.split_first() else {
         return Err(usage("a command is required; `scontrol --help` lists them"));
     };
+    match command.to_lowercase().as_str() {
+        "listpids" => {
+            return Err(
+                usage("listpids is not supported: process ids are not reported").next(
+                    "srun --jobid=JOB --overlap ps -fu $USER",
+                    "list your processes on a job's nodes",
+                ),
+            );
+        }
+        "top" => {
+            return Err(
+                usage("top is not supported: your jobs are ordered by their nice values").next(
+                    "scontrol update JobId=OTHER Nice=100",
+                    "let a job pass your others",
+                ),
+            );
+        }
+        _ => {}
+    }
     let client = || Client::new(globals);
     let outcome = match (keyword(command, COMMANDS)?, rest) {
-        ("help", []) => SYNTAX.parse(&["--help".to_owned()]).map(|_| 0),
-        ("version", []) => version(),
-        ("ping", []) => show::ping(&client()?).await,
+        ("help", []) => SYNTAX.read(&["--help".to_owned()]).map(|_| 0),
+        ("version", []) => version::print(globals).await,
+        ("ping", []) => Box::pin(show::ping(&client()?, &options)).await,
         ("completing", []) => Box::pin(job::completing(&client()?)).await,
         ("help" | "version" | "ping" | "completing", _) => {
             Err(usage(format!("too many arguments for keyword:{command}")))

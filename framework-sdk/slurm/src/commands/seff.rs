@@ -30,7 +30,7 @@ const SYNTAX: Syntax = Syntax {
 const NOT_FOUND: u8 = 2;
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let Some(options) = SYNTAX.parse(words)? else {
+    let Some(options) = SYNTAX.parse(globals, words).await? else {
         return Ok(0);
     };
     let [id] = &options.operands[..] else {

@@ -140,7 +140,7 @@ fn line(policy: &Policy, row: &Row, entry: QueueEntry) -> Line {
 }
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let Some(options) = SYNTAX.parse(words)? else {
+    let Some(options) = SYNTAX.parse(globals, words).await? else {
         return Ok(0);
     };
     if options.has("helpformat") {

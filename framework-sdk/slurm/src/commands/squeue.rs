@@ -1,20 +1,27 @@
 //! `squeue`: lists waiting and running jobs, or their steps.
 
+use std::sync::LazyLock;
+
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::jobs::starts::{LONG_WAIT, SHORT_WAIT};
 use mete_cli::output::{display, note, out};
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Code;
 
+use super::query::Queue;
 use super::syntax::{
     FEDERATION, JSON, SIBLING, Syntax, YAML, print_document, print_settings, table, wants_document,
+    wants_v38,
 };
 use super::{live_steps, query, usage};
 use crate::getopt::{Parsed, flag, optional, value};
+use crate::status::format::{Field, absent};
 use crate::status::job::{PENDING, Row};
 use crate::status::job_fields::JOB;
-use crate::status::select::{Filter, JobId, joined};
+use crate::status::json::{object, v38, v44};
+use crate::status::select::{Filter, JobId, joined, state_help};
 use crate::status::step_fields::STEP;
 use crate::status::{MIN_JOB_AGE_SECONDS, format, json};
 
@@ -26,6 +33,7 @@ const SYNTAX: Syntax = Syntax {
         (value("jobs", 'j'), "Only these job ids"),
         (value("users", 'u'), "Only jobs of these users"),
         (flag("me", ' '), "Only your jobs"),
+        (flag("notme", ' '), "Only the jobs of others"),
         (value("names", 'n'), "Only jobs with these names"),
         (value("states", 't'), "Only these states, or `all`; default: PD,R,S,CG"),
         (value("partitions", 'p'), "Only these partitions"),
@@ -35,6 +43,10 @@ const SYNTAX: Syntax = Syntax {
         (value("nodes", 'w'), "--nodelist"),
         (value("licenses", 'L'), "Only jobs that ask for one of these licences"),
         (value("reservation", 'R'), "Only jobs in this reservation"),
+        (value("running-over", ' '), "Only jobs that have been running for at least this time"),
+        (value("running-under", ' '), "Only jobs that have been running for less"),
+        (flag("only-job-state", ' '), "List ids and states; an unknown id is no error"),
+        (flag("expand-patterns", ' '), "Fill in the patterns of StdOut and StdErr"),
         (optional("steps", 's'), "List running steps instead of jobs"),
         (flag("start", ' '), "List waiting jobs with their expected start times"),
         (flag("array", 'r'), "One line per array element"),
@@ -43,6 +55,7 @@ const SYNTAX: Syntax = Syntax {
         (value("Format", 'O'), "Columns by name, such as JobID:.9,State"),
         (flag("helpformat", ' '), "List the fields"),
         (flag("helpFormat", ' '), "--helpformat"),
+        (flag("helpstate", ' '), "List the states"),
         (value("sort", 'S'), "Sort by field letters, such as u,-i"),
         (flag("noheader", 'h'), "Leave out the header"),
         (flag("noconvert", ' '), "Print sizes in MiB"),
@@ -66,12 +79,19 @@ const SYNTAX: Syntax = Syntax {
 const SETTINGS: &str = "all? array? federation? format iterate jobs licenses local? names \
     nodes:nodelist partitions priority? reservation sibling? sort states steps users";
 
+/// 25.11 has reused a letter. The first field with a name counts.
+static NEW_JOB: LazyLock<Vec<Field<Row>>> =
+    LazyLock::new(|| [&[absent("%s", "SLUID", "", "N/A")], JOB].concat());
+
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let Some(mut options) = SYNTAX.parse(words)? else {
+    let Some(mut options) = SYNTAX.parse(globals, words).await? else {
         return Ok(0);
     };
     if options.has("helpformat") {
         return out(&format::help(if options.has("steps") { STEP } else { JOB })).map(|()| 0);
+    }
+    if options.has("helpstate") {
+        return out(&state_help().to_lowercase()).map(|()| 0);
     }
     let mut ids = std::mem::take(&mut options.operands);
     if let Some(word) = ids.first().filter(|_| !options.has("steps")) {
@@ -86,14 +106,14 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if options.has("start") {
         filter.states.get_or_insert(vec![PENDING]);
     }
-    if wants_document(&options) {
-        return print_document(
-            &options,
-            &Box::pin(document(&client, &options, &filter)).await?,
-        );
-    }
-    print_settings(&options, SETTINGS)?;
-    match query::print_report(&options, || report(&client, &options, &filter)).await {
+    let outcome = if wants_document(&options) {
+        let document = Box::pin(document(&client, &options, &filter)).await;
+        document.and_then(|it| print_document(&options, &it))
+    } else {
+        print_settings(&options, SETTINGS)?;
+        query::print_report(&options, || report(&client, &options, &filter)).await
+    };
+    match outcome {
         Err(error) if error.is(Code::NotFound) => {
             note(&format!("slurm_load_jobs error: {}", error.message));
             Ok(exit::FAILED)
@@ -106,22 +126,77 @@ fn recently() -> u64 {
     display::now().0.saturating_sub(MIN_JOB_AGE_SECONDS * 1_000)
 }
 
-/// As in Slurm, it includes the jobs that have just ended.
+fn ended_after(filter: &Filter) -> u64 {
+    match filter.states {
+        None => query::ACTIVE,
+        Some(_) if filter.id_count() > 0 || filter.names.is_some() => 0,
+        Some(_) => recently(),
+    }
+}
+
+/// A single id is an error if the job does not exist, but not if a filter hides it. Programs repeat
+/// the id to avoid the error.
+async fn check_id(client: &Client, options: &Parsed) -> Outcome {
+    let ids = JobId::list(&joined(options, "jobs").unwrap_or_default()).unwrap_or_default();
+    if ids.len() == 1
+        && !options.has("steps")
+        && !options.has("only-job-state")
+        && query::jobs(client, &Filter::default().with_ids(&ids), 0)
+            .await?
+            .is_empty()
+    {
+        return Err(CliError::new(Code::NotFound, query::INVALID_ID));
+    }
+    Ok(())
+}
+
 async fn document(
     client: &Client,
     options: &Parsed,
     filter: &Filter,
 ) -> Outcome<serde_json::Value> {
-    let ended_after = if filter.id_count() > 0 { 0 } else { recently() };
-    let mut rows = query::jobs(client, filter, ended_after).await?;
+    let queue = Queue::open(client).await?;
+    let version = queue.version();
+    let is_v38 = wants_v38(options, version) && !options.has("only-job-state");
+    // 22.05 includes the jobs that have just ended.
+    let since = match is_v38 {
+        true if filter.id_count() > 0 => 0,
+        true => recently(),
+        false => ended_after(filter),
+    };
+    let mut rows = queue.jobs(filter, since).await?;
+    if options.has("only-job-state") {
+        let jobs = rows
+            .into_iter()
+            .flat_map(Row::unfold)
+            .map(|it| v44::only_state(&it));
+        return Ok(json::document(
+            object! { "jobs": Vec::from_iter(jobs) },
+            version,
+        ));
+    }
+    if !is_v38 && options.has("steps") {
+        let steps = live_steps::running(filter, rows).await;
+        return Ok(json::snapshot(
+            "steps",
+            steps.iter().map(v44::running_step).collect(),
+            version,
+        ));
+    }
+    if !is_v38 && rows.is_empty() {
+        check_id(client, options).await?;
+    }
     query::explain(client, &mut rows).await?;
     query::rank(client, &mut rows).await?;
     estimate(client, options, &mut rows).await;
     if options.has("array") {
         rows = rows.into_iter().flat_map(Row::unfold).collect();
     }
-    let jobs = rows.iter().map(json::queued).collect();
-    Ok(json::document("jobs", jobs, false))
+    Ok(if is_v38 {
+        v38::document("jobs", rows.iter().map(v38::queued).collect(), false)
+    } else {
+        json::snapshot("jobs", rows.iter().map(v44::queued).collect(), version)
+    })
 }
 
 async fn estimate(client: &Client, options: &Parsed, rows: &mut [Row]) {
@@ -138,6 +213,8 @@ async fn estimate(client: &Client, options: &Parsed, rows: &mut [Row]) {
 async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<String> {
     let (fields, default, order) = if options.has("steps") {
         (STEP, "%.15i %.8j %.9P %.8u %.9M %N", "P,i")
+    } else if options.has("only-job-state") {
+        (JOB, "%.18i %.2t", "t")
     } else if options.has("start") {
         (JOB, "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R", "S")
     } else if options.has("long") {
@@ -149,12 +226,11 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
     } else {
         (JOB, "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R", "P,t,-p")
     };
-    let table = table(options, fields, default)?;
-    let ended_after = match filter.states {
-        None => query::ACTIVE,
-        Some(_) if filter.id_count() > 0 || filter.names.is_some() => 0,
-        Some(_) => recently(),
-    };
+    // A mistake in the format is reported even if the cluster is down.
+    table(options, fields, default)?;
+    let queue = Queue::open(client).await?;
+    let is_new = queue.version() >= SlurmVersion::V2511 && !options.has("steps");
+    let table = table(options, if is_new { &NEW_JOB } else { fields }, default)?;
     let order = options.get("sort").unwrap_or(order);
     let key = format::sort_key(fields, order).map_err(usage)?;
     let (lists_steps, unfolds) = (options.has("steps"), options.has("array"));
@@ -165,6 +241,7 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
             lines.push(((key(&row), serial), line));
         };
         row.unit = unit;
+        row.expands_patterns |= options.has("expand-patterns");
         match unfolds {
             true => row.unfold().for_each(add),
             false => add(row),
@@ -183,19 +260,10 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
         add(numbers.len(), row);
         None
     };
-    let search = query::search(client, filter.request(ended_after), select);
+    let search = queue.search(filter.request(ended_after(filter)), select);
     let (mut rows, _) = Box::pin(search).await?;
-    // A single id is an error if the job does not exist, but not if a filter hides it.
-    // Programs repeat the id to avoid the error.
-    if numbers.is_empty() && !lists_steps && filter.id_count() == 1 {
-        let ids = JobId::list(&joined(options, "jobs").unwrap_or_default()).map_err(usage)?;
-        if ids.len() == 1
-            && query::jobs(client, &Filter::default().with_ids(&ids), 0)
-                .await?
-                .is_empty()
-        {
-            return Err(CliError::new(Code::NotFound, query::INVALID_ID));
-        }
+    if numbers.is_empty() {
+        check_id(client, options).await?;
     }
     if lists_steps {
         rows = live_steps::running(filter, rows).await;

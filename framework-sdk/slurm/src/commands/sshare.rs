@@ -1,22 +1,25 @@
 //! `sshare`: the weights and the recent usage of accounts and their users.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::{note, out};
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::policy::{Key, Scope, ScopeKind};
 use mete_model::quota::Kind;
 use mete_proto::admin::v1::Share;
 
 use super::accounts::Accounts;
 use super::query;
-use super::syntax::{Syntax, accounting_table, print};
+use super::syntax::{JSON, Syntax, YAML, accounting_table, print, print_document, wants_document};
 use crate::getopt::{Parsed, flag, value};
 use crate::status::CLUSTER;
 use crate::status::format::Value::{self, Missing};
 use crate::status::format::{self, Field, absent, field, text};
+use crate::status::json::{self, EMPTY, number, object};
 use crate::status::rules::{combined, thousandths, tres_unit};
 use crate::status::select::{joined, user_name};
 
@@ -37,6 +40,7 @@ const SYNTAX: Syntax = Syntax {
         (flag("parsable2", 'P'), "Separate values by |"),
         (flag("partition", 'm'), "Add the partition column, which is empty"),
         (flag("verbose", 'v'), "Report the selected users and accounts"),
+        JSON, YAML,
     ],
     variables: &[],
 };
@@ -52,6 +56,8 @@ struct Line {
     /// Indented by its depth in the tree.
     account: String,
     user: String,
+    /// The account above it.
+    parent: String,
     /// `None` for the root, and if the masters are too old to report shares.
     share: Option<Share>,
     /// The number of users who have a rank in the account.
@@ -88,14 +94,39 @@ fn level(share: &Share) -> f64 {
 }
 
 /// As in Fair Tree, the first user has 1 and the last of N has 1/N.
+fn factor(line: &Line) -> Option<f64> {
+    let rank = line.share.as_ref().filter(|_| !line.user.is_empty())?.rank;
+    Some(1.0 - f64::from(rank.saturating_sub(1)) / f64::from(line.ranked.max(rank).max(1)))
+}
+
 fn fair_share(line: &Line) -> Value {
-    if line.user.is_empty() {
-        return Missing;
+    factor(line).map_or(Missing, |it| text(format!("{it:.6}")))
+}
+
+fn to_json(line: &Line) -> serde_json::Value {
+    let ratio = |get: fn(&Share) -> f64| match line.share.as_ref().map(get) {
+        Some(f64::INFINITY) => json::limit(None),
+        value => number(value),
+    };
+    let (kind, name) = match line.user.as_str() {
+        "" => ("ASSOCIATION", line.account.trim_start()),
+        user => ("USER", user),
+    };
+    let usage = usage(line).map(|(name, seconds)| object! { "name": name, "value": seconds });
+    let seconds = line
+        .share
+        .as_ref()
+        .and_then(|it| Duration::try_from_secs_f64(it.cpu_equivalents * 86_400.0).ok());
+    object! {
+        "type": [kind], "name": name, "parent": line.parent.as_str(), "cluster": CLUSTER,
+        "shares": number(line.share.as_ref().map(|it| it.weight_milli.div_ceil(1_000))),
+        "shares_normalized": ratio(|it| it.weight_fraction),
+        "usage": seconds.unwrap_or_default().as_secs(), "usage_normalized": ratio(|it| it.usage),
+        "effective_usage": ratio(|it| it.usage_fraction), "tres.usage": Vec::from_iter(usage),
+        "fairshare.factor": number(factor(line)), "fairshare.level": ratio(level),
+        "id": 0, "partition": "";
+        EMPTY => "tres.run_seconds tres.group_minutes",
     }
-    let ahead = |it: &Share| f64::from(it.rank.saturating_sub(1));
-    ratio(line, |it| {
-        1.0 - ahead(it) / f64::from(line.ranked.max(it.rank).max(1))
-    })
 }
 
 /// The recent usage of each resource per day, in Slurm's units times seconds.
@@ -203,11 +234,21 @@ impl Branch {
     }
 }
 
-/// Earlier releases printed only the accounts' names. Scripts still get that list, unless the site
-/// has a policy or they use an option that those releases lacked.
+/// Earlier releases printed only the accounts' names. Under 22.05 scripts still get that list, unless
+/// the site has a policy or they use an option that those releases lacked.
 fn is_brief(options: &Parsed, accounts: &Accounts) -> bool {
-    let newer = ["all", "users", "accounts", "long", "partition"];
-    accounts.policy.is_empty() && !newer.iter().any(|it| options.has(it))
+    let newer = [
+        "all",
+        "users",
+        "accounts",
+        "long",
+        "partition",
+        "json",
+        "yaml",
+    ];
+    accounts.version < SlurmVersion::V2511
+        && accounts.policy.is_empty()
+        && !newer.iter().any(|it| options.has(it))
 }
 
 fn lines(options: &Parsed, accounts: &Accounts, shares: Vec<Share>) -> Vec<Line> {
@@ -231,10 +272,17 @@ fn lines(options: &Parsed, accounts: &Accounts, shares: Vec<Share>) -> Vec<Line>
         let is_shown = |name: &String, list: &Option<BTreeSet<String>>| {
             list.as_ref().is_none_or(|it| it.contains(name))
         };
+        let above = path[..path.len() - 1].join("/");
+        let above = if above.is_empty() {
+            "root"
+        } else {
+            accounts.policy.account_of_role(&above)
+        };
         for name in branch.names.iter().filter(|it| is_shown(it, &wanted)) {
             let line = |depth: usize, user: &str, share: &Option<Share>| Line {
                 account: " ".repeat(if is_tree { depth } else { 0 }) + name,
                 user: user.to_owned(),
+                parent: if user.is_empty() { above } else { name }.to_owned(),
                 share: share.clone(),
                 ranked,
             };
@@ -247,7 +295,7 @@ fn lines(options: &Parsed, accounts: &Accounts, shares: Vec<Share>) -> Vec<Line>
 }
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let Some(options) = SYNTAX.parse(words)? else {
+    let Some(options) = SYNTAX.parse(globals, words).await? else {
         return Ok(0);
     };
     if options.has("helpformat") {
@@ -278,5 +326,10 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         ));
     }
     let lines = lines(&options, &accounts, query::shares(&client).await?.shares);
+    if wants_document(&options) {
+        let shares = Vec::from_iter(lines.iter().map(to_json));
+        let body = object! { "shares.shares": shares, "shares.total_shares": 0 };
+        return print_document(&options, &json::document(body, accounts.version));
+    }
     print(&table.render(&lines, !options.has("noheader")))
 }

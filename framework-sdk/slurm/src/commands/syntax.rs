@@ -1,12 +1,15 @@
 //! The command lines of the status commands: their options, input variables and help.
 
 use mete_cli::error::Outcome;
+use mete_cli::globals::Globals;
 use mete_cli::output::{note, out, out_bytes, yaml};
+use mete_jobs::slurm_version::SlurmVersion;
 
 use super::{usage, version};
-use crate::getopt::{self, Opt, Parsed, Takes, flag, value};
+use crate::getopt::{self, Opt, Parsed, Takes, flag, optional, value};
 use crate::status::CLUSTER;
 use crate::status::format::{Field, Table, escape};
+use crate::status::json::DATA_PARSER;
 
 /// An option and its help. Help of the form `--name` makes it an alias of that option. Help
 /// that starts with `No effect: ` becomes a note, and with `Refused: ` an error.
@@ -26,8 +29,11 @@ const COMMON: &[Described] = &[
 pub(super) const FEDERATION: Described =
     (flag("federation", ' '), "No effect: there is one cluster");
 pub(super) const SIBLING: Described = (flag("sibling", ' '), "No effect: there is one cluster");
-pub(super) const JSON: Described = (flag("json", ' '), "Print JSON");
-pub(super) const YAML: Described = (flag("yaml", ' '), "Print YAML");
+pub(super) const JSON: Described = (
+    optional("json", ' '),
+    "Print JSON; `--json=v0.0.44` names the schema",
+);
+pub(super) const YAML: Described = (optional("yaml", ' '), "Print YAML, likewise");
 
 /// What a command accepts.
 pub(super) struct Syntax {
@@ -41,7 +47,19 @@ pub(super) struct Syntax {
 
 impl Syntax {
     /// Parses the arguments. Returns `None` after it has answered `--help` or `--version`.
-    pub(super) fn parse(&self, words: &[String]) -> Outcome<Option<Parsed>> {
+    pub(super) async fn parse(
+        &self,
+        globals: &Globals,
+        words: &[String],
+    ) -> Outcome<Option<Parsed>> {
+        match self.read(words)? {
+            Some(parsed) if parsed.has("version") => version::print(globals).await.map(|_| None),
+            parsed => Ok(parsed),
+        }
+    }
+
+    /// Like [`Self::parse`], but leaves `--version` to the caller.
+    pub(super) fn read(&self, words: &[String]) -> Outcome<Option<Parsed>> {
         let table: Vec<Opt> = self.all().map(|it| it.0).collect();
         let usage_error = |text| {
             usage(text).detail(format!(
@@ -60,7 +78,7 @@ impl Syntax {
             return out(&self.help()).map(|()| None);
         }
         if parsed.has("version") {
-            return version().map(|_| None);
+            return Ok(Some(parsed));
         }
         for (option, help) in self.all().filter(|it| parsed.has(it.0.long)) {
             let (name, long) = (self.name, option.long);
@@ -69,6 +87,17 @@ impl Syntax {
             }
             if let Some(why) = help.strip_prefix("No effect: ") {
                 note(&format!("{name}: --{long} has no effect: {why}"));
+            }
+        }
+        match schema(&parsed).trim_start_matches("data_parser/") {
+            "" | "latest" | "v0.0.44" => {}
+            "list" => {
+                note("Possible data_parser plugins:");
+                return out(&format!("{DATA_PARSER}\n")).map(|()| None);
+            }
+            other => {
+                return Err(usage(format!("unable to find plugin: data_parser/{other}"))
+                    .detail(format!("supported here: {DATA_PARSER}")));
             }
         }
         if let Some(word) = parsed.operands.first().filter(|_| self.operands.is_empty()) {
@@ -108,6 +137,8 @@ impl Syntax {
             let long = option.long.to_owned()
                 + match option.takes {
                     Takes::Nothing => "",
+                    // Their lines in the help are released.
+                    Takes::OptionalValue if matches!(option.long, "json" | "yaml") => "",
                     Takes::OptionalValue => "[=VALUE]",
                     Takes::Value => "=VALUE",
                 };
@@ -125,6 +156,15 @@ pub(super) fn print(report: &str) -> Outcome<u8> {
 /// Whether the options ask for JSON or YAML.
 pub(super) fn wants_document(options: &Parsed) -> bool {
     options.has("json") || options.has("yaml")
+}
+
+fn schema(options: &Parsed) -> &str {
+    options.get("yaml").or(options.get("json")).unwrap_or("")
+}
+
+/// Whether a document that 22.05 also has is to be in its schema.
+pub(super) fn wants_v38(options: &Parsed, version: SlurmVersion) -> bool {
+    version < SlurmVersion::V2511 && schema(options).is_empty()
 }
 
 /// Prints JSON or, with `--yaml`, YAML.

@@ -2,21 +2,52 @@
 
 use std::sync::LazyLock;
 
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::batch::v1::JobState;
 
 use super::format::Value::{self, Missing, Span, Time};
 use super::format::{Field, absent, field, number, optional, size, text};
 use super::job::Row;
 use super::job_fields::{
-    JOB, bytes, derived_exit, elapsed, exit, id, is_allocated, limit, nodes, of_job, tres,
+    JOB, bytes, derived_exit, elapsed, exit, id, is_allocated, licenses, limit, nodes, of_job, tres,
 };
 use crate::time;
 
+/// The fields of `sacct` in 22.05.
+pub static OLD_ACCOUNTING: LazyLock<Vec<Field<Row>>> =
+    LazyLock::new(|| [JOB, RECORD, USAGE].concat());
+
 /// The fields of `sacct`.
-pub static ACCOUNTING: LazyLock<Vec<Field<Row>>> = LazyLock::new(|| [JOB, RECORD, USAGE].concat());
+pub static ACCOUNTING: LazyLock<Vec<Field<Row>>> =
+    LazyLock::new(|| [JOB, RECORD, USAGE, LATER].concat());
+
+/// The fields of `sstat` in 22.05.
+pub static OLD_STATISTICS: LazyLock<Vec<Field<Row>>> = LazyLock::new(|| [RUNNING, USAGE].concat());
 
 /// The fields of `sstat`.
-pub static STATISTICS: LazyLock<Vec<Field<Row>>> = LazyLock::new(|| [RUNNING, USAGE].concat());
+pub static STATISTICS: LazyLock<Vec<Field<Row>>> = LazyLock::new(|| {
+    [
+        RUNNING,
+        USAGE,
+        &[
+            field("", "", "AllocTRES%10", sorted_tres),
+            absent("", "", "SLUID%14", ""),
+        ],
+    ]
+    .concat()
+});
+
+#[rustfmt::skip]
+const LATER: &[Field<Row>] = &[
+    field("", "", "Planned%10", |it| waited(it, 1_000, Span)),
+    field("", "", "PlannedCPU%10", |it| waited(it, it.cpus() * 1_000, Span)),
+    field("", "", "PlannedCPURAW%13", |it| waited(it, it.cpus(), number)),
+    field("", "", "Licenses%10", |it| of_job(it, licenses(it))),
+    field("", "", "QOSREQ%10", |it| of_job(it, text(&it.job.request.qos))),
+    field("", "", "ReqReservation%20", |it| of_job(it, text(&it.job.spec.reservation))),
+    field("", "", "StdIn%20", |it| of_job(it, text("/dev/null"))),
+    absent("", "", "Extra%14 FailedNode%8 OriginalSLUID%14 SegmentSize%11 SLUID%14", ""),
+];
 
 #[rustfmt::skip]
 const RECORD: &[Field<Row>] = &[
@@ -35,6 +66,7 @@ const RECORD: &[Field<Row>] = &[
     field("", "", "ResvCPURAW%10", |it| waited(it, it.cpus(), number)),
     field("", "", "TotalCPU%10", cpu_used),
     field("", "", "NodeList%15", |it| if is_allocated(it) { nodes(it) } else { text("None assigned") }),
+    field("", "", "AllocCPUS%10 NCPUS%10", |it| number(if is_allocated(it) || it.version < SlurmVersion::V2511 { it.cpus() } else { 0 })),
     field("", "", "AllocNodes%10", |it| number(if is_allocated(it) { it.allocation.node_count } else { 0 })),
     field("", "", "ReqMem%10", |it| of_job(it, bytes(it, it.allocation.memory_bytes))),
     field("", "", "AllocTRES%10", |it| if is_allocated(it) { sorted_tres(it) } else { Missing }),

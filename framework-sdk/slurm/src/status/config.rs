@@ -1,8 +1,10 @@
-//! The settings that `scontrol show config` lists: every one of Slurm 22.05, with mete's behaviour
+//! The settings that `scontrol show config` lists: every one of Slurm's, with mete's behaviour
 //! in Slurm's terms or else the value of a feature that is turned off.
 
+use mete_jobs::slurm_version::SlurmVersion;
+
 use super::{CLUSTER, MAX_ARRAY_SIZE, MIN_JOB_AGE_SECONDS};
-use crate::VERSION;
+use crate::time;
 
 /// Programs read these to learn what the cluster can do.
 const FIXED: &str = "AccountingStorageEnforce=associations,limits,qos \
@@ -61,13 +63,52 @@ const ABSENT: [(&str, &str); 8] = [
     ("0 percent", "VSizeFactor"),
 ];
 
+/// The settings of 22.05 that 25.11 does not list.
+const REMOVED: &str = "AccountingStorageUser CoreSpecPlugin Epilog EpilogSlurmctld ExtSensorsFreq \
+    ExtSensorsType GetEnvTimeout JobContainerType JobCredentialPrivateKey \
+    JobCredentialPublicCertificate LaunchType PowerParameters PowerPlugin Prolog PrologSlurmctld \
+    RoutePlugin SlurmctldPlugstack";
+
+/// Like [`ABSENT`], for the settings that only 25.11 lists.
+#[rustfmt::skip]
+const ADDED: [(&str, &str); 6] = [
+    ("(null)", "CertgenParameters CertgenType CertmgrParameters CertmgrType CliFilterParameters \
+        DataParserParameters HashPlugin HttpParserType JobCompParams MetricsType NamespaceType \
+        PreemptParameters PriorityFlags PriorityWeightTRES SuspendExcStates TLSParameters TLSType \
+        UrlParserType"),
+    ("0", "MaxBatchRequeue PriorityWeightAge PriorityWeightAssoc PriorityWeightFairShare \
+        PriorityWeightJobSize PriorityWeightPartition PriorityWeightQOS"),
+    ("00:00:00", "PriorityCalcPeriod PriorityMaxAge"),
+    ("1", "FairShareDampeningFactor"),
+    ("no", "PriorityFavorSmall"),
+    ("NONE", "PriorityUsageResetPeriod"),
+];
+
+/// A setting of 22.05 as 25.11 lists it.
+fn in_25_11<'a>((name, value): (&'a str, &'a str)) -> Option<(&'a str, &'a str)> {
+    let value = match value {
+        "No" => "no",
+        "topology/none" => "topology/flat",
+        plugin if plugin.ends_with("/none") => "(null)",
+        same => same,
+    };
+    REMOVED
+        .split(' ')
+        .all(|it| it != name)
+        .then_some((name, value))
+}
+
 /// The settings that come from the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Site {
+    /// The release that it follows.
+    pub version: SlurmVersion,
     /// The size of the queue.
     pub max_jobs: u64,
     /// The time between SIGTERM and SIGKILL.
     pub kill_wait_ms: u64,
+    /// The half-life of recorded usage. Only 25.11 lists it.
+    pub half_life_ms: Option<u64>,
     /// The masters' addresses.
     pub masters: Vec<String>,
 }
@@ -80,11 +121,16 @@ pub fn settings(site: &Site) -> Vec<(String, String)> {
         ("MaxArraySize", MAX_ARRAY_SIZE.to_string()),
         ("MaxJobCount", site.max_jobs.to_string()),
         ("MinJobAge", format!("{MIN_JOB_AGE_SECONDS} sec")),
-        ("SLURM_VERSION", VERSION.to_owned()),
+        ("SLURM_VERSION", site.version.release().to_owned()),
     ];
     let fixed = FIXED.split(' ').filter_map(|it| it.split_once('='));
+    let is_new = site.version >= SlurmVersion::V2511;
+    let half_life = site
+        .half_life_ms
+        .map(|it| ("PriorityDecayHalfLife", time::clock(it)));
     let absent = ABSENT
         .into_iter()
+        .chain(ADDED.into_iter().filter(|_| is_new))
         .flat_map(|(value, names)| names.split(' ').map(move |name| (name, value)));
     let hosts = site.masters.iter().enumerate().map(|(at, address)| {
         let host = address.rsplit_once(':').map_or(&**address, |it| it.0);
@@ -92,8 +138,10 @@ pub fn settings(site: &Site) -> Vec<(String, String)> {
     });
     let all = fixed
         .chain(absent)
+        .filter_map(|it| if is_new { in_25_11(it) } else { Some(it) })
         .map(|it| (it.0, it.1.to_owned()))
-        .chain(own);
+        .chain(own)
+        .chain(half_life);
     let mut all: Vec<_> = all.map(|it| (it.0.to_owned(), it.1)).chain(hosts).collect();
     all.sort_by_cached_key(|it| it.0.to_lowercase());
     all

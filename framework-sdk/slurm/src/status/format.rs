@@ -6,6 +6,8 @@
 
 use std::cmp::Reverse;
 
+use mete_jobs::slurm_version::SlurmVersion;
+
 use crate::time;
 
 const MAX_WIDTH: usize = 10_000;
@@ -25,6 +27,8 @@ pub enum Value {
     Span(u64),
     /// No time limit.
     Unlimited,
+    /// Whole lines of a record.
+    Lines(Vec<String>),
 }
 
 /// Text, or a missing value if it is empty.
@@ -65,6 +69,7 @@ impl Value {
             (Self::Time(ms), _) => time::timestamp(ms),
             (Self::Span(ms), Style::Squeue) => time::compact(ms),
             (Self::Span(ms), _) => time::clock(ms),
+            (Self::Lines(lines), _) => escape(&lines.join(" ")),
             (Self::Unlimited, _) => "UNLIMITED".to_owned(),
         }
     }
@@ -78,6 +83,7 @@ impl From<Value> for serde_json::Value {
             Value::Text(text) | Value::Ranked(_, _, text) => text.into(),
             Value::Time(ms) => (ms / 1_000).into(),
             Value::Span(ms) => ms.div_ceil(60_000).into(),
+            Value::Lines(lines) => lines.into(),
             Value::Unlimited => Self::Null,
         }
     }
@@ -261,6 +267,23 @@ pub fn sort<T>(fields: &[Field<T>], letters: &str, rows: &mut [T]) -> Result<(),
     Ok(())
 }
 
+/// Selects the words of a template. One that starts with `-` is only for 22.05, with `+` only for
+/// 25.11, and with `*` only for `--details`.
+pub fn template(all: &str, version: SlurmVersion, details: bool) -> String {
+    let words = |line: &str| {
+        let words = line
+            .split_whitespace()
+            .filter_map(|word| match word.split_at(1) {
+                ("-", rest) => (version < SlurmVersion::V2511).then_some(rest),
+                ("+", rest) => (version >= SlurmVersion::V2511).then_some(rest),
+                ("*", rest) => details.then_some(rest),
+                _ => Some(word),
+            });
+        Vec::from_iter(words).join(" ") + "\n"
+    };
+    all.lines().map(words).collect()
+}
+
 /// Fills a template of `Key=$Field` words. `Key=?Field` is left out if the value is missing.
 ///
 /// # Errors
@@ -296,7 +319,11 @@ pub fn records<T>(
                     .replace(line)
                     .map_or("", |it| if it == line { " " } else { between });
                 output += key;
-                output += &value.spell(Style::Scontrol);
+                output += &if let Value::Lines(lines) = value {
+                    Vec::from_iter(lines.iter().map(|it| escape(it))).join(between)
+                } else {
+                    value.spell(Style::Scontrol)
+                };
             }
         }
         output += end;

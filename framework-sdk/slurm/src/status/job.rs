@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_cli::jobs::reasons;
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::details::Steps;
 use mete_model::legacy;
 use mete_model::policy::Policy;
@@ -13,6 +14,7 @@ use mete_proto::exec::STEP_HELPER;
 use mete_proto::explain::v1::ExpectedStart;
 use mete_proto::types::v1::exit::How;
 
+use super::placement::Placement;
 use super::step::Step;
 
 /// A job state's full and short name.
@@ -40,6 +42,12 @@ pub(super) const STATES: [(JobState, State); 10] = [
     (JobState::Evicted, ("PREEMPTED", "PR")),
     (JobState::Deadline, ("DEADLINE", "DL")),
 ];
+
+/// The reasons that a job can have, apart from those in [`super::limits`].
+pub const REASONS: &str = "None Priority Resources Dependency DependencyNeverSatisfied BeginTime \
+    JobHeldUser JobHeldAdmin JobArrayTaskLimit AssociationResourceLimit BadConstraints \
+    ReqNodeNotAvail Reservation PartitionDown NonZeroExitCode RaisedSignal JobLaunchFailure \
+    TimeLimit OutOfMemory DeadLine NodeDown";
 
 /// Under a site policy, the priority of a job that has started. Waiting jobs count down from it.
 pub const TOP_PRIORITY: u32 = 1_000_000;
@@ -79,6 +87,11 @@ impl Job {
 
     pub(super) fn qos(&self) -> &str {
         or_else(&self.spec.qos, &self.request.qos)
+    }
+
+    /// As the user named it.
+    pub(super) fn gpu_type(&self) -> &str {
+        or_else(&self.request.site_gpu_type, &self.request.gpu_type)
     }
 
     /// Whether `srun` or `salloc` created the job.
@@ -140,6 +153,12 @@ pub struct Row {
     pub expected: Option<Arc<ExpectedStart>>,
     /// The unit for sizes, if the user chose one.
     pub unit: Option<char>,
+    /// Whose spellings to use.
+    pub version: SlurmVersion,
+    /// Whether the names of its output files are shown with their patterns filled in.
+    pub expands_patterns: bool,
+    /// What it holds on each node, if that was fetched.
+    pub placements: Vec<Placement>,
 }
 
 /// Converts the pages of a query.
@@ -151,6 +170,7 @@ pub fn rows(
     let mut rows: Vec<Row> = Vec::new();
     let mut unstarted = BTreeMap::new();
     let (accounts, partitions) = (by_role(&names.accounts), by_role(&names.partitions));
+    let version = SlurmVersion::from_wire(&names.slurm_version);
     for page in pages {
         for found in page.jobs {
             let spec = found.spec.unwrap_or_default();
@@ -168,7 +188,7 @@ pub fn rows(
                 request,
             });
             for allocation in found.allocations {
-                let row = Row::new(Arc::clone(&job), allocation);
+                let row = Row::new(Arc::clone(&job), allocation, version);
                 let at = match row.element.attempt {
                     0 if job.summary.elements > 1 || job.summary.is_session => *unstarted
                         .entry((job.number, row.element.state, row.reason().to_owned()))
@@ -209,7 +229,7 @@ pub(super) fn ranges(members: &[(u32, u64)]) -> String {
 }
 
 impl Row {
-    fn new(job: Arc<Job>, mut allocation: wire::JobAllocation) -> Self {
+    fn new(job: Arc<Job>, mut allocation: wire::JobAllocation, version: SlurmVersion) -> Self {
         let mut element = allocation.first.take().unwrap_or_default();
         let steps = element.details.as_mut().and_then(|it| it.steps.take());
         let indices =
@@ -234,6 +254,9 @@ impl Row {
             position: None,
             expected: None,
             unit: None,
+            version,
+            expands_patterns: version < SlurmVersion::V2511,
+            placements: Vec::new(),
         }
     }
 
@@ -297,6 +320,12 @@ impl Row {
             }
         }
         self.until_ms = to_ms;
+    }
+
+    /// The nodes of its component.
+    pub fn allocated_nodes(&self) -> impl Iterator<Item = &wire::AllocatedNode> {
+        let nodes = self.element.nodes.iter();
+        nodes.filter(|it| it.component == self.allocation.het_job_offset)
     }
 
     /// Its position in a heterogeneous job.
@@ -428,6 +457,9 @@ impl Row {
             JobState::Pending => self.waiting_reason(),
             JobState::Failed if self.element.exit.is_some() && self.exit().1 == 0 => {
                 "NonZeroExitCode"
+            }
+            JobState::Failed if self.exit().1 > 0 && self.version >= SlurmVersion::V2511 => {
+                "RaisedSignal"
             }
             JobState::Failed => "JobLaunchFailure",
             JobState::Timeout => "TimeLimit",

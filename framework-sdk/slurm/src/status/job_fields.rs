@@ -7,13 +7,14 @@ use std::path::Path;
 use mete_common::hostlist;
 use mete_jobs::dependency::{Condition, Dependency};
 use mete_jobs::pattern::Names;
+use mete_jobs::slurm_version::SlurmVersion::{V2205, V2511};
 use mete_model::legacy;
 use mete_proto::batch::v1::{Conditions, JobState, MailEvent};
 
-use super::CLUSTER;
 use super::format::Value::{self, Missing, Ranked, Span, Time, Unlimited};
 use super::format::{Field, absent, field, number, optional, size, text};
 use super::job::Row;
+use super::{CLUSTER, placement, signal};
 use crate::values;
 
 /// The fields of a job.
@@ -44,11 +45,11 @@ pub const JOB: &[Field<Row>] = &[
 
     field("%T State", "STATE", "", |it| text(it.state().0)),
     field("%t StateCompact", "ST", "", |it| text(it.state().1)),
-    field("%r Reason", "REASON", "Reason%22", |it| of_job(it, text(it.reason()))),
+    field("%r Reason", "REASON", "Reason%22", |it| of_job(it, text(full_reason(it)))),
     field("%R ReasonList", "NODELIST(REASON)", "", nodes_or_reason),
     field("%E Dependency", "DEPENDENCY", "", dependency),
-    field("exit_code", "EXIT_CODE", "", |it| number(wait_status(it.exit()))),
-    field("DerivedEC", "DERIVED_EC", "", |it| number(wait_status(it.derived_exit()))),
+    field("exit_code", "EXIT_CODE", "", |it| if it.version >= V2511 { exit(it) } else { number(wait_status(it.exit())) }),
+    field("DerivedEC", "DERIVED_EC", "", |it| if it.version >= V2511 { derived_exit(it) } else { number(wait_status(it.derived_exit())) }),
     field("Requeue", "REQUEUE", "", requeue),
     field("RestartCnt", "RESTART_COUNT", "Restarts%8", |it| number(it.restarts())),
     field("BatchFlag", "BATCH_FLAG", "", |it| private(it, number(!it.job.is_interactive()))),
@@ -73,31 +74,32 @@ pub const JOB: &[Field<Row>] = &[
     field("%B BatchHost", "EXEC_HOST", "", |it| text(it.allocation.nodes.first().map_or("n/a", String::as_str))),
     field("%n ReqNodes", "REQ_NODES", "", |it| text(hostlist::compress(&it.job.request.required_nodes))),
     field("%x ExcNodes", "EXC_NODES", "", |it| text(excluded_nodes(it))),
-    field("%Y SchedNodes", "SCHEDNODES", "", |it| it.expected.as_ref().map_or(Missing, |it| text(hostlist::compress(&it.nodes)))),
+    field("%Y SchedNodes", "SCHEDNODES", "", expected_nodes),
     field("%f Feature", "FEATURES", "Constraints%19", |it| recorded(it, "constraint")),
     field("%D NumNodes", "NODES", "NNodes%8 ReqNodes%8", |it| number(it.allocation.node_count)),
     field("MaxNodes", "MAX_NODES", "", max_nodes),
     field("MaxCPUs", "MAX_CPUS", "", |it| number(it.cpus())),
     field("NTPerNode", "NTASKS_PER_NODE", "", |it| number(it.job.request.tasks_per_node)),
-    field("%C NumCPUs", "CPUS", "AllocCPUS%10 NCPUS%10 ReqCPUS%8", |it| number(it.cpus())),
+    field("%C NumCPUs", "CPUS", "ReqCPUS%8", |it| number(it.cpus())),
     field("NumTasks", "TASKS", "", |it| number(it.allocation.tasks)),
-    field("cpus-per-task", "CPUS_PER_TASK", "", |it| number(cpus_per_task(it))),
+    field("cpus-per-task CPUsPerTask", "CPUS_PER_TASK", "", |it| number(cpus_per_task(it))),
     field("%c MinCPUs", "MIN_CPUS", "", |it| number(min_cpus(it))),
     field("%m MinMemory", "MIN_MEMORY", "", min_memory),
     field("%d MinTmpDisk", "MIN_TMP_DISK", "", |it| bytes(it, disk_bytes(it))),
     field("%h OverSubscribe", "OVER_SUBSCRIBE", "", |it| text(if it.job.request.exclusive { "NO" } else { "OK" })),
     field("%W Licenses", "LICENSES", "", licenses),
+    field("LicensesAlloc", "LICENSES_ALLOC", "", allocated_licenses),
     field("%b tres-per-node gres", "TRES_PER_NODE", "", |it| or_na(gpus_per_node(it))),
     field("tres-per-job", "TRES_PER_JOB", "", |it| or_na(gres(it, it.job.request.gpus.into()))),
-    field("tres-per-task", "TRES_PER_TASK", "", |it| or_na(gres(it, it.job.request.gpus_per_task.into()))),
+    field("tres-per-task", "TRES_PER_TASK", "", |it| or_na(tres_per_task(it))),
     field("cpus-per-tres", "CPUS_PER_TRES", "", |it| or_na(cpus_per_gpu(it))),
     field("mem-per-tres", "MEM_PER_TRES", "", |it| or_na(memory_per_gpu(it))),
     field("tres-alloc tres", "TRES_ALLOC", "", |it| text(tres(it).join(","))),
 
     field("%o Command", "COMMAND", "", command),
     field("%Z WorkDir", "WORK_DIR", "WorkDir%20", |it| of_job(it, optional(&it.job.spec.working_directory))),
-    field("StdOut", "STDOUT", "StdOut%20", |it| output_file(it, false)),
-    field("StdErr", "STDERR", "StdErr%20", |it| output_file(it, true)),
+    field("StdOut", "STDOUT", "StdOut%20", |it| listed_output(it, false)),
+    field("StdErr", "STDERR", "StdErr%20", |it| listed_output(it, true)),
 
     absent("admin_comment", "ADMIN_COMMENT", "", "(null)"),
     absent("AllocNodes", "ALLOC_NODES", "", "(null)"),
@@ -108,9 +110,11 @@ pub const JOB: &[Field<Row>] = &[
     absent("BurstBufferState", "BURST_BUFFER_STATE", "", "(null)"),
     absent("ClusterFeature", "CLUSTER_FEATURES", "", "(null)"),
     absent("Container", "CONTAINER", "", "(null)"),
+    absent("ContainerID", "CONTAINERID", "", "(null)"),
     absent("%O Contiguous", "CONTIGUOUS", "", "0"),
     absent("%I Cores", "CORES_PER_SOCKET", "", "*"),
     absent("%X CoreSpec", "CORE_SPEC", "", "N/A"),
+    absent("CronJob", "CRON_JOB", "", "No"),
     absent("DelayBoot", "DELAY_BOOT", "", "0:00"),
     absent("MCSLabel", "MCSLABEL", "", "(null)"),
     absent("Network", "NETWORK", "", "(null)"),
@@ -124,12 +128,14 @@ pub const JOB: &[Field<Row>] = &[
     absent("Reboot", "REBOOT", "", "0"),
     absent("ResizeTime", "RESIZE_TIME", "", "N/A"),
     absent("%z SCT", "S:C:T", "", "*:*:*"),
+    absent("SegmentSize", "SEGMENT_SIZE", "", "N/A"),
     absent("%s SelectJobInfo", "", "", ""),
     absent("SiblingsActive", "ACTIVE_SIBLINGS", "", "NA"),
     absent("SiblingsActiveRaw", "ACTIVE_SIBLINGS_RAW", "", "NA"),
     absent("SiblingsViable", "VIABLE_SIBLINGS", "", "NA"),
     // Slurm's spelling.
     absent("SiblingsViableRaw", "VIALBLE_SIBLINGS_RAW", "", "NA"),
+    absent("SLUID", "SLUID", "", "N/A"),
     absent("%H Sockets", "SOCKETS_PER_NODE", "", "*"),
     absent("SPerBoard", "SOCKETS_PER_BOARD", "", "0"),
     absent("StdIn", "STDIN", "", "/dev/null"),
@@ -160,15 +166,18 @@ pub const JOB: &[Field<Row>] = &[
     field("CpuMemory", "", "", |it| if it.job.request.memory_per_cpu_bytes > 0 { min_memory(it) } else { Missing }),
     field("NodeGpus", "", "", |it| gpus_per_node(it).map_or(Missing, text)),
     field("JobGpus", "", "", |it| gres(it, it.job.request.gpus.into()).map_or(Missing, text)),
-    field("TaskGpus", "", "", |it| gres(it, it.job.request.gpus_per_task.into()).map_or(Missing, text)),
+    field("TaskGpus", "", "", |it| tres_per_task(it).map_or(Missing, text)),
     field("GpuCpus", "", "", |it| cpus_per_gpu(it).map_or(Missing, text)),
     field("GpuMemory", "", "", |it| memory_per_gpu(it).map_or(Missing, text)),
+    field("Why", "", "", |it| raised_signal(it).map_or_else(|| text(it.reason()), |it| text(it.replace(' ', "_")))),
+    field("Granted", "", "", |it| if is_allocated(it) { text(tres(it).join(",")) } else { Missing }),
+    field("Devices", "", "", |it| placement::total(&it.placements)),
+    field("Placements", "", "", |it| placement::lines(&it.placements)),
+    field("OutputFile", "", "", |it| output_file(it, false)),
+    field("ErrorFile", "", "", error_file),
     field("MailUser", "", "", mail_user),
     field("MailType", "", "", mail_type),
 ];
-
-/// The part of [`JOB_RECORD`] that needs `--details`.
-pub const JOB_DETAILS: &str = "DerivedExitCode=$Derived";
 
 /// The template of `scontrol show job`.
 pub const JOB_RECORD: &str = "
@@ -177,9 +186,9 @@ pub const JOB_RECORD: &str = "
     HetJobIdSet=?Components
     UserId=$Owner GroupId=$OwnerGroup MCS_label=N/A
     Priority=$Priority Nice=$Nice Account=$Account QOS=$QOS WCKey=?WCKey
-    JobState=$State Reason=$Reason Dependency=$Dependency
+    JobState=$State Reason=$Why Dependency=$Dependency
     Requeue=?Requeue Restarts=$RestartCnt BatchFlag=?BatchFlag Reboot=0 ExitCode=$Exit
-    DerivedExitCode=$Derived
+    *DerivedExitCode=$Derived
     RunTime=$TimeUsed TimeLimit=$TimeLimit TimeMin=$MinTime
     SubmitTime=$SubmitTime EligibleTime=$EligibleTime
     AccrueTime=$AccrueTime
@@ -191,21 +200,26 @@ pub const JOB_RECORD: &str = "
     BatchHost=?Host
     NumNodes=$NumNodes NumCPUs=$NumCPUs NumTasks=$NumTasks CPUs/Task=$cpus-per-task \
         ReqB:S:C:T=0:0:*:*
-    TRES=$tres
+    -TRES=$tres +ReqTRES=$tres
+    +AllocTRES=$Granted
     Socks/Node=* NtasksPerN:B:S:C=$TaskLayout CoreSpec=*
+    *JOB_GRES=?Devices
+    *?Placements
     MinCPUsNode=$MinCPUs MinMemoryNode=?NodeMemory MinMemoryCPU=?CpuMemory MinTmpDiskNode=$%d
     Features=$Feature DelayBoot=00:00:00
     Reservation=?Reservation
-    OverSubscribe=$OverSubscribe Contiguous=0 Licenses=$Licenses Network=(null)
+    OverSubscribe=$OverSubscribe Contiguous=0 Licenses=$Licenses +LicensesAlloc=$LicensesAlloc \
+        Network=(null)
     Command=$Command
+    +SubmitLine=(null)
     WorkDir=$WorkDir
     SystemComment=?SystemComment
     Comment=?Comment
-    StdErr=?StdErr
+    StdErr=?ErrorFile
     StdIn=$StdIn
-    StdOut=?StdOut
+    StdOut=?OutputFile
     Switches=?Switches
-    Power=
+    -Power=
     CpusPerTres=?GpuCpus
     MemPerTres=?GpuMemory
     TresPerJob=?JobGpus
@@ -315,7 +329,7 @@ fn user_and_id(row: &Row) -> Value {
     owner(row).map_or_else(|| text(user), |it| text(format!("{user}({})", it.uid)))
 }
 
-fn mail_user(row: &Row) -> Value {
+pub(super) fn mail_user(row: &Row) -> Value {
     let spec = &row.job.spec;
     match spec.mail.as_ref().map(|it| it.recipients.as_str()) {
         None => Missing,
@@ -324,7 +338,7 @@ fn mail_user(row: &Row) -> Value {
     }
 }
 
-fn mail_type(row: &Row) -> Value {
+pub(super) fn mail_type(row: &Row) -> Value {
     let Some(mail) = &row.job.spec.mail else {
         return Missing;
     };
@@ -344,9 +358,25 @@ pub(super) fn nodes(row: &Row) -> Value {
     text(hostlist::compress(&row.allocation.nodes))
 }
 
+pub(super) fn expected_nodes(row: &Row) -> Value {
+    row.expected
+        .as_ref()
+        .map_or(Missing, |it| text(hostlist::compress(&it.nodes)))
+}
+
+pub(super) fn raised_signal(row: &Row) -> Option<String> {
+    let number = row.exit().1;
+    (row.reason() == "RaisedSignal")
+        .then(|| format!("RaisedSignal:{number}({})", signal::description(number)))
+}
+
+fn full_reason(row: &Row) -> String {
+    raised_signal(row).unwrap_or_else(|| row.reason().to_owned())
+}
+
 fn nodes_or_reason(row: &Row) -> Value {
     match row.state().1 {
-        "PD" | "F" | "TO" | "OOM" | "DL" => text(format!("({})", row.reason())),
+        "PD" | "F" | "TO" | "OOM" | "DL" => text(format!("({})", full_reason(row))),
         _ => nodes(row),
     }
 }
@@ -401,16 +431,22 @@ pub(super) fn dependency(row: &Row) -> Value {
 /// The cause of a failure that the script could not report itself.
 pub(super) fn system_comment(row: &Row) -> Value {
     match row.reason() {
-        "JobLaunchFailure" | "OutOfMemory" => optional(&row.element.message),
+        "JobLaunchFailure" | "RaisedSignal" | "OutOfMemory" => optional(&row.element.message),
         _ => Missing,
     }
 }
 
-pub(super) fn exit(row: &Row) -> Value {
+/// Slurm has a pseudo-signal for a job that ran out of memory.
+pub(super) fn shown_exit(row: &Row) -> (u32, u32) {
     if row.element.state() == JobState::OutOfMemory {
-        return text("0:125");
+        (0, 125)
+    } else {
+        row.exit()
     }
-    let (code, signal) = row.exit();
+}
+
+pub(super) fn exit(row: &Row) -> Value {
+    let (code, signal) = shown_exit(row);
     text(format!("{code}:{signal}"))
 }
 
@@ -546,9 +582,13 @@ fn switches(row: &Row) -> Value {
 }
 
 fn min_memory(row: &Row) -> Value {
+    bytes(row, min_memory_bytes(row))
+}
+
+pub(super) fn min_memory_bytes(row: &Row) -> u64 {
     let requested = row.job.spec.slurm.as_ref();
     let requested = requested.map(|it| it.memory_per_node_bytes.unwrap_or(it.memory_per_cpu_bytes));
-    bytes(row, requested.unwrap_or(row.allocation.memory_bytes))
+    requested.unwrap_or(row.allocation.memory_bytes)
 }
 
 pub(super) fn license_counts(row: &Row) -> impl Iterator<Item = (&str, u64)> {
@@ -561,21 +601,50 @@ pub(super) fn licenses(row: &Row) -> Value {
     optional(named.collect::<Vec<_>>().join(","))
 }
 
+pub(super) fn allocated_licenses(row: &Row) -> Value {
+    if is_allocated(row) {
+        licenses(row)
+    } else {
+        Missing
+    }
+}
+
+fn gpu(row: &Row) -> &'static str {
+    match row.version {
+        V2205 => "gres:gpu",
+        V2511 => "gres/gpu",
+    }
+}
+
+fn typed_gpu(row: &Row) -> String {
+    match row.job.gpu_type() {
+        "" => gpu(row).to_owned(),
+        model => format!("{}:{model}", gpu(row)),
+    }
+}
+
 pub(super) fn cpus_per_gpu(row: &Row) -> Option<String> {
     let cpus = row.job.request.cpus_per_gpu;
-    (cpus > 0).then(|| format!("gres:gpu:{cpus}"))
+    (cpus > 0).then(|| format!("{}:{cpus}", gpu(row)))
 }
 
 pub(super) fn memory_per_gpu(row: &Row) -> Option<String> {
     let mebibytes = row.job.request.memory_per_gpu_bytes >> 20;
-    (mebibytes > 0).then(|| format!("gres:gpu:{mebibytes}"))
+    (mebibytes > 0).then(|| format!("{}:{mebibytes}", gpu(row)))
 }
 
 pub(super) fn gres(row: &Row, count: u64) -> Option<String> {
-    (count > 0).then(|| match row.job.request.gpu_type.as_str() {
-        "" => format!("gres:gpu:{count}"),
-        model => format!("gres:gpu:{model}:{count}"),
-    })
+    (count > 0).then(|| format!("{}:{count}", typed_gpu(row)))
+}
+
+pub(super) fn tres_per_task(row: &Row) -> Option<String> {
+    let (cpus, gpus) = (row.job.request.cpus_per_task, row.job.request.gpus_per_task);
+    if row.version < V2511 {
+        return gres(row, gpus.into());
+    }
+    let cpus = (cpus > 0).then(|| format!("cpu={cpus}"));
+    let gpus = (gpus > 0).then(|| format!("{}={gpus}", typed_gpu(row)));
+    cpus.into_iter().chain(gpus).reduce(|a, b| a + "," + &b)
 }
 
 pub(super) fn gpus_per_node(row: &Row) -> Option<String> {
@@ -608,6 +677,28 @@ pub(super) fn tres(row: &Row) -> Vec<String> {
     parts
 }
 
+/// What a row that has not ended counts against limits: `queued`, `jobs` and TRES, in Slurm's units.
+pub fn counted(row: &Row) -> Vec<(String, u64)> {
+    let (all, mut amounts) = (
+        &row.allocation,
+        vec![("queued".to_owned(), row.members.len() as u64)],
+    );
+    if row.is_running() {
+        let gpus = all.gpu_milli.div_ceil(1_000);
+        let held = [
+            ("jobs", 1),
+            ("cpu", row.cpus()),
+            ("mem", all.memory_bytes >> 20),
+            ("node", all.node_count.into()),
+            ("gres/gpu", gpus),
+        ];
+        amounts.extend(held.map(|it| (it.0.to_owned(), it.1)));
+        amounts.push((format!("gres/gpu:{}", row.job.request.gpu_type), gpus));
+        amounts.extend(license_counts(row).map(|it| (format!("license/{}", it.0), it.1)));
+    }
+    amounts
+}
+
 pub(super) fn command(row: &Row) -> Value {
     if row.job.spec.slurm.is_some() && row.job.summary.command == ["wrap"] {
         return Missing;
@@ -624,12 +715,51 @@ pub(super) fn command(row: &Row) -> Value {
     )
 }
 
+/// 25.11 names no error file if errors go to the output file.
+fn pattern(row: &Row, is_error: bool) -> Option<&String> {
+    let files = row.job.spec.files.as_ref()?;
+    let is_own = is_error && (row.version >= V2511 || !files.error.is_empty());
+    Some(if is_own { &files.error } else { &files.output })
+        .filter(|it| !it.is_empty() && row.step.is_none())
+}
+
+fn absolute(row: &Row, name: &str) -> Value {
+    text(
+        Path::new(&row.job.spec.working_directory)
+            .join(name)
+            .to_string_lossy(),
+    )
+}
+
+/// As in Slurm, the default is shown without a directory.
+pub(super) fn output_pattern(row: &Row, is_error: bool) -> Value {
+    match pattern(row, is_error).map(String::as_str) {
+        None => Missing,
+        Some(default @ ("slurm-%j.out" | "slurm-%A_%a.out")) => text(default),
+        Some(given) => absolute(row, given),
+    }
+}
+
+fn listed_output(row: &Row, is_error: bool) -> Value {
+    if row.expands_patterns {
+        output_file(row, is_error)
+    } else {
+        output_pattern(row, is_error)
+    }
+}
+
+/// A record that has an output file also has the key for the error file.
+fn error_file(row: &Row) -> Value {
+    match (pattern(row, true), pattern(row, false)) {
+        (None, Some(_)) => text(""),
+        _ => output_file(row, true),
+    }
+}
+
 pub(super) fn output_file(row: &Row, is_error: bool) -> Value {
     let (job, spec) = (&row.job, &row.job.spec);
-    let pattern = match &spec.files {
-        Some(files) if is_error && !files.error.is_empty() => &files.error,
-        Some(files) if !files.output.is_empty() => &files.output,
-        _ => return Missing,
+    let Some(pattern) = pattern(row, is_error) else {
+        return Missing;
     };
     let name = match row.members[..] {
         [(index, id)] => Names {
@@ -644,14 +774,7 @@ pub(super) fn output_file(row: &Row, is_error: bool) -> Value {
         .fill(pattern),
         _ => pattern.clone(),
     };
-    of_job(
-        row,
-        text(
-            Path::new(&spec.working_directory)
-                .join(name)
-                .to_string_lossy(),
-        ),
-    )
+    absolute(row, &name)
 }
 
 #[cfg(test)]

@@ -10,8 +10,10 @@ pub mod json;
 pub mod limits;
 pub mod node;
 pub mod partition;
+pub mod placement;
 pub mod rules;
 pub mod select;
+mod signal;
 pub mod step;
 pub mod step_fields;
 

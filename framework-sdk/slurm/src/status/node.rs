@@ -1,5 +1,7 @@
 //! The node and partition fields of `sinfo` and `scontrol`.
 
+pub mod json;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -11,8 +13,8 @@ use mete_sdk::model::CpuSet;
 
 use super::format::Value::{self, Missing, Ranked, Unlimited};
 use super::format::{Field, Table, absent, field, number, optional, size, text};
-use super::json::{EMPTY, object};
 use super::partition::Terms;
+use super::placement::Devices;
 use crate::time;
 
 /// The letters of the fields that need [`Node::topology`].
@@ -20,7 +22,11 @@ pub const TOPOLOGY_FIELDS: &str = "zXYZ";
 
 /// Valid in a filter, although no node here is ever in them.
 const UNUSED_STATES: &str = "COMP COMPLETING FAIL FUTR FUTURE PLANNED CLOUD \
-    PERFCTRS NPC POWER_DOWN POWERED_DOWN POWERING_DOWN POWERING_UP REBOOT";
+    PERFCTRS NPC POWER_DOWN POWERED_DOWN POWERING_DOWN POWERING_UP REBOOT REBOOT^ BLOCKED POWER_UP \
+    INVAL EXTERNAL DYNAMIC_FUTURE DYNAMIC_NORM";
+
+/// The label in which [`apply_calendar`] notes the entry that takes a node.
+const RESERVATION: &str = "slurm/reservation";
 
 /// A node state's short and long name in `sinfo`, its name in `scontrol`, and the filters that match it.
 type State = (&'static str, &'static str, &'static str, &'static str);
@@ -56,6 +62,8 @@ pub fn apply_calendar(node: &mut Node, calendar: &mete_client::calendar::Calenda
         .iter()
         .filter(|it| it.covers(&node.name) && it.schedule.contains(now))
     {
+        node.labels
+            .insert(RESERVATION.to_owned(), entry.name.clone());
         node.problems
             .extend(entry.role.is_none().then(|| entry.title()));
         if node.tasks == 0
@@ -87,6 +95,13 @@ fn state(node: &Node) -> State {
         _ if used_cpus(node) < cpus(node) => MIXED,
         _ => ALLOCATED,
     }
+}
+
+/// Lists the states that a filter may name, one per line.
+pub fn state_help() -> String {
+    let lists = STATES.iter().map(|it| it.3).chain([UNUSED_STATES]);
+    let names = BTreeSet::from_iter(lists.flat_map(|it| it.split(' ')));
+    names.iter().map(|it| it.to_lowercase() + "\n").collect()
 }
 
 /// Keeps the nodes that are in one of the comma-separated states.
@@ -128,7 +143,7 @@ pub fn lines(
     exact: bool,
     per_node: bool,
 ) -> Vec<Group> {
-    let summarized = if exact { "NDCAF" } else { "NDCAFcmdzXYZ" };
+    let summarized = if exact { "NDCAF" } else { "NDCAFcmdzXYZeO" };
     let mut lines: Vec<Group> = Vec::new();
     let (mut positions, mut seen) = (BTreeMap::new(), BTreeSet::new());
     for partition in partitions {
@@ -174,6 +189,7 @@ pub fn lines(
 /// The fields of a group of nodes. `N/A` is Slurm's word for a figure that is not measured.
 #[rustfmt::skip]
 pub const NODE: &[Field<Group>] = &[
+    field("%i Reservation", "RESERVATION", "", |it| first(it, reservation)),
     field("%P Partition", "PARTITION", "", |it| text(it.partition.clone() + if it.is_default { "*" } else { "" })),
     field("%R PartitionName", "PARTITION", "", |it| text(&it.partition)),
     field("%a Available", "AVAIL", "", |it| it.terms.availability()),
@@ -184,7 +200,7 @@ pub const NODE: &[Field<Group>] = &[
     field("%h OverSubscribe", "OVERSUBSCRIBE", "", |it| it.terms.oversubscribe()),
     field("%g Groups", "GROUPS", "", |it| it.terms.names(Key::AllowGroups).unwrap_or(text("all"))),
     field("%B MaxCPUsPerNode", "MAX_CPUS_PER_NODE", "", |it| it.terms.max_cpus_per_node()),
-    field("%p PriorityTier Priority", "PRIO_TIER", "", |it| it.terms.priority_tier()),
+    field("%p PriorityTier Priority", "PRIO_TIER", "", |it| number(it.terms.priority_tier())),
     field("%M PreemptMode", "PREEMPT_MODE", "", |it| it.terms.preempt_mode()),
 
     field("%N NodeList", "NODELIST", "", names),
@@ -211,13 +227,13 @@ pub const NODE: &[Field<Group>] = &[
     field("%Y Cores", "CORES", "", |it| topology(it, &[1])),
     field("%Z Threads", "THREADS", "", |it| topology(it, &[2])),
     field("%z SocketCoreThread", "S:C:T", "", |it| topology(it, &[0, 1, 2])),
-    field("%G Gres", "GRES", "", |it| first(it, |node| gres(node, &node.total))),
-    field("GresUsed", "GRES_USED", "", |it| first(it, |node| gres(node, &node.granted))),
+    field("%G Gres", "GRES", "", |it| first(it, gres)),
+    field("GresUsed", "GRES_USED", "", |it| first(it, gres_used)),
     field("%f Features", "AVAIL_FEATURES", "", |it| first(it, features)),
     field("%b features_act", "ACTIVE_FEATURES", "", |it| first(it, features)),
+    field("%e FreeMem", "FREE_MEM", "", |it| measured(it, free_memory, |it| it.to_string())),
+    field("%O CPUsLoad", "CPU_LOAD", "", |it| measured(it, load, |it| format!("{}.{:02}", it / 100, it % 100))),
 
-    absent("%e FreeMem", "FREE_MEM", "", "N/A"),
-    absent("%O CPUsLoad", "CPU_LOAD", "", "N/A"),
     absent("%w Weight", "WEIGHT", "", "N/A"),
     absent("%S AllocNodes", "ALLOCNODES", "", "all"),
     absent("%V Cluster", "CLUSTER", "", "N/A"),
@@ -253,6 +269,9 @@ pub const NODE: &[Field<Group>] = &[
     field("MaxMemPerNode", "", "", |it| it.terms.max_memory()),
 ];
 
+/// The fields of 22.05, which lacks the first.
+pub const OLD_NODE: &[Field<Group>] = NODE.split_at(1).1;
+
 /// The template of `scontrol show node`.
 pub const NODE_RECORD: &str = "
     NodeName=$NodeList Arch=$Arch CoresPerSocket=$Cores
@@ -260,18 +279,20 @@ pub const NODE_RECORD: &str = "
     AvailableFeatures=$Features
     ActiveFeatures=$Features
     Gres=$Gres
+    *GresDrain=N/A
+    *GresUsed=$GresUsed
     NodeAddr=$NodeAddr NodeHostName=$NodeHost Port=$Port Version=$Version
     OS=Linux
     RealMemory=$Memory AllocMem=$AllocMem FreeMem=$FreeMem Sockets=$Sockets Boards=1
     State=$Flags ThreadsPerCore=$Threads TmpDisk=$Disk Weight=1 Owner=N/A MCS_label=N/A
     Partitions=$PartitionName
     BootTime=None SlurmdStartTime=None
-    LastBusyTime=Unknown
+    LastBusyTime=Unknown +ResumeAfterTime=None
     CfgTRES=$Total
     AllocTRES=$Granted
-    CapWatts=n/a
+    -CapWatts=n/a
     CurrentWatts=0 AveWatts=0
-    ExtSensorsJoules=n/s ExtSensorsWatts=0 ExtSensorsTemp=n/s
+    -ExtSensorsJoules=n/s -ExtSensorsWatts=0 -ExtSensorsTemp=n/s
     Reason=?Why";
 
 /// The template of `scontrol show partition`.
@@ -280,8 +301,10 @@ pub const PARTITION_RECORD: &str = "
     AllowGroups=?AllowGroups AllowUsers=?AllowUsers AllowAccounts=?AllowAccounts \
         DenyAccounts=?DenyAccounts AllowQos=?AllowQos DenyQos=?DenyQos
     AllocNodes=ALL Default=$Default QoS=N/A
-    DefaultTime=$UsualTime DisableRootJobs=NO ExclusiveUser=NO GraceTime=0 Hidden=NO
-    MaxNodes=$MaxNodes MaxTime=$MaxTime MinNodes=$MinNodes LLN=NO MaxCPUsPerNode=$MaxCPUsPerNode
+    DefaultTime=$UsualTime DisableRootJobs=NO ExclusiveUser=NO +ExclusiveTopo=NO \
+        GraceTime=0 Hidden=NO
+    MaxNodes=$MaxNodes MaxTime=$MaxTime MinNodes=$MinNodes LLN=NO MaxCPUsPerNode=$MaxCPUsPerNode \
+        +MaxCPUsPerSocket=UNLIMITED
     Nodes=$NodeList
     PriorityJobFactor=1 PriorityTier=$PriorityTier RootOnly=NO ReqResv=NO \
         OverSubscribe=$OverSubscribe
@@ -291,39 +314,6 @@ pub const PARTITION_RECORD: &str = "
     DefMemPerCPU=?DefMemPerCPU DefMemPerNode=?DefMemPerNode \
         MaxMemPerCPU=?MaxMemPerCPU MaxMemPerNode=?MaxMemPerNode
     TRES=$TotalWithNodes";
-
-/// A node as in `sinfo --json`. The group's partition lists all that the node is in.
-pub fn json(group: &Group) -> Option<serde_json::Value> {
-    let node = group.nodes.first()?;
-    let mut flags = state(node).2.split('+');
-    let [sockets, cores, threads] = shape(node).unwrap_or_default();
-    let partitions: Vec<&str> = group.partition.split_terminator(',').collect();
-    let deactivation = node.deactivation.as_ref();
-    let changed_ms = deactivation.map_or(node.state_since_ms, |it| it.since_ms);
-    Some(object! {
-        "name": node.name.as_str(), "hostname": node.name.as_str(), "address": address(node),
-        "port": port(node), "architecture": architecture(node), "operating_system": "Linux",
-        "slurmd_version": node.version.as_str(), "partitions": partitions,
-        "state": flags.next().map(str::to_lowercase), "state_flags": flags.collect::<Vec<_>>(),
-        "reason": reason(node).unwrap_or_default(),
-        "reason_changed_at": if is_available(node) { 0 } else { changed_ms / 1_000 },
-        "reason_set_by_user": deactivation.map(|it| it.actor.as_str()),
-        "boards": 1, "sockets": sockets, "cores": cores, "threads": threads,
-        "cpus": cpus(node), "alloc_cpus": used_cpus(node), "idle_cpus": idle_cpus(node),
-        "real_memory": amount(&node.total, |it| it.memory_bytes >> 20),
-        "alloc_memory": amount(&node.granted, |it| it.memory_bytes >> 20),
-        "temporary_disk": amount(&node.total, |it| it.disk_bytes >> 20),
-        "features": features(node), "active_features": features(node),
-        "gres": gres(node, &node.total), "gres_used": gres(node, &node.granted),
-        "tres": tres(group, |it| &it.total, 0), "tres_used": tres(group, |it| &it.granted, 0),
-        "tres_weighted": used_cpus(node), "weight": 1,
-        "gres_drained": "N/A", "next_state_after_reboot": "invalid";
-        "" => "burstbuffer_network_address comment extra mcs_label",
-        0 => "boot_time cpu_binding cpu_load free_memory last_busy slurmd_start_time",
-        () => "owner",
-        EMPTY => "next_state_after_reboot_flags",
-    })
-}
 
 fn first(group: &Group, value: fn(&Node) -> Value) -> Value {
     group
@@ -359,24 +349,45 @@ fn minimum(group: &Group, value: fn(&Node) -> u64) -> Value {
     Ranked(min.into(), 0, text)
 }
 
-/// The sockets, cores per socket and threads per core.
-fn shape(node: &Node) -> Option<[usize; 3]> {
-    let cores = &node.topology.as_ref()?.cores;
-    let sockets: BTreeSet<_> = cores.iter().map(|it| it.socket).collect();
-    let threads: CpuSet = cores.first()?.threads.parse().ok()?;
-    let sockets = sockets.len();
-    Some([sockets, cores.len() / sockets, threads.iter().count()])
+/// The range of a figure that not all agents report.
+fn measured(group: &Group, value: fn(&Node) -> Option<u64>, spell: fn(u64) -> String) -> Value {
+    let values = || group.nodes.iter().filter_map(|it| value(it));
+    match values().min().zip(values().max()) {
+        None => text("N/A"),
+        Some((min, max)) if min == max => Ranked(min.into(), 0, spell(min)),
+        Some((min, max)) => Ranked(min.into(), 0, format!("{}-{}", spell(min), spell(max))),
+    }
+}
+
+/// In hundredths.
+fn load(node: &Node) -> Option<u64> {
+    node.load.map(|it| u64::from(it.load_milli / 10))
+}
+
+/// In mebibytes.
+fn free_memory(node: &Node) -> Option<u64> {
+    node.load.map(|it| it.free_memory_bytes >> 20)
+}
+
+/// The sockets, cores per socket and threads per core. Tools divide by them, so on a node that
+/// reports no topology, each CPU counts as a core of one socket.
+fn shape(node: &Node) -> [u64; 3] {
+    let cores = node.topology.as_ref().map_or(&[][..], |it| &it.cores);
+    let Some(threads) = cores
+        .first()
+        .and_then(|it| it.threads.parse::<CpuSet>().ok())
+    else {
+        return [1, cpus(node).max(1), 1];
+    };
+    let sockets = BTreeSet::from_iter(cores.iter().map(|it| it.socket)).len();
+    [sockets, cores.len() / sockets, threads.iter().count()].map(|it| it as u64)
 }
 
 /// Some levels of the nodes' [`shape`].
 fn topology(group: &Group, levels: &[usize]) -> Value {
-    let counts = group.nodes.iter().map(|it| shape(it));
-    let Some(counts) = counts.collect::<Option<Vec<_>>>() else {
-        return text("N/A");
-    };
     let levels = levels
         .iter()
-        .map(|level| at_least(counts.iter().map(|it| it[*level] as u64)).1);
+        .map(|level| at_least(group.nodes.iter().map(|it| shape(it)[*level])).1);
     text(levels.collect::<Vec<_>>().join(":"))
 }
 
@@ -463,18 +474,16 @@ fn features(node: &Node) -> Value {
     optional(names.collect::<Vec<_>>().join(","))
 }
 
-/// How many devices of each of the node's classes are among `resources`.
-fn gres(node: &Node, resources: &Option<Resources>) -> Value {
-    let classes: BTreeSet<&String> = node.devices.iter().map(|it| &it.class).collect();
-    let counts = classes.into_iter().map(|class| {
-        let devices = resources.iter().flat_map(|it| &it.devices);
-        format!(
-            "{}:{}",
-            class.replace('/', ":"),
-            devices.filter(|it| it.class == *class).count()
-        )
-    });
-    optional(counts.collect::<Vec<_>>().join(","))
+fn reservation(node: &Node) -> Value {
+    text(node.labels.get(RESERVATION).map_or("", String::as_str))
+}
+
+fn gres(node: &Node) -> Value {
+    optional(Devices::of(node, node.total.as_ref()).counts())
+}
+
+fn gres_used(node: &Node) -> Value {
+    optional(Devices::of(node, node.granted.as_ref()).with_indices())
 }
 
 fn tres(group: &Group, of: fn(&Node) -> &Option<Resources>, nodes: usize) -> Value {

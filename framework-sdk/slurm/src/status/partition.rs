@@ -9,6 +9,7 @@ use mete_proto::admin::v1::Node;
 
 use super::format::Value::{self, Missing, Span, Unlimited};
 use super::format::{number, optional, text};
+use super::json::{self, EMPTY, object};
 use super::rules::{combined, limit, list};
 
 /// The rules of a partition and of the cluster. Lists of roles hold their account names.
@@ -113,9 +114,11 @@ impl Terms {
         })
     }
 
-    pub(super) fn priority_tier(&self) -> Value {
+    pub(super) fn priority_tier(&self) -> i64 {
         let tier = self.rules.number(Key::Tier);
-        number(tier.or(self.rules.number(Key::Priority)).unwrap_or(1))
+        tier.or(self.rules.number(Key::Priority))
+            .unwrap_or(1)
+            .into()
     }
 
     pub(super) fn max_cpus_per_node(&self) -> Value {
@@ -159,6 +162,46 @@ impl Terms {
             &Measure::Resource(Kind::Memory),
         );
         self.per_node(bytes, Key::MaxMemoryPerCpu)
+    }
+
+    /// The part of a partition in `--json` that does not depend on its nodes.
+    pub(super) fn json(&self) -> serde_json::Value {
+        let rules = &self.rules;
+        let names = |key| list(rules, key).unwrap_or_default();
+        let mebibytes = |key| rules.bytes(key).map(|it| it.0 >> 20);
+        let per_node = |kind| limit(rules, Key::MaxPerNode, &Measure::Resource(kind));
+        // Without either amount, Slurm has 0 per node.
+        let or_zero = |amount: Option<u64>, per_cpu| {
+            json::number(amount.or((!rules.has(per_cpu)).then_some(0)))
+        };
+        object! {
+            "partition.state": [self.state()], "priority.tier": self.priority_tier(),
+            "accounts.allowed": names(Key::AllowRoles), "accounts.deny": names(Key::DenyRoles),
+            "qos.allowed": names(Key::AllowQos), "qos.deny": names(Key::DenyQos),
+            "groups.allowed": names(Key::AllowGroups), "defaults.job": self.job_defaults(),
+            "defaults.time": json::number(self.time(Key::DefaultTime, "")),
+            "defaults.memory_per_cpu": mebibytes(Key::DefaultMemoryPerCpu).unwrap_or(0),
+            "defaults.partition_memory_per_cpu": json::number(mebibytes(Key::DefaultMemoryPerCpu)),
+            "defaults.partition_memory_per_node":
+                or_zero(mebibytes(Key::DefaultMemory), Key::DefaultMemoryPerCpu),
+            "maximums.time": json::limit(rules.time(Key::MaxTime).map(|it| it.0.div_ceil(60_000))),
+            "maximums.memory_per_cpu": mebibytes(Key::MaxMemoryPerCpu).unwrap_or(0),
+            "maximums.partition_memory_per_cpu": json::number(mebibytes(Key::MaxMemoryPerCpu)),
+            "maximums.partition_memory_per_node":
+                or_zero(per_node(Kind::Memory).map(|it| it >> 20), Key::MaxMemoryPerCpu),
+            "maximums.cpus_per_node": json::limit(per_node(Kind::Cpu).map(|it| it / 1_000)),
+            "maximums.cpus_per_socket": json::limit(None),
+            "maximums.nodes": json::limit(self.nodes(Key::MaxJob)),
+            "minimums.nodes": self.nodes(Key::MinJob).unwrap_or(0), "priority.job_factor": 1;
+
+            u8::from(rules.flag(Key::WholeNodes) != Some(true)) =>
+                "maximums.shares maximums.oversubscribe.jobs",
+            "" => "alternate cluster node_sets nodes.allowed_allocation qos.assigned topology \
+                tres.billing_weights",
+            0 => "cpus.task_binding grace_time",
+            json::unset() => "maximums.over_time_limit suspend_time timeouts.resume timeouts.suspend",
+            EMPTY => "maximums.oversubscribe.flags select_type",
+        }
     }
 
     pub(super) fn job_defaults(&self) -> Value {

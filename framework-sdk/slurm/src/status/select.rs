@@ -12,10 +12,12 @@ use super::job::{
 };
 use super::job_fields::license_counts;
 use crate::getopt::Parsed;
+use crate::values;
 
 /// Valid in a filter, although no job here is ever in them.
 const UNUSED_STATES: &str = "BOOT_FAIL BF CONFIGURING CF RESIZING RS RESV_DEL_HOLD RD \
-    REQUEUE_FED RF REQUEUE_HOLD RH REVOKED RV SIGNALING SI SPECIAL_EXIT SE STAGE_OUT SO STOPPED ST";
+    REQUEUE_FED RF REQUEUE_HOLD RH REVOKED RV SIGNALING SI SPECIAL_EXIT SE STAGE_OUT SO STOPPED ST \
+    EXPEDITING";
 
 /// `41`, `41_7`, `41_[1-3]`, `41+1` or `41.0`.
 #[derive(Clone, Debug)]
@@ -108,6 +110,8 @@ pub struct Filter {
     ids: BTreeMap<u64, Vec<JobId>>,
     /// Owners, by name.
     pub users: Option<Vec<String>>,
+    /// The owner to leave out.
+    pub except_user: Option<String>,
     /// Job names.
     pub names: Option<Vec<String>>,
     /// Current states.
@@ -121,6 +125,8 @@ pub struct Filter {
     reservations: Option<Vec<String>>,
     reasons: Option<Vec<String>>,
     constraints: Option<Vec<String>>,
+    running_over_ms: Option<u64>,
+    running_under_ms: Option<u64>,
 }
 
 /// The values of all occurrences of an option, joined by commas.
@@ -131,15 +137,24 @@ pub fn joined(options: &Parsed, long: &str) -> Option<String> {
         .reduce(|all, next| all + "," + &next)
 }
 
+fn known_states() -> impl Iterator<Item = State> {
+    STATES
+        .iter()
+        .map(|it| it.1)
+        .chain([COMPLETING, SUSPENDED, REQUEUED])
+}
+
+/// Lists the states that a filter may name, one per line.
+pub fn state_help() -> String {
+    let unused = UNUSED_STATES.split(' ').filter(|it| it.len() > 2);
+    Vec::from_iter(known_states().map(|it| it.0).chain(unused)).join("\n") + "\n"
+}
+
 fn read_states(names: &str) -> Result<Vec<State>, String> {
     let mut states = Vec::new();
     for given in names.split(',') {
         let (name, count) = (given.to_uppercase(), states.len());
-        let known = STATES
-            .iter()
-            .map(|it| it.1)
-            .chain([COMPLETING, SUSPENDED, REQUEUED]);
-        states.extend(known.filter(|it| [it.0, it.1, "ALL"].contains(&name.as_str())));
+        states.extend(known_states().filter(|it| [it.0, it.1, "ALL"].contains(&name.as_str())));
         if states.len() == count && !UNUSED_STATES.split(' ').any(|it| it == name) {
             return Err(format!("Invalid job state specified: {given}"));
         }
@@ -167,8 +182,12 @@ impl Filter {
         let ids = joined(options, "jobs")
             .map(|it| JobId::list(&it))
             .transpose()?;
+        let time = |long| options.get(long).map(values::time_limit).transpose();
         let filter = Self {
             ids: BTreeMap::new(),
+            except_user: None,
+            running_over_ms: time("running-over")?,
+            running_under_ms: time("running-under")?,
             users: list("users").map(|it| it.into_iter().map(user_name).collect()),
             names: list("names"),
             states: joined(options, "states")
@@ -230,8 +249,16 @@ impl Filter {
         };
         row.members
             .retain(|it| self.ids.is_empty() || self.ids_of(job, *it).next().is_some());
+        let elapsed_ms = || row.elapsed_seconds().unwrap_or(0) * 1_000;
         let matches = !row.members.is_empty()
             && allows(&self.users, &job.spec.user)
+            && self.except_user.as_ref() != Some(&job.spec.user)
+            && self
+                .running_over_ms
+                .is_none_or(|it| row.is_running() && elapsed_ms() >= it)
+            && self
+                .running_under_ms
+                .is_none_or(|it| row.is_running() && elapsed_ms() < it)
             && allows(&self.names, job.name())
             && row
                 .partition()

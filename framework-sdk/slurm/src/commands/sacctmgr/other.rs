@@ -1,15 +1,18 @@
 //! The entities of `sacctmgr` that do not come from the policy: the types of resources, the
 //! settings, and those of which mete has none.
 
+use mete_cli::command::Client;
 use mete_cli::error::Outcome;
-use mete_cli::output::display;
+use mete_cli::globals::Globals;
+use mete_cli::output::{display, out};
 
 use super::Listing;
 use crate::commands::syntax::accounting_table;
+use crate::commands::{query, version};
 use crate::getopt::Parsed;
 use crate::status::format::{Field, absent, field, number, text};
 use crate::status::json::TRES;
-use crate::{VERSION, time};
+use crate::time;
 
 /// Entities with no lines, and their default columns.
 #[rustfmt::skip]
@@ -35,7 +38,7 @@ const FIELDS: &[Field<(u32, &str, &str)>] = &[
     absent("", "", "Features%20 Federation%10 FedState%12 Flags%20 Info%20 Manager%10 NodeName%-15", ""),
     absent("", "", "NodeNames%20 Partition%10 PercentAllowed%9 PercentUsed%6 Problem%40 Reason%30", ""),
     absent("", "", "Server%10 ServerType%10 Start%19 State%6 StateRaw%8 Time%19 TimeEnd%19 TimeStamp%19", ""),
-    absent("", "", "TimeStart%19 TRES%30 UnusedWall%10 User%10 WCKey%10 Where%20", ""),
+    absent("", "", "TimeStart%19 TRES%30 UnusedWall%10 User%10 WCKey%10 Where%20 LastConsumed%12", ""),
 ];
 
 pub(super) fn entities() -> impl Iterator<Item = &'static str> {
@@ -48,23 +51,39 @@ pub(super) fn is_always_empty(entity: &str) -> bool {
     EMPTY.iter().any(|it| it.0 == entity)
 }
 
-pub(super) fn report(options: &Parsed, listing: &Listing<'_>) -> Outcome<String> {
+pub(super) async fn report(
+    globals: &Globals,
+    options: &Parsed,
+    listing: &Listing<'_>,
+) -> Outcome<String> {
     let (default, mut lines) = match EMPTY.iter().find(|it| it.0 == listing.entity) {
         Some((_, columns)) => (*columns, Vec::new()),
         None if listing.entity == "tres" => ("Type,Name,ID", TRES.to_vec()),
-        None => return Ok(configuration()),
+        None => return Ok(configuration(version::or_default(globals).await.release())),
     };
     lines.retain(|it| listing.wants(it.2));
     let table = accounting_table(options, FIELDS, listing.format.unwrap_or(default))?;
     Ok(table.render(&lines, !options.has("noheader")))
 }
 
-fn configuration() -> String {
+/// The batch framework stands for the database daemon.
+pub(super) async fn ping(globals: &Globals) -> Outcome<u8> {
+    let client = Client::new(globals)?;
+    let answer = query::partitions(&client).await;
+    let (hosts, state) = (
+        client.chosen.masters.join(","),
+        if answer.is_ok() { "UP" } else { "DOWN" },
+    );
+    out(&format!("slurmdbd(primary) at {hosts} is {state}\n"))?;
+    answer.map(|_| 0)
+}
+
+fn configuration(release: &str) -> String {
     format!(
         "Configuration data as of {}\n\
          AccountingStorageType  = accounting_storage/slurmdbd\n\
          PrivateData            = none\n\
-         SLURMDBD_VERSION       = {VERSION}\n\
+         SLURMDBD_VERSION       = {release}\n\
          TrackWCKey             = 0\n",
         time::timestamp(display::now().0)
     )

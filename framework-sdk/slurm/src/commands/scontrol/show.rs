@@ -1,7 +1,7 @@
 //! `scontrol show` and `scontrol ping`.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
@@ -9,18 +9,24 @@ use mete_cli::globals::Globals;
 use mete_cli::output::{display, note, out};
 use mete_common::hostlist;
 use mete_jobs::limits::MAX_JOBS;
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Code;
 use mete_proto::admin::v1::{self as admin, Kind, object::Object};
 use mete_proto::batch::v1::{GetQueueStatusRequest, PartitionsRequest};
 
-use crate::commands::reservations::{self, Form};
-use crate::commands::{live_steps, outage, query, usage};
+use super::placements;
+use crate::commands::query::Queue;
+use crate::commands::reservations::{self, Form, Reservation};
+use crate::commands::sacctmgr::assoc_mgr;
+use crate::commands::syntax::{print_document, wants_document};
+use crate::commands::{live_steps, outage, query, usage, version};
 use crate::getopt::Parsed;
 use crate::status::MIN_JOB_AGE_SECONDS;
 use crate::status::config::{Site, settings};
-use crate::status::format::{escape, records};
-use crate::status::job_fields::{JOB, JOB_DETAILS, JOB_RECORD};
-use crate::status::node::{NODE, NODE_RECORD, PARTITION_RECORD};
+use crate::status::format::{Field, escape, records, template};
+use crate::status::job_fields::{JOB, JOB_RECORD};
+use crate::status::json::{self, object, v44};
+use crate::status::node::{self, NODE, NODE_RECORD, PARTITION_RECORD};
 use crate::status::select::{Filter, JobId};
 use crate::status::step_fields::{STEP, STEP_RECORD};
 use crate::time;
@@ -29,7 +35,17 @@ use mete_cli::jobs::starts::SHORT_WAIT;
 /// An abbreviation means the first that it fits.
 const ENTITIES: &str = "jobs jobid steps nodes nodename partitions partitionname configuration \
     reservations reservationname hostnames hostlist hostlistsorted licenses aliases assoc_mgr \
-    cache bbstat burstbuffer daemons dwstat federation frontendname slurmd topology";
+    cache bbstat burstbuffer daemons dwstat federation frontendname slurmd topology topoconf";
+
+/// The starts of the entities that have `--json`.
+const WITH_JSON: [&str; 6] = [
+    "job",
+    "step",
+    "node",
+    "partition",
+    "reservation",
+    "licenses",
+];
 
 /// The size of the queue in releases without `queue.max_jobs`.
 const OLD_MAX_JOBS: u64 = 10_000;
@@ -45,8 +61,8 @@ pub(super) async fn show(globals: &Globals, words: &[String], options: &Parsed) 
         [word] => word
             .split_once('=')
             .map_or((word.as_str(), None), |it| (it.0, Some(it.1))),
-        [entity, name] => (entity.as_str(), Some(name.as_str())),
-        _ => return Err(usage("too many arguments for keyword:show")),
+        [entity, name, ..] => (entity.as_str(), Some(name.as_str())),
+        [] => ("", None),
     };
     let is_it = |it: &&str| !given.is_empty() && it.starts_with(&given.to_lowercase());
     let Some(entity) = ENTITIES.split(' ').find(is_it) else {
@@ -54,6 +70,15 @@ pub(super) async fn show(globals: &Globals, words: &[String], options: &Parsed) 
             .detail(format!("supported here: {ENTITIES}")));
     };
     let (client, one_line) = (|| Client::new(globals), options.has("oneliner"));
+    if words.len() > 2 && !matches!(entity, "assoc_mgr" | "cache") {
+        return Err(usage("too many arguments for keyword:show"));
+    }
+    if wants_document(options) && !WITH_JSON.iter().any(|it| entity.starts_with(it)) {
+        return Err(
+            usage(format!("--json and --yaml are not supported for {entity}"))
+                .detail(format!("supported here: {}", WITH_JSON.join(" "))),
+        );
+    }
     let (call, outcome) = match entity {
         "jobs" | "jobid" => (
             outage::JOBS,
@@ -61,20 +86,29 @@ pub(super) async fn show(globals: &Globals, words: &[String], options: &Parsed) 
         ),
         "steps" => (
             "slurm_get_job_steps error",
-            Box::pin(steps(&client()?, name, one_line)).await,
+            Box::pin(steps(&client()?, name, options)).await,
         ),
         "nodes" | "nodename" => (
             "slurm_load_node error",
-            Box::pin(nodes(&client()?, name, one_line)).await,
+            Box::pin(nodes(&client()?, name, options)).await,
         ),
         "partitions" | "partitionname" => (
             "slurm_load_partitions error",
-            Box::pin(partitions(&client()?, name, one_line)).await,
+            Box::pin(partitions(&client()?, name, options)).await,
         ),
         "licenses" => (
             "slurm_load_license error",
-            Box::pin(licenses(&client()?, name, one_line)).await,
+            Box::pin(licenses(&client()?, name, options)).await,
         ),
+        "assoc_mgr" | "cache" => (
+            "slurm_load_assoc_mgr_info error",
+            Box::pin(assoc_mgr::show(&client()?, &words[1..], one_line)).await,
+        ),
+        "reservations" | "reservationname" if wants_document(options) => (
+            "slurm_load_reservations error",
+            Box::pin(reservations_document(&client()?, name, options)).await,
+        ),
+        "topology" if version::or_default(globals).await >= SlurmVersion::V2511 => return Ok(0),
         "reservations" | "reservationname" => {
             let form = if one_line {
                 Form::OneLine
@@ -97,6 +131,27 @@ pub(super) async fn show(globals: &Globals, words: &[String], options: &Parsed) 
     outage::announce(call, outcome)
 }
 
+fn print_records<T>(
+    options: &Parsed,
+    version: SlurmVersion,
+    (fields, words): (&[Field<T>], &str),
+    rows: &[T],
+) -> Outcome<u8> {
+    let template = template(words, version, options.has("details"));
+    out(&records(fields, &template, rows, options.has("oneliner")).map_err(usage)?).map(|()| 0)
+}
+
+async fn reservations_document(
+    client: &Client,
+    name: Option<&str>,
+    options: &Parsed,
+) -> Outcome<u8> {
+    let all = Box::pin(reservations::fetch(client, name)).await?;
+    let version = Box::pin(version::of_cluster(client)).await?;
+    let all = all.iter().map(Reservation::json).collect();
+    print_document(options, &json::snapshot("reservations", all, version))
+}
+
 /// Slurm prints this on stdout, and fails.
 fn not_found(what: &str) -> Outcome<u8> {
     out(&format!("{} not found\n", escape(what))).map(|()| exit::FAILED)
@@ -107,10 +162,6 @@ fn absent(entity: &str, name: Option<&str>) -> Outcome<u8> {
     let text = match (entity, name) {
         ("frontendname", _) => "No nodes in the system\n".to_owned(),
         ("aliases", Some(name)) => escape(name) + "\n",
-        ("assoc_mgr" | "cache", _) => "Current Association Manager state\n\n\
-            No users currently cached in Slurm.\n\nNo associations currently cached in Slurm.\n\n\
-            No QOS currently cached in Slurm.\n"
-            .to_owned(),
         ("daemons", _) => "\n".to_owned(),
         ("slurmd", _) => {
             return Err(usage("slurm_slurmd_info: Connection refused")
@@ -132,50 +183,72 @@ async fn jobs(client: &Client, id: Option<&str>, options: &Parsed) -> Outcome<u8
     };
     let filter = Filter::default().with_ids(&ids.unwrap_or_default());
     let recently = display::now().0.saturating_sub(MIN_JOB_AGE_SECONDS * 1_000);
-    let mut rows = query::jobs(client, &filter, id.map_or(recently, |_| 0)).await?;
-    if rows.is_empty() && id.is_some() {
+    let queue = Queue::open(client).await?;
+    let (version, is_document) = (queue.version(), wants_document(options));
+    let mut rows = queue.jobs(&filter, id.map_or(recently, |_| 0)).await?;
+    if rows.is_empty() && id.is_some() && !is_document {
         note(&format!("{}: {}", outage::JOBS, query::INVALID_ID));
         return Ok(exit::FAILED);
     }
-    if rows.is_empty() {
+    if rows.is_empty() && !is_document {
         return out("No jobs in the system\n").map(|()| 0);
     }
     query::explain(client, &mut rows).await?;
     query::rank(client, &mut rows).await?;
     query::estimate(client, &mut rows, SHORT_WAIT).await;
-    let template = if options.has("details") {
+    if options.has("details") {
         live_steps::add(&mut rows).await;
-        JOB_RECORD.to_owned()
-    } else {
-        JOB_RECORD.replace(JOB_DETAILS, "")
-    };
-    out(&records(JOB, &template, &rows, options.has("oneliner")).map_err(usage)?).map(|()| 0)
+    }
+    if options.has("details") || is_document {
+        Box::pin(placements::add(client, &mut rows)).await?;
+    }
+    if is_document {
+        let jobs = rows.iter().map(v44::queued).collect();
+        return print_document(options, &json::snapshot("jobs", jobs, version));
+    }
+    print_records(options, version, (JOB, JOB_RECORD), &rows)
 }
 
-async fn steps(client: &Client, id: Option<&str>, one_line: bool) -> Outcome<u8> {
+async fn steps(client: &Client, id: Option<&str>, options: &Parsed) -> Outcome<u8> {
     let ids = id.map(JobId::list).transpose().map_err(usage)?;
     let filter = Filter::default().with_ids(&ids.unwrap_or_default());
-    let jobs = query::jobs(client, &filter, id.map_or(query::ACTIVE, |_| 0)).await?;
-    if jobs.is_empty() && id.is_some() {
-        note(&format!("slurm_get_job_steps error: {}", query::INVALID_ID));
+    let queue = Queue::open(client).await?;
+    let version = queue.version();
+    let jobs = queue.jobs(&filter, id.map_or(query::ACTIVE, |_| 0)).await?;
+    if let Some(id) = id.filter(|_| jobs.is_empty() && !wants_document(options)) {
+        let call = match version {
+            SlurmVersion::V2205 => "slurm_get_job_steps error".to_owned(),
+            SlurmVersion::V2511 => {
+                format!("scontrol: error: scontrol_print_step: slurm_get_job_steps({id}) failed")
+            }
+        };
+        note(&format!("{call}: {}", query::INVALID_ID));
         return Ok(exit::FAILED);
     }
     let steps = live_steps::running(&filter, jobs).await;
-    match (steps.is_empty(), id) {
-        (true, Some(id)) => return not_found(&format!("Job step {id}")),
-        (true, None) => out("No job steps in the system\n")?,
-        (false, _) => out(&records(STEP, STEP_RECORD, &steps, one_line).map_err(usage)?)?,
+    if wants_document(options) {
+        let steps = steps.iter().map(v44::running_step).collect();
+        return print_document(options, &json::snapshot("steps", steps, version));
     }
-    Ok(0)
+    match (steps.is_empty(), id) {
+        (true, Some(id)) => not_found(&format!("Job step {id}")),
+        (true, None) => out("No job steps in the system\n").map(|()| 0),
+        (false, _) => print_records(options, version, (STEP, STEP_RECORD), &steps),
+    }
 }
 
-async fn nodes(client: &Client, list: Option<&str>, one_line: bool) -> Outcome<u8> {
+async fn nodes(client: &Client, list: Option<&str>, options: &Parsed) -> Outcome<u8> {
     let names = list.map(hostlist::expand).transpose().map_err(usage)?;
     let nodes = query::nodes(client, names.as_deref(), true).await?;
     let mut names = names.into_iter().flatten();
     let unknown = names.find(|name| nodes.iter().all(|it| it.name != *name));
     let groups = query::node_groups(client, nodes).await?;
-    out(&records(NODE, NODE_RECORD, &groups, one_line).map_err(usage)?)?;
+    let version = Box::pin(version::of_cluster(client)).await?;
+    if wants_document(options) {
+        let nodes = groups.iter().filter_map(node::json::node).collect();
+        return print_document(options, &json::snapshot("nodes", nodes, version));
+    }
+    print_records(options, version, (NODE, NODE_RECORD), &groups)?;
     match unknown {
         Some(name) => not_found(&format!("Node {name}")),
         None if groups.is_empty() => out("No nodes in the system\n").map(|()| 0),
@@ -183,20 +256,30 @@ async fn nodes(client: &Client, list: Option<&str>, one_line: bool) -> Outcome<u
     }
 }
 
-async fn partitions(client: &Client, name: Option<&str>, one_line: bool) -> Outcome<u8> {
+async fn partitions(client: &Client, name: Option<&str>, options: &Parsed) -> Outcome<u8> {
     let nodes = query::nodes(client, None, false).await?;
     let mut groups = query::partition_groups(client, &nodes, true).await?;
     groups.retain(|it| name.is_none_or(|name| name == it.partition));
+    let version = Box::pin(version::of_cluster(client)).await?;
+    if wants_document(options) {
+        let all = groups.iter().map(node::json::partition).collect();
+        return print_document(options, &json::snapshot("partitions", all, version));
+    }
     match name {
         Some(name) if groups.is_empty() => not_found(&format!("Partition {name}")),
-        _ => out(&records(NODE, PARTITION_RECORD, &groups, one_line).map_err(usage)?).map(|()| 0),
+        _ => print_records(options, version, (NODE, PARTITION_RECORD), &groups),
     }
 }
 
 /// The resources that the root role counts.
-async fn licenses(client: &Client, wanted: Option<&str>, one_line: bool) -> Outcome<u8> {
+async fn licenses(client: &Client, wanted: Option<&str>, options: &Parsed) -> Outcome<u8> {
     let (_, roles) = Box::pin(client.cluster.list(Kind::Role, admin::Filter::default())).await?;
-    let (between, mut text) = (if one_line { " " } else { "\n    " }, String::new());
+    let between = if options.has("oneliner") {
+        " "
+    } else {
+        "\n    "
+    };
+    let (mut text, mut items) = (String::new(), Vec::new());
     for role in roles {
         let Some(Object::Role(role)) = role.object else {
             continue;
@@ -207,12 +290,20 @@ async fn licenses(client: &Client, wanted: Option<&str>, one_line: bool) -> Outc
             {
                 let (total, used) = (numbers.limit.unwrap_or(0), numbers.used);
                 let free = total.saturating_sub(used);
+                items.push(object! {
+                    "LicenseName": name, "Total": total, "Used": used, "Free": free, "Remote": false;
+                    0 => "Reserved LastConsumed LastDeficit LastUpdate",
+                });
                 text += &format!(
                     "LicenseName={name}{between}Total={total} Used={used} Free={free} Reserved=0 \
                      Remote=no\n"
                 );
             }
         }
+    }
+    if wants_document(options) {
+        let version = Box::pin(version::of_cluster(client)).await?;
+        return print_document(options, &json::snapshot("licenses", items, version));
     }
     if text.is_empty() {
         text += "No licenses configured in Slurm.\n";
@@ -225,7 +316,7 @@ async fn site(globals: &Globals) -> Site {
     let mut site = Site {
         max_jobs: MAX_JOBS as u64,
         kill_wait_ms: OLD_KILL_WAIT_MS,
-        masters: Vec::new(),
+        ..Site::default()
     };
     let read = async {
         let client = Client::new(globals)?;
@@ -234,18 +325,26 @@ async fn site(globals: &Globals) -> Site {
         let call = call.ask_batch(|mut batch| async move {
             let status = batch.get_queue_status(GetQueueStatusRequest {}).await?;
             let names = batch.partitions(PartitionsRequest {}).await?;
-            Ok(names.map(|it| (status.into_inner().max_jobs, it.kill_wait_ms)))
+            Ok(names.map(|it| (status.into_inner().max_jobs, it)))
         });
-        call.await
+        let (max_jobs, names) = call.await?;
+        site.version = SlurmVersion::from_wire(&names.slurm_version);
+        if site.version >= SlurmVersion::V2511 {
+            site.half_life_ms = query::shares(&client).await.ok().map(|it| it.half_life_ms);
+        }
+        Outcome::Ok((max_jobs, names.kill_wait_ms))
     };
     match read.await {
         Ok((max_jobs, 0)) => site.max_jobs = max_jobs,
         Ok(both) => (site.max_jobs, site.kill_wait_ms) = both,
         Err(error) if error.is(Code::Unsupported) => site.max_jobs = OLD_MAX_JOBS,
-        Err(error) => note(&format!(
-            "scontrol: warning: MaxJobCount is only the default: {}",
-            error.message
-        )),
+        Err(error) => {
+            site.version = version::or_default(globals).await;
+            note(&format!(
+                "scontrol: warning: MaxJobCount is only the default: {}",
+                error.message
+            ));
+        }
     }
     site
 }
@@ -287,9 +386,23 @@ fn hosts(form: &str, given: Option<&str>) -> Outcome<String> {
 }
 
 /// The controller is up if the masters and the batch framework answer.
-pub(super) async fn ping(client: &Client) -> Outcome<u8> {
+pub(super) async fn ping(client: &Client, options: &Parsed) -> Outcome<u8> {
+    let started = Instant::now();
     let answer = query::partitions(client).await;
     let state = if answer.is_ok() { "UP" } else { "DOWN" };
+    if wants_document(options) {
+        let ping = object! {
+            "hostname": client.chosen.masters.join(","), "pinged": state,
+            "responding": answer.is_ok(), "mode": "primary", "primary": true,
+            "latency": u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
+        };
+        let version = SlurmVersion::from_wire(answer.as_ref().map_or("", |it| &it.slurm_version));
+        print_document(
+            options,
+            &json::document(object! { "pings": [ping] }, version),
+        )?;
+        return answer.map(|_| 0);
+    }
     out(&format!(
         "Slurmctld(primary) at {} is {state}\n",
         client.chosen.masters.join(",")
