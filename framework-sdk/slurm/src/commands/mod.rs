@@ -19,15 +19,19 @@ mod salloc;
 mod sbatch;
 mod scancel;
 mod scontrol;
+mod sdiag;
 mod seff;
 mod sinfo;
 mod sprio;
 mod squeue;
+mod sreport;
 mod srun;
 mod sshare;
 mod sstat;
 mod step_links;
 mod syntax;
+mod unsupported;
+mod version;
 mod watchdog;
 
 use std::ffi::{OsStr, OsString};
@@ -36,7 +40,7 @@ use std::path::Path;
 use clap::{Args, Subcommand};
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
-use mete_cli::output::{note, out};
+use mete_cli::output::note;
 use mete_model::Code;
 
 pub use self::remote_shell::remote_shell;
@@ -88,6 +92,21 @@ pub enum Command {
     /// Show how much of its CPUs and memory a job used
     #[command(after_help = "Example:\n  mete slurm seff 41")]
     Seff(Words),
+    /// Show counts of jobs and scheduling cycles
+    #[command(after_help = "Example:\n  mete slurm sdiag")]
+    Sdiag(Words),
+    /// Report usage by account and user
+    #[command(after_help = "Example:\n  mete slurm sreport user top start=now-7days end=now")]
+    Sreport(Words),
+    /// Not supported; use `mete task attach`
+    #[command(after_help = "Example:\n  mete slurm sattach --help")]
+    Sattach(Words),
+    /// Not supported; use a shared file system
+    #[command(after_help = "Example:\n  mete slurm sbcast --help")]
+    Sbcast(Words),
+    /// Not supported; run sbatch from cron
+    #[command(after_help = "Example:\n  mete slurm scrontab --help")]
+    Scrontab(Words),
 }
 
 /// The unparsed arguments of a Slurm command.
@@ -142,6 +161,20 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
         Command::Sprio(it) => ("sprio", Box::pin(sprio::run(globals, &it.words)).await),
         Command::Sstat(it) => ("sstat", Box::pin(sstat::run(globals, &it.words)).await),
         Command::Seff(it) => ("seff", Box::pin(seff::run(globals, &it.words)).await),
+        Command::Sdiag(it) => ("sdiag", Box::pin(sdiag::run(globals, &it.words)).await),
+        Command::Sreport(it) => ("sreport", Box::pin(sreport::run(globals, &it.words)).await),
+        Command::Sattach(it) => (
+            "sattach",
+            unsupported::run(globals, unsupported::SATTACH, &it.words).await,
+        ),
+        Command::Sbcast(it) => (
+            "sbcast",
+            unsupported::run(globals, unsupported::SBCAST, &it.words).await,
+        ),
+        Command::Scrontab(it) => (
+            "scrontab",
+            unsupported::run(globals, unsupported::SCRONTAB, &it.words).await,
+        ),
     };
     let outcome = outage::announce_for(name, outcome);
     Ok(outcome.unwrap_or_else(|error| {
@@ -164,9 +197,4 @@ fn report(name: &str, error: &CliError) {
 /// A mistake in the arguments.
 fn usage(message: impl Into<String>) -> CliError {
     CliError::new(Code::Usage, message)
-}
-
-/// Answers `--version`. Tools parse this line to choose their options.
-fn version() -> Outcome<u8> {
-    out(&format!("slurm {}\n", crate::VERSION)).map(|()| 0)
 }

@@ -27,10 +27,11 @@ pub(super) fn announce_for(command: &str, outcome: Outcome<u8>) -> Outcome<u8> {
     match command {
         "squeue" | "scancel" => announce(JOBS, outcome),
         "sinfo" => announce("slurm_load_partitions", outcome),
+        "sdiag" => announce("slurm_get_statistics", outcome),
         "sprio" => announce("Couldn't get priority factors from controller", outcome),
         "sshare" => announce("Couldn't get shares from controller", outcome),
         "sstat" => announce("sstat: error: slurm_get_job_steps", outcome),
-        "sacct" | "sacctmgr" | "seff" if outcome.as_ref().is_err_and(is_outage) => {
+        "sacct" | "sacctmgr" | "seff" | "sreport" if outcome.as_ref().is_err_and(is_outage) => {
             note(&format!(
                 "{command}: error: Problem talking to the database: Connection refused"
             ));
