@@ -1,5 +1,7 @@
 //! The Slurm releases whose behaviour mete can follow.
 
+pub mod variables;
+
 use std::str::FromStr;
 
 use mete_proto::exec::SLURM_VERSION;

@@ -1,5 +1,8 @@
 //! The environment variables that set options.
 
+use mete_jobs::slurm_version::SlurmVersion::{self, V2205, V2511};
+use mete_jobs::submit::export::Environment;
+
 use super::table::{ALL, Commands, SALLOC, SBATCH, SRUN};
 use crate::table::Command;
 
@@ -35,7 +38,7 @@ const INPUTS: [(Commands, &str); 8] = [
     (
         SRUN,
         "bcast chdir=REMOTE_CWD chdir=WORKING_DIR container=SRUN_CONTAINER cpu-bind \
-         cpus-per-task=SRUN_CPUS_PER_TASK dependency disable-status epilog error=STDERRMODE exact \
+         dependency disable-status epilog error=STDERRMODE exact \
          export=EXPORT_ENV export=SRUN_EXPORT_ENV input=STDINMODE kill-on-bad-exit=KILL_BAD_EXIT \
          label=LABELIO mpi=MPI_TYPE nodes=NNODES nodes=JOB_NUM_NODES ntasks=NPROCS ntasks \
          ntasks-per-core ntasks-per-gpu ntasks-per-node output=STDOUTMODE overlap prolog \
@@ -43,14 +46,45 @@ const INPUTS: [(Commands, &str); 8] = [
     ),
 ];
 
+/// Those that only one release reads. They win over the others.
+const OF_VERSION: [(SlurmVersion, Commands, &str); 3] = [
+    (V2205, SRUN, "cpus-per-task=SRUN_CPUS_PER_TASK"),
+    (V2511, SRUN | SALLOC, "tres-bind tres-per-task"),
+    (
+        V2511,
+        SRUN,
+        "cpus-per-task error=SRUN_ERROR gpu-bind gpus-per-task input=SRUN_INPUT output=SRUN_OUTPUT",
+    ),
+];
+
 /// The options that `command` reads from the environment, with their variables.
-pub(super) fn of(command: Command) -> impl Iterator<Item = (&'static str, String)> {
+pub(super) fn of(
+    command: Command,
+    version: SlurmVersion,
+) -> impl Iterator<Item = (&'static str, String)> {
+    let own = OF_VERSION.into_iter().filter(move |it| it.0 == version);
+    expand(
+        command,
+        INPUTS.into_iter().chain(own.map(|it| (it.1, it.2))),
+    )
+}
+
+/// Whether the releases would read different options from this environment.
+pub(super) fn depend_on_version(command: Command, environment: &Environment) -> bool {
+    let lists = OF_VERSION.into_iter().map(|it| (it.1, it.2));
+    expand(command, lists).any(|(_, variable)| environment.contains_key(&variable))
+}
+
+fn expand(
+    command: Command,
+    lists: impl Iterator<Item = (Commands, &'static str)>,
+) -> impl Iterator<Item = (&'static str, String)> {
     let prefix = match command {
         Command::Sbatch => "SBATCH_",
         Command::Srun => "SLURM_",
         Command::Salloc => "SALLOC_",
     };
-    let lists = INPUTS.into_iter().filter(move |it| command.is_in(it.0));
+    let lists = lists.filter(move |it| command.is_in(it.0));
     lists.flat_map(|it| it.1.split(' ')).map(move |word| {
         let (option, name) = word.split_once('=').unwrap_or((word, word));
         let is_whole = ["SLURM_", "SRUN_", "PYXIS_", "METE_"]

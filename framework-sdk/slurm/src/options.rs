@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::submit::directives::Directive;
 use mete_jobs::submit::export::Environment;
 
@@ -68,6 +69,8 @@ pub(crate) struct Given {
 #[derive(Clone, Debug)]
 pub struct Options {
     pub(super) command: Command,
+    /// The release that the environment names.
+    pub(crate) version: SlurmVersion,
     /// In ascending precedence; each name at most once, unless it is `repeatable`.
     pub(crate) given: Vec<Given>,
     /// The options whose values add up. Slurm has none.
@@ -79,6 +82,7 @@ impl Options {
         let given = Vec::new();
         Self {
             command,
+            version: SlurmVersion::default(),
             given,
             repeatable: &[],
         }
@@ -95,7 +99,8 @@ impl Options {
         environment: &Environment,
     ) -> Result<(Self, Vec<String>), String> {
         let mut options = Self::new(command);
-        for (name, variable) in inputs::of(command) {
+        options.version = SlurmVersion::of_job(environment);
+        for (name, variable) in inputs::of(command, options.version) {
             let (Some(value), Some((opt, _))) = (environment.get(&variable), command.row(name))
             else {
                 continue;
@@ -147,6 +152,15 @@ impl Options {
     }
 
     fn set(&mut self, name: &'static str, value: &str, source: Source) -> Result<(), String> {
+        if self.version >= SlurmVersion::V2511
+            && let Some(plain) = expand_tres(name, value)
+        {
+            let mut plain = plain.into_iter();
+            return plain.try_for_each(|(name, value)| self.set(name, &value, source.clone()));
+        }
+        if name == "external-launcher" {
+            self.set("overlap", "", source.clone())?;
+        }
         let rule = match self.command.row(name) {
             None => return Err(format!("{source}unrecognized option '--{name}'")),
             Some((_, Rule::Alias(other))) => return self.set(other, value, source),
@@ -255,6 +269,13 @@ impl Options {
         self.given.retain(|it| it.name != name);
     }
 
+    /// Forgets an option, unless it is on the command line.
+    pub(crate) fn remove_inherited(&mut self, name: &str) {
+        if !self.on_command_line(name) {
+            self.remove(name);
+        }
+    }
+
     /// What `--verbose` prints, in Slurm's format.
     #[must_use]
     pub fn listing(&self) -> Vec<String> {
@@ -285,6 +306,27 @@ impl Options {
         };
         self.given.iter().filter_map(note).collect()
     }
+}
+
+/// The options that `--tres-per-task` or `--tres-bind` stands for, so that each can be overridden
+/// alone. `None` for other options, and for resources other than CPUs and GPUs.
+fn expand_tres(name: &str, value: &str) -> Option<Vec<(&'static str, String)>> {
+    let separator = match name {
+        "tres-per-task" => ',',
+        "tres-bind" => '+',
+        _ => return None,
+    };
+    let plain = |item: &str| {
+        let (resource, rest) = item.trim_start_matches("gres/").split_once([':', '='])?;
+        let option = match (name, resource) {
+            ("tres-per-task", "cpu") => "cpus-per-task",
+            ("tres-per-task", "gpu") => "gpus-per-task",
+            ("tres-bind", "gpu") => "gpu-bind",
+            _ => return None,
+        };
+        Some((option, rest.replace('=', ":")))
+    };
+    value.split_terminator(separator).map(plain).collect()
 }
 
 /// The text for `--help`: every option, grouped by what mete does with it.

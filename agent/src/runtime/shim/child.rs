@@ -210,7 +210,12 @@ impl Child {
         }
         let mut entered = rustix::process::chdir(plan.working_directory.as_c_str());
         // The job's directory may be gone. Any other command could do harm in the wrong one.
-        if entered.is_err() && spec.command.get(1).is_some_and(|it| it == crate::runtime::SSH_SERVER) {
+        if entered.is_err()
+            && spec
+                .command
+                .get(1)
+                .is_some_and(|it| it == crate::runtime::SSH_SERVER)
+        {
             entered = rustix::process::chdir(c"/");
         }
         entered.map_err(|error| Failed {
@@ -303,7 +308,8 @@ impl Child {
             Err(error) => error,
         };
         if let Some(interpreter) = spec.command.first().filter(|_| is_script) {
-            super::batch_script::report_exec_failure(interpreter, &error);
+            let wording = super::batch_script::Wording::of_job(&environment);
+            super::batch_script::report_exec_failure(wording, interpreter, &error);
         }
         error
     }

@@ -292,20 +292,27 @@ impl Layout {
             .iter()
             .all(|it| u64::from(it.node.total.cores.len()) * 1000 >= it.total.cpu_milli);
         let (chosen, spare) = candidates.split_at(count);
+        let is_new = request::follows_25_11(given);
         let tasks = tasks.distribute(
             chosen.iter().map(|it| it.tasks),
-            given.exclusive || given.overcommit,
+            given.exclusive || given.overcommit || (given.spread && is_new),
         );
+        // Each node is sized for `--ntasks-per-node`, but 25.11 counts only the tasks that exist.
+        let counted = match total.filter(|_| is_new && given.tasks_per_node > 0) {
+            Some(total) => Divided::new(total, None).distribute(tasks.iter().copied(), true),
+            None => tasks.clone(),
+        };
+        let tasks = tasks.into_iter().zip(counted);
         let gpus = gpus.distribute(chosen.iter().map(|it| it.gpus), given.min_nodes > 0);
         let mut groups: Vec<Group> = Vec::new();
-        for ((candidate, tasks), gpus) in chosen.iter().zip(tasks).zip(gpus) {
+        for ((candidate, (tasks, counted)), gpus) in chosen.iter().zip(tasks).zip(gpus) {
             let size = request.take(request.need(tasks, gpus), candidate.total);
             let mut shape = request.shape(size, can_pin);
             if !groups.is_empty() {
                 shape = without_licences(&shape)?;
             }
             let (name, is_required) = (candidate.node.name.clone(), candidate.is_required);
-            let tasks = total.or(per_node).map(|_| tasks);
+            let tasks = total.or(per_node).map(|_| counted);
             match groups
                 .iter_mut()
                 .find(|it| it.shape == shape && it.is_required == is_required)

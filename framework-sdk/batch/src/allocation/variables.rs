@@ -3,7 +3,10 @@
 
 use mete_common::hostlist::compress;
 use mete_jobs::pattern::Names;
-use mete_proto::batch::v1::{AllocatedNode, SlurmRequest};
+use mete_jobs::slurm_version::variables::{configure_mpirun, tres_bind, tres_per_task};
+use mete_jobs::submit::export::Environment;
+use mete_proto::batch::v1::{AllocatedNode, JobSpec, SlurmRequest};
+use mete_sdk::model::{Span, Timestamp};
 
 use super::request;
 use crate::job::Job;
@@ -113,6 +116,60 @@ pub(crate) fn of_job(job: &Job) -> Variables {
         ]);
     }
     all
+}
+
+/// Turns the variables of 22.05 into those of the job's release. `sbatch` sends the former, because
+/// it does not know the site's setting.
+pub(crate) fn follow_version(spec: &JobSpec, all: &mut Environment) {
+    let Some(given) = spec.slurm.as_ref().filter(|it| request::follows_25_11(it)) else {
+        return;
+    };
+    for name in [
+        "NODE_ALIASES",
+        "JOB_GROUP",
+        "JOB_LICENSES",
+        "TRES_BIND",
+        "TRES_PER_TASK",
+    ] {
+        all.remove(&format!("SLURM_{name}"));
+    }
+    all.insert("SLURM_OOM_KILL_STEP".to_owned(), "0".to_owned());
+    let licences = given.recorded.get("licenses").cloned();
+    all.extend(licences.map(|it| ("SLURM_JOB_LICENSES".to_owned(), it)));
+    // In a heterogeneous job, this is the first component's.
+    all.extend(tres_per_task(given).map(|it| ("SLURM_TRES_PER_TASK".to_owned(), it)));
+    configure_mpirun(all);
+
+    let components = spec
+        .components
+        .iter()
+        .flat_map(|it| &it.request)
+        .enumerate();
+    let components = components.map(|(offset, it)| (format!("_HET_GROUP_{offset}"), it));
+    let whole = spec.components.is_empty().then(|| (String::new(), given));
+    for (suffix, request) in components.chain(whole) {
+        let name = |stem: &str| format!("SLURM_{stem}{suffix}");
+        all.remove(&name("GPUS_PER_TASK"));
+        let binding = tres_bind(request, all.remove(&name("GPU_BIND")).as_deref());
+        all.extend(binding.map(|it| (name("TRES_BIND"), it)));
+        all.extend(tres_per_task(request).map(|it| (name("TRES_PER_TASK"), it)));
+    }
+}
+
+/// When an attempt starts and must end. Slurm gives one without a limit a year.
+pub(crate) fn of_period(
+    given: Option<&SlurmRequest>,
+    start: Timestamp,
+    limit: Option<Span>,
+) -> Variables {
+    if !given.is_some_and(request::follows_25_11) {
+        return Vec::new();
+    }
+    let end = start.after(limit.unwrap_or(Span::seconds(365 * 86_400)));
+    vec![
+        ("SLURM_JOB_START_TIME", text(start.0 / 1000)),
+        ("SLURM_JOB_END_TIME", text(end.0 / 1000)),
+    ]
 }
 
 /// Without a request, the submitter has set the variables that count tasks and CPUs.

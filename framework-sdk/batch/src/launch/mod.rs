@@ -25,7 +25,8 @@ use crate::allocation::variables::{self, Variables};
 use crate::allocation::{self, companion_limit};
 use crate::job::{Job, run_id};
 
-/// The start of the line that the agent writes to a task's stderr when it stops the task.
+/// The start of the line that the agent writes to a task's stderr when it stops the task. It has
+/// the prefix of Slurm 22.05, which an older agent prints and a newer one replaces.
 const STOP_NOTICE: &str = "METE_STOP_NOTICE";
 
 /// The run label that holds the launch time, in milliseconds since the Unix epoch.
@@ -175,6 +176,7 @@ impl LaunchTemplate {
                 own.extend(variables::of_run(&Names::default(), Some(&sample)));
                 own.extend(variables::of_allocation(request.as_ref(), &[sample]));
                 assign(&mut spec.environment, std::mem::take(own));
+                variables::follow_version(&job.spec, &mut spec.environment);
             } else if !job.spec.gang && !spec.environment.contains_key("SLURM_NTASKS") {
                 own.push(("SLURM_NTASKS", Some("1".to_owned())));
             }
@@ -404,6 +406,8 @@ impl LaunchTemplate {
                 .labels
                 .insert(TIME_LIMIT_LABEL.to_owned(), limit.to_string());
         }
+        let period = variables::of_period(self.request.as_ref(), now, launch.spec.time_limit);
+        assign(&mut launch.environment, period);
         launch
     }
 }

@@ -10,6 +10,7 @@ use mete_proto::batch::v1::JobSpec;
 use mete_sdk::Code;
 use mete_sdk::model::{Span, Timestamp};
 
+use crate::allocation::request::follows_25_11;
 use crate::job::element::{Element, State};
 use crate::job::table::JobTable;
 use crate::job::{Blocked, Job, Ownership};
@@ -237,7 +238,8 @@ fn evaluate(
 /// Like Slurm, takes a condition on a job number that is not known as met. Returns a note for each.
 ///
 /// # Errors
-/// `NOT_FOUND` if the number was given out, and the condition needs that job's lost result.
+/// `NOT_FOUND` if the number was given out, and the condition needs that job's lost result. Under
+/// 25.11, also for `afterok` or `afternotok` on any unknown number.
 pub(crate) fn drop_unknown(jobs: &JobTable, spec: &mut JobSpec) -> Result<Vec<String>, Refused> {
     let is_sbatch = spec.slurm.as_ref().is_some_and(|it| !it.wait_for_nodes);
     let Some(conditions) = spec.conditions.as_mut().filter(|_| is_sbatch) else {
@@ -257,8 +259,25 @@ pub(crate) fn drop_unknown(jobs: &JobTable, spec: &mut JobSpec) -> Result<Vec<St
         matches!(condition, Condition::Job { job, .. }
             if job.parse().is_ok_and(|id| jobs.holder_of(id).is_none()))
     };
-    let unknown = depends.conditions.extract_if(.., is_unknown);
-    let notes = unknown.map(|it| format!("{it} counts as met, because the job is not known"));
+    let unknown: Vec<_> = depends.conditions.extract_if(.., is_unknown).collect();
+    let needs_result = |it: &&Condition| {
+        matches!(
+            it,
+            Condition::Job {
+                after: After::Ok | After::NotOk,
+                ..
+            }
+        )
+    };
+    if spec.slurm.as_ref().is_some_and(follows_25_11)
+        && let Some(condition) = unknown.iter().find(needs_result)
+    {
+        let detail = format!("Job dependency problem: {condition} names an unknown job");
+        return Err(Refused::new(Code::NotFound, detail));
+    }
+    let notes = unknown
+        .iter()
+        .map(|it| format!("{it} counts as met, because the job is not known"));
     let notes: Vec<String> = notes.collect();
     if !notes.is_empty() {
         if depends.any {

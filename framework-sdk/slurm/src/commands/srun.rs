@@ -11,18 +11,20 @@ use mete_cli::globals::Globals;
 use mete_cli::logs::Source;
 use mete_cli::output::{note, out};
 use mete_cli::sessions::terminal::Raw;
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::submit::export::{self, Environment};
+use mete_proto::exec::SLURM_VERSION;
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::sync::OnceCell;
 
 use super::allocation::Allocation;
 use super::job_nodes::JobNodes;
 use super::step_links::{ABANDON, MAX_CONCURRENT_CONNECTS, StepLinks, abandon, is_lost_to_node};
-use super::{usage, version};
-use crate::mpi;
+use super::{sbatch, usage, version};
 use crate::options::{self, Options};
 use crate::step::{self, End, Link, Part, Settings, Step, local_node};
 use crate::table::Command;
+use crate::{inputs, mpi};
 
 /// Slurm's exit code for a mistake in an option.
 const BAD_OPTION: u8 = 255;
@@ -112,6 +114,21 @@ pub(super) async fn parse(
     Ok(Ok((all, operands)))
 }
 
+/// Forgets the release of the caller's job, and asks for the site's if the options depend on it.
+pub(super) async fn follow_site(
+    globals: &Globals,
+    command: Command,
+    words: &[String],
+    environment: &mut Environment,
+) {
+    environment.remove(SLURM_VERSION);
+    if inputs::depend_on_version(command, environment)
+        || words.iter().any(|it| it.starts_with("--tres-b"))
+    {
+        sbatch::ask_version(globals, environment).await;
+    }
+}
+
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if let Ok(value) = std::env::var(ABANDON) {
         return Box::pin(abandon(&Client::new(globals)?, &value)).await;
@@ -119,6 +136,13 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     // `scancel --full` knows Slurm's commands by their names.
     let _unnamed = rustix::thread::set_name(c"srun");
     let mut environment = export::environment();
+    let current = environment
+        .get("SLURM_JOB_ID")
+        .or(environment.get("SLURM_JOBID"))
+        .cloned();
+    if current.as_ref().is_none_or(String::is_empty) {
+        follow_site(globals, Command::Srun, words, &mut environment).await;
+    }
     // This may start the command again, so nothing is printed before it.
     let turn = match components(Command::Srun, words, &environment) {
         Ok((all, command)) if all.len() == 1 && !command.is_empty() => {
@@ -136,10 +160,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         note("srun: error: Not using a pseudo-terminal, disregarding --pty option");
     }
     let client = Client::new(globals)?;
-    let current = environment
-        .get("SLURM_JOB_ID")
-        .or(environment.get("SLURM_JOBID"))
-        .cloned();
     let Some(id) = options
         .get("jobid")
         .or(current.as_deref())
@@ -154,6 +174,8 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut first = job.connect(0).await?;
     if job.local.is_none() {
         let mut variables = first.job_variables().await.map_err(usage)?;
+        environment.remove(SLURM_VERSION);
+        environment.extend(variables.remove_entry(SLURM_VERSION));
         if is_current {
             // The user may have changed or removed the others on purpose.
             variables.retain(|name, _| name.starts_with("METE_") || name.starts_with("SLURM_JOB"));
@@ -181,14 +203,20 @@ async fn run_in_new_job(
     words: &[String],
     mut environment: Environment,
 ) -> Outcome<u8> {
+    environment.remove(SLURM_VERSION);
     environment.extend(allocation.variables().await?);
-    // Slurm sets these only in the jobs of sbatch and salloc.
-    environment
-        .retain(|name, _| !matches!(name.as_str(), "SLURM_MEM_PER_NODE" | "SLURM_NODE_ALIASES"));
+    if SlurmVersion::of_job(&environment) < SlurmVersion::V2511 {
+        // It sets these only in the jobs of sbatch and salloc.
+        environment.remove("SLURM_MEM_PER_NODE");
+        environment.remove("SLURM_NODE_ALIASES");
+    }
     let id = allocation.nodes.id.clone();
     let job = Job::new(client, &id, None);
     let step = async {
-        let parts = step::parts(words, &environment, &JOB_OPTIONS).map_err(usage)?;
+        let mut parts = step::parts(words, &environment, &JOB_OPTIONS).map_err(usage)?;
+        for part in &mut parts {
+            part.settings.owns_job = true;
+        }
         let first = job.connect(0).await?;
         job.run(parts, first, None).await
     };
@@ -228,12 +256,12 @@ pub async fn requeue_after_outage<T>(outcome: Outcome<T>) -> Outcome<T> {
 
 /// The caller's own job says nothing about a step in another.
 fn without_layout(environment: &Environment) -> Environment {
+    let mut prefixes = vec!["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_GPU"];
+    if SlurmVersion::of_job(environment) >= SlurmVersion::V2511 {
+        prefixes.extend(["SLURM_CPUS_PER_", "SLURM_TRES_"]);
+    }
     let mut rest = environment.clone();
-    rest.retain(|name, _| {
-        !["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_GPU"]
-            .iter()
-            .any(|it| name.starts_with(it))
-    });
+    rest.retain(|name, _| !prefixes.iter().any(|it| name.starts_with(it)));
     rest
 }
 

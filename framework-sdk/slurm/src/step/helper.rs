@@ -8,7 +8,7 @@ use std::time::Duration;
 use mete_jobs::step_helper::{self, Sender};
 use mete_jobs::submit::export::environment;
 use mete_model::details::StepState;
-use mete_proto::exec::{STEPS, STOP_CAUSE};
+use mete_proto::exec::{SLURM_VERSION, STEPS, STOP_CAUSE};
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe;
@@ -143,7 +143,7 @@ impl Helper {
                 let mut variables = environment();
                 variables.retain(|name, _| match name.strip_prefix("SLURM_") {
                     Some(name) => !RUN_VARIABLES.contains(&name),
-                    None => name == ALLOCATION,
+                    None => name == ALLOCATION || name == SLURM_VERSION,
                 });
                 self.replies.send(&Reply::Variables(variables));
             }

@@ -3,6 +3,8 @@
 use std::io;
 
 use mete_common::hostlist;
+use mete_jobs::slurm_version::SlurmVersion;
+use mete_jobs::slurm_version::variables::{tres_bind, tres_per_task};
 use mete_jobs::submit::export::{self, Environment};
 use rustix::fs::Mode;
 use rustix::process::{getrlimit, umask};
@@ -17,10 +19,10 @@ use super::settings::Settings;
 use super::tasks::LIMITS;
 use super::wire::{Identity, Launch, Reply, Request, Task, WindowSize};
 use super::wrapper::Wrapper;
-use super::{join, x11};
-use crate::mpi;
+use super::{join, wording, x11};
 use crate::options::Options;
 use crate::table::Command;
+use crate::{inputs, mpi};
 
 /// A step that has its resources.
 #[derive(Debug)]
@@ -93,7 +95,7 @@ impl Step {
             ));
         };
         if has_waited {
-            settings.info(&format!("Step created for job {job}"));
+            settings.info(&wording::created(settings.options.version, &job, id));
         }
         Ok(Self {
             parts,
@@ -269,6 +271,7 @@ impl Step {
                 set(name, if value.is_empty() { "1" } else { value });
             }
         }
+        follow_version(&part.settings, &mut all);
         Ok(all)
     }
 
@@ -364,6 +367,43 @@ impl Step {
             })
         };
         share.ranks.iter().map(task).collect()
+    }
+}
+
+/// Turns a task's variables under 22.05 into those of the job's release.
+fn follow_version(settings: &Settings, all: &mut Environment) {
+    let (options, amounts) = (&settings.options, &settings.amounts);
+    if options.version < SlurmVersion::V2511 {
+        return;
+    }
+    all.remove("SLURM_GPUS_PER_TASK");
+    all.insert("SLURMD_DEBUG".to_owned(), "2".to_owned());
+    let group = all.get("SLURM_JOB_GID");
+    let group = group.and_then(|it| uzers::get_group_by_gid(it.parse().ok()?));
+    let mut set = |name: &str, value: Option<&str>| {
+        all.extend(value.map(|it| (inputs::variable("SLURM_", name), it.to_owned())));
+    };
+    set(
+        "JOB_GROUP",
+        group.as_ref().and_then(|it| it.name().to_str()),
+    );
+    set("OOM_KILL_STEP", Some("0"));
+    set("TRES_PER_TASK", tres_per_task(amounts).as_deref());
+    let shared = options
+        .get("ntasks-per-gpu")
+        .map(|it| format!("single:{it}"));
+    let rule = options.get("gpu-bind").or(shared.as_deref());
+    set("TRES_BIND", tres_bind(amounts, rule).as_deref());
+    for name in ["gpus", "gpus-per-node", "cpus-per-gpu"] {
+        set(name, options.get(name));
+    }
+    if amounts.memory_per_gpu_bytes > 0 {
+        let mib = amounts.memory_per_gpu_bytes >> 20;
+        set("MEM_PER_GPU", Some(&mib.to_string()));
+    }
+    let fills_cpus = amounts.cpus_per_task > 0 && amounts.tasks == 0 && amounts.tasks_per_node == 0;
+    if fills_cpus && !settings.owns_job && !options.has("distribution") {
+        set("DISTRIBUTION", Some("block"));
     }
 }
 

@@ -15,6 +15,7 @@ mod control;
 mod detached;
 mod exec;
 mod helper;
+mod inheritance;
 mod launch;
 mod link;
 mod outcome;
@@ -30,6 +31,7 @@ mod supervisor;
 mod tasks;
 mod waiting;
 mod wire;
+mod wording;
 mod wrapper;
 pub(crate) mod x11;
 

@@ -2,17 +2,20 @@
 
 use std::io;
 
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::step_helper::Sender;
 use mete_model::details::{StepRecord, StepState};
 
 use super::shim::Shim;
 use super::wire::{Event, Exit, Launch, Reply};
+use super::wording;
 
 pub(super) struct Outcome {
     /// `None` once the end is recorded, or if `srun` or the shim is of an older release.
     shim: Option<Shim>,
     /// `JOB.STEP`.
     id: String,
+    version: SlurmVersion,
     /// The highest status of the tasks that have exited.
     pub exit: Option<Exit>,
     /// Why the step was stopped.
@@ -38,6 +41,7 @@ impl Outcome {
         Ok(Self {
             shim,
             id,
+            version: SlurmVersion::of_job(&launch.environment),
             exit: None,
             stop: None,
         })
@@ -64,11 +68,7 @@ impl Outcome {
             Exit::Signal(signal) => mete_model::Exit::Signal(byte(signal)),
         });
         if let kills @ 1.. = shim.end(&record) {
-            let line = format!(
-                "slurmstepd: error: Detected {kills} oom-kill event(s) in StepId={}. Some of the \
-                 step's processes were killed for lack of memory.\n",
-                self.id
-            );
+            let line = wording::out_of_memory(self.version, &self.id, kills) + "\n";
             replies.send_bytes(&Reply::Stderr, line.as_bytes(), None);
             replies.send(&Reply::Event(Event::OutOfMemory));
         }

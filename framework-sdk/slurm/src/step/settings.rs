@@ -5,15 +5,16 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::step_helper::IMPLICIT_GPUS;
 use mete_jobs::submit::export::Environment;
 use mete_proto::batch::v1::SlurmRequest;
 
 use super::binding::{Binding, Rule};
 use super::placement::{Demand, NO_NODES, Node};
-use super::print;
 use super::wrapper::{Wrapper, hook};
 use super::x11::Display;
+use super::{inheritance, print, wording};
 use crate::options::Options;
 use crate::table::Command;
 use crate::{mpi, spec, values};
@@ -52,9 +53,11 @@ pub struct Settings {
     pub(super) wrapper: Option<Wrapper>,
     pub(super) x11: Option<Display>,
     pub(super) is_remote_shell: bool,
+    /// This `srun` has created the job.
+    pub(crate) owns_job: bool,
     /// It has no GPU option, and so takes what the job asked for.
     inherits_gpus: bool,
-    amounts: SlurmRequest,
+    pub(super) amounts: SlurmRequest,
     plane: usize,
     command: Vec<String>,
     programs: Option<Vec<Program>>,
@@ -71,23 +74,8 @@ impl Settings {
         if options.has("interactive") {
             options = interactive(&options)?;
         }
-        // The job's own amounts arrive as variables. A step shares them and reserves none.
-        let inherited = [
-            "mem",
-            "mem-per-cpu",
-            "mem-per-gpu",
-            "gpus",
-            "gpus-per-node",
-            "cpus-per-gpu",
-            "job-name",
-        ];
         let is_mpi_daemon = MPI_DAEMONS.contains(&name.as_str());
-        let per_task = ["gpus-per-task", "ntasks-per-gpu", "gpu-bind"].into_iter();
-        for option in per_task.filter(|_| is_mpi_daemon).chain(inherited) {
-            if !options.on_command_line(option) {
-                options.remove(option);
-            }
-        }
+        inheritance::prune(&mut options, is_mpi_daemon);
         if let Some(given) = options.get("job-name") {
             given.clone_into(&mut name);
         }
@@ -100,6 +88,7 @@ impl Settings {
             wrapper: Wrapper::of(&options)?,
             x11: Display::of(&options)?,
             is_remote_shell: false,
+            owns_job: false,
             inherits_gpus: !is_mpi_daemon && !GPU_OPTIONS.iter().any(|it| options.has(it)),
             directory: directory.map_err(|error| format!("invalid working directory: {error}"))?,
             binding: binding(&options, &amounts)?,
@@ -246,6 +235,10 @@ impl Settings {
     ) -> Result<Demand, String> {
         let layout = self.layout(nodes, environment)?;
         let mut demand = self.demand_by_counts(nodes, layout.len())?;
+        if self.options.version >= SlurmVersion::V2511 && self.amounts.cpus_per_task > 0 {
+            demand.exact = true;
+            self.warn_about_cpus(environment);
+        }
         demand.all_gpus = self.inherits_gpus && !environment.contains_key(IMPLICIT_GPUS);
         if !layout.is_empty() {
             demand.required.clone_from(&layout);
@@ -256,6 +249,20 @@ impl Settings {
             demand.layout = layout;
         }
         Ok(demand)
+    }
+
+    fn warn_about_cpus(&self, environment: &Environment) {
+        if self.options.has("whole") {
+            self.info("Ignoring --whole since -c/--cpus-per-task used");
+        }
+        let own = self.amounts.cpus_per_task;
+        let of_job = environment.get("SLURM_CPUS_PER_TASK");
+        if let Some(of_job) = of_job.filter(|it| it.parse().is_ok_and(|it: u32| it < own)) {
+            self.info(&format!(
+                "Job step's --cpus-per-task value exceeds that of job ({own} > {of_job}). Job step \
+                 may never run."
+            ));
+        }
     }
 
     /// `listed` is the number of tasks in a layout, or 0.
@@ -283,17 +290,16 @@ impl Settings {
             self.tasks(&first.collect::<Vec<_>>())
         };
         if tasks < min && listed == 0 {
-            self.info(&format!(
-                "Warning: can't run {tasks} processes on {min} nodes, setting nnodes to {tasks}"
-            ));
+            self.info(&wording::too_few_tasks(self.options.version, tasks, min));
         }
         (min, max) = (min.min(tasks), max.min(tasks));
         let per_node = requested.tasks_per_node as usize;
         if self.options.on_command_line("ntasks-per-node") && tasks > per_node * max {
-            self.info(&format!(
-                "Warning: can't honor --ntasks-per-node set to {per_node} which doesn't match the \
-                 requested tasks {tasks} with the number of requested nodes {max}. Ignoring \
-                 --ntasks-per-node."
+            self.info(&wording::too_many_tasks(
+                self.options.version,
+                tasks,
+                max,
+                per_node,
             ));
         }
         if required.len() > max {
@@ -398,6 +404,7 @@ fn interactive(given: &Options) -> Result<Options, String> {
     let words = "--interactive --job-name=interactive --overlap --mpi=none -N1 -n1 -r0 -mblock";
     let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
     let (mut options, _) = Options::parse(Command::Srun, &words, &Environment::new())?;
+    options.version = given.version;
     options.inherit(&given.only(&["chdir", "pty", "quiet", "x11"]));
     Ok(options)
 }

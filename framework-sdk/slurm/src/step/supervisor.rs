@@ -15,8 +15,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::launch::{Step, window_size};
 use super::link::{Failure, Link};
 use super::wire::{Endpoint, Event, Exit, Launch, Request, WINDOW};
-use super::{join, now_ms, relay, strerror};
-use crate::{mpi, time};
+use super::wording::{self, Cause};
+use super::{join, relay, strerror};
+use crate::mpi;
 
 /// The time between SIGTERM and SIGKILL, and the longest wait for a node after that.
 const KILL_WAIT: Duration = Duration::from_secs(30);
@@ -250,7 +251,7 @@ impl Supervisor {
         if let (0, Ok((Event::Stopping, cause))) = (node, &event)
             && !self.step.settings().is_remote_shell
         {
-            self.report_cancel(&String::from_utf8_lossy(cause));
+            self.report_cancel(Cause::Stop(&String::from_utf8_lossy(cause)));
         }
         match event.map(|it| it.0) {
             Ok(Event::Exited { rank, exit }) => self.on_exit(node, rank, exit),
@@ -258,7 +259,7 @@ impl Supervisor {
                 self.unfinished.remove(&node);
             }
             Ok(Event::Signalled(number)) if i32::from(number) == Signal::KILL.as_raw() => {
-                self.report_cancel("");
+                self.report_cancel(Cause::Killed);
                 self.kill();
             }
             Ok(Event::Signalled(number)) => self.broadcast(&Request::Signal(number.into())),
@@ -322,6 +323,7 @@ impl Supervisor {
             self.step
                 .settings()
                 .info(&format!("Terminating StepId={}", self.step.full_id()));
+            self.report_cancel(Cause::TaskFailure);
             self.terminate();
         }
     }
@@ -353,7 +355,7 @@ impl Supervisor {
         match timer {
             Timer::Report => self.report(),
             Timer::TimeLimit => {
-                self.report_cancel(" DUE TO TIME LIMIT");
+                self.report_cancel(Cause::Stop(" DUE TO TIME LIMIT"));
                 let current = self
                     .current
                     .iter()
@@ -425,14 +427,14 @@ impl Supervisor {
             .print(&format!("srun: error: {reason}"));
     }
 
-    fn report_cancel(&self, cause: &str) {
-        let (id, now) = (self.step.full_id(), time::timestamp(now_ms()));
+    fn report_cancel(&self, cause: Cause<'_>) {
+        let (id, settings) = (self.step.full_id(), self.step.settings());
         let node = self
             .step
             .node_name(self.step.shares.first().map_or(0, |it| it.node));
-        self.step.settings().print(&format!(
-            "slurmstepd: error: *** STEP {id} ON {node} CANCELLED AT {now}{cause} ***"
-        ));
+        if let Some(line) = wording::cancelled(settings.options.version, &id, node, cause) {
+            settings.print(&line);
+        }
     }
 
     fn report(&mut self) {

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mete_common::tmpdir;
+use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::step_helper::Sender;
 use mete_jobs::submit::export::{Environment, environment};
 use mete_model::details::StepState;
@@ -24,7 +25,7 @@ use super::outcome::Outcome;
 use super::streams::Streams;
 use super::wire::{Event, Exit, Launch, Reply, Task};
 use super::wrapper::Wrapper;
-use super::{exec, strerror, x11};
+use super::{exec, strerror, wording, x11};
 use crate::mpi;
 
 /// The resource limits that tasks take from `srun`.
@@ -167,10 +168,8 @@ impl Tasks {
                 self.ranks.insert(Pid::from_child(&child), task.rank);
             }
             Err(error) => {
-                let line = format!(
-                    "slurmstepd: error: execve(): {program:.500}: {}\n",
-                    strerror(&error)
-                );
+                let text = format!("execve(): {program:.500}: {}\n", strerror(&error));
+                let line = wording::error(SlurmVersion::of_job(&launch.environment), &text);
                 drop(stderr.write_all(line.as_bytes()));
                 self.report(task.rank, Exit::Code(error.raw_os_error().unwrap_or(1)));
             }

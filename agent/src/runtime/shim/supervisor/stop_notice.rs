@@ -12,6 +12,7 @@ use std::time::Duration;
 use mete_proto::exec::{ERROR, OUTPUT};
 use mete_proto::internal::v1::ShimSpec;
 
+use super::super::batch_script::Wording;
 use super::super::child::{Ends, Streams};
 use super::Supervisor;
 use crate::runtime::handle::ProcessHandle;
@@ -38,7 +39,8 @@ impl Supervisor {
             return Ok(());
         };
         let cause = own.map_or_else(|| stop_cause::read(&directory), |it| it.text().to_owned());
-        self.write_to_error_file(&[SCRIPT, notice, &cause], MAX_WAIT.min(grace / 3))
+        let (notice, cause) = Wording::of_job(&self.spec.environment).stop(notice, cause);
+        self.write_to_error_file(&[SCRIPT, &notice, &cause], MAX_WAIT.min(grace / 3))
     }
 
     /// The cause of a stop that the agent did not ask for.
@@ -64,10 +66,7 @@ impl Supervisor {
         if kills == 0 {
             return Ok(());
         }
-        let line = format!(
-            "slurmstepd: error: Detected {kills} oom-kill event(s) in StepId={job}.batch. Some of the \
-         job's processes were killed for lack of memory."
-        );
+        let line = Wording::of_job(variables).out_of_memory(job, kills);
         self.write_to_error_file(&[PRINT_LINE, &line], MAX_WAIT)
     }
 
