@@ -67,8 +67,8 @@ use crate::final_status;
 use crate::runtime::contact::{self, ContactFile};
 use crate::runtime::records::now_ms;
 use crate::runtime::saved_exit::{EXIT_FILE, SavedExit};
-use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop, notices};
 use crate::runtime::stop_cause::StopCause;
+use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop, notices};
 use crate::task_dir::{COLLECTED_FILE, END_FILE, log_directory, run_name, task_directory};
 
 pub use self::cgroups::remove_groups;

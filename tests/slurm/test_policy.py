@@ -143,7 +143,7 @@ def test_users_see_only_their_accounts(u1):
 
 @pytest.mark.long
 def test_holds_and_grants_bind_users():
-    with sites.start_mete(secure=True) as site:
+    with sites.start_mete(version="22.05", secure=True) as site:
         site.cluster.run("access", "grant", "user", "--user", "u1", "--role", "batch")
         token = site.cluster.run("token", "create", "-q", "user", "--name", "u1").stdout.strip()
         site.cluster.run("join", token, "--state-dir", site.directory / "u1")

@@ -190,7 +190,9 @@ impl<'a> Admission<'a> {
             let mut draft = admitted.clone().unwrap_or_else(|| Draft::new(spec.clone()));
             match self.add_partition(&mut draft, name, &role, extent) {
                 Ok(()) => admitted = Some(draft),
-                Err(refused) if needs_all || is_closed_to_user(spec, &refused) => return Err(refused),
+                Err(refused) if needs_all || is_closed_to_user(spec, &refused) => {
+                    return Err(refused);
+                }
                 Err(refused) => refusals.push((name, refused)),
             }
         }

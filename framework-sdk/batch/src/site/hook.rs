@@ -153,7 +153,7 @@ impl Hook {
         Ok(notes)
     }
 
-    /// Refuses a change to a job's memory, unless the hook would leave that alone in a new job.
+    /// Refuses a change to a job's resources, unless the hook would leave them alone in a new job.
     pub(crate) async fn review_resize(
         &self,
         groups: &[String],

@@ -20,7 +20,7 @@ check_prefix() {
 check_root() {
   check_prefix "$root/usr"
   contains '"/usr/bin/mete"' <"$root/usr/share/bash-completion/completions/mete"
-  for name in sacct sacctmgr salloc sbatch scancel scontrol seff sinfo sprio squeue srun sshare sstat; do
+  for name in sacct sacctmgr salloc sattach sbatch sbcast scancel scontrol scrontab sdiag seff sinfo sprio squeue sreport srun sshare sstat; do
     test "$(readlink "$root/usr/bin/$name")" = mete
   done
   "$root/usr/bin/sbatch" --version | contains slurm

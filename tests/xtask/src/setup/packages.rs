@@ -61,6 +61,9 @@ const LONG: &[Package] = &[
     ("/usr/sbin/sshd", "openssh-server"),
     ("strace", "strace"),
     ("/lib/systemd/systemd", "systemd"),
+    ("xauth", "xauth"),
+    ("Xvfb", "xvfb"),
+    ("xwd", "x11-apps"),
 ];
 
 pub(crate) fn install(long: bool) -> Tally {
