@@ -385,6 +385,14 @@ impl Daemon for Batch {
         if self.limits.max_jobs_per_user == Some(0) {
             faults.push(("queue.max_jobs_per_user", "must be at least 1".to_owned()));
         }
+        for (name, _) in self
+            .slurm
+            .gpu_types
+            .iter()
+            .filter(|it| it.1.trim().is_empty())
+        {
+            faults.push(("slurm.gpu_types", format!("'{name}' needs a model")));
+        }
         let names = &self.role_settings;
         let default = names.default_partition.iter();
         let default = default.filter(|name| !names.partitions.contains_key(*name));

@@ -23,13 +23,19 @@ def interactive(request):
 
 def test_the_shell_is_on_the_first_node_and_leaves_room_for_steps(interactive):
     script = """
-        echo $(hostname) $SLURM_NTASKS $SLURM_JOB_NAME
+        echo $(hostname) $SLURM_NTASKS $SLURM_JOB_NAME $SLURM_JOB_GPUS
         srun sh -c 'echo $SLURM_PROCID $(hostname) $SLURM_GPUS_ON_NODE' </dev/null | sort
         exit 3
     """
     done = interactive.run("salloc -Jwork -wn2,n3 -N2 -n4 -c2 --gres=gpu:2", input=script, env=SHELL, check=False)
-    assert done.stdout.splitlines() == ["n2 4 work", "0 n2 2", "1 n2 2", "2 n3 2", "3 n3 2"], done.stderr
+    assert done.stdout.splitlines() == ["n2 4 work 0,1", "0 n2 2", "1 n2 2", "2 n3 2", "3 n3 2"], done.stderr
     assert done.returncode == 3
+
+
+@pytest.mark.skipif(sites.VERSION == "22.05", reason="its mpirun waits for the shell's step")
+def test_mpirun_in_a_job_of_srun(site):
+    script = "[ $SLURM_PROCID = 1 ] || mpirun.openmpi --allow-run-as-root --bind-to none hostname"
+    assert sorted(site.out("srun", "-N2", "-wn1,n2", "sh", "-c", script).split()) == ["n1", "n2"]
 
 
 def test_a_command_stays_on_this_host(interactive):

@@ -156,6 +156,9 @@ def test_holds_and_grants_bind_users():
         expect(site, "squeue -ho %r", "JobHeldUser")
         site.run(f"scontrol release {job}", env=u1)
         expect(site, "squeue -ho %r", "BeginTime")
+        site.run(f"scontrol update JobId={job} NumNodes=2 NumCPUs=4")
+        expect(site, "squeue -ho %C", "4")
+        assert "an operator has set the resources" in refusal(site, f"scontrol update JobId={job} NumNodes=3", env=u1)
         # Without a policy, scripts get the list that earlier releases printed.
         assert site.out("sshare -P", env=u1).split() == ["Account|User", "batch|u1", "gpu|u1"]
         assert site.out("sshare -nP -o Account", env=u1).split() == ["batch", "gpu"]

@@ -92,7 +92,11 @@ pub(crate) fn fit(
             bounds::check_partition(&request, rules, nodes)?;
             let mut detail = "Requested node configuration is not available".to_owned();
             let given = spec.slurm.as_ref();
-            if let Some(why) = given.and_then(|it| gpu_types::unknown(it, nodes)) {
+            let unknown_type = given.and_then(|it| gpu_types::unknown(it, nodes));
+            let mut tests = request.constraints.nodes.iter();
+            let unmet = tests.find(|it| !nodes.iter().any(|node| it.holds(&node.labels)));
+            let unmet = unmet.map(|it| format!("no node matches '{:.200}'", it.to_string()));
+            if let Some(why) = unknown_type.or(unmet) {
                 detail = format!("{detail}: {why}");
             }
             Err(Refused::field(FIELD, detail))

@@ -280,7 +280,8 @@ impl Request {
         Totals {
             nodes,
             tasks,
-            cpu_milli: all.cpu_milli,
+            cpu_milli: (all.cpu_milli)
+                .max(u64::from(nodes) * u64::from(self.given.min_cpus_per_node) * 1000),
             memory_bytes,
             gpu_milli: u64::from(all.gpus) * 1000,
         }

@@ -57,6 +57,10 @@ fn binding(caller: &Caller, job: &Job) -> (OperatorDecisions, &'static str) {
     (decisions.unwrap_or_default(), who)
 }
 
+fn is_reshaped(changes: &Changes) -> bool {
+    changes.request.is_some() || changes.constraints.is_some()
+}
+
 /// Whether a maximum has been raised; 0 stands for none.
 fn is_raised(old: u64, new: u64) -> bool {
     old > 0 && (new == 0 || new > old)
@@ -130,6 +134,7 @@ fn decided(
         (&mut decisions.qos, changes.qos.is_some()),
         (&mut decisions.deadline, changes.deadline_ms.is_some()),
         (&mut decisions.retries, changes.retries.is_some()),
+        (&mut decisions.resources, is_reshaped(changes)),
     ] {
         if is_changed {
             *decision = is_binding;
@@ -202,6 +207,11 @@ fn check_undone(
             set.partition && is.partition != was.partition,
             "set the partition of",
             "change it",
+        ),
+        (
+            set.resources && is_reshaped(changes),
+            "set the resources of",
+            "change them",
         ),
         (set.qos && is.qos != was.qos, "set the QOS of", "change it"),
         (

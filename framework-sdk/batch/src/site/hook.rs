@@ -182,7 +182,7 @@ impl Hook {
         };
         let is_reshaped = changes.request.is_some() || changes.constraints.is_some();
         if is_reshaped && terms(&hooked) != terms(spec) {
-            let why = "it would alter a job with this request; submit the job again";
+            let why = "it would alter a new job with this request";
             return Err(refusal(Event::Change, why));
         }
         Ok(())

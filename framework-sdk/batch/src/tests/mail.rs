@@ -5,7 +5,7 @@ use mete_sdk::model::Span;
 
 use super::*;
 use crate::is_address;
-use crate::site::mail::admit;
+use crate::queue::mail::message::admit;
 
 fn mailing(array: &str, events: &[MailEvent]) -> wire::JobSpec {
     wire::JobSpec {

@@ -53,7 +53,7 @@ async fn fetch(client: &Client, request: &Request) -> Outcome<GetUsageResponse> 
         let mut service = AccountingServiceClient::new(channel);
         service.get_usage(request.clone()).await
     };
-    Ok(Box::pin(client.cluster.read(call)).await?)
+    Box::pin(client.cluster.read(call)).await
 }
 
 /// Says where the records cover another time than the title states.

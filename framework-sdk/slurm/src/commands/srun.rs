@@ -11,7 +11,7 @@ use mete_cli::globals::Globals;
 use mete_cli::logs::Source;
 use mete_cli::output::{note, out};
 use mete_cli::sessions::terminal::Raw;
-use mete_jobs::slurm_version::SlurmVersion;
+use mete_jobs::slurm_version::{SlurmVersion, variables};
 use mete_jobs::submit::export::{self, Environment};
 use mete_proto::exec::SLURM_VERSION;
 use tokio::net::{UdpSocket, lookup_host};
@@ -209,6 +209,8 @@ async fn run_in_new_job(
         // It sets these only in the jobs of sbatch and salloc.
         environment.remove("SLURM_MEM_PER_NODE");
         environment.remove("SLURM_NODE_ALIASES");
+    } else {
+        variables::configure_mpirun(&mut environment);
     }
     let id = allocation.nodes.id.clone();
     let job = Job::new(client, &id, None);

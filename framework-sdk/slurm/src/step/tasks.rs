@@ -284,7 +284,7 @@ fn set_limit(resource: Resource, soft: Option<u64>) -> io::Result<()> {
 }
 
 /// Replaces the variables that describe the run of `srun` with those of this run.
-fn localize(variables: &mut Environment, own: Environment) {
+fn localize(variables: &mut Environment, mut own: Environment) {
     let bin = |of: &Environment| {
         Some(
             Path::new(of.get(STEPS)?)
@@ -303,6 +303,10 @@ fn localize(variables: &mut Environment, own: Environment) {
     }
     // The run's own address and credentials select the cluster.
     variables.remove("METE_CONTEXT");
+    // The shell of `salloc` has the variables of a script instead of those of a step.
+    if !variables.contains_key("SLURM_STEP_ID") {
+        variables.extend(own.remove_entry("SLURM_JOB_GPUS"));
+    }
     variables.extend(
         own.into_iter()
             .filter(|(name, _)| name.starts_with("METE_") || is_gpu_variable(name)),
