@@ -136,8 +136,16 @@ mete policy show partition gpu
 mete policy show user u1 --role ml
 mete policy shares
 mete policy shares --all --role ml
+mete policy budgets
+mete policy budgets --all
 mete policy queue
 mete policy queue --all -o wide
+mete policy add role science/physics cap.gpu=8
+mete policy add user u1 --role science/physics
+mete policy remove user u1 --role science/physics
+mete policy set partition gpu state=drain
+mete policy set role science max_time=2d allow_qos+=debug
+mete policy unset role science max_time cap.gpu
 mete policy plan -f policy.toml
 mete policy plan -f policy.toml --check
 mete policy apply -f policy.toml

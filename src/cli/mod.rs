@@ -699,7 +699,7 @@ mod tests {
         ticket:list,show,cancel \
         task:list,show,kill,logs,exec,attach,port-forward,cp \
         quota:tree,show,set,plan,apply,export,history,rm,simulate \
-        policy:show,shares,queue,plan,apply,export,history,import \
+        policy:show,shares,queue,add,remove,set,unset,plan,apply,export,history,import \
         admin:raft,member,snapshot,upgrade,debug \
         bench:launches,allocator,commit,failover,node,replay,snapshot \
         context:list,use,set,show,rm config:default,show,validate completion man help version";

@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 73] = [
+const REACHED: [(&str, &str); 74] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     ("AccountingService.ListGpus", "mete node gpus"),
     (
@@ -81,6 +81,10 @@ const REACHED: [(&str, &str); 73] = [
     (
         "PolicyService.SetPolicy",
         "mete policy apply -f policy.toml",
+    ),
+    (
+        "PolicyService.EditPolicy",
+        "mete policy set partition gpu state=down",
     ),
     ("PolicyService.GetPolicyHistory", "mete policy history"),
     ("PolicyService.GetShares", "mete policy shares --all"),

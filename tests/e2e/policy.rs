@@ -30,8 +30,10 @@ fn with_file(site: &Site, command: &str, text: &str) -> Answer {
     site.cli(&format!("policy {command} -f policy.toml"))
 }
 
+/// The export without its revision.
 fn exported(site: &Site) -> String {
-    site.until_done(&["policy", "export"]).stdout
+    let file = site.until_done(&["policy", "export"]).stdout;
+    file.split_once("\n\n").expect("a revision").1.to_owned()
 }
 
 /// Three simulated nodes under [`FILE`].

@@ -104,7 +104,7 @@ impl Cluster {
     /// The file is invalid.
     pub fn read_policy(&mut self, path: &Path) -> Outcome {
         let (text, name) = (text_file::read(path, "policy file")?, path.display());
-        let PolicyFile { policy, quota } = mete_client::policy::parse(&text)
+        let PolicyFile { policy, quota, .. } = mete_client::policy::parse(&text)
             .map_err(|errors| refusal(&name.to_string(), &format!("{name}, "), errors))?;
         if quota != Change::default() {
             self.change_roles(quota);

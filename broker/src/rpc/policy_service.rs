@@ -1,4 +1,6 @@
-//! The policy service: reads and replaces the site policy, and reports fair share between users.
+//! The policy service: reads and changes the site policy, and reports fair share between users.
+
+mod edit;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +12,7 @@ use mete_proto::convert::policy::{read_policy, write_cap_usage, write_policy};
 use mete_proto::convert::{At, whole};
 use mete_state::{Command, State};
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
@@ -30,6 +32,8 @@ pub(super) struct Policies {
     handle: Handle,
     admin: Admin,
     changed: watch::Sender<()>,
+    /// Edits take turns, since all but one of those that start from a revision would have to repeat.
+    editing: Arc<Mutex<()>>,
 }
 
 /// Takes items up to the size limit.
@@ -48,6 +52,7 @@ impl Policies {
             handle,
             admin,
             changed: watch::Sender::new(()),
+            editing: Arc::default(),
         }
     }
 
@@ -108,6 +113,13 @@ impl PolicyService for Policies {
         self.changed.send_replace(());
         let revision = self.handle.state().policy_revision();
         Ok(Response::new(wire::SetPolicyResponse { revision }))
+    }
+
+    async fn edit_policy(
+        &self,
+        request: Request<wire::EditPolicyRequest>,
+    ) -> Result<Response<wire::EditPolicyResponse>, Status> {
+        Ok(Response::new(Box::pin(edit::edit(self, request)).await?))
     }
 
     async fn get_policy_history(

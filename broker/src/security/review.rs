@@ -8,7 +8,7 @@ use mete_client::security::wire::{
 use mete_client::security::{Denial, Reviewer};
 use mete_model::Code;
 use mete_model::cause::ErrorCause;
-use mete_model::policy::Key;
+use mete_model::policy::{Key, ScopeKind};
 use mete_state::State;
 use tonic::Status;
 
@@ -142,6 +142,18 @@ fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, Denial>
         }
         grant.set_rank(grant.rank().min(max));
     }
+    for (scope, rules) in state.policy().of_kind(ScopeKind::Role) {
+        if rules
+            .names(Key::Members)
+            .is_some_and(|it| it.contains(&subject.user))
+        {
+            grants.push(Grant {
+                to: identity.clone(),
+                rank: Rank::User.into(),
+                role: scope.name.clone(),
+            });
+        }
+    }
     Ok(Rights {
         identity,
         user: subject.user.clone(),
@@ -153,7 +165,7 @@ fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, Denial>
             .policy()
             .tables
             .values()
-            .any(|it| it.has(Key::MaxTime) || it.has(Key::UsersExtendTime)),
+            .any(|it| it.has(Key::MaxTime) || it.has(Key::UsersExtendTime) || it.has(Key::Budget)),
         ..Rights::default()
     })
 }

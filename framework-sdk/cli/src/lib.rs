@@ -20,6 +20,7 @@ pub mod nodes;
 pub mod objects;
 pub mod output;
 pub mod policy;
+pub mod policy_edit;
 pub mod sessions;
 pub mod signals;
 pub mod tasks;

@@ -74,7 +74,8 @@ pub fn read_scope(
     })
 }
 
-fn read_value(value: wire::PolicyValue, at: At<'_>, faults: &mut Faults) -> Option<Value> {
+/// Reads the value of a rule.
+pub fn read_value(value: wire::PolicyValue, at: At<'_>, faults: &mut Faults) -> Option<Value> {
     let read = match value.value {
         None => Err("has no value".to_owned()),
         Some(WireValue::Flag(it)) => Ok(Value::Flag(it)),
@@ -129,7 +130,9 @@ pub fn write_scope(scope: &Scope) -> wire::PolicyScope {
     }
 }
 
-fn write_value(value: &Value) -> wire::PolicyValue {
+/// Writes the value of a rule.
+#[must_use]
+pub fn write_value(value: &Value) -> wire::PolicyValue {
     let value = match value {
         Value::Flag(it) => WireValue::Flag(*it),
         Value::Number(it) => WireValue::Number(*it),

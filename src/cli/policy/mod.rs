@@ -1,7 +1,9 @@
 //! `mete policy`: shows and changes the site policy, and reports fair share between users. `export`
 //! is here; submodules implement the other subcommands.
 
+pub(crate) mod budgets;
 mod changes;
+pub(crate) mod edit;
 pub(crate) mod history;
 pub mod import;
 pub(crate) mod plan;
@@ -31,8 +33,18 @@ pub enum Command {
     Show(show::PolicyShow),
     /// Show your recent usage, your rank in each role and your use of caps
     Shares(shares::PolicyShares),
+    /// Show what is spent and left of the budgets that your jobs draw on
+    Budgets(shares::PolicyShares),
     /// List waiting jobs with their places in their roles' queues, and why
     Queue(Users),
+    /// Add a user to a role, or add a role with its account, a partition or a QOS
+    Add(edit::Rules),
+    /// Remove a user from one role or all, or remove a role, a partition or a QOS
+    Remove(edit::Table),
+    /// Change single rules, such as a limit or a partition's state
+    Set(edit::Rules),
+    /// Remove single rules
+    Unset(edit::Keys),
     /// Check a policy file, and list what applying it would change
     #[command(after_help = PLAN_HELP)]
     Plan(FileArg),
@@ -89,9 +101,14 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
     match command {
         Command::Show(args) => show::show(&client()?, args).await,
         Command::Shares(args) => shares::shares(&client()?, args).await,
+        Command::Budgets(args) => budgets::budgets(&client()?, args).await,
         Command::Queue(users) => queue::queue(&client()?, users).await,
         Command::Plan(args) => Box::pin(plan::plan(globals, &args.file)).await,
         Command::Apply(args) => Box::pin(plan::apply(globals, &args.file)).await,
+        Command::Add(args) => edit::run(&client()?, args.edits(true)?).await,
+        Command::Remove(args) => edit::run(&client()?, args.removal()?).await,
+        Command::Set(args) => edit::run(&client()?, args.edits(false)?).await,
+        Command::Unset(args) => edit::run(&client()?, args.edits()?).await,
         Command::Export => export(&client()?).await,
         Command::History(args) => history::history(&client()?, args).await,
         Command::Import(args) => import::run(args, globals),
@@ -109,7 +126,11 @@ async fn export(client: &Client) -> Outcome {
     } else {
         render(&policy)
     };
-    PolicyExportView::new("policy", &text).print(&client.style, revision, &text)
+    // JSON has the revision beside the text.
+    let file = format!(
+        "revision = {revision}  # `apply` refuses this file after another change\n\n{text}"
+    );
+    PolicyExportView::new("policy", &text).print(&client.style, revision, &file)
 }
 
 /// Masters of earlier releases answer with an empty message.

@@ -107,8 +107,22 @@ fn read(path: &Path) -> Outcome<PolicyFile> {
 
 impl Plan {
     /// Has the leader check both parts of the file, and prints the warnings.
-    async fn new(client: &Client, PolicyFile { policy, quota }: PolicyFile) -> Outcome<Self> {
+    async fn new(client: &Client, file: PolicyFile) -> Outcome<Self> {
         let (revision, current) = fetch(&client.cluster).await?;
+        let PolicyFile { policy, quota, .. } = file;
+        // A cluster that never had a policy has nothing to lose, and takes another's export.
+        if let Some(exported) = file
+            .revision
+            .filter(|it| *it != revision && revision > 0 && policy != current)
+        {
+            let message = format!(
+                "the file was exported at revision {exported}, but the policy has changed in revision {revision}"
+            );
+            return Err(CliError::new(Code::Conflict, message)
+                .detail("to replace the policy all the same, delete the file's line `revision`")
+                .next("mete policy history", "see what has changed")
+                .next("mete policy export", "start from the current policy"));
+        }
         let mut plan = Self {
             changes: current.changes_to(&policy),
             policy,

@@ -49,6 +49,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (QUERY | WATCH | ROWS, &[
         "events", "offer list", "offer history", "ticket list", "quota history",
         "admin raft status", "admin member list", "usage report", "policy history", "policy queue", "calendar list",
+        "policy budgets",
     ]),
     (QUERY | WATCH, &[
         "top", "node topo", "offer show", "ticket show", "quota export", "batch stats",
@@ -71,7 +72,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
         "batch cancel", "batch requeue", "batch session stop", "node rm", "framework rm",
         "task kill", "quota apply", "quota rm", "admin member rm", "access rm", "usage retention",
         "access rotate-ca", "admin member add",
-        "admin clock sync", "policy apply",
+        "admin clock sync", "policy apply", "policy add", "policy remove", "policy set", "policy unset",
         "calendar book", "calendar maintain", "calendar set", "calendar rm",
     ]),
     (CHANGE | PROGRESS, &["run", "submit", "batch run", "batch submit", "node drain"]),

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use mete_model::policy::{Cap, Key, Limits, Policy};
+use mete_model::policy::{Cap, Key, Limits, Measure, Policy};
 use mete_model::quota::Charge;
 use mete_model::{Code, ExtendedSpec, FrameworkId, RolePath, Terms};
 
+use super::billing::{Quote, cost_of_growth};
 use super::launch::refused;
 use super::validate::Faults;
 use super::{ApplyContext, Plan, masters, preview_of};
@@ -18,6 +19,26 @@ use crate::limits::{POLICY_CHANGES, POLICY_EDITS};
 use crate::policy::PolicyEdit;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
+
+/// The keys that need [`crate::SITE_LEVEL`].
+const SITE_KEYS: [Key; 16] = [
+    Key::Description,
+    Key::Organization,
+    Key::Members,
+    Key::Name,
+    Key::State,
+    Key::NeedsBooking,
+    Key::Requeue,
+    Key::AppendOutput,
+    Key::KillOnBadExit,
+    Key::Billing,
+    Key::BillingMax,
+    Key::BillingFactor,
+    Key::Budget,
+    Key::BudgetPeriod,
+    Key::BudgetSince,
+    Key::OverBudget,
+];
 
 #[derive(Debug)]
 pub(crate) struct SetPolicy<'a> {
@@ -39,6 +60,11 @@ pub(crate) fn set<'a>(
     }
     if policy.tables.values().any(|it| it.has(Key::Suspend)) {
         masters::require_level(state, crate::SUSPENSION_LEVEL, "suspension")?;
+    }
+    let is_used = |key: &Key| policy.tables.values().any(|it| it.has(*key));
+    if let Some(key) = SITE_KEYS.into_iter().find(is_used) {
+        let what = format!("the policy key {}", key.name());
+        masters::require_level(state, crate::SITE_LEVEL, &what)?;
     }
     let mut faults = Faults::default();
     faults.short_text("actor", actor);
@@ -82,6 +108,7 @@ impl Plan for SetPolicy<'_> {
             omitted: u32::try_from(omitted).unwrap_or(u32::MAX),
         }));
         state.policy.current = Arc::clone(self.policy);
+        state.renew_budgets();
         state.ledger.caps = CapLedger::of(state.policy(), state.all_runs());
         Verdict::Done
     }
@@ -123,18 +150,19 @@ pub(super) type Admitted = (Vec<(Cap, Limits)>, CapCharge);
 pub(super) fn admit(
     state: &State,
     (launch, task): (&Launch, &LaunchTask),
+    quote: &Quote,
     earlier: &LaunchCaps,
 ) -> Result<Option<Admitted>, LaunchVerdict> {
     let is_overhead = || {
         mete_model::legacy::task::is_node_overhead(&task.spec, |it| task.labels.contains_key(it))
     };
     if !state.calendar.in_effect.is_empty() && !is_overhead() {
-        super::calendar::admit(state, (launch, task), || terms_of(state, launch, task))?;
+        super::calendar::admit(state, (launch, task), || quote.terms.clone())?;
     }
     if state.policy().is_empty() {
         return Ok(None);
     }
-    let (framework, terms) = (launch.caller.framework, terms_of(state, launch, task));
+    let (framework, terms) = (launch.caller.framework, quote.terms.clone());
     let resources = Charge::of(&task.resources);
     if let Some((_, agent)) = state.person_of(framework).zip(state.agent(launch.agent)) {
         let record = task
@@ -156,7 +184,11 @@ pub(super) fn admit(
         return Ok(None);
     }
     let is_pod = task.spec.details.pod.name.is_some();
-    let charge = CapCharge::new((framework, task.claim.as_ref()), &terms, &resources, is_pod);
+    let mut charge = CapCharge::new((framework, task.claim.as_ref()), &terms, &resources, is_pod)
+        .on(launch.agent);
+    if state.has_budgets() {
+        charge.task.insert(Measure::Billing, quote.cost());
+    }
     let caps = state.caps_of(&launch.role, &terms);
     // Released frameworks know how to wait after this code.
     earlier
@@ -181,7 +213,12 @@ pub(super) fn admit_growth(
             .check_personal_task((&run.role, &run.terms), (&all, 1))
             .map_err(|violation| refused(Code::Policy, violation.detail))?;
     }
-    let charge = CapCharge::new((run.framework, None), &Terms::default(), more, false);
+    let mut charge = CapCharge::new((run.framework, None), &Terms::default(), more, false);
+    if state.has_budgets() {
+        charge
+            .task
+            .insert(Measure::Billing, cost_of_growth(state, run, more));
+    }
     LaunchCaps::default()
         .check(state, &state.caps_of(&run.role, &run.terms), &charge)
         .map_err(|excess| refused(Code::QuotaLimit, excess.to_string()))

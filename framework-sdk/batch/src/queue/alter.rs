@@ -86,7 +86,10 @@ fn replaced(mut old: wire::SlurmRequest, new: &wire::SlurmRequest) -> wire::Slur
 
 /// Whether the job must be admitted again.
 pub(crate) fn is_move(changes: &wire::Changes) -> bool {
-    changes.partition.is_some() || changes.qos.is_some() || is_resize(changes)
+    changes.partition.is_some()
+        || changes.qos.is_some()
+        || changes.account.is_some()
+        || is_resize(changes)
 }
 
 /// A copy of the spec with the changes applied.
@@ -94,7 +97,10 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     let mut spec = spec.clone();
     spec.priority = changes.priority.unwrap_or(spec.priority);
     spec.retries = changes.retries.unwrap_or(spec.retries);
-    spec.time_limit_ms = changes.time_limit_ms.unwrap_or(spec.time_limit_ms);
+    if let Some(limit) = changes.time_limit_ms {
+        spec.time_limit_ms = limit;
+        spec.partition_time_limits_ms.clear();
+    }
     if is_move(changes) {
         set_names(
             &mut spec,
@@ -110,6 +116,9 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
         for request in components.chain(&mut spec.slurm) {
             request.comment.clone_from(comment);
         }
+    }
+    if let Some((request, account)) = spec.slurm.as_mut().zip(changes.account.as_ref()) {
+        request.account.clone_from(account);
     }
     if let Some(new) = &changes.request {
         spec.slurm = spec.slurm.take().map(|old| replaced(old, new));

@@ -27,7 +27,7 @@ pub(crate) struct Requester {
     /// The Unix groups of the jobs' owners.
     pub groups: BTreeMap<String, Vec<String>>,
     pub nodes: Nodes,
-    /// For the jobs that move to a partition which only stands for a role: both names.
+    /// The partition and role of each job that moves to an account, or to a partition that stands for a role.
     pub roles: BTreeMap<u64, Result<(String, String), Refused>>,
 }
 
@@ -61,6 +61,12 @@ fn check_movable(job: &Job, changes: &Changes, has_role: bool) -> Result<(), Ref
     if is_resize(changes) && job.spec.slurm.is_none() {
         let detail = "only the resources of a Slurm job can change";
         return Err(Refused::field("changes", detail));
+    }
+    if changes.account.is_some()
+        && (!has_role || changes.account().is_empty() || !job.spec.reservation.is_empty())
+    {
+        let detail = "needs a name, and a job of sbatch, srun or salloc that names no reservation";
+        return Err(Refused::field("changes.account", detail));
     }
     if (is_resize(changes) || has_role) && job.counts().running > 0 {
         let detail = format!("{name} has started, so its role and resources cannot change");
@@ -255,6 +261,16 @@ impl Queue {
             }
         }
         self.policy.current = policy;
+    }
+
+    /// Records the prices of a policy that may have changed, in the jobs that have had attempts.
+    pub(crate) fn record_prices(&mut self, now: mete_sdk::model::Timestamp) {
+        let jobs = self.jobs.values_mut();
+        for job in jobs.filter(|it| it.started.is_some() && !it.is_over()) {
+            if job.record_prices(now) {
+                self.dirty.mark_job(job.number);
+            }
+        }
     }
 
     /// Moves the executors of a `--reuse` job along with it. They take over its shape.

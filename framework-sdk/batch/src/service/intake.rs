@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use mete_client::Caller;
 use mete_client::security::local;
 use mete_client::security::wire::Rank;
-use mete_proto::batch::v1::{JobSpec, SlurmRequest, SubmitRequest};
+use mete_proto::batch::v1::{Changes, JobSpec, SlurmRequest, SubmitRequest};
 use mete_proto::types::v1::Constraints;
 use mete_sdk::Code;
 use mete_sdk::model::policy::{Scope, ScopeKind};
@@ -53,10 +53,11 @@ impl Api {
         let shared = &self.shared;
         let site = shared.current_site().await;
         let mut groups = Vec::new();
-        if site.needs_groups || shared.hook.is_set() {
+        if site.needs_groups || shared.hook.is_set() || !spec.reservation.is_empty() {
             groups = groups_of(caller, &spec.user).await;
         }
         spec.requested_size = None;
+        spec.partition_time_limits_ms.clear();
         let (dry_run, priority) = (request.dry_run, spec.priority);
         let (mut notes, mut parts) = (Vec::new(), components::split(std::mem::take(spec)));
         for part in &mut parts {
@@ -66,7 +67,7 @@ impl Api {
             }
             let reviewed = shared.hook.review(Event::Submit { dry_run }, &groups, part);
             notes.extend(Box::pin(reviewed).await.map_err(by_hook)?);
-            notes.extend(Box::pin(shared.assign_role(&site.policy, part)).await?);
+            notes.extend(Box::pin(shared.assign_role(&site.policy, &groups, part)).await?);
         }
         *spec = components::join(parts)?;
         // An open cluster has no operators.
@@ -84,6 +85,7 @@ impl Api {
         if spec.in_session.is_empty() {
             check_launch(spec)?;
             Box::pin(shared.check_booked_nodes(spec)).await?;
+            notes.extend(Box::pin(super::budgets::notes(shared, &site.policy, spec)).await?);
         }
         refuse_system_account(caller, shared.roles.profile.get(), &spec.user).await?;
         shared.subscribe(&spec.role).await?;
@@ -95,7 +97,7 @@ impl Api {
         request: &mut SlurmRequest,
         constraints: &mut Option<Constraints>,
     ) -> Result<(), Refused> {
-        if !gpu_types::has_type(request) {
+        if !gpu_types::has_type(request, constraints.as_ref()) {
             return Ok(());
         }
         let (inventory, aliases) = (
@@ -200,25 +202,25 @@ impl Api {
             requester.nodes = self.shared.inventory.refresh().await?;
         }
         if let Alteration::Change(changes) = what
-            && !changes.partition().is_empty()
-            && !site.policy.has(ScopeKind::Partition)
+            && (changes.account.is_some()
+                || (!changes.partition().is_empty() && !site.policy.has(ScopeKind::Partition)))
         {
             for job in jobs {
-                let role = Box::pin(self.role_in(caller, &site, job, changes.partition()));
+                let role = Box::pin(self.role_in(caller, &site, job, changes));
                 requester.roles.extend(role.await);
             }
         }
         Ok(requester)
     }
 
-    /// A Slurm job's number, with its partition and role after a move to a partition that stands for
-    /// a role.
+    /// A Slurm job's number, with its partition and role after a move to another account, or to a
+    /// partition that stands for a role.
     async fn role_in(
         &self,
         caller: &Caller,
         site: &Site,
         job: &str,
-        partition: &str,
+        changes: &Changes,
     ) -> Option<(u64, Result<(String, String), Refused>)> {
         let (number, mut spec) = self.shared.read(|queue| {
             let job = queue.table().named(job).ok()?;
@@ -226,7 +228,10 @@ impl Api {
             is_sbatch.then(|| (job.number, job.spec.clone()))
         })?;
         spec.role.clear();
-        set_names(&mut spec, Some(partition), None);
+        set_names(&mut spec, changes.partition.as_deref(), None);
+        if let Some(account) = &changes.account {
+            spec.slurm.as_mut()?.account.clone_from(account);
+        }
         let assigned = async {
             self.shared.roles.assign(&site.policy, &mut spec).await?;
             let rank = if spec.priority > 0 {

@@ -17,7 +17,8 @@ use mete_proto::batch::v1::Partition;
 use super::query;
 
 /// The rules that say who may charge a role.
-const ACCESS: [Key; 6] = [
+const ACCESS: [Key; 7] = [
+    Key::Members,
     Key::AllowUsers,
     Key::AllowGroups,
     Key::AllowRoles,
@@ -86,7 +87,7 @@ impl Accounts {
                 .account_of_role(&account.role)
                 .clone_into(&mut account.name);
         }
-        all.retain(|it| seen.insert(it.name.clone()));
+        all.retain(|it| !policy.is_closed(&it.role) && seen.insert(it.name.clone()));
         let mut access = policy.clone();
         for rules in access.tables.values_mut() {
             rules.0.retain(|key, _| ACCESS.contains(key));
@@ -110,7 +111,7 @@ impl Accounts {
                 ScopeKind::User => users.extend([scope.name.clone()]),
                 ScopeKind::RoleUser => users.extend([scope.user.clone()]),
                 ScopeKind::Cluster | ScopeKind::Role => {
-                    users.extend(rules.names(Key::AllowUsers).into_iter().flatten().cloned());
+                    users.extend(rules.users().cloned());
                 }
                 ScopeKind::Partition | ScopeKind::Qos => {}
             }

@@ -5,6 +5,7 @@
 
 mod accounts;
 mod allocation;
+mod clusters;
 mod job_nodes;
 mod link;
 mod live_steps;
@@ -77,7 +78,7 @@ pub enum Command {
     /// Show and change jobs
     #[command(after_help = "Example:\n  mete slurm scontrol show job 41")]
     Scontrol(Words),
-    /// List accounts, users and QOS with their limits
+    /// List and change accounts, users and QOS with their limits
     #[command(after_help = "Example:\n  mete slurm sacctmgr list account")]
     Sacctmgr(Words),
     /// Show the shares and recent usage of accounts and users

@@ -34,6 +34,9 @@ impl Wording {
         let get = |key| metadata.get(key).map_or("", String::as_str);
         let (name, measure) = (get("name"), get("measure").parse::<Measure>().ok());
         let table = match get("table") {
+            "partition" if get("rule") == Key::CapPerUser.name() => {
+                limits::holder_of_user_cap(&query::policy(client).await.unwrap_or_default(), name)
+            }
             "partition" => ScopeKind::Partition,
             "qos" => ScopeKind::Qos,
             "role" => ScopeKind::Role,
@@ -43,7 +46,7 @@ impl Wording {
         };
         let may_be_closed = table == ScopeKind::Partition && measure == Some(Measure::Queued);
         let (cause, error) = match get("rule") {
-            "cap" if may_be_closed && is_closed(client, name).await => {
+            "cap" | "state" if may_be_closed && is_closed(client, name).await => {
                 (None, "Required partition not available (inactive or drain)")
             }
             "partition" if name.is_empty() => {
@@ -104,7 +107,7 @@ fn plain_error(table: ScopeKind, key: Key, measure: Option<&Measure>) -> Option<
                 ACCOUNT
             }
         }
-        (Key::UsersExtendTime | Key::AllowTolerations | Key::Band, _) => DENIED,
+        (Key::UsersExtendTime | Key::AllowTolerations | Key::NeedsBooking | Key::Band, _) => DENIED,
         (Key::MaxArrayIndex, _) => "Invalid job array specification",
         (Key::MaxTime, _) if is_partition => {
             "Requested time limit is invalid (missing or exceeds some limit)"

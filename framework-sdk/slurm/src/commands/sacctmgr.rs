@@ -1,7 +1,13 @@
 //! `sacctmgr`: lists accounts, users, associations and QOS with the limits of the site policy.
+//! [`change`] has the commands that change them.
 
 pub(super) mod assoc_mgr;
+mod change;
+mod draft;
+mod file;
 mod other;
+mod request;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +25,7 @@ use super::accounts::Accounts;
 use super::syntax::{Syntax, accounting_table, print};
 use super::{query, usage};
 use crate::getopt::{flag, optional};
-use crate::status::CLUSTER;
+use crate::status::cluster;
 use crate::status::format::Value::{self, Missing};
 use crate::status::format::{Field, absent, field, number, text};
 use crate::status::rules::{combined, count, limit, list, thousandths, time, tres};
@@ -27,15 +33,21 @@ use crate::status::rules::{combined, count, limit, list, thousandths, time, tres
 #[rustfmt::skip]
 const SYNTAX: Syntax = Syntax {
     name: "sacctmgr",
-    operands: "list account|association|cluster|qos|tres|user [NAME] [KEY=LIST]... [format=LIST]",
+    operands: "list account|association|cluster|qos|tres|user [NAME] [KEY=LIST]... [format=LIST]
+
+  add account|user|qos NAME,... [KEY=VALUE]...
+  modify account|user|qos NAME,... [KEY=LIST]... set KEY=VALUE...
+  delete account|user|qos NAME,... [KEY=LIST]...
+  add|delete coordinator Account=LIST Names=LIST
+  dump|load [Cluster=NAME] File=PATH",
     options: &[
         (flag("noheader", 'n'), "Leave out the header"),
         (flag("parsable", 'p'), "End each value with |"),
         (flag("parsable2", 'P'), "Separate values by |"),
         (flag("associations", 's'), "One line per account and user"),
-        (flag("readonly", 'r'), "Change nothing, which is the only mode"),
-        (flag("quiet", 'Q'), "Print only results and errors, which is the default"),
-        (flag("immediate", 'i'), "Ask no questions, which is the default"),
+        (flag("readonly", 'r'), "Refuse changes"),
+        (flag("quiet", 'Q'), "Print only results, warnings and errors"),
+        (flag("immediate", 'i'), "Commit changes without asking"),
         (flag("oneliner", 'o'), "One line per record, which is the default"),
         (flag("verbose", 'v'), "No effect: there is nothing more to report"),
         (optional("json", ' '), "Refused: use -P, or `mete policy show -o json`"),
@@ -72,20 +84,22 @@ struct Line {
     user: String,
     default_account: String,
     parent: String,
+    /// Those of an account, or the accounts that a user coordinates.
+    coordinators: Vec<String>,
     rules: Rules,
     version: SlurmVersion,
 }
 
 #[rustfmt::skip]
 const FIELDS: &[Field<Line>] = &[
-    field("", "", "Cluster%10", |_| text(CLUSTER)),
+    field("", "", "Cluster%10", |_| text(cluster::name())),
     field("", "", "Account%10 Name%10", |it| text(&it.name)),
     // The short forms would otherwise select UsageFactor.
     field("", "User", "User%10 Us%10 U%10", |it| text(&it.user)),
     field("", "Def Acct", "DefaultAccount%10", |it| text(&it.default_account)),
     field("", "", "ParentName%10", |it| text(&it.parent)),
     field("", "Share", "Share%9 Shares%9 Fairshare%9", |it| it.rules.weight(Key::Weight).map_or(Missing, |it| text(thousandths(it.into())))),
-    field("", "", "Priority%10", |it| it.rules.number(Key::Priority).map_or(Missing, number)),
+    field("", "", "Priority%10", |it| priority(&it.rules).map_or(Missing, number)),
     field("", "", "QOS%20", |it| list(&it.rules, Key::AllowQos).map_or(Missing, text)),
     field("", "Def QOS", "DefaultQOS%9", |it| it.rules.name(Key::DefaultQos).map_or(Missing, text)),
     field("", "", "PreemptMode%11", preempt_mode),
@@ -109,8 +123,8 @@ const FIELDS: &[Field<Line>] = &[
     field("", "MaxJobsPA", "MaxJobsPA%9 MaxJobsPerAccount%9", |it| count(&it.rules, Key::CapPerRole, &Jobs)),
     field("", "MaxSubmitPA", "MaxSubmitPA%11 MaxSubmitJobsPA%11 MaxSubmitJobsPerAccount%11", |it| count(&it.rules, Key::CapPerRole, &Queued)),
 
-    field("", "Descr", "Description%20", |it| text(&it.name)),
-    field("", "Org", "Organization%20", |it| text(&it.name)),
+    field("", "Descr", "Description%20", |it| text(it.rules.name(Key::Description).unwrap_or(&it.name))),
+    field("", "Org", "Organization%20", |it| text(it.rules.name(Key::Organization).unwrap_or(&it.name))),
     field("", "", "GrpNodes%8", |it| count(&it.rules, Key::Cap, &Nodes)),
     field("", "", "GrpCPUs%8", |it| cpus(it, Key::Cap)),
     field("", "GrpMem", "GrpMemory%7", |it| limit(&it.rules, Key::Cap, &Measure::Resource(Kind::Memory)).map_or(Missing, |it| number(it >> 20))),
@@ -119,8 +133,10 @@ const FIELDS: &[Field<Line>] = &[
 
     field("", "Admin", "AdminLevel%9", |_| Missing),
     field("", "", "Partition%10 GraceTime%10 Preempt%10 PreemptExemptTime%19 GrpWall%11", |_| Missing),
-    field("", "", "UsageThres%10 UsageThreshold%10 UsageFactor%11", |_| Missing),
-    field("", "", "GrpTRESMins%13 GrpTRESRunMins%13 MaxTRESMins%13 MaxCPUMins%11", |_| Missing),
+    field("", "", "UsageThres%10 UsageThreshold%10", |_| Missing),
+    field("", "", "UsageFactor%11", |it| text(format!("{:.6}", f64::from(it.rules.weight(Key::BillingFactor).unwrap_or(1000)) / 1e3))),
+    field("", "", "GrpTRESMins%13", |it| budget(&it.rules)),
+    field("", "", "GrpTRESRunMins%13 MaxTRESMins%13 MaxCPUMins%11", |_| Missing),
     absent("", "", "ID%6 LFT%6 RGT%6 ParentID%8 GrpCPUMins%11 GrpCPURunMins%13 GrpJobsAccrue%13", ""),
     absent("", "", "MaxJobsAccrue%13 MaxJobsAccruePA%15 MaxJobsAccruePU%15 MaxTRESMinsPerJob%13", ""),
     absent("", "", "MinPrioThreshold%12 LimitFactor%11 QOSLevel%20 WithRawQOS%10 Federation%10", ""),
@@ -128,9 +144,20 @@ const FIELDS: &[Field<Line>] = &[
     absent("", "", "PluginIDSelect%14 TRES%20", ""),
     absent("", "", "MaxTRESRunMinsPA%16 MaxTRESRunMinsPU%16 Lineage%20", ""),
     field("", "", "RPC%5", |it| text(if it.version < SlurmVersion::V2511 { "9728" } else { "11264" })),
-    absent("", "Coord Accounts", "Coordinators%20", ""),
+    field("", "Coord Accounts", "Coordinators%20", |it| text(it.coordinators.join(","))),
     absent("", "Def WCKey", "DefaultWCKey%10", ""),
 ];
+
+fn budget(rules: &Rules) -> Value {
+    rules
+        .time(Key::Budget)
+        .map_or(Missing, |it| text(format!("billing={}", it.0 / 60_000)))
+}
+
+/// A QOS's priority in Slurm holds across accounts, like a tier.
+fn priority(rules: &Rules) -> Option<i32> {
+    rules.number(Key::Tier).or(rules.number(Key::Priority))
+}
 
 fn preempt_mode(line: &Line) -> Value {
     text(match line.rules.flag(Key::Preemptible) {
@@ -176,10 +203,8 @@ struct Listing<'a> {
 
 fn unsupported(what: &str) -> CliError {
     usage(format!(
-        "'{what}' is not supported; use {}",
-        SYNTAX.operands
+        "'{what}' is not supported; `sacctmgr --help` lists the commands"
     ))
-    .detail("`mete quota` manages accounts, which are roles, and `mete policy` their limits")
 }
 
 impl<'a> Listing<'a> {
@@ -207,7 +232,7 @@ impl<'a> Listing<'a> {
                 _ if word.eq_ignore_ascii_case("withassoc") => listing.with_associations = true,
                 ("format", _) => listing.format = Some(value),
                 ("cluster", _) | ("name", "cluster") => {
-                    listing.matches_nothing |= !names.any(|it| ["", CLUSTER].contains(&&*it));
+                    listing.matches_nothing |= !names.any(|it| cluster::is_named(&it));
                 }
                 ("partition", _) => listing.matches_nothing |= !value.is_empty(),
                 ("qo" | "qoslevel", "user" | "account" | "association") => {
@@ -317,10 +342,11 @@ fn association(policy: &Policy, account: &Partition, user: &str, weight: Option<
         [Scope::CLUSTER].into_iter().chain(roles).chain(own.clone()),
     );
     // A total belongs to one table, and is not inherited.
-    let mut cap = combined(policy, own)
-        .limits(Key::Cap)
-        .cloned()
-        .unwrap_or_default();
+    let own = combined(policy, own);
+    rules
+        .0
+        .retain(|key, _| own.has(*key) || !matches!(key, Key::Budget | Key::Description));
+    let mut cap = own.limits(Key::Cap).cloned().unwrap_or_default();
     if !user.is_empty() {
         let mut per_user = rules.limits(Key::CapPerUser).cloned().unwrap_or_default();
         for (measure, own) in [Jobs, Queued].iter().filter_map(|it| cap.remove_entry(it)) {
@@ -360,6 +386,21 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if options.operands == ["ping"] {
         return Box::pin(other::ping(globals)).await;
     }
+    if let Some(verb) = options
+        .operands
+        .first()
+        .and_then(|it| request::Verb::of(it))
+    {
+        return Box::pin(change::run(globals, &options, verb)).await;
+    }
+    if options
+        .operands
+        .iter()
+        .any(|it| it.to_lowercase().starts_with("cl"))
+    {
+        // A condition may name the cluster.
+        super::clusters::learn_name(globals).await?;
+    }
     let mut listing = Listing::read(&options.operands)?;
     listing.with_associations |= options.has("associations");
     if other::entities().any(|it| it == listing.entity) {
@@ -375,7 +416,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         let mut rules = combined(&accounts.policy, [Scope::CLUSTER]);
         rules.set(Key::Weight, Rule::Weight(1_000));
         vec![Line {
-            name: CLUSTER.to_owned(),
+            name: cluster::name().to_owned(),
             version: accounts.version,
             rules,
             ..Line::default()
@@ -399,6 +440,21 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         "account" => lines.dedup_by(|a, b| a.name == b.name),
         "user" if !names_accounts => lines.dedup_by(|a, b| a.user == b.user),
         _ => {}
+    }
+    if columns.to_lowercase().contains("coord") {
+        for (role, user) in Box::pin(draft::coordinators(&client))
+            .await?
+            .unwrap_or_default()
+        {
+            for line in &mut lines {
+                if listing.entity == "user" && line.user == user {
+                    line.coordinators
+                        .push(accounts.policy.account_of_role(&role).to_owned());
+                } else if listing.entity == "account" && line.role == role {
+                    line.coordinators.push(user.clone());
+                }
+            }
+        }
     }
     let table = accounting_table(&options, FIELDS, columns)?;
     print(&table.render(&lines, !options.has("noheader")))

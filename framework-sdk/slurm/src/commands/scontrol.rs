@@ -1,6 +1,7 @@
-//! `scontrol`: shows and changes jobs, nodes and reservations.
+//! `scontrol`: shows and changes jobs, nodes, partitions and reservations.
 
 mod job;
+mod partition;
 mod placements;
 mod reservation;
 mod show;
@@ -25,7 +26,12 @@ const SYNTAX: Syntax = Syntax {
   hold|uhold|release|requeue|requeuehold|suspend|resume JOB_ID,...
   update JobId=ID KEY=VALUE...   TimeLimit, JobName, Comment, Dependency, StartTime, Deadline,
                                  Nice, ArrayTaskThrottle, Partition, QOS, MinMemoryNode,
-                                 MinMemoryCPU
+                                 MinMemoryCPU, Account, Priority
+  update PartitionName=NAME KEY=VALUE...
+                                 State, Default, Nodes, MaxTime, DefaultTime, MinNodes, MaxNodes,
+                                 MaxCPUsPerNode, DefMemPerCPU, DefMemPerNode, MaxMemPerCPU,
+                                 MaxMemPerNode, PriorityTier, AllowGroups, AllowAccounts, AllowQos,
+                                 DenyAccounts, DenyQos, ReqResv
   update NodeName=LIST State=DRAIN|RESUME [Reason=TEXT]
   create|update ReservationName=NAME KEY=VALUE...
                                  StartTime, EndTime, Duration, Nodes, NodeCnt, PartitionName,
@@ -96,6 +102,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
             if command != "update" || reservation::is_named(rest) =>
         {
             Box::pin(reservation::run(&client()?, command, rest)).await
+        }
+        ("update", _) if partition::is_named(rest) => {
+            Box::pin(partition::update(&client()?, rest)).await
         }
         ("update", _) => Box::pin(update::update(&client()?, rest)).await,
         ("requeue", _) => update::requeue(&client()?, rest).await,

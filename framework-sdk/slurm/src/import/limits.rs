@@ -52,7 +52,7 @@ pub(super) fn is_cap(key: Key) -> bool {
 /// Puts a limit into a table, unless that has a stricter amount.
 pub(super) fn write(rules: &mut Rules, (key, measure): &Rule, amount: u64) {
     let value = match measure {
-        None => Value::Time(Span(amount)),
+        None => Value::Time(Span(rules.time(*key).map_or(amount, |it| it.0.min(amount)))),
         Some(measure) => {
             let mut limits = rules.limits(*key).cloned().unwrap_or_default();
             let amount = strictest(*key, [limits.get(measure).copied(), Some(amount)]);
@@ -120,9 +120,6 @@ fn read_amounts(
             continue;
         };
         if let Some(amount) = values::amount(&measure, text)? {
-            if measure == Measure::Nodes && is_cap(key) {
-                setting.approximated("a node counts once for each job on it");
-            }
             tighten(bounds, (key, Some(measure)), amount, setting);
         }
     }
@@ -152,7 +149,7 @@ pub(super) fn short_name(key: &str) -> String {
 }
 
 /// The policy's key for a limit, and what it counts.
-fn meaning(name: &str, is_qos: bool) -> Option<(Key, &'static str)> {
+pub(super) fn meaning(name: &str, is_qos: bool) -> Option<(Key, &'static str)> {
     let (prefix, rest) = name.split_at_checked(3)?;
     let mut counted = ["tres", "cpus", "nodes", "mem", "jobs", "submit", "wall"].into_iter();
     let (what, suffix) = counted.find_map(|it| Some((it, rest.strip_prefix(it)?)))?;

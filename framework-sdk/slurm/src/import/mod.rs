@@ -6,6 +6,7 @@
 
 mod accounts;
 mod association_limits;
+mod billing;
 mod conf;
 mod dump;
 mod files;
@@ -14,6 +15,7 @@ mod known;
 mod limits;
 mod machines;
 mod nodes;
+mod partition_limits;
 mod partitions;
 mod preemption;
 mod priority;
@@ -22,6 +24,7 @@ mod qos_list;
 mod quota;
 mod report;
 mod setting;
+pub(crate) mod single;
 mod site;
 #[cfg(test)]
 mod tests;
@@ -151,6 +154,7 @@ fn translate(site: &mut Site<'_>) -> Vec<NodeLabels> {
     preemption::translate(site, &partitions, &qos);
     priority::translate(site, &partitions, &qos);
     usage::translate(site, &partitions, &nodes);
+    billing::translate(site, &accounts, &qos, &partitions);
     framework::translate(site);
     if !site.roles.is_empty() {
         let remark =

@@ -17,6 +17,7 @@ use super::rules::{combined, limit, list};
 pub struct Terms {
     rules: Rules,
     labels: Vec<Predicate>,
+    job_defaults: String,
 }
 
 impl Terms {
@@ -32,6 +33,10 @@ impl Terms {
         }
         let labels = rules.names(Key::NodeLabels).into_iter().flatten();
         Self {
+            job_defaults: policy
+                .get(ScopeKind::Partition, name)
+                .and_then(job_defaults)
+                .unwrap_or_default(),
             labels: labels.filter_map(|it| it.parse().ok()).collect(),
             rules,
         }
@@ -59,10 +64,18 @@ impl Terms {
             || allowed.is_some_and(|it| groups.iter().any(|group| it.contains(group)))
     }
 
-    /// A cap of no running jobs pauses a partition, and one of no queued jobs closes it.
+    /// Besides `state`, a cap of no running jobs pauses a partition, and one of no queued jobs closes it.
     pub fn state(&self) -> &'static str {
         let is_zero = |measure| limit(&self.rules, Key::Cap, measure) == Some(0);
-        match (is_zero(&Measure::Jobs), is_zero(&Measure::Queued)) {
+        let is = |state| {
+            self.rules
+                .name(Key::State)
+                .is_some_and(|it| it == state || it == "inactive")
+        };
+        match (
+            is("down") || is_zero(&Measure::Jobs),
+            is("drain") || is_zero(&Measure::Queued),
+        ) {
             (false, false) => "UP",
             (true, false) => "DOWN",
             (false, true) => "DRAIN",
@@ -111,6 +124,14 @@ impl Terms {
             _ if is_protected => "OFF",
             Some(true) => "SUSPEND",
             Some(false) | None => "REQUEUE",
+        })
+    }
+
+    pub(super) fn needs_booking(&self) -> Value {
+        text(if self.rules.flag(Key::NeedsBooking) == Some(true) {
+            "YES"
+        } else {
+            "NO"
         })
     }
 
@@ -205,10 +226,17 @@ impl Terms {
     }
 
     pub(super) fn job_defaults(&self) -> Value {
-        let cpus = self.rules.number(Key::DefaultCpusPerGpu);
-        let memory = self.rules.bytes(Key::DefaultMemoryPerGpu);
-        let cpus = cpus.map(|it| format!("DefCpuPerGPU={it}"));
-        let memory = memory.map(|it| format!("DefMemPerGPU={}", it.0 >> 20));
-        optional(cpus.into_iter().chain(memory).collect::<Vec<_>>().join(","))
+        optional(self.job_defaults.clone())
     }
+}
+
+/// The defaults per GPU of one table. Slurm shows the cluster's only in its configuration.
+pub(super) fn job_defaults(rules: &Rules) -> Option<String> {
+    let cpus = rules.number(Key::DefaultCpusPerGpu);
+    let memory = rules.bytes(Key::DefaultMemoryPerGpu);
+    let cpus = cpus.map(|it| format!("DefCpuPerGPU={it}"));
+    let memory = memory.map(|it| format!("DefMemPerGPU={}", it.0 >> 20));
+    cpus.into_iter()
+        .chain(memory)
+        .reduce(|a, b| format!("{a},{b}"))
 }

@@ -1,5 +1,7 @@
 //! The site policy for clients: its file in TOML, and the call that fetches it.
 
+pub mod budgets;
+pub mod edit;
 mod parse;
 mod render;
 #[cfg(test)]
@@ -15,7 +17,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 pub use self::parse::{PolicyFile, parse};
-pub use self::render::{measure_name, render, render_value};
+pub use self::render::{measure_name, render, render_value, render_weight};
 use crate::admin::{Cluster, Error};
 
 /// Maximum size of an answer. The history can hold several versions of a large policy.

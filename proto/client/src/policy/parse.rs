@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mete_common::suggest::nearest;
-use mete_common::text_file::{DeTable, Mistakes, Parser, Value, in_order, named};
+use mete_common::text_file::{DeTable, Mistakes, Parser, Value, in_order, named, plain};
 use mete_model::policy::{Key, Policy, Scope, ScopeKind};
 use mete_model::quota::settings::required;
 
@@ -19,6 +19,8 @@ pub struct PolicyFile {
     pub policy: Policy,
     /// The change of roles under `[quota]`.
     pub quota: Change,
+    /// The revision of the policy that the file was exported from.
+    pub revision: Option<u64>,
 }
 
 /// Parses and validates a policy file.
@@ -65,6 +67,11 @@ impl Reader<'_> {
             "users" => ScopeKind::User,
             "cluster" => {
                 self.table(&Scope::CLUSTER, value);
+                return Ok(true);
+            }
+            "revision" => {
+                let revision = plain(value.get_ref())?.parse();
+                self.file.revision = Some(revision.map_err(|_| "expected a whole number")?);
                 return Ok(true);
             }
             "quota" => return self.quota(value).map(|()| true),

@@ -113,7 +113,8 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         | (GROUP, "Supply" | "Groups" | "Usage" | "Health") => (PersonOrFramework(User), Refusals),
 
         (ADMIN, "PlanRoles") => (Person(Operator), Refusals),
-        (ADMIN, "SetRole" | "ChangeRoles" | "ApplyPlan" | "RemoveRole") => (Person(Operator), All),
+        (ADMIN, "SetRole" | "ChangeRoles" | "ApplyPlan" | "RemoveRole")
+        | (POLICY, "EditPolicy") => (Person(Operator), All),
         (ADMIN, "DeactivateNode" | "ReactivateNode") => (ClusterOrNode(Operator), All),
         (ADMIN, "SetFramework" | "RescindOffers" | "CancelTicket")
         | (ADMIN, "DrainNode" | "RemoveNode" | "MoveTask")

@@ -42,6 +42,11 @@ impl<'a> JobRules<'a> {
             rules.names(key).into_iter().flatten().any(|it| test(it))
         };
         for (scope, rules) in self.allowing(&[Key::AllowUsers, Key::AllowGroups]) {
+            // A role with its own list is closed to the members of its parent.
+            let mut below = self.tables.iter().filter(|it| it.0 >= scope);
+            if scope.kind == ScopeKind::Role && below.any(|it| has(it.1, Key::Members, &is_user)) {
+                continue;
+            }
             if !has(rules, Key::AllowUsers, &is_user) && !has(rules, Key::AllowGroups, &is_group) {
                 let (key, fault) = match rules.names(Key::AllowGroups) {
                     Some(names) => (Key::AllowGroups, format!("; its groups: {}", listed(names))),
@@ -84,6 +89,16 @@ impl<'a> JobRules<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Checks the name of the job's booking, which is empty if it has none.
+    ///
+    /// # Errors
+    /// Its partition needs one.
+    pub fn check_booking(&self, booking: &str) -> Result<(), Violation> {
+        let (key, fault) = (Key::NeedsBooking, "takes only jobs with --reservation");
+        let scope = self.table_with(key, true).filter(|_| booking.is_empty());
+        scope.map_or(Ok(()), |it| Err(Violation::new(it, key, fault)))
     }
 
     /// Checks the tolerations that the job asks for.

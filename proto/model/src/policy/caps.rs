@@ -28,6 +28,17 @@ impl Cap {
     }
 }
 
+/// The measures that a partition's `state` caps at zero; `None` if it is not a state.
+pub(super) fn stopped_by(state: &str) -> Option<&'static [Measure]> {
+    match state {
+        "up" => Some(&[]),
+        "down" => Some(&[Measure::Jobs]),
+        "drain" => Some(&[Measure::Queued]),
+        "inactive" => Some(&[Measure::Jobs, Measure::Queued]),
+        _ => None,
+    }
+}
+
 /// A request that does not fit under a cap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CapExcess {
@@ -49,11 +60,32 @@ impl fmt::Display for CapExcess {
         let [limit, used, wanted] =
             [self.limit, self.used, self.wanted].map(|it| self.measure.amount(it));
         let table = scope.describe();
+        if *key == Key::Budget {
+            write!(f, "{table} has a budget of {limit} ({scope}.budget)")?;
+            return match self.wanted {
+                u64::MAX => f.write_str(", so the job needs a time limit"),
+                _ => write!(
+                    f,
+                    "; {used} is spent or set aside for running work, and the job needs {wanted}"
+                ),
+            };
+        }
         if *key == Key::Preemptible {
             return write!(
                 f,
                 "jobs that cannot be preempted use only their role's guarantee and what no role \
                  owns, which leaves {limit} for {table}; it has {used}, and the job needs {wanted}"
+            );
+        }
+        if *key == Key::State {
+            let verb = if self.measure == Measure::Queued {
+                "accepts"
+            } else {
+                "starts"
+            };
+            return write!(
+                f,
+                "{table} {verb} no jobs until it is up again ({scope}.state)"
             );
         }
         let (each, who) = if *key == Key::CapPerUser {
@@ -96,6 +128,15 @@ impl JobRules<'_> {
     pub fn caps(&self) -> Vec<(Cap, Limits)> {
         let mut caps = Vec::new();
         for (scope, rules) in &self.tables {
+            // The state is a cap of its own, so that no QOS overrides it.
+            if let Some(stopped @ [_, ..]) = rules.name(Key::State).and_then(stopped_by) {
+                let cap = Cap {
+                    scope: (*scope).clone(),
+                    key: Key::State,
+                    holder: String::new(),
+                };
+                caps.push((cap, stopped.iter().map(|it| (it.clone(), 0)).collect()));
+            }
             let holders = [
                 (Key::Cap, Some("")),
                 (Key::CapPerRole, Some(self.role.as_str())),

@@ -120,12 +120,24 @@ macro_rules! keys {
 }
 
 keys! {
+    /// The cluster's name in Slurm's commands.
+    Name "name" Name [Cluster];
     /// The role's name in Slurm's commands.
     Account "account" Name [Role];
+    /// A text for people.
+    Description "description" Name [Qos Role];
+    /// The organization that the role belongs to, as a text for people.
+    Organization "organization" Name [Role];
+    /// Users who may use the role without a grant, and without being in its `allow_users`.
+    Members "members" Names [Role];
     /// The nodes that jobs may use.
     Nodes "nodes" Names [Partition];
     /// Conditions on the labels of those nodes, such as `rack=a|b`.
     NodeLabels "node_labels" Names [Partition];
+    /// `up` by default. With `down` no job starts, with `drain` none is accepted, and `inactive` is both.
+    State "state" Name [Partition];
+    /// Jobs must name a booking.
+    NeedsBooking "needs_booking" Flag [Partition];
     /// Taints that the jobs tolerate without asking.
     Tolerate "tolerate" Names [];
     /// The role of jobs that name none.
@@ -182,7 +194,7 @@ keys! {
     MaxArrayIndex "max_array_index" Number [];
     /// Jobs take all CPUs and GPUs of their nodes.
     WholeNodes "whole_nodes" Flag [];
-    /// Jobs of a higher tier get idle capacity first, in all roles; a QOS's replaces the partition's. 0 by default.
+    /// Jobs of a higher tier get idle capacity first, in all roles; the partition's counts before the QOS's. 0 by default.
     Tier "tier" Number [Partition Qos];
     /// Within a role, jobs with a higher sum of priorities start first, whatever their users' usage.
     Priority "priority" Number [Partition Qos User RoleUser];
@@ -194,12 +206,32 @@ keys! {
     Preemptible "preemptible" Flag [];
     /// Whether preemption suspends the jobs where it can, instead of requeueing them; false by default.
     Suspend "suspend" Flag [];
+    /// Whether jobs that do not say run again after a preemption or the loss of a node; true by default.
+    Requeue "requeue" Flag [];
+    /// Whether Slurm jobs that do not say append to their output files; false by default.
+    AppendOutput "append_output" Flag [];
+    /// Whether steps that do not say end when one of their tasks fails; false by default.
+    KillOnBadExit "kill_on_bad_exit" Flag [];
     /// The most that all the work may hold together: resources, `nodes`, `jobs`, `queued` and, for a role, `pods`.
     Cap "cap" Limits [];
     /// The same for the jobs of each user.
     CapPerUser "cap_per_user" Limits [Cluster Partition Qos Role];
     /// The same for the jobs of each role.
     CapPerRole "cap_per_role" Limits [Cluster Partition Qos];
+    /// The billed hours for one hour of a CPU, a GiB, a device or a licence; by default 1 for a CPU.
+    Billing "billing" Limits [Cluster Partition Qos];
+    /// Bills only the dearest of a node's resources, instead of their sum.
+    BillingMax "billing_max" Flag [Cluster Partition Qos];
+    /// Multiplies what billed hours take from budgets; 1 by default.
+    BillingFactor "billing_factor" Weight [Partition Qos];
+    /// The billed time that all the work may use in a period.
+    Budget "budget" Time [Qos Role User RoleUser];
+    /// When budgets renew: each `day`, `week`, `month`, `quarter` or `year`; by default never.
+    BudgetPeriod "budget_period" Name [Cluster Qos Role User RoleUser];
+    /// The date before which usage does not count against a budget.
+    BudgetSince "budget_since" Name [Cluster Qos Role User RoleUser];
+    /// What work beyond a budget does: `wait` by default, or run in the band `spill`.
+    OverBudget "over_budget" Name [Cluster Qos Role User RoleUser];
     /// The maxima and caps that this QOS sets replace those of the partition.
     OverridesPartition "overrides_partition" Flag [Qos];
     /// Refuses a job that one of its partitions does not admit; by default that partition is left out.

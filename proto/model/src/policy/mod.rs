@@ -5,12 +5,17 @@
 //! the batch framework both decide through [`Policy::rules_for`], so they agree.
 
 mod access;
+mod accounts;
 mod bounds;
+mod budget;
 mod caps;
 mod changes;
+mod delegation;
+mod edit;
 mod keys;
 mod limits;
 mod matching;
+mod price;
 mod scope;
 #[cfg(test)]
 mod tests;
@@ -19,11 +24,14 @@ mod validate;
 use std::collections::BTreeMap;
 
 pub use bounds::JobSize;
+pub use budget::billed_hours;
 pub use caps::{Cap, CapExcess};
 pub use changes::PolicyChange;
+pub use edit::{Action, Edit};
 pub use keys::{Key, Rules, Value, ValueType};
 pub use limits::{Limits, Measure};
 pub use matching::{DefaultMemory, JobRules, Submission, Violation};
+pub use price::{BILLING_UNIT, Price, cost};
 pub use scope::{Scope, ScopeKind};
 pub use validate::fits_in_claim;
 
@@ -64,6 +72,12 @@ impl Policy {
     #[must_use]
     pub fn get(&self, kind: ScopeKind, name: &str) -> Option<&Rules> {
         self.tables.get(&Scope::new(kind, name))
+    }
+
+    /// The name that it gives the cluster in Slurm's commands.
+    #[must_use]
+    pub fn cluster_name(&self) -> Option<&str> {
+        self.tables.get(&Scope::CLUSTER)?.name(Key::Name)
     }
 
     /// The role whose `account` is this name.

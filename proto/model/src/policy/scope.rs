@@ -57,6 +57,32 @@ impl Scope {
         }
     }
 
+    /// The role, if the table is that of a role or of a user in it.
+    #[must_use]
+    pub fn role(&self) -> Option<&str> {
+        matches!(self.kind, ScopeKind::Role | ScopeKind::RoleUser).then_some(&self.name)
+    }
+
+    /// Whether its role is `role` or below it.
+    #[must_use]
+    pub fn is_within(&self, role: &str) -> bool {
+        let rest = self.role().and_then(|it| it.strip_prefix(role));
+        rest.is_some_and(|it| it.is_empty() || it.starts_with('/'))
+    }
+
+    /// This scope and those of the user and the roles that it inherits from, most specific first.
+    #[must_use]
+    pub fn lineage(&self) -> Vec<Self> {
+        let mut all = vec![self.clone()];
+        if self.kind == ScopeKind::RoleUser {
+            all.push(Self::new(ScopeKind::User, &self.user));
+        }
+        let roles = std::iter::successors(self.role(), |it| Some(it.rsplit_once('/')?.0));
+        all.extend(roles.map(|it| Self::new(ScopeKind::Role, it)));
+        all.dedup();
+        all
+    }
+
     /// The scope in a sentence: `partition 'gpu'`.
     #[must_use]
     pub fn describe(&self) -> String {

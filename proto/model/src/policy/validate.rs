@@ -11,6 +11,7 @@ const MAX_NAME_BYTES: usize = 128;
 /// A claim has room for these beside the job's own constraints.
 const MAX_CONDITIONS: usize = 8;
 const MAX_TIME: Span = Span::days(36_500);
+const MAX_BUDGET: Span = Span::minutes(60 * 1_000_000_000_000);
 const MAX_WEIGHT_MILLI: u32 = 1_000_000_000;
 
 /// Whether a claim's constraints, which have at most 16 KiB, can list these nodes.
@@ -54,6 +55,7 @@ fn check_scope(scope: &Scope) -> Result<(), String> {
 fn check_measure(kind: ScopeKind, key: Key, measure: &Measure) -> Result<(), String> {
     let is_cap = matches!(key, Key::Cap | Key::CapPerUser | Key::CapPerRole);
     let fault = match measure {
+        Measure::Billing => "only a budget counts billed time",
         Measure::Nodes if key == Key::MaxPerNode => "nodes do not count per node",
         Measure::Jobs | Measure::Queued if !is_cap => "only caps count jobs",
         Measure::Pods if (kind, key) != (ScopeKind::Role, Key::Cap) => {
@@ -125,12 +127,30 @@ impl Policy {
         let require = |holds: bool, fault: &str| holds.then_some(()).ok_or(fault.to_owned());
         match value {
             Value::Flag(_) | Value::Band(_) => Ok(()),
+            Value::Number(it) if (kind, key) == (ScopeKind::Partition, Key::Tier) => {
+                let is_small = it.unsigned_abs() <= u16::MAX.into();
+                require(is_small, "must be between -65535 and 65535")
+            }
             Value::Number(_) if matches!(key, Key::Priority | Key::Tier) => Ok(()),
             Value::Number(it) if key == Key::MaxArrayIndex => {
                 require(*it >= 0, "must not be negative")
             }
             Value::Number(it) => require(*it > 0, "must be at least 1"),
             Value::Weight(it) => require(*it <= MAX_WEIGHT_MILLI, "must be at most 1000000"),
+            Value::Time(it) if key == Key::Budget => {
+                require(*it <= MAX_BUDGET, "must be at most 10^12 hours")
+            }
+            Value::Name(it) if key == Key::BudgetPeriod => require(
+                super::budget::PERIODS.contains(&it.as_str()),
+                "must be day, week, month, quarter or year",
+            ),
+            Value::Name(it) if key == Key::BudgetSince => require(
+                super::budget::parse_time(it).is_some(),
+                "must be a date such as 2027-03-01, or a time such as 2027-03-01T08:00:00Z",
+            ),
+            Value::Name(it) if key == Key::OverBudget => {
+                require(it == "wait" || it == "spill", "must be wait or spill")
+            }
             Value::Time(it) => require(
                 (Span::seconds(1)..=MAX_TIME).contains(it),
                 "must be between one second and 100 years; leave it out for no limit",
@@ -161,6 +181,13 @@ impl Policy {
         };
         if key == Key::Nodes {
             check_node_name(name).map_err(|it| it.to_string())
+        } else if key == Key::State {
+            let fault = || "must be up, down, drain or inactive".to_owned();
+            super::caps::stopped_by(name).map(drop).ok_or_else(fault)
+        } else if matches!(key, Key::Description | Key::Organization) {
+            let is_line = (1..=1024).contains(&name.len()) && !name.contains(char::is_control);
+            let fault = || "must be one line of 1 to 1024 bytes".to_owned();
+            is_line.then_some(()).ok_or_else(fault)
         } else if key == Key::NodeLabels {
             name.parse::<Predicate>()
                 .map(drop)

@@ -19,6 +19,7 @@ const OLDEST_KUBERNETES: &str =
 const PYTHON_REQUIREMENTS: &str = "tests/xtask/requirements.txt";
 const WORKFLOW_REQUIREMENTS: &str = "tests/slurm/tools/requirements.txt";
 const CLIENT_REQUIREMENTS: &str = "tests/slurm/tools/clients.txt";
+const COLDFRONT_REQUIREMENTS: &str = "tests/slurm/tools/coldfront.txt";
 const NEXTFLOW_POM: &str = "tests/slurm/tools/pom.xml";
 const UNPACK_SLURM: &str = "tests/slurm/unpack-slurm";
 
@@ -46,6 +47,8 @@ pub(crate) enum Tool {
     Workflows,
     /// A second one, with tools that poll Slurm's status commands.
     Clients,
+    /// A third, with a portal that manages accounts through `sacctmgr`.
+    ColdFront,
     /// The jar files of Nextflow.
     Nextflow,
     /// The Slurm of a newer Debian suite than the host's, with its libraries.
@@ -91,6 +94,7 @@ impl Tool {
         Self::COREDNS,
         Self::Workflows,
         Self::Clients,
+        Self::ColdFront,
         Self::Conda("apptainer", "apptainer=1.4.5"),
         Self::Nextflow,
         Self::Slurm,
@@ -107,6 +111,7 @@ impl Tool {
             Self::Python => "python",
             Self::Workflows => "workflows",
             Self::Clients => "clients",
+            Self::ColdFront => "coldfront",
             Self::Nextflow => "nextflow",
             Self::Slurm => "slurm",
             Self::Go(name) | Self::Conda(name, _) => name,
@@ -121,7 +126,7 @@ impl Tool {
         match self {
             Self::Nextest | Self::SemverChecks => "cargo",
             Self::Buf | Self::Web => "npm",
-            Self::Python | Self::Workflows | Self::Clients => "python3",
+            Self::Python | Self::Workflows | Self::Clients | Self::ColdFront => "python3",
             Self::Nextflow => "mvn",
             Self::Slurm => "apt-get",
             Self::Go(_) => "go",
@@ -141,6 +146,7 @@ impl Tool {
             Self::Python => pip_install(PYTHON_REQUIREMENTS, to),
             Self::Workflows => pip_install(WORKFLOW_REQUIREMENTS, to),
             Self::Clients => pip_install(CLIENT_REQUIREMENTS, to),
+            Self::ColdFront => pip_install(COLDFRONT_REQUIREMENTS, to),
             Self::Nextflow => maven_install(NEXTFLOW_POM, to),
             Self::Slurm => run(command(root().join(UNPACK_SLURM)).arg(to)),
             Self::Go(module) => go_build(&root().join("tests").join(module), to),
@@ -177,6 +183,7 @@ impl Tool {
             Self::Python => read(&root().join(PYTHON_REQUIREMENTS))?,
             Self::Workflows => read(&root().join(WORKFLOW_REQUIREMENTS))?,
             Self::Clients => read(&root().join(CLIENT_REQUIREMENTS))?,
+            Self::ColdFront => read(&root().join(COLDFRONT_REQUIREMENTS))?,
             Self::Nextflow => read(&root().join(NEXTFLOW_POM))?,
             Self::Slurm => read(&root().join(UNPACK_SLURM))?,
             Self::Conda(_, packages) => packages.to_owned(),

@@ -14,6 +14,7 @@ from mete._connection import Connection, Stream
 from mete._errors import MeteError, error, from_verdict, invalid
 from mete._units import Duration, enum_value, milli, milliseconds, optional_ms, strings, whole
 from mete.admin._calendar import EntryOptions, add_options
+from mete.admin._policy import Lists, Rule, Table, edits_of, scope_of
 from mete.admin._quota import Amounts, add_amounts, change_request, counted, insist_value, switch
 from mete.admin._resume import Subscription, deadline_after
 from mete.admin._sharing import sharing_settings
@@ -252,8 +253,10 @@ class Admin:
         role: str = "",
         by_user: bool = True,
         by_role: bool = True,
+        by_partition: bool = False,
+        by_qos: bool = False,
     ) -> accounting_pb2.GetUsageResponse:
-        """Sums CPU, memory and GPU hours. A duration counts back from now."""
+        """Sums CPU, memory, GPU and billed hours. A duration counts back from now."""
         request = accounting_pb2.GetUsageRequest(
             since_ms=past_ms(since, "since"),
             until_ms=past_ms(until, "until"),
@@ -261,8 +264,18 @@ class Admin:
             role=role,
             by_user=by_user,
             by_role=by_role,
+            by_partition=by_partition,
+            by_qos=by_qos,
         )
-        return self.call(request, accounting_pb2.GetUsageResponse)
+        report = self.call(request, accounting_pb2.GetUsageResponse)
+        if (by_partition or by_qos) and not report.has_billing:
+            raise error("UNSUPPORTED", "usage by partition or QOS needs a newer release on every master")
+        return report
+
+    def budgets(self, *users: str, role: str = "") -> list[policy_pb2.Budget]:
+        """The balances of the budgets that these users and this role draw on; by default of all."""
+        request = policy_pb2.GetSharesRequest(users=users, role=role, only_budgets=True)
+        return list(self.call(request, policy_pb2.GetSharesResponse).budgets)
 
     def quota(self, role: str) -> types_pb2.RoleQuota:
         """A role's settings. `role(name).numbers` has its usage, and `role("/").root` the root's settings."""
@@ -365,6 +378,45 @@ class Admin:
         request = policy_pb2.SetPolicyRequest(policy=policy, expected_revision=revision, dry_run=dry_run)
         return self.call(request, policy_pb2.SetPolicyResponse).revision
 
+    def edit_policy(self, *edits: policy_pb2.TableEdit, dry_run: bool = False) -> policy_pb2.EditPolicyResponse:
+        """Makes all the edits or none, and keeps what others change meanwhile."""
+        return self.call(policy_pb2.EditPolicyRequest(edits=edits, dry_run=dry_run), policy_pb2.EditPolicyResponse)
+
+    def add_to_policy(
+        self, kind: Table, name: str, /, *, role: str | None = None, dry_run: bool = False, **rules: Rule
+    ) -> policy_pb2.EditPolicyResponse:
+        """Adds a user to a `role`, or adds a role with its account, a partition or a QOS."""
+        if kind == "user" and role is None:
+            raise invalid("role", "must be given for a user")
+        scope = scope_of(kind, name, role)
+        creation = policy_pb2.TableEdit(scope=scope, action=policy_pb2.EDIT_ACTION_CREATE)
+        return self.edit_policy(creation, *edits_of(scope, rules), dry_run=dry_run)
+
+    def remove_from_policy(
+        self, kind: Table, name: str, /, *, role: str | None = None, dry_run: bool = False
+    ) -> policy_pb2.EditPolicyResponse:
+        """Removes a user from one `role` or all, or removes a role with its descendants, a partition or a QOS."""
+        deletion = policy_pb2.TableEdit(scope=scope_of(kind, name, role), action=policy_pb2.EDIT_ACTION_DELETE)
+        return self.edit_policy(deletion, dry_run=dry_run)
+
+    def set_rules(
+        self,
+        kind: Table,
+        name: str = "",
+        /,
+        *,
+        role: str | None = None,
+        add: Lists = None,
+        remove: Lists = None,
+        dry_run: bool = False,
+        **rules: Rule,
+    ) -> policy_pb2.EditPolicyResponse:
+        """Changes the given keys and measures of one table: `max_time="2d", cap={"cpu": 8, "gpu": None}`.
+
+        `None` unsets one. `add={"allow_qos": ["debug"]}` and `remove` change lists.
+        """
+        return self.edit_policy(*edits_of(scope_of(kind, name, role), rules, add, remove), dry_run=dry_run)
+
     def shares(self, *users: str, role: str = "") -> policy_pb2.GetSharesResponse:
         """The recent usage of roles and users, and the use of the policy's caps."""
         return self.call(policy_pb2.GetSharesRequest(users=users, role=role), policy_pb2.GetSharesResponse)
@@ -376,7 +428,7 @@ class Admin:
     def book(
         self,
         name: str,
-        role: str,
+        role: str = "",
         *,
         guarantee: Amounts | None = None,
         nodes: str | Iterable[str] = (),
@@ -386,7 +438,10 @@ class Admin:
         users: str | Iterable[str] = (),
         **options: Unpack[EntryOptions],
     ) -> None:
-        """Adds or replaces a booking. A `ConflictError` names the earliest start that fits."""
+        """Adds or replaces a booking. A `ConflictError` names the earliest start that fits.
+
+        Without a `role`, it keeps its nodes for the jobs of `users`, `groups` and `roles`.
+        """
         quota = types_pb2.RoleQuota()
         add_amounts(quota, "guarantee", guarantee)
         if quota.guarantee_percent:
@@ -403,16 +458,25 @@ class Admin:
         )
         self._put_entry(entry, options)
 
-    def maintain(self, name: str, nodes: str | Iterable[str], **options: Unpack[EntryOptions]) -> None:
-        """Adds or replaces a maintenance window for these nodes, or for `"all"`."""
+    def maintain(
+        self, name: str, nodes: str | Iterable[str], *, users: str | Iterable[str] = (), **options: Unpack[EntryOptions]
+    ) -> None:
+        """Adds or replaces a maintenance window for these nodes, or for `"all"`.
+
+        Jobs of `users`, `groups` and `roles` can run in it if they name it as their `reservation`.
+        """
         if not (names := strings(nodes)):
             raise invalid("nodes", "must not be empty; 'all' takes every node")
         entry = calendar_pb2.CalendarEntry(name=name, maintenance=True, nodes=[] if nodes == "all" else names)
+        entry.users.extend(strings(users))
         self._put_entry(entry, options)
 
     def _put_entry(self, entry: calendar_pb2.CalendarEntry, options: EntryOptions) -> None:
         add_options(entry, options)
-        self.calendar()  # fails at an older leader, which would ignore the change
+        # This call fails at a leader without a calendar, which would ignore the change.
+        calendar = self.call(pb.GetCalendarRequest(), pb.GetCalendarResponse)
+        if (entry.groups or entry.roles) and not calendar.supports_guests:
+            raise error("UNSUPPORTED", "groups and roles need a newer release on every master")
         change = calendar_pb2.CalendarChange(put=[entry])
         self.call(pb.ChangeRolesRequest(calendar=change, dry_run=options.get("dry_run", False)), pb.ChangeRolesResponse)
 

@@ -21,7 +21,7 @@ use crate::values;
 const JOB_KEYS: &str = "JobId TimeLimit JobName Name Comment Dependency StartTime EligibleTime \
     Deadline Nice ArrayTaskThrottle Partition QOS MinMemoryNode MinMemoryCPU NumNodes NumTasks \
     TasksPerNode CPUsPerTask NumCPUs MinCPUsNode Gres TresPerNode Features ReqNodeList ExcNodeList \
-    MailType MailUser";
+    MailType MailUser Account Priority";
 
 /// The jobs that a command names.
 struct Selection {
@@ -74,7 +74,8 @@ impl Selection {
         let memory = changes
             .memory_per_node_bytes
             .or(changes.memory_per_cpu_bytes);
-        let is_move = changes.partition.is_some() || changes.qos.is_some();
+        let is_move =
+            changes.partition.is_some() || changes.qos.is_some() || changes.account.is_some();
         let must_wait = is_move || memory.is_some() || changes.request.is_some();
         self.targets.retain(|Target { id, job, .. }| {
             let has_started = must_wait && job.summary.pending == 0 && job.summary.running > 0;
@@ -103,7 +104,11 @@ impl Selection {
             mail: changes.mail.clone(),
             ..Changes::default()
         };
-        for changes in [names, memory, request] {
+        let account = Changes {
+            account: changes.account.clone(),
+            ..Changes::default()
+        };
+        for changes in [names, memory, request, account] {
             if changes != Changes::default() {
                 change(client, vec![first.selector.clone()], changes, true).await?;
             }
@@ -274,7 +279,7 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
             .await
             .map(|()| 0);
     }
-    let ids = get("JobId").ok_or_else(|| usage("update needs JobId or NodeName"))?;
+    let ids = get("JobId").ok_or_else(|| usage("update needs JobId, NodeName or PartitionName"))?;
     let mut jobs = Selection::find(client, ids).await?;
     let mut changes = Changes::default();
     for (key, value) in &settings {
@@ -330,6 +335,13 @@ fn set(changes: &mut Changes, key: &str, value: &str, jobs: &Selection) -> Resul
         "JobName" | "Name" => changes.full_name = Some(value.to_owned()),
         "Partition" => changes.partition = Some(value.to_owned()),
         "QOS" => changes.qos = Some(value.to_owned()),
+        "Account" => changes.account = Some(value.to_owned()),
+        "Priority" => {
+            // In Slurm, a held job is one with the priority 0.
+            let priority: u32 = value.parse().map_err(|_| "expected a whole number")?;
+            changes.held = Some(priority == 0);
+            changes.priority = (priority > 0).then(|| i32::try_from(priority).unwrap_or(i32::MAX));
+        }
         "MinMemoryNode" | "MinMemoryCPU" => {
             let (bytes, is_per_node) = (values::bytes(value)?, key == "MinMemoryNode");
             changes.memory_per_node_bytes = is_per_node.then_some(bytes);

@@ -1,0 +1,30 @@
+//! Sends edits of the site policy, for `mete policy`, `sacctmgr` and `scontrol`.
+
+use mete_client::policy::{edit, service};
+use mete_model::Code;
+use mete_model::policy::Edit;
+use mete_proto::admin::v1::{EditPolicyRequest, EditPolicyResponse};
+
+use crate::command::Client;
+use crate::error::{CliError, Outcome};
+
+/// Makes all the edits or none.
+///
+/// # Errors
+/// The call fails or is refused.
+pub async fn send(client: &Client, edits: &[Edit], dry_run: bool) -> Outcome<EditPolicyResponse> {
+    let request = EditPolicyRequest {
+        edits: edits.iter().map(edit::write).collect(),
+        dry_run,
+    };
+    let call = |channel| async { service(channel).edit_policy(request.clone()).await };
+    Box::pin(client.cluster.call(call)).await.map_err(|error| {
+        if !error.is(Code::Unsupported) {
+            return error;
+        }
+        let message =
+            "this change of the policy needs a newer release on every master; upgrade them first";
+        CliError::new(Code::Unsupported, message)
+            .next("mete admin upgrade check", "list the versions")
+    })
+}
