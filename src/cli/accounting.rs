@@ -1,4 +1,4 @@
-//! `mete usage`: CPU, memory and GPU hours by user and role.
+//! `mete usage`: CPU, memory, GPU and billed hours by user, role, partition and QOS.
 
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::civil::DateTime;
@@ -23,7 +23,7 @@ const HOUR_MS: u64 = 3_600_000;
 /// `usage`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
-    /// Show the CPU, memory and GPU hours granted to users and roles during a period
+    /// Show the CPU, memory, GPU and billed hours of users and roles during a period
     Report(Report),
     /// Show or set how long usage is kept
     Retention {
@@ -64,11 +64,13 @@ pub struct Report {
 enum Group {
     User,
     Role,
+    Partition,
+    Qos,
 }
 
 view! {
     struct UsageHoursView(row: &UsageRow, report: &GetUsageResponse) as "UsageReport" {
-        name: String = [&row.user, &row.role].map(String::as_str).join(" ").trim().to_owned(),
+        name: String = name_of(row),
         user: Option<String>,
         role: Option<String>,
         cpu_hours: f64,
@@ -77,10 +79,19 @@ view! {
         since: Time = Time(report.since_ms),
         until: Time = Time(report.until_ms),
         idle_gpu_hours: f64,
+        partition: Option<String>,
+        qos: Option<String>,
+        billed_hours: Option<f64> = report.has_billing.then_some(row.billed_hours),
+        budget_hours: Option<f64> = report.has_billing.then_some(row.budget_hours),
     }
     struct UsageRetentionView as "UsageRetention" {
         name: String, retention_ms: u64, kept_since: Time, dry_run: bool
     }
+}
+
+fn name_of(row: &UsageRow) -> String {
+    let names = [&row.user, &row.role, &row.partition, &row.qos].map(String::as_str);
+    Vec::from_iter(names.into_iter().filter(|it| !it.is_empty())).join(" ")
 }
 
 /// Runs a `usage` command.
@@ -122,8 +133,15 @@ async fn report(client: &Client, flags: Report) -> Outcome {
         role: flags.role.filter(|role| role != "/").unwrap_or_default(),
         by_user: flags.by.contains(&Group::User),
         by_role: flags.by.contains(&Group::Role),
+        by_partition: flags.by.contains(&Group::Partition),
+        by_qos: flags.by.contains(&Group::Qos),
     };
     let report = fetch(client, &request).await?;
+    if (request.by_partition || request.by_qos) && !report.has_billing {
+        let message =
+            "usage by partition or QOS needs a newer release on every master; upgrade them first";
+        return Err(CliError::new(Code::Unsupported, message));
+    }
     let mut table = Table::new("UsageReport", &report.rows, |row| {
         UsageHoursView::new(row, &report)
     });
@@ -132,6 +150,12 @@ async fn report(client: &Client, flags: Report) -> Outcome {
     }
     if request.by_role {
         table = table.column("ROLE", |row| &row.role);
+    }
+    if request.by_partition {
+        table = table.column("PARTITION", |row| &row.partition);
+    }
+    if request.by_qos {
+        table = table.column("QOS", |row| &row.qos);
     }
     let mut footer = period(report.since_ms, report.until_ms);
     if let Some(total) = report
@@ -144,15 +168,17 @@ async fn report(client: &Client, flags: Report) -> Outcome {
             total.cpu_hours, total.memory_gib_hours, total.gpu_hours
         );
     }
-    let mut listing = table
+    table = table
         .column("CPU HOURS", |row| format!("{:.3}", row.cpu_hours))
         .column("MEMORY GIB HOURS", |row| {
             format!("{:.3}", row.memory_gib_hours)
         })
         .column("GPU HOURS", |row| format!("{:.3}", row.gpu_hours))
-        .column("IDLE GPU HOURS", |row| format!("{:.3}", row.idle_gpu_hours))
-        .footer(footer)
-        .finish(None);
+        .column("IDLE GPU HOURS", |row| format!("{:.3}", row.idle_gpu_hours));
+    if report.has_billing {
+        table = table.column("BILLED HOURS", |row| format!("{:.3}", row.billed_hours));
+    }
+    let mut listing = table.footer(footer).finish(None);
     listing.warnings = warnings(&request, &report);
     listing.print(&client.style)
 }

@@ -9,8 +9,10 @@ use mete_cli::health::{MAX_NAMED_NODES, with_problems};
 use mete_cli::output::shared::ResourcesView;
 use mete_cli::output::view::Time;
 use mete_cli::output::{View, display, view};
+use mete_client::policy::budgets;
 use mete_client::security::Credentials;
 use mete_common::shell::quote;
+use mete_model::policy::ScopeKind;
 use mete_model::{Bytes, MilliCpu};
 use mete_proto::admin::v1::GetStatusResponse;
 use mete_proto::batch::v1::GetQueueStatusResponse;
@@ -29,7 +31,11 @@ pub async fn run(client: &Client) -> Outcome {
     status
         .warnings
         .extend(queues.iter().flat_map(|it| it.problems(now)));
-    let text = text(&status, &unavailable, &queue_lines(&queues, now));
+    let mut lines = queue_lines(&queues, now);
+    if status.leader_since_ms > 0 {
+        lines.extend(Box::pin(budget_lines(client)).await.into_iter().flatten());
+    }
+    let text = text(&status, &unavailable, &lines);
     let views = queues.iter();
     let views = views.map(|it| BatchQueueView::new(&it.status, &it.framework));
     let view = StatusView {
@@ -98,6 +104,22 @@ fn queue_lines(queues: &[Queue], now_ms: u64) -> Vec<(&'static str, String)> {
         lines.extend(failure.map(|it| ("history", format!("{name}   {it}"))));
     }
     lines
+}
+
+/// A line for each of the user's budgets that is nearly spent. It is no fault of the cluster, so
+/// `--check` passes.
+async fn budget_lines(client: &Client) -> Option<Vec<(&'static str, String)>> {
+    let user = mete_cli::jobs::own_user(client).await.ok()?;
+    let all = budgets::fetch(&client.cluster, &user, "").await.ok()?;
+    // The budget of a QOS concerns only those who submit with it.
+    let own = all
+        .iter()
+        .filter(|it| budgets::scope(it).kind != ScopeKind::Qos);
+    let low = own.filter_map(|it| budgets::warning(it, 0));
+    Some(
+        low.map(|it| ("budget", it + "   mete policy budgets"))
+            .collect(),
+    )
 }
 
 /// Why the cluster fails `--check`: a warning, or a node that is neither ready nor removed.

@@ -166,7 +166,7 @@ def test_only_viewers_see_reports():
     [
         ("sreport job SizesByAccount", "'job SizesByAccount' is not supported"),
         ("sreport cluster UserUtilizationByWCKey", "WCKey' is not supported"),
-        ("sreport user top -T billing", "'billing' is not recorded"),
+        ("sreport user top -T energy", "'energy' is not recorded"),
         ("sreport user top start=never", "Invalid time"),
         ("sreport user top format=Colour", "Colour"),
         ("sreport cluster utilization users=u1", "Unknown condition: users=u1"),

@@ -1,9 +1,11 @@
-//! Says which backfill reservations and calendar windows a longer time limit would delay.
+//! Says which backfill reservations and calendar windows a longer time limit would delay, and
+//! which budgets it would pass.
 
 use std::collections::BTreeMap;
 
 use mete_allocator::View;
 use mete_model::calendar::{Entry, NEVER, Work};
+use mete_model::policy::billed_hours;
 use mete_model::quota::Charge;
 use mete_model::{AgentId, Resources, Span, Timestamp};
 use mete_proto::convert::{At, read_run_ref, whole};
@@ -41,12 +43,18 @@ pub(crate) async fn check(
         Some(master.read_state(|state| {
             let runs = keys.iter().filter_map(|it| state.run(it.0, &it.1));
             let runs = runs.filter(|it| !it.phase.is_terminal());
+            let budgets = budgets(state, runs.clone(), limit, now);
             let runs = runs.map(|run| Extended {
                 run,
                 end: limit.map_or(NEVER, |it| start_of(run).after(it)),
             });
             let runs: Vec<Extended<'_>> = runs.filter(|it| it.end > it.run.latest_end()).collect();
-            [reservations(view, &runs), windows(state, &runs, now)].concat()
+            [
+                budgets,
+                reservations(view, &runs),
+                windows(state, &runs, now),
+            ]
+            .concat()
         }))
     });
     let moved = || ReadError::refused(mete_model::Code::NoLeader, "the leader has changed");
@@ -71,6 +79,7 @@ impl Extended<'_> {
         wire::Delay {
             what,
             role,
+            is_budget: false,
             longest_ms: at.max(self.run.latest_end()).since(start_of(self.run)).0,
         }
     }
@@ -100,6 +109,32 @@ impl Extended<'_> {
             .is_some_and(|it| !run.role.is_within(it))
             && (entry.exclusive || state.is_pinned(&run.role, &run.terms))
     }
+}
+
+fn budgets<'a>(
+    state: &'a State,
+    runs: impl Iterator<Item = &'a Run>,
+    limit: Option<Span>,
+    now: Timestamp,
+) -> Vec<wire::Delay> {
+    let delays =
+        state
+            .passed_by_extension(runs, limit, now)
+            .into_iter()
+            .map(|(scope, balance, more)| {
+                let needed = limit.map(|_| format!(" of the {} needed", billed_hours(more)));
+                wire::Delay {
+                    what: format!(
+                        "the budget of {}, which has {} left{}",
+                        scope.describe(),
+                        billed_hours(balance.left()),
+                        needed.unwrap_or_default()
+                    ),
+                    is_budget: true,
+                    ..wire::Delay::default()
+                }
+            });
+    delays.collect()
 }
 
 /// The runs on one agent count together, from the earliest of their ends to the latest.

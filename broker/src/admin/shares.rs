@@ -7,7 +7,7 @@ use mete_model::policy::{Cap, CapExcess, Key, Measure, ScopeKind, Submission};
 use mete_model::quota::{Charge, Kind};
 use mete_model::{Claim, ClaimId, FrameworkId, RolePath, Terms, Timestamp};
 use mete_proto::admin::v1 as wire;
-use mete_proto::convert::policy::write_cap_usage;
+use mete_proto::convert::policy::{write_cap_usage, write_scope};
 use mete_proto::convert::write_band;
 use mete_proto::types::v1 as types;
 use mete_state::recent_usage::MeanUsage;
@@ -135,6 +135,13 @@ pub(crate) fn shares(
     request: &wire::GetSharesRequest,
     now: Timestamp,
 ) -> wire::GetSharesResponse {
+    let budgets = budgets(state, request, now);
+    if request.only_budgets {
+        return wire::GetSharesResponse {
+            budgets,
+            ..wire::GetSharesResponse::default()
+        };
+    }
     // Roles by their parent, and users by their role.
     let mut groups: BTreeMap<(String, bool), Vec<wire::Share>> = BTreeMap::new();
     let users = users(state, now);
@@ -187,8 +194,50 @@ pub(crate) fn shares(
     wire::GetSharesResponse {
         shares,
         caps: caps.flat_map(|cap| cap_usage(state, cap)).collect(),
+        budgets,
         half_life_ms: state.usage_half_life().map_or(0, |it| it.0),
     }
+}
+
+/// The budgets that the selected users and roles draw on.
+fn budgets(state: &State, request: &wire::GetSharesRequest, now: Timestamp) -> Vec<wire::Budget> {
+    let has_user = |user: &String| request.users.is_empty() || request.users.contains(user);
+    let is_by_user = state.has_budgets() && request.role.is_empty() && !request.users.is_empty();
+    let own = is_by_user.then(|| {
+        let known = users(state, now)
+            .into_keys()
+            .filter(|it| has_user(&it.1))
+            .map(|it| it.0);
+        Vec::from_iter(
+            known.chain(
+                request
+                    .users
+                    .iter()
+                    .filter_map(|it| state.policy().default_role(it, "")),
+            ),
+        )
+    });
+    let has_role = |role: &str| match &own {
+        Some(own) => own.iter().any(|it| is_at_or_below(it.as_str(), role)),
+        None => is_at_or_below(role, &request.role) || is_at_or_below(&request.role, role),
+    };
+    let selected = state.balances(now).filter(|(scope, _)| match scope.kind {
+        ScopeKind::Role => has_role(&scope.name),
+        ScopeKind::User => has_user(&scope.name),
+        ScopeKind::RoleUser => has_user(&scope.user) && is_at_or_below(&scope.name, &request.role),
+        ScopeKind::Cluster | ScopeKind::Partition | ScopeKind::Qos => true,
+    });
+    let rows = selected.map(|(scope, it)| wire::Budget {
+        scope: Some(write_scope(scope)),
+        limit_ms: it.limit,
+        spent_ms: it.spent,
+        set_aside_ms: it.set_aside,
+        left_ms: it.left(),
+        since_ms: Some(it.since.0).filter(|it| *it > 0),
+        renews_ms: it.renews.map(|it| it.0),
+        spills: state.policy().spills(scope),
+    });
+    rows.collect()
 }
 
 fn cap_usage(state: &State, cap: &Cap) -> Vec<types::CapUsage> {

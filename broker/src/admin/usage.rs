@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_model::policy::BILLING_UNIT;
 use mete_model::{Code, RolePath, Timestamp};
 use mete_proto::admin::v1 as wire;
 use mete_state::accounting::Amounts;
@@ -46,9 +47,14 @@ pub async fn report(
         let (user, role) = (&*account.user, account.role.as_str());
         if request.user.as_ref().is_none_or(|it| it == user) && is_at_or_below(role, &request.role)
         {
-            let user = if request.by_user { user } else { "" };
-            let role = if request.by_role { role } else { "" };
-            for (sum, idle_ms) in [groups.entry((user, role)).or_default(), &mut total] {
+            let names = [
+                (request.by_user, user),
+                (request.by_role, role),
+                (request.by_partition, &*account.partition),
+                (request.by_qos, &*account.qos),
+            ];
+            let group = names.map(|(is_shown, name)| if is_shown { name } else { "" });
+            for (sum, idle_ms) in [groups.entry(group).or_default(), &mut total] {
                 sum.add_scaled(used, 1);
                 *idle_ms += report.idle_gpu_ms.get(account).unwrap_or(&0);
             }
@@ -70,16 +76,21 @@ pub async fn report(
             .into_iter()
             .map(|(key, used)| row(key, used))
             .collect(),
-        total: Some(row(("", ""), total)),
+        total: Some(row([""; 4], total)),
         gap,
+        has_billing: state.level() >= mete_state::SITE_LEVEL,
     })
 }
 
-fn row((user, role): (&str, &str), (used, idle_ms): (Amounts, u64)) -> wire::UsageRow {
-    let [cpu, memory, gpu] = used.0.map(|amount| amount as f64 / HOUR_MS);
+fn row([user, role, partition, qos]: [&str; 4], (used, idle_ms): (Amounts, u64)) -> wire::UsageRow {
+    let [cpu, memory, gpu, billed, budget] = used.0.map(|amount| amount as f64 / HOUR_MS);
     wire::UsageRow {
         user: user.to_owned(),
         role: role.to_owned(),
+        partition: partition.to_owned(),
+        qos: qos.to_owned(),
+        billed_hours: billed / BILLING_UNIT as f64,
+        budget_hours: budget / BILLING_UNIT as f64,
         cpu_hours: cpu / 1000.0,
         memory_gib_hours: memory / GIB,
         gpu_hours: gpu / 1000.0,

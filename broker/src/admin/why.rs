@@ -118,7 +118,22 @@ pub(super) fn of_cap(excess: &mete_model::policy::CapExcess) -> (wire::Reason, V
             excess.to_string(),
         )
     };
-    (reason, cap_helps())
+    if excess.cap.key != mete_model::policy::Key::Budget {
+        return (reason, cap_helps());
+    }
+    let helps = vec![
+        help(
+            "change",
+            "give it a time limit that fits",
+            "mete batch set JOB --time 1h",
+        ),
+        help(
+            "wait",
+            "it can start when the budget renews or is raised, or other work ends early",
+            "mete policy budgets",
+        ),
+    ];
+    (reason, helps)
 }
 
 fn cap_helps() -> Vec<wire::Help> {

@@ -24,11 +24,17 @@ pub(super) fn read_window(window: stored::SnapshotUsageWindow) -> UsageWindow {
 }
 
 pub(super) fn put_usage(record: &UsageRecord) -> stored::SnapshotUsage {
-    let bytes = |amounts: Amounts| amounts.0.map(i128::to_le_bytes).concat().into();
+    let bytes = |Amounts(amounts)| {
+        // Records from before billing keep their bytes, and so their digest.
+        let count = if amounts.ends_with(&[0, 0]) { 3 } else { 5 };
+        amounts.map(i128::to_le_bytes)[..count].concat().into()
+    };
     stored::SnapshotUsage {
         bucket_ms: record.bucket.map(|at| at.0),
         user: record.account.user.to_string(),
         role: record.account.role.to_string(),
+        partition: record.account.partition.to_string(),
+        qos: record.account.qos.to_string(),
         net: bytes(record.changes.net),
         weighted: bytes(record.changes.weighted),
         idle_gpu_ms: record.changes.idle_gpu_ms,
@@ -44,6 +50,8 @@ pub(super) fn read_usage(
         bucket: record.bucket_ms.map(Timestamp),
         account: Account {
             user: record.user.into(),
+            partition: record.partition.into(),
+            qos: record.qos.into(),
             role: read_role(&record.role, at.field("role"), faults)?,
         },
         changes: Changes {
@@ -58,6 +66,8 @@ pub(super) fn put_idle_gpus(times: &[(Account, Span)]) -> stored::StoredChargeId
     let accounts = times.iter().map(|(account, time)| stored::StoredIdleGpus {
         user: account.user.to_string(),
         role: account.role.to_string(),
+        partition: account.partition.to_string(),
+        qos: account.qos.to_string(),
         gpu_ms: time.0,
     });
     stored::StoredChargeIdleGpus {
@@ -74,6 +84,8 @@ pub(super) fn read_idle_gpus(
         Some((
             Account {
                 user: it.user.into(),
+                partition: it.partition.into(),
+                qos: it.qos.into(),
                 role,
             },
             Span(it.gpu_ms),
@@ -83,9 +95,13 @@ pub(super) fn read_idle_gpus(
 }
 
 fn read_amounts(bytes: &[u8], at: At<'_>, faults: &mut Faults) -> Option<Amounts> {
-    let (&[cpu, memory, gpu], []) = bytes.as_chunks::<16>() else {
-        faults.add(at, "must have 48 bytes");
-        return None;
+    let amounts = match bytes.as_chunks::<16>() {
+        (&[cpu, memory, gpu], []) => [cpu, memory, gpu, [0; 16], [0; 16]],
+        (&[cpu, memory, gpu, billed, budget], []) => [cpu, memory, gpu, billed, budget],
+        _ => {
+            faults.add(at, "must have 48 or 80 bytes");
+            return None;
+        }
     };
-    Some(Amounts([cpu, memory, gpu].map(i128::from_le_bytes)))
+    Some(Amounts(amounts.map(i128::from_le_bytes)))
 }

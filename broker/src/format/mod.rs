@@ -7,6 +7,7 @@
 //! Checksums and files belong to [`crate::store`].
 
 mod accounting;
+mod bill;
 pub mod command;
 mod digest;
 mod edit;

@@ -32,10 +32,10 @@ pub(super) fn read_user_usage(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Part> {
-    let account = Account {
-        user: usage.user.into(),
-        role: read_role(&usage.role, at.field("role"), faults)?,
-    };
+    let account = Account::new(
+        usage.user.into(),
+        read_role(&usage.role, at.field("role"), faults)?,
+    );
     let Some(meter) = usage.meter.and_then(read_meter) else {
         faults.add(at, "needs a meter with valid kinds and 16-byte means");
         return None;

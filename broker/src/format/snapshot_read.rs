@@ -155,6 +155,7 @@ fn read_part(
         Stored::PolicyEdit(edit) => {
             Part::PolicyEdit(super::policy::read_policy_edit(edit, at, faults)?.into())
         }
+        Stored::Budget(it) => super::bill::read_budget(it, at, faults)?,
         Stored::UserUsage(usage) => super::recent_usage::read_user_usage(usage, at, faults)?,
         Stored::CalendarEntry(it) => {
             Part::CalendarEntry(mete_proto::convert::calendar::read_entry(it, at, faults)?.into())
@@ -315,6 +316,7 @@ fn read_one_run(
         acknowledged: record.acknowledged,
         statuses,
         kill,
+        bill: super::bill::read_bill(record.bill.unwrap_or_default()),
         ownership: super::marks::read_mark(record.ownership, at, faults)?,
         suspension: match record.suspension {
             Some(it) => Some(Box::new(read_run_suspension(

@@ -99,6 +99,7 @@ pub(super) fn put_part(
             Stored::CalendarEntry(mete_proto::convert::calendar::write_entry(it))
         }
         Part::PolicyEdit(edit) => Stored::PolicyEdit(super::policy::put_policy_edit(edit)),
+        Part::Budget(scope, meter) => Stored::Budget(super::bill::put_budget(scope, meter)),
         Part::UserUsage(account, meter) => {
             Stored::UserUsage(super::recent_usage::put_user_usage(account, meter))
         }
@@ -250,6 +251,7 @@ fn put_run(
             }),
         revision: run.revision,
         replacement: put_replacement(&run.replacement),
+        bill: super::bill::put_bill(&run.bill),
         ownership: run
             .ownership
             .as_ref()

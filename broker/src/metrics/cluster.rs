@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use mete_allocator::Targets;
 use mete_common::metrics::Samples;
+use mete_model::policy::ScopeKind;
 use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, TaskPhase};
 use mete_state::{AgentCondition, ClaimRecord, State};
@@ -59,6 +60,7 @@ impl ClusterMetrics {
             if let Some(view) = reader.read(LeaderView::of).flatten() {
                 view.nodes(&mut self.samples);
                 view.tasks(&mut self.samples);
+                view.budgets(&mut self.samples);
                 let roles = numbers_by(&view.state, &view.targets, &view.capacity);
                 quota(&roles, &mut self.samples);
                 let unmet = view.claims(&roles, &mut self.samples);
@@ -95,6 +97,7 @@ impl ClusterMetrics {
 /// The data copied out of the event loop.
 struct LeaderView {
     captured_at: Instant,
+    now: mete_model::Timestamp,
     state: State,
     targets: Targets,
     capacity: Charge,
@@ -116,6 +119,7 @@ impl LeaderView {
         }
         Some(Self {
             captured_at,
+            now: master.now().at,
             state: master.read_state(State::clone),
             targets: leader.published().targets.clone(),
             capacity: leader.view().capacity(),
@@ -132,6 +136,32 @@ impl LeaderView {
                 .map(|it| (it.framework, it.claim.clone(), it.reason))
                 .collect(),
         })
+    }
+
+    fn budgets(&self, samples: &mut Samples) {
+        let all = self.state.balances(self.now);
+        for (scope, it) in all.filter(|it| self.names_holders || it.0.kind <= ScopeKind::Role) {
+            let table = scope.to_string().replace('"', "");
+            for (name, help, ms) in [
+                (
+                    "budget_limit_seconds",
+                    "The billed time of a budget",
+                    it.limit,
+                ),
+                (
+                    "budget_spent_seconds",
+                    "What is spent of it in this period",
+                    it.spent,
+                ),
+                (
+                    "budget_left_seconds",
+                    "What is neither spent nor set aside for running work",
+                    it.left(),
+                ),
+            ] {
+                samples.gauge(name, help, &[("table", &table)], ms as f64 / 1000.0);
+            }
+        }
     }
 
     fn nodes(&self, samples: &mut Samples) {

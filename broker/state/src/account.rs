@@ -11,14 +11,31 @@ pub struct Account {
     pub user: Arc<str>,
     /// The role, which may have been removed since.
     pub role: RolePath,
+    /// A partition of the site policy, or empty. Fair share does not tell them apart.
+    pub partition: Arc<str>,
+    /// The same for the QOS.
+    pub qos: Arc<str>,
 }
 
-/// Milli-CPU, bytes of memory and milli-GPU, or their products with milliseconds.
+impl Account {
+    /// An account without a partition or QOS.
+    #[must_use]
+    pub fn new(user: Arc<str>, role: RolePath) -> Self {
+        Self {
+            user,
+            role,
+            partition: Arc::default(),
+            qos: Arc::default(),
+        }
+    }
+}
+
+/// Milli-CPU, bytes of memory, milli-GPU and a bill's two rates, or their products with milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Amounts(pub [i128; 3]);
+pub struct Amounts(pub [i128; 5]);
 
 impl Amounts {
-    pub(crate) fn of(resources: &Resources) -> Self {
+    pub(crate) fn of(resources: &Resources, bill: &crate::bill::Bill) -> Self {
         let gpus = (resources.devices.iter())
             .filter(|share| share.class.as_str().split('/').next() == Some("gpu"))
             .map(|share| i128::from(share.milli));
@@ -26,7 +43,13 @@ impl Amounts {
             resources.cpu.0.into(),
             resources.memory.0.into(),
             gpus.sum(),
+            bill.rate.into(),
+            bill.budget_rate.into(),
         ])
+    }
+
+    pub(crate) fn for_budgets(self) -> i128 {
+        self.0[4]
     }
 
     /// Adds `other * factor`. Wrapping keeps a sum exact even if its terms overflow.

@@ -5,14 +5,17 @@
 //! or end updates one bucket, and a task that keeps running needs neither timers nor space.
 //! Reports are exact between bucket boundaries. Buckets merge by addition.
 
+mod budgets;
 mod corrections;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use mete_model::policy::Scope;
 use mete_model::{Code, ExtendedStatus, Span, TaskPhase, Timestamp, legacy};
 
 pub use crate::account::{Account, Amounts};
+use crate::bill::{Bill, BudgetMeter};
 use crate::cow_map::CowMap;
 use crate::limits::{MAX_NAME_LEN, USAGE_BUCKETS};
 use crate::recent_usage::RecentUsage;
@@ -25,16 +28,25 @@ impl Account {
     /// Reads only fields that never change, so a run's launch and end meet in one account.
     #[must_use]
     pub fn of(run: &Run) -> Self {
+        let mut account = Self::of_user(run);
+        if let Some(job) = run.terms.job().filter(|_| run.bill.has_partition) {
+            account.partition = job.partition.as_str().into();
+        }
+        if let Some(job) = run.terms.job().filter(|_| run.bill.has_qos) {
+            account.qos = job.qos.as_str().into();
+        }
+        account
+    }
+
+    /// The same without the partition and QOS.
+    pub(crate) fn of_user(run: &Run) -> Self {
         let user = match legacy::task::accounting_user(&run.spec) {
             Some(user) if run.spec.user.is_empty() => user,
             Some(_) | None => &run.spec.user,
         };
         let ends = 0..=user.len().min(MAX_NAME_LEN);
         let user = ends.rev().find_map(|end| user.get(..end));
-        Self {
-            user: user.unwrap_or_default().into(),
-            role: run.role.clone(),
-        }
+        Self::new(user.unwrap_or_default().into(), run.role.clone())
     }
 }
 
@@ -108,6 +120,10 @@ pub(crate) struct Accounting {
     hours: CowMap<(Timestamp, Account), Changes>,
     /// The decayed usage for fair share, which follows the same changes.
     pub(crate) recent: RecentUsage,
+    /// One for each budget of the policy. They follow the same changes too.
+    pub(crate) budgets: CowMap<Scope, BudgetMeter>,
+    /// The first of their renewals.
+    pub(crate) next_renewal: Option<Timestamp>,
 }
 
 impl Accounting {
@@ -158,11 +174,12 @@ impl Accounting {
         let Some(window) = self.window else {
             return;
         };
+        let (account, mut changes) = (Account::of(run), Changes::default());
+        changes.net.add_scaled(amounts_of(run), sign);
+        self.change_budgets(&account, changes.net.for_budgets(), at);
         let at = at.max(window.since);
-        let mut changes = Changes::default();
-        changes.net.add_scaled(Amounts::of(&run.resources), sign);
         changes.weighted.add_scaled(changes.net, at.0.into());
-        self.add(Some(at), Account::of(run), changes);
+        self.add(Some(at), account, changes);
     }
 
     /// Adds to the bucket that contains `at`, or else to the opening balance.
@@ -293,6 +310,14 @@ impl Accounting {
                 changes,
             })
     }
+}
+
+/// What a live run is charged for. A suspended one is not billed.
+fn amounts_of(run: &Run) -> Amounts {
+    Amounts::of(
+        &run.resources,
+        &run.lent().map_or(run.bill, |_| Bill::default()),
+    )
 }
 
 /// Whether the run still holds what it held in the backup.

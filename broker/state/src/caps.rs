@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::policy::{Cap, CapExcess, Key, Limits, Measure};
 use mete_model::quota::{Charge, Kind, RoleQuota};
-use mete_model::{ClassPath, RolePath, Terms};
+use mete_model::{AgentId, ClassPath, RolePath, Terms};
 
 pub use crate::cap_ledger::{CapCharge, GangId};
 use crate::cap_ledger::{Counter, caps_of};
@@ -25,14 +25,43 @@ impl State {
     /// preempted are left empty; see [`Self::non_preemptible_limits`].
     #[must_use]
     pub fn caps_of(&self, role: &RolePath, terms: &Terms) -> Vec<(Cap, Limits)> {
-        caps_of(self.policy(), role, terms)
+        let mut caps = caps_of(self.policy(), role, terms);
+        if self.has_budgets() {
+            caps.extend(self.rules_of(role, terms).budget_caps());
+        }
+        caps
     }
 
     /// What live runs use of a cap.
     #[must_use]
     pub fn cap_usage(&self, cap: &Cap, measure: &Measure) -> u64 {
+        if cap.key == Key::Budget {
+            return self
+                .balance(&cap.scope, self.clock())
+                .map_or(0, |it| it.used());
+        }
+        if self.is_distinct(measure) {
+            return self.cap_nodes(cap).len() as u64;
+        }
         let counter = self.ledger.caps.counters.get(cap);
         counter.map_or(0, |it| it.get(measure))
+    }
+
+    /// Whether caps count distinct nodes in this measure. At older levels, each task counts as a node.
+    #[must_use]
+    pub fn is_distinct(&self, measure: &Measure) -> bool {
+        *measure == Measure::Nodes && self.level() >= crate::SITE_LEVEL
+    }
+
+    /// What the jobs under a cap on nodes hold on each of theirs.
+    #[must_use]
+    pub fn cap_nodes(&self, cap: &Cap) -> &BTreeMap<AgentId, Limits> {
+        static NONE: BTreeMap<AgentId, Limits> = BTreeMap::new();
+        self.ledger
+            .caps
+            .counters
+            .get(cap)
+            .map_or(&NONE, |it| &it.nodes)
     }
 
     /// Whether a cap already counts the gang as a running job.
@@ -183,6 +212,11 @@ impl LaunchCaps {
                 let used = state
                     .cap_usage(cap, measure)
                     .saturating_add(pending(cap, measure));
+                let (used, wanted) = if state.is_distinct(measure) {
+                    self.nodes(state, cap, charge)
+                } else {
+                    (used, wanted)
+                };
                 if wanted > limit.saturating_sub(used) {
                     return Err(Box::new(CapExcess {
                         cap: cap.clone(),
@@ -197,11 +231,22 @@ impl LaunchCaps {
         Ok(())
     }
 
+    /// The nodes that a cap counts, and those that a task would add.
+    fn nodes(&self, state: &State, cap: &Cap, charge: &CapCharge) -> (u64, u64) {
+        let running = state.cap_nodes(cap);
+        let earlier = || self.0.get(cap).into_iter().flat_map(|it| it.nodes.keys());
+        let added = earlier().filter(|it| !running.contains_key(it)).count();
+        let is_new = charge
+            .node
+            .is_some_and(|node| !running.contains_key(&node) && earlier().all(|it| *it != node));
+        (running.len().saturating_add(added) as u64, is_new.into())
+    }
+
     pub(crate) fn add(&mut self, state: &State, caps: Vec<(Cap, Limits)>, mut charge: CapCharge) {
-        for (cap, _) in caps {
+        for (cap, limits) in caps {
             charge.gang.take_if(|gang| state.counts_gang(&cap, gang));
             let counter = self.0.entry(cap).or_default();
-            counter.change(&charge, u64::saturating_add);
+            counter.change(&limits, &charge, u64::saturating_add);
         }
     }
 }

@@ -68,6 +68,9 @@ impl State {
         if !self.calendar.entries.is_empty() {
             feed(&mut hash, self.calendar.entries.values());
         }
+        if self.has_budgets() {
+            feed(&mut hash, self.accounting.budgets.iter());
+        }
         hash.finish()
     }
 }

@@ -20,7 +20,7 @@ impl State {
             .history
             .next_due(&self.timeline)
             .is_some_and(|when| when <= now);
-        tick |= self.next_calendar_change().is_some_and(|when| when <= now);
+        tick |= self.next_date().is_some_and(|when| when <= now);
         for timer in self.timers.until(now).take(DUE_AT_ONCE) {
             match timer {
                 Timer::Framework(framework) if self.never_expires(framework) => {}
@@ -60,7 +60,16 @@ impl State {
             .next()
             .into_iter()
             .chain(history)
-            .chain(self.next_calendar_change())
+            .chain(self.next_date())
+            .min()
+    }
+
+    /// When the calendar next changes or a budget renews.
+    #[must_use]
+    pub fn next_date(&self) -> Option<Timestamp> {
+        self.next_calendar_change()
+            .into_iter()
+            .chain(self.next_renewal())
             .min()
     }
 

@@ -224,6 +224,7 @@ impl Ledger {
 
     pub(crate) fn book(&mut self, run: &Run) {
         self.caps.change(run, u64::saturating_add);
+        self.caps.change_set_aside(run, 1);
         if run.lent().is_some() {
             self.suspended
                 .change(run.agent, |count| *count = count.saturating_add(1));
@@ -289,6 +290,7 @@ impl Ledger {
     /// Releases a run's resources. The caller must do this only once.
     pub(crate) fn release(&mut self, run: &Run) {
         self.caps.change(run, u64::saturating_sub);
+        self.caps.change_set_aside(run, -1);
         if run.lent().is_some()
             && let Some(count @ 2..) = self.suspended.remove(&run.agent)
         {

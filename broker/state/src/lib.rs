@@ -23,9 +23,11 @@ pub mod access;
 mod account;
 pub mod accounting;
 mod apply;
+pub mod bill;
 mod bookings;
 #[cfg(debug_assertions)]
 pub mod broken;
+pub mod budgets;
 mod calendar;
 mod calendar_queries;
 mod cap_ledger;
@@ -85,6 +87,9 @@ pub const SUSPENSION_LEVEL: u32 = 14;
 
 /// The level from which a claim may ask for any of several node labels.
 pub const ALTERNATIVES_LEVEL: u32 = 14;
+
+/// The level of budgets, of caps on distinct nodes, and of bookings for several roles.
+pub const SITE_LEVEL: u32 = 14;
 
 /// The feature level from which a teardown kills running tasks in batches.
 pub const TEARDOWN_LEVEL: u32 = 13;

@@ -124,7 +124,7 @@ pub const RESTORE_INCARNATIONS: u64 = 1_000_000;
 /// Members and tokens of a secure cluster.
 pub const ACCESS_RECORDS: usize = 400_000;
 
-/// Usage records, each for one user and role in one hour or day.
+/// Usage records, each for one user, role, partition and QOS in one hour or day.
 pub const USAGE_BUCKETS: usize = 200_000;
 /// How long usage is kept until an admin sets it.
 pub const DEFAULT_USAGE_RETENTION: Span = Span::days(400);

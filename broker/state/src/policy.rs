@@ -55,11 +55,15 @@ impl State {
     }
 
     /// A claim's effective terms: as the policy completes them, and with the band capped at the
-    /// role's `max_band`.
+    /// role's `max_band`, or at `spill` beyond its budgets.
     #[must_use]
     pub fn terms_of(&self, framework: FrameworkId, claim: &Claim) -> Terms {
         let terms = self.terms_under_policy(framework, &claim.role, &claim.terms);
-        let highest = self.highest_band(&claim.role);
+        let highest = if self.spills(framework, claim, &terms) {
+            Band::Spill
+        } else {
+            self.highest_band(&claim.role)
+        };
         if terms.band <= highest {
             return terms;
         }
@@ -111,6 +115,7 @@ impl State {
         (job.user, job.partition, job.qos) =
             (user.into(), rules.partition.into(), rules.qos.into());
         job.reservation.clone_from(&named.reservation);
+        job.reservation_group.clone_from(&named.reservation_group);
         terms.constraints.nodes.extend(rules.node_constraints());
         terms.constraints.tolerates.extend(rules.tolerations());
         let wanted = Some(terms.band).filter(|it| *it != Band::default());
@@ -158,6 +163,7 @@ impl State {
         if task.get(&Kind::Memory) == 0 {
             rules.check_unlimited_memory()?;
         }
+        rules.check_booking(terms.job().map_or("", |it| &it.reservation))?;
         rules.check_tolerations(&terms.constraints.tolerates)?;
         let tasks = if terms.is_gang() {
             tasks.max(terms.min)

@@ -285,6 +285,8 @@ pub struct Run {
     pub resizing: Resizing,
     /// Set once it has been suspended. While it is, `resources` lack what it has lent.
     pub suspension: Option<Box<RunSuspension>>,
+    /// What it is billed.
+    pub bill: crate::bill::Bill,
     /// As the scheduler last marked it; `None` if it has not.
     pub ownership: Option<mete_model::quota::Ownership>,
     /// The log index of the last change.

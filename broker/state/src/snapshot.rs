@@ -80,6 +80,8 @@ pub enum Part {
     UserUsage(Account, Arc<Meter>),
     /// A booking or a maintenance window.
     CalendarEntry(Arc<mete_model::calendar::Entry>),
+    /// What a budget has spent.
+    Budget(Scope, crate::bill::BudgetMeter),
 }
 
 /// Why a sequence of parts is not a valid state.
@@ -180,6 +182,12 @@ impl State {
                     .cloned()
                     .map(Part::CalendarEntry),
             )
+            .chain(
+                self.accounting
+                    .budgets
+                    .iter()
+                    .map(|(scope, it)| Part::Budget(scope.clone(), *it)),
+            )
     }
 
     /// Rebuilds a state from the output of [`State::to_parts`].
@@ -204,7 +212,7 @@ impl State {
             .calendar
             .in_effect
             .values()
-            .any(|it| it.role.is_some() && it.has_nodes());
+            .any(|it| it.is_booking() && it.has_nodes());
         state.ledger.caps = crate::cap_ledger::CapLedger::of(state.policy(), state.all_runs());
         state.accounting.recent.has_users = state.level() >= crate::POLICY_LEVEL;
         Ok(state)
@@ -319,6 +327,10 @@ impl State {
                 let before = self.accounting.recent.users.insert(account, meter);
                 require_unique(before.is_none(), "a user's usage")
             }
+            Part::Budget(scope, meter) => require_unique(
+                self.accounting.put_budget(scope, meter).is_none(),
+                "a budget",
+            ),
             Part::CalendarEntry(entry) => {
                 let entries = &mut Arc::make_mut(&mut self.calendar).entries;
                 require_unique(

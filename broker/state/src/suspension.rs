@@ -56,6 +56,14 @@ impl Run {
         )
     }
 
+    /// The time since its launch, without its suspensions.
+    pub(crate) fn billed_time(&self, now: Timestamp) -> Span {
+        now.since(
+            self.launched
+                .after(self.suspensions().map_or(Span::ZERO, |it| it.total(now))),
+        )
+    }
+
     /// When it would have started to have done its work without a pause; `None` while it is suspended.
     #[must_use]
     pub fn running_since(&self) -> Option<Timestamp> {

@@ -15,7 +15,7 @@ use mete_proto::convert::policy::read_cap_usage;
 
 use super::{Users, explain_unsupported};
 
-/// `policy shares`.
+/// `policy shares` and `policy budgets`.
 #[derive(Clone, Debug, Args)]
 pub struct PolicyShares {
     /// The users to show.
@@ -63,6 +63,7 @@ pub(super) async fn shares(client: &Client, args: PolicyShares) -> Outcome {
     let request = GetSharesRequest {
         users: user.iter().cloned().collect(),
         role: args.role.clone().unwrap_or_default(),
+        only_budgets: false,
     };
     let call = |channel| async { service(channel).get_shares(request.clone()).await };
     let response = client

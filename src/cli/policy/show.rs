@@ -90,7 +90,11 @@ fn rule_view(key: Key, value: &Value) -> (String, PolicyRuleView) {
         Value::Name(it) => ("", Name(it.clone())),
         Value::Names(it) => ("", Names(it.iter().cloned().collect())),
         Value::Limits(it) => (
-            "",
+            if key == Key::Billing {
+                "_millionths"
+            } else {
+                ""
+            },
             Limits(it.iter().map(|it| (it.0.to_string(), *it.1)).collect()),
         ),
     };

@@ -107,6 +107,13 @@ groups:
         annotations:
           summary: "Role {{ $labels.role }} waits for resources that it is guaranteed"
           description: "See mete why role {{ $labels.role }}."
+      - alert: MeteBudgetNearlySpent
+        expr: mete_budget_spent_seconds / (mete_budget_limit_seconds > 0) >= 0.9
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The budget of {{ $labels.table }} is nearly spent"
+          description: "See mete policy budgets --all."
       - alert: MeteQueueNearlyFull
         expr: mete_batch_queue_usage_ratio >= 0.9
         for: 2m

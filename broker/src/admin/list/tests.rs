@@ -42,6 +42,7 @@ fn run(of: u128, name: &str, phase: TaskPhase) -> Box<Run> {
         kill: None,
         resizing: mete_state::Resizing::default(),
         suspension: None,
+        bill: mete_state::bill::Bill::default(),
         ownership: None,
         replacement: mete_state::Replacement::default(),
         revision: 1,

@@ -6,6 +6,7 @@
 //! next full round. The state checks each launch again.
 
 mod budget;
+mod nodes;
 mod starvation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,13 +15,14 @@ use std::sync::Arc;
 pub(crate) use budget::Budget;
 use mete_allocator::QueueRank;
 use mete_client::admin::SERVES_LABEL;
-use mete_model::constraints::DevicePredicate;
+use mete_model::constraints::{DevicePredicate, NODE, Predicate, Test};
 use mete_model::policy::{Cap, CapExcess, Key, Limits};
-use mete_model::quota::Charge;
+use mete_model::quota::{Band, Charge};
 use mete_model::{Claim, ClaimId, FrameworkId, Terms, Timestamp};
 use mete_state::caps::CapCharge;
 use mete_state::{ClaimRecord, State};
 
+use self::nodes::Nodes;
 use super::book::OfferBook;
 
 type ClaimKey = (FrameworkId, ClaimId);
@@ -47,8 +49,12 @@ pub(crate) struct Request {
     starts_job: bool,
     /// The tasks that must start together.
     together: u32,
+    /// The most tasks that its spread allows on one node.
+    per_node: u64,
     /// What the other waiting sets of its super-gang need, until they have offers.
     other_sets: Limits,
+    /// Its band, if that may depend on a budget.
+    band: Option<Band>,
 }
 
 impl Request {
@@ -64,7 +70,14 @@ impl Request {
         let labels = &state.framework(framework)?.settings.labels;
         let is_pod = labels.get(SERVES_LABEL).is_some_and(|it| it == "pods");
         let task = Charge::of_shape(&claim.shape);
-        let charge = CapCharge::new((framework, Some(&claim.id)), terms, &task, is_pod);
+        let mut charge = CapCharge::new((framework, Some(&claim.id)), terms, &task, is_pod);
+        let has_budget = caps.iter().any(|it| it.0.key == Key::Budget);
+        if has_budget {
+            charge.task.insert(
+                mete_model::policy::Measure::Billing,
+                state.cost_of(claim, terms),
+            );
+        }
         let gang = charge.gang.as_ref();
         Some(Self {
             starts_job: gang.is_some_and(|it| it.1 == claim.id && !state.counts_gang(first, it)),
@@ -73,6 +86,10 @@ impl Request {
                 .saturating_sub(state.members(framework, &claim.id))
                 .max(1),
             other_sets: Limits::new(),
+            band: has_budget.then_some(terms.band),
+            per_node: (terms.constraints.spread.as_ref())
+                .filter(|it| it.label == NODE && it.most > 0)
+                .map_or(u64::MAX, |it| it.most.into()),
             caps: caps
                 .into_iter()
                 .map(|(cap, it)| (Arc::new(cap), it))
@@ -106,6 +123,25 @@ pub(crate) struct Allowance {
     pub excess: Option<CapExcess>,
     /// Keeps the tasks off the device models whose caps are reached.
     pub devices: Vec<DevicePredicate>,
+    /// The nodes of each cap that allows no others.
+    pub nodes: Vec<Arc<Nodes>>,
+    /// A cap under which it needs room on the nodes that are counted already.
+    pub confined_by: Option<CapExcess>,
+}
+
+impl Allowance {
+    /// Keeps the tasks on the nodes of its full caps.
+    pub(super) fn node_constraints(&self, state: &State) -> impl Iterator<Item = Predicate> {
+        self.nodes.iter().map(|nodes| {
+            let names = nodes
+                .iter()
+                .filter_map(|it| Some(state.agent(*it)?.node_name.clone()));
+            Predicate {
+                label: NODE.to_owned(),
+                test: Test::In(names.collect()),
+            }
+        })
+    }
 }
 
 #[derive(Debug)]
@@ -131,6 +167,8 @@ struct Counter {
     pending: Limits,
     held: BTreeSet<Position>,
     open: BTreeSet<ClaimKey>,
+    /// If it limits nodes: those of each claim's offers and tickets.
+    nodes: BTreeMap<ClaimKey, Nodes>,
     kept: Option<starvation::Kept>,
 }
 
@@ -145,6 +183,8 @@ pub(crate) struct CappedClaims {
     unchecked: BTreeSet<ClaimKey>,
     /// Claims that could not start in the room that a cap kept for them.
     futile: BTreeSet<ClaimKey>,
+    /// Gangs that wait for idle room on the nodes of a cap, which any task may free.
+    need_idle_room: BTreeSet<ClaimKey>,
 }
 
 impl CappedClaims {
@@ -169,6 +209,23 @@ impl CappedClaims {
             entry.allowance.excess.as_ref()?,
             entry.remaining - entry.offered,
         ))
+    }
+
+    /// The cap on nodes that is to blame if the allocator has found no place for a claim.
+    pub(super) fn confining(&self, waiting: &mete_allocator::Waiting) -> Option<&CapExcess> {
+        use mete_model::Code::{
+            FairWait, Infeasible, NoAgents, NoCapacity, NoShape, NotDecided, Order,
+        };
+        let cap = self
+            .allowance(waiting.framework, &waiting.claim)?
+            .confined_by
+            .as_ref();
+        cap.filter(|_| {
+            matches!(
+                waiting.reason,
+                FairWait | Infeasible | NoAgents | NoCapacity | NoShape | NotDecided | Order
+            )
+        })
     }
 
     /// The claims that had a ticket when they were last set.
@@ -204,6 +261,7 @@ impl CappedClaims {
         });
         let old = self.claims.remove(key);
         let [before, after] = [&old, &new].map(|it| it.as_ref().map_or(0, |it| it.pending));
+        self.count_nodes(old.as_ref(), new.as_ref(), (state, book));
         if let Some(old) = old {
             self.unlist(&old);
             self.count(&old, u64::saturating_sub);
@@ -235,6 +293,39 @@ impl CappedClaims {
         }
     }
 
+    /// Replaces the nodes of a claim's offers and tickets under its caps.
+    fn count_nodes(
+        &mut self,
+        old: Option<&Entry>,
+        new: Option<&Entry>,
+        (state, book): (&State, &OfferBook),
+    ) {
+        for (entry, is_new) in [(old, false), (new, true)] {
+            let Some(entry) = entry.filter(|it| it.pending > 0) else {
+                continue;
+            };
+            let key = &entry.position.3;
+            for (cap, _) in entry.request.node_limits(state) {
+                let nodes = &mut self.counters.entry(Arc::clone(cap)).or_default().nodes;
+                nodes.remove(key);
+                if is_new {
+                    let tickets = state
+                        .tickets_of_claim(key.0, &key.1)
+                        .filter(|_| entry.offered < entry.remaining);
+                    let places = tickets
+                        .flat_map(|it| &it.places)
+                        .filter(|it| !it.slots.is_empty());
+                    let offered = book.slots_by_agent(key.0, &key.1).into_keys();
+                    nodes.insert(
+                        key.clone(),
+                        places.map(|it| it.agent).chain(offered).collect(),
+                    );
+                }
+                self.mark_changed(cap);
+            }
+        }
+    }
+
     fn count(&mut self, entry: &Entry, combine: fn(u64, u64) -> u64) {
         let amounts = entry.request.amounts(entry.pending);
         for (cap, _) in &entry.request.caps {
@@ -244,6 +335,7 @@ impl CappedClaims {
             if counter.pending.is_empty()
                 && counter.held.is_empty()
                 && counter.open.is_empty()
+                && counter.nodes.is_empty()
                 && counter.kept.is_none()
             {
                 self.counters.remove(cap);
@@ -252,6 +344,7 @@ impl CappedClaims {
     }
 
     fn unlist(&mut self, entry: &Entry) {
+        self.need_idle_room.remove(&entry.position.3);
         for (cap, _) in &entry.request.caps {
             if let Some(counter) = self.counters.get_mut(cap) {
                 counter.held.remove(&entry.position);
@@ -261,6 +354,15 @@ impl CappedClaims {
     }
 
     fn list(&mut self, entry: &Entry) {
+        let mut caps = entry
+            .allowance
+            .excess
+            .iter()
+            .chain(&entry.allowance.confined_by);
+        if caps.any(|it| it.measure == mete_model::policy::Measure::Nodes && it.wanted > 1) {
+            self.need_idle_room.insert(entry.position.3.clone());
+        }
+
         let blocking = entry.allowance.excess.as_ref().filter(|_| entry.is_held());
         for (cap, _) in &entry.request.caps {
             let counter = self.counters.entry(Arc::clone(cap)).or_default();
@@ -313,6 +415,22 @@ impl CappedClaims {
             .extend(caps.filter(|it| it.key == Key::Preemptible).cloned());
     }
 
+    /// The claims to check that a budget has moved into or out of the band `spill`.
+    pub(super) fn with_other_band(&self, state: &State) -> Vec<ClaimKey> {
+        let has_moved = |key: &ClaimKey| {
+            let band = self.claims.get(key)?.request.band?;
+            Some(
+                band != state
+                    .terms_of(key.0, &state.claim(key.0, &key.1)?.claim)
+                    .band,
+            )
+        };
+        let keys = self.unchecked.iter().take_while(|_| state.has_budgets());
+        keys.filter(|it| has_moved(it) == Some(true))
+            .cloned()
+            .collect()
+    }
+
     /// Has these claims checked.
     pub(super) fn recheck(&mut self, claims: Vec<ClaimKey>) {
         self.unchecked.extend(claims);
@@ -320,6 +438,7 @@ impl CappedClaims {
 
     /// Has all claims under the changed caps checked.
     pub(super) fn sweep(&mut self) {
+        self.unchecked.extend(self.need_idle_room.iter().cloned());
         for cap in std::mem::take(&mut self.changed) {
             if let Some(counter) = self.counters.get(&cap) {
                 let held = counter.held.iter().map(|it| &it.3);
@@ -348,7 +467,8 @@ impl CappedClaims {
                 continue;
             };
             let old = &entry.allowance;
-            let is_visible = (old.tasks, &old.devices) != (allowance.tasks, &allowance.devices);
+            let is_visible = old.nodes != allowance.nodes
+                || (old.tasks, &old.devices) != (allowance.tasks, &allowance.devices);
             self.unlist(&entry);
             entry.allowance = allowance;
             self.list(&entry);

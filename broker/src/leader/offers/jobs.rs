@@ -23,10 +23,15 @@ pub struct JobOrder {
     pub(crate) caps: CappedClaims,
     pub(super) calendar: Restrictions,
     pub(super) moves: super::moves::Moves,
-    /// The policy's revision when all claims were last read; `None` if they must be read again.
-    revision: Option<u64>,
+    /// The [`revision`] when all claims were last read; `None` if they must be read again.
+    revision: Option<(u64, Option<Timestamp>)>,
     /// The owned nodes at the last sweep. Work that cannot be preempted avoids them.
     owners: Vec<(mete_model::AgentId, mete_model::RolePath)>,
+}
+
+/// Differs whenever the policy has changed or a budget has renewed.
+fn revision(state: &State) -> (u64, Option<Timestamp>) {
+    (state.policy_revision(), state.next_renewal())
 }
 
 impl JobOrder {
@@ -34,7 +39,7 @@ impl JobOrder {
     pub(super) fn is_behind(&self, state: &State) -> bool {
         self.caps.is_behind()
             || self.calendar.is_behind(state)
-            || self.revision != Some(state.policy_revision())
+            || self.revision != Some(revision(state))
     }
 
     /// Has every claim read again.
@@ -65,7 +70,7 @@ impl JobOrder {
         (state, book): (&State, &OfferBook),
         (now, reorders): (Timestamp, bool),
     ) -> Vec<ClaimKey> {
-        if self.revision.replace(state.policy_revision()) != Some(state.policy_revision())
+        if self.revision.replace(revision(state)) != Some(revision(state))
             || self.calendar.is_behind(state)
         {
             let claims = state.frameworks().flat_map(|it| state.claims(it.id));
@@ -101,10 +106,15 @@ impl JobOrder {
         let sets = records.flat_map(|it| state.waiting_sets(it));
         let sets: BTreeSet<ClaimKey> = sets.map(|it| (it.framework, it.claim.id.clone())).collect();
         stale.claims.extend(sets);
-        for key in &stale.claims {
+        let set = |caps: &mut CappedClaims, key: &ClaimKey| {
             let (claim, rank) = (effective(key), self.ranks.get(key.0, &key.1));
             let claim = claim.as_ref().map(|(record, terms)| (*record, terms, rank));
-            self.caps.set(key, claim, (state, book));
+            caps.set(key, claim, (state, book));
+        };
+        stale.claims.iter().for_each(|key| set(&mut self.caps, key));
+        for key in self.caps.with_other_band(state) {
+            set(&mut self.caps, &key);
+            stale.claims.insert(key);
         }
         let changed = self.caps.check(state);
         let visible = changed.iter().filter(|(_, is_visible)| *is_visible);
@@ -150,6 +160,11 @@ impl JobOrder {
         let request = Request::of(state, framework, (claim, &terms));
         let allowance =
             request.map(|it| Budget::new(&self.caps, state).allowance(&it, None, (0, claim.count)));
+        let mut confined = terms.with_job(None).extended().clone();
+        confined
+            .constraints
+            .nodes
+            .extend(allowance.iter().flat_map(|it| it.node_constraints(state)));
         let view = ClaimView {
             role: claim.role.clone(),
             shape: claim.shape.clone(),
@@ -158,12 +173,15 @@ impl JobOrder {
             priority: claim.priority,
             submitted: submitted.0,
             lasts: claim.expected_runtime,
-            terms: Restriction::of(state, claim, &terms, now).apply(terms.with_job(None)),
+            terms: Restriction::of(state, claim, &terms, now).apply(Terms::new(confined)),
         };
-        let mut excess = allowance.and_then(|it| it.excess);
+        let mut excess = allowance.and_then(|it| it.excess.or(it.confined_by));
         if let Some(excess) = &mut excess {
             // The tasks that start count before the one that waits.
-            let starting = excess.wanted.saturating_mul(view.remaining.into());
+            let mut starting = excess.wanted.saturating_mul(view.remaining.into());
+            if state.is_distinct(&excess.measure) {
+                starting = starting.min(excess.limit.saturating_sub(excess.used));
+            }
             excess.used = excess.used.saturating_add(starting);
         }
         (view, excess)
@@ -171,15 +189,23 @@ impl JobOrder {
 
     /// A claim's effective terms as the allocator needs them. Its job is left out, so that equal
     /// claims of different users share their search results.
-    pub(super) fn terms_for_view(&self, key: (FrameworkId, &ClaimId), terms: Terms) -> Terms {
+    pub(super) fn terms_for_view(
+        &self,
+        state: &State,
+        key: (FrameworkId, &ClaimId),
+        terms: Terms,
+    ) -> Terms {
         let is_alternative = terms.job().is_some_and(|it| it.alternative);
         let allowance = self.caps.allowance(key.0, key.1);
         let devices = allowance.map_or(&[][..], |it| &it.devices);
-        if !is_alternative && devices.is_empty() {
+        if !is_alternative && devices.is_empty() && allowance.is_none_or(|it| it.nodes.is_empty()) {
             return terms.with_job(None);
         }
         let mut base = terms.extended().base.clone();
         base.constraints.devices.extend_from_slice(devices);
+        base.constraints
+            .nodes
+            .extend(allowance.iter().flat_map(|it| it.node_constraints(state)));
         if is_alternative {
             base.reserve_after = Some(Span::days(36_500));
         }

@@ -35,10 +35,7 @@ const FEW_CLAIMS: usize = 32;
 
 #[expect(clippy::cast_possible_truncation, reason = "the conversion saturates")]
 fn level_of(state: &State, role: &RolePath, (user, weight): &GroupKey, now: Timestamp) -> i64 {
-    let account = Account {
-        user: Arc::clone(user),
-        role: role.clone(),
-    };
+    let account = Account::new(Arc::clone(user), role.clone());
     let read = |ahead: Span| {
         let (at, half_life) = (now.after(ahead), state.usage_half_life()?);
         let usage = Some(state.decayed_usage(&account, at)).filter(|it| *it > 0)?;

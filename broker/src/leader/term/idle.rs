@@ -51,7 +51,7 @@ impl LeaderTerm {
             .open_tickets()
             .flat_map(|it| [Some(it.deadline), it.earmarked_until]);
         let deadline = deadlines
-            .chain([state.next_calendar_change(), self.preemption.restarts.next])
+            .chain([state.next_date(), self.preemption.restarts.next])
             .flatten()
             .filter(|at| *at > now.at)
             .min()

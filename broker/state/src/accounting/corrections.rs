@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use mete_model::{Span, Timestamp};
+use mete_model::{Resources, Span, Timestamp};
 
 use super::{Accounting, Changes, DAY, floor};
 use crate::record::Run;
@@ -67,11 +67,33 @@ impl Accounting {
     /// Takes back what a live run was charged during a period that ends now.
     pub(crate) fn refund(&mut self, run: &Run, period: Range<Timestamp>, timeline: &Timeline) {
         let (start, now) = (period.start.max(run.launched), period.end);
-        self.change(run, start, -1);
-        self.change(run, now, 1);
-        // Outages were never charged.
-        self.charge_outages(run, start, Span(u64::MAX), timeline);
+        self.take_back(run, start..now, timeline);
         self.recent.refund(run, timeline.measured(start..now), now);
+    }
+
+    /// Takes back the bill of a live run so far. Its resources still count as used.
+    pub(crate) fn refund_bill(&mut self, run: &mut Run, now: Timestamp, timeline: &Timeline) {
+        let billed = run.billed_time(now);
+        let open = billed
+            .0
+            .saturating_sub(std::mem::replace(&mut run.bill.settled, billed).0);
+        let only_bill = Run {
+            resources: Resources::default(),
+            suspension: None,
+            ..run.clone()
+        };
+        self.take_back(
+            &only_bill,
+            Timestamp(now.0.saturating_sub(open))..now,
+            timeline,
+        );
+    }
+
+    fn take_back(&mut self, run: &Run, period: Range<Timestamp>, timeline: &Timeline) {
+        self.change(run, period.start, -1);
+        self.change(run, period.end, 1);
+        // Outages were never charged.
+        self.charge_outages(run, period.start, Span(u64::MAX), timeline);
     }
 
     fn charge_outages(&mut self, run: &Run, since: Timestamp, mut max: Span, timeline: &Timeline) {

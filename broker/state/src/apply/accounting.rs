@@ -90,6 +90,9 @@ impl State {
                 self.accounting.start(run, now);
             }
         }
+        if self.next_renewal().is_some_and(|it| it <= now) {
+            self.renew_budgets();
+        }
         self.accounting.trim(now, self.timeline.skipped);
         self.maintain_recent_usage(now);
     }

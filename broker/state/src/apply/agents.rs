@@ -262,7 +262,7 @@ impl Plan for Admission<'_> {
             .inventory(id)
             .is_some_and(|it| it.boot_id != admit.inventory.boot_id)
         {
-            super::unreachable::refund(state, ctx.at, id, |_| true);
+            super::unreachable::refund(state, ctx, id, |_| true);
         }
         let was_ready = put_agent(state, ctx, id, admit);
         for (framework, status) in self.missed_statuses {
@@ -453,7 +453,7 @@ impl Plan for Remove {
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let id = self.agent;
-        super::unreachable::refund(state, ctx.at, id, |_| true);
+        super::unreachable::refund(state, ctx, id, |_| true);
         let Some(agent) = state.agents.get_mut(&id).filter(|_| self.changes) else {
             return Verdict::Done;
         };

@@ -73,6 +73,13 @@ impl Plan for MoveClock {
         state.timeline.skipped = Span(state.timeline.skipped.0.saturating_add_signed(by));
         (state.meta.clock, ctx.at) = (to, to);
         state.timers = state.rebuilt_timers();
+        if state.has_budgets() {
+            state.renew_budgets();
+            state
+                .ledger
+                .caps
+                .recount_set_aside(state.runs.values().flat_map(CowMap::values));
+        }
         // The calendar follows the wall clock.
         if !state.calendar.entries.is_empty() {
             super::calendar::set_entries(state, ctx, state.calendar.entries.clone());
@@ -190,6 +197,9 @@ fn step_run(run: &mut Run, ctx: &mut ApplyContext, shift: Shift<'_>) {
                 .and_then(|it| it.times.since.as_mut()),
         )
         .for_each(shift);
+    if let crate::bill::SetAside::Until(end) = &mut run.bill.set_aside {
+        shift(end);
+    }
     run.replacement
         .change(|links| links.replaceable.iter_mut().for_each(shift));
     run.revision = ctx.revision;

@@ -15,6 +15,7 @@ use mete_model::{
     TaskDetails,
 };
 
+use super::billing::{self, Quote};
 use super::role_tree::{self, Limit};
 use super::validate::{Faults, bytes_of};
 use super::{ApplyContext, Plan, calls, gangs, policy, preview_of, replace, tickets};
@@ -34,6 +35,7 @@ pub(crate) struct Launching<'a> {
     /// Several only for a gang that starts on several agents.
     launches: Vec<&'a Launch>,
     verdicts: Vec<LaunchVerdict>,
+    quotes: Vec<Quote>,
     passes: bool,
 }
 
@@ -87,11 +89,19 @@ fn check_tasks<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching
     }
     let mut validator = Validator::new(state, launch);
     let mut verdicts: Vec<LaunchVerdict> = Vec::with_capacity(tasks.clone().count());
+    let quotes = billing::quotes(state, &launches);
+    let mut rest = quotes.iter();
     for (at, launch) in launches.iter().enumerate() {
         if at > 0 {
             validator.switch_agent(launch);
         }
-        verdicts.extend(launch.tasks.iter().map(|task| validator.verdict(task)));
+        verdicts.extend(
+            launch
+                .tasks
+                .iter()
+                .zip(&mut rest)
+                .map(|(task, quote)| validator.verdict(task, quote)),
+        );
     }
     let is_ok = |verdict: &LaunchVerdict| verdict.code == Code::Ok;
     // If one refusal refuses all, report its cause rather than the resulting incomplete gang.
@@ -108,6 +118,7 @@ fn check_tasks<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching
     Ok(Launching {
         launches,
         verdicts,
+        quotes,
         passes,
     })
 }
@@ -230,7 +241,7 @@ impl<'a> AgentResources<'a> {
     fn of(state: &'a State, launch: &Launch) -> Self {
         let holdings = state.ledger.holdings(launch.agent);
         Self {
-            unavailable: unavailable(state, launch.agent),
+            unavailable: closed_to_all(state, launch.agent),
             total: holdings.map(|held| held.total.clone()).unwrap_or_default(),
             left: state.available(launch.agent).unwrap_or_default(),
             earmarked: earmarked(state, launch),
@@ -295,7 +306,7 @@ impl<'a> Validator<'a> {
         self.launch = launch;
     }
 
-    fn verdict(&mut self, task: &'a LaunchTask) -> LaunchVerdict {
+    fn verdict(&mut self, task: &'a LaunchTask, quote: &Quote) -> LaunchVerdict {
         if let Some(exists) = existing(self.state, self.launch.caller.framework, &task.run) {
             return exists;
         }
@@ -319,7 +330,7 @@ impl<'a> Validator<'a> {
             Err(_) if is_adopted => Charge::of(&task.resources),
             Err(verdict) => return verdict,
         };
-        let admitted = match policy::admit(self.state, (self.launch, task), &self.caps) {
+        let admitted = match policy::admit(self.state, (self.launch, task), quote, &self.caps) {
             Ok(admitted) => admitted,
             Err(_) if is_adopted => None,
             Err(verdict) => return verdict,
@@ -560,7 +571,17 @@ fn earmarked<'a>(state: &'a State, launch: &Launch) -> BTreeMap<&'a ClaimId, Res
     own
 }
 
-/// Why nothing may be launched on the agent; `None` if it may.
+/// Why nothing may be launched on the agent, not even by the calendar's guests.
+pub(crate) fn closed_to_all(state: &State, agent: AgentId) -> Option<(Code, String)> {
+    let is_closed = || {
+        state
+            .agent(agent)
+            .is_none_or(|it| it.condition != AgentCondition::Ready || !state.takes_some_work(it))
+    };
+    unavailable(state, agent).filter(|_| is_closed())
+}
+
+/// Why ordinary work may not be launched on the agent; `None` if it may.
 pub(crate) fn unavailable(state: &State, agent: AgentId) -> Option<(Code, String)> {
     let Some(agent) = state.agents.get(&agent) else {
         let detail = format!("no agent {agent} is known");
@@ -603,9 +624,9 @@ impl Plan for Launching<'_> {
     fn write(mut self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let launches = self.launches.into_iter();
         let tasks = launches.flat_map(|launch| launch.tasks.iter().map(move |task| (launch, task)));
-        for ((launch, task), verdict) in tasks.zip(&mut self.verdicts) {
+        for (((launch, task), quote), verdict) in tasks.zip(self.quotes).zip(&mut self.verdicts) {
             if verdict.code == Code::Ok {
-                verdict.grant = Some(book(state, ctx, launch, task));
+                verdict.grant = Some(book(state, ctx, launch, task, quote));
             }
         }
         Verdict::Launched(self.verdicts)
@@ -613,7 +634,13 @@ impl Plan for Launching<'_> {
 }
 
 /// Grants a task its resources, counts it against its claim, and stages it.
-fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &LaunchTask) -> GrantId {
+fn book(
+    state: &mut State,
+    ctx: &mut ApplyContext,
+    launch: &Launch,
+    task: &LaunchTask,
+    quote: Quote,
+) -> GrantId {
     let framework = launch.caller.framework;
     let grant = GrantId(state.meta.last_grant.0.saturating_add(1));
     state.meta.last_grant = grant;
@@ -621,7 +648,7 @@ fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &Launc
     let holdings = state.ledger.holdings(launch.agent);
     resources.counters =
         holdings.map_or(Counters::NONE, |held| held.counters_of(&resources.devices));
-    let terms = policy::terms_of(state, launch, task);
+    let (bill, terms) = (quote.bill(ctx.at), quote.terms);
     let run = Run {
         framework,
         id: task.run.clone(),
@@ -646,6 +673,7 @@ fn book(state: &mut State, ctx: &mut ApplyContext, launch: &Launch, task: &Launc
         kill: None,
         resizing: Resizing::default(),
         suspension: None,
+        bill,
         ownership: None,
         replacement: Replacement::from(Places {
             replaces: task.replaces.clone(),

@@ -266,12 +266,15 @@ impl Plan for RaiseLevel {
         preview_of(self.changes, &Verdict::Done)
     }
 
-    fn write(self, state: &mut State, _ctx: &mut ApplyContext) -> Verdict {
+    fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         if self.changes {
             // A cluster that has run no task has never published a holder.
             state.meta.hides_holders |=
                 self.level >= crate::SCHEDULER_LEVEL && state.meta.last_grant.0 == 0;
-            state.meta.level = self.level;
+            let before = std::mem::replace(&mut state.meta.level, self.level);
+            if before < crate::SITE_LEVEL && self.level >= crate::SITE_LEVEL {
+                state.begin_billing(ctx);
+            }
             // Some timers exist only from a certain level.
             state.timers = state.rebuilt_timers();
         }

@@ -9,6 +9,7 @@ mod accounting;
 pub(crate) mod acknowledge;
 pub(crate) mod agents;
 pub(crate) mod answer;
+mod billing;
 pub(crate) mod calendar;
 mod calendar_check;
 pub(crate) mod calls;

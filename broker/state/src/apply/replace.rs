@@ -56,6 +56,7 @@ impl Plan for Mark {
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let at = ctx.at;
         for (framework, run) in &self.runs {
+            super::billing::refund_job(state, ctx, *framework, run);
             put(state, ctx, *framework, run, |links| {
                 links.replaceable = Some(at);
             });

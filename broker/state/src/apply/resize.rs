@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use mete_model::policy::Policy;
 use mete_model::{Code, FrameworkId, GroupSize, RunId, Size, TaskPhase};
 
 use super::validate::Faults;
@@ -88,6 +89,7 @@ impl Plan for Resize<'_> {
     }
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
+        let prices = state.prices();
         let runs = state.runs.get_mut(&self.framework);
         let Some(run) = runs.and_then(|runs| runs.get_mut(self.run)) else {
             return Verdict::Done;
@@ -95,9 +97,16 @@ impl Plan for Resize<'_> {
         let run = Arc::make_mut(run);
         let mut both = run.resources.clone();
         both.add(&self.size.growth(&run.resources));
-        regrant(&mut state.ledger, &mut state.accounting, ctx, run, |run| {
-            run.resources = both
-        });
+        regrant(
+            &mut state.ledger,
+            &mut state.accounting,
+            ctx,
+            run,
+            prices.as_deref(),
+            |run| {
+                run.resources = both;
+            },
+        );
         if let Some(group) = &mut Arc::make_mut(&mut run.spec).containers {
             self.size.group.apply(group);
         }
@@ -121,26 +130,31 @@ pub(super) fn confirm(
     ctx: &mut ApplyContext,
     run: &mut Run,
     number: u64,
+    prices: Option<&Policy>,
 ) {
     if let Some((_, size)) = run.resizing.get().filter(|(last, _)| *last == number) {
         let grant = size.grant(&run.resources);
-        regrant(ledger, accounting, ctx, run, |run| run.resources = grant);
+        regrant(ledger, accounting, ctx, run, prices, |run| {
+            run.resources = grant
+        });
         run.resizing = Resizing::default();
     }
 }
 
-/// Changes what a live run holds.
+/// Changes what a live run holds. With `prices`, it gets a new bill.
 pub(super) fn regrant(
     ledger: &mut Ledger,
     accounting: &mut Accounting,
     ctx: &mut ApplyContext,
     run: &mut Run,
+    prices: Option<&Policy>,
     change: impl FnOnce(&mut Run),
 ) {
     ledger.pass_gate(run, Stage::of(run), None);
     ledger.release(run);
     accounting.stop(run, ctx.at);
     change(run);
+    super::billing::follow_grant(prices, run, ctx.at);
     accounting.start(run, ctx.at);
     ledger.book(run);
     ctx.holdings_changed(run);

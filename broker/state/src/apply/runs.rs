@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use mete_model::{Code, ExtendedStatus, FrameworkId, RunId, Status, StatusSource, TaskPhase};
 
-use super::{ApplyContext, gates, replace, resize, suspend};
+use super::{ApplyContext, billing, gates, replace, resize, suspend};
 use crate::effect::{Change, Effect};
 use crate::ledger::Stage;
 use crate::limits::STATUSES_OF_A_RUN;
@@ -25,6 +25,10 @@ pub(crate) fn record(
     status: ExtendedStatus,
 ) {
     suspend::follow(state, ctx, framework, &status);
+    if billing::is_node_fault(&status) {
+        billing::refund_job(state, ctx, framework, &status.run);
+    }
+    let prices = state.prices();
     let has_recovery_rules = state.level() >= crate::RECOVERY_LEVEL;
     let ended_framework = state.tombstones.contains_key(&framework);
     let runs = state.runs.get_mut(&framework);
@@ -46,6 +50,7 @@ pub(crate) fn record(
         ctx,
         run,
         status.resized,
+        prices.as_deref(),
     );
     let before = Stage::of(run);
     if has_recovery_rules && status.phase == TaskPhase::Running && run.started.is_none() {

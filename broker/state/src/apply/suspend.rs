@@ -193,9 +193,16 @@ fn confirm(
     };
     let (agent, lent) = (run.agent, suspension.lent.clone());
     kept.saturating_subtract(&lent);
-    resize::regrant(&mut state.ledger, &mut state.accounting, ctx, run, |run| {
-        (run.resources, run.suspension) = (kept, Some(suspension));
-    });
+    resize::regrant(
+        &mut state.ledger,
+        &mut state.accounting,
+        ctx,
+        run,
+        None,
+        |run| {
+            (run.resources, run.suspension) = (kept, Some(suspension));
+        },
+    );
     settle::record_suspension(state, ctx, (agent, key), &lent, since);
     Some(())
 }
@@ -247,10 +254,17 @@ fn resume(state: &mut State, ctx: &mut ApplyContext, key: RunKey<'_>) -> Option<
     state.run(key.0, key.1).filter(|it| state.may_resume(it))?;
     let run = run_mut(&mut state.runs, key)?;
     let (suspension, agent) = (*run.suspension.clone()?, run.agent);
-    resize::regrant(&mut state.ledger, &mut state.accounting, ctx, run, |run| {
-        run.resources.add(&suspension.lent);
-        run.suspension = None;
-    });
+    resize::regrant(
+        &mut state.ledger,
+        &mut state.accounting,
+        ctx,
+        run,
+        None,
+        |run| {
+            run.resources.add(&suspension.lent);
+            run.suspension = None;
+        },
+    );
     request(ctx, run, suspension, false);
     state.refresh_agent(agent);
     Some(())

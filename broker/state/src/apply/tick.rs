@@ -15,7 +15,7 @@ pub(crate) struct Tick {
     tombstones: Vec<FrameworkId>,
     deactivations: Vec<AgentId>,
     history: bool,
-    /// The calendar is brought up to date after any command.
+    /// The calendar and the budgets are brought up to date after any command.
     calendar: bool,
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn tick(state: &State, now: Timestamp) -> Tick {
         agents: Vec::new(),
         tombstones: Vec::new(),
         deactivations: Vec::new(),
-        calendar: state.next_calendar_change().is_some_and(|due| due <= now),
+        calendar: state.next_date().is_some_and(|due| due <= now),
         history: state
             .history
             .next_due(&state.timeline)

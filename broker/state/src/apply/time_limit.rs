@@ -65,6 +65,7 @@ impl Plan for RecordTimeLimit<'_> {
                 }
             };
             previous = Some((std::mem::replace(&mut run.spec, Arc::clone(&spec)), spec));
+            super::billing::follow_limit(&mut state.ledger.caps, run, ctx.at);
             let mut labels = run.labels.to_map();
             for (name, value) in &mut labels {
                 if let Some(new) = self.labels.get(name) {

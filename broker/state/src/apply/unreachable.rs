@@ -44,7 +44,7 @@ fn find(state: &State, id: AgentId) -> Option<&Agent> {
 }
 
 /// The agent's last contact, if it is unreachable.
-fn last_contact(state: &State, id: AgentId) -> Option<Timestamp> {
+pub(super) fn last_contact(state: &State, id: AgentId) -> Option<Timestamp> {
     let since = find(state, id)?.since;
     Some(Timestamp(
         since.0.saturating_sub(state.timeline.agent_timeout.0),
@@ -77,7 +77,7 @@ pub(super) fn end_overdue(state: &mut State, ctx: &mut ApplyContext, id: AgentId
     let overdue: BTreeSet<_> = overdue
         .map(|(run, _)| (run.framework, run.id.clone()))
         .collect();
-    refund(state, ctx.at, id, |run| {
+    refund(state, ctx, id, |run| {
         overdue.contains(&(run.framework, run.id.clone()))
     });
     for (framework, run) in overdue {
@@ -90,19 +90,25 @@ pub(super) fn end_overdue(state: &mut State, ctx: &mut ApplyContext, id: AgentId
 /// Takes back what the selected runs were charged since their agent's last contact.
 pub(super) fn refund(
     state: &mut State,
-    now: Timestamp,
+    ctx: &mut ApplyContext,
     id: AgentId,
     select: impl Fn(&Run) -> bool,
 ) {
     let Some(contact) = last_contact(state, id) else {
         return;
     };
+    let now = ctx.at;
     let runs: Vec<Run> = state
         .runs_on(id)
         .filter(|run| select(run))
         .cloned()
         .collect();
-    for run in runs {
+    for mut run in runs {
+        // A job's whole bill is refunded here, and must not be a second time below.
+        if run.terms.job().is_some() {
+            super::billing::refund_job(state, ctx, run.framework, &run.id);
+            (run.bill.rate, run.bill.budget_rate) = (0, 0);
+        }
         // A run that is lost soon after a restore is charged only until the backup anyway.
         if !crate::accounting::may_end_at_backup(&run, state.meta.restored, now) {
             state.accounting.refund(&run, contact..now, &state.timeline);

@@ -1,5 +1,7 @@
 //! Tests usage accounting. Times are minutes since the epoch.
 
+mod budgets;
+
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -77,7 +79,7 @@ fn used(state: &State, period: Range<u64>, now: u64) -> Vec<(&str, [i128; 3])> {
     let report = state.usage(time(period.start)..time(period.end), time(now));
     let accounts = report.expect("a report").accounts.into_iter();
     accounts
-        .map(|(account, sum)| (&*account.user, sum.0.map(|it| it / 60_000)))
+        .map(|(account, sum)| (&*account.user, [0, 1, 2].map(|it| sum.0[it] / 60_000)))
         .collect()
 }
 
@@ -203,14 +205,11 @@ fn size_limit_merges_before_deleting() {
         let records = (0..240_000).map(|index| {
             Part::Usage(UsageRecord {
                 bucket: Some(time(index / 1000 * step)),
-                account: Account {
-                    user: format!("{:03}", index % 1000).into(),
-                    role: role("a"),
-                },
+                account: Account::new(format!("{:03}", index % 1000).into(), role("a")),
                 changes: Changes {
                     idle_gpu_ms: 0,
                     net: Amounts::default(),
-                    weighted: Amounts([-60_000; 3]),
+                    weighted: Amounts([-60_000; 5]),
                 },
             })
         });
@@ -224,7 +223,7 @@ fn size_limit_merges_before_deleting() {
         let report = state.usage(time(120)..at, at).expect("a report");
         assert_eq!(report.period, time(first_day * DAY)..at);
         let sums: Vec<_> = report.accounts.into_values().collect();
-        assert_eq!(sums, [Amounts([retained * 60_000; 3]); 1000]);
+        assert_eq!(sums, [Amounts([retained * 60_000; 5]); 1000]);
         assert_eq!(
             State::from_parts(state.to_parts())
                 .expect("valid parts")

@@ -20,17 +20,49 @@ pub(super) fn records() -> [Part; 2] {
     };
     let record = UsageRecord {
         bucket: Some(Timestamp(0)),
-        account: Account {
-            user: "u".into(),
-            role: "r".parse().unwrap(),
-        },
+        account: Account::new("u".into(), "r".parse().unwrap()),
         changes: Changes {
             idle_gpu_ms: 0,
-            net: Amounts([7, 0, 0]),
-            weighted: Amounts([-1; 3]),
+            net: Amounts([7, 0, 0, 0, 0]),
+            weighted: Amounts([-1, -1, -1, 0, 0]),
         },
     };
     [Part::UsageWindow(window), Part::Usage(record)]
+}
+
+#[test]
+fn billing_round_trips() {
+    use mete_model::policy::Scope;
+    use mete_state::bill::{Bill, BudgetMeter, Integral, SetAside};
+    let [window, Part::Usage(mut record)] = records() else {
+        panic!("no usage record");
+    };
+    (record.account.partition, record.account.qos) = ("p".into(), "q".into());
+    record.changes.net = Amounts([1, 2, 3, 4, 5]);
+    let meter = BudgetMeter {
+        since: Timestamp(1),
+        renews: Some(Timestamp(2)),
+        spent: Integral {
+            net: 3,
+            weighted: -4,
+        },
+    };
+    let mut run = run(&mut Generator::new(4), &Arc::default());
+    run.bill = Bill {
+        rate: 1,
+        budget_rate: 2,
+        set_aside: SetAside::Until(Timestamp(3)),
+        settled: mete_model::Span(4),
+        has_partition: true,
+        has_qos: false,
+    };
+    let parts = [
+        Part::Run(run),
+        window,
+        Part::Usage(record),
+        Part::Budget(Scope::role_user("r", "u"), meter),
+    ];
+    assert_eq!(read(&written(&parts)).unwrap(), parts);
 }
 
 #[test]

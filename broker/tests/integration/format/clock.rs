@@ -5,10 +5,7 @@ use mete_state::timeline::Timeline;
 use super::*;
 
 pub(super) fn samples() -> [(&'static str, Stamped); 6] {
-    let account = mete_state::accounting::Account {
-        user: "u1".into(),
-        role: "ml".parse().unwrap(),
-    };
+    let account = mete_state::accounting::Account::new("u1".into(), "ml".parse().unwrap());
     let at = Timestamp(9);
     let run = (
         mete_model::FrameworkId(uuid::Uuid::from_u128(1)),

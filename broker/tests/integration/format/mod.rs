@@ -470,6 +470,7 @@ fn run(rng: &mut Generator, spec: &Arc<ExtendedSpec>) -> Box<Run> {
                 reclaimed: None,
             })
         }),
+        bill: mete_state::bill::Bill::default(),
         ownership: None,
         suspension: rng.maybe(|rng| {
             let mut times = mete_model::details::Suspension::default();

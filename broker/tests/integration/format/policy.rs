@@ -82,10 +82,7 @@ pub(super) fn records() -> Vec<Part> {
         changes: Policy::default().changes_to(&policy()),
         omitted: 3,
     };
-    let account = Account {
-        user: "u1".into(),
-        role: mete_model::RolePath::new("ml").unwrap(),
-    };
+    let account = Account::new("u1".into(), mete_model::RolePath::new("ml").unwrap());
     let meter = Meter {
         at: Timestamp(5),
         held: [(Kind::Cpu, 1000)].into(),

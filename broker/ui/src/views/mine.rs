@@ -3,9 +3,9 @@
 use maud::{Markup, html};
 use mete_cli::command::Client;
 use mete_cli::policy::{Viewer, amounts, nodes, time};
-use mete_client::policy::{fetch, service};
-use mete_model::policy::{CapExcess, Key, Policy, Scope, ScopeKind};
-use mete_proto::admin::v1::GetSharesRequest;
+use mete_client::policy::{budgets, fetch, service};
+use mete_model::policy::{CapExcess, Key, Policy, Scope, ScopeKind, billed_hours};
+use mete_proto::admin::v1::{Budget, GetSharesRequest};
 use mete_proto::convert::policy::read_cap_usage;
 
 use super::jobs;
@@ -27,23 +27,24 @@ async fn policy(reader: &Reader<'_>) -> Loaded<Markup> {
         }
         let request = GetSharesRequest {
             users: vec![user.clone()],
-            role: String::new(),
+            ..GetSharesRequest::default()
         };
         let call = |channel| async { service(channel).get_shares(request.clone()).await };
-        let caps = client.cluster.read(call).await?.caps;
-        let caps: Vec<CapExcess> = caps.into_iter().filter_map(read_cap_usage).collect();
+        let shares = client.cluster.read(call).await?;
+        let caps: Vec<CapExcess> = shares.caps.into_iter().filter_map(read_cap_usage).collect();
         let viewer = Viewer::new(&client.cluster, user, None).await?;
         let rows = policy.tables.len();
-        Ok((Some((policy, viewer, caps)), rows))
+        Ok((Some((policy, viewer, caps, shares.budgets)), rows))
     };
     let found = reader.read("", read).await?;
-    let Some((policy, viewer, caps)) = &*found else {
+    let Some((policy, viewer, caps, budgets)) = &*found else {
         return Ok(html! { p.muted { "The site has no partitions, QOS or limits for users." } });
     };
     let limits = html! {
         p.muted { "These apply to a job that names no partition or QOS." }
         (facts(viewer.job(policy, &Scope::CLUSTER).sheet()))
         @if !caps.is_empty() { (cap_use(caps)) }
+        @if !budgets.is_empty() { (balances(budgets)) }
     };
     Ok(html! {
         @for (kind, id, title) in [(ScopeKind::Partition, "partitions", "Partitions"), (ScopeKind::Qos, "qos", "QOS")] {
@@ -99,4 +100,31 @@ fn cap_use(caps: &[CapExcess]) -> Markup {
         (format!("cap-{at}"), cells)
     });
     table(["Cap", "In use", "Limit"], rows, "")
+}
+
+fn balances(all: &[Budget]) -> Markup {
+    let rows = all.iter().enumerate().map(|(at, it)| {
+        let [limit, spent, set_aside, left] =
+            [it.limit_ms, it.spent_ms, it.set_aside_ms, it.left_ms].map(billed_hours);
+        let renews = it
+            .renews_ms
+            .map_or("never".to_owned(), mete_cli::output::display::local_time);
+        (
+            format!("budget-{at}"),
+            [
+                budgets::scope(it).describe(),
+                limit,
+                spent,
+                set_aside,
+                left,
+                renews,
+            ]
+            .map(text),
+        )
+    });
+    table(
+        ["Budget of", "Hours", "Spent", "Set aside", "Left", "Renews"],
+        rows,
+        "",
+    )
 }

@@ -279,16 +279,21 @@ impl Job {
         Some(write_shape(&request.shape(size, false)))
     }
 
-    /// The resources that a pending element requests. For a planned layout, this is an estimate.
+    /// See [`requested`].
     pub(crate) fn requested(&self) -> Totals {
-        let first = self.spec.shape.as_ref().map(totals_of).unwrap_or_default();
-        match Request::of(&self.spec) {
-            Ok(Some(request)) => request.totals(first),
-            Ok(None) | Err(_) => Totals {
-                nodes: 1,
-                tasks: 1,
-                ..first
-            },
-        }
+        requested(&self.spec)
+    }
+}
+
+/// The resources that a pending element requests. For a planned layout, this is an estimate.
+pub(crate) fn requested(spec: &JobSpec) -> Totals {
+    let first = spec.shape.as_ref().map(totals_of).unwrap_or_default();
+    match Request::of(spec) {
+        Ok(Some(request)) => request.totals(first),
+        Ok(None) | Err(_) => Totals {
+            nodes: 1,
+            tasks: 1,
+            ..first
+        },
     }
 }

@@ -74,6 +74,7 @@ impl EventLoop {
                 fresh.insert(job);
             }
             fresh.set_store_usage(usage);
+            fresh.record_prices(now);
             *queue = fresh;
             queue.recover(&runs, |run| self.session.started(run), now)
         });

@@ -43,12 +43,14 @@ impl Shared {
         let Some(site) = fetched.inspect_err(|_| *self.site.channel.lock() = None)? else {
             return Ok(false);
         };
+        let now = self.now();
         self.change(|queue| {
             // Answers may overtake each other, and a restore may lower the revision.
             let latest = self.site.revision();
             if latest == known || latest < site.revision {
                 if site.revision != latest {
                     queue.set_policy(Arc::clone(&site.policy));
+                    queue.record_prices(now);
                 }
                 self.site.known.send_replace(Some(site));
             }

@@ -11,6 +11,7 @@ pub(crate) mod outbox;
 pub(crate) mod partitions;
 pub(crate) mod payload;
 pub(crate) mod pending;
+pub(crate) mod prices;
 pub(crate) mod retry;
 pub(crate) mod table;
 
@@ -93,6 +94,8 @@ pub(crate) struct Job {
     pub saved_at_ms: std::collections::BTreeMap<u32, u64>,
     pub losses: u32,
     pub lost_ms: u64,
+    /// The prices of its attempts, oldest first.
+    pub prices: Vec<wire::PriceRecord>,
     /// The mail events that have been sent, of those that the job gets only once.
     pub mailed: Vec<i32>,
     /// Set in the result of [`Job::components`].
@@ -282,6 +285,7 @@ impl Job {
             saved_at_ms: std::collections::BTreeMap::new(),
             losses: 0,
             lost_ms: 0,
+            prices: Vec::new(),
             mailed: Vec::new(),
             component: None,
             avoided: BTreeSet::new(),
@@ -660,7 +664,7 @@ impl Job {
             losses: self.losses,
             lost_ms: self.lost_ms,
             redacted: false,
-            time_limit_ms: self.spec.time_limit_ms,
+            time_limit_ms: self.time_limit_at(0),
             full_name: self.spec.full_name.clone(),
             ..wire::JobRow::default()
         }

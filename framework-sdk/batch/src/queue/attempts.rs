@@ -57,6 +57,10 @@ impl Queue {
         let job = self.jobs.get_mut(&number)?;
         job.set(at, State::Running);
         self.started.insert(number);
+        // A change of the policy is recorded when it happens, so only a new partition or QOS adds one here.
+        if job.record_prices(Timestamp(0)) {
+            self.dirty.mark_job(number);
+        }
         let element = job.elements.get_mut(at)?;
         let attempt = element.attempt();
         element.current = Some(Box::new(Attempt {

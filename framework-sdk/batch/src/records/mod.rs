@@ -235,6 +235,7 @@ fn record_without_spec(job: &Job) -> wire::JobRecord {
         saved_at_ms: job.saved_at_ms.clone(),
         losses: job.losses,
         lost_ms: job.lost_ms,
+        prices: job.prices.clone(),
         mailed: job.mailed.clone(),
         rest: ended_rest(job),
     }
@@ -386,6 +387,7 @@ pub(crate) fn read_job(record: wire::JobRecord) -> Result<Box<Job>, String> {
     job.past = record.past;
     (job.saved_at_ms, job.losses, job.lost_ms) =
         (record.saved_at_ms, record.losses, record.lost_ms);
+    job.prices = record.prices;
     job.warned = record.warned;
     let requeued = record.requeued.into_iter();
     job.requeued = requeued.filter_map(|at| at.try_into().ok()).collect();

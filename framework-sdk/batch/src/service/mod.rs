@@ -1,6 +1,7 @@
 //! The gRPC `BatchService`, which users call. Reads lock the queue directly; changes are sent to
 //! the event loop and answered once they are stored.
 
+mod budgets;
 pub(crate) mod executor_service;
 mod intake;
 mod list;
@@ -259,7 +260,7 @@ impl Api {
                 review = Box::pin(time_limit::check_extension(
                     &self.shared,
                     &caller,
-                    &job,
+                    (&job, &reviewed),
                     limit_ms,
                 ))
                 .await;

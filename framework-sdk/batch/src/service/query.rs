@@ -385,5 +385,6 @@ fn allocation(
         allocation.nodes = vec![first.node.clone()];
     }
     allocation.first = Some(first);
+    allocation.billing = job.billing(&allocation);
     allocation
 }

@@ -36,19 +36,23 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Refuses a limit that would keep a job's running elements in the way of a backfill reservation or
-/// of a window in the calendar, unless the caller is an operator of that.
+/// of a window in the calendar, or would pass a budget, unless the caller is an operator of that.
+/// `earlier` are the jobs that the same request has extended, which the masters do not know yet.
 pub(crate) async fn check_extension(
     shared: &Shared,
     caller: &Caller,
-    job: &str,
+    (job, earlier): (&str, &[String]),
     limit_ms: u64,
 ) -> Result<(), Refused> {
     let runs = shared.read(|queue| {
         // A `--reuse` job's elements have no claims, and its executors have no limit.
-        let firsts: Vec<RunId> = time_limit_targets(queue.table(), job, limit_ms)?
-            .into_values()
-            .flatten()
-            .collect();
+        let targets = |job: &str| time_limit_targets(queue.table(), job, limit_ms);
+        let mut firsts: Vec<RunId> = targets(job)?.into_values().flatten().collect();
+        let mut tables = queue.policy.current().tables.values();
+        if !firsts.is_empty() && tables.any(|it| it.has(mete_sdk::model::policy::Key::Budget)) {
+            let others = earlier.iter().filter_map(|it| targets(it).ok());
+            firsts.extend(others.flat_map(|it| it.into_values().flatten()));
+        }
         Ok::<_, Refused>([companions(queue.table(), &firsts), firsts].concat())
     });
     // The change itself reports an unknown job.
@@ -61,10 +65,14 @@ pub(crate) async fn check_extension(
         };
         if let Some(delay) = delays.into_iter().find(|it| !is_waived(it)) {
             let longest = Span(delay.longest_ms / 1_000 * 1_000);
-            let detail = format!(
-                "a longer time limit would delay {}; at most {longest} fits before it",
-                delay.what
-            );
+            let detail = if delay.is_budget {
+                format!("a longer time limit would pass {}", delay.what)
+            } else {
+                format!(
+                    "a longer time limit would delay {}; at most {longest} fits before it",
+                    delay.what
+                )
+            };
             return Err(Refused::policy(&Scope::CLUSTER, "operator", detail));
         }
     }

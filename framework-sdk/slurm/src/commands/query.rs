@@ -18,7 +18,7 @@ use mete_common::hostlist;
 use mete_jobs::client::BatchConnection;
 use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Code;
-use mete_model::policy::{Key, Policy, ScopeKind};
+use mete_model::policy::{Cap, Key, Policy, ScopeKind};
 use mete_proto::admin::v1::{self as admin, Kind, Node};
 use mete_proto::batch::v1::{
     GetRequest, GetResponse, JobRow, JobState, PartitionsRequest, PartitionsResponse, QueryRequest,
@@ -34,10 +34,11 @@ use super::syntax::print;
 use super::usage;
 use crate::getopt::Parsed;
 use crate::status::job::{self, Row};
+use crate::status::job_fields::license_counts;
 use crate::status::node::{self, Group};
 use crate::status::partition::Terms;
 use crate::status::select::Filter;
-use crate::status::{CLUSTER, limits};
+use crate::status::{cluster, limits};
 use crate::time;
 
 /// As a bound on the end time, selects the jobs that have not ended.
@@ -86,13 +87,15 @@ pub(super) async fn partitions(client: &Client) -> Outcome<PartitionsResponse> {
             .await
             .map_err(explain_old_release)
     });
-    Box::pin(call).await
+    let names = Box::pin(call).await?;
+    cluster::learn(&names.cluster_name);
+    Ok(names)
 }
 
 pub(super) async fn policy(client: &Client) -> Outcome<Policy> {
-    Ok(Box::pin(mete_client::policy::fetch(&client.cluster))
-        .await?
-        .1)
+    let (_, policy) = Box::pin(mete_client::policy::fetch(&client.cluster)).await?;
+    cluster::learn(policy.cluster_name().unwrap_or_default());
+    Ok(policy)
 }
 
 /// The shares of all roles and users. Older masters have none.
@@ -105,6 +108,30 @@ pub(super) async fn shares(client: &Client) -> Outcome<admin::GetSharesResponse>
     match Box::pin(client.cluster.read(call)).await {
         Err(error) if error.is(Code::Unsupported) => Ok(admin::GetSharesResponse::default()),
         answer => Ok(answer?),
+    }
+}
+
+/// The minutes of a table's budget, and those that are spent.
+pub(super) fn budget_minutes(
+    budgets: &[admin::Budget],
+    scope: &mete_model::policy::Scope,
+) -> Option<(u64, u64)> {
+    let scope = Some(mete_proto::convert::policy::write_scope(scope));
+    let budget = budgets.iter().find(|it| it.scope == scope)?;
+    Some((budget.limit_ms / 60_000, budget.spent_ms / 60_000))
+}
+
+/// The same for an account, if `user` is empty, or for a user in it.
+pub(super) fn association_minutes(
+    budgets: &[admin::Budget],
+    role: &str,
+    user: &str,
+) -> Option<(u64, u64)> {
+    use mete_model::policy::{Scope, ScopeKind};
+    let of = |scope| budget_minutes(budgets, &scope);
+    match user {
+        "" => of(Scope::new(ScopeKind::Role, role)),
+        _ => of(Scope::role_user(role, user)).or_else(|| of(Scope::new(ScopeKind::User, user))),
     }
 }
 
@@ -272,10 +299,63 @@ pub(super) async fn explain(client: &Client, rows: &mut [Row]) -> Outcome {
     };
     let jobs: Vec<JobRow> = jobs.into_values().map(as_pending).collect();
     let reasons = Box::pin(waits(client, &jobs)).await?;
-    for row in rows {
+    let mut holders = BTreeMap::new();
+    for row in rows.iter_mut() {
         if let Some(wait) = reasons.get(&row.job.summary.job) {
-            let cap = wait.cap.clone().and_then(read_cap_usage);
+            let mut cap = wait.cap.clone().and_then(read_cap_usage);
+            if let Some(Cap { scope, key, .. }) = cap.as_mut().map(|it| &mut it.cap)
+                && (scope.kind, *key) == (ScopeKind::Partition, Key::CapPerUser)
+            {
+                let find = |name: &String| limits::holder_of_user_cap(&row.job.policy, name);
+                scope.kind = *holders.entry(scope.name.clone()).or_insert_with_key(find);
+            }
             row.claim_reason = cap.map_or(wait.code.clone(), |it| limits::waiting_reason(&it));
+        }
+    }
+    Box::pin(blame_licenses(client, rows)).await
+}
+
+/// The total and the used number of each licence.
+pub(super) async fn licenses(client: &Client) -> Outcome<BTreeMap<String, (u64, u64)>> {
+    let (_, root) = Box::pin(client.cluster.get(Kind::Role, "/")).await?;
+    let Some(admin::object::Object::Role(role)) = root.object else {
+        return Ok(BTreeMap::new());
+    };
+    let totals = role.root.iter().flat_map(|it| &it.counted);
+    let counts = totals.filter_map(|total| {
+        let used = role
+            .numbers
+            .iter()
+            .find(|it| it.kind == total.kind)
+            .map_or(0, |it| it.used);
+        Some((
+            total.kind.strip_prefix("count/")?.to_owned(),
+            (total.amount?, used),
+        ))
+    });
+    Ok(counts.collect())
+}
+
+/// Gives the reason `Licenses` to the jobs that wait for their turn or for room, and lack a licence.
+async fn blame_licenses(client: &Client, rows: &mut [Row]) -> Outcome {
+    let may_lack = |row: &Row| {
+        matches!(
+            &*row.claim_reason,
+            "ORDER" | "FAIR_WAIT" | "NO_CAPACITY" | "NO_SHAPE" | "QUOTA_BORROW_EXHAUSTED"
+        ) && license_counts(row).next().is_some()
+    };
+    if !rows.iter().any(may_lack) {
+        return Ok(());
+    }
+    let counts = licenses(client).await?;
+    let free = |name: &str| {
+        counts
+            .get(name)
+            .map_or(0, |(total, used)| total.saturating_sub(*used))
+    };
+    for row in rows.iter_mut().filter(|it| may_lack(it)) {
+        if license_counts(row).any(|(name, wanted)| wanted > free(name)) {
+            "Licenses".clone_into(&mut row.claim_reason);
         }
     }
     Ok(())
@@ -467,7 +547,7 @@ pub(super) async fn print_report<F: Future<Output = Outcome<String>>>(
             out(&(date(display::now().0) + "\n"))?;
         }
         if !options.has("noheader") && options.has("clusters") {
-            out(&format!("CLUSTER: {CLUSTER}\n"))?;
+            out(&format!("CLUSTER: {}\n", cluster::name()))?;
         }
         print(&report)?;
         let Some(seconds) = seconds.filter(|_| !reader_is_gone()) else {

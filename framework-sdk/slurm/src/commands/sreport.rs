@@ -28,7 +28,7 @@ Reports:    cluster Utilization, cluster AccountUtilizationByUser,
 Conditions: Start=, End=, Users=, Accounts=, Clusters=, Format=, Tree, TopCount=, Group",
     options: &[
         (value("time", 't'), "Seconds, Minutes, Hours, Percent, SecPer, MinPer or HourPer"),
-        (value("tres", 'T'), "Resources: cpu, mem, gres/gpu or ALL"),
+        (value("tres", 'T'), "Resources: cpu, mem, billing, gres/gpu or ALL"),
         (value("sort", 's'), "List users by Time, which is the default, or by Name"),
         (flag("noheader", 'n'), "Leave out the title and the header"),
         (flag("parsable", 'p'), "End each value with |"),
@@ -70,6 +70,14 @@ fn warn(request: &Request, records: &GetUsageResponse) {
             "sreport: warning: the figures cover {since} - {until}"
         ));
     }
+    if !records.has_billing
+        && request
+            .tres
+            .iter()
+            .any(|it| request::TRES[*it] == "billing")
+    {
+        note("sreport: warning: billing is not recorded until every master is upgraded");
+    }
     if let Some(gap) = &records.gap {
         let (since, until) = (timestamp(gap.since_ms), timestamp(gap.until_ms));
         note(&format!(
@@ -84,6 +92,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     };
     let request = Request::read(&options)
         .map_err(|text| usage(text).detail("`sreport --help` lists what is supported"))?;
+    super::clusters::check_all(globals, &request.clusters.join(",")).await?;
     let client = Client::new(globals)?;
     let records = fetch(&client, &request).await?;
     let names = AccountNames {

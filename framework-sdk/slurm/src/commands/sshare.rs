@@ -10,13 +10,13 @@ use mete_cli::output::{note, out};
 use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::policy::{Key, Scope, ScopeKind};
 use mete_model::quota::Kind;
-use mete_proto::admin::v1::Share;
+use mete_proto::admin::v1::{GetSharesResponse, Share};
 
 use super::accounts::Accounts;
 use super::query;
 use super::syntax::{JSON, Syntax, YAML, accounting_table, print, print_document, wants_document};
 use crate::getopt::{Parsed, flag, value};
-use crate::status::CLUSTER;
+use crate::status::cluster;
 use crate::status::format::Value::{self, Missing};
 use crate::status::format::{self, Field, absent, field, text};
 use crate::status::json::{self, EMPTY, number, object};
@@ -62,11 +62,13 @@ struct Line {
     share: Option<Share>,
     /// The number of users who have a rank in the account.
     ranked: u32,
+    /// The minutes of its budget, and those that are spent.
+    budget: Option<(u64, u64)>,
 }
 
 #[rustfmt::skip]
 const FIELDS: &[Field<Line>] = &[
-    field("", "", "Cluster%10", |_| text(CLUSTER)),
+    field("", "", "Cluster%10", |_| text(cluster::name())),
     field("", "", "Account%-20", |it| text(&it.account)),
     field("", "", "User%10", |it| text(&it.user)),
     field("", "", "RawShares%10", |it| it.share.as_ref().map_or(Missing, |it| text(thousandths(it.weight_milli.into())))),
@@ -77,7 +79,8 @@ const FIELDS: &[Field<Line>] = &[
     field("", "", "FairShare%10", fair_share),
     field("", "", "LevelFS%10", |it| ratio(it, level)),
     field("", "", "GrpTRESRaw%30", resource_minutes),
-    absent("", "", "GrpTRESMins%30 TRESRunMins%30 Partition%12 ID%6", ""),
+    field("", "", "GrpTRESMins%30", |it| it.budget.map_or(Missing, |it| text(format!("billing={}", it.0)))),
+    absent("", "", "TRESRunMins%30 Partition%12 ID%6", ""),
 ];
 
 fn ratio(line: &Line, get: impl Fn(&Share) -> f64) -> Value {
@@ -113,19 +116,23 @@ fn to_json(line: &Line) -> serde_json::Value {
         user => ("USER", user),
     };
     let usage = usage(line).map(|(name, seconds)| object! { "name": name, "value": seconds });
+    let budget = line
+        .budget
+        .map(|it| object! { "name": "billing", "value": number(Some(it.0)) });
     let seconds = line
         .share
         .as_ref()
         .and_then(|it| Duration::try_from_secs_f64(it.cpu_equivalents * 86_400.0).ok());
     object! {
-        "type": [kind], "name": name, "parent": line.parent.as_str(), "cluster": CLUSTER,
+        "type": [kind], "name": name, "parent": line.parent.as_str(), "cluster": cluster::name(),
         "shares": number(line.share.as_ref().map(|it| it.weight_milli.div_ceil(1_000))),
         "shares_normalized": ratio(|it| it.weight_fraction),
         "usage": seconds.unwrap_or_default().as_secs(), "usage_normalized": ratio(|it| it.usage),
         "effective_usage": ratio(|it| it.usage_fraction), "tres.usage": Vec::from_iter(usage),
         "fairshare.factor": number(factor(line)), "fairshare.level": ratio(level),
+        "tres.group_minutes": Vec::from_iter(budget),
         "id": 0, "partition": "";
-        EMPTY => "tres.run_seconds tres.group_minutes",
+        EMPTY => "tres.run_seconds",
     }
 }
 
@@ -147,7 +154,8 @@ fn cpu_seconds(line: &Line) -> Value {
 
 fn resource_minutes(line: &Line) -> Value {
     let parts = usage(line).map(|(name, seconds)| format!("{name}={:.0}", seconds / 60.0));
-    text(parts.collect::<Vec<_>>().join(","))
+    let spent = line.budget.map(|it| format!("billing={}", it.1));
+    text(parts.chain(spent).collect::<Vec<_>>().join(","))
 }
 
 fn listed(options: &Parsed, long: &str) -> Option<BTreeSet<String>> {
@@ -251,7 +259,7 @@ fn is_brief(options: &Parsed, accounts: &Accounts) -> bool {
         && !newer.iter().any(|it| options.has(it))
 }
 
-fn lines(options: &Parsed, accounts: &Accounts, shares: Vec<Share>) -> Vec<Line> {
+fn lines(options: &Parsed, accounts: &Accounts, report: GetSharesResponse) -> Vec<Line> {
     let users = listed(options, "users").map(|it| it.into_iter().map(user_name).collect());
     let own = || (!options.has("all")).then(|| BTreeSet::from([accounts.caller.user.clone()]));
     let (users, wanted) = (users.or_else(own), listed(options, "accounts"));
@@ -265,7 +273,7 @@ fn lines(options: &Parsed, accounts: &Accounts, shares: Vec<Share>) -> Vec<Line>
             ..Line::default()
         });
     }
-    for (path, mut branch) in tree(accounts, shares, &known) {
+    for (path, mut branch) in tree(accounts, report.shares, &known) {
         branch.complete(accounts);
         let depth = if wanted.is_none() { path.len() } else { 0 };
         let ranked = branch.users.len().try_into().unwrap_or(u32::MAX);
@@ -285,6 +293,7 @@ fn lines(options: &Parsed, accounts: &Accounts, shares: Vec<Share>) -> Vec<Line>
                 parent: if user.is_empty() { above } else { name }.to_owned(),
                 share: share.clone(),
                 ranked,
+                budget: query::association_minutes(&report.budgets, &path.join("/"), user),
             };
             lines.extend(is_tree.then(|| line(depth, "", &branch.share)));
             let shown = branch.users.iter().filter(|it| is_shown(it.0, &users));
@@ -325,7 +334,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
             "Users requested:\n\t: {users}\nAccounts requested:\n\t: {wanted}"
         ));
     }
-    let lines = lines(&options, &accounts, query::shares(&client).await?.shares);
+    let lines = lines(&options, &accounts, query::shares(&client).await?);
     if wants_document(&options) {
         let shares = Vec::from_iter(lines.iter().map(to_json));
         let body = object! { "shares.shares": shares, "shares.total_shares": 0 };

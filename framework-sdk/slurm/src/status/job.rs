@@ -91,7 +91,8 @@ impl Job {
 
     /// As the user named it.
     pub(super) fn gpu_type(&self) -> &str {
-        or_else(&self.request.site_gpu_type, &self.request.gpu_type)
+        let given = Some(&self.request.gpu_type).filter(|it| **it != self.request.implied_gpu_type);
+        or_else(&self.request.site_gpu_type, given.map_or("", |it| it))
     }
 
     /// Whether `srun` or `salloc` created the job.
@@ -543,6 +544,17 @@ impl Row {
     /// Fractions, which only mete's own jobs have, are rounded up.
     pub fn cpus(&self) -> u64 {
         self.allocation.cpu_milli.div_ceil(1_000)
+    }
+
+    /// The billed hours per hour. Steps have none, and what a node's fault has ended is refunded.
+    pub(super) fn billing(&self) -> u64 {
+        let is_refunded = self.element.state() == JobState::NodeFail
+            && !matches!(&*self.element.reason, "SUPERVISOR_LOST" | "NOT_ON_NODE");
+        match self.allocation.billing {
+            _ if self.step.is_some() => 0,
+            Some(_) if is_refunded => 0,
+            billing => billing.unwrap_or(self.cpus()),
+        }
     }
 
     /// When it could first have started, as far as that is recorded; 0 if it still cannot.

@@ -14,7 +14,7 @@ use mete_proto::batch::v1::{Conditions, JobState, MailEvent};
 use super::format::Value::{self, Missing, Ranked, Span, Time, Unlimited};
 use super::format::{Field, absent, field, number, optional, size, text};
 use super::job::Row;
-use super::{CLUSTER, placement, signal};
+use super::{cluster, placement, signal};
 use crate::values;
 
 /// The fields of a job.
@@ -39,7 +39,7 @@ pub const JOB: &[Field<Row>] = &[
     field("system_comment SystemComment", "SYSTEM_COMMENT", "SystemComment%15", |it| of_job(it, system_comment(it))),
     field("%w WCKey", "WCKEY", "WCKey%10", |it| recorded(it, "wckey")),
     field("%v Reservation", "RESERVATION", "Reservation%20", |it| of_job(it, optional(&it.job.spec.reservation))),
-    field("Cluster", "CLUSTER", "Cluster%10", |_| text(CLUSTER)),
+    field("Cluster", "CLUSTER", "Cluster%10", |_| text(cluster::name())),
     field("%Q %p PriorityLong Priority", "PRIORITY", "Priority%10", |it| of_job(it, number(it.priority()))),
     field("%y Nice", "NICE", "", |it| number(nice(it))),
 
@@ -591,7 +591,7 @@ pub(super) fn min_memory_bytes(row: &Row) -> u64 {
     requested.unwrap_or(row.allocation.memory_bytes)
 }
 
-pub(super) fn license_counts(row: &Row) -> impl Iterator<Item = (&str, u64)> {
+pub(crate) fn license_counts(row: &Row) -> impl Iterator<Item = (&str, u64)> {
     let counted = row.job.spec.shape.iter().flat_map(|it| &it.counted);
     counted.filter_map(|it| Some((it.kind.strip_prefix("count/")?, it.amount?)))
 }
@@ -660,7 +660,7 @@ pub(super) fn gpus_per_node(row: &Row) -> Option<String> {
     )
 }
 
-/// The trackable resources. Fair share within a role bills CPUs.
+/// The trackable resources.
 pub(super) fn tres(row: &Row) -> Vec<String> {
     let all = &row.allocation;
     let mut parts = vec![
@@ -670,7 +670,7 @@ pub(super) fn tres(row: &Row) -> Vec<String> {
             size(all.memory_bytes, row.unit.filter(|_| all.memory_bytes > 0))
         ),
         format!("node={}", all.node_count),
-        format!("billing={}", row.step.as_ref().map_or(row.cpus(), |_| 0)),
+        format!("billing={}", row.billing()),
         format!("gres/gpu={}", all.gpu_milli.div_ceil(1_000)),
     ];
     parts.retain(|it| !it.ends_with("=0"));

@@ -2,7 +2,7 @@
 //!
 //! Slurm keeps limits in a QOS or in an association. Those of a partition are in its QOS.
 
-use mete_model::policy::{CapExcess, Key, Measure, ScopeKind};
+use mete_model::policy::{CapExcess, Key, Measure, Policy, ScopeKind};
 use mete_model::quota::Kind;
 
 /// The reason of a job that waits for a cap.
@@ -22,12 +22,33 @@ pub fn waiting_reason(
         .unwrap_or_else(|| "AssociationResourceLimit".to_owned())
 }
 
+/// The kind of table in which Slurm would have a partition's `cap_per_user`: its users'
+/// associations, if they name the partition and no QOS has that cap.
+pub fn holder_of_user_cap(policy: &Policy, partition: &str) -> ScopeKind {
+    let cap = policy
+        .get(ScopeKind::Partition, partition)
+        .and_then(|it| it.limits(Key::CapPerUser));
+    let is_of_qos = policy
+        .of_kind(ScopeKind::Qos)
+        .any(|it| it.1.limits(Key::CapPerUser) == cap);
+    let members = policy.of_kind(ScopeKind::RoleUser);
+    let mut lists = members.filter_map(|it| it.1.names(Key::AllowPartitions));
+    if !is_of_qos && lists.any(|it| it.contains(partition)) {
+        ScopeKind::RoleUser
+    } else {
+        ScopeKind::Partition
+    }
+}
+
 /// The name of a rule in a table of this kind, if the rule is a limit.
 pub fn name(table: ScopeKind, key: Key, measure: Option<&Measure>) -> Option<String> {
     let is_qos = matches!(table, ScopeKind::Qos | ScopeKind::Partition);
     let owner = if is_qos { "QOS" } else { "Assoc" };
     if key == Key::MaxTime {
         return Some(format!("{owner}MaxWallDurationPerJobLimit"));
+    }
+    if key == Key::Budget {
+        return Some(format!("{owner}GrpBillingMinutes"));
     }
     let (long, short, suffix) = words(measure?);
     let counts_jobs = matches!(measure?, Measure::Jobs | Measure::Queued);
@@ -64,6 +85,7 @@ fn words(measure: &Measure) -> (&'static str, &'static str, &'static str) {
     match measure {
         Measure::Jobs | Measure::Pods => ("Jobs", "Jobs", "Limit"),
         Measure::Queued => ("SubmitJob", "SubmitJobs", "Limit"),
+        Measure::Billing => ("Billing", "Billing", ""),
         Measure::Nodes => ("Node", "Node", "Limit"),
         Measure::Resource(Kind::Cpu | Kind::PinnedCpu) => ("Cpu", "Cpu", "Limit"),
         Measure::Resource(Kind::Memory) => ("Memory", "Mem", ""),

@@ -97,7 +97,7 @@ pub fn tres(rules: &Rules, key: Key) -> Value {
             (name, _) => format!("{name}={}", size(amount, None)),
         }),
         Measure::Nodes => Some(format!("node={amount}")),
-        Measure::Jobs | Measure::Queued | Measure::Pods => None,
+        Measure::Jobs | Measure::Queued | Measure::Pods | Measure::Billing => None,
     });
     let mut parts: Vec<String> = parts.collect();
     parts.sort();

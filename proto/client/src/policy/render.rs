@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mete_common::hostlist;
-use mete_model::policy::{Key, Limits, Measure, Policy, ScopeKind, Value};
+use mete_model::policy::{BILLING_UNIT, Key, Limits, Measure, Policy, ScopeKind, Value};
 use mete_model::quota::Kind;
 use mete_model::{MilliCpu, Span};
 
@@ -49,7 +49,8 @@ pub fn render_value(key: Key, value: &Value) -> String {
         Value::Flag(it) => it.to_string(),
         Value::Number(it) => it.to_string(),
         Value::Weight(it) => MilliCpu(u64::from(*it)).to_string(),
-        Value::Time(it) => time(*it),
+        Value::Time(it) if key == Key::Budget => time(*it, &TIME_UNITS[1..]),
+        Value::Time(it) => time(*it, &TIME_UNITS),
         Value::Bytes(it) => size(it.0),
         Value::Band(it) => quoted(it.as_str()),
         Value::Name(it) => quoted(it),
@@ -57,7 +58,7 @@ pub fn render_value(key: Key, value: &Value) -> String {
             Some(list) => quoted(&list),
             None => format!("[{}]", items(key, names).join(", ")),
         },
-        Value::Limits(it) => limits(it),
+        Value::Limits(it) => limits(key, it),
     }
 }
 
@@ -112,17 +113,19 @@ fn items(key: Key, names: &BTreeSet<String>) -> Vec<String> {
 }
 
 /// Resources come before counts.
-fn limits(limits: &Limits) -> String {
+fn limits(key: Key, limits: &Limits) -> String {
     let mut entries: Vec<_> = limits.iter().collect();
     entries.sort_by_key(|(it, _)| !matches!(it, Measure::Resource(_) | Measure::Nodes));
     let entries = entries.into_iter().map(|(measure, amount)| {
         let amount = match measure {
+            _ if key == Key::Billing => render_weight(*amount),
             Measure::Resource(Kind::Memory | Kind::Disk) => size(*amount),
             Measure::Resource(Kind::Cpu | Kind::Device(_)) => MilliCpu(*amount).to_string(),
             Measure::Resource(Kind::PinnedCpu | Kind::Counted(_))
             | Measure::Jobs
             | Measure::Queued
             | Measure::Pods
+            | Measure::Billing
             | Measure::Nodes => amount.to_string(),
         };
         let name = measure_name(measure);
@@ -138,15 +141,22 @@ fn limits(limits: &Limits) -> String {
     }
 }
 
-fn time(Span(mut rest): Span) -> String {
+/// A billing weight, given in millionths.
+#[must_use]
+pub fn render_weight(weight: u64) -> String {
+    let text = format!("{}.{:06}", weight / BILLING_UNIT, weight % BILLING_UNIT);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+fn time(Span(mut rest): Span, units: &[(&str, u64)]) -> String {
     let mut text = String::new();
-    for (unit, ms) in TIME_UNITS {
+    for &(unit, ms) in units {
         if rest >= ms {
             text += &format!("{}{unit}", rest / ms);
             rest %= ms;
         }
     }
-    quoted(&text)
+    quoted(if text.is_empty() { "0h" } else { &text })
 }
 
 /// In the largest unit that divides it.

@@ -29,12 +29,13 @@ pub(super) fn read(key: Key, value: &text_file::Value<'_>, source: &str) -> Resu
         }
         ValueType::Number => Value::Number(number(&bound()?)?),
         ValueType::Weight => Value::Weight(values::weight(&text()?)?),
+        ValueType::Time if key == Key::Budget => Value::Time(budget(&bound()?)?),
         ValueType::Time => Value::Time(time(&bound()?)?),
         ValueType::Bytes => Value::Bytes(values::bytes(&bound()?)?),
         ValueType::Band => Value::Band(values::band(&text()?.to_lowercase())?),
         ValueType::Name => Value::Name(text()?),
         ValueType::Names => Value::Names(names(key, value.get_ref())?),
-        ValueType::Limits => Value::Limits(limits(value.get_ref())?),
+        ValueType::Limits => Value::Limits(limits(key, value.get_ref())?),
     })
 }
 
@@ -81,6 +82,23 @@ fn time(text: &str) -> Result<Span, String> {
         ));
     }
     values::some_time(&short_units(text))
+}
+
+/// Unlike other times, it may be zero or a fraction of hours.
+fn budget(text: &str) -> Result<Span, String> {
+    let hours = text.strip_suffix('h').and_then(millionths);
+    match hours.and_then(|it| it.checked_mul(18)) {
+        Some(fifths_of_ms) => Ok(Span(fifths_of_ms / 5)),
+        None => text.parse().or_else(|_| time(text)),
+    }
+}
+
+fn millionths(text: &str) -> Option<u64> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    format!("{whole}{fraction:0<6}")
+        .parse()
+        .ok()
+        .filter(|_| fraction.len() <= 6 && text.contains(|c: char| c.is_ascii_digit()))
 }
 
 /// Rewrites `1 day 12 hours` as `1d12h`.
@@ -137,7 +155,7 @@ fn names(key: Key, value: &DeValue<'_>) -> Result<BTreeSet<String>, String> {
 }
 
 /// A table, or a string such as `cpu=8,gpu=2`.
-fn limits(value: &DeValue<'_>) -> Result<Limits, String> {
+fn limits(key: Key, value: &DeValue<'_>) -> Result<Limits, String> {
     let form = "expected a table of amounts, such as { cpu = 8, mem = \"16GiB\", gpu = 2 }";
     let mut entries: Vec<(String, String)> = Vec::new();
     if let Some(table) = value.as_table() {
@@ -153,7 +171,14 @@ fn limits(value: &DeValue<'_>) -> Result<Limits, String> {
     let mut limits = Limits::new();
     for (name, text) in entries {
         let measure = measure(&name)?;
-        let read = bounded(text).and_then(|text| amount(&measure, &text));
+        let read = bounded(text).and_then(|text| {
+            if key == Key::Billing {
+                let form = "expected the weight of one CPU, GiB, device or licence";
+                millionths(&text).ok_or(format!("{form}, such as 0.25, with at most six decimals"))
+            } else {
+                amount(&measure, &text)
+            }
+        });
         let read = read.map_err(|fault| format!("{name}: {fault}"))?;
         if limits.insert(measure, read).is_some() {
             return Err(format!("{name} is given twice, perhaps under two names"));
@@ -194,6 +219,7 @@ fn amount(measure: &Measure, text: &str) -> Result<u64, String> {
         | Measure::Jobs
         | Measure::Queued
         | Measure::Pods
+        | Measure::Billing
         | Measure::Nodes => number(text),
     }
 }

@@ -32,7 +32,7 @@ impl JobSize {
         match measure {
             Measure::Resource(kind) => self.total.get(kind),
             Measure::Nodes => self.nodes,
-            Measure::Jobs | Measure::Queued | Measure::Pods => 0,
+            Measure::Jobs | Measure::Queued | Measure::Pods | Measure::Billing => 0,
         }
     }
 }

@@ -23,6 +23,8 @@ pub enum Measure {
     Resource(Kind),
     /// The nodes of jobs, or the members of gangs. A node counts once for each job on it.
     Nodes,
+    /// Billed milliseconds, which only budgets count.
+    Billing,
 }
 
 impl Measure {
@@ -31,6 +33,7 @@ impl Measure {
     pub fn amount(&self, amount: u64) -> String {
         let noun = match self {
             Self::Resource(kind) => return kind.amount(amount),
+            Self::Billing => return super::billed_hours(amount),
             Self::Jobs => "running job",
             Self::Queued => "queued job",
             Self::Pods => "pod",
@@ -47,6 +50,7 @@ impl FromStr for Measure {
         Ok(match text {
             "jobs" => Self::Jobs,
             "queued" => Self::Queued,
+            "billed_ms" => Self::Billing,
             "pods" => Self::Pods,
             "nodes" => Self::Nodes,
             kind => Self::Resource(kind.parse()?),
@@ -59,6 +63,7 @@ impl fmt::Display for Measure {
         match self {
             Self::Jobs => f.pad("jobs"),
             Self::Queued => f.pad("queued"),
+            Self::Billing => f.pad("billed_ms"),
             Self::Pods => f.pad("pods"),
             Self::Nodes => f.pad("nodes"),
             Self::Resource(kind) => kind.fmt(f),

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::output::out;
-use mete_model::policy::{Key, Measure, Rules};
-use mete_proto::admin::v1::Share;
+use mete_model::policy::{Key, Measure, Rules, Scope, ScopeKind};
+use mete_proto::admin::v1::{Budget, GetSharesResponse};
 
 use super::{Line, Listing};
 use crate::commands::accounts::Accounts;
 use crate::commands::{query, usage};
-use crate::status::CLUSTER;
+use crate::status::cluster;
 use crate::status::format::escape;
 use crate::status::job_fields::counted;
 use crate::status::rules::{thousandths, tres_unit};
@@ -57,7 +57,7 @@ fn limits(rules: &Rules, keys: &[Key]) -> Amounts {
             Measure::Nodes => ("node".to_owned(), 1),
             Measure::Jobs => ("jobs".to_owned(), 1),
             Measure::Queued => ("queued".to_owned(), 1),
-            Measure::Pods => continue,
+            Measure::Pods | Measure::Billing => continue,
         };
         let bound = all.entry(name).or_insert(u64::MAX);
         *bound = (amount / unit).min(*bound);
@@ -93,6 +93,12 @@ fn tres(rules: &Rules, key: Key) -> String {
     Vec::from_iter(all.map(|(name, amount)| format!("{name}={amount}"))).join(",")
 }
 
+fn budget(minutes: Option<(u64, u64)>) -> String {
+    minutes
+        .map(|(limit, spent)| format!("billing={limit}({spent})"))
+        .unwrap_or_default()
+}
+
 fn job_limits(rules: &Rules) -> String {
     let minutes = rules
         .time(Key::MaxTime)
@@ -110,7 +116,7 @@ fn user_and_id(user: &str) -> String {
     escape(user) + &id.unwrap_or_default()
 }
 
-fn association(line: &Line, usage: &Usage, shares: &[Share]) -> String {
+fn association(line: &Line, usage: &Usage, report: &GetSharesResponse) -> String {
     let Line {
         name,
         role,
@@ -136,20 +142,23 @@ fn association(line: &Line, usage: &Usage, shares: &[Share]) -> String {
             .map(|_| gauge(it, &per_user, &used))
             .unwrap_or_default()
     });
-    let share = shares
+    let budget = budget(query::association_minutes(&report.budgets, role, user));
+    let share = report
+        .shares
         .iter()
         .find(|it| it.role == *role && it.user == *user);
     let share = share.cloned().unwrap_or_default();
+    let cluster = cluster::name();
     format!(
-        "ClusterName={CLUSTER} Account={name} UserName={} Partition= Priority={} ID=0\n\
+        "ClusterName={cluster} Account={name} UserName={} Partition= Priority={} ID=0\n\
          SharesRaw/Norm/Level/Factor={}/{:.2}/0/0.00\n\
          UsageRaw/Norm/Efctv={:.2}/{:.2}/{:.2}\n\
          ParentAccount={parent} Lineage=/{role}/ DefAssoc={}\n\
          GrpJobs={jobs} GrpJobsAccrue=N(0)\nGrpSubmitJobs={queued} GrpWall=N(0.00)\n\
-         GrpTRES={resources}\nGrpTRESMins=\nGrpTRESRunMins=\n\
+         GrpTRES={resources}\nGrpTRESMins={budget}\nGrpTRESRunMins=\n\
          MaxJobs={max_jobs} MaxJobsAccrue= MaxSubmitJobs={max_queued} {}\nComment=(null)",
         user_and_id(user),
-        rules.number(Key::Priority).unwrap_or(0),
+        super::priority(rules).unwrap_or(0),
         thousandths(
             rules
                 .weight(Key::Weight)
@@ -169,16 +178,26 @@ fn association(line: &Line, usage: &Usage, shares: &[Share]) -> String {
     )
 }
 
-fn qos(line: &Line, usage: &Usage, accounts: &Accounts, one_line: bool) -> String {
+fn qos(
+    line: &Line,
+    usage: &Usage,
+    budgets: &[Budget],
+    accounts: &Accounts,
+    one_line: bool,
+) -> String {
     let Line { name, rules, .. } = line;
+    let budget = budget(query::budget_minutes(
+        budgets,
+        &Scope::new(ScopeKind::Qos, name),
+    ));
     let [jobs, queued, resources] = gauges(rules, &[Key::Cap], &usage.sum(&|it| it[2] == *name));
     let mut text = format!(
         "QOS={name}(0)\n\
          GrpJobs={jobs} GrpJobsAccrue=N(0) GrpSubmitJobs={queued} GrpWall=N(0.00)\n\
-         GrpTRES={resources}\nGrpTRESMins=\nGrpTRESRunMins=\n{}\nMinTRESPJ={}\nPriority={}",
+         GrpTRES={resources}\nGrpTRESMins={budget}\nGrpTRESRunMins=\n{}\nMinTRESPJ={}\nPriority={}",
         job_limits(rules),
         tres(rules, Key::MinJob),
-        rules.number(Key::Priority).unwrap_or(0),
+        super::priority(rules).unwrap_or(0),
     );
     for (at, title, per, key) in [
         (0, "Account", "PA", Key::CapPerRole),
@@ -251,10 +270,7 @@ pub(in crate::commands) async fn show(
         )));
     }
     let accounts = Box::pin(Accounts::fetch(client)).await?;
-    let (usage, shares) = (
-        Usage::fetch(client).await?,
-        query::shares(client).await?.shares,
-    );
+    let (usage, shares) = (Usage::fetch(client).await?, query::shares(client).await?);
     associations.with_parents = true;
     let lines = associations.association_lines(&accounts, &BTreeMap::new());
     let users = lines.iter().filter(|it| !it.user.is_empty()).map(|it| {
@@ -287,7 +303,7 @@ pub(in crate::commands) async fn show(
             "QOS",
             all_qos
                 .iter()
-                .map(|it| qos(it, &usage, &accounts, one_line))
+                .map(|it| qos(it, &usage, &shares.budgets, &accounts, one_line))
                 .collect(),
         ),
     ];

@@ -9,7 +9,7 @@ use mete_proto::batch::v1::Partition;
 
 use super::request::{Report, Request, TRES};
 
-/// CPUs, MiB and GPUs, each multiplied by seconds.
+/// CPUs, MiB, billing and GPUs, each multiplied by seconds.
 pub(super) type Seconds = [f64; TRES.len()];
 
 /// The cluster, an account with those below it, or a user.
@@ -47,7 +47,13 @@ impl AccountNames {
 }
 
 fn seconds(row: &UsageRow) -> Seconds {
-    [row.cpu_hours, row.memory_gib_hours * 1_024.0, row.gpu_hours].map(|it| it * 3_600.0)
+    [
+        row.cpu_hours,
+        row.memory_gib_hours * 1_024.0,
+        row.billed_hours,
+        row.gpu_hours,
+    ]
+    .map(|it| it * 3_600.0)
 }
 
 fn add(sum: &mut Seconds, more: Seconds) {
@@ -67,6 +73,7 @@ pub(super) fn capacity(nodes: &[Arc<Node>], records: &GetUsageResponse) -> Secon
         let amounts = [
             total.cpu_milli as f64 / 1_000.0,
             (total.memory_bytes >> 20) as f64,
+            total.cpu_milli as f64 / 1_000.0,
             gpus.count() as f64,
         ];
         add(&mut sum, amounts.map(|it| it * seconds));

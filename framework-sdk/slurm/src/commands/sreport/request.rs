@@ -5,13 +5,12 @@ use std::ops::Range;
 use jiff::ZonedDateTime;
 
 use crate::getopt::Parsed;
-use crate::status::CLUSTER;
 use crate::time::past_moment;
 
 pub(super) const HOUR_MS: u64 = 3_600_000;
 
 /// The resources whose usage the masters record.
-pub(super) const TRES: [&str; 3] = ["cpu", "mem", "gres/gpu"];
+pub(super) const TRES: [&str; 4] = ["cpu", "mem", "billing", "gres/gpu"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Report {
@@ -35,6 +34,7 @@ pub(super) struct Request {
     /// Whole hours, in milliseconds.
     pub period: Range<u64>,
     pub users: Option<Vec<String>>,
+    pub clusters: Vec<String>,
     pub accounts: Option<Vec<String>>,
     pub format: Option<Vec<String>>,
     /// Indices of [`TRES`], ascending and not empty.
@@ -130,6 +130,7 @@ impl Request {
             report: report(kind, name)?,
             period: 0..0,
             users: None,
+            clusters: Vec::new(),
             accounts: None,
             format: None,
             tres: tres(options.get("tres").unwrap_or("cpu"))?,
@@ -173,10 +174,8 @@ impl Request {
                         .parse()
                         .map_err(|_| format!("{word}: expected a number"))?;
                 }
-                "clusters" if ![CLUSTER, "all"].contains(&value) => {
-                    return Err(format!("No cluster '{value}' known by database."));
-                }
-                "clusters" | "all_clusters" => {}
+                "clusters" => self.clusters.extend(list),
+                "all_clusters" => {}
                 _ => return Err(format!("Unknown condition: {word}")),
             }
         }

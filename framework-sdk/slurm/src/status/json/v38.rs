@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{EMPTY, TRES, object};
 use crate::status::accounting_fields::{Amounts, average, hides_exit, maximum, total};
 use crate::status::job::Row;
-use crate::status::{CLUSTER, job_fields as fields};
+use crate::status::{cluster, job_fields as fields};
 
 /// A whole answer, with `items` under `key`.
 pub fn document(key: &str, items: Vec<Value>, is_accounting: bool) -> Value {
@@ -77,7 +77,7 @@ pub fn queued(row: &Row) -> Value {
     let non_zero = |value: u64| (value > 0).then_some(value);
     let gres = |count: u32| fields::gres(row, count.into()).unwrap_or_default();
     let mut queued = object! {
-        "job_id": row.numeric_id(), "name": job.name(), "cluster": CLUSTER,
+        "job_id": row.numeric_id(), "name": job.name(), "cluster": cluster::name(),
         "array_job_id": array_job_id(row), "array_task_id": array_index(row),
         "array_max_tasks": job.summary.throttle,
         "array_task_string": array_indices(row).unwrap_or_default(),
@@ -162,7 +162,7 @@ fn allocated_tres(row: &Row) -> Value {
         ("cpu", Some(row.cpus())),
         ("mem", Some(all.memory_bytes >> 20)),
         ("node", Some(all.node_count.into())),
-        ("billing", row.step.is_none().then(|| row.cpus())),
+        ("billing", Some(row.billing()).filter(|it| *it > 0)),
         (
             "gres",
             Some(all.gpu_milli.div_ceil(1_000)).filter(|it| *it > 0),
@@ -244,7 +244,7 @@ pub fn accounted(row: &Row, steps: &[Row]) -> Value {
     time["eligible"] = (row.eligible_ms() / 1_000).into();
     time["limit"] = time_limit(row).into();
     object! {
-        "job_id": row.numeric_id(), "name": job.name(), "cluster": CLUSTER,
+        "job_id": row.numeric_id(), "name": job.name(), "cluster": cluster::name(),
         "array": object! {
             "job_id": array_job_id(row), "task": array_indices(row), "task_id": array_index(row),
             "limits": json!({ "max": { "running": { "tasks": job.summary.throttle } } }),
@@ -253,7 +253,7 @@ pub fn accounted(row: &Row, steps: &[Row]) -> Value {
         "user": job.spec.user.as_str(), "group": fields::owner(row).map(|it| it.group),
         "account": job.account.as_str(), "partition": row.partition(), "qos": job.qos(),
         "association": object! {
-            "account": job.account.as_str(), "cluster": CLUSTER, "partition": (),
+            "account": job.account.as_str(), "cluster": cluster::name(), "partition": (),
             "user": job.spec.user.as_str(),
         },
         "wckey": object! { "wckey": fields::recorded(row, "wckey"), "flags": EMPTY },
