@@ -2,11 +2,11 @@
 
 Each directory in `policies` has the rules of a slurm.conf, the commands of sacctmgr that create its
 accounts, and submissions: a user and sbatch's options per line. Jobs stay until the next empty line.
+In each paragraph of `orders`, the first job fills a node and the others queue for it.
 mete imports the files that the running Slurm reads and writes.
 """
 
 import itertools
-import re
 
 import pytest
 import sites
@@ -25,6 +25,8 @@ VIEWS = [
     f"sinfo -a -o '%P %a %l %L %s %g {'%h' if sites.VERSION == '22.05' else ''} %B %N'",
     "sinfo -aN",
     r"scontrol -ao show partition | grep -oP '\b(PartitionName|Deny\w+|AllowQos|M..(Time|Nodes)|State|JobDefaults=D)\S*'",
+    r"scontrol -ao show partition | grep -oP '\b(PriorityTier|ReqResv)=\S*'",
+    "scontrol show config | grep -E '^(JobDefaults|JobRequeue|JobFileAppend|KillOnBadExit)'",
 ]
 ACCOUNT_VIEWS = [
     "sacctmgr -P show qos normal,long,debug,large format=Name,GrpTRES,MaxTRES,MaxTRESPerNode,MaxWall,MinTRES",
@@ -35,9 +37,12 @@ ACCOUNT_VIEWS = [
     "sacctmgr -P show assoc account=imaging format=Account,User,MaxWall,ParentName",
     "sshare -UP -o Account,User,RawShares,NormShares",
 ]
+OWN_VIEWS = {"accounts": ACCOUNT_VIEWS, "university": ["sacctmgr -P show qos format=Name,Priority"]}
 # The manual lists these.
 DIFFERENCES = {
     "u1 -p night": "Slurm takes the QOS's maximum as the default time, and then refuses it; mete takes the lowest",
+    "u2 -p batch,interactive --qos=debug": "Slurm keeps the DefaultTime of the first, wherever the job starts",
+    "u1 -p shared -G1 --qos=nosuch": "unless Slurm enforces QOS, it runs the job without any, and without their limits",
 }
 
 
@@ -45,10 +50,11 @@ def describe(site, job):
     """The job's settings once it runs or has a lasting reason to wait."""
     record = site.out("scontrol", "-o", "show", "job", job).splitlines()[0]
     record = dict(it.split("=", 1) for it in record.split() if "=" in it)
-    keys = ["JobState", "Reason", "Partition", "TimeLimit"]
+    # Slurm's backfill gives a year to the jobs without a limit that it happens to start.
+    record["TimeLimit"] = record["TimeLimit"].replace("365-00:00:00", "UNLIMITED")
+    keys = ["JobState", "Reason", "Partition", "TimeLimit", "Requeue"]
     if record["JobState"] == "RUNNING":
         tres = "TRES" if site.version == "22.05" else "AllocTRES"
-        record[tres] = re.sub(r",billing=\d+", "", record[tres])
         keys += ["NumNodes", "NumCPUs", tres]
     elif record["Reason"] in TRANSIENT:
         return None
@@ -91,6 +97,29 @@ def decide_all(site, submissions):
     return decisions
 
 
+def start_order(site, lines):
+    """The order in which jobs get a node that each of them fills, once the first has given it up."""
+    jobs = {}
+    for line in lines:
+        name, *options = line.split()
+        job = site.as_user(name).out("sbatch", "-w", "n1", "-c4", "-t10", *options, *JOB)
+        jobs[job] = line
+        if len(jobs) == 1:
+            site.wait(job, "RUNNING")
+    order = []
+    while jobs:
+        job = wait_until(lambda: site.out("squeue -ah -t R -o %i"), f"the next start under {site.name}")
+        order.append(jobs.pop(job))
+        site.run("scancel", job)
+        site.wait(job)
+    return order
+
+
+def order_all(site, path):
+    paragraphs = path.read_text().split("\n\n") if path.exists() else []
+    return {f"order: {at}": start_order(site, it.splitlines()) for at, it in enumerate(paragraphs, 1)}
+
+
 def show_all(site, views):
     """The lines that each user sees. mete sorts partitions and accounts by name."""
     return {f"{user}: {it}": sorted(site.as_user(user).out(it).splitlines()) for it in views for user in ("u1", "u4")}
@@ -112,8 +141,11 @@ def test_policies_decide_as_under_slurm(name):
     with sites.start_slurm(rules, accounts, users=True) as slurm, sites.start_mete(users=True, roles=[]) as mete:
         slurm.has_accounts = mete.has_accounts = bool(accounts)
         import_policy(slurm, mete)
-        views = VIEWS + (ACCOUNT_VIEWS if accounts else [])
-        expected, found = (show_all(it, views) | decide_all(it, submissions) for it in (slurm, mete))
+        views = VIEWS + OWN_VIEWS.get(name, [])
+        expected, found = (
+            show_all(it, views) | decide_all(it, submissions) | order_all(it, POLICIES / name / "orders")
+            for it in (slurm, mete)
+        )
     different = {key: (it, found[key]) for key, it in expected.items() if it != found[key]}
     for key, (under_slurm, under_mete) in different.items():
         print(f"{key}\n  Slurm: {under_slurm}\n  mete:  {under_mete}")

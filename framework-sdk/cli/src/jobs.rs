@@ -501,7 +501,13 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
         "{} pending, {} running, {} completed, {} failed, {} cancelled",
         row.pending, row.running, row.completed, row.failed, row.cancelled
     );
-    let limit = if spec.time_limit_ms == 0 {
+    let limit = if !spec.partition_time_limits_ms.is_empty() {
+        let limits = spec.partition_time_limits_ms.iter().map(|it| match it {
+            (partition, 0) => format!("none in {partition}"),
+            (partition, ms) => format!("{} in {partition}", display::span(*ms)),
+        });
+        Vec::from_iter(limits).join(", ")
+    } else if spec.time_limit_ms == 0 {
         String::new()
     } else if spec.time_min_ms > 0 {
         let [limit, min] = [spec.time_limit_ms, spec.time_min_ms].map(display::span);

@@ -34,7 +34,6 @@ KEY_NAMES = {
 PYTHON_NAMES = {
     "cwd": "chdir",
     "huge_pages": "pages",
-    "requeue": "no_requeue",
     "time_limit": "time",
     "where": "constraint",
 }
@@ -65,7 +64,7 @@ def spec(batch, job):
 
 
 def test_python_matches_flags(flags):
-    assert {PYTHON_NAMES.get(it, it) for it in JobOptions.__annotations__} == flags
+    assert {PYTHON_NAMES.get(it, it) for it in JobOptions.__annotations__} == flags - {"no_requeue"}
 
 
 def test_job_files_match_flags(cluster, flags, tmp_path):
@@ -92,6 +91,8 @@ CASES = [
     ),
     ("--checkpoint 30m", "ends.checkpoint = '30m'", {"checkpoint": 1800}),
     ("--checkpoint notice", "ends.checkpoint = 'notice'", {"checkpoint": "notice"}),
+    ("--requeue", "ends.requeue = true", {"requeue": True}),
+    ("--no-requeue", "ends.no_requeue = true", {"requeue": False}),
     ("--end-with-device", "ends.end_with_device = true", {"end_with_device": True}),
     ("--switches 2@1h", "places.switches = '2@1h'", {"switches": "2@1h"}),
     ("--switches 1", "places.switches = 1", {"switches": 1}),

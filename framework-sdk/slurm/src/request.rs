@@ -49,11 +49,6 @@ impl Request {
         Ok(())
     }
 
-    pub(super) fn requeue(&mut self, _: &str) -> Parsed {
-        self.options.retain(|it| *it != JobOption::NoRequeue);
-        Ok(())
-    }
-
     /// `4` or `4-8`.
     pub(super) fn nodes(&mut self, text: &str) -> Parsed {
         let (min, max) = text.split_once('-').unwrap_or((text, text));

@@ -27,14 +27,15 @@ const ECHOED: [&str; 7] = [
     "threads-per-core",
 ];
 
-/// The options whose text the status commands show or `scontrol update` needs.
-const RECORDED: [&str; 7] = [
+/// The options whose text the status commands show, or `scontrol update` or admission needs.
+const RECORDED: [&str; 8] = [
     "constraint",
     "exclude",
     "gres",
     "licenses",
     "nice",
     "nodes",
+    "open-mode",
     "wckey",
 ];
 

@@ -153,6 +153,9 @@ pub fn translate(text: &str, found: &[Directive], roles: &Roles, allocations: bo
         let (list, verdict) = match given.name {
             "input" | "test-only" | "wait" => (&mut translated.refused, "not supported"),
             "reservation" if !given.value.is_empty() => (&mut translated.refused, "not supported"),
+            "clusters" if !given.value.split(',').any(crate::status::cluster::is_named) => {
+                (&mut translated.refused, "not supported")
+            }
             "get-user-env" | "propagate" => (&mut translated.notes, "ignored"),
             _ => continue,
         };

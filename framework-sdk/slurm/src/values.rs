@@ -127,11 +127,6 @@ pub(super) fn exclusive(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Whether a list of clusters is empty or includes this one.
-pub(super) fn is_own_cluster(text: &str) -> bool {
-    text.is_empty() || text.split(',').any(|it| ["mete", "all"].contains(&it))
-}
-
 pub(super) fn is_own_user(text: &str) -> bool {
     text.parse() == Ok(uzers::get_current_uid())
         || uzers::get_current_username().is_some_and(|it| it == text)

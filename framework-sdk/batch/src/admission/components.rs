@@ -17,6 +17,7 @@ impl Admission<'_> {
             let mut own = self.admit(part)?;
             if let Some((first, _)) = part.partition.clone().split_once(',') {
                 set_names(part, Some(first), None);
+                part.partition_time_limits_ms.clear();
                 own.push(format!("only one partition, '{first:.128}', is used"));
             }
             notes.extend(own.iter().map(|it| format!("component {offset}: {it}")));

@@ -1,15 +1,17 @@
 //! Admits a job under the site policy: selects its partitions and QOS, fills in defaults, and checks
 //! every rule. It is pure, and the same for all clients, for changes and for simulations.
 //!
-//! Partitions are tried in the order of preference. The first that admits the job supplies the
-//! defaults, and each further one must accept the job without making it unfit for the earlier ones.
+//! Partitions are tried in the order of preference. The first that admits the job supplies most
+//! [`defaults`], and each further one must accept the job without making it unfit for the earlier ones.
 
 mod components;
+mod defaults;
 mod resources;
 mod waiver;
 mod whole_nodes;
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use mete_jobs::array::Array;
 use mete_jobs::slurm_version::SlurmVersion;
@@ -58,7 +60,8 @@ struct Draft {
     is_widened: bool,
     /// Such a job has got more CPUs for its memory.
     is_raised: bool,
-    has_default_time: bool,
+    /// The limit in each of them, if the job states none.
+    default_times: Option<BTreeMap<String, u64>>,
     notes: Vec<String>,
 }
 
@@ -204,6 +207,15 @@ impl<'a> Admission<'a> {
         let left_out =
             left_out.map(|(name, why)| format!("partition '{name}' is left out: {}", why.detail));
         draft.notes.extend(left_out);
+        if draft.partitions.len() > 1 {
+            let rules = draft
+                .partitions
+                .iter()
+                .map(|it| self.rules(&draft.spec, &role, it));
+            draft
+                .notes
+                .extend(defaults::notes(spec, &Vec::from_iter(rules)));
+        }
         self.finish(&mut draft)?;
         draft.spec.requested_size = (draft.is_widened || draft.is_raised).then(|| {
             Box::new(RequestedSize {
@@ -289,6 +301,11 @@ impl<'a> Admission<'a> {
             rules.check_no_reclaim()?;
         }
         check_tolerations(&rules, &draft.spec)?;
+        let booking = &draft.spec.reservation;
+        self.waived
+            .access
+            .check(&rules, |it| it.check_booking(booking))?;
+        defaults::set_switches(&mut draft.spec, &rules, is_first);
         self.limit_time(draft, &rules)?;
         let before = (draft.spec.shape.clone(), draft.spec.slurm.clone());
         resources::adapt(draft, &rules, self.nodes, is_first)?;
@@ -322,18 +339,19 @@ impl<'a> Admission<'a> {
         Ok(())
     }
 
-    /// A default limit is lowered to the maximum, and so is one that the job's minimum lets shrink.
+    /// Fills in the default limit, and lowers one that the job's minimum lets shrink to the maximum.
     fn limit_time(&self, draft: &mut Draft, rules: &JobRules<'_>) -> Result<(), Violation> {
         let spec = &mut draft.spec;
         let min = spec.time_min_ms;
-        if draft.has_default_time && draft.partitions.is_empty() {
+        if let Some(times) = &mut draft.default_times {
             spec.time_limit_ms = rules.default_time().map_or(0, |it| it.0.max(min));
+            times.insert(rules.partition.to_owned(), spec.time_limit_ms);
         }
         if let Some(Span(max)) = rules.max_time()
             && !(1..=max).contains(&spec.time_limit_ms)
-            && (draft.has_default_time || (1..=max).contains(&min))
+            && (1..=max).contains(&min)
         {
-            spec.time_limit_ms = max.max(min);
+            spec.time_limit_ms = max;
         }
         let limit = (spec.time_limit_ms > 0).then_some(Span(spec.time_limit_ms));
         self.waived.max_time.check(rules, |it| it.check_time(limit))
@@ -377,6 +395,9 @@ impl<'a> Admission<'a> {
         let names = has_partitions.then(|| draft.partitions.join(","));
         set_names(spec, names.as_deref(), None);
         spec.default_cpus = false;
+        if let Some(times) = draft.default_times.take() {
+            defaults::set_times(spec, times);
+        }
         if !has_partitions && !spec.partition.is_empty() && spec.slurm.is_none() {
             let name = &spec.partition;
             notes.push(format!(
@@ -395,8 +416,9 @@ impl Draft {
         let is_decided = spec.decisions.is_some_and(|it| it.time_limit);
         // `sbatch --time=UNLIMITED` records the option.
         let is_stated = spec.slurm.iter().any(|it| it.recorded.contains_key("time"));
+        let is_open = spec.time_limit_ms == 0 || !spec.partition_time_limits_ms.is_empty();
         Self {
-            has_default_time: spec.time_limit_ms == 0 && !is_decided && !is_stated,
+            default_times: (is_open && !is_decided && !is_stated).then(BTreeMap::new),
             spec,
             partitions: Vec::new(),
             layouts: Vec::new(),

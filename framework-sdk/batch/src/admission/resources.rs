@@ -1,11 +1,12 @@
 //! A job's default CPUs and memory, and the CPUs that its memory costs.
 
-use mete_proto::batch::v1::SlurmRequest;
+use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 use mete_proto::types::v1::Shape;
 use mete_sdk::model::Bytes;
 use mete_sdk::model::policy::{DefaultMemory, JobRules, Key, Rules, Scope, ScopeKind};
 
 use super::{Draft, takes_whole_nodes, whole_nodes};
+use crate::allocation::gpu_types::has_gpus;
 use crate::allocation::inventory::Node;
 use crate::allocation::request::Request;
 use crate::allocation::totals_of;
@@ -28,8 +29,7 @@ pub(super) fn adapt(
     let spec = &mut draft.spec;
     let mut raised = None;
     if let Some(given) = &mut spec.slurm {
-        let has_gpus =
-            (given.gpus | given.gpus_per_node | given.gpus_per_task) > 0 || given.tasks_per_gpu > 0;
+        let has_gpus = has_gpus(given);
         if is_first {
             default_slurm_cpus(given, rules, has_gpus);
         }
@@ -74,6 +74,36 @@ pub(super) fn adapt(
     Ok(())
 }
 
+/// The resources that the job leaves open and for which two partitions have different defaults.
+pub(super) fn differing_defaults(spec: &JobSpec, both: [&JobRules<'_>; 2]) -> Vec<&'static str> {
+    let (has_gpus, lacks_cpus, lacks_memory) = match (&spec.slurm, &spec.shape) {
+        (Some(it), _) => (
+            has_gpus(it),
+            (it.cpus_per_task | it.cpus_per_gpu) == 0,
+            !states_memory(it),
+        ),
+        (None, Some(it)) => (
+            totals_of(it).gpu_milli > 0,
+            spec.default_cpus,
+            it.memory_bytes == 0,
+        ),
+        (None, None) => return Vec::new(),
+    };
+    let cpus = both.map(|rules| {
+        let per_gpu = number(rules, Key::DefaultCpusPerGpu).filter(|_| has_gpus);
+        (per_gpu, per_gpu.or(number(rules, Key::DefaultCpus)))
+    });
+    let memory = both.map(|it| it.default_memory(has_gpus));
+    let cpus = (lacks_cpus && cpus[0] != cpus[1]).then_some("CPUs");
+    let memory = (lacks_memory && memory[0] != memory[1]).then_some("memory");
+    cpus.into_iter().chain(memory).collect()
+}
+
+fn states_memory(given: &SlurmRequest) -> bool {
+    given.memory_per_node_bytes.is_some()
+        || (given.memory_per_cpu_bytes | given.memory_per_gpu_bytes) > 0
+}
+
 /// A job without a Slurm request has one shape, so no partition may enlarge it for another.
 fn check_same_size(
     draft: &Draft,
@@ -115,8 +145,7 @@ fn default_slurm_cpus(given: &mut SlurmRequest, rules: &JobRules<'_>, has_gpus: 
 
 /// Returns whether the job has a memory limit now.
 fn default_slurm_memory(given: &mut SlurmRequest, default: Option<DefaultMemory>) -> bool {
-    let is_stated = given.memory_per_node_bytes.is_some()
-        || (given.memory_per_cpu_bytes | given.memory_per_gpu_bytes) > 0;
+    let is_stated = states_memory(given);
     match default.filter(|_| !is_stated) {
         Some(DefaultMemory::PerNode(Bytes(it))) => given.memory_per_node_bytes = Some(it),
         Some(DefaultMemory::PerCpu(Bytes(it))) => given.memory_per_cpu_bytes = it,

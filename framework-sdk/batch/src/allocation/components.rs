@@ -99,6 +99,9 @@ pub(crate) fn join(mut parts: Vec<JobSpec>) -> Result<JobSpec, Refused> {
         let limits = [spec.time_limit_ms, part.time_limit_ms].into_iter();
         spec.time_limit_ms = limits.filter(|it| *it > 0).min().unwrap_or(0);
         spec.priority = spec.priority.min(part.priority);
+        if part.ends.is_some_and(|it| it.no_requeue) {
+            spec.ends.get_or_insert_default().no_requeue = true;
+        }
         if part.conditions.is_some_and(|it| it.held) {
             spec.conditions.get_or_insert_default().held = true;
         }

@@ -75,8 +75,33 @@ fn is_class(name: &str, kinds: &BTreeSet<Kind<'_>>) -> bool {
     rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-pub(crate) fn has_type(request: &SlurmRequest) -> bool {
-    types(request).next().is_some()
+pub(crate) fn has_gpus(request: &SlurmRequest) -> bool {
+    (request.gpus | request.gpus_per_node | request.gpus_per_task | request.tasks_per_gpu) > 0
+}
+
+/// The only model that the constraints allow, as with `-C a100`.
+fn only_model(constraints: Option<&Constraints>) -> Option<&str> {
+    let tests = constraints?.devices.iter();
+    let mut lists = tests.filter_map(|it| it.strip_prefix("dev/gpu:model="));
+    lists.find(|it| !it.contains('|'))
+}
+
+pub(crate) fn has_type(request: &SlurmRequest, constraints: Option<&Constraints>) -> bool {
+    types(request).next().or(only_model(constraints)).is_some()
+}
+
+/// A job that constrains the model has named the type, so the site's rules for that type apply.
+fn imply_type(request: &mut SlurmRequest, model: Option<&str>, kinds: &BTreeSet<Kind<'_>>) {
+    // A change to the job may have replaced the constraint.
+    if request.gpu_type == std::mem::take(&mut request.implied_gpu_type) {
+        request.gpu_type.clear();
+    }
+    if let Some(model) = model.filter(|_| has_gpus(request) && request.gpu_type.is_empty())
+        && let Some((subclass, _)) = kinds.iter().find(|it| it.0.eq_ignore_ascii_case(model))
+    {
+        (*subclass).clone_into(&mut request.gpu_type);
+        (*subclass).clone_into(&mut request.implied_gpu_type);
+    }
 }
 
 /// If the request names a type that is no class of these nodes, says which there are.
@@ -107,7 +132,9 @@ pub(crate) fn resolve(
         None => translate(name, &kinds),
     };
     let mut tests = Vec::new();
+    imply_type(request, only_model(constraints.as_ref()), &kinds);
     if request.site_gpu_type.is_empty()
+        && request.implied_gpu_type.is_empty()
         && let Some((subclass, test)) = find(&request.gpu_type)
     {
         request.site_gpu_type = std::mem::replace(&mut request.gpu_type, subclass);

@@ -6,6 +6,7 @@ use mete_jobs::pattern::Names;
 use mete_jobs::slurm_version::variables::{configure_mpirun, tres_bind, tres_per_task};
 use mete_jobs::submit::export::Environment;
 use mete_proto::batch::v1::{AllocatedNode, JobSpec, SlurmRequest};
+use mete_sdk::model::policy::{Key, Rules};
 use mete_sdk::model::{Span, Timestamp};
 
 use super::request;
@@ -59,6 +60,8 @@ pub(crate) fn of_job(job: &Job) -> Variables {
         ("SLURM_ARRAY_TASK_STEP", in_array(step)),
         ("SLURM_ARRAY_TASK_COUNT", in_array(text(job.indices.len()))),
     ];
+    let cluster = job.policy.cluster_name();
+    all.extend(cluster.map(|it| ("SLURM_CLUSTER_NAME", text(it))));
     if let Some(given) = &job.spec.slurm {
         let or = |name: &str, default: &str| text(if name.is_empty() { default } else { name });
         all.extend([
@@ -116,6 +119,20 @@ pub(crate) fn of_job(job: &Job) -> Variables {
         ]);
     }
     all
+}
+
+/// Passes the site's defaults to `srun` in its input variables, unless the user has set those.
+pub(crate) fn add_step_defaults(job: &Job, all: &mut Environment) {
+    let rules = job.partitions().next().and_then(|it| job.rules(it));
+    for (key, name, value) in [
+        (Key::AppendOutput, "SLURM_OPEN_MODE", "a"),
+        (Key::KillOnBadExit, "SLURM_KILL_BAD_EXIT", "1"),
+    ] {
+        if rules.as_ref().and_then(|it| it.first(Rules::flag, key)) == Some(true) {
+            all.entry(name.to_owned())
+                .or_insert_with(|| value.to_owned());
+        }
+    }
 }
 
 /// Turns the variables of 22.05 into those of the job's release. `sbatch` sends the former, because

@@ -376,7 +376,7 @@ impl EventLoop {
         let window = slots.iter().filter_map(|it| it.longest).min();
         let first = slots.first_mut()?;
         first.longest = window;
-        plan.end_by_deadline(first, self.shared.now());
+        plan.end_by_deadline(first, &target.partition, self.shared.now());
         let attempt = Attempt {
             nodes: nodes.clone(),
             ..attempt_in(first, target)

@@ -432,7 +432,7 @@ impl EventLoop {
                 unused.push(slot);
                 continue;
             }
-            plan.end_by_deadline(&mut slot, self.shared.now());
+            plan.end_by_deadline(&mut slot, &target.partition, self.shared.now());
             let attempt = attempt_in(&slot, target);
             let Some(start) = self.shared.change(|queue| queue.start_next(name, attempt)) else {
                 unused.push(slot);

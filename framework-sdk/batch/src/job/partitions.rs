@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mete_proto::batch::v1::JobSpec;
 use mete_proto::types::v1::JobTerms;
 use mete_sdk::Slot;
 use mete_sdk::model::constraints::{NODE, Predicate};
@@ -44,6 +45,12 @@ impl Target {
     }
 }
 
+/// The time limit of an attempt that starts in a partition; 0 = none.
+pub(crate) fn time_limit_in(spec: &JobSpec, partition: &str) -> u64 {
+    let own = spec.partition_time_limits_ms.get(partition);
+    own.copied().unwrap_or(spec.time_limit_ms)
+}
+
 /// The conditions on the nodes of a partition.
 #[derive(Default)]
 pub(crate) struct NodeFilter(Vec<Predicate>);
@@ -73,6 +80,14 @@ impl Job {
     pub(crate) fn partitions(&self) -> impl Iterator<Item = &str> {
         let names = Some(&*self.spec.partition).filter(|_| self.admitted.partitions);
         names.unwrap_or_default().split(',')
+    }
+
+    /// Its time limit in the partition of an element's attempt, or else in the preferred one.
+    pub(crate) fn time_limit_at(&self, at: usize) -> u64 {
+        match self.elements.get(at).and_then(|it| it.current.as_deref()) {
+            Some(attempt) => time_limit_in(&self.spec, &attempt.partition),
+            None => self.spec.time_limit_ms,
+        }
     }
 
     /// The rules that match it in a partition; `None` if its role is invalid.
@@ -115,6 +130,7 @@ impl Job {
             waited_ms: self.wait.credit.0,
             waiting_since_ms: self.wait.claimed_since.map_or(0, |it| it.0),
             reservation: self.spec.reservation.clone(),
+            reservation_group: self.spec.reservation_group.clone(),
         }
     }
 

@@ -11,7 +11,7 @@ use mete_sdk::model::policy::JobRules;
 use mete_sdk::{Shape, model};
 
 use crate::job::Job;
-use crate::job::partitions::Target;
+use crate::job::partitions::{Target, time_limit_in};
 use crate::launch::argv::needs_exec;
 use crate::refused::Refused;
 
@@ -91,7 +91,7 @@ pub(crate) fn unrestricted_claim(job: &Job, target: &Target, count: u32) -> type
         count,
         priority: job.spec.priority,
         labels: std::iter::once(("job".to_owned(), job.name.clone())).collect(),
-        expected_runtime_ms: job.spec.time_limit_ms,
+        expected_runtime_ms: time_limit_in(&job.spec, &target.partition),
         terms: Some(terms(job, target)),
     }
 }
@@ -127,7 +127,8 @@ fn terms(job: &Job, target: &Target) -> types::ClaimTerms {
     terms.reserve_after_ms = terms.reserve_in_role.then_some(0);
     // The limit may have been lowered since submission.
     let shortest = Some(job.spec.time_min_ms);
-    terms.shortest_ms = shortest.filter(|it| (1..job.spec.time_limit_ms).contains(it));
+    let limit = time_limit_in(&job.spec, &target.partition);
+    terms.shortest_ms = shortest.filter(|it| (1..limit).contains(it));
     terms.constraints.clone_from(&job.spec.constraints);
     let request = job.spec.slurm.as_ref().filter(|_| !job.is_planned());
     if let Some(required) = request.and_then(|it| among(&it.required_nodes)) {

@@ -123,6 +123,19 @@ pub(crate) struct LaunchTemplate {
     labels_launch_time: bool,
     /// Of a Slurm job; 0 = none.
     deadline_ms: u64,
+    /// As in the job's spec.
+    partition_time_limits_ms: BTreeMap<String, u64>,
+}
+
+/// Gives a launch another time limit than its job's, or none.
+fn set_time_limit(launch: &mut Launch, limit_ms: Option<u64>) {
+    if launch.spec.time_limit != limit_ms.map(Span) {
+        let spec = Arc::make_mut(&mut launch.spec);
+        spec.time_limit = limit_ms.map(Span);
+        let text = |unit: u64| limit_ms.map(|it| (it / unit).to_string());
+        assign(&mut spec.environment, vec![(TIME_LIMIT, text(1000))]);
+        assign(&mut launch.labels, vec![(TIME_LIMIT_LABEL, text(1))]);
+    }
 }
 
 /// The time limit of a backfill slot, in milliseconds.
@@ -176,6 +189,7 @@ impl LaunchTemplate {
                 own.extend(variables::of_run(&Names::default(), Some(&sample)));
                 own.extend(variables::of_allocation(request.as_ref(), &[sample]));
                 assign(&mut spec.environment, std::mem::take(own));
+                variables::add_step_defaults(job, &mut spec.environment);
                 variables::follow_version(&job.spec, &mut spec.environment);
             } else if !job.spec.gang && !spec.environment.contains_key("SLURM_NTASKS") {
                 own.push(("SLURM_NTASKS", Some("1".to_owned())));
@@ -195,6 +209,7 @@ impl LaunchTemplate {
             request,
             components: job.components(),
             node,
+            partition_time_limits_ms: job.spec.partition_time_limits_ms.clone(),
             labels_launch_time: job.spec.warning.is_some(),
             deadline_ms: (job.spec.slurm.as_ref().and(job.spec.conditions.as_ref()))
                 .map_or(0, |it| it.deadline_ms),
@@ -223,6 +238,7 @@ impl LaunchTemplate {
                     .map(|limit| (TIME_LIMIT_LABEL.to_owned(), limit.0.to_string())),
             );
         }
+        set_time_limit(&mut launch, self.limit_in(&start.partition));
         let mut set = |name: &str, value: String| {
             launch.environment.insert(name.to_owned(), value);
         };
@@ -382,14 +398,18 @@ impl LaunchTemplate {
         launches.collect()
     }
 
-    fn is_shorter(&self, limit_ms: u64) -> bool {
-        self.spec.time_limit.is_none_or(|it| limit_ms < it.0)
+    /// The time limit in a partition, in milliseconds.
+    fn limit_in(&self, partition: &str) -> Option<u64> {
+        let own = self.partition_time_limits_ms.get(partition).copied();
+        own.or(self.spec.time_limit.map(|it| it.0))
+            .filter(|it| *it > 0)
     }
 
     /// Shortens a slot to the whole minutes that are left until the job's deadline, as Slurm does.
-    pub(crate) fn end_by_deadline(&self, slot: &mut Slot, now: Timestamp) {
+    pub(crate) fn end_by_deadline(&self, slot: &mut Slot, partition: &str, now: Timestamp) {
         let left_ms = self.deadline_ms.saturating_sub(now.0) / 60_000 * 60_000;
-        if left_ms > 0 && self.is_shorter(left_ms) && limit_of(slot).is_none_or(|it| left_ms < it) {
+        let mut limits = self.limit_in(partition).into_iter().chain(limit_of(slot));
+        if left_ms > 0 && limits.all(|it| left_ms < it) {
             slot.longest = Some(Span(left_ms).into());
         }
     }
@@ -397,15 +417,11 @@ impl LaunchTemplate {
     /// The launch of one element in a slot, which may shorten its time limit.
     pub(crate) fn launch_in(&self, start: &Start, slot: &Slot, now: Timestamp) -> ExtendedLaunch {
         let mut launch = self.launch(start, &slot.node, now);
-        if let Some(limit) = limit_of(slot).filter(|it| self.is_shorter(*it)) {
-            let spec = Arc::make_mut(&mut launch.spec);
-            spec.time_limit = Some(Span(limit));
-            spec.environment
-                .insert(TIME_LIMIT.to_owned(), (limit / 1000).to_string());
-            launch
-                .labels
-                .insert(TIME_LIMIT_LABEL.to_owned(), limit.to_string());
-        }
+        let limits = self
+            .limit_in(&start.partition)
+            .into_iter()
+            .chain(limit_of(slot));
+        set_time_limit(&mut launch, limits.min());
         let period = variables::of_period(self.request.as_ref(), now, launch.spec.time_limit);
         assign(&mut launch.environment, period);
         launch

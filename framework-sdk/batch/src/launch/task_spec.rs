@@ -33,7 +33,8 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
         }
     }
     // Slurm accepts a minimum for a job without a limit.
-    let is_unlimited = job.spec.slurm.is_some() && job.spec.time_limit_ms == 0;
+    let has_defaults = !job.spec.partition_time_limits_ms.is_empty();
+    let is_unlimited = (job.spec.slurm.is_some() || has_defaults) && job.spec.time_limit_ms == 0;
     if job.spec.time_min_ms > job.spec.time_limit_ms && !is_unlimited {
         return Err("--time-min needs a --time that is at least as long".to_owned());
     }

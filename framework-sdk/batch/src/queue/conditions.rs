@@ -369,6 +369,7 @@ fn leads_to(jobs: &JobTable, from: &Job, to: u64) -> bool {
 pub(super) fn time_needed_ms(job: &Job) -> u64 {
     let min = job.spec.slurm.as_ref().map(|_| job.spec.time_min_ms);
     let limits = min.into_iter().chain([job.spec.time_limit_ms]);
+    let limits = limits.chain(job.spec.partition_time_limits_ms.values().copied());
     limits.filter(|it| *it > 0).min().unwrap_or(0)
 }
 

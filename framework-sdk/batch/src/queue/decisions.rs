@@ -77,6 +77,7 @@ fn extends_time(old: &Job, changes: &Changes) -> bool {
         let limits = running.filter_map(|it| Some(it.current.as_ref()?.limit_ms));
         limits
             .chain([old.spec.time_limit_ms])
+            .chain(old.spec.partition_time_limits_ms.values().copied())
             .any(|old| is_raised(old, new))
     })
 }

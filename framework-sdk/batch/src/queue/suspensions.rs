@@ -109,7 +109,7 @@ impl Job {
         let current = self.elements.get(at).and_then(|it| it.current.as_deref());
         let own = current.map(|it| it.limit_ms).filter(|it| *it > 0);
         let suspended = self.suspension(at).map(|it| it.time_limit_ms);
-        suspended.or(own).unwrap_or(self.spec.time_limit_ms)
+        suspended.or(own).unwrap_or_else(|| self.time_limit_at(at))
     }
 
     /// The limit for the agent of an attempt that may run for `limit_ms`.

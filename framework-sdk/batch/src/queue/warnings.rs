@@ -146,7 +146,7 @@ impl Warnings {
             return;
         };
         let limit = match current.limit_ms {
-            0 => spec.time_limit_ms,
+            0 => crate::job::partitions::time_limit_in(spec, &current.partition),
             own => own,
         };
         if limit > 0 && current.started.0 > 0 {

@@ -58,7 +58,8 @@ fn request(request: wire::SlurmRequest) -> wire::SlurmRequest {
         min_nodes, max_nodes, tasks, tasks_per_node, cpus_per_task, min_cpus_per_node,
         memory_per_node_bytes, memory_per_cpu_bytes, memory_per_gpu_bytes, gpus, gpus_per_node,
         gpus_per_task, gpu_type, cpus_per_gpu, tasks_per_gpu, exclusive, overcommit,
-        required_nodes, extra, spread, partition, account, qos, version, site_gpu_type
+        required_nodes, extra, spread, partition, account, qos, version, site_gpu_type,
+        implied_gpu_type
     )
 }
 
@@ -74,7 +75,7 @@ pub(crate) fn spec(mut spec: wire::JobSpec) -> wire::JobSpec {
         name, role, user, shape, array, throttle, retries, time_limit_ms, time_min_ms, priority,
         band, gang, gang_min, launcher, conditions, constraints, session, in_session, reuse,
         cpu_limit_milli, pids_limit, slurm, element_ids, partition, qos, decisions, components,
-        max_switches, switch_wait_ms, share_node, reservation
+        max_switches, switch_wait_ms, share_node, reservation, partition_time_limits_ms
     )
 }
 

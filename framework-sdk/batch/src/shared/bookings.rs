@@ -11,11 +11,19 @@ use crate::allocation::bounds::NoLayout;
 use crate::allocation::inventory::Node;
 use crate::allocation::layout::{Basis, Layout};
 use crate::job::Job;
-use crate::job::partitions::Target;
+use crate::job::partitions::{Target, time_limit_in};
 use crate::launch::alternatives;
 use crate::queue::check_job;
 use crate::refused::Refused;
 use crate::shared::Shared;
+
+/// What the calendar needs to know of a job.
+fn terms_of(spec: &JobSpec) -> JobTerms {
+    let mut terms = JobTerms::default();
+    (terms.user, terms.reservation) = (spec.user.clone(), spec.reservation.clone());
+    terms.reservation_group.clone_from(&spec.reservation_group);
+    terms
+}
 
 impl Shared {
     /// Refuses a job that fits the cluster, but not the nodes of its booking.
@@ -61,34 +69,37 @@ impl Shared {
         ))
     }
 
-    /// Gives a job its role. Its booking supplies one if the default is not admitted. Returns a note
-    /// for the user.
+    /// Gives a job its role. That is its booking's holder if the default is not admitted.
+    /// `groups` are the user's. Returns a note for the user.
     pub(crate) async fn assign_role(
         &self,
         policy: &Policy,
+        groups: &[String],
         spec: &mut JobSpec,
     ) -> Result<Option<String>, Refused> {
         let is_default = spec.role.is_empty() && spec.slurm.iter().all(|it| it.account.is_empty());
         self.roles.assign(policy, spec).await?;
+        spec.reservation_group.clear();
         if spec.reservation.is_empty() {
             return Ok(None);
         }
         let calendar = self.inventory.refresh_calendar().await?;
         let found = calendar.iter().find(|it| it.name == spec.reservation);
-        let Some((entry, holder)) = found.and_then(|it| Some((it, it.role.as_ref()?))) else {
-            let detail = match found {
-                Some(entry) => format!("no job can run in {}", entry.title()),
-                None => format!(
-                    "there is no booking '{:.80}', or it has ended",
-                    spec.reservation
-                ),
-            };
+        let Some(entry) = found else {
+            let detail = format!(
+                "there is no booking '{:.80}', or it has ended",
+                spec.reservation
+            );
             return Err(Refused::policy(&Scope::CLUSTER, "reservation", detail));
         };
+        spec.reservation_group = entry.group_among(groups);
         let admits = |spec: &JobSpec| {
-            RolePath::new(&spec.role).is_ok_and(|role| entry.admits(&role, &spec.user))
+            RolePath::new(&spec.role).is_ok_and(|role| entry.admits(&role, Some(&terms_of(spec))))
         };
-        if is_default && !admits(spec) {
+        if is_default
+            && !admits(spec)
+            && let Some(holder) = &entry.role
+        {
             spec.role = holder.to_string();
             self.roles.assign(policy, spec).await?;
         }
@@ -136,16 +147,18 @@ pub(crate) fn plan(
     else {
         return anywhere();
     };
-    let mut terms = JobTerms::default();
-    (terms.user, terms.reservation) = (job.spec.user.clone(), job.spec.reservation.clone());
+    let terms = terms_of(&job.spec);
     let own = calendar
         .iter()
-        .find(|it| it.name == terms.reservation && it.has_nodes() && it.admits(role, &terms.user));
+        .find(|it| it.name == terms.reservation && it.has_nodes() && it.admits(role, Some(&terms)));
     let closed = |is_preemptible| {
-        let length = [job.spec.time_min_ms, job.spec.time_limit_ms]
-            .into_iter()
-            .find(|it| *it > 0)
-            .map(Span);
+        let length = [
+            job.spec.time_min_ms,
+            time_limit_in(&job.spec, &target.partition),
+        ]
+        .into_iter()
+        .find(|it| *it > 0)
+        .map(Span);
         let work = Work {
             role,
             job: Some(&terms),

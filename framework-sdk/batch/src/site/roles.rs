@@ -135,6 +135,7 @@ impl Roles {
         Ok(PartitionsResponse {
             partitions,
             accounts: list(&accounts),
+            cluster_name: policy.cluster_name().unwrap_or_default().to_owned(),
             ..PartitionsResponse::default()
         })
     }

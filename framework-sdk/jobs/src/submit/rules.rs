@@ -67,6 +67,9 @@ pub struct Ends {
     /// Do not requeue the job after a node failure or preemption
     #[arg(long)]
     pub no_requeue: bool,
+    /// Requeue it then, even if the site's default is not to
+    #[arg(long, conflicts_with = "no_requeue")]
+    pub requeue: bool,
     /// Treat the failure of one of its devices as a node failure; by default the job continues
     #[arg(long)]
     pub end_with_device: bool,
@@ -269,7 +272,9 @@ fn apply_ends(ends: &Ends, spec: &mut JobSpec) {
     if let Some(checkpoint) = ends.checkpoint {
         crate::checkpoint::set(&mut all, checkpoint);
     }
-    all.no_requeue |= ends.no_requeue;
+    if ends.no_requeue || ends.requeue {
+        (all.no_requeue, all.requeue) = (ends.no_requeue, !ends.no_requeue);
+    }
     all.end_with_device |= ends.end_with_device;
     spec.ends = (all != wire::Ends::default()).then_some(all);
 }

@@ -16,9 +16,10 @@ use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse
 use mete_proto::exec::SLURM_VERSION;
 use mete_proto::explain::v1::{ClaimPreview, Outlook};
 
-use super::{query, refusal, usage, version};
+use super::{clusters, query, refusal, usage, version};
 use crate::options::{self, Options};
 use crate::script::Script;
+use crate::status::cluster;
 use crate::status::format::escape;
 use crate::table::Command;
 use crate::time;
@@ -51,6 +52,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         Err(errors) => return Ok(bad_options(&errors)),
     };
     let options = merged(&components);
+    if !clusters::admit(globals, "sbatch", options.get("clusters")).await? {
+        return Ok(BAD_OPTION);
+    }
     if std::env::args_os().any(|it| it.to_str().is_none()) {
         notes.push("an argument is not UTF-8; the job gets it converted from Latin-1".to_owned());
     }
@@ -91,9 +95,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         let names_cluster = options.get("clusters").is_some_and(|it| !it.is_empty());
         let line = match (options.has("parsable"), names_cluster) {
             (true, false) => format!("{id}\n"),
-            (true, true) => format!("{id};mete\n"),
+            (true, true) => format!("{id};{}\n", cluster::name()),
             (false, false) => format!("Submitted batch job {id}\n"),
-            (false, true) => format!("Submitted batch job {id} on cluster mete\n"),
+            (false, true) => format!("Submitted batch job {id} on cluster {}\n", cluster::name()),
         };
         out(&line).map_err(|error| error.detail(format!("job {id} was submitted anyway")))?;
     }

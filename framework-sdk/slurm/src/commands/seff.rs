@@ -8,7 +8,7 @@ use mete_cli::output::{note, out};
 use super::syntax::Syntax;
 use super::{live_steps, query, sacct, usage};
 use crate::getopt::flag;
-use crate::status::CLUSTER;
+use crate::status::cluster;
 use crate::status::format::escape;
 use crate::status::job::Row;
 use crate::status::job_fields::owner;
@@ -100,7 +100,7 @@ fn report(row: &Row, all: &Size, present_bytes: u64) -> String {
     if row.job.summary.array {
         lines.push(format!("Array Job ID: {}", row.id()));
     }
-    lines.push(format!("Cluster: {CLUSTER}"));
+    lines.push(format!("Cluster: {}", cluster::name()));
     lines.push(format!(
         "User/Group: {}/{group}",
         escape(&row.job.spec.user)

@@ -101,6 +101,12 @@ pub(super) async fn parse(
     if options.get("mpi") == Some("list") {
         return out(mpi::LIST).map(|()| Err(0));
     }
+    // A step knows its cluster, and must start without the masters.
+    let own = environment.get("SLURM_CLUSTER_NAME").map(String::as_str);
+    let list = options.get("clusters").filter(|it| Some(*it) != own);
+    if !super::clusters::admit(globals, name, list).await? {
+        return Ok(Err(BAD_OPTION));
+    }
     let shown = all
         .iter()
         .filter(|_| options.has("verbose"))

@@ -5,9 +5,8 @@ use mete_cli::globals::Globals;
 use mete_cli::output::{note, out, out_bytes, yaml};
 use mete_jobs::slurm_version::SlurmVersion;
 
-use super::{usage, version};
+use super::{clusters, usage, version};
 use crate::getopt::{self, Opt, Parsed, Takes, flag, optional, value};
-use crate::status::CLUSTER;
 use crate::status::format::{Field, Table, escape};
 use crate::status::json::DATA_PARSER;
 
@@ -16,7 +15,7 @@ use crate::status::json::DATA_PARSER;
 type Described = (Opt, &'static str);
 
 const COMMON: &[Described] = &[
-    (value("clusters", 'M'), "Only `mete` or `all`"),
+    (value("clusters", 'M'), "Only this cluster's name, or `all`"),
     (
         flag("local", ' '),
         "Only this cluster, which is the only one",
@@ -54,11 +53,15 @@ impl Syntax {
     ) -> Outcome<Option<Parsed>> {
         match self.read(words)? {
             Some(parsed) if parsed.has("version") => version::print(globals).await.map(|_| None),
-            parsed => Ok(parsed),
+            Some(parsed) => {
+                clusters::check_all(globals, parsed.get("clusters").unwrap_or_default()).await?;
+                Ok(Some(parsed))
+            }
+            None => Ok(None),
         }
     }
 
-    /// Like [`Self::parse`], but leaves `--version` to the caller.
+    /// Like [`Self::parse`], but leaves `--version` and `--clusters` to the caller.
     pub(super) fn read(&self, words: &[String]) -> Outcome<Option<Parsed>> {
         let table: Vec<Opt> = self.all().map(|it| it.0).collect();
         let usage_error = |text| {
@@ -102,11 +105,6 @@ impl Syntax {
         }
         if let Some(word) = parsed.operands.first().filter(|_| self.operands.is_empty()) {
             return Err(usage_error(format!("Unrecognized option: {word}")));
-        }
-        let mut clusters = parsed.get("clusters").unwrap_or(CLUSTER).split(',');
-        if let Some(name) = clusters.find(|it| ![CLUSTER, "all"].contains(it)) {
-            return Err(usage(format!("No cluster '{name}' known by database."))
-                .detail(format!("the only cluster is '{CLUSTER}'")));
         }
         for &(variable, long) in self.variables {
             let is_flag = table

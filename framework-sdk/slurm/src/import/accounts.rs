@@ -1,7 +1,6 @@
 //! The tree of accounts and users: roles, weights, access and default QOS.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 
 use mete_model::RolePath;
 use mete_model::policy::{Key, Rules, Scope, ScopeKind, Value};
@@ -32,14 +31,64 @@ impl QosAccess {
     }
 }
 
-/// A user in an account.
+/// One line for a user in an account.
 #[derive(Debug)]
-pub(super) struct Member<'a> {
-    /// The association without a partition, or else the first.
+pub(super) struct Association<'a> {
     pub(super) record: &'a Record,
-    /// `None` for all.
-    partitions: Option<BTreeSet<String>>,
+    /// In lower case; `None` for all that have no line of their own.
+    pub(super) partitions: Option<BTreeSet<String>>,
     pub(super) qos: QosAccess,
+}
+
+/// A user in an account.
+#[derive(Debug, Default)]
+pub(super) struct Member<'a> {
+    /// At least one. That without a partition comes first.
+    pub(super) associations: Vec<Association<'a>>,
+}
+
+impl Member<'_> {
+    /// The index of the association that the user's jobs in a partition have.
+    pub(super) fn association_in(&self, partition: &str) -> Option<usize> {
+        let (name, mut all) = (partition.to_lowercase(), self.associations.iter());
+        all.rposition(|it| {
+            it.partitions
+                .as_ref()
+                .is_none_or(|names| names.contains(&name))
+        })
+    }
+
+    /// The QOS of all its associations together, with the default of the first.
+    fn qos(&self) -> QosAccess {
+        let all = self.associations.iter();
+        let allowed: BTreeSet<_> = all.clone().flat_map(|it| it.qos.allowed.clone()).collect();
+        let default = self.associations[0].qos.default_qos();
+        for Association { record, qos, .. } in all {
+            for name in allowed.difference(&qos.allowed) {
+                let reason = "a user has the same QOS in all partitions, and so here also";
+                record.on_head(|it| it.approximated_for(reason, name));
+            }
+            if qos.default_qos() != default {
+                let reason = "a user has one default QOS in all partitions, which is";
+                record.on_head(|it| it.approximated_for(reason, default));
+            }
+        }
+        QosAccess {
+            allowed,
+            default: Some(default.to_owned()),
+        }
+    }
+
+    /// The shares of its first association.
+    fn shares(&self) -> u64 {
+        let of = |it: &Association<'_>| shares(Some(it.record)).unwrap_or(1);
+        let first = of(&self.associations[0]);
+        for other in self.associations.iter().filter(|it| of(it) != first) {
+            let reason = format!("a user has one Fairshare in all partitions, which is {first}");
+            other.record.on_head(|it| it.approximated(reason));
+        }
+        first
+    }
 }
 
 #[derive(Debug)]
@@ -220,44 +269,25 @@ pub(super) fn roles_named(site: &mut Site<'_>, setting: &Setting) -> BTreeSet<St
 
 fn add_member<'a>(site: &mut Site<'_>, account: &mut Account<'a>, record: &'a Record) {
     let partitions = record.take("Partition").filter(|it| !it.is(""));
-    let mut member = Member {
+    let association = Association {
         record,
-        partitions: partitions.map(|it| it.items().map(str::to_owned).collect()),
+        partitions: partitions.map(|it| it.words()),
         qos: read_qos(site, record, &account.qos),
     };
-    if let Some(mut other) = account.members.remove(record.name()) {
-        if member.partitions.is_some() {
-            std::mem::swap(&mut member, &mut other);
-        }
-        note_merged(member.record, other.record);
-        let both = member.partitions.zip(other.partitions);
-        member.partitions = both.map(|(a, b)| &a | &b);
-    }
-    account.members.insert(record.name(), member);
-}
-
-/// A user has one set of rules in a role, whatever the partition.
-fn note_merged(kept: &Record, merged: &Record) {
-    let personal = ["Partition", "DefaultAccount", "AdminLevel", "Coordinator"];
-    let is_rule = |it: &&Rc<Setting>| !personal.iter().any(|key| it.has_key(key));
-    let lacks =
-        |record: &Record, it: &Setting| !record.peek(&it.key).is_some_and(|own| own.is(&it.value));
-    let reason = "a user has the same rules in all partitions of an account";
-    for setting in merged.settings.iter().filter(is_rule) {
-        if lacks(kept, setting) {
-            setting.not_carried(reason);
-        } else if super::known::classify(setting).is_none() {
-            setting.is_used.set(true);
-        }
-    }
-    if kept
-        .settings
+    let all = &mut account
+        .members
+        .entry(record.name())
+        .or_default()
+        .associations;
+    if let Some(at) = all
         .iter()
-        .filter(is_rule)
-        .any(|it| merged.peek(&it.key).is_none())
+        .position(|it| it.partitions == association.partitions)
     {
-        merged.on_head(|it| it.approximated(reason));
+        let replaced = all.remove(at).record.settings.iter();
+        replaced.for_each(|it| it.no_effect("a later line defines this association"));
     }
+    all.push(association);
+    all.sort_by_key(|it| it.partitions.is_some());
 }
 
 /// A list of names replaces the inherited one, and `+a,-b` changes it.
@@ -312,18 +342,25 @@ fn write_role(
         let users = account.members.keys().map(|it| (*it).to_owned());
         rules.set(Key::AllowUsers, Value::Names(users.collect()));
     }
+    for key in [Key::Description, Key::Organization] {
+        // Slurm fills in the account's name. A text in another encoding must not stop the import.
+        let is_text = |it: &str| {
+            (1..=1024).contains(&it.len())
+                && !it.contains(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER)
+        };
+        let setting = account.record.and_then(|it| it.peek(key.name()));
+        if let Some(setting) = setting.filter(|it| !it.is(&account.name) && is_text(&it.value)) {
+            setting.is_used.set(true);
+            rules.set(key, Value::Name(setting.value.clone()));
+        }
+    }
     let scope = Scope::new(ScopeKind::Role, &account.role);
     site.policy.table(scope).0.extend(rules.0);
     for (user, member) in &account.members {
-        let mut rules = qos_rules(site, &member.qos, &account.qos, false);
-        if let Some(names) = member
-            .partitions
-            .as_ref()
-            .filter(|_| site.enforce.associations)
-        {
+        let mut rules = qos_rules(site, &member.qos(), &account.qos, false);
+        if site.enforce.associations && member.associations[0].partitions.is_some() {
             let defined = partitions.iter().map(|it| (*it).to_owned());
-            let allowed =
-                defined.filter(|it| names.iter().any(|name| name.eq_ignore_ascii_case(it)));
+            let allowed = defined.filter(|it| member.association_in(it).is_some());
             rules.set(Key::AllowPartitions, Value::Names(allowed.collect()));
         }
         if !rules.0.is_empty() {
@@ -405,10 +442,7 @@ fn weights(shares: &[u64]) -> impl Iterator<Item = u64> {
 fn write_weights(site: &mut Site<'_>, accounts: &[Account<'_>]) {
     let mut totals = vec![0; accounts.len()];
     for (index, account) in accounts.iter().enumerate().rev() {
-        let members = account
-            .members
-            .values()
-            .map(|it| shares(Some(it.record)).unwrap_or(1));
+        let members = account.members.values().map(Member::shares);
         let members: Vec<u64> = members.collect();
         if members.iter().any(|it| *it != members[0]) {
             for (user, weight) in account.members.keys().zip(weights(&members)) {

@@ -9,8 +9,9 @@ use std::rc::Rc;
 
 use mete_model::policy::{Key, Scope, ScopeKind};
 
-use super::accounts::{Account, Member};
+use super::accounts::{Account, Association};
 use super::limits::{self, Bound, Bounds, Rule, amount, strictest};
+use super::partition_limits::{self, UserLimits};
 use super::partitions::Partition;
 use super::qos::Qos;
 use super::setting::{Record, Setting};
@@ -31,19 +32,25 @@ struct InForce {
 }
 
 impl InForce {
-    /// Adds a child's limits, and writes its `Grp` limits into its table.
-    fn below(&self, site: &mut Site<'_>, scope: &Scope, record: Option<&Record>) -> Self {
-        let mut child = self.clone();
+    /// Adds a child's limits, and also returns its own `Grp` limits.
+    fn below(&self, site: &Site<'_>, record: Option<&Record>) -> (Self, Bounds) {
         let own = record.map(|it| limits::read(it, site.enforce.limits));
-        for (rule, bound) in own.into_iter().flatten() {
-            if rule.0 == Key::Cap {
-                limits::write(site.policy.table(scope.clone()), &rule, bound.amount);
-                child.caps.push((rule, bound));
-            } else {
-                child.maxima.insert(rule, bound);
-            }
-        }
-        child
+        let (caps, maxima) = split_caps(own.unwrap_or_default());
+        let mut child = self.clone();
+        child.caps.extend(caps.clone());
+        child.maxima.extend(maxima);
+        (child, caps)
+    }
+}
+
+/// The `Grp` limits and the `Max` limits.
+fn split_caps(bounds: Bounds) -> (Bounds, Bounds) {
+    bounds.into_iter().partition(|(rule, _)| rule.0 == Key::Cap)
+}
+
+fn write_caps(site: &mut Site<'_>, scope: &Scope, caps: &Bounds) {
+    for (rule, bound) in caps {
+        limits::write(site.policy.table(scope.clone()), rule, bound.amount);
     }
 }
 
@@ -55,16 +62,31 @@ pub(super) fn translate(
 ) {
     let mut overrides = Overrides::new(site, qos, partitions);
     let (mut levels, none) = (Vec::<Level<'_>>::new(), InForce::default());
+    let mut members = Vec::new();
     for account in accounts {
         let above = account.parent.map_or(&none, |it| &levels[it].account);
-        let in_force = above.below(site, &account.scope(), account.record);
-        let users = account.members.iter().map(|(user, member)| {
-            let scope = Scope::role_user(&account.role, user);
-            let own = in_force.below(site, &scope, Some(member.record));
-            (*user, overrides.remaining(member, own))
+        let (in_force, caps) = above.below(site, account.record);
+        write_caps(site, &account.scope(), &caps);
+        let mut users = Vec::new();
+        for (user, member) in &account.members {
+            let each = member.associations.iter().map(|association| {
+                let (own, mut bounds) = in_force.below(site, Some(association.record));
+                bounds.extend(overrides.remaining(association, own));
+                bounds
+            });
+            let limits = UserLimits::new(user, &account.role, member, each.collect());
+            let (caps, maxima) = split_caps(limits.overall.clone());
+            write_caps(site, &Scope::role_user(&account.role, user), &caps);
+            users.push((*user, maxima));
+            members.push(limits);
+        }
+        levels.push(Level {
+            account: in_force,
+            users,
         });
-        let (users, account) = (users.collect(), in_force);
-        levels.push(Level { account, users });
+    }
+    for partition in partitions {
+        partition_limits::translate(site, partition, &members);
     }
     overrides.note_replaced();
     let users = levels.iter().flat_map(|it| &it.users).map(|it| &it.1);
@@ -129,12 +151,12 @@ impl<'a> Overrides<'a> {
     }
 
     /// The `Max` limits that bind any job of a user.
-    fn remaining(&mut self, member: &Member<'_>, mut own: InForce) -> Bounds {
+    fn remaining(&mut self, association: &Association<'_>, mut own: InForce) -> Bounds {
         for (rule, bound) in &own.caps {
-            self.note_looser(member, rule, bound);
+            self.note_looser(association, rule, bound);
         }
         own.maxima
-            .retain(|rule, bound| self.binds(member, rule, bound));
+            .retain(|rule, bound| self.binds(association, rule, bound));
         own.maxima
     }
 
@@ -146,9 +168,9 @@ impl<'a> Overrides<'a> {
         }
     }
 
-    fn usable<'b>(&'b self, member: &'b Member<'_>) -> &'b BTreeSet<String> {
+    fn usable<'b>(&'b self, association: &'b Association<'_>) -> &'b BTreeSet<String> {
         if self.is_enforced {
-            &member.qos.allowed
+            &association.qos.allowed
         } else {
             &self.all_qos
         }
@@ -161,27 +183,27 @@ impl<'a> Overrides<'a> {
         strictest(rule.0, [amount(bounds, rule), per_role])
     }
 
-    fn binds(&mut self, member: &Member<'_>, rule: &Rule, bound: &Bound) -> bool {
+    fn binds(&mut self, association: &Association<'_>, rule: &Rule, bound: &Bound) -> bool {
         let replaces = |name: &String| {
             let qos = self.qos.iter().find(|it| it.name == *name);
             qos.is_some_and(|it| Self::replacement(&it.bounds, rule).is_some())
         };
-        let usable = self.usable(member);
+        let usable = self.usable(association);
         if !usable.is_empty() && usable.iter().all(replaces) {
             self.replaced.push(Rc::clone(&bound.source));
             return false;
         }
         self.in_force.insert(Rc::as_ptr(&bound.source));
-        self.note_looser(member, rule, bound);
+        self.note_looser(association, rule, bound);
         true
     }
 
     /// Notes each QOS with which a user could exceed a limit in Slurm.
-    fn note_looser(&self, member: &Member<'_>, rule: &Rule, bound: &Bound) {
+    fn note_looser(&self, association: &Association<'_>, rule: &Rule, bound: &Bound) {
         let qos = self
             .qos
             .iter()
-            .filter(|it| self.usable(member).contains(&it.name));
+            .filter(|it| self.usable(association).contains(&it.name));
         let qos = qos.map(|it| ("with QOS", it.name.as_str(), &it.bounds));
         let partitions = self.partitions.iter();
         let partitions = partitions.map(|it| ("in partition", it.record.name(), &it.qos_bounds));

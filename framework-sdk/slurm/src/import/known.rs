@@ -3,36 +3,31 @@
 use super::limits::short_name;
 use super::setting::{Outcome, Section, Setting};
 
-/// The global keys that do not concern scheduling.
+/// The global keys that users do not notice, unless a list of gaps has them.
 const GLOBAL: &str = "
     AccountingStorageBackupHost AccountingStorageExternalHost AccountingStorageHost
     AccountingStorageLoc AccountingStorageParameters AccountingStoragePass AccountingStoragePort
     AccountingStorageTRES AccountingStorageType AccountingStorageUser AccountingStore* AcctGather*
-    Auth* Backup* BatchStartTimeout Bcast* CacheGroups Cert* CheckpointType ClusterName
-    CommunicationParameters CompleteWait Control* CoreSpecPlugin CpuFreq* CredType CryptoType
-    DataParserParameters DebugFlags DefaultStorage* EioTimeout EpilogMsgTime EpilogTimeout
-    ExtSensors* FastSchedule FirstJobId GetEnvTimeout GpuFreqDef GresTypes GroupUpdate* HashPlugin
-    HttpParserType InactiveLimit JobAcctGather* JobCheckpointDir JobComp*
-    JobCredential* JobFileAppend KeepAliveTime KillOnBadExit Launch*
-    LogTimeFormat MaxBatchRequeue MaxDBDMsgs MaxJobId MaxNodeCount MaxStepCount
-    MemLimitEnforce MessageTimeout MetricsType MinJobAge Mpi* MsgAggregationParams
-    PluginDir PrEp* PriorityCalcPeriod ProctrackType PrologEpilogTimeout PrologFlags PrologTimeout
-    Propagate* RebootProgram ReconfigFlags ResumeFailProgram ResumeRate ResumeTimeout
-    ReturnToService RoutePlugin SbcastParameters SchedulerAuth SchedulerPort
-    SchedulerRootFilter SchedulerTimeSlice SlurmSched* SlurmUser Slurmctld* Slurmd* SrunPortRange
-    StateSaveLocation SuspendExc* SuspendRate SuspendTimeout SwitchParameters SwitchType
-    TCPTimeout TLS* TaskPlugin* TmpFS TrackWCKey TreeWidth Unkillable* UrlParserType
-    VSizeFactor WaitTime X11Parameters";
+    Auth* Backup* BatchStartTimeout Bcast* CacheGroups Cert* CommunicationParameters CompleteWait
+    Control* CoreSpecPlugin CpuFreqGovernors CredType CryptoType DataParserParameters DebugFlags
+    DefaultStorage* EioTimeout EpilogMsgTime ExtSensors* FastSchedule GetEnvTimeout GresTypes
+    GroupUpdate* HashPlugin HttpParserType JobAcctGather* JobCheckpointDir JobComp* JobCredential*
+    KeepAliveTime Launch* LogTimeFormat MaxDBDMsgs MaxNodeCount MessageTimeout MetricsType
+    MsgAggregationParams PluginDir PrEp* PriorityCalcPeriod ProctrackType PrologFlags ReconfigFlags
+    ResumeFailProgram ResumeRate ResumeTimeout RoutePlugin SbcastParameters SchedulerAuth
+    SchedulerPort SchedulerRootFilter SchedulerTimeSlice SlurmSched* SlurmUser Slurmctld* Slurmd*
+    SrunPortRange StateSaveLocation SuspendExc* SuspendRate SuspendTimeout SwitchParameters
+    TCPTimeout TLS* TreeWidth Unkillable* UrlParserType X11Parameters";
 
 /// Agents detect the hardware and report their addresses.
 const NODE: &str = "
-    BcastAddr Boards CPUs CoresPerSocket CpuBind Gres NodeAddr Port Procs RealMemory Reason Sockets
+    BcastAddr Boards CPUs CoresPerSocket Gres NodeAddr Port Procs RealMemory Reason Sockets
     SocketsPerBoard ThreadsPerCore TmpDisk";
 
-const PARTITION: &str = "CpuBind ResumeTimeout SuspendTimeout";
+const PARTITION: &str = "ResumeTimeout SuspendTimeout";
 
 const DATABASE: &str = "
-    Classification Comment DefaultWCKey Descr Description ID Organization WCKeys";
+    Classification Comment Descr Description ID Organization WCKeys";
 
 /// The values that switch most features off.
 const OFF: &str = "no 0 none false -1 00:00:00";
@@ -71,7 +66,7 @@ const GLOBAL_GAPS: &[Gap] = &[
     ),
     ("HealthCheck*", OFF, "set up the agents' health check"),
     (
-        "PrologSlurmctld EpilogSlurmctld Srun* TaskProlog TaskEpilog",
+        "PrologSlurmctld EpilogSlurmctld SrunProlog SrunEpilog TaskProlog TaskEpilog",
         OFF,
         "mete runs only the agents' prolog and epilog",
     ),
@@ -93,23 +88,17 @@ const GLOBAL_GAPS: &[Gap] = &[
     ),
     ("PriorityMaxAge", "", "age counts without a limit"),
     (
-        "PriorityUsageResetPeriod",
-        OFF,
-        "usage decays and is never reset",
-    ),
-    (
-        "PriorityFlags PriorityParameters PrioritySiteFactor*",
+        "PriorityParameters PrioritySiteFactor*",
         OFF,
         "mete has one way to measure usage and order jobs",
     ),
-    ("FairShareDampeningFactor", "1", NO_EQUIVALENT),
-    (
-        "JobRequeue",
-        "1",
-        "jobs are requeued unless they have --no-requeue",
-    ),
+    ("FairShareDampeningFactor", "1", "past usage counts in full"),
     ("RequeueExit*", OFF, "set retries for each job"),
-    ("MaxTasksPerNode", "512", NO_EQUIVALENT),
+    (
+        "MaxTasksPerNode",
+        "512",
+        "jobs may put more tasks on a node",
+    ),
     (
         "PrivateData",
         OFF,
@@ -187,9 +176,9 @@ const PARTITION_GAPS: &[Gap] = &[
 /// These use the spelling of [`short_name`].
 const DATABASE_GAPS: &[Gap] = &[
     (
-        "GrpTRESMin* GrpCPUMin* GrpWall",
+        "GrpWall",
         "-1",
-        "mete has no budgets of time",
+        "a budget counts billed time, so the sum of run times has no limit",
     ),
     (
         "GrpTRESRunMin* GrpCPURunMin* MaxTRESRunMin* MaxTRESMin* MaxCPUMin*",
@@ -203,13 +192,45 @@ const DATABASE_GAPS: &[Gap] = &[
         "grant rights with `mete access`",
     ),
     ("Priority", OFF, "give users a weight or priority instead"),
-    ("UsageFactor", "1", "usage counts alike under every QOS"),
+    ("DefaultWCKey", "", "jobs have a wckey only with --wckey"),
     (
         "LimitFactor",
         "1 -1",
         "a QOS cannot scale the limits of roles",
     ),
     ("UsageThres* MinPrioThres*", OFF, NO_EQUIVALENT),
+];
+
+/// Keys that do not affect scheduling, but what jobs do or what users see of them.
+#[rustfmt::skip]
+const JOB_GAPS: &[Gap] = &[
+    ("AccountingStoreFlags", "job_comment", "the history keeps a job's comment, but not its script or environment"),
+    ("AcctGatherEnergyType AcctGatherProfileType", OFF, "sacct shows no energy, and --profile is ignored"),
+    ("CheckpointType", OFF, "jobs must save their own state"),
+    ("CpuBind TaskPluginParam", OFF, "tasks are bound to CPUs only with -c or --cpu-bind"),
+    ("CpuFreqDef GpuFreqDef", OFF, "jobs run at the frequencies that their nodes have"),
+    ("FirstJobId MaxJobId", "1", "job ids start again at 1, so jobs may overwrite old files such as slurm-1.out"),
+    ("InactiveLimit", OFF, "the job of an srun or salloc ends when that command is gone, not after this time"),
+    ("JobAcctGatherParams MemLimitEnforce", OFF, "a job is killed when its cgroup exceeds the memory that it has asked for"),
+    ("JobCompType", OFF, "no log or script learns of ended jobs; read the job history"),
+    ("MaxBatchRequeue", "5", "mete has its own bound on the attempts of a job that fails to start"),
+    ("MaxStepCount", "40000", "jobs may have more steps"),
+    ("MinJobAge", "300", "squeue lists ended jobs for 300 seconds"),
+    ("MpiDefault", "none pmi2 pmix pmix_v3 pmix_v4 pmix_v5", "srun offers only PMI-1, PMI-2 and PMIx"),
+    ("MpiParams", OFF, "steps get no reserved ports"),
+    ("PrologEpilogTimeout PrologTimeout EpilogTimeout", "", "the agents' own timeout applies, after which the script has failed"),
+    ("PropagatePrioProcess", OFF, "tasks do not inherit the submitter's nice value"),
+    ("PropagateResourceLimits*", "", "jobs inherit the submitter's CORE, FSIZE, NOFILE and STACK limits, unless --propagate names others"),
+    ("RebootProgram", OFF, "--reboot is ignored"),
+    ("ReturnToService", "2", "a lost node takes jobs again as soon as its agent is back"),
+    ("SlurmdTimeout", "", "a job with several nodes loses its attempt when one of them is silent for a minute"),
+    ("SwitchType", OFF, "jobs get no network resources from this plugin"),
+    ("TaskPlugin", "", "the agents' settings decide how jobs are confined, and tasks are bound to CPUs only with -c or --cpu-bind"),
+    ("TmpFS", "/tmp", "--tmp counts the disk space that the agent offers, not this directory's"),
+    ("TrackWCKey", OFF, "usage is not reported by wckey"),
+    ("UnkillableStepProgram", OFF, "no program runs for a task that cannot be killed"),
+    ("VSizeFactor", OFF, "virtual memory has no limit"),
+    ("WaitTime", OFF, "a step goes on after its first task has ended, unless it has --wait or SLURM_WAIT"),
 ];
 
 /// These occur in several sections.
@@ -261,13 +282,10 @@ pub(super) fn classify(setting: &Setting) -> Option<(Outcome, &'static str)> {
             (DATABASE, DATABASE_GAPS)
         }
     };
-    if has_key(irrelevant, &key) {
-        return Some((Outcome::Irrelevant, ""));
-    }
-    let (_, off, reason) = gaps
-        .iter()
-        .chain(COMMON_GAPS)
-        .find(|it| has_key(it.0, &key))?;
+    let mut gaps = gaps.iter().chain(JOB_GAPS).chain(COMMON_GAPS);
+    let Some((_, off, reason)) = gaps.find(|it| has_key(it.0, &key)) else {
+        return has_key(irrelevant, &key).then_some((Outcome::Irrelevant, ""));
+    };
     Some(if has_value(off, &setting.value) {
         (Outcome::Irrelevant, "")
     } else {

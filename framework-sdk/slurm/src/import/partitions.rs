@@ -37,6 +37,12 @@ impl Partition<'_> {
         has(Key::AllowQos) != Some(false) && has(Key::DenyQos) != Some(true)
     }
 
+    pub(super) fn admits_role(&self, role: &str) -> bool {
+        let covers = |above: &String| format!("{role}/").starts_with(&format!("{above}/"));
+        let has = |key| self.rules.names(key).map(|it| it.iter().any(covers));
+        has(Key::AllowRoles) != Some(false) && has(Key::DenyRoles) != Some(true)
+    }
+
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         match (&self.nodes, &other.nodes) {
             (Some(a), Some(b)) => !a.is_disjoint(b),
@@ -82,9 +88,30 @@ pub(super) fn translate<'a>(
         site.cluster()
             .set(Key::DefaultQos, Value::Name(NORMAL.to_owned()));
     }
+    note_default_times(&partitions);
     read_selection(site);
     read_selection_parameters(site, &partitions);
     partitions
+}
+
+/// Slurm fixes a job's limit at submission if the first partition that it names has a default.
+fn note_default_times(all: &[Partition<'_>]) {
+    let default = |it: &Partition<'_>| {
+        it.rules
+            .time(Key::DefaultTime)
+            .or(it.rules.time(Key::MaxTime))
+    };
+    let reason = "a job that names this partition first gets less time if it starts in";
+    for first in all {
+        for other in all
+            .iter()
+            .filter(|it| default(it).is_some() && default(it) < default(first))
+        {
+            if let Some(setting) = first.record.peek("DefaultTime") {
+                setting.approximated_for(reason, other.record.name());
+            }
+        }
+    }
 }
 
 fn note_duplicate(record: &Record) {
@@ -122,6 +149,7 @@ fn read<'a>(
     read_users(site.conf, record, &mut rules);
     read_accounts_and_qos(site, record, &mut rules);
     read_sharing(record, &mut rules);
+    read_state(record, &mut rules);
     let mut bounds = read_bounds(record);
     read_max_memory(site.conf, record, &mut rules, &mut bounds);
     let qos_bounds = attached_bounds(site, record, qos);
@@ -241,29 +269,21 @@ fn read_bounds(record: &Record) -> Bounds {
             tighten(&mut bounds, (key, Some(measure)), amount, setting);
         }
     }
-    read_state(record, &mut bounds);
     bounds
 }
 
-fn read_state(record: &Record, bounds: &mut Bounds) {
-    let mut stop = |measure, setting| tighten(bounds, (Key::Cap, Some(measure)), 0, setting);
-    if let Some(setting) = record.take("State") {
-        match setting.value.to_uppercase().as_str() {
-            "UP" => {}
-            "DOWN" => stop(Measure::Jobs, setting),
-            "DRAIN" => stop(Measure::Queued, setting),
-            "INACTIVE" => [Measure::Jobs, Measure::Queued]
-                .into_iter()
-                .for_each(|it| stop(it, setting)),
-            _ => setting.reject("expected UP, DOWN, DRAIN or INACTIVE"),
+fn read_state(record: &Record, rules: &mut Rules) {
+    if let Some(setting) = record.take("State").filter(|it| !it.is("up")) {
+        if !["down", "drain", "inactive"]
+            .iter()
+            .any(|it| setting.is(it))
+        {
+            setting.reject("expected UP, DOWN, DRAIN or INACTIVE");
         }
+        rules.set(Key::State, Value::Name(setting.value.to_lowercase()));
     }
-    if let Some(setting) = record
-        .take("ReqResv")
-        .filter(|it| it.parse(values::flag) == Some(true))
-    {
-        setting.approximated("a partition cannot require a booking, so it takes no jobs");
-        stop(Measure::Queued, setting);
+    if record.parse("ReqResv", values::flag) == Some(true) {
+        rules.set(Key::NeedsBooking, Value::Flag(true));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Preemption by partition or QOS. Slurm says who preempts whom, and mete orders jobs in bands.
 
+use std::collections::BTreeSet;
+
 use mete_model::Span;
 use mete_model::policy::{Key, Scope, ScopeKind, Value};
 use mete_model::quota::Band;
@@ -19,8 +21,8 @@ struct Class<'a> {
     neighbours: Vec<usize>,
     /// Those of them that it preempts.
     victims: Vec<usize>,
-    /// As victims, its jobs are suspended.
-    suspends: bool,
+    /// The words of the mode that applies to its jobs as victims.
+    mode: BTreeSet<String>,
 }
 
 pub(super) fn translate(site: &mut Site<'_>, partitions: &[Partition<'_>], qos: &[Qos<'_>]) {
@@ -91,13 +93,11 @@ fn mode<'a>(conf: &'a Record, record: &'a Record, inherits: &[&str]) -> Option<&
     acting.iter().any(|it| words.contains(*it)).then_some(mode)
 }
 
-fn suspends(mode: Option<&Setting>) -> bool {
-    mode.is_some_and(|it| it.words().contains("suspend"))
-}
-
 fn note_mode(mode: &Setting) {
-    if suspends(Some(mode)) {
+    if mode.words().contains("suspend") {
         mode.approximated("a job is requeued if it has several nodes, if its memory is needed, or if it has GPUs and the site no programs that release them");
+    } else if mode.words().contains("cancel") {
+        mode.approximated("it becomes requeue = false, so a job with --requeue runs again, and others also end when their node fails");
     } else if !mode.words().contains("requeue") {
         mode.approximated("preempted jobs are requeued, unless they have --no-requeue");
     }
@@ -119,13 +119,9 @@ fn by_partition<'a>(conf: &Record, all: &[Partition<'a>]) -> Vec<Class<'a>> {
         Class {
             scope: partition.scope(),
             record: partition.record,
-            suspends: suspends(
-                partition
-                    .record
-                    .peek("PreemptMode")
-                    .or(conf.peek("PreemptMode"))
-                    .map(|it| &**it),
-            ),
+            mode: mode(conf, partition.record, &[])
+                .map(Setting::words)
+                .unwrap_or_default(),
             victims: neighbours.iter().copied().filter(preempts).collect(),
             neighbours,
         }
@@ -152,7 +148,7 @@ fn by_qos<'a>(conf: &Record, all: &[Qos<'a>]) -> Vec<Class<'a>> {
         Class {
             scope: Scope::new(ScopeKind::Qos, &qos.name),
             record: qos.record,
-            suspends: suspends(*mode),
+            mode: mode.map(Setting::words).unwrap_or_default(),
             neighbours: (0..all.len()).collect(),
             victims,
         }
@@ -192,8 +188,10 @@ fn write_bands(site: &mut Site<'_>, classes: &[Class<'_>]) {
         }
         if preemptible[index] {
             rules.set(Key::Preemptible, Value::Flag(true));
-            if class.suspends {
+            if class.mode.contains("suspend") {
                 rules.set(Key::Suspend, Value::Flag(true));
+            } else if class.mode.contains("cancel") {
+                rules.set(Key::Requeue, Value::Flag(false));
             }
         }
         for other in class.neighbours.iter().copied() {

@@ -30,7 +30,7 @@ pub(super) struct Qos<'a> {
     pub(super) name: String,
     pub(super) record: &'a Record,
     pub(super) bounds: Bounds,
-    flags: BTreeSet<String>,
+    pub(super) flags: BTreeSet<String>,
 }
 
 pub(super) fn translate<'a>(site: &mut Site<'a>) -> Vec<Qos<'a>> {
@@ -75,9 +75,20 @@ fn read_flags(record: &Record) -> BTreeSet<String> {
         return BTreeSet::new();
     };
     let known = LIFTING_FLAGS.map(|it| it.0);
-    let known = [&known[..], &[OVER_PARTITION_QOS, "denyonlimit"]].concat();
+    let known = [
+        &known[..],
+        &[
+            OVER_PARTITION_QOS,
+            "denyonlimit",
+            "nodecay",
+            "usagefactorsafe",
+        ],
+    ]
+    .concat();
     for flag in setting.items() {
-        if !known.contains(&flag.to_lowercase().as_str()) {
+        if flag.eq_ignore_ascii_case("NoReserve") {
+            setting.approximated("despite NoReserve, nodes may be kept free for its waiting jobs");
+        } else if !known.contains(&flag.to_lowercase().as_str()) {
             setting.approximated_for("mete has nothing like", flag);
         }
     }

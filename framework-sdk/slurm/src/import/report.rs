@@ -72,7 +72,7 @@ pub(super) fn text(findings: &[Finding], remarks: &[String], labels: &[NodeLabel
         (Outcome::NotCarried, "Not carried over"),
         (Outcome::Approximated, "Approximated"),
         (Outcome::NoEffect, "Without effect in Slurm"),
-        (Outcome::Irrelevant, "Not about scheduling, or switched off"),
+        (Outcome::Irrelevant, "Not about jobs, or switched off"),
     ] {
         let all: Vec<&Finding> = with(outcome).collect();
         if !all.is_empty() {

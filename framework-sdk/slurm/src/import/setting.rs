@@ -12,7 +12,7 @@ use super::Error;
 pub enum Outcome {
     /// The policy has the same effect.
     Carried,
-    /// It does not concern scheduling, or switches a feature off.
+    /// It does not concern jobs, or switches a feature off.
     Irrelevant,
     /// Slurm ignores it in this configuration.
     NoEffect,

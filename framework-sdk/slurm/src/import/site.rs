@@ -16,6 +16,8 @@ pub(super) struct Enforce {
     pub(super) associations: bool,
     pub(super) limits: bool,
     pub(super) qos: bool,
+    /// A job starts only if its budgets cover its time limit.
+    pub(super) safe: bool,
 }
 
 /// A site's records, and their translation so far.
@@ -62,6 +64,7 @@ impl<'a> Site<'a> {
         site.read_enforce();
         site.read_admission();
         site.read_licences();
+        site.read_job_defaults();
         site
     }
 
@@ -101,7 +104,11 @@ impl<'a> Site<'a> {
             if matches!(word.as_str(), "wckeys" | "all") {
                 setting.approximated("mete requires no wckey");
             }
+            self.enforce.safe |= matches!(word.as_str(), "safe" | "all");
             self.enforce.associations = true;
+        }
+        if self.has_qos && !self.enforce.qos {
+            setting.approximated("a job with an unknown QOS is refused, even without qos here");
         }
         if self.enforce.associations && !self.has_accounts {
             setting
@@ -120,6 +127,9 @@ impl<'a> Site<'a> {
             } else if !setting.is("ANY") && setting.parse(values::flag) == Some(false) {
                 setting.approximated("a job beyond its partition's limits is refused, not queued");
             }
+        } else {
+            let remark = "EnforcePartLimits is not set, but a job beyond its partition's limits is refused, not queued.";
+            self.remarks.push(remark.to_owned());
         }
         if let Some(setting) = self.conf.take("MaxArraySize")
             && let Some(Some(size)) = setting.parse(values::count)
@@ -140,6 +150,29 @@ impl<'a> Site<'a> {
             }
             limits::write(self.cluster(), &(Key::Cap, Some(Measure::Queued)), jobs);
         }
+    }
+
+    fn read_job_defaults(&mut self) {
+        if let Some(setting) = self.conf.take("ClusterName").filter(|it| !it.is("")) {
+            self.cluster()
+                .set(Key::Name, Value::Name(setting.value.to_lowercase()));
+        }
+        for (name, key, default) in [
+            ("JobRequeue", Key::Requeue, true),
+            ("JobFileAppend", Key::AppendOutput, false),
+            ("KillOnBadExit", Key::KillOnBadExit, false),
+        ] {
+            if self.conf.parse(name, values::flag) == Some(!default) {
+                self.cluster().set(key, Value::Flag(!default));
+            }
+        }
+    }
+
+    /// Whether `PriorityFlags` has a flag, which is given in lower case.
+    pub(super) fn has_priority_flag(&self, flag: &str) -> bool {
+        self.conf
+            .peek("PriorityFlags")
+            .is_some_and(|it| it.words().contains(flag))
     }
 
     fn read_licences(&mut self) {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mete_model::policy::{JobRules, Policy, Submission};
+use mete_model::policy::{JobRules, Key, Policy, Rules, Submission};
 use mete_model::{RolePath, Span};
 
 use super::{Error, Imported, Inputs, Outcome, import};
@@ -204,7 +204,7 @@ mod syntax {
             Account - 'a':Description='it's #1: a':GrpTRES=cpu=8,gres/gpu:a100=2,mem=1.50G:\
             MaxTRESPerJob=node=2:MaxWallDurationPerJob=90";
         let old = "# old\ncluster - c\nParent - root\nAccount - A:GrpCPUs=8:GrpMemory=1536:\
-            GrpTRES=gres/gpu:a100=2:MaxNodesPerJob=2:MaxWall=1:30:00 # note";
+            Description=\"it's #1: a\":GrpTRES=gres/gpu:a100=2:MaxNodesPerJob=2:MaxWall=1:30:00 # note";
         let (new, old) = (
             site(ENFORCED, new, ""),
             site(ENFORCED, old, "Name|MaxJobs\nnormal|3"),
@@ -308,9 +308,8 @@ mod partitions {
     #[test]
     fn keys_become_rules() {
         for (keys, rules) in [
-            ("State=DOWN", "cap = { jobs = 0 }"),
-            ("State=drain", "cap = { queued = 0 }"),
-            ("State=INACTIVE", "cap = { jobs = 0, queued = 0 }"),
+            ("State=DOWN", "state = 'down'"),
+            ("State=UP ReqResv=YES", "needs_booking = true"),
             ("OverSubscribe=EXCLUSIVE", "whole_nodes = true"),
             ("MaxTime=INFINITE DefaultTime=0:30", "default_time = '1m'"),
             ("MaxTime=9999-0", "max_time = '9999d'"),
@@ -482,14 +481,83 @@ mod accounts {
     #[test]
     fn associations_by_partition() {
         let conf = format!("{ENFORCED}PartitionName=q\nPartitionName=r");
-        let dump = "Account - a\nParent - a\nUser - u1:Partition=q:MaxJobs=1\n\
-            User - u1:Partition=r:MaxJobs=2";
+        let dump = "User - root\nAccount - a\nParent - a\n\
+            User - u1:Partition=q:MaxJobs=1:MaxWall=5\nUser - u1:Partition=r:MaxJobs=20:QOS=+low\n";
         let it = site(&conf, dump, QOS);
         it.assert_has(
-            "roles.a.users.u1",
-            "allow_partitions = ['q', 'r']; cap = { jobs = 1 }",
+            "partitions.q",
+            "max_time = '5m'; cap_per_user = { jobs = 1 }",
         );
-        it.assert_outcome("MaxJobs", Outcome::NotCarried, "all partitions");
+        it.assert_has("partitions.r", "cap_per_user = { jobs = 20 }");
+        assert_eq!(
+            it.table("roles.a.users.u1"),
+            "allow_partitions = ['q', 'r']; allow_qos = ['low', 'normal']; cap = { jobs = 21 }"
+        );
+        it.assert_outcome("MaxJobs", Outcome::Carried, "");
+        it.assert_outcome("PartitionName", Outcome::Approximated, "also bind root");
+        it.assert_outcome("User", Outcome::Approximated, "here also low");
+        for (more, rules, effect) in [
+            (
+                "User - u2:Partition=q:MaxJobs=3",
+                "; cap_per_user = { jobs = 3 }",
+                "3 running jobs in q",
+            ),
+            (
+                "Account - b\nParent - b\nUser - u1:Partition=q:MaxJobs=1",
+                "; cap_per_user = { jobs = 2 }",
+                "2 running jobs in q",
+            ),
+            ("User - u2:Partition=q", "", "21 running jobs in q"),
+        ] {
+            let it = site(&conf, &format!("{dump}{more}"), QOS);
+            assert_eq!(it.table("partitions.q"), format!("nodes = []{rules}"));
+            it.assert_outcome("MaxJobs", Outcome::Approximated, effect);
+            it.assert_outcome("MaxWall", Outcome::Approximated, "no limit in q");
+        }
+    }
+
+    #[test]
+    fn minutes_become_budgets() {
+        let exact = "AccountingStorageEnforce=safe PriorityDecayHalfLife=0\nPartitionName=p";
+        let priced = format!("{exact} TRESBillingWeights=CPU=2");
+        for (conf, limit, minutes, outcome, reason) in [
+            (exact, "cpu=90", Some(90), Outcome::Carried, ""),
+            (exact, "billing=0", Some(0), Outcome::Carried, ""),
+            (
+                &priced,
+                "billing=6000000000",
+                Some(6_000_000_000),
+                Outcome::Carried,
+                "",
+            ),
+            (&priced, "cpu=90", None, Outcome::NotCarried, "no limit"),
+            (
+                ENFORCED,
+                "billing=9",
+                Some(9),
+                Outcome::Approximated,
+                "tighter",
+            ),
+            (
+                ENFORCED,
+                "billing=9",
+                Some(9),
+                Outcome::Approximated,
+                "whole time limit",
+            ),
+            (
+                "PartitionName=p",
+                "billing=9",
+                None,
+                Outcome::NoEffect,
+                "lacks limits",
+            ),
+        ] {
+            let it = site(conf, &format!("Account - a:GrpTRESMins={limit}"), QOS);
+            let budget = it.job("u1", "a", "", |it| it.first(Rules::time, Key::Budget));
+            assert_eq!(budget, minutes.map(Span::minutes), "{limit}");
+            it.assert_outcome("GrpTRESMins", outcome, reason);
+        }
     }
 
     #[test]
@@ -583,7 +651,8 @@ mod order {
         let it = site("PreemptType=preempt/qos PreemptMode=REQUEUE", "", list);
         assert!(it.job("u1", "r", "idle", |it| it.is_preemptible()));
         assert!(!it.job("u1", "r", "", |it| it.is_preemptible()));
-        it.assert_outcome("PreemptMode", Outcome::Approximated, "requeued");
+        it.assert_outcome("PreemptMode", Outcome::Approximated, "--requeue");
+        it.assert_has("qos.idle", "requeue = false");
         let it = site("PreemptType=preempt/none", "", list);
         assert!(!it.job("u1", "r", "idle", |it| it.is_preemptible()));
         it.assert_outcome("Preempt", Outcome::NoEffect, "PreemptType");
@@ -615,9 +684,10 @@ mod order {
             list,
         );
         assert_eq!(it.table("qos.high"), "weight = 2");
+        it.assert_outcome("Priority", Outcome::Approximated, "equal between accounts");
         assert_eq!(
             site("PriorityWeightQOS=100", "", list).table("qos.high"),
-            "priority = 499"
+            "tier = 50"
         );
         let it = site(
             "PriorityWeightQOS=100 PriorityType=priority/basic",
@@ -626,6 +696,41 @@ mod order {
         );
         assert_eq!(it.table("qos.high"), "");
         it.assert_has("quota.root", "usage_half_life = '0s'");
+    }
+
+    #[test]
+    fn partition_tier_precedes_qos() {
+        let conf = "PriorityWeightQOS=100000 PriorityWeightFairshare=10\n\
+            PartitionName=a\nPartitionName=b PriorityTier=65533";
+        let it = site(conf, "", "Name|Priority\nnormal|0\nx|1000000\ny|2000000000");
+        it.assert_outcome("Priority", Outcome::Carried, "");
+        let (policy, role) = (it.policy(), &RolePath::new("r").expect("a role"));
+        let tier = |partition, qos| {
+            policy
+                .rules_for(Submission {
+                    user: "u1",
+                    role,
+                    partition,
+                    qos,
+                })
+                .tier()
+        };
+        let tiers = ["a", "b"].map(|it| ["normal", "x", "y"].map(|qos| tier(it, qos)));
+        assert!(tiers.concat().is_sorted_by(|a, b| a < b), "{tiers:?}");
+    }
+
+    #[test]
+    fn partition_factor_yields_to_heavier_qos() {
+        for (weight, rule, reason) in [(10, "tier = 2", "one tier"), (900, "priority = 5", "equal")]
+        {
+            let conf = format!(
+                "PriorityWeightQOS={weight} PriorityWeightPartition=100\n\
+                 PartitionName=a\nPartitionName=b Nodes=ALL PriorityJobFactor=5"
+            );
+            let it = site(&conf, "", "Name|Priority\nnormal|0\nhigh|1");
+            assert_eq!(it.table("partitions.b"), rule);
+            it.assert_outcome("PriorityJobFactor", Outcome::Approximated, reason);
+        }
     }
 
     #[test]
@@ -648,7 +753,7 @@ mod order {
             notes,
             [
                 "",
-                "all partitions share one set of usage weights, with cpu=1"
+                "fair share, unlike billing, has one set of weights, with cpu=1"
             ]
         );
     }
@@ -671,7 +776,7 @@ fn report_opens_top_roles() {
 
 #[test]
 fn large_partition_gets_label() {
-    use mete_model::policy::{Key, ScopeKind};
+    use mete_model::policy::ScopeKind;
 
     let conf = "NodeName=node[0001-3000]\nPartitionName=big Nodes=node[0001-2000]\n";
     let imported = site(conf, "", "");
@@ -714,4 +819,20 @@ fn settings_of_sessions_are_reported() {
     it.assert_outcome("PrologFlags", Outcome::NotCarried, "PAM rules");
     it.assert_outcome("UsePAM", Outcome::NotCarried, "pam_limits");
     it.assert_outcome("JobContainerType", Outcome::NotCarried, "/tmp");
+}
+
+#[test]
+fn keys_that_change_jobs() {
+    let conf = "ClusterName=Uni JobRequeue=0 JobFileAppend=1 KillOnBadExit=1 WaitTime=30\n\
+        PropagateResourceLimits=NONE PriorityFlags=MAX_TRES PriorityUsageResetPeriod=MONTHLY";
+    let it = site(conf, "", "Name|UsageFactor\nfree|0.000000");
+    it.assert_has("cluster", "name = 'uni'");
+    it.assert_has(
+        "cluster",
+        "requeue = false; append_output = true; kill_on_bad_exit = true",
+    );
+    it.assert_has("cluster", "billing_max = true; budget_period = 'month'");
+    assert_eq!(it.table("qos.free"), "billing_factor = 0");
+    it.assert_outcome("WaitTime", Outcome::NotCarried, "goes on");
+    it.assert_outcome("PropagateResourceLimits", Outcome::NotCarried, "STACK");
 }

@@ -7,14 +7,12 @@ use mete_model::policy::Measure;
 use mete_model::quota::Kind;
 use mete_model::{MilliCpu, Span};
 
+use super::billing::WEIGHTS;
 use super::nodes::Nodes;
 use super::partitions::Partition;
 use super::quota::{MAX_SPAN, MAX_WEIGHT};
-use super::setting::Setting;
 use super::site::Site;
-use super::{priority, values};
-
-const KEY: &str = "TRESBillingWeights";
+use super::{billing, priority, values};
 
 /// In thousandths, per CPU, GiB, device or licence.
 type Weights = BTreeMap<Measure, u64>;
@@ -23,8 +21,7 @@ pub(super) fn translate(site: &mut Site<'_>, partitions: &[Partition<'_>], nodes
     let half_life = site.conf.take("PriorityDecayHalfLife");
     if priority::factor_weight(site.conf, "PriorityWeightFairshare") == 0 {
         site.quota.half_life = Some(Span(0));
-        let weights = partitions.iter().filter_map(|it| it.record.take(KEY));
-        for setting in weights.chain(half_life) {
+        if let Some(setting) = half_life {
             setting.no_effect("without PriorityWeightFairshare, usage does not order jobs");
         }
         return;
@@ -43,9 +40,7 @@ pub(super) fn translate(site: &mut Site<'_>, partitions: &[Partition<'_>], nodes
 /// Takes each weight from the default partition, or else the highest.
 fn merge(partitions: &[Partition<'_>], nodes: &Nodes) -> Weights {
     let only_cpus = Weights::from([(Measure::Resource(Kind::Cpu), 1000)]);
-    let all = partitions
-        .iter()
-        .map(|it| it.record.take(KEY).and_then(|it| read(it)));
+    let all = partitions.iter().map(read);
     let all: Vec<Weights> = all.map(|it| it.unwrap_or(only_cpus.clone())).collect();
     let mut merged = Weights::new();
     for (measure, weight) in all.iter().flatten() {
@@ -71,43 +66,32 @@ fn merge(partitions: &[Partition<'_>], nodes: &Nodes) -> Weights {
         let differing = differing.collect::<Vec<_>>().join(",");
         let setting = partition
             .record
-            .peek(KEY)
+            .peek(WEIGHTS)
             .or(partition.record.head.as_ref());
         if let Some(setting) = setting.filter(|_| !differing.is_empty()) {
             setting.approximated(format!(
-                "all partitions share one set of usage weights, with {differing}"
+                "fair share, unlike billing, has one set of weights, with {differing}"
             ));
         }
     }
     merged
 }
 
-/// The weights above 0; `None` if the setting is empty or invalid.
-fn read(setting: &Setting) -> Option<Weights> {
-    let pairs = values::pairs(&setting.value).map_err(|it| setting.reject(it));
+/// A partition's weights above 0, if it has any of its own.
+fn read(partition: &Partition<'_>) -> Option<Weights> {
+    let setting = partition.record.peek(WEIGHTS)?;
     let mut weights = Weights::new();
-    for (name, text) in pairs.ok().filter(|it| !it.is_empty())? {
-        let Some((number, unit)) = values::with_unit(text) else {
-            setting.reject(format!(
-                "expected a weight such as 2 or 0.25G, not '{text}'"
-            ));
-            continue;
-        };
-        let Some(measure) = values::measure(name).filter(|it| *it != Measure::Nodes) else {
-            setting.approximated(format!("usage has no weight for {name}"));
-            continue;
-        };
-        // A unit is the amount that has this weight. Memory is counted in MiB without one.
-        let is_memory = measure == Measure::Resource(Kind::Memory);
-        let exponent = if is_memory {
-            3 - unit.unwrap_or(2)
+    for (measure, exact) in billing::weights(setting)? {
+        let weight = if measure == Measure::Nodes {
+            0
         } else {
-            -unit.unwrap_or(0)
+            (exact.saturating_add(500) / 1000).min(MAX_WEIGHT)
         };
-        let exact = number * 1024_f64.powi(exponent) * 1000.0;
-        let weight = values::round(exact).min(MAX_WEIGHT);
-        if (weight as f64 - exact).abs() > exact.abs() / 100.0 {
-            setting.approximated(format!("the weight of {name} becomes {}", MilliCpu(weight)));
+        if (weight * 1000).abs_diff(exact) > exact / 100 {
+            let (name, weight) = (measure_name(&measure), MilliCpu(weight));
+            setting.approximated(format!(
+                "for fair share, the weight of {name} becomes {weight}"
+            ));
         }
         weights.extend((weight > 0).then_some((measure, weight)));
     }

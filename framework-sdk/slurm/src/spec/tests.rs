@@ -46,8 +46,12 @@ fn higher_precedence_overrides_related_options() {
         (None, 2 << 20)
     );
     assert_eq!(
-        (spec.ends, spec.constraints, spec.time_limit_ms),
-        (None, None, 0)
+        (
+            spec.ends.map(|it| it.no_requeue),
+            spec.constraints,
+            spec.time_limit_ms
+        ),
+        (Some(false), None, 0)
     );
     assert!(sbatch("--mem=1 --mem-per-cpu=1", "", "").is_err());
 }

@@ -2,8 +2,9 @@
 //! in Slurm's terms or else the value of a feature that is turned off.
 
 use mete_jobs::slurm_version::SlurmVersion;
+use mete_model::policy::{Key, Rules};
 
-use super::{CLUSTER, MAX_ARRAY_SIZE, MIN_JOB_AGE_SECONDS};
+use super::{MAX_ARRAY_SIZE, MIN_JOB_AGE_SECONDS, cluster};
 use crate::time;
 
 /// Programs read these to learn what the cluster can do.
@@ -17,7 +18,7 @@ const FIXED: &str = "AccountingStorageEnforce=associations,limits,qos \
     CoreSpecPlugin=core_spec/none CpuFreqDef=Unknown DefMemPerNode=UNLIMITED \
     EnforcePartLimits=ANY ExtSensorsType=ext_sensors/none FirstJobId=1 GresTypes=gpu \
     HASH_VAL=Match HealthCheckNodeState=ANY JobAcctGatherType=jobacct_gather/cgroup \
-    JobCompType=jobcomp/none JobContainerType=job_container/none JobRequeue=1 \
+    JobCompType=jobcomp/none JobContainerType=job_container/none \
     LaunchType=launch/slurm LogTimeFormat=iso8601_ms MaxJobId=4294967293 MaxMemPerNode=UNLIMITED \
     MaxNodeCount=4294967293 MaxStepCount=4294967293 MaxTasksPerNode=65533 MCSPlugin=mcs/none \
     MpiDefault=pmix PreemptExemptTime=00:00:00 PreemptMode=REQUEUE PreemptType=preempt/qos \
@@ -36,7 +37,7 @@ const ABSENT: [(&str, &str); 8] = [
         BcastParameters BurstBufferType CliFilterPlugins CommunicationParameters CpuFreqGovernors \
         CredType DebugFlags DependencyParameters Epilog EpilogSlurmctld FederationParameters \
         GpuFreqDef HealthCheckProgram InteractiveStepOptions JobAcctGatherParams JobCompHost \
-        JobCompLoc JobCompUser JobCredentialPrivateKey JobCredentialPublicCertificate JobDefaults \
+        JobCompLoc JobCompUser JobCredentialPrivateKey JobCredentialPublicCertificate \
         JobSubmitPlugins LaunchParameters Licenses MailDomain MailProg MCSParameters MpiParams \
         NodeFeaturesPlugins PluginDir PlugStackConfig PowerParameters PowerPlugin PrEpParameters \
         PrEpPlugins PriorityParameters PrioritySiteFactorParameters PrioritySiteFactorPlugin Prolog \
@@ -50,7 +51,7 @@ const ABSENT: [(&str, &str); 8] = [
         SwitchParameters TaskEpilog TaskPluginParam TaskProlog TopologyParam UnkillableStepProgram \
         X11Parameters"),
     ("0", "AccountingStoragePort EioTimeout GroupUpdateForce JobAcctGatherFrequency JobCompPort \
-        JobFileAppend KillOnBadExit MaxDBDMsgs NEXT_JOB_ID PrologEpilogTimeout PropagatePrioProcess \
+        MaxDBDMsgs NEXT_JOB_ID PrologEpilogTimeout PropagatePrioProcess \
         SlurmctldPort SlurmdPort SlurmSchedLogLevel TreeWidth"),
     ("0 sec", "AcctGatherNodeFreq BatchStartTimeout CompleteWait ExtSensorsFreq GetEnvTimeout \
         GroupUpdateTime HealthCheckInterval InactiveLimit MessageTimeout ResumeTimeout \
@@ -111,12 +112,22 @@ pub struct Site {
     pub half_life_ms: Option<u64>,
     /// The masters' addresses.
     pub masters: Vec<String>,
+    /// The `[cluster]` table of its policy.
+    pub rules: Rules,
 }
 
 /// The names and values of all settings, sorted by name.
 pub fn settings(site: &Site) -> Vec<(String, String)> {
+    let switch = |key, default| u8::from(site.rules.flag(key).unwrap_or(default)).to_string();
     let own = [
-        ("ClusterName", CLUSTER.to_owned()),
+        (
+            "JobDefaults",
+            super::partition::job_defaults(&site.rules).unwrap_or("(null)".to_owned()),
+        ),
+        ("JobFileAppend", switch(Key::AppendOutput, false)),
+        ("JobRequeue", switch(Key::Requeue, true)),
+        ("KillOnBadExit", switch(Key::KillOnBadExit, false)),
+        ("ClusterName", cluster::name().to_owned()),
         ("KillWait", format!("{} sec", site.kill_wait_ms / 1_000)),
         ("MaxArraySize", MAX_ARRAY_SIZE.to_string()),
         ("MaxJobCount", site.max_jobs.to_string()),

@@ -6,7 +6,7 @@ pub mod v44;
 use mete_jobs::slurm_version::SlurmVersion;
 use serde_json::Value;
 
-use super::CLUSTER;
+use super::cluster;
 
 /// The name of Slurm 25.11's schema.
 pub const DATA_PARSER: &str = "data_parser/v0.0.44";
@@ -105,7 +105,7 @@ pub fn document(body: Value, version: SlurmVersion) -> Value {
         "meta.command": std::env::args_os().map(text).collect::<Value>(),
         "meta.slurm.version.major": numbers.next(), "meta.slurm.version.minor": numbers.next(),
         "meta.slurm.version.micro": numbers.next(),
-        "meta.slurm.release": version.release(), "meta.slurm.cluster": CLUSTER;
+        "meta.slurm.release": version.release(), "meta.slurm.cluster": cluster::name();
         "" => "meta.plugin.type meta.plugin.name meta.client.source",
         EMPTY => "errors warnings",
     }

@@ -2,6 +2,7 @@
 //! `scontrol`. Nothing here calls the cluster.
 
 pub mod accounting_fields;
+pub mod cluster;
 pub mod config;
 pub mod format;
 pub mod job;
@@ -16,9 +17,6 @@ pub mod select;
 mod signal;
 pub mod step;
 pub mod step_fields;
-
-/// The only cluster name.
-pub const CLUSTER: &str = "mete";
 
 /// How long `squeue --states` lists an ended job that is not asked for by id or name.
 pub const MIN_JOB_AGE_SECONDS: u64 = 300;

@@ -65,10 +65,10 @@ pub fn apply_calendar(node: &mut Node, calendar: &mete_client::calendar::Calenda
         node.labels
             .insert(RESERVATION.to_owned(), entry.name.clone());
         node.problems
-            .extend(entry.role.is_none().then(|| entry.title()));
+            .extend(entry.is_maintenance().then(|| entry.title()));
         if node.tasks == 0
             && node.state
-                == if entry.role.is_some() {
+                == if entry.is_booking() {
                     "ready"
                 } else {
                     "drained"
@@ -262,6 +262,7 @@ pub const NODE: &[Field<Group>] = &[
     field("MinNodes", "", "", |it| number(it.terms.nodes(Key::MinJob).unwrap_or(0))),
     field("MaxNodes", "", "", |it| it.terms.nodes(Key::MaxJob).map_or(Unlimited, number)),
     field("PartitionState", "", "", |it| text(it.terms.state())),
+    field("ReqResv", "", "", |it| it.terms.needs_booking()),
     field("JobDefaults", "", "", |it| it.terms.job_defaults()),
     field("DefMemPerCPU", "", "", |it| it.terms.mebibytes(Key::DefaultMemoryPerCpu).unwrap_or(Missing)),
     field("DefMemPerNode", "", "", |it| it.terms.default_memory()),
@@ -306,7 +307,7 @@ pub const PARTITION_RECORD: &str = "
     MaxNodes=$MaxNodes MaxTime=$MaxTime MinNodes=$MinNodes LLN=NO MaxCPUsPerNode=$MaxCPUsPerNode \
         +MaxCPUsPerSocket=UNLIMITED
     Nodes=$NodeList
-    PriorityJobFactor=1 PriorityTier=$PriorityTier RootOnly=NO ReqResv=NO \
+    PriorityJobFactor=1 PriorityTier=$PriorityTier RootOnly=NO ReqResv=$ReqResv \
         OverSubscribe=$OverSubscribe
     OverTimeLimit=NONE PreemptMode=$PreemptMode
     State=$PartitionState TotalCPUs=$AllCPUs TotalNodes=$Nodes SelectTypeParameters=NONE

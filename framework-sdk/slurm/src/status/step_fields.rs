@@ -1,6 +1,6 @@
 //! The fields of a running step in `squeue --steps` and `scontrol show step`.
 
-use super::CLUSTER;
+use super::cluster;
 use super::format::Value::{Missing, Span, Time};
 use super::format::{Field, absent, field, number, text};
 use super::job::Row;
@@ -17,7 +17,7 @@ pub const STEP: &[Field<Row>] = &[
     field("ArrayTaskID", "ARRAY_TASK_ID", "", |it| or_na(it.indices())),
     field("%j StepName", "NAME", "", name),
     field("StepState", "STATE", "", |it| text(it.accounting_state().0)),
-    field("Cluster", "CLUSTER", "", |_| text(CLUSTER)),
+    field("Cluster", "CLUSTER", "", |_| text(cluster::name())),
     field("%P Partition", "PARTITION", "", |it| text(it.partition())),
     field("%u UserName", "USER", "", |it| text(&it.job.spec.user)),
     field("%U UserID", "UID", "", |it| owner(it).map_or(Missing, |it| number(it.uid))),

@@ -111,7 +111,7 @@ const SCRIPTS: [Case; 40] = [
     ),
     (
         "#SBATCH --array=1,3,5,7\n#SBATCH --requeue\n#SBATCH --mem 500M\n./sim",
-        "--array=1,3,5,7 --cpus 1 --memory 500MiB",
+        "--array=1,3,5,7 --requeue --cpus 1 --memory 500MiB",
         &[],
         &[],
     ),
@@ -323,7 +323,6 @@ fn converted_flags_are_equivalent() {
     let invalid = [
         "#SBATCH --job-name=",
         "#SBATCH --chdir=",
-        "#SBATCH --constraint=a&&b",
         "#SBATCH --licenses=matlab:0",
         "#SBATCH --priority=high",
         "#SBATCH --priority=3000000000",

@@ -68,6 +68,7 @@ pub(super) type Table<'a> = (&'a Scope, &'a Rules);
 /// The tables that match a job, most specific first.
 #[derive(Clone, Debug)]
 pub struct JobRules<'a> {
+    policy: &'a Policy,
     pub(super) tables: Vec<Table<'a>>,
     pub(super) user: &'a str,
     pub(super) role: &'a RolePath,
@@ -99,6 +100,7 @@ impl Policy {
             );
         }
         JobRules {
+            policy: self,
             tables,
             user: job.user,
             role: job.role,
@@ -128,6 +130,7 @@ impl Policy {
     pub fn rules_for_role<'a>(&'a self, role: &'a RolePath) -> JobRules<'a> {
         let scopes = role_scopes(role).into_iter().rev();
         JobRules {
+            policy: self,
             tables: scopes
                 .filter_map(|it| self.tables.get_key_value(&it))
                 .collect(),
@@ -246,10 +249,26 @@ impl<'a> JobRules<'a> {
         self.first(Rules::flag, Key::Suspend).unwrap_or(false)
     }
 
-    /// The tier of its QOS, or else of its partition.
+    /// A number that orders jobs by the tier of their partition, and then by that of their QOS.
     #[must_use]
     pub fn tier(&self) -> i32 {
-        self.first(Rules::number, Key::Tier).unwrap_or(0)
+        let [partition, qos] = [ScopeKind::Partition, ScopeKind::Qos].map(|kind| {
+            let table = self.tables.iter().find(|it| it.0.kind == kind);
+            table.and_then(|it| it.1.number(Key::Tier)).unwrap_or(0)
+        });
+        if (partition, qos) == (0, 0) {
+            return 0;
+        }
+        // Sites give QOS numbers in the millions, so only their ranks fit between two partitions.
+        let (mut ranks, mut rank) = (1_i32, 0_i32);
+        let all = self.policy.of_kind(ScopeKind::Qos);
+        for other in all.filter_map(|it| it.1.number(Key::Tier)) {
+            ranks = ranks.saturating_add(1);
+            if (qos.min(0)..=qos.max(0)).contains(&other) {
+                rank = rank.saturating_add(other.signum());
+            }
+        }
+        partition.saturating_mul(ranks).saturating_add(rank)
     }
 
     /// The sum of its tables' priorities.

@@ -38,7 +38,8 @@ impl Queue {
             .iter()
             .filter_map(|at| Some(job.elements.get(*at)?.state));
         // To an attempt, 0 means the job's limit.
-        let lifts_limit = changes.time_limit_ms() == 0 && job.spec.time_limit_ms > 0;
+        let lifts_limit =
+            changes.time_limit_ms() == 0 && positions.iter().any(|at| job.time_limit_at(*at) > 0);
         let are_bound = job.spec.gang || job.is_in_session();
         if are_bound || lifts_limit || states.any(|it| it == State::Pending) {
             let detail = format!(

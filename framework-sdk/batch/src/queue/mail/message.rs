@@ -236,7 +236,10 @@ fn describe(job: &Job, at: usize, id: u64) -> Variables {
     let or = |name: &str, default: &str| if name.is_empty() { default } else { name }.to_owned();
     let mut all = vec![
         ("METE_JOB", job.name.clone()),
-        ("SLURM_CLUSTER_NAME", "mete".to_owned()),
+        (
+            "SLURM_CLUSTER_NAME",
+            job.policy.cluster_name().unwrap_or("mete").to_owned(),
+        ),
         ("SLURM_JOBID", id.to_string()),
         ("SLURM_JOB_ID", id.to_string()),
         ("SLURM_JOB_NAME", job.full_name().to_owned()),

@@ -95,6 +95,8 @@ fn set(spec: &mut JobSpec, key: &str, value: Value) -> Result<(), String> {
         "command" | "script" if interactive_command(spec).is_some() => {
             return Err("srun and salloc start their command themselves".to_owned());
         }
+        // Nobody would wait for a second attempt.
+        "requeue" if interactive_command(spec).is_some() => {}
         "command" => spec.command = read(value)?,
         "script" => spec.script = read(value)?,
         "environment" => {
@@ -116,6 +118,13 @@ fn set(spec: &mut JobSpec, key: &str, value: Value) -> Result<(), String> {
         "array" => spec.array = read(value)?,
         "throttle" => spec.throttle = read(value)?,
         "retries" => spec.retries = read(value)?,
+        "requeue" => {
+            let (ends, wanted) = (
+                spec.ends.get_or_insert_default(),
+                read::<Option<bool>>(value)?,
+            );
+            (ends.requeue, ends.no_requeue) = (wanted == Some(true), wanted == Some(false));
+        }
         "time_limit_seconds" => spec.time_limit_ms = milli(value)?,
         "time_min_seconds" => spec.time_min_ms = milli(value)?,
         "priority" => spec.priority = read(value)?,

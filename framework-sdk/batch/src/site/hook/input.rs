@@ -171,6 +171,7 @@ pub(super) fn job(spec: &JobSpec) -> Value {
     let band = Band::ALL
         .into_iter()
         .find(|it| write_band(*it) == spec.band());
+    let ends = spec.ends.as_ref().filter(|it| it.requeue || it.no_requeue);
     let mut job = json!({
         "name": stated(&*spec.full_name).unwrap_or(&spec.name),
         "role": stated(&*spec.role),
@@ -183,6 +184,7 @@ pub(super) fn job(spec: &JobSpec) -> Value {
         "array": stated(&*spec.array).filter(|_| !spec.gang),
         "throttle": stated(spec.throttle),
         "retries": stated(spec.retries),
+        "requeue": ends.map(|it| !it.no_requeue),
         "time_limit_seconds": stated(spec.time_limit_ms).map(from_milli),
         "time_min_seconds": stated(spec.time_min_ms).map(from_milli),
         "priority": stated(spec.priority),

@@ -164,7 +164,7 @@ async fn every_key_reads_back() {
         "retries": 1, "time_limit_seconds": 60, "time_min_seconds": 1.5, "priority": -1,
         "band": "spill", "held": true, "dependency": "singleton", "constraints": ["zone=a"],
         "tolerations": ["t"], "cpus_per_task": 2, "memory_per_node_bytes": 1 << 30,
-        "gpu_type": "t4", "gpus_per_node": 4,
+        "gpu_type": "t4", "gpus_per_node": 4, "requeue": false,
     });
     let slurm = json!({
         "role": "ml", "account": "x", "comment": "c", "max_nodes": 4, "nodes": 3, "tasks": 8,

@@ -80,7 +80,7 @@ fn time_limits() {
     for (spec, hours) in [
         (job!("a"), 2),
         (job!("b"), 1),
-        (job!("a,b"), 1),
+        (job!("a,b"), 2),
         (job!("a", time_limit_ms: 4 * HOUR), 4),
         (job!("a", time_min_ms: 3 * HOUR), 3),
         (job!("a", time_limit_ms: 9 * HOUR, time_min_ms: HOUR), 4),
@@ -310,4 +310,19 @@ fn old_executor_is_replaced() {
 fn memory_cap_needs_stated_memory() {
     let mut site = Site::new("cluster.cap_per_user = { mem = '8GiB' }");
     assert_eq!(site.outcome(sbatch!("")), "cluster cap_per_user mem");
+}
+
+#[test]
+fn each_partition_claims_its_default_time() {
+    let mut site = Site::new(TWO);
+    let name = site.submit(job!("a,b"));
+    let job = site.job(&name);
+    let claims = job
+        .targets()
+        .into_iter()
+        .map(|it| crate::launch::demand::claim_in(job, &it, 1));
+    assert_eq!(
+        Vec::from_iter(claims.map(|it| it.expected_runtime_ms)),
+        [2 * HOUR, HOUR]
+    );
 }

@@ -373,6 +373,7 @@ def add_rules(spec: batch_pb2.JobSpec, options: dict[str, Any]) -> None:
             success_codes=[whole(it, "success_codes", 0, 255) for it in get("success_codes", ())],
             retry_on=listed(get("retry_on", ())),
             no_requeue=not get("requeue", True),
+            requeue=bool(get("requeue", False)),
             end_with_device=get("end_with_device", False),
             checkpoint_interval_ms=0 if checkpoint in (None, "notice") else checkpoint_ms(checkpoint),
             checkpoints_on_notice=checkpoint == "notice",

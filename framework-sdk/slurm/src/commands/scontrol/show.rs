@@ -11,7 +11,6 @@ use mete_common::hostlist;
 use mete_jobs::limits::MAX_JOBS;
 use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Code;
-use mete_proto::admin::v1::{self as admin, Kind, object::Object};
 use mete_proto::batch::v1::{GetQueueStatusRequest, PartitionsRequest};
 
 use super::placements;
@@ -273,33 +272,23 @@ async fn partitions(client: &Client, name: Option<&str>, options: &Parsed) -> Ou
 
 /// The resources that the root role counts.
 async fn licenses(client: &Client, wanted: Option<&str>, options: &Parsed) -> Outcome<u8> {
-    let (_, roles) = Box::pin(client.cluster.list(Kind::Role, admin::Filter::default())).await?;
+    let mut counts = query::licenses(client).await?;
+    counts.retain(|name, _| wanted.is_none_or(|it| it == name));
     let between = if options.has("oneliner") {
         " "
     } else {
         "\n    "
     };
     let (mut text, mut items) = (String::new(), Vec::new());
-    for role in roles {
-        let Some(Object::Role(role)) = role.object else {
-            continue;
-        };
-        for numbers in role.numbers.iter().filter(|_| role.path == "/") {
-            if let Some(name) = numbers.kind.strip_prefix("count/")
-                && wanted.is_none_or(|it| it == name)
-            {
-                let (total, used) = (numbers.limit.unwrap_or(0), numbers.used);
-                let free = total.saturating_sub(used);
-                items.push(object! {
-                    "LicenseName": name, "Total": total, "Used": used, "Free": free, "Remote": false;
-                    0 => "Reserved LastConsumed LastDeficit LastUpdate",
-                });
-                text += &format!(
-                    "LicenseName={name}{between}Total={total} Used={used} Free={free} Reserved=0 \
-                     Remote=no\n"
-                );
-            }
-        }
+    for (name, (total, used)) in counts {
+        let free = total.saturating_sub(used);
+        items.push(object! {
+            "LicenseName": name.as_str(), "Total": total, "Used": used, "Free": free, "Remote": false;
+            0 => "Reserved LastConsumed LastDeficit LastUpdate",
+        });
+        text += &format!(
+            "LicenseName={name}{between}Total={total} Used={used} Free={free} Reserved=0 Remote=no\n"
+        );
     }
     if wants_document(options) {
         let version = Box::pin(version::of_cluster(client)).await?;
@@ -329,6 +318,8 @@ async fn site(globals: &Globals) -> Site {
         });
         let (max_jobs, names) = call.await?;
         site.version = SlurmVersion::from_wire(&names.slurm_version);
+        let mut policy = query::policy(&client).await?;
+        site.rules = std::mem::take(policy.table(mete_model::policy::Scope::CLUSTER));
         if site.version >= SlurmVersion::V2511 {
             site.half_life_ms = query::shares(&client).await.ok().map(|it| it.half_life_ms);
         }

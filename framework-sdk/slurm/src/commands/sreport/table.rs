@@ -7,7 +7,7 @@ use super::lines::{Line, Seconds};
 use super::request::{Report, Request, TRES, Unit, expand};
 use crate::commands::syntax::accounting_table;
 use crate::getopt::Parsed;
-use crate::status::CLUSTER;
+use crate::status::cluster;
 use crate::status::format::{Field, Value, field, text};
 use crate::time::timestamp;
 
@@ -40,7 +40,7 @@ impl Row {
 
 #[rustfmt::skip]
 const UTILIZATION: &[Field<Row>] = &[
-    field("", "", "Cluster%9", |_| text(CLUSTER)),
+    field("", "", "Cluster%9", |_| text(cluster::name())),
     field("", "TRES Name", "TresName%14", |it| text(it.tres)),
     field("", "", "Allocated%8", |it| it.time(it.used)),
     field("", "", "Idle%8", |it| it.time(it.capacity - it.used)),
@@ -53,7 +53,7 @@ const UTILIZATION: &[Field<Row>] = &[
 
 #[rustfmt::skip]
 const USAGE: &[Field<Row>] = &[
-    field("", "", "Cluster%9", |_| text(CLUSTER)),
+    field("", "", "Cluster%9", |_| text(cluster::name())),
     field("", "TRES Name", "TresName%14", |it| text(it.tres)),
     field("", "Account", "Accounts%15", |it| text(&it.account)),
     field("", "", "Login%9", |it| text(&it.user)),

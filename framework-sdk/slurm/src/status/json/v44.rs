@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{EMPTY, limit, list, number, object, remove, unset, v38, wrap};
 use crate::status::job::Row;
-use crate::status::{CLUSTER, job_fields as fields, signal};
+use crate::status::{cluster, job_fields as fields, signal};
 
 /// Slurm's `NO_VAL`, for a plain number that is not set.
 const NO_VALUE: u32 = u32::MAX - 1;
@@ -135,7 +135,7 @@ fn step_id(row: &Row) -> String {
 pub fn running_step(row: &Row) -> Value {
     let row = &respelled(row);
     object! {
-        "id": step_id(row), "name": fields::name(row), "cluster": CLUSTER,
+        "id": step_id(row), "name": fields::name(row), "cluster": cluster::name(),
         "array.job_id": v38::array_job_id(row),
         "array.task_id": v38::array_index(row).unwrap_or(NO_VALUE),
         "user": row.job.spec.user.as_str(), "partition": row.partition(),

@@ -101,6 +101,7 @@ fn set(
             (slurm.gpus, slurm.gpus_per_node) = (0, 0);
             slurm.gpu_type.clear();
             slurm.site_gpu_type.clear();
+            slurm.implied_gpu_type.clear();
             slurm.extra.iter_mut().for_each(|it| it.devices.clear());
             // The others stand for the site's name of the old type.
             constraints.devices.retain(|it| it.starts_with(MODELS));
