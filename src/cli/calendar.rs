@@ -20,8 +20,8 @@ use super::quota::warnings;
 pub enum Command {
     /// List the bookings and maintenance windows that have not ended
     List,
-    /// Give a role more resources for a time; what it leaves idle is lent
-    #[command(after_help = TIME_HELP, mut_arg("role", |it| it.required(true)))]
+    /// Give a role more resources for a time, or keep nodes for some users, groups or roles
+    #[command(after_help = TIME_HELP, mut_arg("role", |it| it.required_unless_present_any(["users", "groups", "roles"])))]
     Book(Box<Booking>),
     /// Take nodes out of service for a time; jobs that end before it still start
     #[command(after_help = TIME_HELP, mut_arg("nodes", |it| it.required(true)))]
@@ -51,6 +51,15 @@ pub struct Window {
     #[arg(long, value_name = "LIST", add = completions::nodes())]
     #[allow(rustdoc::broken_intra_doc_links, reason = "help text")]
     nodes: Option<String>,
+    /// Keep the nodes for these users; in maintenance, for their jobs with --reservation NAME
+    #[arg(long, value_name = "NAME,…")]
+    users: Option<String>,
+    /// Keep the nodes for the members of these Unix groups, whose jobs need --reservation NAME
+    #[arg(long, value_name = "NAME,…")]
+    groups: Option<String>,
+    /// Keep the nodes for jobs of these roles, each charged to its own
+    #[arg(long, value_name = "ROLE,…")]
+    roles: Option<String>,
     /// When it begins [default: now]
     #[arg(long, value_name = "TIME")]
     start: Option<String>,
@@ -94,12 +103,9 @@ pub struct Booking {
     /// Do not lend what the holder leaves idle
     #[arg(long, value_name = "YES", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     exclusive: Option<String>,
-    /// Within the role, keep the nodes for jobs with --reservation NAME
+    /// Keep the nodes for jobs with --reservation NAME
     #[arg(long, value_name = "YES", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     by_name: Option<String>,
-    /// Within the role, keep the nodes for these users
-    #[arg(long, value_name = "NAME,…")]
-    users: Option<String>,
 }
 
 /// The given flags, by their keys in a file.
@@ -113,13 +119,13 @@ macro_rules! given {
 
 impl Window {
     fn settings(&self) -> Settings {
-        given!(self; nodes start end duration repeat until time_zone running comment).collect()
+        given!(self; nodes users groups roles start end duration repeat until time_zone running comment).collect()
     }
 }
 
 impl Booking {
     fn settings(&self) -> Settings {
-        given!(self; role guarantee from exclusive by_name users)
+        given!(self; role guarantee from exclusive by_name)
             .chain(self.window.settings())
             .collect()
     }
@@ -238,21 +244,19 @@ async fn change(client: &Client, calendar: &Calendar, name: &str, draft: Option<
         );
     }
     confirm_protected(client, &[format!("{verb} {shown}")])?;
-    let revision = calendar::change(
-        &client.cluster,
-        &CalendarPatch::from([(name.to_owned(), entry)]),
-    )
-    .await?;
+    let patch = CalendarPatch::from([(name.to_owned(), entry)]);
+    calendar.check(&patch)?;
+    let revision = calendar::change(&client.cluster, &patch).await?;
     view.print(&client.style, revision, &format!("{done} {shown}"))
 }
 
 /// A warning for each single booking that maintenance overrides.
 fn interrupted(calendar: &Calendar, entry: &Entry) -> Vec<String> {
-    let overrides = entry.role.is_none() && entry.running != Running::Refuse;
+    let overrides = entry.is_maintenance() && entry.running != Running::Refuse;
     let bookings = calendar
         .entries
         .iter()
-        .filter(|it| overrides && it.role.is_some() && it.schedule.repeat.is_none());
+        .filter(|it| overrides && it.is_booking() && it.schedule.repeat.is_none());
     bookings
         .filter(|it| {
             entry

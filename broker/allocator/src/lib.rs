@@ -85,7 +85,7 @@ pub mod usage;
 pub mod view;
 
 pub use allocate::{allocate, allocate_under};
-pub use caps::{Caps, Uncapped};
+pub use caps::{Caps, NodeCap, Uncapped};
 pub use direct::{Direct, DirectRequest, Withheld};
 pub use explain::{Explanation, NodeGroup, explain};
 pub use preview::{Preview, preview};

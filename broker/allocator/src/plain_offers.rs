@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quota::{Charge, Kind};
-use mete_model::{AgentId, Bytes, FrameworkId, MilliCpu, Resources, RolePath, Terms};
+use mete_model::{AgentId, Bytes, FrameworkId, MilliCpu, Resources, RolePath};
 
 use crate::contend::add_times;
 use crate::fill::{Fill, outstanding_of};
@@ -199,7 +199,7 @@ impl<'a> Fill<'a> {
         let Some(found) = self.scratch.find(agent) else {
             return;
         };
-        if !self.view.admits(&Terms::default(), agent) {
+        if self.view.is_tainted(agent) {
             return;
         }
         let Some(free) = self.scratch.resources(&found.entry) else {

@@ -9,6 +9,7 @@ use mete_model::device::WHOLE;
 use mete_model::fit::fit_on;
 use mete_model::{AgentId, ClassPath, Resources, Shape};
 
+use crate::caps::NodeCap;
 use crate::exhausted::Exhausted;
 use crate::quota::{Access, Budget, Classes};
 use crate::slot_map::SlotMap;
@@ -25,7 +26,7 @@ const TENTH: i64 = 100;
 pub(crate) type Refused<'a> = Option<&'a BTreeMap<AgentId, RefusalView>>;
 
 /// What excludes a claim from agents where it fits: declines, backfill reservations, the quota
-/// of device subclasses, owned nodes and reserves.
+/// of device subclasses, owned nodes, reserves and caps on nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Exclusions<'a> {
     pub(crate) refused: Refused<'a>,
@@ -33,6 +34,7 @@ pub(crate) struct Exclusions<'a> {
     pub(crate) requester: Option<Requester<'a>>,
     pub(crate) budget: Option<&'a Budget>,
     pub(crate) access: Option<&'a Access<'a>>,
+    pub(crate) node_caps: &'a [NodeCap],
 }
 
 impl Exclusions<'_> {
@@ -41,6 +43,7 @@ impl Exclusions<'_> {
         requester: None,
         budget: None,
         access: None,
+        node_caps: &[],
     };
 
     pub(crate) fn is_nothing(&self) -> bool {
@@ -48,6 +51,7 @@ impl Exclusions<'_> {
             && self.requester.is_none()
             && self.budget.is_none()
             && self.access.is_none()
+            && self.node_caps.is_empty()
     }
 }
 
@@ -393,6 +397,13 @@ impl<'a> Scratch<'a> {
         exclusions: Exclusions<'_>,
         max_tasks: u32,
     ) -> u32 {
+        if !exclusions
+            .node_caps
+            .iter()
+            .all(|it| it.allows([entry.agent]))
+        {
+            return 0;
+        }
         let max_tasks = exclusions.access.map_or(max_tasks, |it| {
             max_tasks.min(it.tasks_on(self.view, entry.agent))
         });
@@ -436,6 +447,14 @@ impl<'a> Scratch<'a> {
             next = admitted.saturating_add(too_many.saturating_sub(admitted) / 2);
         }
         admitted
+    }
+
+    /// The agents on which an examined claim has tasks in this round.
+    pub(crate) fn agents_of(&self, claim: usize) -> impl Iterator<Item = AgentId> {
+        self.drafts
+            .iter()
+            .filter(move |it| it.to == claim)
+            .map(|it| it.agent)
     }
 
     /// An agent's current free resources that the shape may use.

@@ -28,6 +28,7 @@ pub(crate) async fn get(handle: &Handle) -> Result<GetCalendarResponse, ReadErro
         entries,
         windows,
         now_ms: now.0,
+        supports_guests: state.level() >= mete_state::SITE_LEVEL,
     })
 }
 
@@ -99,7 +100,7 @@ pub(super) fn obstacles(
             );
         }
         (
-            if entry.role.is_some() {
+            if entry.is_booking() {
                 Code::Booking
             } else {
                 Code::Maintenance

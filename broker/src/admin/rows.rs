@@ -106,10 +106,15 @@ pub fn node(state: &State, agent: &Agent) -> wire::Node {
     }
 }
 
+/// The nodes of a shared booking are in service, although it drains them of other work.
+fn shown_drain(agent: &Agent) -> Option<&mete_state::Drain> {
+    agent.drain().filter(|it| !it.is_booking())
+}
+
 /// The state shown for a node. For a ready agent, a drain takes precedence over a deactivation.
 #[must_use]
 pub fn state_name(state: &State, agent: &Agent) -> &'static str {
-    match (agent.condition, agent.drain(), agent.deactivation()) {
+    match (agent.condition, shown_drain(agent), agent.deactivation()) {
         (AgentCondition::Ready, Some(_), _) if state.is_drained(agent.id) => "drained",
         (AgentCondition::Ready, Some(_), _) => "draining",
         (AgentCondition::Ready, None, Some(_)) => "deactivated",
@@ -120,7 +125,7 @@ pub fn state_name(state: &State, agent: &Agent) -> &'static str {
 /// When the node entered that state.
 #[must_use]
 pub fn since(agent: &Agent) -> Timestamp {
-    match (agent.condition, agent.drain(), agent.deactivation()) {
+    match (agent.condition, shown_drain(agent), agent.deactivation()) {
         (AgentCondition::Ready, Some(drain), _) => drain.since,
         (AgentCondition::Ready, None, Some(why)) => why.since,
         _ => agent.since,

@@ -226,7 +226,11 @@ impl WhatIf {
                 .map(|((claim, preview), capped)| {
                     let preemption = preemptions.remove(&claim.id);
                     let mut answer = to_wire(&state, framework, claim, &preview, preemption);
-                    if let Some(excess) = capped.filter(|_| preview.waiting.is_none()) {
+                    // A cap on nodes also holds back the tasks that find no room on its nodes.
+                    let waits = preview.placed.values().sum::<u32>() < claim.count;
+                    if let Some(excess) = capped.filter(|it| {
+                        waits && (preview.waiting.is_none() || state.is_distinct(&it.measure))
+                    }) {
                         let (reason, helps) = why::of_cap(&excess);
                         (answer.reason, answer.helps) = (Some(reason), helps);
                     }

@@ -574,7 +574,7 @@ impl AdminService for Admin {
             .agent(agent)
             .and_then(|it| it.drain().cloned());
         let since = drain
-            .filter(|it| !it.is_cordon() && !it.is_maintenance())
+            .filter(|it| !it.is_cordon() && !it.is_by_calendar())
             .map_or(now, |it| it.since);
         let command = if request.cancel {
             Command::EndDrain { agent, actor }

@@ -53,6 +53,7 @@ impl Client {
             }
         }
         if rights.daemon.is_none() {
+            crate::security::policy::set_groups(&self.handle.state(), &rights, action);
             crate::security::policy::check_action(&self.handle.state(), &rights, id, action)?;
         }
         frameworks::check_action(&self.sender, &rights, action)

@@ -9,6 +9,22 @@ use mete_state::State;
 
 use crate::request::{Accept, FrameworkAction, Grant, Refusal};
 
+/// Gives each claim the person's group that its booking names, in place of any that it states.
+pub(crate) fn set_groups(state: &State, rights: &Rights, action: &mut FrameworkAction) {
+    let FrameworkAction::UpdateDemand { upsert, .. } = action else {
+        return;
+    };
+    for claim in upsert {
+        if let Some(mut job) = claim.terms.job().cloned() {
+            let entry = state.calendar_entry(&job.reservation);
+            job.reservation_group = entry
+                .map(|it| it.group_among(&rights.groups))
+                .unwrap_or_default();
+            claim.terms = claim.terms.with_job(Some(job));
+        }
+    }
+}
+
 pub(crate) fn check_action(
     state: &State,
     rights: &Rights,

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::calendar::{Entry, NEVER, Window, Work};
+use mete_model::calendar::{Entry, MAINTENANCE_NOTICE, NEVER, Running, Window, Work};
 use mete_model::quota::{Charge, Kind, RoleQuota};
 use mete_model::{AgentId, Claim, RolePath, Terms, Timestamp};
 
 use crate::bookings::Booked;
 use crate::calendar::{Calendar, Entries};
-use crate::record::{Role, Run};
+use crate::record::{Agent, Role, Run};
 use crate::state::State;
 
 /// Whether one booking may need what the other has.
 fn compete(one: &Entry, other: &Entry) -> bool {
     let has_amounts = !one.guarantee.is_empty() && !other.guarantee.is_empty();
-    one.role.is_some() && (has_amounts || !one.nodes.is_disjoint(&other.nodes))
+    one.is_booking() && (has_amounts || !one.nodes.is_disjoint(&other.nodes))
 }
 
 impl Run {
@@ -66,6 +66,34 @@ impl State {
         self.calendar.in_effect.contains_key(&entry.name)
     }
 
+    /// The entries without a holder that are in effect on a node. They drain it.
+    pub(crate) fn closures<'a>(&'a self, agent: &'a Agent) -> impl Iterator<Item = &'a Entry> {
+        let entries = self.calendar.in_effect.values().map(|it| &**it);
+        entries.filter(|it| it.role.is_none() && it.covers(&agent.node_name))
+    }
+
+    /// Whether some work may start on a ready node. A drain by the calendar lets guests in.
+    #[must_use]
+    pub fn takes_some_work(&self, agent: &Agent) -> bool {
+        let has_guests =
+            || self.closures(agent).next().is_some() && self.closures(agent).all(Entry::has_guests);
+        agent.deactivation().is_none()
+            && agent
+                .drain()
+                .is_none_or(|it| it.is_by_calendar() && has_guests())
+    }
+
+    /// Whether one of the entries that drain its node is for a run, and no other evicts it.
+    pub(crate) fn is_guest(&self, run: &Run) -> bool {
+        let is_for = |entry: &Entry| entry.is_for(&run.role, run.terms.job());
+        self.agent(run.agent).is_some_and(|agent| {
+            self.closures(agent).any(is_for)
+                && self
+                    .closures(agent)
+                    .all(|it| is_for(it) || it.running == Running::Keep)
+        })
+    }
+
     /// A role's quota with the bookings that are in effect.
     #[must_use]
     pub fn quota_of<'a>(&'a self, role: &'a Role) -> &'a RoleQuota {
@@ -77,7 +105,7 @@ impl State {
     pub fn booking_of(&self, role: &RolePath, terms: &Terms) -> Option<&Entry> {
         let job = terms.job()?;
         let entry = self.calendar_entry(&job.reservation)?;
-        (entry.admits(role, &job.user) && entry.schedule.next(self.clock()).is_some())
+        (entry.admits(role, Some(job)) && entry.schedule.next(self.clock()).is_some())
             .then_some(entry)
     }
 
@@ -227,7 +255,9 @@ impl State {
                 .role
                 .as_ref()
                 .and_then(|it| self.role(it))
-                .map_or(0, |it| it.quota.grace.0);
+                .map(|it| it.quota.grace)
+                .or(entry.is_shared.then_some(MAINTENANCE_NOTICE))
+                .map_or(0, |it| it.0);
             let early = Timestamp(window.start.0.saturating_sub(grace));
             changes.extend(
                 [early, window.start, window.end]

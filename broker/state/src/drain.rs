@@ -26,10 +26,19 @@ impl Drain {
     /// The actor of a drain that lasts as long as a maintenance window.
     pub const MAINTENANCE: &str = "a maintenance window";
 
+    /// The actor of a drain that keeps a node for a shared booking.
+    pub const BOOKING: &str = "a shared booking";
+
     /// Whether the calendar started it.
     #[must_use]
-    pub fn is_maintenance(&self) -> bool {
-        self.actor == Self::MAINTENANCE
+    pub fn is_by_calendar(&self) -> bool {
+        self.actor == Self::MAINTENANCE || self.is_booking()
+    }
+
+    /// Whether a shared booking started it.
+    #[must_use]
+    pub fn is_booking(&self) -> bool {
+        self.actor == Self::BOOKING
     }
 
     /// Whether a cordon started it.

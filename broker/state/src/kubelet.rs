@@ -39,12 +39,14 @@ impl State {
             .filter(|run| !(self.is_pod(&run.spec) && run.is_overhead()))
     }
 
-    /// The runs that the agent's current drain, if any, still has to end. A cordon ends no pod.
+    /// The runs that the agent's current drain, if any, still has to end. A cordon ends no pod,
+    /// and the calendar no guest.
     pub fn left_to_drain(&self, agent: AgentId) -> impl Iterator<Item = &Run> {
         let drain = self.agent(agent).and_then(|it| it.drain());
         drain.into_iter().flat_map(move |drain| {
             self.drainable_on(agent)
                 .filter(move |run| !(drain.is_cordon() && self.is_pod(&run.spec)))
+                .filter(move |run| !(drain.is_by_calendar() && self.is_guest(run)))
         })
     }
 }

@@ -97,9 +97,42 @@ def test_start_times(cluster):
     wait_until(lambda: cluster.json("submit", "--dry-run", "--cpus=1", "--", "true")[0]["expected_start"])
 
 
+def test_maintenance_gives_notice_to_all_but_its_guests(cluster):
+    Admin().maintain("m", "all", roles="ml", duration="1h")
+    guest = submit(reservation="m", role="ml")
+    started(guest)
+    assert not Admin().tickets()
+    cluster.run("calendar", "set", "m", "--roles=batch", "--running=evict")
+    assert Admin().node("n1").state == "draining"
+    assert Admin().tickets()
+    cluster.run("calendar", "set", "m", "--roles=ml")
+    assert [it.phase for it in Admin().tickets()] == ["cancelled"]
+
+
+def test_invalid_shared_bookings(cluster):
+    faults = [
+        ({"nodes": "n1"}, "needs a role"),
+        ({"nodes": "n1", "role": "ml", "roles": "batch"}, "either one role"),
+        ({"nodes": "n1", "groups": [""]}, "must not be empty"),
+        ({"nodes": "n1", "roles": "none/such"}, "not found"),
+        ({"guarantee": {"cpu": 1}, "roles": "ml"}, "needs one role"),
+    ]
+    for options, fault in faults:
+        with pytest.raises(mete.MeteError, match=fault):
+            Admin().book("b", duration="1h", **options)
+    cluster.run("quota", "set", "ml", "--guarantee=cpu=1")
+    with pytest.raises(mete.ConflictError):
+        Admin().book("b", nodes="n1", users="u1", duration="1h")
+    Admin().book("b", nodes="n1", users="u1", duration="1h", from_role="ml")
+    with pytest.raises(mete.ConflictError, match="booked twice"):
+        Admin().book("c", nodes="n1", groups="g", duration="1h")
+
+
 def test_export_applies_unchanged(cluster, tmp_path):
     night = {"repeat": "mon,fri", "start": "20:00", "end": "8:00", "time_zone": "Asia/Tokyo", "comment": '"<ü>'}
     Admin().book("a.b", "ml", nodes="n1", users=["u1"], **night)
+    Admin().book("class", nodes="n1", groups="g", roles=["ml", "batch"], **night | {"repeat": "wed"})
+    Admin().maintain("check", "all", users="u1", **night | {"repeat": "thu"})
     cluster.run("calendar", "maintain", "m", "--nodes=all", "--start=wed 12:00", "--duration=1h", "--time-zone=UTC")
     before, path = Admin().calendar(), tmp_path / "roles.toml"
     path.write_text(cluster.run("quota", "export").stdout)

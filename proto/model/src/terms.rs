@@ -211,6 +211,9 @@ pub struct JobTerms {
     /// The booking that the job waits for and runs in; empty = none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reservation: String,
+    /// A Unix group of the user that this booking names; empty = none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reservation_group: String,
 }
 
 /// The terms of a claim with their details.

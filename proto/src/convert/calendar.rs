@@ -18,7 +18,7 @@ fn write_end(window: &Window) -> u64 {
 
 /// Reads an entry. [`Entry::validate`] checks that its fields go together.
 pub fn read_entry(entry: wire::CalendarEntry, at: At<'_>, faults: &mut Faults) -> Option<Entry> {
-    if entry.maintenance != entry.role.is_empty() {
+    if entry.maintenance && !entry.role.is_empty() {
         faults.add(at.field("role"), "give either a role or maintenance");
     }
     let running = Running::ALL
@@ -35,6 +35,11 @@ pub fn read_entry(entry: wire::CalendarEntry, at: At<'_>, faults: &mut Faults) -
                 text => read_role(text, at.field(field), faults).map(Some),
             }
         });
+    let roles = entry
+        .roles
+        .iter()
+        .map(|it| read_role(it, at.field("roles"), faults))
+        .collect::<Option<_>>()?;
     let end = if entry.end_ms == 0 {
         NEVER
     } else {
@@ -60,6 +65,7 @@ pub fn read_entry(entry: wire::CalendarEntry, at: At<'_>, faults: &mut Faults) -
         name: entry.name,
         schedule,
         role: role?,
+        is_shared: !entry.maintenance && entry.role.is_empty(),
         guarantee: guarantee
             .into_iter()
             .map(|(kind, it)| (kind, it.unwrap_or(0)))
@@ -69,6 +75,8 @@ pub fn read_entry(entry: wire::CalendarEntry, at: At<'_>, faults: &mut Faults) -
         exclusive: entry.exclusive,
         by_name: entry.by_name,
         users: entry.users.into_iter().collect(),
+        groups: entry.groups.into_iter().collect(),
+        roles,
         running: running?,
         comment: entry.comment,
     })
@@ -101,13 +109,15 @@ pub fn write_entry(entry: &Entry) -> wire::CalendarEntry {
         time_zone: zone.name.clone(),
         offsets: offsets.collect(),
         role: write_role(entry.role.as_ref()),
-        maintenance: entry.role.is_none(),
+        maintenance: entry.is_maintenance(),
         guarantee: write_amounts(&set(&entry.guarantee)),
         nodes: entry.nodes.iter().cloned().collect(),
         from_role: write_role(entry.from.as_ref()),
         exclusive: entry.exclusive,
         by_name: entry.by_name,
         users: entry.users.iter().cloned().collect(),
+        groups: entry.groups.iter().cloned().collect(),
+        roles: entry.roles.iter().map(ToString::to_string).collect(),
         running: entry.running.as_str().to_owned(),
         comment: entry.comment.clone(),
     }

@@ -96,6 +96,7 @@ pub fn write_terms(terms: &Terms) -> Option<wire::ClaimTerms> {
                 waited_ms: job.waited.0,
                 waiting_since_ms: job.waiting_since.map_or(0, |it| it.0),
                 reservation: job.reservation.clone(),
+                reservation_group: job.reservation_group.clone(),
             })
         }),
     })
@@ -114,6 +115,12 @@ fn read_job(job: wire::JobTerms, at: At<'_>, faults: &mut Faults) -> Option<JobT
     }
     let mut read = JobTerms::default();
     read.reservation = super::read_text(job.reservation, 63, at.field("reservation"), faults)?;
+    read.reservation_group = super::read_text(
+        job.reservation_group,
+        256,
+        at.field("reservation_group"),
+        faults,
+    )?;
     (read.user, read.partition, read.qos) = (job.user, job.partition, job.qos);
     (read.alternative, read.waited) = (job.alternative, Span(job.waited_ms));
     read.waiting_since =

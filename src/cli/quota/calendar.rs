@@ -32,9 +32,11 @@ view! {
         repeat: Option<String> = entry.schedule.repeat.map(|it| it.days_text()),
         until: Time = Time(entry.schedule.period.end.0),
         time_zone: String = entry.schedule.zone.name.clone(),
-        exclusive: bool,
+        exclusive: bool = entry.exclusive || entry.is_shared,
         by_name: bool,
         users: Vec<String> = entry.users.iter().cloned().collect(),
+        groups: Vec<String> = entry.groups.iter().cloned().collect(),
+        roles: Vec<String> = entry.roles.iter().map(ToString::to_string).collect(),
         running: &'static str = entry.running.as_str(),
         comment: Option<String> = non_empty(&entry.comment),
     }
@@ -78,8 +80,10 @@ pub(super) async fn request(client: &Client, drafts: &Drafts) -> Outcome<Option<
     if drafts.is_empty() {
         return Ok(None);
     }
-    let clock = Box::pin(Calendar::fetch(&client.cluster)).await?.clock()?;
+    let calendar = Box::pin(Calendar::fetch(&client.cluster)).await?;
+    let clock = calendar.clock()?;
     let patch = resolve_all(drafts, &clock).map_err(|fault| CliError::new(Code::Usage, fault))?;
+    calendar.check(&patch)?;
     let ended = drafts
         .iter()
         .zip(patch.values())

@@ -136,12 +136,16 @@ fn calendar_table(entry: &Entry) -> String {
         let value: Value = match name {
             "role" => entry.role.as_ref().map(ToString::to_string).into(),
             "from" => entry.from.as_ref().map(ToString::to_string).into(),
-            "maintenance" => entry.role.is_none().into(),
+            "maintenance" => entry.is_maintenance().into(),
             "nodes" if entry.nodes.is_empty() => entry.has_nodes().then_some("all").into(),
             "nodes" => nodes_text(entry).into(),
             "exclusive" => entry.exclusive.into(),
             "by_name" => entry.by_name.into(),
             "users" if !entry.users.is_empty() => entry.users.iter().cloned().collect(),
+            "groups" if !entry.groups.is_empty() => entry.groups.iter().cloned().collect(),
+            "roles" if !entry.roles.is_empty() => {
+                entry.roles.iter().map(ToString::to_string).collect()
+            }
             "running" if entry.running != Running::default() => entry.running.as_str().into(),
             "comment" => entry.comment.clone().into(),
             _ => draft.time(name).into(),

@@ -33,6 +33,7 @@ impl<'a> ExaminedClaim<'a> {
             requester: view.may_hold_back(&self.claim.role).then_some(requester),
             budget: None,
             access: None,
+            node_caps: &[],
         }
     }
 }
@@ -76,20 +77,24 @@ impl Fill<'_> {
         let exclusions = examined.exclusions(self.view, self.stage.precedence(self.pass));
         // A role whose quota has opened up may fit on agents that did not change.
         let everywhere = examined.domain == Domain::All || self.role_table.is_some();
-        // Reservations and budgets are checked again for each task.
+        // Reservations, budgets and caps on nodes are checked again for each task.
+        let (caps, framework, id) = (self.caps, examined.framework, examined.id);
         let has_budget = self.budget(head).is_some();
         let is_mixed = self.scratch.has_mixed_agents(&shape);
         let is_simple = everywhere
             && !is_mixed
             && exclusions.requester.is_none()
             && !has_budget
+            && caps.nodes(framework, id).is_empty()
             && !is_restricted;
         let mut search = std::mem::take(&mut self.search);
         search.begin(&self.scratch, (&shape, exclusions));
         let mut is_full = false;
         while placed < max_tasks && !is_full && !self.is_at_work_limit() {
             let budget = has_budget.then(|| self.budget(head)).flatten();
+            let node_caps = caps.nodes(framework, id);
             let exclusions = Exclusions {
+                node_caps: &node_caps,
                 budget: budget.as_ref(),
                 ..exclusions
             };
@@ -170,6 +175,16 @@ impl Fill<'_> {
             return;
         };
         let (scratch, dirty) = (&mut self.scratch, &self.dirty);
+        let uncapped = Exclusions {
+            node_caps: &[],
+            ..exclusions
+        };
+        if exclusions.node_caps.iter().any(|it| it.spare == 0)
+            && scratch.search(shape, uncapped).is_some()
+        {
+            // Claims of this shape under other caps still fit.
+            return;
+        }
         let is_reserved = exclusions.requester.is_some()
             && if everywhere {
                 scratch.search(shape, Exclusions::NOTHING).is_some()
@@ -229,6 +244,11 @@ impl Fill<'_> {
         examined.placed = examined.placed.saturating_add(count);
         self.caps
             .set_placed(examined.framework, examined.id, examined.placed);
+        self.caps.set_nodes(
+            examined.framework,
+            examined.id,
+            &mut self.scratch.agents_of(head),
+        );
         if self
             .view
             .reservation(examined.framework, examined.id)
@@ -386,7 +406,9 @@ impl Fill<'_> {
         let remaining = examined.claim.remaining.saturating_sub(examined.placed);
         // A set takes the tightest domain, to leave room for the others.
         let has_goal = examined.is_elastic && matches!(part, Part::All | Part::Growth(_));
+        let node_caps = self.caps.nodes(examined.framework, examined.id);
         let exclusions = Exclusions {
+            node_caps: &node_caps,
             budget: budget.as_ref(),
             ..examined.exclusions(view, self.stage.precedence(self.pass))
         };

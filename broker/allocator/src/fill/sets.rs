@@ -69,6 +69,8 @@ impl Fill<'_> {
         for (set, saved) in sets.into_iter().zip(saved_claims) {
             self.caps
                 .set_placed(saved.framework, saved.id, saved.placed);
+            self.caps
+                .set_nodes(saved.framework, saved.id, &mut self.scratch.agents_of(set));
             *self.examined.get_mut(set)? = saved;
         }
         // In an earlier pass the cause may be the quota, which the next pass relaxes.

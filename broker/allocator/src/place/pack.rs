@@ -1,11 +1,13 @@
 //! Distributes tasks over the agents of one domain, either packed onto few agents or spread.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::AgentId;
 use mete_model::constraints::Spread;
 
 use super::{Candidate, PlacementRequest};
+use crate::caps::NodeCap;
 use crate::scratch::Found;
 use crate::view::View;
 
@@ -16,11 +18,21 @@ pub(super) fn pack(
     request: &PlacementRequest<'_>,
     domain: &[&Candidate],
 ) -> Result<Vec<(Found, u32)>, u32> {
-    let domain = &super::compact::compact(view, request, domain);
-    let chosen = match &request.shape.want.terms.constraints.spread {
-        Some(spread) => spread_out(view, request, domain, spread),
-        None => onto_few(request.max_tasks, domain),
+    let distribute = |domain: &[&Candidate]| {
+        let domain = &super::compact::compact(view, request, domain);
+        match &request.shape.want.terms.constraints.spread {
+            Some(spread) => spread_out(view, request, domain, spread),
+            None => onto_few(request.max_tasks, domain),
+        }
     };
+    // Caps narrow the choice only if they must, since that ignores the topology.
+    let (caps, mut chosen) = (request.exclusions.node_caps, distribute(domain));
+    if !caps
+        .iter()
+        .all(|cap| cap.allows(chosen.iter().map(|it| it.0.entry.agent)))
+    {
+        chosen = distribute(&within_caps(caps, domain));
+    }
     let tasks = chosen.iter().map(|(_, tasks)| *tasks);
     let tasks = tasks.fold(0, u32::saturating_add);
     if tasks < request.min_tasks {
@@ -28,6 +40,26 @@ pub(super) fn pack(
     } else {
         Ok(chosen)
     }
+}
+
+/// The agents that the caps count already, and as many of the largest others as they allow.
+fn within_caps<'a>(caps: &[NodeCap], domain: &[&'a Candidate]) -> Vec<&'a Candidate> {
+    let is_new = |cap: &NodeCap, it: &Candidate| !cap.counted.contains(&it.found.entry.agent);
+    let (mut caps, mut domain) = (caps.to_vec(), domain.to_vec());
+    domain.sort_by_cached_key(|it| {
+        (
+            caps.iter().filter(|cap| is_new(cap, it)).count(),
+            Reverse(it.tasks),
+        )
+    });
+    domain.retain(|it| {
+        let is_allowed = caps.iter().all(|cap| cap.allows([it.found.entry.agent]));
+        for cap in caps.iter_mut().filter(|cap| is_allowed && is_new(cap, it)) {
+            cap.spare = cap.spare.saturating_sub(1);
+        }
+        is_allowed
+    });
+    domain
 }
 
 /// Fills the largest agents first, and ends with the smallest that holds the remainder.

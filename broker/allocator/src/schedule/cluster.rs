@@ -13,6 +13,7 @@ use mete_model::{AgentId, ClaimId, DeviceId, FrameworkId, Resources, RunId, Time
 
 use super::input::{Progress, Rights, Rule, Running, Work};
 use super::ledger::{Bounds, Ledger, ROOT, share};
+use crate::caps::{Caps, NodeCap};
 use crate::gpu_room::{GpuRoom, Room};
 use crate::view::{ClaimView, View, Want};
 
@@ -186,6 +187,8 @@ pub(super) struct Request<'a> {
     /// Of one task.
     pub(super) charge: Charge,
     pub(super) rights: Rights,
+    /// They do not count the plan's new slots.
+    pub(super) node_caps: Vec<NodeCap>,
 }
 
 /// Room for tasks of one claim under one rule. It becomes a ticket if it has victims.
@@ -236,6 +239,7 @@ pub(super) struct Checkpoint(usize);
 pub(super) struct Cluster<'a> {
     pub(super) view: &'a View,
     pub(super) work: &'a Work<'a>,
+    pub(super) caps: &'a dyn Caps,
     /// What shares are relative to.
     pub(super) capacity: &'a Charge,
     pub(super) ledger: Ledger<'a>,
@@ -260,7 +264,7 @@ const MAX_EFFORT: usize = 500_000;
 
 impl<'a> Cluster<'a> {
     pub(super) fn new(
-        (view, work): (&'a View, &'a Work<'a>),
+        (view, work, caps): (&'a View, &'a Work<'a>, &'a dyn Caps),
         capacity: &'a Charge,
         ledger: Ledger<'a>,
         nodes: Vec<Node<'a>>,
@@ -268,6 +272,7 @@ impl<'a> Cluster<'a> {
         Self {
             view,
             work,
+            caps,
             capacity,
             ledger,
             nodes,

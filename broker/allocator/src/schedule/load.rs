@@ -12,6 +12,7 @@ use mete_model::{AgentId, ClaimId, DeviceShare, FrameworkId, Resources, fit_on};
 use super::cluster::{Cluster, Fate, Node, Origin, Request, Task, Tenure};
 use super::input::{Group, Progress, Rights, Running, Work};
 use super::ledger::{Ledger, ROOT};
+use crate::caps::Caps;
 use crate::place::min_tasks;
 use crate::quota::Targets;
 use crate::round::{Placement, Round};
@@ -25,6 +26,7 @@ impl<'a> Cluster<'a> {
         view: &'a View,
         targets: &'a Targets,
         work: &'a Work<'a>,
+        caps: &'a dyn Caps,
         round: &Round,
     ) -> Self {
         let ledger = Ledger::new(view, targets, &work.counted);
@@ -37,7 +39,7 @@ impl<'a> Cluster<'a> {
             tasks: Vec::new(),
         });
         let nodes = nodes.collect();
-        let mut cluster = Self::new((view, work), &targets.capacity, ledger, nodes);
+        let mut cluster = Self::new((view, work, caps), &targets.capacity, ledger, nodes);
 
         let mut gangs = BTreeMap::new();
         let mut tasks = Vec::with_capacity(work.tasks.len().saturating_add(SPARE_TASKS));
@@ -213,6 +215,7 @@ impl<'a> Cluster<'a> {
     ) -> Option<Rc<Request<'a>>> {
         let claim = self.view.claim(framework, id)?;
         Some(Rc::new(Request {
+            node_caps: self.caps.nodes(framework, id),
             key: (framework, id),
             claim,
             want: Want::of(claim),

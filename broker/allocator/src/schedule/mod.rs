@@ -58,7 +58,7 @@ pub fn schedule(
         return Schedule::offers_only(round);
     };
     let targets = targets(view);
-    let mut cluster = Cluster::load(view, &targets, &work, &round);
+    let mut cluster = Cluster::load(view, &targets, &work, caps, &round);
 
     cluster.mark_running();
     let (marks, covered) = (cluster.changed_marks(), cluster.ledger.covered());
@@ -74,7 +74,7 @@ pub fn schedule(
     // No task ends so that a suspended one can resume sooner.
     cluster.add_held();
 
-    let outcome = Stages::new(&mut cluster, &round, caps, source).run();
+    let outcome = Stages::new(&mut cluster, &round, source).run();
     cluster.spare();
 
     let tickets = cluster.tickets(&round);

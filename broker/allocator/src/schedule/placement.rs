@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::sync::Arc;
 
 use mete_model::AgentId;
 
@@ -9,6 +10,7 @@ use super::cluster::{Booking, Cluster, Request};
 use super::input::Rule;
 use super::price::Price;
 use super::search::{Goal, Opening, Quote, Victims};
+use crate::caps::NodeCap;
 use crate::view::Location;
 
 /// Nodes that may turn out to lack quota before a placement gives up. Quota rarely depends on the node.
@@ -251,14 +253,38 @@ impl<'a> Cluster<'a> {
         Vec::from_iter(BTreeSet::from_iter(ways))
     }
 
+    /// A cap that also counts the nodes of all slots under it. Slots move and are rolled back, so
+    /// this is derived each time.
+    fn with_slots(&self, cap: &NodeCap) -> NodeCap {
+        let shares_cap = |booking: &usize| {
+            self.bookings[*booking]
+                .request
+                .node_caps
+                .iter()
+                .any(|it| it.cap == cap.cap)
+        };
+        let slots = (0..self.bookings.len())
+            .filter(shares_cap)
+            .flat_map(|it| self.slots(it));
+        let mut all = cap.clone();
+        for agent in slots.map(|it| self.nodes[self.tasks[it].node].agent) {
+            if Arc::make_mut(&mut all.counted).insert(agent) {
+                all.spare = all.spare.saturating_sub(1);
+            }
+        }
+        all
+    }
+
     fn place_one(&mut self, goal: Goal, market: &mut Market, domain: &[usize]) -> bool {
         let request = self.bookings[goal.booking].request.clone();
         let mut failures = 0_usize;
+        let caps = Vec::from_iter(request.node_caps.iter().map(|it| self.with_slots(it)));
         while let Some(Reverse((_, node))) =
             market.0.pop().filter(|_| failures < MAX_QUOTA_FAILURES)
         {
             if self.bookings[goal.booking].avoided.contains(&node)
                 || !self.is_spread_out(&request, node)
+                || !caps.iter().all(|it| it.allows([self.nodes[node].agent]))
             {
                 continue;
             }

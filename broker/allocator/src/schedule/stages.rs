@@ -14,7 +14,7 @@ use super::input::{Credit, Pace, Rule, Source};
 use super::placement::Market;
 use super::reasons::{Outcome, wants_room};
 use super::search::{Goal, Victims};
-use crate::Caps;
+use crate::NodeCap;
 use crate::round::Round;
 use crate::view::QueueKey;
 
@@ -61,11 +61,12 @@ struct SearchTerms {
     band: Band,
     victims: Victims,
     closed: BTreeSet<AgentId>,
+    node_caps: Vec<NodeCap>,
 }
 
 pub(super) struct Stages<'s, 'a> {
     cluster: &'s mut Cluster<'a>,
-    caps: &'s dyn Caps,
+
     source: &'s dyn Source,
     /// The claims that this round has found to wait for something other than room.
     stuck: BTreeMap<(FrameworkId, &'s ClaimId), Code>,
@@ -87,7 +88,7 @@ impl<'s, 'a> Stages<'s, 'a> {
     pub(super) fn new(
         cluster: &'s mut Cluster<'a>,
         round: &'s Round,
-        caps: &'s dyn Caps,
+
         source: &'s dyn Source,
     ) -> Self {
         let (view, work, mut lines) = (cluster.view, cluster.work, Vec::new());
@@ -134,7 +135,6 @@ impl<'s, 'a> Stages<'s, 'a> {
             blocked: BTreeMap::new(),
             credit_wait: None,
             cluster,
-            caps,
             source,
             lines,
         }
@@ -322,11 +322,13 @@ impl<'s, 'a> Stages<'s, 'a> {
                 // Its obstacle is its own, and no obstacle for an equal claim.
                 return request.claim.terms.no_reclaim
                     || !request.rights.closed.is_empty()
+                    || !request.node_caps.is_empty()
                     || request.claim.terms.constraints.mind_others()
                         && !self.cluster.members(&request).is_empty();
             }
             self.slots_left = self.slots_left.saturating_sub(count);
-            self.caps
+            self.cluster
+                .caps
                 .set_placed(key.0, key.1, self.cluster.newly_served(key));
             if stage.0 == Rule::Move {
                 return false;
@@ -361,6 +363,7 @@ impl<'s, 'a> Stages<'s, 'a> {
             band: request.claim.terms.band,
             victims: goal.victims,
             closed: request.rights.closed.clone(),
+            node_caps: request.node_caps.clone(),
         });
         if self.market.0 != valid_for {
             self.market = (valid_for, None);

@@ -1,21 +1,31 @@
 //! Tainted agents, and what is free on them. Free capacity that no waiting claim tolerates counts
-//! neither in targets nor towards reserves.
+//! neither in targets nor towards reserves. A node that the calendar keeps for guests counts as tainted.
 
 use std::collections::BTreeMap;
 
 use mete_model::AgentId;
-use mete_model::constraints::TAINT;
+use mete_model::calendar::{GUESTS_ONLY, read_label};
+use mete_model::constraints::{Constraints, TAINT};
 use mete_model::quota::Charge;
 
 use super::View;
 use super::indexes::TaintSet;
 use super::kinds::{Amounts, add};
 
+/// Every claim but a guest's has a constraint against the calendar's label.
+fn tolerates(constraints: &Constraints, taints: &TaintSet) -> bool {
+    let mut tests = constraints.nodes.iter();
+    constraints.endures(taints)
+        && tests.all(|it| !taints.contains_key(&it.label) || it.holds(taints))
+}
+
 impl View {
     /// Records the taints among an agent's labels.
     pub(super) fn set_taints(&mut self, id: AgentId, labels: Option<&BTreeMap<String, String>>) {
         let labels = labels.into_iter().flatten();
-        let taints = labels.filter(|(name, _)| name.starts_with(TAINT));
+        let taints = labels.filter(|(name, value)| {
+            name.starts_with(TAINT) || *value == GUESTS_ONLY && read_label(name).is_some()
+        });
         let taints: TaintSet = taints
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect();
@@ -39,7 +49,7 @@ impl View {
         let mut amounts = Amounts::new();
         for (taints, free) in &self.tainted.free {
             let mut waiting = self.shapes.iter().map(|(want, ..)| &want.terms.constraints);
-            if !waiting.any(|it| !it.tolerates.is_empty() && it.endures(taints)) {
+            if !waiting.any(|it| tolerates(it, taints)) {
                 for (kind, free) in free.amounts().into_iter().enumerate() {
                     add(&mut amounts, kind, free);
                 }

@@ -462,8 +462,8 @@ fn not_ready(agent: &Agent, recovering: bool, now: Timestamp) -> Option<wire::Re
 }
 
 fn drained(drain: &Drain, now: Timestamp) -> wire::Reason {
-    let rest = match drain.is_maintenance() {
-        true => " until it ends; `mete calendar list` shows when".to_owned(),
+    let rest = match drain.is_by_calendar() {
+        true => " until it ends, unless it is for them; see `mete calendar list`".to_owned(),
         false => format!(
             ", and the remaining tasks are evicted in {}",
             drain.deadline.since(now).rough()

@@ -9,7 +9,7 @@ mod pinned;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::Site;
-use mete_model::calendar::{Entry, Window, read_label};
+use mete_model::calendar::{Entry, GUESTS_ONLY, Window, read_label};
 use mete_model::constraints::{Predicate, Test};
 use mete_model::quota::Charge;
 use mete_model::{AgentId, Claim, ClaimId, FrameworkId, Offer, Span, Terms, Timestamp};
@@ -42,7 +42,7 @@ fn predicate(entry: &Entry, test: Test) -> Predicate {
 }
 
 impl Restriction {
-    /// The labels have no values, so no node passes a numeric test.
+    /// The labels' values are not numbers, so no node passes a numeric test.
     pub(super) fn of(state: &State, claim: &Claim, terms: &Terms, now: Timestamp) -> Self {
         let mut nodes = Vec::new();
         if let Some(own) = state.booking_of(&claim.role, terms) {
@@ -173,26 +173,31 @@ impl Restrictions {
     }
 }
 
-fn labels<'a>(state: &'a State, agent: &'a Agent) -> impl Iterator<Item = String> + 'a {
+fn labels<'a>(state: &'a State, agent: &'a Agent) -> impl Iterator<Item = (String, String)> + 'a {
     state
         .calendar(state.clock())
         .filter(|it| it.0.covers(&agent.node_name))
-        .map(|it| it.0.label())
+        .map(|(entry, _)| {
+            let is_kept = entry.has_guests() && state.is_in_effect(entry);
+            (
+                entry.label(),
+                if is_kept { GUESTS_ONLY } else { "" }.to_owned(),
+            )
+        })
 }
 
 /// A node's site, with the labels of its entries.
 pub(super) fn site_of(state: &State, agent: &Agent) -> Site {
     let mut site = Site::of(&agent.node_name, &agent.inventory);
     site.labels.retain(|label, _| read_label(label).is_none());
-    site.labels
-        .extend(labels(state, agent).map(|it| (it, String::new())));
+    site.labels.extend(labels(state, agent));
     site
 }
 
 /// Whether a site has the labels of the node's entries.
 pub(super) fn is_current(site: &Site, state: &State, agent: &Agent) -> bool {
-    let known = site.labels.keys().filter(|it| read_label(it).is_some());
-    known.eq(&labels(state, agent).collect::<BTreeSet<_>>())
+    let known = site.labels.iter().filter(|it| read_label(it.0).is_some());
+    known.eq(&labels(state, agent).collect::<BTreeMap<_, _>>())
 }
 
 /// The entries with their next windows, earliest first.
@@ -205,16 +210,18 @@ impl<'a> Upcoming<'a> {
         Self(windows)
     }
 
-    fn maintenance(&self, node: &str) -> Option<&(&'a Entry, Window)> {
+    /// The next window that will drain a node. Only guests get offers during one, so that is left out.
+    fn maintenance(&self, state: &State, node: &str) -> Option<&(&'a Entry, Window)> {
+        let is_open = |it: &Entry| it.has_guests() && it.schedule.contains(state.clock());
         self.0
             .iter()
-            .find(|it| it.0.role.is_none() && it.0.covers(node))
+            .find(|it| it.0.role.is_none() && it.0.covers(node) && !is_open(it.0))
     }
 
     pub(super) fn maintenance_starts(&self, state: &State) -> BTreeMap<AgentId, Timestamp> {
         let agents = state.agents().take_while(|_| !self.0.is_empty());
         agents
-            .filter_map(|it| Some((it.id, self.maintenance(&it.node_name)?.1.start)))
+            .filter_map(|it| Some((it.id, self.maintenance(state, &it.node_name)?.1.start)))
             .collect()
     }
 
@@ -237,7 +244,10 @@ impl<'a> Upcoming<'a> {
                 && (it.covers(&written.node)
                     || it.guarantee.keys().any(|kind| offered.get(kind) > 0))
         });
-        let windows = self.maintenance(&written.node).into_iter().chain(booking);
+        let windows = self
+            .maintenance(state, &written.node)
+            .into_iter()
+            .chain(booking);
         written.windows = windows.map(|it| write_window(it.0, &it.1)).collect();
         written.windows.sort_by_key(|it| it.start_ms);
         let claim = offer

@@ -73,7 +73,9 @@ impl Offers {
     pub(crate) fn agent_changed(&mut self, agent: AgentId, cx: Context<'_>) {
         let record = cx.state.agent(agent);
         let epoch = record
-            .filter(|record| record.condition == AgentCondition::Ready && record.takes_new_work())
+            .filter(|record| {
+                record.condition == AgentCondition::Ready && cx.state.takes_some_work(record)
+            })
             .map(|record| record.inventory.topology_epoch);
         let earmarks = &self.earmarks;
         let free = view::for_offers(cx.state, agent, &|ticket, agent| {

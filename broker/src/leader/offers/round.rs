@@ -150,7 +150,14 @@ impl Offers {
         };
         for waiting in waiting.into_iter().filter(is_open) {
             let waiting = explain(waiting, (&self.published.targets, view, &free));
-            self.reasons.note(waiting, cx.now.at);
+            match self.jobs.caps.confining(&waiting) {
+                Some(cap) => self.reasons.note_capped(
+                    (waiting.framework, waiting.claim),
+                    (cap, waiting.remaining),
+                    cx.now.at,
+                ),
+                None => self.reasons.note(waiting, cx.now.at),
+            }
         }
         for (framework, claim) in dirty.claims {
             self.maybe_served(framework, &claim, cx.state);

@@ -468,7 +468,9 @@ fn counted_view(sources: ViewSources<'_>) -> CountedView {
 fn agent_view(sources: ViewSources<'_>, id: AgentId) -> Option<AgentView> {
     let agent = sources.state.agent(id)?;
     let is_active = match agent.condition {
-        AgentCondition::Ready => agent.takes_new_work() && !(sources.agent_is_unhealthy)(id),
+        AgentCondition::Ready => {
+            sources.state.takes_some_work(agent) && !(sources.agent_is_unhealthy)(id)
+        }
         AgentCondition::Unreachable => false,
         AgentCondition::Gone => return None,
     };
@@ -621,7 +623,9 @@ fn claim_view(sources: ViewSources<'_>, framework: FrameworkId, id: &ClaimId) ->
         priority,
         submitted: record.submitted.0,
         lasts: record.claim.expected_runtime,
-        terms: sources.jobs.terms_for_view((framework, id), terms),
+        terms: sources
+            .jobs
+            .terms_for_view(sources.state, (framework, id), terms),
     })
 }
 

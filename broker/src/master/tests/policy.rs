@@ -177,6 +177,42 @@ fn cap_per_user_lets_others_pass() {
     assert_eq!(site.finish(), "d");
 }
 
+/// Four nodes of two CPUs, of which partition `p` may use two.
+fn site_with_cap_on_nodes() -> (Site, [Agent; 3]) {
+    let mut site = Site::new(2, vec![(partition("p"), Key::Cap, limits(&[("nodes", 2)]))]);
+    let others = ["n2", "n3", "n4"].map(|it| site.world.agent(it, 2000));
+    (site, others)
+}
+
+#[test]
+fn cap_on_nodes_counts_each_once() {
+    let (mut site, _others) = site_with_cap_on_nodes();
+    let jobs = ["a", "b", "c", "d", "e"].map(|it| job(it, "u1", 1));
+    let outside = of("u1", "q", claim("x", "a", 1000, 1));
+    assert_eq!(site.submit(jobs.to_vec()), "abcd");
+    assert_eq!(site.submit(vec![outside]), "x");
+    let text = "partition 'p' is capped at 2 nodes (partitions.p.cap); it has 2 nodes, and the job needs 1 node";
+    assert_eq!(site.reason("e"), (Code::Capped, text.to_owned()));
+}
+
+#[test]
+fn cap_on_nodes_bounds_preemption() {
+    let (mut site, _others) = site_with_cap_on_nodes();
+    site.guarantee("a", 8);
+    assert_eq!(site.submit(vec![claim("x", "b", 1000, 8)]).len(), 8);
+    site.submit(Vec::from_iter(
+        (0..8).map(|it| job(&format!("j{it}"), "u1", 1)),
+    ));
+    site.pass(3);
+    let nodes = site.world.read(|state| {
+        state
+            .agents()
+            .filter(|it| state.tickets_on(it.id).next().is_some())
+            .count()
+    });
+    assert_eq!((site.victims(), nodes), (4, 2));
+}
+
 #[test]
 fn total_cap_holds_for_many_claims() {
     let mut site = Site::new(

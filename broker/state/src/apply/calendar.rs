@@ -1,4 +1,5 @@
-//! Puts the calendar into effect as time passes: changes quotas, and drains nodes for maintenance.
+//! Puts the calendar into effect as time passes: changes quotas, and drains the nodes of entries
+//! without a holder.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -55,7 +56,7 @@ pub(crate) fn set_entries(state: &mut State, ctx: &mut ApplyContext, entries: En
             .role
             .iter()
             .for_each(|it| ctx.changed(Change::Role(it.clone())));
-        state.has_node_requests |= entry.role.is_some() && entry.has_nodes();
+        state.has_node_requests |= entry.is_booking() && entry.has_nodes();
         for agent in state
             .agents
             .values_mut()
@@ -71,25 +72,29 @@ pub(crate) fn set_entries(state: &mut State, ctx: &mut ApplyContext, entries: En
             agents.insert(*id);
         }
     }
-    agents
-        .into_iter()
-        .for_each(|it| update_drain(state, ctx, it));
+    let with_new_guests: Vec<&Entry> = difference(&before.in_effect, &after.in_effect)
+        .filter(|it| it.has_guests())
+        .collect();
+    for agent in agents {
+        update_drain(state, ctx, agent, &with_new_guests);
+    }
 }
 
-/// Starts or ends a node's drain for maintenance. Any other drain takes precedence.
-fn update_drain(state: &mut State, ctx: &mut ApplyContext, id: AgentId) {
+/// Starts or ends a node's drain by the calendar. Any other drain takes precedence.
+fn update_drain(
+    state: &mut State,
+    ctx: &mut ApplyContext,
+    id: AgentId,
+    with_new_guests: &[&Entry],
+) {
     let agent = state
         .agent(id)
         .filter(|it| it.condition != AgentCondition::Gone);
-    let Some(agent) = agent.filter(|it| it.drain().is_none_or(Drain::is_maintenance)) else {
+    let Some(agent) = agent.filter(|it| it.drain().is_none_or(Drain::is_by_calendar)) else {
         return;
     };
-    let windows = state
-        .calendar
-        .in_effect
-        .values()
-        .filter(|it| it.role.is_none() && it.covers(&agent.node_name));
-    let wanted = windows
+    let wanted = state
+        .closures(agent)
         .min_by_key(|it| it.running == Running::Keep)
         .map(|entry| Drain {
             since: ctx.at,
@@ -99,10 +104,22 @@ fn update_drain(state: &mut State, ctx: &mut ApplyContext, id: AgentId) {
                 MAINTENANCE_NOTICE
             }),
             kill_grace: KILL_GRACE,
-            actor: Drain::MAINTENANCE.to_owned(),
+            actor: if state.closures(agent).all(|it| it.is_shared) {
+                Drain::BOOKING
+            } else {
+                Drain::MAINTENANCE
+            }
+            .to_owned(),
         });
-    let keeps_tasks = |drain: &Drain| drain.deadline.since(drain.since) >= NO_DEADLINE;
-    if wanted.as_ref().map(keeps_tasks) != agent.drain().map(keeps_tasks) {
+    let kind = |drain: &Drain| {
+        (
+            drain.deadline.since(drain.since) >= NO_DEADLINE,
+            drain.is_booking(),
+        )
+    };
+    // A new drain withdraws the notices of new guests, and gives former ones their full notice.
+    let restarts = wanted.is_some() && with_new_guests.iter().any(|it| it.covers(&agent.node_name));
+    if restarts || wanted.as_ref().map(kind) != agent.drain().map(kind) {
         drain::DrainChange::to(id, wanted).write(state, ctx);
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_model::calendar::{CalendarPatch, Entry, NEVER, Running, Work};
-use mete_model::{Code, Span, Timestamp};
+use mete_model::{Code, RolePath, Span, Timestamp};
 
 use super::validate::Faults;
 use super::{masters, owned_nodes, role_tree};
@@ -41,6 +41,13 @@ pub(super) fn patched(
             entries.remove(name);
             continue;
         };
+        if entry.has_guests_or_groups() {
+            masters::require_level(
+                state,
+                crate::SITE_LEVEL,
+                "guests and groups in the calendar",
+            )?;
+        }
         if let Err(fault) = entry.validate() {
             faults.add(format!("{:.80}", entry.title()), fault);
         } else if entry.schedule.next(now).is_none() {
@@ -72,9 +79,12 @@ pub(super) fn patched(
             .count(),
         MAX_REPEATING,
     );
-    let names = entries
-        .values()
-        .flat_map(|it| it.nodes.iter().chain(&it.users));
+    let names = entries.values().flat_map(|it| {
+        let names = it.nodes.iter().chain(&it.users).chain(&it.groups);
+        names
+            .map(String::as_str)
+            .chain(it.roles.iter().map(RolePath::as_str))
+    });
     if names.map(|it| it.len().saturating_add(2)).sum::<usize>() > MAX_NAME_BYTES {
         faults.add("calendar", "its node and user names exceed 1 MiB");
     }
@@ -97,6 +107,7 @@ pub(super) fn check(
             .role
             .iter()
             .chain(&entry.from)
+            .chain(&entry.roles)
             .find(|it| after.role(it).is_none())
         {
             return Err(Rejection::new(
@@ -194,14 +205,11 @@ impl<'a> Check<'a> {
     /// Why entries that apply together do not fit.
     fn shortage(&self, entry: &Entry, mut together: Vec<&Entry>) -> Option<String> {
         // Maintenance interrupts guarantees and repeating bookings, but not a single booking.
-        let is_single = |it: &&Entry| it.role.is_some() && it.schedule.repeat.is_none();
+        let is_single = |it: &&Entry| it.is_booking() && it.schedule.repeat.is_none();
         let minds_maintenance = self.is_new
-            && match entry.role {
-                Some(_) => is_single(&entry),
-                None => entry.running == Running::Refuse,
-            };
+            && (is_single(&entry) || entry.is_maintenance() && entry.running == Running::Refuse);
         let closed: Vec<&Entry> = together
-            .extract_if(.., |it| it.role.is_none())
+            .extract_if(.., |it| it.is_maintenance())
             .filter(|_| minds_maintenance)
             .collect();
         let is_closed = |node: &&String| closed.iter().any(|it| it.covers(node));
@@ -209,14 +217,14 @@ impl<'a> Check<'a> {
             .iter()
             .copied()
             .filter(is_single)
-            .filter(|it| entry.role.is_none() || it.name == entry.name);
+            .filter(|it| entry.is_maintenance() || it.name == entry.name);
         if let Some(node) = promised.clone().flat_map(|it| &it.nodes).find(is_closed) {
             return Some(format!(
                 "node '{node}' would be both booked and out of service"
             ));
         }
         let needs_capacity = !closed.is_empty() && promised.any(|it| !it.guarantee.is_empty());
-        if entry.role.is_none() && !needs_capacity {
+        if entry.is_maintenance() && !needs_capacity {
             return None;
         }
         let mut taken = BTreeSet::new();
@@ -226,10 +234,11 @@ impl<'a> Check<'a> {
             }
         }
         let owned = owned_nodes::assign(self.state, &owned_nodes::requests(self.state), &together);
-        let apart = self
-            .state
-            .agents()
-            .filter(|it| owned.contains_key(&it.id) || needs_capacity && is_closed(&&it.node_name));
+        let apart = self.state.agents().filter(|it| {
+            owned.contains_key(&it.id)
+                || owned_nodes::is_shared(&together, it)
+                || needs_capacity && is_closed(&&it.node_name)
+        });
         let apart = self
             .state
             .capacity_of_nodes(apart.map(|it| &it.node_name).collect::<BTreeSet<_>>());
@@ -333,13 +342,14 @@ impl<'a> Check<'a> {
             running: Running::Keep,
             ..entry.clone()
         };
-        let other = match entry.role {
-            None => "set `running` to keep or evict",
-            Some(_) if self.conflict(&ignoring_jobs).is_none() => "set `running` to keep",
-            Some(_) if entry.from.is_some() || entry.guarantee.is_empty() => {
-                "book less or for a shorter time"
-            }
-            Some(_) => "book less, or name the role that gives it up with `from`",
+        let other = if entry.is_maintenance() {
+            "set `running` to keep or evict"
+        } else if self.conflict(&ignoring_jobs).is_none() {
+            "set `running` to keep"
+        } else if entry.from.is_some() || entry.guarantee.is_empty() {
+            "book less or for a shorter time"
+        } else {
+            "book less, or name the role that gives it up with `from`"
         };
         match self.earliest(entry) {
             Some(at) => format!(

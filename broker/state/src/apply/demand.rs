@@ -177,6 +177,12 @@ fn normalize(state: &State, claim: &Claim) -> Claim {
         job.reservation.clear();
         claim.terms = claim.terms.with_job(Some(job));
     }
+    if state.level() < crate::SITE_LEVEL
+        && let Some(mut job) = claim.terms.job().cloned()
+    {
+        job.reservation_group.clear();
+        claim.terms = claim.terms.with_job(Some(job));
+    }
     claim.shape.devices.sort();
     claim
 }

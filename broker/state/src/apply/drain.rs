@@ -50,7 +50,7 @@ pub(crate) fn drain(
         return Ok(DrainChange { agent, transition });
     }
     let continued =
-        before.filter(|before| !is_cordon(state, &before.actor) && !is_maintenance(state, before));
+        before.filter(|before| !is_cordon(state, &before.actor) && !is_by_calendar(state, before));
     let since = continued.map_or(now, |before| before.since);
     let drain = Drain {
         since,
@@ -71,9 +71,9 @@ pub(crate) fn end_drain(
     actor: &str,
 ) -> Result<DrainChange, Rejection> {
     let known = validate(state, agent, actor)?;
-    if known.drain().is_some_and(|it| is_maintenance(state, it)) && !is_cordon(state, actor) {
+    if known.drain().is_some_and(|it| is_by_calendar(state, it)) && !is_cordon(state, actor) {
         let detail = format!(
-            "node '{}' is in a maintenance window; end that with `mete calendar rm`",
+            "node '{}' is in a maintenance window or a booking; end that with `mete calendar rm`",
             known.node_name
         );
         return Err(Rejection::new(Code::InUse, detail));
@@ -94,8 +94,8 @@ pub(crate) fn end_drain(
     Ok(DrainChange { agent, transition })
 }
 
-fn is_maintenance(state: &State, drain: &Drain) -> bool {
-    state.has_calendar() && drain.is_maintenance()
+fn is_by_calendar(state: &State, drain: &Drain) -> bool {
+    state.has_calendar() && drain.is_by_calendar()
 }
 
 fn is_cordon(state: &State, actor: &str) -> bool {

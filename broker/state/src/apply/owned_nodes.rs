@@ -97,7 +97,7 @@ pub(crate) fn refresh(state: &mut State, ctx: &mut ApplyContext) {
     let calendar = std::sync::Arc::clone(&state.calendar);
     let bookings = calendar.in_effect.values().map(|it| &**it);
     let bookings: Vec<&Entry> = bookings
-        .filter(|it| it.role.is_some() && it.has_nodes())
+        .filter(|it| it.is_booking() && it.has_nodes())
         .collect();
     let (assignment, has_requests) = {
         let requests = requests(state);
@@ -138,6 +138,13 @@ pub(crate) fn refresh(state: &mut State, ctx: &mut ApplyContext) {
     }
 }
 
+/// Whether a shared booking takes the node, so that no role owns it.
+pub(super) fn is_shared(bookings: &[&Entry], agent: &Agent) -> bool {
+    bookings
+        .iter()
+        .any(|it| it.is_shared && it.covers(&agent.node_name))
+}
+
 pub(super) fn assign(state: &State, requests: &Requests<'_>, bookings: &[&Entry]) -> Assignment {
     let mut assignment = Assignment::new();
     for (&role, &request) in requests {
@@ -145,6 +152,7 @@ pub(super) fn assign(state: &State, requests: &Requests<'_>, bookings: &[&Entry]
             .nodes
             .iter()
             .filter_map(|name| state.agent_of_node(name));
+        let named = named.filter(|it| !is_shared(bookings, it));
         assignment.extend(named.map(|agent| (agent.id, role.clone())));
     }
     for booking in bookings {
@@ -163,14 +171,15 @@ pub(super) fn assign(state: &State, requests: &Requests<'_>, bookings: &[&Entry]
     let mut short = Vec::new();
     for (&role, &request) in requests {
         let own = held.remove(role).unwrap_or_default().into_iter();
-        let own = own.filter(|it| is_in_pool(request, it));
+        let is_eligible = |it: &&Agent| is_in_pool(request, it) && !is_shared(bookings, it);
+        let own = own.filter(is_eligible);
         let (working, failed): (Vec<&Agent>, Vec<&Agent>) = own.partition(|it| it.is_in_service());
         let missing = take(state, &mut assignment, role, working, pool_size(request));
         if missing > 0 {
             let usable = state
                 .agents()
                 .filter(|it| it.is_in_service() && it.takes_new_work());
-            let pool: Vec<&Agent> = usable.filter(|it| is_in_pool(request, it)).collect();
+            let pool: Vec<&Agent> = usable.filter(is_eligible).collect();
             short.push((role, missing, pool, failed));
         }
     }

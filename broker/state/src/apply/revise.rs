@@ -109,7 +109,7 @@ fn check_room(
     revised: &BTreeMap<TicketId, Ticket>,
     agent: AgentId,
 ) -> Result<(), Rejection> {
-    if let Some((_, why)) = launch::unavailable(state, agent) {
+    if let Some((_, why)) = launch::closed_to_all(state, agent) {
         return Err(stale(why));
     }
     let tickets = state.tickets_on(agent).chain(revised.values());

@@ -548,9 +548,13 @@ fn removable(
         .calendar(state.clock())
         .map(|it| it.0)
         .filter(|it| !is_replaced(&it.name));
-    if let Some(booking) =
-        bookings.find(|it| it.role.iter().chain(&it.from).any(|role| role == path))
-    {
+    if let Some(booking) = bookings.find(|it| {
+        it.role
+            .iter()
+            .chain(&it.from)
+            .chain(&it.roles)
+            .any(|role| role == path)
+    }) {
         return Err(Rejection::new(
             Code::InUse,
             format!("{} names role '{path}'; remove that first", booking.title()),

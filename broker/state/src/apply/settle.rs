@@ -250,7 +250,7 @@ fn drop_lost_agents(state: &State, ticket: &mut Ticket) {
         matches!(ticket.cause, Cause::R1 | Cause::R1L) && state.level() >= crate::SHARING_LEVEL;
     let mut lost = false;
     for placement in &mut ticket.places {
-        let serves = super::launch::unavailable(state, placement.agent).is_none();
+        let serves = super::launch::closed_to_all(state, placement.agent).is_none();
         let has_capacity = !earmarks_idle || {
             let (need, mut pool) = (
                 placement.need(),

@@ -113,7 +113,7 @@ fn check_placement<'a>(
     named: &mut BTreeSet<(FrameworkId, &'a RunId)>,
 ) -> Result<(), Rejection> {
     if !placement.slots.is_empty()
-        && let Some((_, why)) = launch::unavailable(state, placement.agent)
+        && let Some((_, why)) = launch::closed_to_all(state, placement.agent)
     {
         return Err(stale(why));
     }

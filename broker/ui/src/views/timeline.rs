@@ -135,7 +135,7 @@ fn entries(calendar: &Calendar, axis: &Range<u64>) -> Vec<Lane> {
         words: format!("{} {} {:?}", it.name, it.comment, it.nodes),
         what: format!("{} of {}", it.kind(), summary(it)),
         when: it.schedule.to_string(),
-        class: if it.role.is_some() { "lent" } else { "failed" },
+        class: if it.is_booking() { "lent" } else { "failed" },
         periods: it
             .schedule
             .within(Timestamp(axis.start)..Timestamp(axis.end))

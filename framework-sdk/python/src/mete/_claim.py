@@ -57,6 +57,7 @@ class Claim:
         spread_cores: Spreads `cores` evenly over the domains of such a level.
         role: The role to charge; needed only if the framework has several.
         partition, qos: A partition and a QOS of the site policy; only in a secure cluster.
+        reservation: The booking or maintenance window to wait for and run in.
         priority: The order within the role; higher goes first.
         band: The cluster-wide priority class.
         gang: This many tasks start together or not at all.
@@ -95,6 +96,7 @@ class Claim:
     role: str | None = None
     partition: str | None = None
     qos: str | None = None
+    reservation: str | None = None
     priority: int = 0
     band: Literal["spill", "batch", "production", "system"] | None = None
     labels: Mapping[str, str] | None = None
@@ -158,7 +160,7 @@ class Claim:
 
     def _terms(self) -> types_pb2.ClaimTerms:
         constraints = self._constraints()
-        job = types_pb2.JobTerms(partition=self.partition, qos=self.qos)
+        job = types_pb2.JobTerms(partition=self.partition, qos=self.qos, reservation=self.reservation)
         max_switches, switch_wait_ms = (0, 0) if self.switches is None else read_switches(self.switches)
         return types_pb2.ClaimTerms(
             max_switches=max_switches,

@@ -33,6 +33,7 @@ pub(super) struct Reservation {
     cpus: u64,
     account: String,
     users: String,
+    groups: String,
 }
 
 /// All reservations, or the named one.
@@ -60,6 +61,7 @@ pub(super) async fn fetch(client: &Client, name: Option<&str>) -> Outcome<Vec<Re
         let milli = nodes
             .clone()
             .filter_map(|it| Some(it.total.as_ref()?.cpu_milli));
+        let roles = entry.role.iter().chain(&entry.roles);
         Reservation {
             start_ms: window.start.0,
             end_ms: end.0,
@@ -73,11 +75,8 @@ pub(super) async fn fetch(client: &Client, name: Option<&str>) -> Outcome<Vec<Re
                 .sum::<u64>()
                 / 1000,
             nodes: nodes.map(|it| it.name.clone()).collect(),
-            account: entry
-                .role
-                .iter()
-                .map(|it| policy.account_of_role(it.as_str()))
-                .collect(),
+            account: Vec::from_iter(roles.map(|it| policy.account_of_role(it.as_str()))).join(","),
+            groups: Vec::from_iter(entry.groups.iter().cloned()).join(","),
             users: Vec::from_iter(entry.users.iter().cloned()).join(","),
             entry,
         }
@@ -94,8 +93,8 @@ impl Reservation {
             "node_list": hostlist::compress(&self.nodes), "node_count": self.nodes.len(),
             "core_count": self.cpus, "tres": format!("cpu={}{tres}", self.cpus),
             "accounts": self.account.as_str(), "users": self.users.as_str(), "licenses": licenses,
-            "core_specializations": EMPTY, "max_start_delay": 0;
-            "" => "burst_buffer features groups partition",
+            "groups": self.groups.as_str(), "core_specializations": EMPTY, "max_start_delay": 0;
+            "" => "burst_buffer features partition",
             unset() => "purge_completed.time",
             serde_json::Map::new() => "watts",
         }
@@ -133,9 +132,10 @@ pub(super) async fn show(client: &Client, name: Option<&str>, form: Form) -> Out
         let [start, end] = [it.start_ms, it.end_ms].map(time::timestamp);
         let duration = time::clock(it.end_ms.saturating_sub(it.start_ms));
         let (tres, licenses) = amounts(&it.entry);
-        let [list, users, account, licenses] = [
+        let [list, users, groups, account, licenses] = [
             hostlist::compress(&it.nodes),
             escape(&it.users),
+            escape(&it.groups),
             it.account,
             licenses,
         ]
@@ -149,7 +149,7 @@ pub(super) async fn show(client: &Client, name: Option<&str>, form: Form) -> Out
             ),
             format!("TRES=cpu={cpus}{tres}"),
             format!(
-                "Users={users} Groups=(null) Accounts={account} Licenses={licenses} State={state} BurstBuffer=(null){}",
+                "Users={users} Groups={groups} Accounts={account} Licenses={licenses} State={state} BurstBuffer=(null){}",
                 if has_watts { " Watts=n/a" } else { "" }
             ),
             "MaxStartDelay=(null)".to_owned(),
@@ -202,12 +202,12 @@ fn flags(entry: &Entry) -> String {
             _ => "WEEKLY",
         });
     let flags = [
-        entry.role.is_none().then_some("MAINT"),
+        entry.is_maintenance().then_some("MAINT"),
         (entry.running != Running::Refuse).then_some("IGNORE_JOBS"),
         repeat,
         entry.has_nodes().then_some("SPEC_NODES"),
         (entry.has_nodes() && entry.nodes.is_empty()).then_some("ALL_NODES"),
-        (entry.role.is_some() && !entry.by_name).then_some("MAGNETIC"),
+        (entry.is_booking() && !entry.by_name).then_some("MAGNETIC"),
     ];
     flags.into_iter().flatten().collect::<Vec<_>>().join(",")
 }

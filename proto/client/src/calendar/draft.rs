@@ -13,7 +13,7 @@ use mete_model::{RolePath, Span, Timestamp};
 use super::times::{self, Clock, DAY_MS};
 
 /// The keys that [`Draft::set`] takes.
-pub const KEYS: [&str; 16] = [
+pub const KEYS: [&str; 18] = [
     "role",
     "maintenance",
     "guarantee",
@@ -28,6 +28,8 @@ pub const KEYS: [&str; 16] = [
     "exclusive",
     "by_name",
     "users",
+    "groups",
+    "roles",
     "running",
     "comment",
 ];
@@ -89,8 +91,8 @@ impl From<Entry> for Draft {
             times.extend([("start", zone.format(period.start)), ("end", end)]);
         }
         Self {
-            is_maintenance: entry.role.is_none(),
-            has_all_nodes: entry.role.is_none() && entry.nodes.is_empty(),
+            is_maintenance: entry.is_maintenance(),
+            has_all_nodes: entry.is_maintenance() && entry.nodes.is_empty(),
             times: times
                 .into_iter()
                 .map(|(key, text)| (key.to_owned(), text))
@@ -123,6 +125,7 @@ impl Draft {
                 .transpose()
                 .map_err(|bad| bad.to_string())
         };
+        let names = || value.into_iter().flat_map(hostlist::split_list);
         match key {
             "comment" => text.clone_into(&mut entry.comment),
             _ if value == Some("") => return Err("must not be empty".to_owned()),
@@ -133,12 +136,11 @@ impl Draft {
             "exclusive" => entry.exclusive = switch()?,
             "by_name" => entry.by_name = switch()?,
             "guarantee" => entry.guarantee = value.map(amounts).transpose()?.unwrap_or_default(),
-            "users" => {
-                entry.users = value
-                    .into_iter()
-                    .flat_map(hostlist::split_list)
-                    .map(str::to_owned)
-                    .collect()
+            "users" => entry.users = names().map(str::to_owned).collect(),
+            "groups" => entry.groups = names().map(str::to_owned).collect(),
+            "roles" => {
+                let roles: Result<_, _> = names().map(RolePath::new).collect();
+                entry.roles = roles.map_err(|bad| bad.to_string())?;
             }
             "nodes" => {
                 self.has_all_nodes = text.eq_ignore_ascii_case("all");
@@ -185,8 +187,9 @@ impl Draft {
     /// # Errors
     /// The first fault.
     pub fn resolve(&self, name: &str, clock: &Clock) -> Result<Entry, String> {
-        let fault = if self.is_maintenance == self.entry.role.is_some() {
-            "give either a role, for a booking, or maintenance = true"
+        let is_shared = !self.is_maintenance && self.entry.has_guests();
+        let fault = if self.is_maintenance == self.entry.role.is_some() && !is_shared {
+            "give either a role, users, groups or roles, for a booking, or maintenance = true"
         } else if self.is_maintenance && self.entry.nodes.is_empty() && !self.has_all_nodes {
             "maintenance needs nodes: their names, or all"
         } else if self.has_all_nodes && !self.is_maintenance {
@@ -195,6 +198,7 @@ impl Draft {
             let entry = Entry {
                 name: name.to_owned(),
                 schedule: self.schedule(clock)?,
+                is_shared,
                 ..self.entry.clone()
             };
             return entry.validate().map(|()| entry);

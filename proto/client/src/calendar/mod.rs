@@ -26,6 +26,8 @@ pub struct Calendar {
     pub now: Option<Timestamp>,
     /// By name.
     pub entries: Vec<Entry>,
+    /// Whether the masters take entries with guests or groups.
+    pub supports_guests: bool,
 }
 
 impl Calendar {
@@ -50,6 +52,7 @@ impl Calendar {
         });
         Ok(Self {
             revision: response.revision,
+            supports_guests: response.supports_guests,
             now: Some(Timestamp(response.now_ms)),
             entries: entries.map_err(|it| {
                 unsupported(&format!("upgrade this program to read the calendar: {it}"))
@@ -61,6 +64,19 @@ impl Calendar {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Entry> {
         self.entries.iter().find(|it| it.name == name)
+    }
+
+    /// Checks that the masters would store all of a change.
+    ///
+    /// # Errors
+    /// `UNSUPPORTED` if they would not.
+    pub fn check(&self, patch: &CalendarPatch) -> Result<(), Error> {
+        if !self.supports_guests && patch.values().flatten().any(Entry::has_guests_or_groups) {
+            return Err(unsupported(
+                "groups, roles, and users without a role need a newer release on every master",
+            ));
+        }
+        Ok(())
     }
 
     /// The cluster's time in the local time zone, for reading a change.
@@ -110,10 +126,16 @@ pub fn summary(entry: &Entry) -> String {
     let parts: Vec<String> = amounts
         .chain(entry.has_nodes().then(|| nodes_text(entry)))
         .collect();
-    let users: Vec<&str> = entry.users.iter().map(String::as_str).collect();
+    let roles = entry.role.iter().chain(&entry.roles);
+    let roles = Vec::from_iter(roles.map(ToString::to_string)).join(", ");
+    let groups = entry.groups.iter().map(|it| format!("group {it}"));
+    let people = Vec::from_iter(entry.users.iter().cloned().chain(groups)).join(", ");
     let mut text = parts.join(", ");
-    text.extend(entry.role.iter().map(|it| format!(" for {it}")));
-    text.extend((!users.is_empty()).then(|| format!(" ({})", users.join(", "))));
+    match (&*roles, &*people) {
+        ("", "") => {}
+        (only, "") | ("", only) => text += &format!(" for {only}"),
+        _ => text += &format!(" for {roles} ({people})"),
+    }
     text.extend(entry.from.iter().map(|it| format!(" from {it}")));
     text.extend(entry.exclusive.then_some(", exclusive"));
     text.extend(entry.by_name.then_some(", by name"));

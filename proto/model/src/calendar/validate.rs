@@ -5,6 +5,7 @@ use crate::text::{check_node_name, is_word};
 use crate::time::Span;
 
 const MAX_NAMES: usize = 10_000;
+const MAX_GROUPS: usize = 100;
 const MAX_TEXT_BYTES: usize = 256;
 const MAX_OFFSETS: usize = 512;
 /// The start of the year 2100.
@@ -64,8 +65,8 @@ impl Entry {
     /// # Errors
     /// The first fault.
     pub fn validate(&self) -> Result<(), String> {
-        let is_restricted = self.by_name || !self.users.is_empty();
-        let mut texts = self.users.iter().chain([&self.comment]);
+        let is_restricted = self.by_name || self.names_people();
+        let mut texts = self.users.iter().chain(&self.groups).chain([&self.comment]);
         first_fault(&[
             (
                 !is_word(&self.name, 63),
@@ -77,24 +78,43 @@ impl Entry {
             ),
             (
                 texts.any(|it| it.len() > MAX_TEXT_BYTES || it.contains(char::is_control)),
-                "a comment or user is one line of at most 256 bytes",
+                "a comment, user or group is one line of at most 256 bytes",
+            ),
+            (
+                self.groups.len().max(self.roles.len()) > MAX_GROUPS,
+                "it may name at most 100 groups or roles",
+            ),
+            // A job without a group or a user has an empty one.
+            (
+                self.groups.contains("") || self.has_guests() && self.users.contains(""),
+                "a user or group must not be empty",
             ),
         ])?;
         self.schedule.validate()?;
         self.nodes
             .iter()
             .try_for_each(|it| check_node_name(it).map_err(|bad| bad.to_string()))?;
-        if self.role.is_none() {
-            let books = !self.guarantee.is_empty()
-                || self.from.is_some()
-                || self.exclusive
-                || is_restricted;
+        if self.is_maintenance() {
+            let books =
+                !self.guarantee.is_empty() || self.from.is_some() || self.exclusive || self.by_name;
             return first_fault(&[(
                 books,
-                "guarantee, from, exclusive, by_name and users need a booking's role",
+                "guarantee, from, exclusive and by_name are only for bookings",
             )]);
         }
         first_fault(&[
+            (
+                self.is_shared && !self.has_guests(),
+                "a booking needs a role, or else users, groups or roles",
+            ),
+            (
+                self.is_shared && !self.guarantee.is_empty(),
+                "a guarantee needs one role that holds it; users, groups and roles share nodes",
+            ),
+            (
+                self.role.is_some() && !self.roles.is_empty(),
+                "give either one role that holds the booking, or the roles that share it",
+            ),
             (
                 self.guarantee.is_empty() && self.nodes.is_empty(),
                 "a booking needs a guarantee or nodes",
@@ -104,12 +124,12 @@ impl Entry {
                 "a booked amount must be above 0",
             ),
             (
-                self.from == self.role,
+                self.from.is_some() && self.from == self.role,
                 "a role cannot give capacity to itself",
             ),
             (
                 is_restricted && self.nodes.is_empty(),
-                "by_name and users need nodes; amounts belong to the whole role",
+                "by_name, users and groups need nodes; amounts belong to the whole role",
             ),
             (
                 self.running == Running::Evict,

@@ -1,20 +1,25 @@
 //! The room under the caps during one round or plan, after runs, offers, tickets and its own choices.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mete_allocator::NodeCap;
 use mete_model::constraints::DevicePredicate;
 use mete_model::policy::{Cap, CapExcess, Key, Limits, Measure};
 use mete_model::quota::Kind;
-use mete_model::{ClaimId, FrameworkId};
+use mete_model::{AgentId, ClaimId, FrameworkId};
 use mete_state::State;
 
+use super::nodes::Tally;
 use super::{Allowance, CappedClaims, ClaimKey, Position, Request, change};
 
 pub(crate) struct Budget<'a> {
-    claims: &'a CappedClaims,
-    state: &'a State,
+    pub(super) claims: &'a CappedClaims,
+    pub(super) state: &'a State,
+    pub(super) nodes: RefCell<Tally>,
+    /// The most CPU and memory of any node.
+    pub(super) largest_node: OnceCell<(u64, u64)>,
     placed: RefCell<BTreeMap<ClaimKey, u32>>,
     /// What the placed tasks add to each cap.
     added: RefCell<BTreeMap<Arc<Cap>, Limits>>,
@@ -29,6 +34,8 @@ impl<'a> Budget<'a> {
         Self {
             claims,
             state,
+            nodes: RefCell::default(),
+            largest_node: OnceCell::new(),
             placed: RefCell::default(),
             added: RefCell::default(),
             computed: RefCell::default(),
@@ -54,7 +61,7 @@ impl<'a> Budget<'a> {
     }
 
     /// The room that a cap keeps for an earlier claim, unless that has been placed.
-    fn kept_before(&self, cap: &Cap, position: Option<&Position>) -> Option<&'a Limits> {
+    pub(super) fn kept_before(&self, cap: &Cap, position: Option<&Position>) -> Option<&'a Limits> {
         let kept = self.claims.counters.get(cap)?.kept.as_ref()?;
         let is_later = position.is_none_or(|it| it.3 != kept.position.3 && *it > kept.position);
         let is_placed = self
@@ -100,6 +107,7 @@ impl<'a> Budget<'a> {
                     && *measure != Measure::Jobs
                     && !request.charge.task.contains_key(measure)
                     && !has_sets
+                    || self.state.is_distinct(measure)
                 {
                     continue;
                 }
@@ -143,6 +151,7 @@ impl<'a> Budget<'a> {
                 }
             }
         }
+        self.limit_nodes(request, (position, pending), &mut allowance);
         allowance
     }
 
@@ -192,6 +201,29 @@ impl mete_allocator::Caps for Budget<'_> {
             return u32::MAX;
         }
         self.room_beside(&(framework, claim.clone()), false)
+    }
+
+    fn nodes(&self, framework: FrameworkId, claim: &ClaimId) -> Vec<NodeCap> {
+        let Some(entry) = self.claims.claims.get(&(framework, claim.clone())) else {
+            return Vec::new();
+        };
+        let limits = entry.request.node_limits(self.state);
+        limits
+            .map(|it| self.node_cap(it, Some(&entry.position)).0)
+            .collect()
+    }
+
+    fn set_nodes(
+        &self,
+        framework: FrameworkId,
+        claim: &ClaimId,
+        agents: &mut dyn Iterator<Item = AgentId>,
+    ) {
+        if let Some(entry) = self.claims.claims.get(&(framework, claim.clone()))
+            && entry.request.node_limits(self.state).next().is_some()
+        {
+            self.place_on(entry, agents.collect());
+        }
     }
 
     fn set_placed(&self, framework: FrameworkId, claim: &ClaimId, tasks: u32) {

@@ -27,6 +27,8 @@ class EntryOptions(TypedDict, total=False):
     time_zone: str
     running: Literal["refuse", "keep", "evict"]
     comment: str
+    groups: str | Iterable[str]
+    roles: str | Iterable[str]
     dry_run: bool
 
 
@@ -71,6 +73,8 @@ def add_options(entry: calendar_pb2.CalendarEntry, options: EntryOptions) -> Non
     entry.time_zone = options.get("time_zone", "")
     entry.running = options.get("running", "")
     entry.comment = options.get("comment", "")
+    entry.groups.extend(strings(options.get("groups", ())))
+    entry.roles.extend(strings(options.get("roles", ())))
     if "repeat" in options:
         entry.repeat.CopyFrom(read_repeat(options))
         entry.end_ms = moment_ms(options["until"], "until", options) if "until" in options else 0

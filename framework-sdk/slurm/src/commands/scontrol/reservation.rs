@@ -9,7 +9,7 @@ use mete_cli::output::out;
 use mete_client::calendar::{self, Calendar, Clock, Draft};
 use mete_common::hostlist;
 use mete_model::calendar::{Entry, NEVER, Zone};
-use mete_model::{Code, Span, Timestamp};
+use mete_model::{Code, RolePath, Span, Timestamp};
 
 use super::keyword;
 use crate::commands::refusal::{DENIED, RESERVATION};
@@ -17,10 +17,13 @@ use crate::commands::{query, usage};
 use crate::values;
 
 const KEYS: &str = "ReservationName StartTime EndTime Duration Nodes NodeCnt NodeCount CoreCnt CoreCount TRES Licenses \
-    PartitionName Users Accounts Flags Comment";
+    PartitionName Users Groups Accounts Flags Comment";
 
 const FLAGS: &str = "MAINTENANCE IGNORE_JOBS MAGNETIC DAILY WEEKLY WEEKDAY WEEKEND SPEC_NODES ALL_NODES STATIC_ALLOC \
     NO_HOLD_JOBS_AFTER_END";
+
+/// The keys that say whom a reservation is for.
+const GUESTS: [&str; 3] = ["Users", "Groups", "Accounts"];
 
 /// Each key with its sign, if it was written `+=` or `-=`, and its value.
 struct Settings<'a>(Vec<(&'static str, &'a str, &'a str)>);
@@ -36,8 +39,10 @@ impl<'a> Settings<'a> {
                 .ok_or_else(|| usage(format!("Unknown parameter {word}")))?;
             let (key, sign) = key.split_at(key.trim_end_matches(['+', '-']).len());
             let key = keyword(key, KEYS)?;
-            if value.is_empty() && key != "Comment"
-                || !sign.is_empty() && !["Nodes", "Users", "Flags", "Duration"].contains(&key)
+            if value.is_empty() && key != "Comment" && !GUESTS.contains(&key)
+                || !sign.is_empty()
+                    && !["Nodes", "Flags", "Duration"].contains(&key)
+                    && !GUESTS.contains(&key)
             {
                 return Err(usage(format!("Invalid value: {word}")));
             }
@@ -65,7 +70,8 @@ impl<'a> Settings<'a> {
             }
             list.retain(|it| !sign.is_empty() && !names.contains(it));
             list.extend(names.into_iter().filter(|_| *sign != "-"));
-            if list.is_empty() {
+            // `-=` must not open a reservation to everybody else.
+            if list.is_empty() && !value.is_empty() {
                 return Err(usage(format!("{key} must not become empty")));
             }
         }
@@ -190,6 +196,7 @@ pub(super) async fn run(client: &Client, command: &str, words: &[String]) -> Out
     let owner = settings
         .get("Accounts")
         .or(settings.get("Users"))
+        .or(settings.get("Groups"))
         .and_then(|it| it.split([',', '/']).next());
     let unused = (1..=u32::MAX)
         .map(|it| format!("{}_{it}", owner.unwrap_or("resv")))
@@ -211,7 +218,9 @@ pub(super) async fn run(client: &Client, command: &str, words: &[String]) -> Out
             ("delete", _) => None,
             _ => Some(Box::pin(build(client, &calendar, &name, &settings)).await?),
         };
-        Ok(calendar::change(&client.cluster, &[(name.clone(), entry)].into()).await?)
+        let patch = [(name.clone(), entry)].into();
+        calendar.check(&patch)?;
+        Ok(calendar::change(&client.cluster, &patch).await?)
     };
     let (failure, success) = match command {
         "create" => (
@@ -251,7 +260,7 @@ async fn build(
 ) -> Outcome<Entry> {
     let (old, clock, flags) = (calendar.get(name), calendar.clock()?, settings.flags()?);
     let flag = |name| flags.iter().rfind(|it| it.0 == name).map(|it| it.1);
-    let is_maintenance = flag("MAINTENANCE").unwrap_or(old.is_some_and(|it| it.role.is_none()));
+    let is_maintenance = flag("MAINTENANCE").unwrap_or(old.is_some_and(Entry::is_maintenance));
     let mut entry = old.cloned().unwrap_or_default();
     let (amounts, count) = (settings.amounts().map_err(usage)?, settings.get("NodeC"));
     let is_all = settings
@@ -283,25 +292,19 @@ async fn build(
             "CoreCnt, Nodes, NodeCnt, TRES or Licenses must be specified.",
         ));
     }
-    if is_maintenance {
-        (entry.role, entry.users, entry.by_name) = Default::default();
-    } else {
-        entry.users = settings.list("Users", entry.users)?;
-        if entry.nodes.is_empty() && !entry.users.is_empty() {
-            return Err(usage(
-                "CoreCnt, TRES and Licenses belong to a whole account; give Accounts instead of Users",
-            ));
-        }
-        entry.by_name = !entry.nodes.is_empty()
-            && !flag("MAGNETIC").unwrap_or(old.is_some_and(|it| !it.by_name));
-        if entry.role.is_none() || settings.get("Accounts").is_some() {
-            let role = holder(client, settings, entry.users.first()).await?;
-            entry.role = Some(
-                role.parse()
-                    .map_err(|_| usage("Invalid account specified; a reservation has one"))?,
-            );
-        }
+    entry.by_name = !is_maintenance
+        && !entry.nodes.is_empty()
+        && !flag("MAGNETIC").unwrap_or(old.is_some_and(|it| it.is_booking() && !it.by_name));
+    Box::pin(set_guests(client, settings, &mut entry)).await?;
+    if !is_maintenance {
+        let needs_holder =
+            !amounts.is_empty() || !entry.guarantee.is_empty() || !calendar.supports_guests;
+        Box::pin(set_holder(client, settings, &mut entry, needs_holder)).await?;
+    } else if !calendar.supports_guests {
+        // Slurm wants guests for every window, and maintenance must be possible during an upgrade.
+        (entry.users, entry.groups, entry.roles) = Default::default();
     }
+    entry.is_shared = !is_maintenance && entry.role.is_none();
     let mut changes = Vec::from_iter(old.is_none().then_some(("time_zone", "none")));
     let amounts = amounts.join(",");
     changes.extend((!amounts.is_empty()).then_some(("guarantee", &*amounts)));
@@ -348,35 +351,83 @@ async fn build(
     Ok(entry)
 }
 
-/// The role of the account, or else that in which the user's jobs run by default.
-async fn holder(
-    client: &Client,
-    settings: &Settings<'_>,
-    user: Option<&String>,
-) -> Outcome<String> {
+/// Applies `Users`, `Groups` and `Accounts`. A former holder becomes one of the entry's roles.
+async fn set_guests(client: &Client, settings: &Settings<'_>, entry: &mut Entry) -> Outcome {
+    entry.users = settings.list("Users", entry.users.clone())?;
+    entry.groups = settings.list("Groups", entry.groups.clone())?;
+    entry.roles.extend(entry.role.take());
+    if settings.get("Accounts").is_none() {
+        return Ok(());
+    }
     let (policy, names) = (
         query::policy(client).await?,
         query::partitions(client).await?,
     );
-    if let Some(account) = settings.get("Accounts") {
+    let role_of = |account: &String| {
         let mapped = names
             .accounts
             .iter()
-            .find(|it| it.name == account)
+            .find(|it| it.name == *account)
             .map(|it| it.role.as_str());
-        return Ok(policy
+        let role = policy
             .role_of_account(account)
             .or(mapped)
-            .unwrap_or(account)
-            .to_owned());
+            .unwrap_or(account);
+        RolePath::new(role).map_err(|_| usage("Invalid account specified"))
+    };
+    let accounts = entry
+        .roles
+        .iter()
+        .map(|it| policy.account_of_role(it.as_str()).to_string());
+    entry.roles = settings
+        .list("Accounts", accounts.collect())?
+        .iter()
+        .map(role_of)
+        .collect::<Outcome<_>>()?;
+    Ok(())
+}
+
+/// A booking's only account holds it, unless it is shared already. One that needs a holder and has
+/// no account takes its users' default role.
+async fn set_holder(
+    client: &Client,
+    settings: &Settings<'_>,
+    entry: &mut Entry,
+    is_needed: bool,
+) -> Outcome {
+    if !entry.has_guests() {
+        return Err(usage(
+            "Either Users/Groups and/or Accounts must be specified.",
+        ));
     }
-    let user = user.ok_or_else(|| usage("Either Users or Accounts must be specified."))?;
-    let role = policy
-        .default_role(user, settings.get("PartitionName").unwrap_or_default())
-        .map(|it| it.to_string());
-    Ok(role
-        .or(names.partitions.into_iter().next().map(|it| it.role))
-        .unwrap_or_default())
+    if entry.nodes.is_empty() && entry.names_people() {
+        return Err(usage(
+            "CoreCnt, TRES and Licenses belong to a whole account; give Accounts instead of Users",
+        ));
+    }
+    if !entry.by_name
+        && !entry.groups.is_empty()
+        && settings.get("Flags").or(settings.get("Groups")).is_some()
+    {
+        return Err(usage("MAGNETIC does not work with Groups; list the Users"));
+    }
+    if is_needed && entry.roles.is_empty() {
+        let (policy, names) = (
+            query::policy(client).await?,
+            query::partitions(client).await?,
+        );
+        let partition = settings.get("PartitionName").unwrap_or_default();
+        entry.roles.extend(entry.users.iter().filter_map(|user| {
+            let role = policy
+                .default_role(user, partition)
+                .map(|it| it.to_string());
+            RolePath::new(&role.or_else(|| Some(names.partitions.first()?.role.clone()))?).ok()
+        }));
+    }
+    if entry.roles.len() == 1 && (is_needed || !entry.is_shared) {
+        entry.role = entry.roles.pop_first();
+    }
+    Ok(())
 }
 
 async fn nodes_of(client: &Client, partition: Option<&str>) -> Outcome<BTreeSet<String>> {
