@@ -6,6 +6,7 @@ use mete_cli::command::Client;
 use mete_cli::confirm::confirm_protected;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::{Table, View, view};
+use mete_cli::people;
 use mete_client::calendar::{self, Calendar, Draft, describe, summary};
 use mete_model::Code;
 use mete_model::calendar::{CalendarPatch, Entry, Running};
@@ -214,7 +215,13 @@ async fn change(client: &Client, calendar: &Calendar, name: &str, draft: Option<
     warnings::print(
         entry
             .iter()
-            .flat_map(|it| interrupted(calendar, it))
+            .flat_map(|it| {
+                [
+                    interrupted(calendar, it),
+                    people::unknown(&it.users, &it.groups),
+                ]
+                .concat()
+            })
             .collect(),
     );
     let (verb, done, shown) = match (calendar.get(name), &entry) {

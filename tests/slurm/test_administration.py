@@ -126,6 +126,7 @@ def test_coordinator_adds_and_removes(secure):
         wait_until(lambda: not refusal(secure, submit, "u1"), "u1 to be admitted")
         assert not refusal(secure, removal, "u2")
         wait_until(lambda: refusal(secure, submit, "u1"), "u1 to be refused")
+        assert "failed: Invalid account or account/partition" in refusal(secure, submit, "u1").splitlines()[0]
     # The role still has jobs, so it stays, closed even to its operator.
     assert "team" not in secure.out("sacctmgr -nP show account")
     assert "not open" in refusal(secure, "mete submit --role uni/lab/team -- true", "u2")
@@ -157,9 +158,77 @@ def test_operator_gains_nothing(secure):
     ]:
         assert "DENIED" in refusal(secure, f"mete policy {change} --yes", "u2"), change
     assert "another role" in refusal(secure, "mete policy set role uni/lab/sub account=batch", "u2")
-    assert "may not" in refusal(secure, "sacctmgr -i modify account lab set GrpJobs=1 fairshare=9", "u2")
+    for role in ("uni/lab/w account=root", "uni/lab/root"):
+        assert "another account name" in refusal(secure, f"mete policy add role {role}", "u2")
+    assert "its parent, uni" in refusal(secure, "sacctmgr -i modify account lab set GrpJobs=1 fairshare=9", "u2")
     assert "DENIED" in refusal(secure, "mete policy add user u1 --role uni/lab", "u1")
     assert secure.out("mete policy export") == before
+
+
+def test_operator_captures_no_outsider(secure):
+    def gets_default(user):
+        assert not refusal(secure, f"mete policy add user {user} --role uni/lab", "u2")
+        assert user in secure.out("sacctmgr -nP show assoc account=lab format=User").split()
+        return f"[users.{user}]" in secure.out("mete policy export")
+
+    for user in ("outsider", "root"):
+        assert not gets_default(user)
+        assert "submit elsewhere" in refusal(secure, f"mete policy set user {user} default_role=uni/lab", "u2")
+    secure.run("mete policy set cluster allow_roles=uni")
+    assert gets_default("newcomer")
+    secure.run("mete policy unset cluster allow_roles && sacctmgr -i delete user outsider,root,newcomer")
+
+
+def test_warnings():
+    users, groups = "users that this machine does not know: usr1", "groups that this machine does not know: nosuch"
+    with sites.start_mete() as site:
+        node = site.out("sinfo -hN -o %N").split()[0]
+        reserve = f"scontrol create reservation Nodes={node} Duration=10"
+        for line, warning in [
+            ("sacctmgr -i add qos debug,pt Flags=NoDecay,DenyOnLimit GrpTRESMins=billing=500", ""),
+            (f"{reserve} StartTime=now+1days Groups=nosuch", groups),
+            (f"{reserve} StartTime=now+2days Users=usr1", users),
+            (f"mete calendar book class --nodes {node} --start now --duration 1h --users usr1", users),
+            ("mete policy set user usr1 cap.jobs=1", users),
+            ("mete policy remove user usr1", ""),
+            ("mete policy add role chem allow_qos=pt default_qos=pt", ""),
+            ("mete policy set role chem default_qos=debug", "allow_qos lacks the default_qos 'debug'"),
+            ("mete policy add partition p allow_qos=debug default_qos=debug", ""),
+            ("scontrol update PartitionName=p AllowGroups=nosuch", groups),
+            ("sacctmgr -i delete qos debug", "partitions.p.allow_qos is empty"),
+            ("mete policy add role chem/h account=physics", ""),
+            ("! sacctmgr -i add account physics", "below 'chem', as role 'chem/h'"),
+            ("! sacctmgr -i add account physics parent=chem", ""),
+        ]:
+            printed = site.run(line).stderr
+            assert warning in printed if warning else not printed, line
+
+
+def test_tier_is_shown_as_written(secure):
+    secure.run("mete policy add qos urgent tier=50 && mete policy add partition quick tier=100")
+    secure.run("mete policy set user hurried default_partition=quick default_qos=urgent")
+    assert "100 (partition), then 50 (QOS)" in secure.out("mete policy show user hurried")
+    secure.run("mete policy remove partition quick")
+
+
+def test_import_into_new_cluster(secure):
+    secure.write("old.conf", "NodeName=n1\nPartitionName=p Nodes=n1\nAccountingStorageEnforce=associations\n")
+    dump = [
+        "Cluster - 'old'",
+        "Parent - 'root'",
+        "Account - 'sci':Description='all science':Organization='campus'",
+        "Parent - 'sci'",
+        "Account - 'geo':Description='geo':Organization='sci'",
+        "Parent - 'geo'",
+        "User - 'u3':DefaultAccount='geo'",
+    ]
+    secure.write("old.dump", "\n".join(dump))
+    imported = secure.run("mete policy import --slurm-conf old.conf --accounts old.dump")
+    texts = [it for it in imported.stdout.splitlines() if it.startswith(("description", "organization"))]
+    assert texts == ['description = "all science"', 'organization = "campus"']
+    assert "all_roles" not in imported.stdout + imported.stderr
+    secure.write("old.toml", imported.stdout)
+    assert "all-roles" not in secure.out("mete policy apply -f old.toml --dry-run 2>&1")
 
 
 def test_refusals_change_nothing(secure):
@@ -189,5 +258,7 @@ def test_partition_and_job_updates(secure):
     shows("%T", "RUNNING")
     assert "uni/other" in secure.out("mete task list -o json")
     wait_until(lambda: "inactive or drain" in refusal(secure, "sbatch -H --wrap true"), "the drain")
+    for submit in ("sbatch --wrap true", "mete submit -- true"):
+        assert "submit again" not in refusal(secure, submit)
     secure.run("scontrol update PartitionName=p State=UP")
     assert '[partitions.p]\nmax_time = "2h"\ncap = { jobs = 5 }' in secure.out("mete policy export")

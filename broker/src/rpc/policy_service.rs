@@ -1,6 +1,7 @@
 //! The policy service: reads and changes the site policy, and reports fair share between users.
 
 mod edit;
+mod warnings;
 
 use std::sync::Arc;
 use std::time::Duration;

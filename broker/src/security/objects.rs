@@ -101,7 +101,13 @@ pub(crate) fn check_command(
 /// The operator of a subtree divides its quota, and cannot change the subtree's own.
 fn check_role(caller: &Caller, path: &RolePath) -> Result<(), Status> {
     let (parent, _) = path.as_str().rsplit_once('/').unwrap_or_default();
-    caller.require(Rank::Operator, parent, &format!("change role '{path}'"))
+    let above = if parent.is_empty() {
+        "the whole cluster"
+    } else {
+        parent
+    };
+    let action = format!("change role '{path}' without being an operator of its parent, {above}");
+    caller.require(Rank::Operator, parent, &action)
 }
 
 pub(crate) fn check_role_change(caller: &Caller, change: &ChangeRoles) -> Result<(), Status> {

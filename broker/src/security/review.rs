@@ -1,11 +1,11 @@
 //! Derives a client's rights from its certificate's subject and the replicated state.
 
 use mete_client::Caller;
-use mete_client::security::rights::kind_word;
+use mete_client::security::rights::{is_within, kind_word};
 use mete_client::security::wire::{
     Grant, ListBlockedResponse, Member, MemberKind, Profile, Rank, Rights, Subject,
 };
-use mete_client::security::{Denial, Reviewer};
+use mete_client::security::{Denial, Reviewer, local};
 use mete_model::Code;
 use mete_model::cause::ErrorCause;
 use mete_model::policy::{Key, ScopeKind};
@@ -167,6 +167,27 @@ fn person(state: &State, subject: &Subject, max: Rank) -> Result<Rights, Denial>
             .values()
             .any(|it| it.has(Key::MaxTime) || it.has(Key::UsersExtendTime) || it.has(Key::Budget)),
         ..Rights::default()
+    })
+}
+
+/// Whether the user may be able to submit to one of the `roles`. The masters do not know a user's
+/// groups, so whatever is open to a group counts.
+pub(crate) fn may_submit(state: &State, user: &str, roles: &[&str]) -> bool {
+    let (policy, identity) = (state.policy(), format!("user:{user}"));
+    let mut grants = records::grants(state);
+    grants
+        .retain(|it| it.rank() >= Rank::User && (it.to == identity || !it.to.starts_with("user:")));
+    let mut subtrees: Vec<&str> = grants.iter().map(|it| it.role.as_str()).collect();
+    subtrees.extend(policy.roles_of(user));
+    let owner = local::account(rustix::process::geteuid().as_raw());
+    if is_root(user) || owner.is_ok_and(|it| it.user == user) {
+        subtrees.push("");
+    }
+    roles.iter().any(|role| {
+        subtrees.iter().any(|it| is_within(role, it))
+            && policy
+                .obstacle(user, role)
+                .is_none_or(|it| it.key == Key::AllowGroups)
     })
 }
 

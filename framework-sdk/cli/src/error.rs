@@ -66,7 +66,7 @@ pub struct CliError {
     pub trace: Box<str>,
     /// Refines the code.
     pub cause: Option<ErrorCause>,
-    /// For a refusal by the site's policy: the table and the rule, by name.
+    /// For a refusal by the site's policy or for lack of a role: the table and the rule, by name.
     pub metadata: Option<Box<BTreeMap<String, String>>>,
 }
 
@@ -234,10 +234,12 @@ impl CliError {
             return self
                 .detail("try again, or tell an operator; the batch framework's log has more");
         }
+        if self.is(Code::Policy) || self.is(Code::Denied) {
+            self.metadata = Some(Box::new(facts.clone()));
+        }
         if !self.is(Code::Policy) {
             return self;
         }
-        self.metadata = Some(Box::new(facts.clone()));
         if facts
             .get("rule")
             .is_some_and(|it| it.starts_with("reservation"))
@@ -248,6 +250,7 @@ impl CliError {
         match (fact("rule"), fact("measure")) {
             ("hook", _) => self,
             ("operator", _) => self.detail("ask an operator to make this change"),
+            ("state", _) => self.next("mete policy show", "choose another partition"),
             (_, "queued") | ("max_jobs_per_user", _) => {
                 self.next("mete ps", "submit again when some jobs have ended")
             }

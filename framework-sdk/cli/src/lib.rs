@@ -19,6 +19,7 @@ pub mod membership;
 pub mod nodes;
 pub mod objects;
 pub mod output;
+pub mod people;
 pub mod policy;
 pub mod policy_edit;
 pub mod sessions;

@@ -135,6 +135,16 @@ impl Job<'_> {
         }
     }
 
+    /// The tiers as the tables state them. [`JobRules::tier`] folds both into a number for sorting.
+    fn tiers(&self, rules: &JobRules<'_>) -> String {
+        let tier = |kind, name| self.policy.get(kind, name)?.number(Key::Tier);
+        let partition = tier(ScopeKind::Partition, rules.partition).unwrap_or(0);
+        match tier(ScopeKind::Qos, rules.qos) {
+            Some(qos) => format!("{partition} (partition), then {qos} (QOS)"),
+            None => partition.to_string(),
+        }
+    }
+
     /// What the matching tables amount to.
     #[must_use]
     pub fn sheet(&self) -> Vec<(&'static str, String)> {
@@ -165,7 +175,7 @@ impl Job<'_> {
                 "suspend",
                 if rules.suspends() { "yes" } else { "" }.to_owned(),
             ),
-            ("tier", rules.tier().to_string()),
+            ("tier", self.tiers(&rules)),
             ("priority", rules.priority().to_string()),
         ];
         let caps = rules.caps().into_iter().filter(|it| !it.1.is_empty());

@@ -7,6 +7,7 @@ use mete_proto::admin::v1::{EditPolicyRequest, EditPolicyResponse};
 
 use crate::command::Client;
 use crate::error::{CliError, Outcome};
+use crate::people;
 
 /// Makes all the edits or none.
 ///
@@ -18,7 +19,7 @@ pub async fn send(client: &Client, edits: &[Edit], dry_run: bool) -> Outcome<Edi
         dry_run,
     };
     let call = |channel| async { service(channel).edit_policy(request.clone()).await };
-    Box::pin(client.cluster.call(call)).await.map_err(|error| {
+    let mut answer = Box::pin(client.cluster.call(call)).await.map_err(|error| {
         if !error.is(Code::Unsupported) {
             return error;
         }
@@ -26,5 +27,7 @@ pub async fn send(client: &Client, edits: &[Edit], dry_run: bool) -> Outcome<Edi
             "this change of the policy needs a newer release on every master; upgrade them first";
         CliError::new(Code::Unsupported, message)
             .next("mete admin upgrade check", "list the versions")
-    })
+    })?;
+    answer.warnings.extend(people::unknown_in_edits(edits));
+    Ok(answer)
 }

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::objects::{role_of, root_row};
+use mete_cli::people::{self, about};
 use mete_cli::policy::batch_roles;
 use mete_cli::{jobs, nodes};
 use mete_client::policy::measure_name;
-use mete_client::security::local::{has_group, has_user};
 use mete_client::security::rights::is_within;
 use mete_common::hostlist;
 use mete_model::constraints::{NODE, Predicate};
@@ -22,9 +22,6 @@ use mete_proto::types::v1::RoleQuota;
 use super::waiting;
 use crate::cli::quota::warnings::kinds;
 
-/// The most names in one warning.
-const MAX_NAMES: usize = 10;
-
 type Labels = BTreeMap<String, String>;
 
 /// What the cluster will have after the file's change of roles.
@@ -37,6 +34,8 @@ struct Site {
     new_roles: BTreeSet<String>,
     /// The batch framework's roles, if it answers.
     served: Option<BTreeSet<String>>,
+    /// Whether it will serve the new roles too.
+    serves_all: bool,
     kinds: BTreeSet<String>,
     /// Jobs that have not ended; read only if a partition or QOS goes.
     jobs: Vec<JobRow>,
@@ -66,7 +65,7 @@ pub(super) async fn collect(
         }
     }
     warnings.extend(site.check(policy, &removed));
-    warnings.extend(unknown_people(policy));
+    warnings.extend(people::unknown_in(policy));
     if site.served.is_some() && !policy.is_empty() && policy.tables != current.tables {
         warnings.extend(refused_jobs(client, current, policy).await);
     }
@@ -82,17 +81,6 @@ async fn refused_jobs(client: &Client, current: &Policy, policy: &Policy) -> Vec
     let text = |rule: &str| format!("{rule} would refuse these waiting jobs, which stay queued");
     let warnings = found.filter_map(|(rule, jobs)| about(&text(&rule), jobs));
     warnings.collect()
-}
-
-/// `text: a, b`, unless there are no names.
-fn about<'a>(text: &str, names: impl IntoIterator<Item = &'a str>) -> Option<String> {
-    let names: Vec<&str> = names.into_iter().collect();
-    let (shown, more) = names.split_at(names.len().min(MAX_NAMES));
-    match more.len() {
-        _ if shown.is_empty() => None,
-        0 => Some(format!("{text}: {}", shown.join(", "))),
-        more => Some(format!("{text}: {} and {more} more", shown.join(", "))),
-    }
 }
 
 fn about_nodes<'a>(text: &str, names: impl Iterator<Item = &'a String>) -> Option<String> {
@@ -117,21 +105,6 @@ fn scope_names(policy: &Policy, kind: ScopeKind) -> impl Iterator<Item = &str> {
     policy.of_kind(kind).map(|(scope, _)| scope.name.as_str())
 }
 
-fn unknown_people(policy: &Policy) -> impl Iterator<Item = String> {
-    let mut users = named(policy, &[Key::AllowUsers, Key::DenyUsers]);
-    users.extend(scope_names(policy, ScopeKind::User));
-    users.extend(
-        policy
-            .of_kind(ScopeKind::RoleUser)
-            .map(|it| it.0.user.as_str()),
-    );
-    users.retain(|it| !has_user(it));
-    let mut groups = named(policy, &[Key::AllowGroups, Key::DenyGroups]);
-    groups.retain(|it| !has_group(it));
-    let users = about("users that this machine does not know", users);
-    (users.into_iter()).chain(about("groups that this machine does not know", groups))
-}
-
 fn max_band(quota: &RoleQuota) -> Band {
     read_scalar_settings(quota)
         .patch
@@ -154,6 +127,7 @@ impl Site {
         Ok(Self {
             nodes: nodes.collect(),
             roles: roles.collect(),
+            serves_all: served.as_ref().is_some_and(|it| it.all_roles),
             served: served.map(|it| it.accounts.into_iter().map(|it| it.role).collect()),
             kinds: kinds(&root_row(client).await?),
             ..Self::default()
@@ -243,7 +217,7 @@ impl Site {
         let text = "roles that the batch framework does not serve; start it with --all-roles";
         warnings.extend(about(text, old));
         let text = "new roles, which the batch framework serves only if it runs with --all-roles";
-        warnings.extend(about(text, new));
+        warnings.extend(about(text, new).filter(|_| !self.serves_all));
         warnings
     }
 
@@ -328,7 +302,7 @@ mod tests {
         let old = Scope::new(ScopeKind::Partition, "old");
         let removed = Vec::from_iter(text.is_empty().then_some(&old));
         let mut warnings = site.check(&policy, &removed);
-        warnings.extend(unknown_people(&policy));
+        warnings.extend(people::unknown_in(&policy));
         warnings
     }
 

@@ -18,11 +18,13 @@ use mete_state::{ChangeRoles, Command};
 use prost::Message as _;
 use tonic::{Request, Status};
 
-use super::{MAX_BYTES, Policies, limited};
+use super::{MAX_BYTES, Policies, limited, warnings};
 use crate::admin::{ReadError, list};
 use crate::rpc::admin_service::with_actor;
+use crate::security::review::may_submit;
 
-const MAX_WARNINGS: usize = 100;
+/// The role that `sacctmgr` and the import give to the users of Slurm's account `root`.
+const ROOT_ROLE: &str = "slurm-root";
 
 struct Call<'a> {
     service: &'a Policies,
@@ -77,15 +79,11 @@ impl Call<'_> {
         self.change_roles(&created, Some(RolePatch::default()), true)
             .await?;
         let (old, mut new) = self
-            .commit(&|policy| edits.iter().try_for_each(|it| policy.edit(it)))
+            .commit(&|policy| edits.iter().try_for_each(|it| self.edit(policy, it)))
             .await?;
         self.change_roles(&created, Some(RolePatch::default()), self.dry_run)
             .await?;
-        let mut warnings: Vec<_> = edits
-            .iter()
-            .filter_map(|it| warning(&new, it))
-            .take(MAX_WARNINGS)
-            .collect();
+        let mut warnings = warnings::collect(&old, &new, edits);
         for Edit { scope, action } in edits {
             if (scope.kind, action) != (ScopeKind::Role, &Action::Delete)
                 || !new.is_closed(&scope.name)
@@ -118,6 +116,35 @@ impl Call<'_> {
             changes: limited(old.changes_to(&new).iter().map(write_change)),
             warnings,
         })
+    }
+
+    /// Makes one edit, but leaves an added outsider's default role as it is.
+    fn edit(&self, policy: &mut Policy, edit: &Edit) -> Result<(), String> {
+        let Edit { scope, action } = edit;
+        if (scope.kind, action) != (ScopeKind::RoleUser, &Action::Create)
+            || !self.is_outsider(&scope.user)
+        {
+            return policy.edit(edit);
+        }
+        let own = Scope::new(ScopeKind::User, &scope.user);
+        let before = policy.tables.get(&own).cloned();
+        policy.edit(edit)?;
+        policy.tables.remove(&own);
+        policy.tables.extend(before.map(|it| (own, it)));
+        Ok(())
+    }
+
+    /// Whether the user can submit to a role that the caller does not operate. A first default role
+    /// would bring those jobs under the caller's rules.
+    fn is_outsider(&self, user: &str) -> bool {
+        let Some(rights) = self.caller.rights() else {
+            return false;
+        };
+        let roles = self.roles.iter().map(String::as_str);
+        let others: Vec<_> = roles
+            .filter(|it| !rights.holds(Rank::Operator, it))
+            .collect();
+        !others.is_empty() && may_submit(&self.service.handle.state(), user, &others)
     }
 
     /// The roles to create. Any other unknown role is taken for a typing mistake.
@@ -221,6 +248,14 @@ impl Call<'_> {
 
     fn check(&self, old: &Policy, new: &Policy, change: &PolicyChange) -> Result<(), Status> {
         let scope = &change.scope;
+        if let (Some(Key::Account), Some(Value::Name(name))) = (change.key, &change.new)
+            && name.eq_ignore_ascii_case("root")
+            && scope.name != ROOT_ROLE
+        {
+            return Err(invalid(format!(
+                "{scope}.account: '{name}' is the top of Slurm's accounts; choose another account name"
+            )));
+        }
         // An account precedes the role of the same name, and would get its jobs.
         if let (Some(Key::Account), Some(Value::Name(name))) = (change.key, &change.new)
             && *name != scope.name
@@ -238,7 +273,14 @@ impl Call<'_> {
         else {
             return Ok(());
         };
-        let checked = old.check_delegated(new, change, &|role| rights.holds(Rank::Operator, role));
+        let mut checked =
+            old.check_delegated(new, change, &|role| rights.holds(Rank::Operator, role));
+        let is_first_default = change.key == Some(Key::DefaultRole) && change.old.is_none();
+        if checked.is_ok() && is_first_default && self.is_outsider(&scope.name) {
+            checked = Err(
+                "the user can also submit elsewhere, so only an operator of the whole cluster may",
+            );
+        }
         checked.map_err(|why| {
             let key = change
                 .key
@@ -246,30 +288,5 @@ impl Call<'_> {
                 .unwrap_or_default();
             self.caller.deny(&format!("change {scope}{key}"), why)
         })
-    }
-}
-
-/// Says so if other rules keep an added user out, or let a removed one in.
-fn warning(policy: &Policy, Edit { scope, action }: &Edit) -> Option<String> {
-    let Scope {
-        name: role, user, ..
-    } = scope;
-    if scope.kind != ScopeKind::RoleUser || !matches!(action, Action::Create | Action::Delete) {
-        return None;
-    }
-    // The masters do not know the user's groups.
-    match (
-        action,
-        policy
-            .obstacle(user, role)
-            .filter(|it| it.key != Key::AllowGroups),
-    ) {
-        (Action::Create, Some(rule)) => {
-            Some(format!("{user} cannot use role '{role}' yet: {rule}"))
-        }
-        (Action::Delete, None) => Some(format!(
-            "role '{role}' is open to more than its own members, so {user} may still use it; see deny_users"
-        )),
-        _ => None,
     }
 }

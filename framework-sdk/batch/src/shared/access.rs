@@ -8,6 +8,7 @@ use mete_proto::batch::v1::{Changes, JobSpec};
 use mete_sdk::Code;
 use mete_sdk::model::text::is_printable;
 use tonic::Status;
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::job::{Job, Ownership};
 use crate::queue::{Alteration, Queue};
@@ -26,6 +27,17 @@ pub(crate) struct Access<'a> {
 
 fn denied(status: Status) -> Refused {
     Refused::new(Code::Denied, status.message())
+}
+
+/// Marks a denial as one of the job's role, for which Slurm's commands have their own words.
+fn blame_account(status: Status) -> Status {
+    let mut facts = status
+        .get_details_error_info()
+        .map(|it| it.metadata)
+        .unwrap_or_default();
+    facts.insert("rule".to_owned(), "account".to_owned());
+    let details = ErrorDetails::with_error_info(Code::Denied.as_str(), "mete", facts);
+    Status::with_error_details(status.code(), status.message(), details)
 }
 
 impl Access<'_> {
@@ -137,7 +149,9 @@ impl Access<'_> {
 
     /// Checks that the caller may use the job's role, and that the framework may run it as `user`.
     fn run_as(&self, spec: &JobSpec, user: &str, action: &str) -> Result<(), Status> {
-        self.caller.require(Rank::User, &spec.role, action)?;
+        self.caller
+            .require(Rank::User, &spec.role, action)
+            .map_err(blame_account)?;
         let is_privileged = self.profile.is_some_and(|it| it.privileged);
         let mut listed = self.profile.into_iter().flat_map(|it| &it.run_as);
         let why = if matches!(user, "" | "root") || !is_printable(user, MAX_USER_BYTES) {

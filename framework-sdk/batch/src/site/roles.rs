@@ -135,6 +135,7 @@ impl Roles {
         Ok(PartitionsResponse {
             partitions,
             accounts: list(&accounts),
+            all_roles: self.settings.all,
             cluster_name: policy.cluster_name().unwrap_or_default().to_owned(),
             ..PartitionsResponse::default()
         })

@@ -17,6 +17,7 @@ use crate::status::partition::Terms;
 pub(super) const DENIED: &str = "Access/permission denied";
 const ACCOUNT: &str = "Invalid account or account/partition combination specified";
 pub(super) const RESERVATION: &str = "Requested reservation is invalid";
+const CLOSED: &str = "Required partition not available (inactive or drain)";
 const QOS: &str = "Invalid qos specification";
 const LIMIT: &str =
     "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)";
@@ -46,9 +47,7 @@ impl Wording {
         };
         let may_be_closed = table == ScopeKind::Partition && measure == Some(Measure::Queued);
         let (cause, error) = match get("rule") {
-            "cap" | "state" if may_be_closed && is_closed(client, name).await => {
-                (None, "Required partition not available (inactive or drain)")
-            }
+            "cap" | "state" if may_be_closed && is_closed(client, name).await => (None, CLOSED),
             "partition" if name.is_empty() => {
                 (None, "No partition specified or system default partition")
             }
@@ -136,11 +135,15 @@ pub(super) async fn failed(
     prefix: &str,
     mut error: CliError,
 ) -> CliError {
-    let metadata = error.metadata.take().filter(|_| error.is(Code::Policy));
+    let metadata = error.metadata.take();
     let wording = Wording::of(client, &metadata.unwrap_or_default()).await;
     if let Some(wording) = wording.or_else(|| Wording::of_outage(&error)) {
         if let Some(cause) = wording.cause {
             note(&format!("{caller}: error: {cause}"));
+        }
+        if wording.error == CLOSED {
+            // A cap of zero comes with the advice to wait for other jobs.
+            error.next.clear();
         }
         let sentence = std::mem::replace(&mut error.message, wording.error.to_owned());
         error.facts.insert(0, sentence);

@@ -343,13 +343,18 @@ fn write_role(
         rules.set(Key::AllowUsers, Value::Names(users.collect()));
     }
     for key in [Key::Description, Key::Organization] {
-        // Slurm fills in the account's name. A text in another encoding must not stop the import.
+        // Slurm fills in the account's name or, as the organization, its parent's.
+        let is_default = |it: &str| {
+            it.eq_ignore_ascii_case(&account.name)
+                || (key == Key::Organization && it.eq_ignore_ascii_case(&accounts[parent].name))
+        };
+        // A text in another encoding must not stop the import.
         let is_text = |it: &str| {
             (1..=1024).contains(&it.len())
                 && !it.contains(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER)
         };
         let setting = account.record.and_then(|it| it.peek(key.name()));
-        if let Some(setting) = setting.filter(|it| !it.is(&account.name) && is_text(&it.value)) {
+        if let Some(setting) = setting.filter(|it| !is_default(&it.value) && is_text(&it.value)) {
             setting.is_used.set(true);
             rules.set(key, Value::Name(setting.value.clone()));
         }

@@ -156,11 +156,6 @@ fn translate(site: &mut Site<'_>) -> Vec<NodeLabels> {
     usage::translate(site, &partitions, &nodes);
     billing::translate(site, &accounts, &qos, &partitions);
     framework::translate(site);
-    if !site.roles.is_empty() {
-        let remark =
-            "Set framework.all_roles = true in batch.toml, so that jobs can use the roles.";
-        site.remarks.push(remark.to_owned());
-    }
     nodes.label_large_partitions(site);
     nodes.labels()
 }

@@ -155,13 +155,19 @@ impl Change<'_> {
         if parents.len() > 1 {
             return Err("an account has one parent".to_owned());
         }
+        let parent = parents.first().map_or(ROOT, |it| it);
         for name in self.request.names("Accounts") {
-            if self.draft.scope_of(&name).is_err() {
-                let scope = self
-                    .draft
-                    .add_account(&name, parents.first().map_or(ROOT, |it| it))?;
+            let Ok(existing) = self.draft.scope_of(&name) else {
+                let scope = self.draft.add_account(&name, parent)?;
                 self.draft.set_all(&scope, &self.request.settings)?;
                 added.push(name.to_lowercase());
+                continue;
+            };
+            let (role, above) = (&existing.name, self.draft.new.parent_of(&existing.name));
+            if !role.is_empty() && !above.eq_ignore_ascii_case(parent) {
+                note(&format!(
+                    "sacctmgr: the account '{name}' already exists below '{above}', as role '{role}'"
+                ));
             }
         }
         let lines = added

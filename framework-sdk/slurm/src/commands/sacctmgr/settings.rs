@@ -212,9 +212,21 @@ impl Draft {
         }
         items(list).try_for_each(|flag| match flag.trim_start_matches('+') {
             "denyonlimit" => Ok(()),
+            "nodecay" => {
+                let tables = &self.new.policy.tables;
+                if [scope, &Scope::CLUSTER]
+                    .into_iter()
+                    .filter_map(|it| tables.get(it))
+                    .any(|it| it.has(Key::BudgetPeriod))
+                {
+                    self.notes
+                        .insert("despite NoDecay, a budget renews with the policy's budget_period");
+                }
+                Ok(())
+            }
             "overpartqos" => self.edit(scope, Action::Set(key, Value::Flag(true))),
             "-overpartqos" | "-1" => self.edit(scope, Action::Unset(key)),
-            _ => Err("mete has only OverPartQOS, and always DenyOnLimit".to_owned()),
+            _ => Err("mete has only OverPartQOS, and always DenyOnLimit and NoDecay".to_owned()),
         })
     }
 

@@ -2,6 +2,7 @@
 
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
+use mete_cli::output::note;
 use mete_cli::policy_edit;
 use mete_client::policy::edit::parse_value;
 use mete_model::policy::{Action, Edit, Key, Limits, Measure, Policy, Scope, ScopeKind, Value};
@@ -71,9 +72,11 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
             action,
         }));
     }
-    policy_edit::send(client, &edits, client.globals.dry_run)
-        .await
-        .map(|_| 0)
+    let answer = policy_edit::send(client, &edits, client.globals.dry_run).await?;
+    for warning in answer.warnings {
+        note(&format!("scontrol: warning: {warning}"));
+    }
+    Ok(0)
 }
 
 fn actions(policy: &Policy, scope: &Scope, key: &str, text: &str) -> Result<Vec<Action>, String> {

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
-use mete_cli::output::out;
+use mete_cli::output::{note, out};
+use mete_cli::people;
 use mete_client::calendar::{self, Calendar, Clock, Draft};
 use mete_common::hostlist;
 use mete_model::calendar::{Entry, NEVER, Zone};
@@ -218,6 +219,12 @@ pub(super) async fn run(client: &Client, command: &str, words: &[String]) -> Out
             ("delete", _) => None,
             _ => Some(Box::pin(build(client, &calendar, &name, &settings)).await?),
         };
+        for warning in entry
+            .iter()
+            .flat_map(|it| people::unknown(&it.users, &it.groups))
+        {
+            note(&format!("scontrol: warning: {warning}"));
+        }
         let patch = [(name.clone(), entry)].into();
         calendar.check(&patch)?;
         Ok(calendar::change(&client.cluster, &patch).await?)
