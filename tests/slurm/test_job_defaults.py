@@ -60,11 +60,16 @@ def test_time_follows_the_partition(site):
     first = site.submit("sleep 600", "-pbrief,team", "-c4")
     site.wait(first, "RUNNING")
     result = site.run("sbatch --parsable -pbrief,team --wrap 'echo $METE_TIME_LIMIT >limit; sleep 600'")
-    assert "in partition 'brief', the job keeps the default memory of 'team'" in result.stderr
+    assert "keeps the default" not in result.stderr
     assert site.wait(result.stdout.strip()) == "TIMEOUT"
     assert site.read("limit") == "2\n"
     assert "UNLIMITED" not in site.out(f"sacct -nX -o TimeLimit -j {result.stdout}")
     expect(site, f"squeue -h -j {first} -o '%T %P %l'", "RUNNING team UNLIMITED")
+
+
+def test_native_job_has_one_size(site):
+    result = site.run("mete submit --partition brief,team -- true")
+    assert "in partition 'brief', the job keeps the default memory of 'team'" in result.stderr
 
 
 def test_later_partition_lifts_the_time_limit(site):

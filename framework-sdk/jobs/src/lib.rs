@@ -4,6 +4,7 @@
 //! The server, `mete-batch`, builds on this crate. Nothing here prints.
 
 pub mod allocation;
+pub mod amounts;
 pub mod array;
 pub mod checkpoint;
 pub mod client;

@@ -18,6 +18,7 @@ impl Admission<'_> {
             if let Some((first, _)) = part.partition.clone().split_once(',') {
                 set_names(part, Some(first), None);
                 part.partition_time_limits_ms.clear();
+                part.partition_amounts.clear();
                 own.push(format!("only one partition, '{first:.128}', is used"));
             }
             notes.extend(own.iter().map(|it| format!("component {offset}: {it}")));

@@ -1,8 +1,8 @@
 //! The defaults of a job with several partitions.
 //!
-//! An attempt gets the default time of the partition in which it starts. A job has only one QOS, one
-//! size and one set of files, so those come from the partition that it prefers, and the user is told
-//! where another would have given it something else.
+//! An attempt gets the default time of the partition in which it starts, and in a Slurm job also its
+//! CPUs and memory. The other defaults come from the partition that the job prefers, and the user is
+//! told where another would have given it something else.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +57,10 @@ pub(super) fn notes(submitted: &JobSpec, partitions: &[JobRules<'_>]) -> Vec<Str
     };
     let mut notes = Vec::new();
     for other in others {
-        let mut differing = resources::differing_defaults(submitted, [first, other]);
+        let mut differing = match submitted.slurm {
+            Some(_) => Vec::new(),
+            None => resources::differing_defaults(submitted, [first, other]),
+        };
         let qos = [first, other].map(|it| it.first(Rules::name, Key::DefaultQos));
         differing.extend((submitted.qos.is_empty() && qos[0] != qos[1]).then_some("QOS"));
         for key in [Key::AppendOutput, Key::KillOnBadExit] {

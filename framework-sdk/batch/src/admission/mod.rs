@@ -13,6 +13,7 @@ mod whole_nodes;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use mete_jobs::amounts;
 use mete_jobs::array::Array;
 use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::batch::v1::{JobSpec, RequestedSize};
@@ -178,6 +179,7 @@ impl<'a> Admission<'a> {
             return self.admit_components(spec);
         }
         merge_names(spec)?;
+        amounts::remove_defaults(spec);
         allocation::check_request(spec, self.nodes)?;
         let role = RolePath::new(&spec.role)
             .map_err(|fault| Refused::field("spec.role", fault.to_string()))?;
@@ -191,7 +193,7 @@ impl<'a> Admission<'a> {
         let needs_all = cluster.and_then(|it| it.flag(Key::RequireAllPartitions)) == Some(true);
         for name in &partitions {
             let mut draft = admitted.clone().unwrap_or_else(|| Draft::new(spec.clone()));
-            match self.add_partition(&mut draft, name, &role, extent) {
+            match self.add_partition(&mut draft, spec, name, &role, extent) {
                 Ok(()) => admitted = Some(draft),
                 Err(refused) if needs_all || is_closed_to_user(spec, &refused) => {
                     return Err(refused);
@@ -279,6 +281,7 @@ impl<'a> Admission<'a> {
     fn add_partition(
         &self,
         draft: &mut Draft,
+        submitted: &JobSpec,
         partition: &str,
         role: &RolePath,
         extent: Extent,
@@ -307,10 +310,21 @@ impl<'a> Admission<'a> {
             .check(&rules, |it| it.check_booking(booking))?;
         defaults::set_switches(&mut draft.spec, &rules, is_first);
         self.limit_time(draft, &rules)?;
-        let before = (draft.spec.shape.clone(), draft.spec.slurm.clone());
-        resources::adapt(draft, &rules, self.nodes, is_first)?;
-        if (&before.0, &before.1) != (&draft.spec.shape, &draft.spec.slurm) {
-            draft.layouts.clear();
+        let has_own_amounts = |first: &String| {
+            let first = self.rules(&draft.spec, role, first);
+            !draft.spec.partition_amounts.is_empty()
+                || !resources::differing_defaults(submitted, [&first, &rules]).is_empty()
+        };
+        if let Some(stated) = &submitted.slurm
+            && draft.partitions.first().is_some_and(has_own_amounts)
+        {
+            resources::adapt_separately(draft, stated, &rules, self.nodes)?;
+        } else {
+            let before = (draft.spec.shape.clone(), draft.spec.slurm.clone());
+            resources::adapt(draft, &rules, self.nodes, is_first)?;
+            if (&before.0, &before.1) != (&draft.spec.shape, &draft.spec.slurm) {
+                draft.layouts.clear();
+            }
         }
         draft.partitions.push(partition.to_owned());
         draft.whole += usize::from(takes_whole_nodes(&rules));
@@ -365,7 +379,11 @@ impl<'a> Admission<'a> {
         extent: Extent,
     ) -> Result<Option<Layout>, Refused> {
         if spec.slurm.is_some() {
-            return allocation::fit(spec, rules, self.nodes);
+            return allocation::fit(
+                &allocation::spec_in(spec, rules.partition),
+                rules,
+                self.nodes,
+            );
         }
         check_shape(spec, rules, extent.elements)?;
         whole_nodes::check(spec, rules, self.nodes)?;

@@ -1,5 +1,6 @@
 //! A job's default CPUs and memory, and the CPUs that its memory costs.
 
+use mete_jobs::amounts;
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 use mete_proto::types::v1::Shape;
 use mete_sdk::model::Bytes;
@@ -74,6 +75,30 @@ pub(super) fn adapt(
     Ok(())
 }
 
+/// Gives a Slurm job the amounts that it would have if this were its only partition. The earlier
+/// partitions keep theirs.
+pub(super) fn adapt_separately(
+    draft: &mut Draft,
+    stated: &SlurmRequest,
+    rules: &JobRules<'_>,
+    nodes: &[Node],
+) -> Result<(), Refused> {
+    let first = draft.spec.slurm.replace(stated.clone()).unwrap_or_default();
+    let known = draft.notes.len();
+    adapt(draft, rules, nodes, true)?;
+    for note in draft.notes.iter_mut().skip(known) {
+        *note = format!("in partition '{}', {note}", rules.partition);
+    }
+    let all = &mut draft.spec.partition_amounts;
+    all.insert(amounts::STATED.to_owned(), amounts::of(stated));
+    for name in &draft.partitions {
+        all.entry(name.clone()).or_insert(amounts::of(&first));
+    }
+    let own = draft.spec.slurm.replace(first).unwrap_or_default();
+    all.insert(rules.partition.to_owned(), amounts::of(&own));
+    Ok(())
+}
+
 /// The resources that the job leaves open and for which two partitions have different defaults.
 pub(super) fn differing_defaults(spec: &JobSpec, both: [&JobRules<'_>; 2]) -> Vec<&'static str> {
     let (has_gpus, lacks_cpus, lacks_memory) = match (&spec.slurm, &spec.shape) {
@@ -93,7 +118,12 @@ pub(super) fn differing_defaults(spec: &JobSpec, both: [&JobRules<'_>; 2]) -> Ve
         let per_gpu = number(rules, Key::DefaultCpusPerGpu).filter(|_| has_gpus);
         (per_gpu, per_gpu.or(number(rules, Key::DefaultCpus)))
     });
-    let memory = both.map(|it| it.default_memory(has_gpus));
+    let memory = both.map(|rules| {
+        let max = rules.lowest(Rules::bytes, Key::MaxMemoryPerCpu);
+        let max = max.filter(|_| spec.slurm.is_some());
+        let max = max.map(|it| DefaultMemory::PerCpu(it.0));
+        rules.default_memory(has_gpus).or(max)
+    });
     let cpus = (lacks_cpus && cpus[0] != cpus[1]).then_some("CPUs");
     let memory = (lacks_memory && memory[0] != memory[1]).then_some("memory");
     cpus.into_iter().chain(memory).collect()

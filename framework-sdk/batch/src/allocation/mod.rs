@@ -15,7 +15,10 @@ pub(crate) mod request;
 mod tests;
 pub(crate) mod variables;
 
+use std::borrow::Cow;
+
 use mete_jobs::allocation::is_excluded_by;
+use mete_jobs::amounts;
 use mete_proto::batch::v1::{AllocatedNode, JobSpec};
 use mete_proto::convert::{write_run, write_shape};
 use mete_proto::types::v1::Shape;
@@ -75,6 +78,22 @@ pub(crate) fn check_request(spec: &JobSpec, nodes: &[Node]) -> Result<(), Refuse
     Ok(())
 }
 
+/// The job with the CPUs and memory that it has in a partition. Its shape is then an estimate.
+pub(crate) fn spec_in<'a>(spec: &'a JobSpec, partition: &str) -> Cow<'a, JobSpec> {
+    let slurm = amounts::request_in(spec.slurm.as_ref(), &spec.partition_amounts, partition);
+    if slurm.is_none() {
+        return Cow::Borrowed(spec);
+    }
+    let mut own = JobSpec {
+        slurm,
+        ..spec.clone()
+    };
+    if let Ok(Some(request)) = Request::of(&own) {
+        own.shape = Some(write_shape(&request.nominal_shape()));
+    }
+    Cow::Owned(own)
+}
+
 /// A Slurm job's layout on all nodes of a partition; `None` if it may wait for further nodes.
 pub(crate) fn fit(
     spec: &JobSpec,
@@ -126,8 +145,8 @@ pub(crate) fn set_shape(
         (given.min_nodes, given.max_nodes) = (1, 1);
     }
     let groups = layouts.iter().flatten().filter_map(|it| it.groups.first());
-    // Shared CPUs fit in every partition.
-    let group = groups.min_by_key(|it| it.shape.cores > 0);
+    // Shared CPUs fit in every partition. If the amounts differ, the shape is the first one's.
+    let group = groups.min_by_key(|it| it.shape.cores > 0 && spec.partition_amounts.is_empty());
     let shape = group.map_or_else(|| request.nominal_shape(), |it| it.shape.clone());
     spec.shape = Some(write_shape(&shape));
     spec.slurm_names = true;
@@ -220,6 +239,7 @@ impl Job {
     pub(crate) fn is_planned(&self) -> bool {
         let request = self.spec.slurm.as_ref();
         request.is_some_and(|it| it.max_nodes != 1 || request::depends_on_node(it))
+            || !self.spec.partition_amounts.is_empty()
             || self.is_heterogeneous()
             || self.component.is_some()
     }

@@ -32,6 +32,34 @@ fn counts(values: impl Iterator<Item = u32>) -> Option<String> {
     Some(runs.collect::<Vec<_>>().join(","))
 }
 
+fn of_amounts(given: &SlurmRequest) -> Variables {
+    vec![
+        ("SLURM_CPUS_PER_TASK", positive(given.cpus_per_task)),
+        ("SLURM_CPUS_PER_GPU", positive(given.cpus_per_gpu)),
+        (
+            "SLURM_MEM_PER_NODE",
+            positive(given.memory_per_node_bytes() >> 20),
+        ),
+        (
+            "SLURM_MEM_PER_CPU",
+            positive(given.memory_per_cpu_bytes >> 20),
+        ),
+        (
+            "SLURM_MEM_PER_GPU",
+            positive(given.memory_per_gpu_bytes >> 20),
+        ),
+    ]
+}
+
+/// What replaces the job's variables in a partition with other default CPUs or memory.
+pub(crate) fn of_partition(given: &SlurmRequest) -> Variables {
+    let mut all = of_amounts(given);
+    if request::follows_25_11(given) {
+        all.push(("SLURM_TRES_PER_TASK", tres_per_task(given)));
+    }
+    all
+}
+
 pub(crate) fn of_job(job: &Job) -> Variables {
     let in_array = |value: Option<String>| value.filter(|_| job.is_array() && !job.spec.gang);
     let step = job
@@ -64,6 +92,7 @@ pub(crate) fn of_job(job: &Job) -> Variables {
     all.extend(cluster.map(|it| ("SLURM_CLUSTER_NAME", text(it))));
     if let Some(given) = &job.spec.slurm {
         let or = |name: &str, default: &str| text(if name.is_empty() { default } else { name });
+        all.extend(of_amounts(given));
         all.extend([
             ("SLURM_JOB_PARTITION", or(&given.partition, &job.spec.role)),
             ("SLURM_JOB_ACCOUNT", or(&given.account, &job.spec.role)),
@@ -74,20 +103,6 @@ pub(crate) fn of_job(job: &Job) -> Variables {
             ),
             ("SLURM_NTASKS_PER_NODE", positive(given.tasks_per_node)),
             ("SLURM_NTASKS_PER_GPU", positive(given.tasks_per_gpu)),
-            ("SLURM_CPUS_PER_TASK", positive(given.cpus_per_task)),
-            ("SLURM_CPUS_PER_GPU", positive(given.cpus_per_gpu)),
-            (
-                "SLURM_MEM_PER_NODE",
-                positive(given.memory_per_node_bytes() >> 20),
-            ),
-            (
-                "SLURM_MEM_PER_CPU",
-                positive(given.memory_per_cpu_bytes >> 20),
-            ),
-            (
-                "SLURM_MEM_PER_GPU",
-                positive(given.memory_per_gpu_bytes >> 20),
-            ),
             ("SLURM_OVERCOMMIT", positive(given.overcommit)),
             (
                 mete_proto::exec::SLURM_VERSION,

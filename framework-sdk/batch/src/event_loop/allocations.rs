@@ -21,7 +21,7 @@ use super::{EventLoop, RETRY_INTERVAL, attempt_in};
 use crate::allocation::bounds::NoLayout;
 use crate::allocation::inventory::{Node, Nodes};
 use crate::allocation::layout::{Basis, Group, Layout};
-use crate::allocation::node_of;
+use crate::allocation::{node_of, spec_in};
 use crate::job::element::Attempt;
 use crate::job::partitions::Target;
 use crate::job::{Job, run_id};
@@ -354,16 +354,19 @@ impl EventLoop {
                     return None;
                 }
                 let shape = write_shape(&group.shape);
+                let spec = spec_in(&job.spec, &target.partition);
                 let shares = group.tasks.iter().enumerate();
                 placements.extend(slots.into_iter().zip(shares).map(|(slot, (at, tasks))| {
                     let component = group.components.get(at).copied().unwrap_or(0);
-                    let job = components.get(component as usize).unwrap_or(job);
+                    let spec = components
+                        .get(component as usize)
+                        .map_or(&*spec, |it| &it.spec);
                     let node = AllocatedNode {
                         component,
                         node: slot.node.clone(),
                         agent_id: slot.agent.to_string(),
                         node_address: slot.node_address.clone(),
-                        ..node_of(&job.spec, &shape, *tasks)
+                        ..node_of(spec, &shape, *tasks)
                     };
                     (slot, node)
                 }));

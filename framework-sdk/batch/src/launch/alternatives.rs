@@ -11,6 +11,7 @@ use crate::allocation::components::{ANY_PARTITION, Components};
 use crate::allocation::inventory::Node;
 use crate::allocation::layout::{Basis, Layout};
 use crate::allocation::request::Request;
+use crate::allocation::spec_in;
 use crate::job::Job;
 use crate::job::partitions::Target;
 use crate::launch::demand;
@@ -94,7 +95,8 @@ fn request(
     rules: Option<&JobRules<'_>>,
     excluded: &BTreeSet<String>,
 ) -> Option<Request> {
-    let mut request = Request::of(&job.spec).ok()??;
+    let spec = spec_in(&job.spec, rules.map_or("", |it| it.partition));
+    let mut request = Request::of(&spec).ok()??;
     request.constraints.nodes.push(Predicate {
         label: NODE.to_owned(),
         test: Test::NotIn(excluded.iter().cloned().collect()),

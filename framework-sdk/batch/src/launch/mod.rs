@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use mete_jobs::amounts;
 use mete_jobs::checkpoint::{ADVICE, describe_losses};
 use mete_jobs::pattern::Names;
-use mete_proto::batch::v1::{AllocatedNode, Element, OutputFiles, SlurmRequest};
+use mete_proto::batch::v1::{AllocatedNode, Element, OutputFiles, SlurmAmounts, SlurmRequest};
 use mete_proto::exec::{ERROR, OUTPUT};
 use mete_sdk::model::details::{Exec, ExtendedSpec, TaskDetails};
 use mete_sdk::model::{Span, TaskSpec, Timestamp};
@@ -125,6 +126,7 @@ pub(crate) struct LaunchTemplate {
     deadline_ms: u64,
     /// As in the job's spec.
     partition_time_limits_ms: BTreeMap<String, u64>,
+    partition_amounts: BTreeMap<String, SlurmAmounts>,
 }
 
 /// Gives a launch another time limit than its job's, or none.
@@ -210,6 +212,7 @@ impl LaunchTemplate {
             components: job.components(),
             node,
             partition_time_limits_ms: job.spec.partition_time_limits_ms.clone(),
+            partition_amounts: job.spec.partition_amounts.clone(),
             labels_launch_time: job.spec.warning.is_some(),
             deadline_ms: (job.spec.slurm.as_ref().and(job.spec.conditions.as_ref()))
                 .map_or(0, |it| it.deadline_ms),
@@ -352,7 +355,10 @@ impl LaunchTemplate {
         {
             cost.group = Some(start.run.to_string());
         }
-        let shared = variables::of_allocation(self.request.as_ref(), nodes);
+        let request = self.request.as_ref();
+        let own = amounts::request_in(request, &self.partition_amounts, &start.partition);
+        let mut shared = variables::of_allocation(own.as_ref().or(request), nodes);
+        shared.extend(own.iter().flat_map(variables::of_partition));
         first
             .environment
             .retain(|name, _| shared.iter().all(|it| it.0 != name));

@@ -100,6 +100,13 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     if let Some(limit) = changes.time_limit_ms {
         spec.time_limit_ms = limit;
         spec.partition_time_limits_ms.clear();
+        // As after `sbatch --time=UNLIMITED`, a later admission must not apply the default.
+        let components = spec.components.iter_mut().flat_map(|it| &mut it.request);
+        for request in components.chain(&mut spec.slurm).filter(|_| limit == 0) {
+            request
+                .recorded
+                .insert("time".to_owned(), "UNLIMITED".to_owned());
+        }
     }
     if is_move(changes) {
         set_names(
@@ -119,6 +126,9 @@ fn changed(spec: &wire::JobSpec, changes: &wire::Changes) -> wire::JobSpec {
     }
     if let Some((request, account)) = spec.slurm.as_mut().zip(changes.account.as_ref()) {
         request.account.clone_from(account);
+    }
+    if is_resize(changes) {
+        mete_jobs::amounts::remove_defaults(&mut spec);
     }
     if let Some(new) = &changes.request {
         spec.slurm = spec.slurm.take().map(|old| replaced(old, new));

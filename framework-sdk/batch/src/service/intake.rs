@@ -58,6 +58,7 @@ impl Api {
         }
         spec.requested_size = None;
         spec.partition_time_limits_ms.clear();
+        mete_jobs::amounts::remove_defaults(spec);
         let (dry_run, priority) = (request.dry_run, spec.priority);
         let (mut notes, mut parts) = (Vec::new(), components::split(std::mem::take(spec)));
         for part in &mut parts {

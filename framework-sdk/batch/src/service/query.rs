@@ -324,6 +324,7 @@ fn summary(spec: &wire::JobSpec) -> wire::JobSpec {
         files,
         constraints,
         slurm,
+        partition_amounts,
         element_ids,
         partition,
         qos,

@@ -75,7 +75,8 @@ pub(crate) fn spec(mut spec: wire::JobSpec) -> wire::JobSpec {
         name, role, user, shape, array, throttle, retries, time_limit_ms, time_min_ms, priority,
         band, gang, gang_min, launcher, conditions, constraints, session, in_session, reuse,
         cpu_limit_milli, pids_limit, slurm, element_ids, partition, qos, decisions, components,
-        max_switches, switch_wait_ms, share_node, reservation, partition_time_limits_ms
+        max_switches, switch_wait_ms, share_node, reservation, partition_time_limits_ms,
+        partition_amounts
     )
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_cli::jobs::reasons;
+use mete_jobs::amounts;
 use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::details::Steps;
 use mete_model::legacy;
@@ -58,7 +59,7 @@ pub fn priority_at(position: u32) -> u32 {
 }
 
 /// What the rows of one job share. Each component of a heterogeneous job has its own.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Job {
     /// The id of the job or of the whole array.
     pub number: u64,
@@ -189,7 +190,13 @@ pub fn rows(
                 request,
             });
             for allocation in found.allocations {
-                let row = Row::new(Arc::clone(&job), allocation, version);
+                let mut row = Row::new(Arc::clone(&job), allocation, version);
+                let all = &job.spec.partition_amounts;
+                if let Some(request) = amounts::request_in(Some(&job.request), all, row.partition())
+                {
+                    let own = Arc::make_mut(&mut row.job);
+                    (own.spec.slurm, own.request) = (Some(request.clone()), request);
+                }
                 let at = match row.element.attempt {
                     0 if job.summary.elements > 1 || job.summary.is_session => *unstarted
                         .entry((job.number, row.element.state, row.reason().to_owned()))

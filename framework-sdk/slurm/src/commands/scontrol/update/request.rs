@@ -40,11 +40,12 @@ pub(super) fn add(
     job: &JobSpec,
 ) -> Result<(), String> {
     let get = |key: &str| settings.iter().rfind(|it| it.0 == key).map(|it| &*it.1);
+    let mut new = job.clone();
+    mete_jobs::amounts::remove_defaults(&mut new);
     let mut request = Request {
-        slurm: job.slurm.clone().unwrap_or_default(),
+        slurm: new.slurm.clone().unwrap_or_default(),
         ..Request::default()
     };
-    let mut new = job.clone();
     for key in RESOURCE_KEYS.into_iter().chain(["MailType", "MailUser"]) {
         if let Some(value) = get(key) {
             set(
