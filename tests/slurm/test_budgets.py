@@ -1,13 +1,16 @@
 """Budgets and prices with real daemons: what waits, what people see, and what survives a failure."""
 
+import shutil
+import socket
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
 
 import pytest
 import sites
 from mete.admin import Admin
-from mete.testing import wait_until
+from mete.testing import Cluster, wait_until
 from test_monitoring import report
 
 PRICES = """
@@ -113,6 +116,70 @@ def test_longer_limits_need_hours(lab):
     assert balance(lab)["left_ms"] == 10 * 60_000
 
 
+def test_unlimited_job_is_not_charged_the_default(lab):
+    set_budget(lab, 'budget = "1h"\ndefault_time = "10m"')
+    changed = submit(lab, "-H")
+    lab.run(f"scontrol update job={changed} timelimit=UNLIMITED")
+    lab.run(f"scontrol release {changed}")
+    for job in changed, submit(lab, "-t 0"), submit(lab, "-t 0 -N 2"):
+        wait_for_reason(lab, job)
+        assert lab.out(f"squeue -h -o %l -j {job}") == "UNLIMITED"
+    native = lab.out("mete submit --role gpu --cpus 1 --hold -- sleep 600")
+    answer = lab.run(f"mete batch set {native} --time 0", check=False)
+    assert "release it first" in answer.stdout + answer.stderr
+    lab.run(f"mete batch release {native}")
+    wait_until(lambda: balance(lab)["left_ms"] == 50 * 60_000, "the default to be set aside")
+
+
+def test_notes_at_submission(lab):
+    def note(options):
+        return lab.run(f"sbatch -H -A gpu -t 60 --wrap true {options}").stderr
+
+    rules = 'budget = "1h"\nover_budget = "spill"\n[partitions.free]\nbilling = {}\n[qos.firm]\npreemptible = false'
+    set_budget(lab, rules, cpu=9)
+    assert "budget" not in note("-p fat,free")
+    assert "at least 2h, so it runs as best-effort" in note("-p fat,cpu -c 2")
+    assert "at least 5h" in note("-c 2 : -A gpu -c 3")
+    assert "needs at least" in note("--exclusive")
+    assert "cannot be preempted, so it waits" in note("-c 2 -q firm")
+
+
+def test_longer_limit_of_two_nodes_just_fits(lab):
+    set_budget(lab, 'budget = "24m"')
+    job = start(lab, "-t 10 -N 2")
+    for minutes in 11, 9, 12:
+        lab.run(f"scontrol update job={job} timelimit={minutes}")
+        assert balance(lab)["left_ms"] == (24 - 2 * minutes) * 60_000
+
+
+def test_role_without_budget_can_be_closed(lab):
+    set_budget(lab, 'budget = "0h"')
+    lab.run("srun -A batch true")
+    lab.run("mete policy set cluster deny_roles=batch")
+    assert "batch" in lab.run("sbatch -A batch --wrap true", check=False).stderr
+
+
+@pytest.mark.parametrize("holders", [False, True])
+def test_metrics_name_users_only_if_allowed(holders):
+    def scrape():
+        with closing(HTTPConnection(address, timeout=30)) as connection:
+            connection.request("GET", "/metrics")
+            return connection.getresponse().read().decode()
+
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    with Cluster(agents=0, roles=["lab"], settings={"metrics": address, "metrics_holders": holders}) as cluster:
+        tables = ["roles.lab", "qos.low", "users.user1", "roles.lab.users.user2"]
+        (cluster.directory / "policy.toml").write_text("".join(f'[{it}]\nbudget = "1h"\n' for it in tables))
+        cluster.run("policy", "apply", "-f", "policy.toml", "--yes")
+        wait_until(lambda: "budget_limit" in scrape(), "the budgets")
+        text = scrape()
+    for table in tables if holders else tables[:2]:
+        for name, seconds in {"limit": 3600, "spent": 0, "left": 3600}.items():
+            assert f'budget_{name}_seconds{{table="{table}"}} {seconds}.0\n' in text
+    assert ("user1" in text or "user2" in text) == holders
+
+
 def test_renewal_starts_waiting_job(lab):
     set_budget(lab, 'budget = "1h"')
     lab.run("srun -A gpu -t 60 true")
@@ -208,3 +275,26 @@ def test_suspended_job_is_not_billed(lab):
         lambda: balance(lab)["spent_ms"] > paused["spent_ms"], "the job to resume"
     )
     assert balance(lab)["left_ms"] == paused["left_ms"] == 96 * 3_600_000
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not sites.IS_ROOT, reason="simulated nodes need root")
+def test_balance_survives_restore():
+    with sites.start_mete() as lab:
+        lab.since = now()
+        set_budget(lab, 'budget = "1h"')
+        running, held = start(lab, "-t 40"), submit(lab, "-t 40")
+        wait_for_reason(lab, held)
+        before, state = balance(lab), lab.cluster._state / "m1"
+        lab.run("mete admin snapshot save backup")
+        lab.cluster.kill("m1")
+        shutil.rmtree(state)
+        lab.run(f"mete admin snapshot restore backup --state-dir {state}")
+        lab.cluster.restart("m1")
+        lab.cluster.restart("batch")
+        wait_for_reason(lab, held)
+        assert lab.state(running) == "RUNNING"
+        assert balance(lab)["left_ms"] == before["left_ms"] == 20 * 60_000
+        lab.run(f"scancel {running}")
+        lab.wait(held, "RUNNING")
+        assert 0 < balance(lab)["left_ms"] < 20 * 60_000 - before["spent_ms"]

@@ -161,6 +161,7 @@ def test_page_opens_on_own_jobs_and_limits(cluster, show):
     (cluster.directory / "policy.toml").write_text(
         '[cluster]\ndefault_partition = "short"\ndefault_role = "batch"\ncap_per_user = { cpu = 3 }\n'
         '[partitions.short]\nmax_time = "2h"\n[partitions.staff]\nallow_users = ["other"]\n[qos.long]\nmax_time = "7d"\n'
+        '[roles.batch]\nbudget = "5h"\n'
     )
     cluster.run("policy", "apply", "-f", cluster.directory / "policy.toml", "--yes")
     own = submit(cluster, "own", "--cpus=1")
@@ -173,3 +174,5 @@ def test_page_opens_on_own_jobs_and_limits(cluster, show):
     expect(page.locator("#qos")).to_contain_text("long")
     expect(cell(page, "cap-0", "In use")).to_have_text("1 cpu")
     expect(cell(page, "cap-0", "Limit")).to_have_text("3 cpu")
+    for column, text in {"Budget of": "role 'batch'", "Hours": "5h", "Left": "3h", "Renews": "never"}.items():
+        expect(cell(page, "budget-0", column)).to_have_text(text)

@@ -105,7 +105,7 @@ impl State {
     /// What each task of a claim with these effective terms takes from its budgets. It errs on the
     /// high side, so that the state does not refuse what the leader offers.
     #[must_use]
-    pub fn cost_of(&self, claim: &Claim, terms: &Terms) -> u64 {
+    pub fn cost_of(&self, framework: FrameworkId, claim: &Claim, terms: &Terms) -> u64 {
         let price = price_of(self.policy(), &claim.role, terms);
         let task = price.with_dearest_model(Charge::of_shape(&claim.shape));
         if terms.job().is_none() {
@@ -122,7 +122,7 @@ impl State {
         };
         let time = claim
             .expected_runtime
-            .or_else(|| self.rules_of(&claim.role, terms).default_time());
+            .or_else(|| self.imposed_time(framework, &claim.role, terms));
         match cost(
             price.budget_rate(rate(&price, &size.total, size.nodes)),
             time,
@@ -138,7 +138,7 @@ impl State {
             return false;
         }
         let together = |claim: &Claim, terms: &Terms| {
-            self.cost_of(claim, terms)
+            self.cost_of(framework, claim, terms)
                 .saturating_mul(terms.min.max(1).into())
         };
         let sets = self

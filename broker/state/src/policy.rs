@@ -54,6 +54,18 @@ impl State {
             .filter(|_| self.level() >= POLICY_LEVEL)
     }
 
+    /// The time limit that a task gets if it states none. Only a person's framework has one: the
+    /// others apply the default themselves, so their task without a limit really has none.
+    pub(crate) fn imposed_time(
+        &self,
+        framework: FrameworkId,
+        role: &RolePath,
+        terms: &Terms,
+    ) -> Option<Span> {
+        self.person_of(framework)?;
+        self.rules_of(role, terms).default_time()
+    }
+
     /// A claim's effective terms: as the policy completes them, and with the band capped at the
     /// role's `max_band`, or at `spill` beyond its budgets.
     #[must_use]

@@ -1,6 +1,7 @@
 //! Runs pods from a real Kubernetes control plane on a real mete cluster, connected by `mete kube
 //! start`.
 
+mod budgets;
 mod chart;
 mod claims;
 

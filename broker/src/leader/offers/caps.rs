@@ -75,7 +75,7 @@ impl Request {
         if has_budget {
             charge.task.insert(
                 mete_model::policy::Measure::Billing,
-                state.cost_of(claim, terms),
+                state.cost_of(framework, claim, terms),
             );
         }
         let gang = charge.gang.as_ref();

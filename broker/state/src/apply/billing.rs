@@ -130,31 +130,64 @@ fn time_of(state: &State, (launch, task): (&Launch, &LaunchTask), terms: &Terms)
     if terms.job().is_none() {
         return Some(OPEN_ENDED);
     }
-    let default = || {
-        Some(state.policy())
-            .filter(|it| !it.is_empty())
-            .and_then(|_| state.rules_of(&launch.role, terms).default_time())
-    };
-    let limit = task.spec.time_limit.or_else(default)?;
-    // The longer limits of a job's other nodes are only a fallback: they end with the first.
-    let margin = task
-        .spec
-        .kill_grace
-        .unwrap_or(KILL_GRACE)
-        .0
-        .saturating_add(MAX_MARGIN.0);
-    let claim = task.claim.as_ref().filter(|_| terms.is_gang());
-    let expected = claim.and_then(|it| {
-        state
-            .claim(launch.caller.framework, it)?
-            .claim
-            .expected_runtime
+    let framework = launch.caller.framework;
+    let imposed = || state.imposed_time(framework, &launch.role, terms);
+    let limit = task.spec.time_limit.or_else(imposed)?;
+    let claim = task
+        .claim
+        .as_ref()
+        .filter(|_| terms.is_gang() && state.person_of(framework).is_none());
+    let expected = claim.and_then(|it| state.claim(framework, it)?.claim.expected_runtime);
+    Some(without_margin(limit, task.spec.kill_grace, expected))
+}
+
+/// The slightly longer limits of a job's other nodes are only a fallback, since they end with the
+/// first. A person's framework is not trusted to end them.
+fn without_margin(limit: Span, grace: Option<Span>, of_job: Option<Span>) -> Span {
+    let margin = grace.unwrap_or(KILL_GRACE).0.saturating_add(MAX_MARGIN.0);
+    of_job
+        .filter(|it| (it.0..=it.0.saturating_add(margin)).contains(&limit.0))
+        .unwrap_or(limit)
+}
+
+/// The runs of a run's gang; none if it is in no gang.
+fn members<'a>(state: &'a State, run: &'a Run) -> Vec<&'a Run> {
+    let claims = claims_of_gang(&run.terms, run.claim.as_ref());
+    let agents = claims
+        .iter()
+        .filter_map(|it| state.members_by_agent(run.framework, it));
+    let runs = agents.flatten().flat_map(|it| state.runs_on(*it.0));
+    runs.filter(|it| {
+        it.framework == run.framework && it.claim.as_ref().is_some_and(|it| claims.contains(&it))
+    })
+    .collect()
+}
+
+/// The time that each of these runs needs from its budgets with a new limit. The first node of a
+/// job has got its own before the others.
+pub(super) fn times_with_limit(
+    state: &State,
+    framework: FrameworkId,
+    runs: &[RunId],
+    limit: Option<Span>,
+) -> Vec<Option<Span>> {
+    let mut gangs = BTreeMap::new();
+    let times = runs.iter().map(|id| {
+        let (limit, run) = (limit?, state.run(framework, id)?);
+        if run.bill.budget_rate == 0 {
+            return Some(limit);
+        }
+        let of_job = gangs.entry(&run.claim).or_insert_with(|| {
+            // The first node is the one whose whole limit is set aside.
+            let limits = members(state, run).into_iter().filter_map(|it| {
+                let (limit, now) = (it.spec.time_limit, state.clock());
+                limit.filter(|_| it.bill.set_aside.left(now) >= set_aside(it, limit, now).left(now))
+            });
+            limits.filter(|it| *it < limit).max()
+        });
+        Some(without_margin(limit, run.spec.kill_grace, *of_job))
     });
-    Some(
-        expected
-            .filter(|it| (it.0..=it.0.saturating_add(margin)).contains(&limit.0))
-            .unwrap_or(limit),
-    )
+    times.collect()
 }
 
 fn bill_of(policy: &Policy, run: &Run, resources: &Charge) -> Bill {
@@ -173,13 +206,13 @@ pub(super) fn cost_of_growth(state: &State, run: &Run, more: &Charge) -> u64 {
         .saturating_sub(run.bill.budget_rate);
     cost(
         rate,
-        Some(set_aside(run, state.clock()).left(state.clock())),
+        Some(set_aside(run, run.spec.time_limit, state.clock()).left(state.clock())),
     )
 }
 
 /// The time that a live run may still spend.
-fn set_aside(run: &Run, now: Timestamp) -> SetAside {
-    let limit = run.terms.job().and(run.spec.time_limit);
+fn set_aside(run: &Run, limit: Option<Span>, now: Timestamp) -> SetAside {
+    let limit = run.terms.job().and(limit);
     match limit.map(|it| Span(it.0.saturating_sub(run.billed_time(now).0))) {
         Some(left) if run.lent().is_none() => SetAside::Until(now.after(left)),
         Some(left) => SetAside::For(left),
@@ -188,13 +221,18 @@ fn set_aside(run: &Run, now: Timestamp) -> SetAside {
 }
 
 /// Follows a run's changed time limit.
-pub(super) fn follow_limit(ledger: &mut CapLedger, run: &mut Run, now: Timestamp) {
+pub(super) fn follow_limit(
+    ledger: &mut CapLedger,
+    run: &mut Run,
+    time: Option<Span>,
+    now: Timestamp,
+) {
     if run.bill.budget_rate == 0 {
         return;
     }
     ledger.change_set_aside(run, -1);
-    run.bill.set_aside = match run.spec.time_limit {
-        Some(_) => set_aside(run, now),
+    run.bill.set_aside = match time {
+        Some(_) => set_aside(run, time, now),
         // A framework clears a limit before it changes it, which must not free the time for others.
         None => SetAside::For(run.bill.set_aside.left(now)),
     };
@@ -220,7 +258,7 @@ pub(super) fn follow_grant(prices: Option<&Policy>, run: &mut Run, now: Timestam
             {
                 SetAside::Until(now.after(left))
             }
-            SetAside::For(_) | SetAside::Until(_) => set_aside(run, now),
+            SetAside::For(_) | SetAside::Until(_) => set_aside(run, run.spec.time_limit, now),
         };
     }
 }
@@ -248,15 +286,12 @@ pub(super) fn refund_job(
         return;
     };
     // Once it is killed, the members of its gang are those of the next attempt.
-    let claims = claims_of_gang(&run.terms, run.claim.as_ref());
-    let agents = claims
-        .iter()
-        .filter(|_| run.kill.is_none())
-        .filter_map(|it| state.members_by_agent(framework, it));
-    let members = agents.flatten().flat_map(|it| state.runs_on(*it.0));
-    let members = members.filter(|it| {
-        it.framework == framework && it.claim.as_ref().is_some_and(|it| claims.contains(&it))
-    });
+    let members = run
+        .kill
+        .is_none()
+        .then(|| members(state, run))
+        .into_iter()
+        .flatten();
     // A run that is lost soon after a restore is charged only until the backup.
     let runs = members
         .chain([run])

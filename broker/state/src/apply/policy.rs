@@ -135,8 +135,7 @@ pub(super) fn spec_of(
 ) -> Arc<ExtendedSpec> {
     let mut spec = Arc::clone(spec);
     if spec.time_limit.is_none()
-        && state.person_of(framework).is_some()
-        && let Some(limit) = state.rules_of(role, terms).default_time()
+        && let Some(limit) = state.imposed_time(framework, role, terms)
     {
         Arc::make_mut(&mut spec).time_limit = Some(limit);
     }

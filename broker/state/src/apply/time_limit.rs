@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{ExtendedSpec, FrameworkId, RunId, Span, TaskPhase};
+use mete_model::{Code, ExtendedSpec, FrameworkId, RunId, Span, TaskPhase};
 
 use super::{ApplyContext, Plan, masters};
 use crate::command::Caller;
@@ -32,6 +32,21 @@ pub(crate) fn record<'a>(
     labels: &'a BTreeMap<String, String>,
 ) -> Result<RecordTimeLimit<'a>, Rejection> {
     masters::require_level(state, LEVEL, "changed time limits")?;
+    // Its agents would keep the old limit, while the budget followed the new one.
+    if state.has_budgets() && state.person_of(caller.framework).is_some() {
+        let mut runs = runs.iter().filter_map(|it| state.run(caller.framework, it));
+        if runs.any(|it| {
+            state
+                .rules_of(&it.role, &it.terms)
+                .budgets()
+                .next()
+                .is_some()
+        }) {
+            let detail =
+                "a person's framework cannot change the time limit of a task under a budget";
+            return Err(Rejection::new(Code::Policy, detail));
+        }
+    }
     Ok(RecordTimeLimit {
         framework: caller.framework,
         runs,
@@ -48,7 +63,8 @@ impl Plan for RecordTimeLimit<'_> {
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         // The elements of an array share one spec, and go on sharing one.
         let mut previous: Option<(Arc<ExtendedSpec>, Arc<ExtendedSpec>)> = None;
-        for id in self.runs {
+        let times = super::billing::times_with_limit(state, self.framework, self.runs, self.limit);
+        for (id, time) in self.runs.iter().zip(times) {
             let runs = state.runs.get_mut(&self.framework);
             let run = runs.and_then(|runs| runs.get_mut(id));
             // The spec of a run that has not started may still be sent to its agent.
@@ -65,7 +81,7 @@ impl Plan for RecordTimeLimit<'_> {
                 }
             };
             previous = Some((std::mem::replace(&mut run.spec, Arc::clone(&spec)), spec));
-            super::billing::follow_limit(&mut state.ledger.caps, run, ctx.at);
+            super::billing::follow_limit(&mut state.ledger.caps, run, time, ctx.at);
             let mut labels = run.labels.to_map();
             for (name, value) in &mut labels {
                 if let Some(new) = self.labels.get(name) {

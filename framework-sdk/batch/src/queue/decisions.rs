@@ -114,6 +114,24 @@ pub(super) fn review(
     if extends_time(old, changes) {
         check_extension(Waiver::of(caller), old, new)?;
     }
+    if changes.time_limit_ms == Some(0) {
+        check_stays_unlimited(new)?;
+    }
+    Ok(())
+}
+
+/// A release admits a job again. Only a Slurm request or an operator's decision then tells a
+/// removed time limit from one that was never stated.
+fn check_stays_unlimited(job: &Job) -> Result<(), Refused> {
+    let spec = &job.spec;
+    let is_kept = spec.slurm.is_some() || spec.decisions.is_some_and(|it| it.time_limit);
+    let is_held = spec.conditions.as_ref().is_some_and(|it| it.held);
+    let mut rules = job.partitions().filter_map(|it| job.rules(it));
+    if is_held && !is_kept && rules.any(|it| it.default_time().is_some()) {
+        let detail =
+            "a job without a time limit gets the default when it is released; release it first";
+        return Err(Refused::field("changes.time_limit_ms", detail));
+    }
     Ok(())
 }
 

@@ -95,7 +95,7 @@ fn balance(cluster: &Cluster, minute: u64) -> [u64; 2] {
 
 #[test]
 fn last_hours_go_to_one_job() {
-    let cluster = &mut site(&[], 1);
+    let cluster = &mut site(&[(Key::DefaultTime, Value::Time(Span::minutes(1)))], 1);
     assert_eq!(start(cluster, &["a#1"], None), [Code::QuotaLimit]);
     assert_eq!(
         start(cluster, &["a#1", "b#1"], Some(60)),
@@ -105,6 +105,57 @@ fn last_hours_go_to_one_job() {
     at(cluster, 40, end("a#1"));
     assert_eq!(start(cluster, &["b#1"], Some(61)), [Code::QuotaLimit]);
     assert_eq!(start(cluster, &["b#1"], Some(60)), [Code::Ok]);
+}
+
+#[test]
+fn persons_framework_pays_for_real_limits() {
+    let cluster = &mut site(&[(Key::DefaultTime, Value::Time(Span::minutes(10)))], 1);
+    let (mut person, mut gang) = (new_framework(2, &["a"]), claim("job", "a", 1000, 2));
+    person.principal = "user:u1".to_owned();
+    at(cluster, 0, Command::Subscribe(person));
+    gang.terms = mete_model::ClaimTerms {
+        min: 2,
+        ..Default::default()
+    }
+    .into();
+    gang.expected_runtime = Some(Span::minutes(1));
+    let caller = unnumbered(framework_id(2), 1);
+    at(
+        cluster,
+        0,
+        Command::UpdateDemand {
+            caller,
+            version: 1,
+            upsert: vec![gang],
+            remove: Vec::new(),
+        },
+    );
+    let tasks = [("a#1", None), ("b#1", Some(Span::minutes(50)))].map(|(run, limit)| {
+        let mut task = task(run_id(run), Some(claim_id("job")), cpu(1000));
+        let spec = Arc::make_mut(&mut task.spec);
+        (spec.time_limit, spec.kill_grace) = (limit, Some(Span::minutes(50)));
+        task
+    });
+    let launch = Launch {
+        caller,
+        role: role("a"),
+        agent: agent_id(1),
+        topology_epoch: 1,
+        tasks: tasks.into(),
+        each_alone: true,
+    };
+    at(cluster, 0, Command::Launch(launch));
+    assert_eq!(balance(cluster, 0), [0, 60]);
+    let shorten = Command::RecordTimeLimit {
+        caller,
+        runs: vec![run_id("b#1")],
+        limit: Some(Span::minutes(1)),
+        labels: [].into(),
+    };
+    assert_eq!(
+        cluster.step(shorten).expect_err("a budget").code,
+        Code::Policy
+    );
 }
 
 #[test]
