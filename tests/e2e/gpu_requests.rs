@@ -132,7 +132,7 @@ fn invalid_gpu_requests_are_refused() {
         ),
         (
             &file("d.sh", "#!/bin/sh\n#SBATCH -G 1 -C [intel|amd]\n"),
-            "for alternatives",
+            "expression is not supported",
         ),
     ] {
         let answer = site.cli(&format!("submit {flags} -- true"));

@@ -53,11 +53,7 @@ def wait_for_reason(site, job, reason=HELD):
 
 
 def balance(site):
-    return next(
-        it
-        for it in site.cluster.json("policy", "budgets", "--all")
-        if it["name"] == "roles.gpu"
-    )
+    return next(it for it in site.cluster.json("policy", "budgets", "--all") if it["name"] == "roles.gpu")
 
 
 @pytest.fixture(scope="module")
@@ -85,16 +81,9 @@ def test_job_waits_and_says_why(lab):
     assert "of its budget of 1h left" in lab.out("mete status")
     assert "no role" in lab.run("mete policy budgets --role typo", check=False).stderr
     assert "no time limit, so it waits" in lab.run("sbatch -A gpu --wrap true").stderr
-    assert (
-        "--reuse"
-        in lab.run(
-            "mete submit --role gpu --array 1-4 --reuse 2 -- true", check=False
-        ).stderr
-    )
+    assert "--reuse" in lab.run("mete submit --role gpu --array 1-4 --reuse 2 -- true", check=False).stderr
     assert lab.out("sshare -nP -A gpu -o GrpTRESMins").split() == ["billing=60"]
-    assert "GrpTRESMins=billing=60(0)" in lab.out(
-        "scontrol show assoc_mgr accounts=gpu"
-    )
+    assert "GrpTRESMins=billing=60(0)" in lab.out("scontrol show assoc_mgr accounts=gpu")
     with Admin(lab.cluster.address) as admin:
         assert [it.left_ms for it in admin.budgets(role="gpu")] == [0, 5 * 60_000]
     wait_for_reason(lab, submit(lab, "-t 1 -q trial"), "QOSGrpBillingMinutes")
@@ -107,12 +96,7 @@ def test_longer_limits_need_hours(lab):
     jobs = [start(lab, "-t 10") for _ in range(2)]
     answer = lab.run("mete", "batch", "set", *jobs, "--time", "40m", check=False)
     assert "would pass the budget of role 'gpu'" in answer.stdout + answer.stderr
-    assert (
-        lab.run(
-            f"scontrol update job={jobs[1]} timelimit=UNLIMITED", check=False
-        ).returncode
-        == 1
-    )
+    assert lab.run(f"scontrol update job={jobs[1]} timelimit=UNLIMITED", check=False).returncode == 1
     assert balance(lab)["left_ms"] == 10 * 60_000
 
 
@@ -211,20 +195,13 @@ def test_reports_agree_with_sacct(lab):
     lab.cancel_all()
     tres, elapsed = lab.out(f"sacct -nPX -j {job} -o AllocTRES,ElapsedRaw").split("|")
     assert "billing=201," in tres
-    rows = {
-        it["name"]: it
-        for it in lab.cluster.json("usage", "report", "--by", "partition,qos")
-    }
+    rows = {it["name"]: it for it in lab.cluster.json("usage", "report", "--by", "partition,qos")}
     seconds = rows["fat half"]["billed_hours"] * 3600
-    assert seconds / 201 == pytest.approx(
-        rows["fat half"]["cpu_hours"] * 1800, rel=0.01
-    )
+    assert seconds / 201 == pytest.approx(rows["fat half"]["cpu_hours"] * 1800, rel=0.01)
     assert seconds / 201 == pytest.approx(int(elapsed), abs=5)
     assert balance(lab)["spent_ms"] == pytest.approx(seconds * 500, abs=1)
     [[total]] = report(lab, "-T billing cluster utilization format=Allocated")
-    assert int(total) == pytest.approx(
-        sum(it["billed_hours"] for it in rows.values()) * 3600, abs=1
-    )
+    assert int(total) == pytest.approx(sum(it["billed_hours"] for it in rows.values()) * 3600, abs=1)
 
 
 @pytest.mark.long
@@ -248,9 +225,7 @@ def test_balance_survives_failures(tmp_path):
         assert balance(lab)["left_ms"] == 20 * 60_000 - spent
         lab.run(f"scancel {held}")
 
-        wait_until(
-            lambda: balance(lab)["spent_ms"] > spent + 20_000, "ten seconds of the job"
-        )
+        wait_until(lambda: balance(lab)["spent_ms"] > spent + 20_000, "ten seconds of the job")
         lab.cluster.kill("n2")
         lab.run("mete node rm n2 --yes")
         lab.wait(lost, "NODE_FAIL")
@@ -271,9 +246,7 @@ def test_suspended_job_is_not_billed(lab):
     paused = balance(lab)
     assert balance(lab) == paused
     lab.run(f"scancel {urgent}")
-    wait_until(
-        lambda: balance(lab)["spent_ms"] > paused["spent_ms"], "the job to resume"
-    )
+    wait_until(lambda: balance(lab)["spent_ms"] > paused["spent_ms"], "the job to resume")
     assert balance(lab)["left_ms"] == paused["left_ms"] == 96 * 3_600_000
 
 

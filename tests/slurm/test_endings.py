@@ -35,7 +35,8 @@ def test_a_preemption():
 
 
 @pytest.mark.parametrize(
-    ("command", "cause"), [("scancel $SLURM_JOB_ID", ""), ("mete batch set $SLURM_JOB_ID --time 1s", " DUE TO TIME LIMIT")]
+    ("command", "cause"),
+    [("scancel $SLURM_JOB_ID", ""), ("mete batch set $SLURM_JOB_ID --time 1s", " DUE TO TIME LIMIT")],
 )
 def test_a_terminal_is_told_when_the_grace_begins(mete, command, cause):
     ours, theirs = pty.openpty()

@@ -70,7 +70,12 @@ def desktop(mete):
 @pytest.mark.long
 @pytest.mark.parametrize(
     "command",
-    ["srun --x11 -N2", "salloc --x11 -N2 srun", "salloc -N2 srun --x11 --interactive srun", "srun --x11 --export=NONE -n2"],
+    [
+        "srun --x11 -N2",
+        "salloc --x11 -N2 srun",
+        "salloc -N2 srun --x11 --interactive srun",
+        "srun --x11 --export=NONE -n2",
+    ],
 )
 def test_x11_reaches_the_callers_server(desktop, command):
     size = int(desktop.out("./capture"))

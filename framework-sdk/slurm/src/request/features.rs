@@ -83,7 +83,7 @@ mod tests {
         }
         let large = ["(a&b)"; 40].join("|");
         for text in [
-            "[a|b]", "a*2", "a||b", "a|", "(a", "((a))", "(a)b", "a|()", "a|b=c", &large,
+            "[a|b]", "a*2", "a&&b", "a|", "(a", "((a))", "(a)b", "a|()", "a|b=c", &large,
         ] {
             assert!(clauses(text).is_err(), "{text}");
         }

@@ -21,7 +21,7 @@ pub enum Measure {
     Pods,
     /// A resource.
     Resource(Kind),
-    /// The nodes of jobs, or the members of gangs. A node counts once for each job on it.
+    /// The nodes of jobs, or the members of gangs. A cap counts each node once.
     Nodes,
     /// Billed milliseconds, which only budgets count.
     Billing,
