@@ -56,7 +56,7 @@ def desktop(mete):
     """A site with an X server that admits every local client, as a desktop does those of its user."""
     if not all(map(shutil.which, ["Xvfb", "xauth", "xwd"])):
         pytest.skip("X11 needs `cargo xtask setup --long`")
-    flags = "-displayfd 1 -ac -noreset -nolisten tcp -screen 0 1024x768x24".split()
+    flags = ["-displayfd", "1", "-ac", "-noreset", "-nolisten", "tcp", "-screen", "0", "1024x768x24"]
     with mete.spawn("Xvfb", *flags, stdout=subprocess.PIPE) as server:
         try:
             mete.env |= {"DISPLAY": f":{server.stdout.readline().strip()}", "XAUTHORITY": f"{mete.directory}/authority"}
