@@ -319,6 +319,7 @@ fn replicated_fields(kind: admin::Kind, object: admin::Object) -> ((i32, String)
         Some(Object::Node(mut node)) => {
             node.offered = None;
             node.connected = None;
+            node.load = None;
             (node.name.clone(), format!("{node:?}"))
         }
         Some(Object::Framework(mut row)) => {
