@@ -110,7 +110,7 @@ def test_options(both, command):
                 refused.append(name)
     accepted = len(known) - len(set(refused))
     print(f"{command}: {accepted} of {len(known)} options are accepted; refused: {sorted(set(refused))}")
-    assert accepted >= len(known) - 2
+    assert accepted >= max(0.9 * len(known), len(known) - 2)
 
 
 def manual_fields(command):
