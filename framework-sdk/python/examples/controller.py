@@ -23,7 +23,7 @@ def divide(total: int, floor: int, demand: dict[str, float]) -> dict[str, int]:
 
 
 def adjust(admin: Admin, total: int, floor: int, roles: list[str]) -> None:
-    # With a basis, the change fails if somebody changes a role after this point.
+    # `basis` is the expected revision: the call fails if a role has changed since.
     request = ChangeRolesRequest(basis=admin.status().revision)
     cpus = {role: next((it for it in admin.role(role).numbers if it.kind == "cpu"), RoleNumbers()) for role in roles}
     owned = divide(total, floor, {role: it.demand / 1000 for role, it in cpus.items()})

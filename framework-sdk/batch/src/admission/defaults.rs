@@ -2,7 +2,7 @@
 //!
 //! An attempt gets the default time of the partition in which it starts, and in a Slurm job also its
 //! CPUs and memory. The other defaults come from the partition that the job prefers, and the user is
-//! told where another would have given it something else.
+//! warned if the job's other partitions have different defaults.
 
 use std::collections::BTreeMap;
 

@@ -146,7 +146,7 @@ impl Proxy {
         let listener = TcpListener::from_std(listener)?;
         let authority = write_authority(number, &cookie)?;
         variables.extend([
-            // With `localhost`, clients would first show the cookie to whoever has that port on ::1.
+            // With `localhost`, clients would first send the cookie to ::1, where another user may listen.
             ("DISPLAY".to_owned(), format!("127.0.0.1:{number}.0")),
             (
                 "XAUTHORITY".to_owned(),

@@ -23,7 +23,7 @@ const FREE: [Key; 7] = [
     Key::Priority,
     Key::Weight,
 ];
-/// These are the business of whoever is above the table.
+/// Keys that a delegated operator may change only below the root of their subtree.
 const FROM_ABOVE: [Key; 3] = [Key::Account, Key::BudgetPeriod, Key::BudgetSince];
 
 const CLOSED: &str = "only an operator of the whole cluster may";
@@ -48,7 +48,8 @@ fn tightens(change: &PolicyChange) -> bool {
 }
 
 impl Policy {
-    /// Checks one of the changes from this policy to `new`, by somebody who `operates` some subtrees.
+    /// Checks one of the changes from this policy to `new`, by a delegated operator.
+    /// `operates` says whether a role is in one of their subtrees.
     ///
     /// # Errors
     /// Why it is not theirs to make.
