@@ -175,7 +175,7 @@ fn limits_survive_reload_and_restart() {
 #[test]
 #[ignore = "needs the virtual machine"]
 fn rootless_agent_uses_delegated_cgroup() {
-    let manual = include_str!("../../../docs/operate/install.md");
+    let manual = include_str!("../../../docs/reference/installation.md");
     let settings = manual.split("```ini\n").nth(1).expect("a drop-in");
     let settings = settings.split("```").next().expect("its end");
     let settings = settings
