@@ -8,6 +8,7 @@ use crate::support::command::Answer;
 use crate::support::{Site, holds, until};
 
 const MANUAL: &str = include_str!("../../docs/policy.md");
+const KEYS: &str = include_str!("../../docs/reference/policy-keys.md");
 
 const FILE: &str = r#"[cluster]
 default_partition = "short"
@@ -166,23 +167,23 @@ fn manual_example_is_valid() {
 
 #[test]
 fn manual_lists_every_key() {
-    let letter = |kind: &ScopeKind| match kind {
-        ScopeKind::Cluster => "C",
-        ScopeKind::Partition => "P",
-        ScopeKind::Qos => "Q",
-        ScopeKind::Role => "R",
-        ScopeKind::User => "U",
-        ScopeKind::RoleUser => "M",
+    let name = |kind: &ScopeKind| match kind {
+        ScopeKind::Cluster => "cluster",
+        ScopeKind::Partition => "partition",
+        ScopeKind::Qos => "QOS",
+        ScopeKind::Role => "role",
+        ScopeKind::User => "user",
+        ScopeKind::RoleUser => "member",
     };
     let rows = Key::ALL.iter().map(|key| {
-        let tables: Vec<&str> = key.tables().iter().map(letter).collect();
+        let tables: Vec<&str> = key.tables().iter().map(name).collect();
         let tables = if tables.is_empty() {
             "all".to_owned()
         } else {
-            tables.join(" ")
+            tables.join(", ")
         };
         format!("| `{}` | {tables} |", key.name())
     });
-    let missing: Vec<String> = rows.filter(|row| !MANUAL.contains(row)).collect();
-    assert!(missing.is_empty(), "docs/policy.md lacks {missing:#?}");
+    let missing: Vec<String> = rows.filter(|row| !KEYS.contains(row)).collect();
+    assert!(missing.is_empty(), "policy-keys.md lacks {missing:#?}");
 }

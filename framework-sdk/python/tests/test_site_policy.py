@@ -19,7 +19,7 @@ from mete.batch.v1 import batch_pb2, batch_pb2_grpc
 from mete.dask import MeteCluster, WorkerError
 from mete.testing import Cluster, wait_until
 
-MANUAL = Path(__file__).parents[3] / "docs/operate/submit-hook.md"
+MANUAL = Path(__file__).parents[3] / "docs/policy.md"
 POLICY = """
 [cluster]
 default_partition = "first"

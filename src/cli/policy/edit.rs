@@ -182,7 +182,7 @@ fn changes(answer: &EditPolicyResponse) -> Vec<PolicyChange> {
 pub(super) async fn run(client: &Client, edits: Vec<Edit>) -> Outcome {
     let first = edits
         .first()
-        .ok_or_else(|| usage("name at least one rule; docs/policy.md lists them"))?;
+        .ok_or_else(|| usage("name at least one rule; see docs/reference/policy-keys.md"))?;
     let (table, dry_run) = (first.scope.describe(), client.globals.dry_run);
     if (first.scope.kind, &first.action) == (ScopeKind::Role, &Action::Delete) {
         confirm(
