@@ -1,4 +1,4 @@
-//! Creates the tables, and checks their version. `docs/operate/history.md` describes them.
+//! Creates the tables, and checks their version. `docs/reference/batch-rules.md` describes them.
 
 use super::Error;
 use super::connection::Connection;
