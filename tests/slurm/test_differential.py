@@ -135,5 +135,5 @@ def test_scripts_behave_as_under_slurm(slurm, mete):
 
 
 def test_the_manual_names_the_omitted_variables():
-    manual = (HERE.parents[1] / "docs/slurm.md").read_text()
+    manual = (HERE.parents[1] / "docs/reference/slurm.md").read_text()
     assert [name for name in OMITTED if f"`{name}`" not in manual] == []
