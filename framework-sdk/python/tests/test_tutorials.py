@@ -1,4 +1,4 @@
-"""Follows the tutorials in docs/develop: saves their files and runs their commands.
+"""Follows docs/develop/tutorial.md in both languages: saves its files and runs its commands.
 
 Installing by Git URL takes the checkout's last commit, without uncommitted changes.
 """
@@ -14,12 +14,20 @@ from pages import ROOT, assert_shown, blocks, commands
 
 from mete.testing import wait_until
 
-PYTHON = "docs/develop/python.md"
-RUST = "docs/develop/rust.md"
+PAGE = "docs/develop/tutorial.md"
 
 
-def source(page, name):
-    return "\n".join(block.text for block in blocks(page) if block.title == name)
+def is_rust(block):
+    return block.language == "rust" or "cargo " in block.text
+
+
+# A block of plain text is an input for both programs.
+PYTHON = [block for block in blocks(PAGE) if not is_rust(block)]
+RUST = [block for block in blocks(PAGE) if is_rust(block) or block.language == "text"]
+
+
+def source(steps, name):
+    return "\n".join(block.text for block in steps if block.title == name)
 
 
 class Terminal:
@@ -39,9 +47,9 @@ class Terminal:
         self.env = dict(entry.split("=", 1) for entry in self.saved.read_text().split("\0")[:-1])
         return done.stdout
 
-    def follow(self, page, fault_script=None):
+    def follow(self, steps, fault_script=None):
         """Does everything after the first block, which installs the SDK."""
-        for block in blocks(page)[1:]:
+        for block in steps[1:]:
             if block.title:
                 with Path(self.env["PWD"], block.title).open("a") as file:
                     file.write(block.text)
@@ -86,14 +94,14 @@ def test_python_tutorial(terminal, cluster, tmp_path):
 def test_python_tutorial_from_a_git_url(terminal):
     # Older versions of pip reject a URL without a host.
     terminal.env["REPO"] = ROOT.as_uri().replace("//", "//localhost", 1)
-    terminal.run(blocks(PYTHON)[0].text)
+    terminal.run(PYTHON[0].text)
     assert "/.venv/" in terminal.run("python -c 'import mete; print(mete.__file__)'")
     terminal.follow(PYTHON)
 
 
 @pytest.mark.long
 def test_python_tutorial_from_a_wheel(terminal):
-    terminal.run(blocks(PYTHON)[0].text.splitlines()[0])
+    terminal.run(PYTHON[0].text.splitlines()[0])
     terminal.run(f"pip wheel --no-deps '{ROOT}/framework-sdk/python'\npip install pytest ./mete-*.whl")
     assert "/.venv/" in terminal.run("python -c 'import mete; print(mete.__file__)'")
     terminal.follow(PYTHON, fault_script="process-and-leader-die")
@@ -117,6 +125,6 @@ def test_rust_tutorial_from_a_git_url(terminal, cluster, tmp_path):
         fcntl.flock(lock, fcntl.LOCK_EX)
         # Only third-party crates can be reused: each commit builds ours under new names.
         terminal.run('rm -rf "$CARGO_TARGET_DIR"/debug/{deps,build,.fingerprint}/{mete,libmete,hello,worklist}[-_]*')
-        terminal.run(blocks(RUST)[0].text)
+        terminal.run(RUST[0].text)
         terminal.follow(RUST)
         assert_survives_a_kill(cluster, tmp_path, target / "debug/worklist")

@@ -1,4 +1,4 @@
-//! The work list of `docs/develop/rust.md`. `test_tutorials.py` checks that the page has this text.
+//! The work list of `docs/develop/tutorial.md`. `test_tutorials.py` checks that it has this text.
 
 use std::collections::BTreeMap;
 
