@@ -10,6 +10,7 @@ from mete.testing import Cluster
 
 TOOLS = ROOT / "target/tools/grpcurl/bin"
 *OPEN, SECURE = blocks("docs/develop/admin-api.md")
+OPEN += blocks("docs/reference/admin-api.md")
 
 pytestmark = pytest.mark.skipif(not (TOOLS.exists() and shutil.which("jq")), reason="needs grpcurl and jq")
 
