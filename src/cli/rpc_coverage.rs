@@ -108,7 +108,8 @@ const REACHED: [(&str, &str); 74] = [
     ("ExplainService.ForecastStarts", "mete ps"),
     ("AdminService.GetCalendar", "mete calendar list"),
     ("BatchService.List", "mete ps"),
-    ("BatchService.Query", "mete slurm squeue"),
+    ("BatchService.Query", "mete replay --history 30d"),
+    ("BatchService.QueryAll", "mete slurm squeue"),
     ("BatchService.Get", "mete batch show train-41"),
     (
         "BatchService.Watch",

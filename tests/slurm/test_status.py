@@ -52,6 +52,22 @@ def test_formats_and_cancels_parts_of_an_array(site):
     expect(site, f"squeue -h -j {job}")
 
 
+def test_a_brief_list_of_several_pages_lacks_nothing(mete):
+    running = mete.submit("sleep 600", "-J", "a name", "-t", "90")
+    mete.wait(running, "RUNNING")
+    mete.wait(mete.submit("exit 3"), "FAILED")
+    mete.submit("true", "-d", f"afterok:{running}", "--qos=high", "--nice=5", "-c", "2")
+    mete.submit("true", "-H", "-a", "0-5%2", "-p", "gpu")
+    mete.submit("true", "-H", "-n", "1", ":", "-n", "2")
+    held = [mete.submit("true", "-H") for _ in range(130)]
+    columns = "|".join(f"%{letter}" for letter in "iAFKjuPaqQpTtrRlVDCN")
+    brief = mete.out(f"squeue -h -t all -S i -o '{columns}'").splitlines()
+    # The comment needs the whole job.
+    whole = mete.out(f"squeue -h -t all -S i -o '{columns}|%k'").splitlines()
+    assert [f"{line}|(null)" for line in brief] == whole
+    assert [line.split("|")[0] for line in brief[-len(held) :]] == held
+
+
 def test_marks_every_dependency(site):
     first, second = (site.submit("true", "-H") for _ in range(2))
     for options in ([], ["-H"]):

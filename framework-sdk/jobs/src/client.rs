@@ -38,10 +38,19 @@ impl BatchConnection {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let answer = tokio::time::timeout(self.timeout, Box::pin(call(self.service.clone())));
-        let answer = answer
-            .await
-            .map_err(|_late| Error::BatchTimedOut(self.timeout))?;
-        Ok(answer?.into_inner())
+        let answer = self.in_time(Box::pin(call(self.service.clone())));
+        Ok(answer.await?.into_inner())
+    }
+
+    /// Waits for an answer, or for the next message of a stream.
+    ///
+    /// # Errors
+    /// As [`Self::ask`].
+    pub async fn in_time<T>(
+        &self,
+        answer: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Error> {
+        let answer = tokio::time::timeout(self.timeout, answer).await;
+        Ok(answer.map_err(|_late| Error::BatchTimedOut(self.timeout))??)
     }
 }

@@ -422,9 +422,25 @@ impl BatchService for Api {
     ) -> Result<Response<wire::QueryResponse>, Status> {
         self.loaded().await?;
         let (caller, request) = (Caller::of(&request), request.get_ref());
-        Ok(Response::new(
-            Box::pin(self.query_jobs(&caller, request)).await?,
-        ))
+        let page = self.query_jobs(&caller, request, usize::MAX);
+        Ok(Response::new(Box::pin(page).await?))
+    }
+
+    type QueryAllStream = ReceiverStream<Result<wire::QueryResponse, Status>>;
+
+    async fn query_all(
+        &self,
+        request: Request<wire::QueryRequest>,
+    ) -> Result<Response<Self::QueryAllStream>, Status> {
+        let (api, caller) = (self.clone(), Caller::of(&request));
+        let (sender, pages) = mpsc::channel(1);
+        mete_client::spawn(async move {
+            let sent = api.send_pages(&caller, request.into_inner(), &sender);
+            if let Err(status) = Box::pin(sent).await {
+                let _client_gone = sender.send(Err(status)).await;
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(pages)))
     }
 
     async fn get_queue_status(

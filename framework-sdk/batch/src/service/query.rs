@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use mete_client::Caller;
 use mete_proto::batch::v1 as wire;
+use mete_proto::types::v1::Shape;
 use mete_sdk::Code;
 use mete_sdk::model::Timestamp;
 use prost::Message as _;
@@ -70,6 +71,8 @@ pub(crate) struct Query<'a> {
     names: BTreeSet<&'a str>,
     framework: &'a str,
     now: Timestamp,
+    /// A page ends after so many jobs.
+    max_jobs: usize,
 }
 
 impl<'a> Query<'a> {
@@ -78,6 +81,7 @@ impl<'a> Query<'a> {
         request: &'a wire::QueryRequest,
         framework: &'a str,
         now: Timestamp,
+        max_jobs: usize,
     ) -> Self {
         Self {
             caller,
@@ -87,6 +91,7 @@ impl<'a> Query<'a> {
             names: request.names.iter().map(String::as_str).collect(),
             framework,
             now,
+            max_jobs,
         }
     }
 
@@ -159,12 +164,12 @@ impl<'a> Query<'a> {
             .filter(|it| self.matches(it))
         {
             let job = completed.get(&job.number).map_or(job, Box::as_ref);
+            if bytes > max_bytes || page.jobs.len() >= self.max_jobs {
+                page.next_page_token = from.token(job.number, 0);
+                return page;
+            }
             if job.is_heterogeneous() {
-                // A page may end before the job, but not within it.
-                if bytes > max_bytes {
-                    page.next_page_token = from.token(job.number, 0);
-                    return page;
-                }
+                // A page does not end within such a job.
                 for component in self.components(job) {
                     bytes += component.encoded_len();
                     page.jobs.push(component);
@@ -239,10 +244,16 @@ impl<'a> Query<'a> {
 
     /// A job without its allocations.
     fn job(&self, job: &Job) -> wire::QueriedJob {
-        let (spec, is_own) = (summary(&job.spec), self.caller.acts_for(&job.spec.user));
+        let (mut row, is_own) = (job.row(), self.caller.acts_for(&job.spec.user));
+        let spec = if self.request.brief {
+            (row.command, row.waits_detail) = Default::default();
+            brief(&job.spec)
+        } else {
+            summary(&job.spec)
+        };
         wire::QueriedJob {
             number: job.number,
-            row: Some(redact::row(self.caller, job.row())),
+            row: Some(redact::row(self.caller, row)),
             spec: Some(if is_own { spec } else { redact::spec(spec) }),
             allocations: Vec::new(),
         }
@@ -261,6 +272,9 @@ impl<'a> Query<'a> {
             suspended_since_ms: job.suspended_since_ms(at),
             ..allocation(job, at, element, requested, self.framework)
         };
+        if !self.request.brief {
+            found.billing = job.billing(&found);
+        }
         if !self.caller.acts_for(&job.spec.user) {
             found.first = found.first.map(redact::element);
         }
@@ -302,14 +316,30 @@ fn latest_end(job: &Job, element: &Element, now: Timestamp) -> u64 {
     own.filter(|it| it.0 > 0).or(job.ended).unwrap_or(now).0
 }
 
+/// A message with copies of only these fields of another.
+macro_rules! only {
+    ($from:ident as $message:ty: $($field:ident),+) => {{
+        let mut copy = <$message>::default();
+        $(copy.$field.clone_from(&$from.$field);)+
+        copy
+    }};
+}
+
+/// What `QueryRequest::brief` keeps of a spec.
+fn brief(spec: &wire::JobSpec) -> wire::JobSpec {
+    let mut brief = only!(spec as wire::JobSpec:
+        name, full_name, role, user, priority, conditions, element_ids, partition, qos, reservation
+    );
+    let request = spec.slurm.as_ref();
+    brief.slurm = request.map(|it| only!(it as wire::SlurmRequest: partition, account, qos));
+    let shape = spec.shape.as_ref().filter(|it| !it.counted.is_empty());
+    brief.shape = shape.map(|it| only!(it as Shape: counted));
+    brief
+}
+
 /// The small parts of a spec. Cloning all of it would copy the environment of every job.
 fn summary(spec: &wire::JobSpec) -> wire::JobSpec {
-    macro_rules! only {
-        ($($field:ident),+) => {
-            wire::JobSpec { $($field: Clone::clone(&spec.$field),)+ ..Default::default() }
-        };
-    }
-    only!(
+    only!(spec as wire::JobSpec:
         name,
         full_name,
         role,
@@ -343,24 +373,26 @@ fn allocation(
     requested: Totals,
     framework: &str,
 ) -> wire::JobAllocation {
-    let mut first = job.element(at, framework).unwrap_or_default();
-    let (component, mut time_limit_ms) = (job.component.unwrap_or(0), job.time_limit_of(at));
+    let component = job.component.unwrap_or(0);
+    let (mut first, time_limit_ms) = if element.state == State::Pending {
+        // The rest would describe an earlier attempt.
+        let first = wire::Element {
+            index: job.indices.get(at).copied().unwrap_or(0),
+            state: wire::JobState::Pending.into(),
+            attempt: u32::from(element.attempts),
+            ..wire::Element::default()
+        };
+        (first, job.spec.time_limit_ms)
+    } else {
+        let first = job.element(at, framework).unwrap_or_default();
+        (first, job.time_limit_of(at))
+    };
     if component > 0 {
         // They cover the whole job.
         (first.usage, first.details) = (None, None);
         if !first.partition.is_empty() {
             first.partition.clone_from(&job.spec.partition);
         }
-    }
-    if element.state == State::Pending {
-        // The rest describes an earlier attempt.
-        time_limit_ms = job.spec.time_limit_ms;
-        first = wire::Element {
-            index: first.index,
-            state: first.state,
-            attempt: u32::from(element.attempts),
-            ..wire::Element::default()
-        };
     }
     let mut allocation = wire::JobAllocation {
         id: job.id(at),
@@ -386,6 +418,5 @@ fn allocation(
         allocation.nodes = vec![first.node.clone()];
     }
     allocation.first = Some(first);
-    allocation.billing = job.billing(&allocation);
     allocation
 }

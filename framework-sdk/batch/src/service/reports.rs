@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use mete_client::Caller;
 use mete_proto::batch::v1::{self as wire, JobState, MissingPeriod};
 use mete_sdk::Code;
+use tokio::sync::mpsc;
+use tonic::Status;
 
 use super::Api;
 use crate::history::{self, Filter, Found, History};
@@ -18,6 +20,9 @@ use crate::service::list::{self, Wanted};
 use crate::service::query::{self, Position};
 
 const MAX_TRIES: usize = 5;
+
+/// The jobs in one message of a stream. Decoded, so many still fit in a processor's cache.
+const STREAMED_JOBS: usize = 128;
 
 /// What the database has for one page.
 #[derive(Default)]
@@ -211,13 +216,42 @@ impl Api {
         completed.map_or(Ok(page), |job| get(&job, index.as_deref()))
     }
 
+    /// Sends the pages of a query until the last one, or until the client has left.
+    pub(super) async fn send_pages(
+        &self,
+        caller: &Caller,
+        mut request: wire::QueryRequest,
+        pages: &mpsc::Sender<Result<wire::QueryResponse, Status>>,
+    ) -> Result<(), Status> {
+        // Each page with the history reads the database again, and each prepares the filter again.
+        let filter = request.ids.len() + request.users.len() + request.names.len();
+        while let Ok(permit) = pages.reserve().await {
+            self.loaded().await?;
+            let max_jobs = match request.history {
+                true => usize::MAX,
+                false => STREAMED_JOBS.max(filter),
+            };
+            let page = Box::pin(self.query_jobs(caller, &request, max_jobs)).await?;
+            request.page_token.clone_from(&page.next_page_token);
+            // A database that is down would delay every page.
+            request.history &= !page.missing.iter().any(|it| it.is_temporary);
+            permit.send(Ok(page));
+            if request.page_token.is_empty() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) async fn query_jobs(
         &self,
         caller: &Caller,
         request: &wire::QueryRequest,
+        max_jobs: usize,
     ) -> Result<wire::QueryResponse, Refused> {
         let from: Position = request.page_token.parse()?;
-        let query = query::Query::new(caller, request, self.shared.framework(), self.shared.now());
+        let (framework, now) = (self.shared.framework(), self.shared.now());
+        let query = query::Query::new(caller, request, framework, now, max_jobs);
         let none = BTreeMap::new();
         if !request.history {
             return Ok(self

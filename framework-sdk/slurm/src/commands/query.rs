@@ -12,6 +12,7 @@ use mete_cli::jobs::starts::Starts;
 use mete_cli::jobs::{own_user, waits};
 use mete_cli::nodes;
 use mete_cli::output::{display, out, reader_is_gone};
+use mete_client::admin::Error;
 use mete_client::calendar::Calendar;
 use mete_client::policy::service;
 use mete_common::hostlist;
@@ -246,8 +247,8 @@ impl Queue {
             names,
             policy,
         } = self;
-        let (sender, mut fetched) = mpsc::channel(1);
-        // The next page is fetched while one is converted.
+        let (sender, mut fetched) = mpsc::channel(2);
+        // The next pages are received and decoded while one is converted.
         let fetching = mete_client::spawn(fetch_pages(batch, request, sender));
         let (mut rows, mut pages, mut last_job) = (Vec::new(), Vec::new(), None);
         let mut convert = |pages| {
@@ -273,12 +274,24 @@ async fn fetch_pages(
     mut request: QueryRequest,
     pages: mpsc::Sender<QueryResponse>,
 ) -> Outcome<MissingPeriods> {
-    let mut missing = MissingPeriods::default();
+    let (mut missing, sent) = (MissingPeriods::default(), request.clone());
+    let stream = batch.ask(|mut batch| async move { batch.query_all(sent).await });
+    // An older framework must be asked for each page.
+    let mut stream = match stream.await {
+        Err(Error::Status(it)) if it.code() == tonic::Code::Unimplemented => None,
+        stream => Some(stream?),
+    };
     loop {
-        let sent = request.clone();
-        let page = batch
-            .ask(|mut batch| async move { batch.query(sent).await.map_err(explain_old_release) });
-        let mut page = page.await?;
+        let mut page = if let Some(stream) = &mut stream {
+            let cut = || Status::unavailable("the batch framework ended the list early");
+            batch.in_time(stream.message()).await?.ok_or_else(cut)?
+        } else {
+            let sent = request.clone();
+            let call = batch.ask(|mut batch| async move {
+                batch.query(sent).await.map_err(explain_old_release)
+            });
+            call.await?
+        };
         request.page_token = std::mem::take(&mut page.next_page_token);
         missing.add(std::mem::take(&mut page.missing));
         request.history &= !missing.is_temporary();

@@ -9,6 +9,7 @@ use mete_cli::jobs::starts::{LONG_WAIT, SHORT_WAIT};
 use mete_cli::output::{display, note, out};
 use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Code;
+use mete_proto::batch::v1::QueryRequest;
 
 use super::query::Queue;
 use super::syntax::{
@@ -78,6 +79,9 @@ const SYNTAX: Syntax = Syntax {
 
 const SETTINGS: &str = "all? array? federation? format iterate jobs licenses local? names \
     nodes:nodelist partitions priority? reservation sibling? sort states steps users";
+
+/// The letters of the fields that a brief query has the data for.
+const BRIEF: &str = "iAFKjuPaqQpTtrRMlLVDCN";
 
 /// 25.11 has reused a letter. The first field with a name counts.
 static NEW_JOB: LazyLock<Vec<Field<Row>>> =
@@ -234,14 +238,18 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
     let order = options.get("sort").unwrap_or(order);
     let key = format::sort_key(fields, order).map_err(usage)?;
     let (lists_steps, unfolds) = (options.has("steps"), options.has("array"));
-    let (unit, mut lines) = (options.has("noconvert").then_some('M'), Vec::new());
+    let unit = options.has("noconvert").then_some('M');
+    let expands_patterns = options.has("expand-patterns");
+    // All lines in the order of their arrival, and the sort key and the place of each.
+    let (mut text, mut lines) = (String::new(), Vec::new());
     let mut add = |serial: usize, mut row: Row| {
         let mut add = |row: Row| {
-            let line = table.render(std::slice::from_ref(&row), false);
-            lines.push(((key(&row), serial), line));
+            let start = text.len();
+            table.append(&mut text, &row);
+            lines.push(((key(&row), serial), start..text.len()));
         };
         row.unit = unit;
-        row.expands_patterns |= options.has("expand-patterns");
+        row.expands_patterns |= expands_patterns;
         match unfolds {
             true => row.unfold().for_each(add),
             false => add(row),
@@ -260,8 +268,12 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
         add(numbers.len(), row);
         None
     };
-    let search = queue.search(filter.request(ended_after(filter)), select);
-    let (mut rows, _) = Box::pin(search).await?;
+    let is_brief = |letter| BRIEF.contains(letter) || !char::is_alphabetic(letter);
+    let request = QueryRequest {
+        brief: !lists_steps && table.shows_only(BRIEF) && order.chars().all(is_brief),
+        ..filter.request(ended_after(filter))
+    };
+    let (mut rows, _) = Box::pin(queue.search(request, select)).await?;
     if numbers.is_empty() {
         check_id(client, options).await?;
     }
@@ -282,6 +294,7 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
     serials.zip(rows).for_each(|(serial, row)| add(serial, row));
     lines.sort_by(|a, b| a.0.cmp(&b.0));
     let mut report = table.render(&[], !options.has("noheader"));
-    report.extend(lines.into_iter().map(|it| it.1));
+    report.reserve(text.len());
+    report.extend(lines.into_iter().map(|it| &text[it.1]));
     Ok(report)
 }

@@ -5,6 +5,7 @@
 //! format is not, since programs separate columns by control characters.
 
 use std::cmp::Reverse;
+use std::sync::LazyLock;
 
 use mete_jobs::slurm_version::SlurmVersion;
 
@@ -482,6 +483,11 @@ impl<'a, T> Table<'a, T> {
         self.columns.iter().any(|it| has_letter(it.field, letters))
     }
 
+    /// Whether all columns do.
+    pub fn shows_only(&self, letters: &str) -> bool {
+        self.columns.iter().all(|it| has_letter(it.field, letters))
+    }
+
     /// A row's values, except those of fields with these letters.
     pub(super) fn values_except(&self, letters: &str, row: &T) -> Vec<Value> {
         let columns = self
@@ -500,32 +506,36 @@ impl<'a, T> Table<'a, T> {
         if with_header && self.underlined {
             self.line(&mut output, "", |it| "-".repeat(it.width));
         }
-        let cut_mark = if self.style == Style::Sacct { "+" } else { "" };
         for row in rows {
-            self.line(&mut output, cut_mark, |it| {
-                it.field.value(row).spell(self.style)
-            });
+            self.append(&mut output, row);
         }
         output
     }
 
+    /// Adds the line of one row to `output`.
+    pub fn append(&self, output: &mut String, row: &T) {
+        let cut_mark = if self.style == Style::Sacct { "+" } else { "" };
+        self.line(output, cut_mark, |it| it.field.value(row).spell(self.style));
+    }
+
     fn line(&self, output: &mut String, cut_mark: &str, cell: impl Fn(&Column<'a, T>) -> String) {
+        static SPACES: LazyLock<String> = LazyLock::new(|| " ".repeat(MAX_WIDTH));
         *output += &self.prefix;
         for column in &self.columns {
             let (cell, width) = (cell(column), column.width);
-            let padding = |length| std::iter::repeat_n(' ', width.saturating_sub(length));
+            let padding = |length| &SPACES[..width.saturating_sub(length)];
             match cell.chars().count() {
                 length if width > 0 && length > width => {
                     output.extend(cell.chars().take(width - cut_mark.len()));
                     *output += cut_mark;
                 }
                 length if column.right_aligned => {
-                    output.extend(padding(length));
+                    *output += padding(length);
                     *output += &cell;
                 }
                 length => {
                     *output += &cell;
-                    output.extend(padding(length));
+                    *output += padding(length);
                 }
             }
             *output += &column.suffix;

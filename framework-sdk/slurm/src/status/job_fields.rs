@@ -376,7 +376,7 @@ fn full_reason(row: &Row) -> String {
 
 fn nodes_or_reason(row: &Row) -> Value {
     match row.state().1 {
-        "PD" | "F" | "TO" | "OOM" | "DL" => text(format!("({})", full_reason(row))),
+        "PD" | "F" | "TO" | "OOM" | "DL" => text(["(", &full_reason(row), ")"].concat()),
         _ => nodes(row),
     }
 }

@@ -93,7 +93,8 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         | (NODE, "Ledger" | "Load") => (PersonOrFramework(Viewer), Refusals),
         (
             BATCH,
-            "List" | "Query" | "Partitions" | "Get" | "Watch" | "GetQueueStatus" | "EstimateStarts",
+            "List" | "Query" | "QueryAll" | "Partitions" | "Get" | "Watch" | "GetQueueStatus"
+            | "EstimateStarts",
         ) => (Person(Viewer), Refusals),
 
         (BATCH, "Answers") => (Person(User), Refusals),
