@@ -1,5 +1,5 @@
-//! The global memory allocator: mimalloc with a long purge delay, or the system allocator in agents,
-//! shims and executors.
+//! The global memory allocator: the system's at first, and mimalloc with a long purge delay in the
+//! processes that ask for it.
 
 #![expect(
     unsafe_code,
@@ -7,37 +7,35 @@
 )]
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::ffi::{CStr, c_char, c_int, c_long};
-use std::sync::LazyLock;
+use std::ffi::{c_int, c_long};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mete_proto::exec::SMALL_HEAP;
 use mimalloc::MiMalloc;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// The environment variable that an agent sets for its shims and for batch executors.
-const SMALL_HEAP: &CStr = c"METE_SMALL_HEAP";
+/// Whether mimalloc makes the new blocks.
+static IS_LARGE: AtomicBool = AtomicBool::new(false);
 
-/// Evaluated on the first allocation, so it must not allocate.
-// SAFETY: the name ends with NUL, and nothing in this program changes its environment.
-static IS_SMALL: LazyLock<bool> =
-    LazyLock::new(|| unsafe { !getenv(SMALL_HEAP.as_ptr()).is_null() });
-
-/// Set once the process has left mimalloc, which may still hold earlier blocks.
-static HAS_SWITCHED: AtomicBool = AtomicBool::new(false);
+/// Whether it ever did, and so may own a block.
+static WAS_LARGE: AtomicBool = AtomicBool::new(false);
 
 /// Masters allocate on many threads and free on others, which mimalloc does cheaply. But mimalloc
-/// keeps separate pages for each thread and size class, on huge pages. Every forked shim would fault
-/// those in again, an executor would take 10 MiB of its task's memory, and an agent some 3 MiB for
-/// each thread that waits in the kernel. So these use the system allocator.
+/// keeps separate pages for each thread and size class, on huge pages. A short command would wait
+/// for the kernel to clear 8 MiB, every forked shim would fault them in again, an executor would take
+/// 10 MiB of its task's memory, and an agent some 3 MiB for each thread that waits in the kernel.
+/// So these use the system allocator.
 struct Allocator;
 
 /// Whether the system allocator owns this block, or makes new ones.
 #[inline(always)]
 fn is_system(block: Option<*mut u8>) -> bool {
-    *IS_SMALL
-        || HAS_SWITCHED.load(Ordering::Relaxed) && block.is_none_or(|it| !mi_is_in_heap_region(it))
+    match block {
+        None => !IS_LARGE.load(Ordering::Acquire),
+        Some(it) => !(WAS_LARGE.load(Ordering::Relaxed) && mi_is_in_heap_region(it)),
+    }
 }
 
 macro_rules! by_either {
@@ -47,8 +45,8 @@ macro_rules! by_either {
     };
 }
 
-// SAFETY: each block returns to the allocator that made it. A thread that holds a block from after
-// the switch has also seen the switch.
+// SAFETY: each block returns to the allocator that made it. A thread that holds one of mimalloc's
+// has also seen `WAS_LARGE`, which is set before `IS_LARGE`.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         by_either!(None, alloc(layout))
@@ -75,8 +73,6 @@ const PURGE_DELAY: c_int = 15;
 const PURGE_DELAY_MS: c_long = 60_000;
 
 unsafe extern "C" {
-    fn getenv(name: *const c_char) -> *const c_char;
-
     /// Does not read the block.
     safe fn mi_is_in_heap_region(block: *const u8) -> bool;
 
@@ -86,10 +82,15 @@ unsafe extern "C" {
 
 /// Uses the system allocator from now on.
 pub fn use_small_heap() {
-    HAS_SWITCHED.store(true, Ordering::Relaxed);
+    IS_LARGE.store(false, Ordering::Relaxed);
 }
 
-/// Keeps free memory for a minute. To be called before any thread is started.
-pub fn keep_free_memory() {
-    mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS);
+/// Uses mimalloc from now on, unless an agent has started this process with [`SMALL_HEAP`]. To be
+/// called before any thread is started.
+pub fn use_large_heap() {
+    if std::env::var_os(SMALL_HEAP).is_none() {
+        mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS);
+        WAS_LARGE.store(true, Ordering::Relaxed);
+        IS_LARGE.store(true, Ordering::Release);
+    }
 }

@@ -40,11 +40,16 @@ fn main() -> ExitCode {
         Some(ssh_server::ARGUMENT) => return ssh_server::main(arguments),
         // The same holds for the benchmarks' helper processes.
         #[cfg(feature = "full")]
-        Some(neighbour::WORK) => return neighbour::work(arguments),
+        Some(neighbour::WORK) => {
+            allocator::use_large_heap();
+            return neighbour::work(arguments);
+        }
         #[cfg(feature = "full")]
-        Some(clients::READ) => return clients::main(arguments),
+        Some(clients::READ) => {
+            allocator::use_large_heap();
+            return clients::main(arguments);
+        }
         Some(_) | None => {}
     }
-    allocator::keep_free_memory();
     cli::start()
 }

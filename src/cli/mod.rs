@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args as _, CommandFactory, FromArgMatches, Parser, Subcommand};
 #[cfg(feature = "full")]
 use mete_bench::Bench;
 use mete_cli::command::Client;
@@ -122,16 +122,23 @@ impl Cli {
         help_layout::group_commands(root.mut_subcommands(|command| hide_unused(command, "")))
     }
 
-    /// The tree that parses these words. Building all of it takes a large part of an `sbatch`.
+    /// The tree that parses these words. For the commands that scripts repeat, it has only their
+    /// branch, since building all of it would take a large part of their time.
     fn command_for(words: &[OsString]) -> clap::Command {
-        if words.get(1).is_none_or(|it| it != "slurm") {
-            return Self::command();
-        }
-        let slurm = <commands::Command as clap::Subcommand>::augment_subcommands(
-            clap::Command::new("slurm"),
-        );
-        <Globals as clap::Args>::augment_args(clap::Command::new("mete"))
-            .subcommand(slurm.subcommand_required(true))
+        let name = words.get(1).and_then(|it| it.to_str()).unwrap_or_default();
+        let branch: fn(clap::Command) -> clap::Command = match name {
+            "slurm" => |it| commands::Command::augment_subcommands(it).subcommand_required(true),
+            "run" => batch::run::Run::augment_args,
+            "submit" => batch::submit::Submit::augment_args,
+            "ps" => batch::list::List::augment_args,
+            "show" => batch::show::Show::augment_args,
+            "logs" => batch::logs::Logs::augment_args,
+            "wait" => batch::wait::Wait::augment_args,
+            "cancel" => batch::cancel::Cancel::augment_args,
+            _ => return Self::command(),
+        };
+        Globals::augment_args(clap::Command::new("mete"))
+            .subcommand(branch(clap::Command::new(name.to_owned())))
     }
 
     /// Parses a command line.
@@ -371,22 +378,33 @@ fn is_report(command: &Command) -> bool {
     matches!(command, Command::Slurm(Squeue(_) | Sacct(_)))
 }
 
+/// Whether a command does one small thing at a time. More threads and a larger heap would only
+/// delay its start.
+fn is_light(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Slurm(_)
+            | Command::Submit(_)
+            | Command::Show(_)
+            | Command::Wait(_)
+            | Command::Cancel(_)
+            | Command::Batch(
+                Batch::Executor(_)
+                    | Batch::Submit(_)
+                    | Batch::Show(_)
+                    | Batch::Wait(_)
+                    | Batch::Cancel(_)
+            )
+    ) && !is_report(command)
+}
+
 fn in_runtime(cli: Cli) -> Outcome<u8> {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let runtime = if is_report(&cli.command) {
-        Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-    } else if matches!(
-        cli.command,
-        Command::Batch(Batch::Executor(_)) | Command::Slurm(_)
-    ) {
-        // It does one thing at a time: a second thread would only be woken for each.
+    let runtime = if is_light(&cli.command) {
         Builder::new_current_thread().enable_all().build()
     } else {
+        crate::allocator::use_large_heap();
         Builder::new_multi_thread()
-            .worker_threads(workers(&cli.command, cores))
+            .worker_threads(workers(&cli.command))
             .enable_all()
             .build()
     };
@@ -414,7 +432,8 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
 /// The number of tokio workers. A master leaves one core to its event loop, and the Kubernetes
 /// framework one to its reconciliation, because competing workers cost more than they gain. The
 /// commit benchmark uses one, to leave the rest to the servers, and so does a placeholder pod.
-fn workers(command: &Command, cores: usize) -> usize {
+fn workers(command: &Command) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let all_but_one = cores.saturating_sub(1).max(1);
     match command {
         Command::Master(master::Command::Start(_)) => all_but_one,
@@ -422,6 +441,7 @@ fn workers(command: &Command, cores: usize) -> usize {
         Command::Kube(kube::Command::Start(_)) => all_but_one,
         #[cfg(feature = "full")]
         Command::Bench(Bench::Commit(_)) | Command::Kube(kube::Command::Pause) => 1,
+        _ if is_report(command) => 1,
         _ => cores,
     }
 }

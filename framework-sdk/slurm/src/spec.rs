@@ -100,12 +100,12 @@ pub fn job(options: &Options, environment: &Environment) -> Result<JobSpec, Stri
 fn variables(options: &Options, caller_environment: &Environment) -> Result<Environment, String> {
     let (export, file) = (options.get("export"), options.get("export-file"));
     let is = |word: &str| export.is_some_and(|it| it.eq_ignore_ascii_case(word));
-    let mut all = caller_environment.clone();
-    all.retain(|name, _| LOGIN_VARIABLES.contains(&name.as_str()) && !is("NIL"));
-    all.extend(export::select(
-        export.or(file.map(|_| "NONE")),
-        caller_environment,
-    )?);
+    let mut all = export::select(export.or(file.map(|_| "NONE")), caller_environment)?;
+    for name in LOGIN_VARIABLES.iter().filter(|_| !is("NIL")) {
+        if let Some((name, value)) = caller_environment.get_key_value(*name) {
+            all.entry(name.clone()).or_insert_with(|| value.clone());
+        }
+    }
     all.extend(file.map(export::from_file).transpose()?.unwrap_or_default());
     // They describe the submitter's own job.
     all.retain(|name, _| !(name.starts_with("SLURM_") && name.contains("_HET_GROUP_")));

@@ -49,9 +49,12 @@ pub fn dropped(passed: &Environment) -> Vec<String> {
 /// # Errors
 /// An assignment has no name.
 pub fn select(export: Option<&str>, all: &Environment) -> Result<Environment, String> {
-    let mut selected = all.clone();
-    selected.retain(|name, _| name.starts_with("SLURM_"));
-    selected.extend(listed(export, all)?);
+    let mut selected = listed(export, all)?;
+    for (name, value) in all.iter().filter(|it| it.0.starts_with("SLURM_")) {
+        selected
+            .entry(name.clone())
+            .or_insert_with(|| value.clone());
+    }
     Ok(selected)
 }
 
@@ -60,8 +63,9 @@ pub fn listed(export: Option<&str>, all: &Environment) -> Result<Environment, St
     let mut selected = Environment::new();
     for item in items(export) {
         if item.eq_ignore_ascii_case("ALL") {
-            let inherited = all.iter().filter(|it| is_inherited(it.0, it.1, all));
-            selected.extend(inherited.map(|it| (it.0.clone(), it.1.clone())));
+            let (mut inherited, is_inherited) = (all.clone(), is_inherited(all));
+            inherited.retain(|name, value| is_inherited(name, value));
+            selected.append(&mut inherited);
         } else if item.starts_with('=') {
             return Err("--export has an empty variable name".to_owned());
         } else if let Some((name, value)) = item.split_once('=') {
@@ -98,16 +102,18 @@ pub fn from_file(name: &str) -> Result<Environment, String> {
 }
 
 /// False for the variables that describe the submitter's own task.
-fn is_inherited(name: &str, value: &str, all: &Environment) -> bool {
+fn is_inherited(all: &Environment) -> impl Fn(&str, &str) -> bool {
     let has_other_devices = all.contains_key("METE_TASK");
-    let mut launcher_files = ["METE_HOSTFILE", "METE_REMOTE"]
-        .iter()
-        .filter_map(|name| all.get(*name).filter(|path| !path.is_empty()));
-    !(name.is_empty()
-        || name.starts_with("METE_")
-        || (name == THREADS && all.get(DEFAULT_THREADS).is_some_and(|it| it == value))
-        || (has_other_devices && name.ends_with("_VISIBLE_DEVICES"))
-        || launcher_files.any(|path| value.starts_with(path.as_str())))
+    let launcher_files =
+        ["METE_HOSTFILE", "METE_REMOTE"].map(|name| all.get(name).filter(|path| !path.is_empty()));
+    move |name, value| {
+        let mut launcher_files = launcher_files.iter().flatten();
+        !(name.is_empty()
+            || name.starts_with("METE_")
+            || (name == THREADS && all.get(DEFAULT_THREADS).is_some_and(|it| it == value))
+            || (has_other_devices && name.ends_with("_VISIBLE_DEVICES"))
+            || launcher_files.any(|path| value.starts_with(path.as_str())))
+    }
 }
 
 /// Environment variables by name.
