@@ -1,12 +1,16 @@
-//! Runs the commands in the manual's `console` blocks and compares their output with the page.
+//! Runs the commands in the manual's `console` blocks and compares their stdout with the page.
+//!
+//! A block with a title, as in ```` ```sh title="job.sh" ````, is saved for them as a file. A line
+//! `<!-- varies: ada 2.7s -->` names the words of the next block's output that differ on each run.
 
 use std::path::Path;
 
-use crate::support::{Site, holds, until};
+use crate::support::command::{Answer, run_command};
+use crate::support::{METE, Site, daemon, holds, until};
 
 /// A command on the page, and its expected output.
 struct Example {
-    command: Vec<String>,
+    command: String,
     expected: Vec<String>,
 }
 
@@ -14,19 +18,39 @@ struct Example {
 fn examples(page: &str) -> Vec<Example> {
     let mut all: Vec<Example> = Vec::new();
     let mut is_inside = false;
+    let mut varying = Vec::new();
     for line in page.lines() {
-        if line.starts_with("```") {
+        if let Some(words) = line.strip_prefix("<!-- varies: ") {
+            varying = words.trim_end_matches("-->").split_whitespace().collect();
+        } else if line.starts_with("```") {
+            if is_inside {
+                varying.clear();
+            }
             is_inside = line == "```console";
-        } else if let Some(command) = line.strip_prefix("$ mete ").filter(|_| is_inside) {
+        } else if let Some(command) = line.strip_prefix("$ ").filter(|_| is_inside) {
             all.push(Example {
-                command: shlex::split(command).expect("balanced quotes"),
+                command: command.to_owned(),
                 expected: Vec::new(),
             });
         } else if let Some(last) = all.last_mut().filter(|_| is_inside) {
-            last.expected.push(line.to_owned());
+            let words = line.split_whitespace();
+            let words = words.map(|it| if varying.contains(&it) { ANY_WORD } else { it });
+            last.expected.push(words.collect::<Vec<_>>().join(" "));
         }
     }
     all
+}
+
+/// Stands for a word that varies.
+const ANY_WORD: &str = "<any>";
+
+/// The name and the text of each block that has a title.
+fn files(page: &str) -> impl Iterator<Item = (&str, &str)> {
+    page.split("```").filter_map(|block| {
+        let (head, text) = block.split_once('\n')?;
+        let (_, title) = head.split_once(" title=")?;
+        Some((title.trim_matches('"'), text))
+    })
 }
 
 /// Whether a word is a plan id such as `p-3-17`, which differs on each run.
@@ -47,7 +71,8 @@ fn line_matches(expected: &[&str], printed: &[&str]) -> bool {
             line_matches(rest, tail)
         }),
         ([first, rest @ ..], [word, tail @ ..]) => {
-            (first == word || is_plan(first) && is_plan(word)) && line_matches(rest, tail)
+            let is_same = first == word || is_plan(first) && is_plan(word);
+            (is_same || *first == ANY_WORD) && line_matches(rest, tail)
         }
         ([], _) | (_, []) => false,
     }
@@ -76,17 +101,49 @@ fn missing(expected: &[String], printed: &str) -> Option<String> {
 }
 
 /// Read-only commands may be repeated until their output matches.
-fn is_read_only(command: &[String]) -> bool {
-    let words: Vec<&str> = command.iter().take(2).map(String::as_str).collect();
+fn is_read_only(command: &str) -> bool {
+    let words: Vec<&str> = command.split(' ').collect();
     matches!(
         words[..],
-        ["why", _] | ["quota", "tree" | "plan" | "history"]
+        ["sacct", ..]
+            | ["mete", "why" | "ps", ..]
+            | ["mete", "quota", "tree" | "plan" | "history", ..]
+            | ["mete", "status", ..]
+            | ["mete", "usage", "report", ..]
+            | ["mete", "node", "list" | "gpus", ..]
+            | ["mete", "policy", "queue" | "budgets", ..]
+            | ["mete", "task" | "ticket", "list", ..]
     )
+}
+
+/// Runs a line as a reader's shell would, with `~/bin` and `mete` first on its `PATH`.
+fn shell(site: &Site, line: &str) -> Answer {
+    let first = [site.path("bin"), Path::new(METE).with_file_name("")];
+    let rest = std::env::var_os("PATH").unwrap_or_default();
+    let path = std::env::join_paths(first.into_iter().chain(std::env::split_paths(&rest)));
+    let mut bash = daemon::program(site, "bash");
+    bash.env("PATH", path.expect("no colon in a directory"));
+    run_command(site, bash, &["-o", "pipefail", "-c", line], None)
 }
 
 #[test]
 fn quick_start() {
     follow("docs/quick-start.md", &Site::dev(&["--nodes", "1"]));
+}
+
+#[test]
+fn guides_on_one_node() {
+    let pages = "jobs gangs short-tasks slurm services troubleshooting";
+    for page in pages.split(' ') {
+        follow(&format!("docs/{page}.md"), &Site::dev(&["--nodes", "1"]));
+    }
+}
+
+#[test]
+fn backfill_example() {
+    let node = "cpu=8,mem=32GiB";
+    let site = Site::dev(&["--nodes", "0", "--fake", "1", "--fake-size", node]);
+    follow("docs/queue.md", &site);
 }
 
 #[test]
@@ -104,17 +161,59 @@ fn quota_example() {
     follow("docs/quota.md", &site);
 }
 
+#[test]
+fn administrator_guides() {
+    let gpus = "--fake-size cpu=64,mem=512GiB,gpu/a100=4";
+    let plain = "--fake 2 --fake-size cpu=16,mem=64GiB";
+    for (page, flags) in [
+        ("preemption", "--fake 1 --role lab --role guest"),
+        ("calendar", &format!("--fake 4 --role ml {gpus}")),
+        ("operate/gpus", &format!("--fake 1 {gpus}")),
+        ("policy", plain),
+        ("budgets", plain),
+        ("replay", plain),
+        ("operate/accounts", plain),
+        ("operate/backup", plain),
+        ("operate/monitoring", plain),
+        ("operate/nodes", "--fake 1 --fake-size cpu=16,mem=64GiB"),
+        ("operate/settings", plain),
+    ] {
+        let flags: Vec<&str> = ["--nodes", "0"]
+            .into_iter()
+            .chain(flags.split(' '))
+            .collect();
+        follow(&format!("docs/{page}.md"), &Site::dev(&flags));
+    }
+}
+
+#[test]
+fn accounting_example() {
+    let site = Site::dev(&["--nodes", "0", "--fake", "2"]);
+    for role in ["chemistry", "physics"] {
+        site.cli(&format!("quota set {role} --weight 1")).done();
+        let submit = format!("submit --role {role} --cpus 16 -- sleep 100000");
+        site.cli(&submit).done();
+    }
+    follow("docs/operate/accounting.md", &site);
+}
+
 fn follow(page: &str, site: &Site) {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
-    let all = examples(&std::fs::read_to_string(page).expect("the page"));
-    assert!(all.len() >= 10, "the page has {} commands", all.len());
+    let page = std::fs::read_to_string(page).expect("the page");
+    for (name, text) in files(&page) {
+        std::fs::write(site.path("work").join(name), text).expect("writable");
+    }
+    let all = examples(&page);
+    let prompts = page.lines().filter(|line| line.starts_with("$ ")).count();
+    assert!(prompts > 0, "the page has no commands");
+    assert_eq!(all.len(), prompts, "a command is outside a console block");
     let mut plan = String::new();
     for Example { command, expected } in all {
-        let words = command.iter();
-        let words = words.map(|word| if is_plan(word) { &plan } else { word });
-        let words: Vec<&str> = words.map(String::as_str).collect();
+        let words = command.split(' ');
+        let words = words.map(|word| if is_plan(word) { plan.as_str() } else { word });
+        let line = words.collect::<Vec<_>>().join(" ");
         let output = until(&format!("what the page shows of {command:?}"), || {
-            let answer = site.mete(&words);
+            let answer = shell(site, &line);
             let is_done = answer.code == 0;
             assert!(is_done || is_read_only(&command), "{answer}");
             let printed = answer.stdout.clone();
