@@ -9,7 +9,8 @@ mod budget;
 mod nodes;
 mod starvation;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 pub(crate) use budget::Budget;
@@ -100,10 +101,17 @@ impl Request {
 
     /// What so many tasks add to each of its caps.
     fn amounts(&self, tasks: u32) -> Limits {
-        let task = self.charge.task.iter().filter(|_| tasks > 0);
-        let all = task.map(|(measure, it)| (measure.clone(), it.saturating_mul(tasks.into())));
-        let job = (self.starts_job && tasks > 0).then_some((mete_model::policy::Measure::Jobs, 1));
-        all.chain(job).collect()
+        if tasks == 0 {
+            return Limits::new();
+        }
+        let mut all = self.charge.task.clone();
+        all.values_mut()
+            .for_each(|it| *it = it.saturating_mul(tasks.into()));
+        all.extend(
+            self.starts_job
+                .then_some((mete_model::policy::Measure::Jobs, 1)),
+        );
+        all
     }
 }
 
@@ -130,6 +138,19 @@ pub(crate) struct Allowance {
 }
 
 impl Allowance {
+    /// The cap on nodes that is to blame if the allocator has found no place, for this reason.
+    pub(super) fn confining(&self, reason: mete_model::Code) -> Option<&CapExcess> {
+        use mete_model::Code::{
+            FairWait, Infeasible, NoAgents, NoCapacity, NoShape, NotDecided, Order,
+        };
+        self.confined_by.as_ref().filter(|_| {
+            matches!(
+                reason,
+                FairWait | Infeasible | NoAgents | NoCapacity | NoShape | NotDecided | Order
+            )
+        })
+    }
+
     /// Keeps the tasks on the nodes of its full caps.
     pub(super) fn node_constraints(&self, state: &State) -> impl Iterator<Item = Predicate> {
         self.nodes.iter().map(|nodes| {
@@ -166,7 +187,12 @@ impl Entry {
 struct Counter {
     pending: Limits,
     held: BTreeSet<Position>,
-    open: BTreeSet<ClaimKey>,
+    open: HashSet<ClaimKey>,
+    /// The held claims up to this one are among those of the check with this number. Without it, each
+    /// of many tasks that end together would pass all the claims that the others have had checked.
+    held_queued: Option<(u64, Position)>,
+    /// The same for all open claims.
+    open_queued: Option<u64>,
     /// If it limits nodes: those of each claim's offers and tickets.
     nodes: BTreeMap<ClaimKey, Nodes>,
     kept: Option<starvation::Kept>,
@@ -175,12 +201,14 @@ struct Counter {
 /// The waiting claims that any cap counts.
 #[derive(Debug, Default)]
 pub(crate) struct CappedClaims {
-    claims: BTreeMap<ClaimKey, Entry>,
+    claims: HashMap<ClaimKey, Entry>,
     counters: BTreeMap<Arc<Cap>, Counter>,
     /// Caps whose use has changed since all their claims were checked.
     changed: BTreeSet<Arc<Cap>>,
     /// The claims to check.
     unchecked: BTreeSet<ClaimKey>,
+    /// The number of the next check. Only a check empties `unchecked`, or lists a claim under a cap.
+    next_check: u64,
     /// Claims that could not start in the room that a cap kept for them.
     futile: BTreeSet<ClaimKey>,
     /// Gangs that wait for idle room on the nodes of a cap, which any task may free.
@@ -211,24 +239,14 @@ impl CappedClaims {
         ))
     }
 
-    /// The cap on nodes that is to blame if the allocator has found no place for a claim.
-    pub(super) fn confining(&self, waiting: &mete_allocator::Waiting) -> Option<&CapExcess> {
-        use mete_model::Code::{
-            FairWait, Infeasible, NoAgents, NoCapacity, NoShape, NotDecided, Order,
-        };
-        let cap = self
-            .allowance(waiting.framework, &waiting.claim)?
-            .confined_by
-            .as_ref();
-        cap.filter(|_| {
-            matches!(
-                waiting.reason,
-                FairWait | Infeasible | NoAgents | NoCapacity | NoShape | NotDecided | Order
-            )
-        })
+    /// A claim's allowance, and whether it is [held](Self::held).
+    pub(super) fn standing(&self, key: &ClaimKey) -> Option<(&Allowance, bool)> {
+        let entry = self.claims.get(key)?;
+        let is_held = entry.is_held() && entry.allowance.excess.is_some();
+        Some((&entry.allowance, is_held))
     }
 
-    /// The claims that had a ticket when they were last set.
+    /// The claims that had a ticket when they were last set, in any order.
     pub(super) fn with_tickets(&self) -> impl Iterator<Item = &ClaimKey> {
         let entries = self.claims.iter();
         entries
@@ -329,9 +347,15 @@ impl CappedClaims {
     fn count(&mut self, entry: &Entry, combine: fn(u64, u64) -> u64) {
         let amounts = entry.request.amounts(entry.pending);
         for (cap, _) in &entry.request.caps {
-            let counter = self.counters.entry(Arc::clone(cap)).or_default();
-            change(&mut counter.pending, &amounts, combine);
-            counter.pending.retain(|_, it| *it > 0);
+            let counter = if amounts.is_empty() {
+                self.counters.get_mut(cap)
+            } else {
+                let counter = self.counters.entry(Arc::clone(cap)).or_default();
+                change(&mut counter.pending, &amounts, combine);
+                counter.pending.retain(|_, it| *it > 0);
+                Some(counter)
+            };
+            let Some(counter) = counter else { continue };
             if counter.pending.is_empty()
                 && counter.held.is_empty()
                 && counter.open.is_empty()
@@ -346,9 +370,10 @@ impl CappedClaims {
     fn unlist(&mut self, entry: &Entry) {
         self.need_idle_room.remove(&entry.position.3);
         for (cap, _) in &entry.request.caps {
-            if let Some(counter) = self.counters.get_mut(cap) {
+            if let Some(counter) = self.counters.get_mut(cap)
+                && !counter.open.remove(&entry.position.3)
+            {
                 counter.held.remove(&entry.position);
-                counter.open.remove(&entry.position.3);
             }
         }
     }
@@ -378,23 +403,34 @@ impl CappedClaims {
     /// Notes that so many tasks no longer use a cap.
     pub(super) fn released(&mut self, cap: &Cap, tasks: usize) {
         self.mark_changed(cap);
-        let held = self.counters.get(cap).into_iter().flat_map(|it| &it.held);
-        let held = held
-            .map(|it| &it.3)
-            .filter(|it| !self.unchecked.contains(it));
-        let next: Vec<_> = held
+        let Some(counter) = self.counters.get_mut(cap) else {
+            return;
+        };
+        let queued = counter.held_queued.take();
+        let queued = queued.filter(|it| it.0 == self.next_check).map(|it| it.1);
+        debug_assert!(queued.as_ref().is_none_or(|last| {
+            let mut skipped = counter.held.range(..=last);
+            skipped.all(|it| self.unchecked.contains(&it.3))
+        }));
+        let rest = (queued.as_ref().map_or(Unbounded, Excluded), Unbounded);
+        let last = (counter.held.range::<Position, _>(rest))
+            .filter(|it| self.unchecked.insert(it.3.clone()))
             .take(tasks.saturating_mul(CHECKED_PER_RELEASE))
-            .cloned()
-            .collect();
-        self.unchecked.extend(next);
+            .last();
+        counter.held_queued = last.cloned().or(queued).map(|it| (self.next_check, it));
     }
 
     /// Notes that more of a cap is in use.
     fn taken(&mut self, cap: &Cap) {
         self.mark_changed(cap);
-        let open = self.counters.get(cap).map(|it| &it.open);
-        let open = open.filter(|it| it.len() <= MAX_CHECKED_AT_ONCE);
-        self.unchecked.extend(open.into_iter().flatten().cloned());
+        let counter = self.counters.get_mut(cap);
+        let Some(counter) = counter.filter(|it| it.open.len() <= MAX_CHECKED_AT_ONCE) else {
+            return;
+        };
+        if counter.open_queued.replace(self.next_check) != Some(self.next_check) {
+            self.unchecked.extend(counter.open.iter().cloned());
+        }
+        debug_assert!(counter.open.iter().all(|it| self.unchecked.contains(it)));
     }
 
     /// Has a cap's claims checked before the next full round.
@@ -451,6 +487,7 @@ impl CappedClaims {
     /// whether that shows in the view.
     pub(super) fn check(&mut self, state: &State) -> Vec<(ClaimKey, bool)> {
         let keys = std::mem::take(&mut self.unchecked);
+        self.next_check = self.next_check.wrapping_add(1);
         let budget = Budget::new(self, state);
         let allowances = keys.into_iter().filter_map(|key| {
             let entry = self.claims.get(&key)?;

@@ -142,20 +142,17 @@ impl Offers {
         };
         let view = self.cache.view();
         let free = view.free();
-        let is_open = |it: &Waiting| {
-            self.jobs
-                .caps
-                .held(&(it.framework, it.claim.clone()))
-                .is_none()
-        };
-        for waiting in waiting.into_iter().filter(is_open) {
+        for waiting in waiting {
+            let key = (waiting.framework, waiting.claim.clone());
+            let (allowance, is_held) = self.jobs.caps.standing(&key).unzip();
+            if is_held == Some(true) {
+                continue;
+            }
             let waiting = explain(waiting, (&self.published.targets, view, &free));
-            match self.jobs.caps.confining(&waiting) {
-                Some(cap) => self.reasons.note_capped(
-                    (waiting.framework, waiting.claim),
-                    (cap, waiting.remaining),
-                    cx.now.at,
-                ),
+            match allowance.and_then(|it| it.confining(waiting.reason)) {
+                Some(cap) => self
+                    .reasons
+                    .note_capped(key, (cap, waiting.remaining), cx.now.at),
                 None => self.reasons.note(waiting, cx.now.at),
             }
         }

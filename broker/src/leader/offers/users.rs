@@ -5,7 +5,7 @@
 //! counts as zero. That is also the rank of work without a user, and of jobs with a priority above
 //! zero, which only operators can give. These compete by age with the jobs of the lightest user.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use mete_allocator::QueueRank;
@@ -100,7 +100,7 @@ fn rank_of(level: i64, lowest: i64) -> i64 {
 /// The ranks of the waiting claims of jobs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UserRanks {
-    claims: BTreeMap<ClaimKey, Waiting>,
+    claims: HashMap<ClaimKey, Waiting>,
     roles: BTreeMap<RolePath, RoleQueue>,
     read_at: Timestamp,
     /// When a forecast copied the ranks. Its first rounds must not read usage that the leader has not.

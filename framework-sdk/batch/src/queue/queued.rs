@@ -37,15 +37,19 @@ fn limits(rules: &JobRules<'_>) -> impl Iterator<Item = (Cap, u64)> + use<> {
 impl Queued {
     /// Counts a job again after its elements have changed.
     pub(super) fn update(&mut self, job: &Job) {
+        let counts = !job.is_over() && !job.policy.is_empty();
+        let amount = amount(&job.spec, live(job));
+        if counts && self.jobs.get(&job.number).is_some_and(|it| it.1 == amount) {
+            return;
+        }
         let caps = self.remove(job.number);
-        if job.is_over() || job.policy.is_empty() {
+        if !counts {
             return;
         }
         let caps = caps.unwrap_or_else(|| {
             let rules = job.partitions().filter_map(|it| job.rules(it));
             rules.flat_map(|it| limits(&it)).map(|it| it.0).collect()
         });
-        let amount = amount(&job.spec, live(job));
         for cap in &caps {
             *self.counts.entry(cap.clone()).or_default() += amount;
         }

@@ -1,11 +1,17 @@
 //! Caps: limits on what several jobs hold together.
 
+use std::cmp::Ordering;
 use std::fmt;
 
+use super::scope::compare;
 use super::{JobRules, Key, Limits, Measure, Scope, ScopeKind, Violation};
 
 /// One counter of usage: a table's cap, for one user or role if it counts them separately.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, Eq, Hash)]
+#[expect(
+    clippy::derived_hash_with_manual_eq,
+    reason = "it compares the same fields, only faster"
+)]
 pub struct Cap {
     /// The table.
     pub scope: Scope,
@@ -14,6 +20,26 @@ pub struct Cap {
     pub key: Key,
     /// The user or role; empty for a total.
     pub holder: String,
+}
+
+impl Ord for Cap {
+    fn cmp(&self, other: &Self) -> Ordering {
+        (self.scope.cmp(&other.scope))
+            .then(self.key.cmp(&other.key))
+            .then_with(|| compare(&self.holder, &other.holder))
+    }
+}
+
+impl PartialOrd for Cap {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Cap {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
 }
 
 impl Cap {

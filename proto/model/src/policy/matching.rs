@@ -84,20 +84,24 @@ impl Policy {
     pub fn rules_for<'a>(&'a self, job: Submission<'a>) -> JobRules<'a> {
         let mut tables = Vec::new();
         if !self.is_empty() {
-            let mut scopes = vec![
-                Scope::CLUSTER,
-                Scope::new(ScopeKind::Partition, job.partition),
-                Scope::new(ScopeKind::Qos, job.qos),
-            ];
-            scopes.extend(role_scopes(job.role));
-            scopes.push(Scope::new(ScopeKind::User, job.user));
-            scopes.push(Scope::role_user(job.role.as_str(), job.user));
-            tables.extend(
-                scopes
-                    .iter()
-                    .rev()
-                    .filter_map(|it| self.tables.get_key_value(it)),
-            );
+            let (user, role) = (job.user, job.role.as_str());
+            // One key serves for all lookups, because this runs several times for each task.
+            let mut scope = Scope::CLUSTER;
+            let mut add = |kind, name: &str, user: &str| {
+                scope.kind = kind;
+                name.clone_into(&mut scope.name);
+                user.clone_into(&mut scope.user);
+                tables.extend(self.tables.get_key_value(&scope));
+            };
+            add(ScopeKind::Cluster, "", "");
+            add(ScopeKind::Partition, job.partition, "");
+            add(ScopeKind::Qos, job.qos, "");
+            for path in job.role.with_ancestors() {
+                add(ScopeKind::Role, path, "");
+            }
+            add(ScopeKind::User, user, "");
+            add(ScopeKind::RoleUser, role, user);
+            tables.reverse();
         }
         JobRules {
             policy: self,

@@ -1,5 +1,6 @@
 //! The scope of a table of rules: the jobs that it applies to.
 
+use std::cmp::Ordering;
 use std::fmt;
 
 /// What a table applies to. Later kinds are more specific.
@@ -20,7 +21,7 @@ pub enum ScopeKind {
 }
 
 /// Identifies a table. It prints as the table's header in a policy file.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Scope {
     /// What it applies to.
     pub kind: ScopeKind,
@@ -28,6 +29,29 @@ pub struct Scope {
     pub name: String,
     /// Only for [`ScopeKind::RoleUser`], whose `name` is the role.
     pub user: String,
+}
+
+/// The usual order of names. It does not call `memcmp` for an empty one, whose dangling pointer makes
+/// glibc's AVX-512 version 30 times slower. Most names in a scope are empty.
+pub(super) fn compare(one: &str, other: &str) -> Ordering {
+    if one.is_empty() || other.is_empty() {
+        return one.len().cmp(&other.len());
+    }
+    one.cmp(other)
+}
+
+impl Ord for Scope {
+    fn cmp(&self, other: &Self) -> Ordering {
+        (self.kind.cmp(&other.kind))
+            .then_with(|| compare(&self.name, &other.name))
+            .then_with(|| compare(&self.user, &other.user))
+    }
+}
+
+impl PartialOrd for Scope {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 impl Scope {

@@ -207,3 +207,32 @@ fn node_list_must_fit_claim() {
     };
     assert_eq!([faults(1300), faults(1400)], [0, 1]);
 }
+
+#[test]
+fn caps_sort_by_their_fields() {
+    let names = ["", "a", "ab", "b"];
+    let mut caps = Vec::new();
+    for kind in [ScopeKind::Cluster, ScopeKind::RoleUser] {
+        for (name, user) in names.iter().flat_map(|it| names.map(|user| (*it, user))) {
+            for key in [Key::Cap, Key::CapPerUser] {
+                caps.extend(names.map(|holder| Cap {
+                    scope: Scope {
+                        kind,
+                        name: name.to_owned(),
+                        user: user.to_owned(),
+                    },
+                    key,
+                    holder: holder.to_owned(),
+                }));
+            }
+        }
+    }
+    let fields = |it: &Cap| {
+        let Cap { scope, key, holder } = it.clone();
+        (scope.kind, scope.name, scope.user, key, holder)
+    };
+    for (one, other) in caps.iter().flat_map(|it| caps.iter().map(move |b| (it, b))) {
+        assert_eq!(one.cmp(other), fields(one).cmp(&fields(other)));
+        assert_eq!(one == other, fields(one) == fields(other));
+    }
+}

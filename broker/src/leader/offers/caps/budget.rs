@@ -1,6 +1,6 @@
 //! The room under the caps during one round or plan, after runs, offers, tickets and its own choices.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{OnceCell, Ref, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use mete_model::{AgentId, ClaimId, FrameworkId};
 use mete_state::State;
 
 use super::nodes::Tally;
+use super::starvation::is_shared;
 use super::{Allowance, CappedClaims, ClaimKey, Position, Request, change};
 
 pub(crate) struct Budget<'a> {
@@ -47,22 +48,21 @@ impl<'a> Budget<'a> {
         self.refused.into_inner()
     }
 
-    /// What offers, tickets and placed tasks use of a cap.
-    fn pending(&self, cap: &Cap, measure: &Measure) -> u64 {
-        let counter = self.claims.counters.get(cap);
-        let offered = counter.and_then(|it| it.pending.get(measure)).copied();
-        let added = self
-            .added
-            .borrow()
-            .get(cap)
-            .and_then(|it| it.get(measure))
-            .copied();
-        offered.unwrap_or(0).saturating_add(added.unwrap_or(0))
+    /// What offers, tickets and placed tasks use of a cap, by measure.
+    fn pending(&self, cap: &Cap) -> impl Fn(&Measure) -> u64 {
+        let offered = self.claims.counters.get(cap).map(|it| &it.pending);
+        let added = Ref::filter_map(self.added.borrow(), |it| it.get(cap)).ok();
+        move |measure| {
+            let both = offered.into_iter().chain(added.as_deref());
+            both.filter_map(|it| it.get(measure))
+                .fold(0, |sum: u64, it| sum.saturating_add(*it))
+        }
     }
 
     /// The room that a cap keeps for an earlier claim, unless that has been placed.
     pub(super) fn kept_before(&self, cap: &Cap, position: Option<&Position>) -> Option<&'a Limits> {
-        let kept = self.claims.counters.get(cap)?.kept.as_ref()?;
+        let counter = is_shared(cap).then(|| self.claims.counters.get(cap))??;
+        let kept = counter.kept.as_ref()?;
         let is_later = position.is_none_or(|it| it.3 != kept.position.3 && *it > kept.position);
         let is_placed = self
             .placed
@@ -73,7 +73,7 @@ impl<'a> Budget<'a> {
     }
 
     fn non_preemptible_limits(&self, role: &str) -> Limits {
-        let pending = |cap: &Cap, measure: &Measure| self.pending(cap, measure);
+        let pending = |cap: &Cap, measure: &Measure| self.pending(cap)(measure);
         let mut computed = self.computed.borrow_mut();
         let limits = computed.entry(role.to_owned());
         limits
@@ -99,7 +99,7 @@ impl<'a> Budget<'a> {
         for (cap, limits) in &request.caps {
             let computed =
                 (cap.key == Key::Preemptible).then(|| self.non_preemptible_limits(&cap.scope.name));
-            let kept = self.kept_before(cap, position);
+            let (kept, starting) = (self.kept_before(cap, position), self.pending(cap));
             for (measure, &limit) in computed.as_ref().unwrap_or(limits) {
                 let get = |amounts: &Limits| amounts.get(measure).copied().unwrap_or(0);
                 let is_device = matches!(measure, Measure::Resource(Kind::Device(_)));
@@ -114,7 +114,7 @@ impl<'a> Budget<'a> {
                 let used = self
                     .state
                     .cap_usage(cap, measure)
-                    .saturating_add(self.pending(cap, measure));
+                    .saturating_add(starting(measure));
                 let others = used
                     .saturating_sub(get(&own))
                     .saturating_add(kept.map_or(0, get));

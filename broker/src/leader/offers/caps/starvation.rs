@@ -24,7 +24,7 @@ pub(super) struct Kept {
 }
 
 /// Whether several users compete under a cap. One user's jobs pass each other only until they run out.
-fn is_shared(cap: &Cap) -> bool {
+pub(super) fn is_shared(cap: &Cap) -> bool {
     matches!(cap.key, Key::Cap | Key::CapPerRole) && cap.scope.kind <= ScopeKind::Role
 }
 
