@@ -163,8 +163,8 @@ impl LogStore for BrokenStore {
         self.inner.disk_bytes()
     }
 
-    fn compact(&mut self) -> Result<Option<MaintenanceError>, Fault> {
-        self.inner.compact()
+    fn compact(&mut self, is_idle: bool) -> Result<Option<MaintenanceError>, Fault> {
+        self.inner.compact(is_idle)
     }
 
     fn close(&mut self) -> Result<(), Fault> {

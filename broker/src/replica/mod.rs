@@ -48,7 +48,7 @@ use backoff::Backoff;
 use membership::{Change, Members};
 use pending::{Proposals, Reads};
 use ready::error_text;
-use snapshot::Snapshots;
+use snapshot::{IDLE_CHECK_TICKS, IDLE_LOG_BYTES, Snapshots};
 use tail::Tail;
 
 /// The maximum number of uncommitted proposals.
@@ -180,6 +180,10 @@ impl<M: Machine> Replica<M> {
         let more = self.drain(&mut progress, &mut None, outlet)?;
         self.keep_rank();
         self.reads.serve(self.applied.0, &mut progress.reads);
+        if input.tick && self.ticks.is_multiple_of(IDLE_CHECK_TICKS) && self.snapshots.check_idle()
+        {
+            self.trim()?;
+        }
         self.maintain()?;
         let current = self.current_status();
         if current != self.status {
@@ -402,7 +406,8 @@ impl<M: Machine> Replica<M> {
         // A snapshot at the live snapshot's index would be identical.
         let live = self.manifest.as_ref().map_or(0, |live| live.at.index);
         let is_requested = self.node.store().take_snapshot_request() && self.applied.0 > live;
-        if self.snapshots.due(&self.config, is_requested) {
+        let live_bytes = self.manifest.as_ref().map_or(0, |live| live.bytes);
+        if self.snapshots.due(&self.config, live_bytes, is_requested) {
             let at = self.present();
             match self.store.snapshot_writer(&at, Origin::Made) {
                 Ok(writer) => {
@@ -421,7 +426,7 @@ impl<M: Machine> Replica<M> {
         if self.compaction_backoff.is_waiting(self.ticks) {
             return Ok(());
         }
-        match self.store.compact()? {
+        match self.store.compact(self.snapshots.is_idle())? {
             None => self.compaction_backoff.done(COMPACTION),
             Some(error) => self
                 .compaction_backoff
@@ -436,13 +441,20 @@ impl<M: Machine> Replica<M> {
             return Ok(());
         };
         let (tail, config) = (self.node.store(), &self.config);
-        let mut first_retained = tail.retention_start(live, config.tail_entries, config.tail_bytes);
+        // A master without peers needs no tail, but dropping one is not worth a pause under load.
+        let drops_tail = self.snapshots.is_idle()
+            && self.members.is_alone(self.identity.node)
+            && self.members.learners.is_empty()
+            && tail.bytes_below(live + 1) >= IDLE_LOG_BYTES;
+        let entries = if drops_tail { 0 } else { config.tail_entries };
+        let mut first_retained = tail.retention_start(live, entries, config.tail_bytes);
         if let Some(transfer) = self.snapshots.lowest_transfer() {
             // The receiver of that snapshot needs the log from its index on.
             first_retained = first_retained.min(transfer + 1);
         }
         // A few large entries are worth a trim as well as many small ones.
-        let is_worthwhile = first_retained >= tail.first() + config.trim_entries
+        let is_worthwhile = drops_tail
+            || first_retained >= tail.first() + config.trim_entries
             || tail.bytes_below(first_retained) > config.tail_bytes;
         if !is_worthwhile {
             return Ok(());

@@ -3,6 +3,9 @@
 //! The event loop takes a cheap copy of the machine, a background thread encodes it, and a later
 //! step publishes the file. Only then is the log trimmed, keeping a tail for slow followers and the
 //! entries after any snapshot that is being sent.
+//!
+//! Under load, snapshots are rare, so that they cost little throughput. An idle replica takes one
+//! much sooner, because the log occupies memory and must be replayed at the next start.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -15,6 +18,18 @@ use crate::store::{
     Applied, Fault, HardState, LogStore, MaintenanceError, Manifest, Origin, SnapshotWriter,
 };
 
+/// Ticks between two checks for idleness: two seconds by default.
+pub(super) const IDLE_CHECK_TICKS: u64 = 100;
+
+/// An idle replica applies at most this many entries between two checks.
+const IDLE_ENTRIES: u64 = 20;
+
+/// Less log than this is not worth an idle replica's snapshot or trim.
+pub(super) const IDLE_LOG_BYTES: usize = 4 << 20;
+
+/// An idle replica writes at most about this many bytes of snapshot for each byte of log.
+const IDLE_WRITE_FACTOR: u64 = 4;
+
 /// A snapshot that is being encoded, and what counts towards the next one.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
@@ -25,6 +40,9 @@ pub(super) struct Snapshots {
     covered: (u64, u64),
     /// Peers that receive a snapshot, with its index.
     transfers: BTreeMap<u64, u64>,
+    /// The entries since the last check for idleness.
+    recent: u64,
+    is_idle: bool,
 }
 
 impl Snapshots {
@@ -40,11 +58,27 @@ impl Snapshots {
     pub(super) fn count(&mut self, bytes: usize) {
         self.entries += 1;
         self.bytes += bytes as u64;
+        self.recent += 1;
+        self.is_idle &= self.recent <= IDLE_ENTRIES;
     }
 
-    /// Whether a snapshot is due. One is requested when a peer cannot use the live one.
-    pub(super) fn due(&self, config: &Config, is_requested: bool) -> bool {
-        let grown = self.entries >= config.snapshot_entries || self.bytes >= config.snapshot_bytes;
+    /// To be called every [`IDLE_CHECK_TICKS`]. Returns whether the replica has just become idle.
+    pub(super) fn check_idle(&mut self) -> bool {
+        let is_idle = std::mem::take(&mut self.recent) <= IDLE_ENTRIES;
+        !std::mem::replace(&mut self.is_idle, is_idle) && is_idle
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
+    /// Whether a snapshot is due, given the size of the live one. One is requested when a peer
+    /// cannot use that.
+    pub(super) fn due(&self, config: &Config, live_bytes: u64, is_requested: bool) -> bool {
+        let idle_bytes = (live_bytes / IDLE_WRITE_FACTOR).max(IDLE_LOG_BYTES as u64);
+        let grown = self.entries >= config.snapshot_entries
+            || self.bytes >= config.snapshot_bytes
+            || (self.is_idle && self.bytes >= idle_bytes);
         self.running.is_none() && (is_requested || (self.entries > 0 && grown))
     }
 
@@ -198,12 +232,21 @@ mod tests {
             ..Config::shipped(vec![1])
         };
         let started = Snapshots::since_live(9);
-        assert!(started.due(&config, true));
-        assert!(!started.due(&config, false));
+        assert!(started.due(&config, 0, true));
+        assert!(!started.due(&config, 0, false));
         // Entries after the live snapshot count even if they were applied before the restart.
         let mut started = Snapshots::since_live(9);
         started.count(1);
-        assert!(started.due(&config, false));
-        assert!(!Snapshots::default().due(&config, false));
+        assert!(started.due(&config, 0, false));
+        assert!(!Snapshots::default().due(&config, 0, false));
+    }
+
+    #[test]
+    fn idle_snapshot_needs_log_in_proportion_to_state() {
+        let (config, mut snapshots) = (Config::shipped(vec![1]), Snapshots::default());
+        snapshots.count(5 << 20);
+        assert!(snapshots.check_idle());
+        assert!(snapshots.due(&config, 20 << 20, false));
+        assert!(!snapshots.due(&config, 21 << 20, false));
     }
 }

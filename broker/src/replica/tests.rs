@@ -2,6 +2,7 @@
 
 mod elections;
 mod full_disk;
+mod idle;
 mod net;
 
 use std::collections::BTreeMap;

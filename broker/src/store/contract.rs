@@ -141,7 +141,7 @@ impl Model {
                 self.manifest = Some((manifest, content));
             }
             Action::Tidy => {
-                let error = store.compact().expect("a sound disk");
+                let error = store.compact(false).expect("a sound disk");
                 assert!(error.is_none(), "{error:?}");
             }
             Action::Restart => {}

@@ -466,7 +466,7 @@ impl LogStore for MemoryStore {
         records.chain(snapshots).map(|bytes| bytes as u64).sum()
     }
 
-    fn compact(&mut self) -> Result<Option<MaintenanceError>, Fault> {
+    fn compact(&mut self, _is_idle: bool) -> Result<Option<MaintenanceError>, Fault> {
         Ok(None)
     }
 

@@ -222,11 +222,11 @@ pub trait LogStore: Send + std::fmt::Debug {
     fn disk_bytes(&self) -> u64;
 
     /// Compacts the log after trims, if that is worthwhile; this can take tens of milliseconds.
-    /// Returns a recoverable failure as `Some`.
+    /// An idle replica accepts that for a smaller gain. Returns a recoverable failure as `Some`.
     ///
     /// # Errors
     /// [`Fault`] if the log itself cannot be written or reads back corrupt.
-    fn compact(&mut self) -> Result<Option<MaintenanceError>, Fault>;
+    fn compact(&mut self, is_idle: bool) -> Result<Option<MaintenanceError>, Fault>;
 
     /// Flushes what was written lazily and marks the log's end as flushed, before a graceful end.
     fn close(&mut self) -> Result<(), Fault>;

@@ -31,6 +31,10 @@ use crate::store::{
     Manifest, OpenError, Origin, SnapshotSource, SnapshotWriter, start_copy,
 };
 
+/// An idle replica replaces a generation that is this many times smaller. That empties sled's
+/// cache, and leaves little to copy at the next start.
+const IDLE_DIVISOR: u64 = 32;
+
 /// Where a store is and how large it may grow.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -528,10 +532,11 @@ impl LogStore for SledStore {
         layout::used_bytes(&self.settings.dir)
     }
 
-    fn compact(&mut self) -> Result<Option<MaintenanceError>, Fault> {
+    fn compact(&mut self, is_idle: bool) -> Result<Option<MaintenanceError>, Fault> {
         let live = self.log.chunks.bytes();
         let limit = live.saturating_mul(self.settings.rotate_above_live_factor);
-        if self.log.keys.file_bytes() > limit.max(self.settings.rotate_above_bytes) {
+        let floor = self.settings.rotate_above_bytes / if is_idle { IDLE_DIVISOR } else { 1 };
+        if self.log.keys.file_bytes() > limit.max(floor) {
             return self.rotate();
         }
         Ok(None)

@@ -220,7 +220,7 @@ impl Workload {
         self.promised.first_retained = self.promised.first_retained.max(first_retained);
         self.done();
         if profile == Profile::Restarting {
-            self.store.compact().expect("room on the disk");
+            self.store.compact(false).expect("room on the disk");
             self.done();
         }
     }

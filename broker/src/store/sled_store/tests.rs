@@ -139,7 +139,7 @@ fn rotation_shrinks_file_and_keeps_content() {
             let manifest = writer.finish(0).expect("room");
             store.publish_snapshot(&manifest).expect("room");
             store.trim(last - 49).expect("room");
-            assert!(store.compact().expect("room").is_none());
+            assert!(store.compact(false).expect("room").is_none());
         }
     }
     assert!(
