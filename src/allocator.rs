@@ -23,10 +23,9 @@ static IS_LARGE: AtomicBool = AtomicBool::new(false);
 static WAS_LARGE: AtomicBool = AtomicBool::new(false);
 
 /// Masters allocate on many threads and free on others, which mimalloc does cheaply. But mimalloc
-/// keeps separate pages for each thread and size class, on huge pages. A short command would wait
-/// for the kernel to clear 8 MiB, every forked shim would fault them in again, an executor would take
-/// 10 MiB of its task's memory, and an agent some 3 MiB for each thread that waits in the kernel.
-/// So these use the system allocator.
+/// keeps separate pages for each thread and size class. A short command and every forked shim would
+/// wait to fault them in, an executor would take them from its task's memory, and an agent would hold
+/// them for each thread that waits in the kernel. So these use the system allocator.
 struct Allocator;
 
 /// Whether the system allocator owns this block, or makes new ones.
