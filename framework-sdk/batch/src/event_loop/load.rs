@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mete_sdk::{Code, Connected, Error, Result, RunInfo};
 
+use super::allocations::job_of;
 use super::{ANSWER_TIMEOUT, EventLoop, Iteration, blocked_owners};
 use crate::queue::Queue;
 use crate::queue::mail::spool;
@@ -82,8 +83,11 @@ impl EventLoop {
         self.load_restore().await?;
         self.load_suspensions(&runs);
         Box::pin(self.load_idle_warnings(&runs)).await;
-        // The policy may have changed, and nothing would end an earlier process's exclusions.
-        self.shared.change(Queue::resend_all_claims);
+        let claims = self.session.claims();
+        let claimed = claims.iter().map(|it| job_of(it.claim.id.as_str()));
+        let now = self.read_clock();
+        self.shared
+            .change(|queue| queue.resume(&claimed.collect(), now));
         self.shared.ready(framework);
         self.loaded = true;
         tracing::info!(

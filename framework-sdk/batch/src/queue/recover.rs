@@ -20,6 +20,7 @@ impl Queue {
     ) -> Vec<RunId> {
         self.ended_jobs.age_from(now);
         self.loaded_at = Some(now);
+        self.copies.inherit();
         self.restore_waits(now);
         let mut kills = Vec::new();
         let mut alive: BTreeSet<(u64, usize)> = BTreeSet::new();
@@ -80,6 +81,22 @@ impl Queue {
         self.touch_all_demand();
         self.outbox.bump_revision();
         kills
+    }
+
+    /// Decides why each job of a recovered queue waits, so that the first answer is complete. Has
+    /// the claims sent again, because the policy may have changed and nothing would end an earlier
+    /// process's exclusions. A job in the backlog needs no such work, unless it is `claimed`.
+    pub(crate) fn resume(&mut self, claimed: &BTreeSet<&str>, now: Timestamp) {
+        self.evaluate_conditions(now);
+        self.take_demand();
+        for job in self.jobs.values_mut() {
+            let is_claimed = claimed.contains(job.name.as_str());
+            if is_claimed || !(job.wait.is_backlog || job.is_over()) {
+                // Or `take_demand` would skip it.
+                job.wait.is_backlog = false;
+                self.outbox.spec_changed(job);
+            }
+        }
     }
 
     /// Handles elements that count as running but are unknown to the broker. They become pending

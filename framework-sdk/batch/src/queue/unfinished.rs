@@ -14,11 +14,17 @@ use crate::job::table::JobTable;
 /// The pause before a job's next copy grows with its size, which limits each job to this rate.
 const BYTES_PER_MS: usize = 128;
 
+/// How many inherited jobs join each batch.
+const INHERITED_JOBS: usize = BATCH_JOBS / 4;
+
 #[derive(Debug, Default)]
 pub(super) struct UnfinishedCopies {
     pub(super) is_enabled: bool,
     /// The jobs that have changed since their last copy.
     stale: BTreeSet<u64>,
+    /// The jobs of an earlier process, which may have died before it copied their last change.
+    /// Nearly all copies are current, so they are rewritten slowly, newest first.
+    inherited: BTreeSet<u64>,
     /// When those with a large copy may get the next.
     paused_until: BTreeMap<u64, Timestamp>,
     /// Those in the last batch, until it is committed.
@@ -32,8 +38,13 @@ impl UnfinishedCopies {
         self.stale.extend(self.is_enabled.then_some(number));
     }
 
+    /// Treats all jobs that are marked so far as inherited.
+    pub(super) fn inherit(&mut self) {
+        self.inherited.append(&mut self.stale);
+    }
+
     pub(super) fn has_work(&self) -> bool {
-        !self.stale.is_empty()
+        !self.stale.is_empty() || !self.inherited.is_empty()
     }
 
     /// Adds the copies that are due. An `unstored` job may still be withdrawn.
@@ -44,6 +55,9 @@ impl UnfinishedCopies {
         now: Timestamp,
     ) {
         self.stale.extend(self.sent.drain(..));
+        let room = INHERITED_JOBS.saturating_sub(self.stale.len()).max(1);
+        let inherited = std::iter::from_fn(|| self.inherited.pop_last());
+        self.stale.extend(inherited.take(room));
         self.stale
             .retain(|it| jobs.get(it).is_some_and(|it| !it.is_over()));
         self.paused_until.retain(|_, until| *until > now);

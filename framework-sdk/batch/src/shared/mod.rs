@@ -115,6 +115,14 @@ pub(crate) struct Shared {
     pub(crate) credentials: Option<Credentials>,
 }
 
+impl Drop for Shared {
+    /// Frees the jobs in the background, so that a process that stops does not wait for it.
+    fn drop(&mut self) {
+        let queue = std::mem::take(self.queue.get_mut());
+        drop(std::thread::Builder::new().spawn(move || drop(queue)));
+    }
+}
+
 impl Shared {
     pub(crate) fn new(
         session: Session,

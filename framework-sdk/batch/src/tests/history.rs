@@ -58,6 +58,25 @@ impl Site {
     }
 }
 
+#[test]
+fn inherited_jobs_are_copied_slowly_but_all() {
+    let mut queue = Site::new().queue;
+    (0..600).for_each(|_| drop(add_job(&mut queue, spec("", 0))));
+    queue.recover(&[], |_| None, NOW);
+    add_job(&mut queue, spec("", 0));
+    let mut batches = Vec::new();
+    while queue.has_history_work() {
+        let batch = queue.history_batch(&BTreeSet::new());
+        assert!(!batch.has_more);
+        queue.archived(&batch);
+        batches.push(Vec::from_iter(batch.unfinished.iter().map(|it| it.number)));
+    }
+    assert_eq!(
+        batches,
+        [Vec::from_iter(102..=601), Vec::from_iter(1..=101)]
+    );
+}
+
 #[tokio::test]
 async fn job_leaves_only_after_commit() {
     let mut site = Site::new();

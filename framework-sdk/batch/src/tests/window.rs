@@ -43,6 +43,27 @@ impl Site {
 }
 
 #[test]
+fn restart_explains_all_waits_and_resends_only_claims() {
+    let mut site = Site::new(4);
+    site.submit(100, |_| ());
+    site.submit(1, |it| it.conditions.get_or_insert_default().held = true);
+    let mut queue = reloaded(&mut BTreeMap::new(), &mut site.queue);
+    queue.set_limits(Limits {
+        depth: 4,
+        ..Limits::default()
+    });
+    queue.recover(&[], |_| None, NOW);
+    queue.resume(&BTreeSet::from(["job-1", "job-50"]), NOW);
+
+    let waits = ["1", "5", "101"].map(|it| queue.find(it).expect("a job").row().waits);
+    assert_eq!(waits, ["", "ORDER", "HELD"]);
+    let expected = [(1, 1), (2, 1), (3, 1), (4, 1), (50, 0), (101, 0)];
+    let expected = expected.map(|(number, wanted)| (format!("job-{number}"), wanted));
+    assert_eq!(queue.take_changed_specs().len(), expected.len());
+    assert_eq!(queue.take_demand(), expected);
+}
+
+#[test]
 fn backlog_moves_up_with_its_age() {
     let mut site = Site::new(4);
     site.submit(100, |_| ());
