@@ -28,7 +28,10 @@ fn get(address: &str, path: &str) -> Result<(u16, String), String> {
 pub(super) fn wait_for_answer(address: &str, path: &str, status: u16, text: &str) {
     until(&format!("{path} to answer {status} with {text}"), || {
         let answer = get(address, path)?;
-        holds(answer.0 == status && answer.1.contains(text), || {
+        // A metric's help may read like a sample, as in `# HELP mete_batch_active 1 if`.
+        let lines = answer.1.split_inclusive('\n');
+        let body: String = lines.filter(|it| !it.starts_with("# HELP")).collect();
+        holds(answer.0 == status && body.contains(text), || {
             format!("{answer:?}")
         })
     });
