@@ -123,7 +123,7 @@ fn toolkits_driver(shared: &Shared, mounts: &[Mount]) -> Option<SharedEdits> {
 /// The host's files, and the agent's own hook.
 fn hosts_driver(shared: &Shared, mounts: &[Mount]) -> Option<SharedEdits> {
     let mut driver = host_files(mounts)?;
-    // LD_LIBRARY_PATH precedes the cache, so these would hide an image's compat libraries.
+    // LD_LIBRARY_PATH precedes the cache, so the hook links the right library there instead.
     let directory = driver_files::CUDA_IMAGE_DIRECTORY;
     driver.mounts.retain(|it| !it.task.starts_with(directory));
     let own = driver.mounts.iter().map(|it| &*it.host);

@@ -60,6 +60,9 @@ fn driver_is_cached(mut fixture: Fixture, has_toolkit: bool) {
     let output = run(of_toolkit);
     let is_toolkits = output.starts_with("/usr/lib/") && output.ends_with("\nlibcuda.so.1");
     assert_eq!(is_toolkits, has_toolkit, "{output}");
+    if !has_toolkit {
+        run("test -f /usr/local/nvidia/lib64/libcuda.so");
+    }
     fixture.probe(&plain, "--gpus=2").assert_isolated(2);
 
     // This image has no ldconfig.

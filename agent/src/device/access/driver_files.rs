@@ -10,7 +10,7 @@ use std::process::Command;
 
 use crate::device::MountEdit;
 
-const LIBCUDA: &str = "libcuda.so.1";
+pub(super) const LIBCUDA: &str = "libcuda.so.1";
 
 /// CUDA images have this directory in `LD_LIBRARY_PATH`, which JIT compilers search.
 pub(crate) const CUDA_IMAGE_DIRECTORY: &str = "/usr/local/nvidia/lib64";

@@ -123,16 +123,27 @@ fn configure(driver_version: &str) -> io::Result<()> {
     };
     fs::create_dir_all("/etc/ld.so.conf.d")?;
     create("/etc/ld.so.conf", "include /etc/ld.so.conf.d/*.conf")?;
+    // The host's ldconfig knows only the default directories of its own distribution.
+    let directories = driver_files::directories();
+    create("/etc/ld.so.conf.d/zz-mete.conf", &directories.join("\n"))?;
+    let [mut winner, _] = directories;
     // The first directory that has a library wins.
     if cuda_compat::is_usable(cuda_compat::DIRECTORY.as_ref(), driver_version) {
-        create(
-            "/etc/ld.so.conf.d/00-compat-mete.conf",
-            cuda_compat::DIRECTORY,
-        )?;
+        cuda_compat::DIRECTORY.clone_into(&mut winner);
+        create("/etc/ld.so.conf.d/00-compat-mete.conf", &winner)?;
     }
-    // The host's ldconfig knows only the default directories of its own distribution.
-    let directories = driver_files::directories().join("\n");
-    create("/etc/ld.so.conf.d/zz-mete.conf", &directories)
+    link_libcuda(&Path::new(&winner).join(driver_files::LIBCUDA));
+    Ok(())
+}
+
+/// Links `libcuda` where CUDA images look first. A mount there would hide the compat library.
+fn link_libcuda(library: &Path) {
+    let directory = Path::new(driver_files::CUDA_IMAGE_DIRECTORY);
+    // An image that has something else at this path does not rely on it.
+    let _other_use = fs::create_dir_all(directory);
+    for name in [driver_files::LIBCUDA, "libcuda.so"] {
+        let _other_use = std::os::unix::fs::symlink(library, directory.join(name));
+    }
 }
 
 /// Becomes the host's `ldconfig`, which is linked statically.
