@@ -89,9 +89,9 @@ pub(super) async fn drain(client: Client, flags: NodeDrain) -> Outcome {
         format!("drain of node {} {would}cancelled", request.node)
     } else {
         format!(
-            "node {} {would}draining: {} tasks must stop within {}   mete ticket list",
+            "node {} {would}draining: {} must stop within {}   mete ticket list",
             request.node,
-            answer.runs,
+            display::count(answer.runs, "task"),
             display::span(request.within_ms)
         )
     };
