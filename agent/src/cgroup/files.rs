@@ -1,6 +1,8 @@
 //! File operations on cgroupfs, behind a trait so that tests can record, fail or drop them.
 
+use std::fs::File;
 use std::io::{self, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -17,6 +19,11 @@ pub trait CgroupFiles: std::fmt::Debug + Send + Sync {
 
     /// Writes `value` in one call, without creating the file.
     fn write(&self, path: &Path, value: &str) -> io::Result<()>;
+
+    /// A descriptor that can stand in for [`Self::read`] and [`Self::write`] on this file.
+    fn open(&self, _path: &Path) -> Option<File> {
+        None
+    }
 
     /// Makes one directory.
     ///
@@ -59,18 +66,24 @@ impl CgroupFiles for KernelFiles {
     fn read(&self, path: &Path) -> io::Result<String> {
         // `take` hides the file, for which std would ask for a size that control files lack.
         let mut text = String::with_capacity(1000);
-        std::fs::File::open(path)?
-            .take(u64::MAX)
-            .read_to_string(&mut text)?;
-        Ok(text)
+        match File::open(path).and_then(|it| it.take(u64::MAX).read_to_string(&mut text)) {
+            Ok(_) => Ok(text),
+            // Its cgroup is being removed.
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
+                Err(io::Error::new(io::ErrorKind::NotFound, error))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     fn write(&self, path: &Path, value: &str) -> io::Result<()> {
         // One write call: the kernel parses each on its own.
-        std::fs::OpenOptions::new()
-            .write(true)
-            .open(path)?
-            .write_all(value.as_bytes())
+        let mut file = File::options().write(true).open(path)?;
+        file.write_all(value.as_bytes())
+    }
+
+    fn open(&self, path: &Path) -> Option<File> {
+        File::options().read(true).write(true).open(path).ok()
     }
 
     fn make_directory(&self, path: &Path) -> io::Result<()> {
@@ -131,6 +144,45 @@ pub(super) fn write(files: &dyn CgroupFiles, path: &Path, value: &str) -> Result
     files
         .write(path, value)
         .map_err(|source| error(format!("write {value:?} to"), path, source))
+}
+
+/// A control file with one value, which is read, written and read back. Opening a file of a new
+/// cgroup costs more than all three, so it is opened once.
+pub(super) struct ControlFile<'a> {
+    files: &'a dyn CgroupFiles,
+    path: &'a Path,
+    opened: Option<File>,
+}
+
+impl<'a> ControlFile<'a> {
+    pub(super) fn open(files: &'a dyn CgroupFiles, path: &'a Path) -> Self {
+        let opened = files.open(path);
+        Self {
+            files,
+            path,
+            opened,
+        }
+    }
+
+    /// The value, without its newline.
+    pub(super) fn read(&self) -> Result<String, IsolateError> {
+        let mut bytes = [0_u8; 256];
+        let length = self.opened.as_ref().map(|it| it.read_at(&mut bytes, 0));
+        let whole = length.and_then(|it| bytes.get(..it.ok()?)?.strip_suffix(b"\n"));
+        match whole {
+            Some(value) => Ok(String::from_utf8_lossy(value).trim().to_owned()),
+            // A long value, or an error that this reports.
+            None => Ok(read(self.files, self.path)?.trim().to_owned()),
+        }
+    }
+
+    pub(super) fn write(&self, value: &str) -> Result<(), IsolateError> {
+        match &self.opened {
+            Some(file) => (file.write_all_at(value.as_bytes(), 0))
+                .map_err(|source| error(format!("write {value:?} to"), self.path, source)),
+            None => write(self.files, self.path, value),
+        }
+    }
 }
 
 /// Creates a directory if it is missing; returns whether it did.

@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use super::pod::PodRoot;
 use super::registry::Registry;
 use super::{
-    CgroupFiles, CgroupName, CgroupStats, CgroupV1, Cgroups, Controller, DeviceRule, Difference,
-    Hierarchies, Interrupts, IsolateError, KernelFiles, Limits, OwnThreads, PartLimits, TaskCgroup,
-    V1, V2, check_name, delegation, numa, slices,
+    CgroupFiles, CgroupName, CgroupV1, Cgroups, Controller, DeviceRule, Difference, Hierarchies,
+    Interrupts, IsolateError, KernelFiles, Limits, OwnThreads, PartLimits, TaskCgroup, V1, V2,
+    check_name, delegation, numa, slices,
 };
 
 const MAX_ATTEMPTS: usize = 5;
@@ -496,18 +496,6 @@ impl Isolation {
     pub fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError> {
         self.tracker(cgroup)
             .map_or(Ok(None), |version| version.processes(cgroup))
-    }
-
-    /// Reads the cgroup's counters.
-    #[must_use]
-    pub fn stats(&self, cgroup: &TaskCgroup) -> CgroupStats {
-        let mut stats = CgroupStats {
-            stalls: self.stalls(cgroup),
-            ..CgroupStats::default()
-        };
-        self.versions()
-            .for_each(|version| version.read_stats(cgroup, &mut stats));
-        stats
     }
 
     /// Removes an empty task cgroup from every hierarchy.

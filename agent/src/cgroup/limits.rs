@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use mete_model::details::DiskIo;
 
 use super::devices::DeviceRule;
-use super::files::{self, CgroupFiles};
+use super::files::{CgroupFiles, ControlFile};
 use super::pages::PageSize;
 use super::{Controller, DiskLimit, IsolateError, cpuset};
 use crate::cpu_list::format_list;
@@ -336,16 +336,24 @@ pub(super) fn apply(
     setting: &Setting,
 ) -> Result<Option<Difference>, IsolateError> {
     let path = directory.join(&*setting.file);
-    let before = match difference(files, directory, setting) {
-        Ok(None) => return Ok(None),
+    let file = ControlFile::open(files, &path);
+    let before = match file.read() {
+        Ok(found) if found == setting.value => return Ok(None),
         Ok(found) => found,
         Err(error) if setting.optional && error.is_missing() => return Ok(None),
         Err(error) => return Err(error),
     };
-    files::write(files, &path, &setting.value)?;
-    match difference(files, directory, setting)? {
-        None => Ok(before),
-        Some(difference) => Err(IsolateError::NotTaken(difference)),
+    file.write(&setting.value)?;
+    let after = file.read()?;
+    let difference = |found| Difference {
+        path: path.clone(),
+        wanted: setting.value.clone(),
+        found,
+    };
+    if after == setting.value {
+        Ok(Some(difference(before)))
+    } else {
+        Err(IsolateError::NotTaken(difference(after)))
     }
 }
 
@@ -359,23 +367,6 @@ pub(super) fn write_cpus<'a>(
         found.extend(cpuset::write(files, &directory, cpuset::CPUS, cpus)?);
     }
     Ok(found)
-}
-
-pub(super) fn difference(
-    files: &dyn CgroupFiles,
-    directory: &Path,
-    setting: &Setting,
-) -> Result<Option<Difference>, IsolateError> {
-    let path = directory.join(&*setting.file);
-    let found = files::read(files, &path)?.trim().to_owned();
-    if found == setting.value {
-        return Ok(None);
-    }
-    Ok(Some(Difference {
-        path,
-        wanted: setting.value.clone(),
-        found,
-    }))
 }
 
 #[cfg(test)]

@@ -332,7 +332,10 @@ pub trait Cgroups: std::fmt::Debug + Send + Sync {
     fn processes(&self, cgroup: &TaskCgroup) -> Result<Option<Vec<u32>>, IsolateError>;
 
     /// Reads the cgroup's counters into `stats`. Counters that this kernel lacks are unchanged.
-    fn read_stats(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats);
+    fn read_usage(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats);
+
+    /// Likewise, the counters that only explain a failure.
+    fn read_limit_hits(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats);
 
     /// Removes the task cgroup's own directories, and the group's if it is then empty. A directory
     /// that is missing counts as removed.

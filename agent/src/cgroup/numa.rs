@@ -65,8 +65,11 @@ impl Isolation {
     /// allocates with `__GFP_THISNODE` and so only within the cpuset; see `os-interface.c` in
     /// <https://github.com/NVIDIA/open-gpu-kernel-modules>.
     fn with_device_nodes(&self, nodes: &Nodes) -> Nodes {
+        if nodes.is_empty() {
+            return Nodes::new();
+        }
         let with_cpus = cpuset::read(&*self.files, NODE_DIRECTORY.as_ref(), "has_cpu");
-        if nodes.is_empty() || with_cpus.is_empty() {
+        if with_cpus.is_empty() {
             return nodes.clone();
         }
         nodes | &(&self.memory_nodes() - &with_cpus)

@@ -133,6 +133,11 @@ impl CgroupFiles for SliceFiles {
         }
     }
 
+    fn open(&self, path: &Path) -> Option<std::fs::File> {
+        let is_plain = !path.starts_with(&self.top);
+        is_plain.then(|| KernelFiles.open(path)).flatten()
+    }
+
     fn make_directory(&self, path: &Path) -> io::Result<()> {
         let Some(unit) = self.slice(path).filter(|_| !path.exists()) else {
             return KernelFiles.make_directory(path);

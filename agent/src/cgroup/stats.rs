@@ -55,6 +55,31 @@ pub enum OutOfMemory {
 }
 
 impl Isolation {
+    /// Reads the cgroup's counters.
+    #[must_use]
+    pub fn stats(&self, cgroup: &TaskCgroup) -> CgroupStats {
+        let mut stats = self.usage(cgroup);
+        self.add_limit_hits(cgroup, &mut stats);
+        stats
+    }
+
+    /// The counters that are reported for a run that succeeds, which are half of the files.
+    pub(crate) fn usage(&self, cgroup: &TaskCgroup) -> CgroupStats {
+        let mut stats = CgroupStats {
+            stalls: self.stalls(cgroup),
+            ..CgroupStats::default()
+        };
+        self.versions()
+            .for_each(|version| version.read_usage(cgroup, &mut stats));
+        stats
+    }
+
+    /// Adds the other counters, which explain a failure.
+    pub(crate) fn add_limit_hits(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats) {
+        self.versions()
+            .for_each(|version| version.read_limit_hits(cgroup, stats));
+    }
+
     /// The cgroup of a process, a container group or a kubelet's pod, by the name of its run.
     pub(crate) fn cgroup_of(&self, run: &str) -> Option<TaskCgroup> {
         let registry = self.registry.lock();

@@ -442,6 +442,11 @@ impl V1 {
         self.number_in(Self::owned(cgroup, controller)?, file)
     }
 
+    fn keyed(&self, cgroup: &TaskCgroup, of: Controller, file: &str, key: &str) -> Option<u64> {
+        let path = Self::owned(cgroup, of)?.join(file);
+        files::keyed(&self.files.read(&path).ok()?, key)
+    }
+
     fn number_in(&self, directory: &Path, file: &str) -> Option<u64> {
         let text = self.files.read(&directory.join(file)).ok()?;
         text.trim().parse().ok()
@@ -594,7 +599,7 @@ impl Cgroups for V1 {
         Self::tracker(cgroup).map(remaining).transpose()
     }
 
-    fn read_stats(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats) {
+    fn read_usage(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats) {
         let number = |controller, file| self.number(cgroup, controller, file);
         if let Some(used) = number(Controller::Cpuacct, "cpuacct.usage") {
             stats.cpu_ns = used;
@@ -602,22 +607,22 @@ impl Cgroups for V1 {
         if let Some(peak) = number(Controller::Memory, "memory.max_usage_in_bytes") {
             stats.memory_peak_bytes = peak;
         }
-        let keyed = |controller, file: &str, key| {
-            let path = Self::owned(cgroup, controller)?.join(file);
-            files::keyed(&self.files.read(&path).ok()?, key)
-        };
+        let keyed = |controller, file, key| self.keyed(cgroup, controller, file, key);
         if let Some(kills) = keyed(Controller::Memory, "memory.oom_control", "oom_kill") {
             stats.oom_kills = kills;
         }
+        if let Some(hits) = keyed(Controller::Pids, "pids.events", "max") {
+            stats.pids_limit_hits = hits;
+        }
+    }
+
+    fn read_limit_hits(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats) {
         if let Some(memory) = Self::owned(cgroup, Controller::Memory) {
             stats.memory_limit_hits = self.limit_hits(memory);
             stats.group_limit_hits = group_above(memory).map_or(0, |group| self.limit_hits(group));
         }
-        if let Some(throttled) = keyed(Controller::Cpu, "cpu.stat", "throttled_time") {
+        if let Some(throttled) = self.keyed(cgroup, Controller::Cpu, "cpu.stat", "throttled_time") {
             stats.throttled_ns = throttled;
-        }
-        if let Some(hits) = keyed(Controller::Pids, "pids.events", "max") {
-            stats.pids_limit_hits = hits;
         }
         if let Some(directory) = Self::owned(cgroup, Controller::Hugetlb) {
             let sizes = PageSize::of_directory(&*self.files, directory);

@@ -473,7 +473,7 @@ impl Cgroups for V2 {
         cgroup.v2.as_deref().map(remaining).transpose()
     }
 
-    fn read_stats(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats) {
+    fn read_usage(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats) {
         let stat = self.read(cgroup, "cpu.stat").unwrap_or_default();
         let microseconds = |key| files::keyed(&stat, key).map(|us| us.saturating_mul(1000));
         // On a hybrid host without this controller the file still counts time, only in
@@ -485,22 +485,27 @@ impl Cgroups for V2 {
         {
             stats.throttled_ns = throttled;
         }
-        let peak = self.read(cgroup, "memory.peak");
+        // A controller that v1 has is not here.
+        let read = |of, file| (!cgroup.v1.contains_key(&of)).then(|| self.read(cgroup, file))?;
+        let peak = read(Controller::Memory, "memory.peak");
         if let Some(peak) = peak.and_then(|text| text.trim().parse().ok()) {
             stats.memory_peak_bytes = peak;
         }
-        if let Some(events) = self.read(cgroup, "memory.events") {
+        if let Some(events) = read(Controller::Memory, "memory.events") {
             stats.oom_kills = files::keyed(&events, "oom_kill").unwrap_or(stats.oom_kills);
             stats.memory_limit_hits =
                 files::keyed(&events, "oom").unwrap_or(stats.memory_limit_hits);
         }
+        if let Some(events) = read(Controller::Pids, "pids.events") {
+            stats.pids_limit_hits = files::keyed(&events, "max").unwrap_or(stats.pids_limit_hits);
+        }
+    }
+
+    fn read_limit_hits(&self, cgroup: &TaskCgroup, stats: &mut CgroupStats) {
         let group = cgroup.v2.as_deref().and_then(group_above);
         let events = group.and_then(|at| self.files.read(&at.join("memory.events.local")).ok());
         if let Some(hits) = events.and_then(|text| files::keyed(&text, "oom")) {
             stats.group_limit_hits = hits;
-        }
-        if let Some(events) = self.read(cgroup, "pids.events") {
-            stats.pids_limit_hits = files::keyed(&events, "max").unwrap_or(stats.pids_limit_hits);
         }
         let sizes = cgroup
             .v2

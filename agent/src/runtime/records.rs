@@ -93,7 +93,7 @@ impl RunDirectory {
     }
 
     pub(crate) fn read<M: Message + Default>(&self, name: &str) -> io::Result<M> {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(8 << 10);
         File::open(self.path.join(name))?
             .take(MAX_BYTES)
             .read_to_end(&mut bytes)?;

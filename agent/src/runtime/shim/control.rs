@@ -9,7 +9,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 
 use mete_proto::internal::v1::{ShimEvent, ShimRequest, shim_request};
 use prost::Message;
-use rustix::event::{PollFd, PollFlags};
+use rustix::event::{PollFd, PollFlags, Timespec};
 
 use crate::runtime::frame::{self, Incoming};
 use crate::runtime::records::RunDirectory;
@@ -166,6 +166,11 @@ impl Control {
 
     /// Accepts pending connections and replays the run's events to each.
     pub(super) fn accept(&mut self, history: &[ShimEvent]) {
+        // The kernel allocates a socket even for an accept that finds no connection.
+        let mut waiting = [PollFd::new(&self.listener, PollFlags::IN)];
+        if rustix::event::poll(&mut waiting, Some(&Timespec::default())) == Ok(0) {
+            return;
+        }
         while let Ok((stream, _)) = self.listener.accept() {
             if self.connections.len() >= MAX_CONNECTIONS {
                 // The oldest belongs to an agent that is most likely gone.

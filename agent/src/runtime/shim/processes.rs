@@ -49,8 +49,16 @@ impl Processes {
         self.peak.sample(&self.isolation, &self.cgroup);
     }
 
-    pub(super) fn stats(&mut self) -> crate::cgroup::CgroupStats {
-        let mut stats = self.isolation.stats(&self.cgroup);
+    pub(super) fn oom_kills(&self) -> u64 {
+        self.isolation.usage(&self.cgroup).oom_kills
+    }
+
+    /// The final counters. Those that explain a failure are read only if there may be one.
+    pub(super) fn stats(&mut self, may_have_failed: bool) -> crate::cgroup::CgroupStats {
+        let mut stats = self.isolation.usage(&self.cgroup);
+        if may_have_failed || stats.oom_kills > 0 {
+            self.isolation.add_limit_hits(&self.cgroup, &mut stats);
+        }
         self.sample_memory();
         self.peak.apply(&mut stats);
         stats

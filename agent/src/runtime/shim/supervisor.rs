@@ -668,7 +668,11 @@ impl Supervisor {
             dropped = log.dropped_total();
         }
         self.sessions.end(self.ending.main);
-        let mut stats = self.processes.stats();
+        // A script can succeed although a step or a user of its huge pages has failed.
+        let may_have_failed = self.ending.main != Some(MainEnd::Code(0))
+            || self.steps.is_some()
+            || (self.spec.held.as_ref()).is_some_and(|it| !it.pages.is_empty());
+        let mut stats = self.processes.stats(may_have_failed);
         if let Some(mut steps) = self.steps.take() {
             // The helpers are gone, but their connections may not have been read.
             drop(steps.poll(true));

@@ -16,7 +16,7 @@ use crate::node::{BOOT, SHIM, agent_name, prepare_failure};
 use crate::runtime::node::{Groups, Node, both, records_of, wait_for};
 
 /// A device that needs a grant and is harmless to open.
-fn device() -> Option<PathBuf> {
+pub(super) fn device() -> Option<PathBuf> {
     let candidates = [
         "/dev/fuse",
         "/dev/net/tun",

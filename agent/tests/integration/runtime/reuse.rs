@@ -1,9 +1,14 @@
 //! Tests that a shim supervises one run after another, and that no run sees anything of the last.
 
+use mete_agent::device::NodeEdit;
 use mete_agent::runtime::identity::ProcessStat;
-use mete_agent::runtime::{Ending, Gate, Runtime};
+use mete_agent::runtime::{Ending, Gate, Runtime, TaskUser};
+use mete_test_support::skip;
 
-use crate::runtime::node::{Groups, Node, both, kill, named, own_view, run_record, wait_for};
+use crate::runtime::devices::device;
+use crate::runtime::node::{
+    Groups, Node, both, kill, named, nobody, own_view, run_record, wait_for,
+};
 
 #[test]
 fn reused_shim_is_clean() {
@@ -50,6 +55,56 @@ fn reused_shim_is_clean() {
                 })
                 .await;
                 return assert_eq!(node.run("next", "exit 3").await.ending, Ending::Code(3));
+            }
+        }
+        panic!("no shim was reused");
+    });
+}
+
+#[test]
+fn next_user_inherits_nothing() {
+    // It ends at its process limit, and leaves those processes behind.
+    const FIRST: &str = "set -e; : < /dev/granted; touch /tmp/left /dev/shm/left; ipcmk -Q; \
+        head -c 20M /dev/zero > /dev/shm/left; while :; do sleep 600 & done";
+    const SECOND: &str = "set -ex; test $(id -u) = 65533; test $(ls /proc | grep -c '^[0-9]') -le 5; \
+        for it in /dev/granted /tmp/left /dev/shm/left; do test ! -e $it; done; \
+        test $(wc -l < /proc/sysvipc/msg) = 1; for i in $(seq 20); do sleep 600 & done";
+    both(async |groups, directory| {
+        let Some(device) = device().filter(|_| groups == Groups::With) else {
+            return;
+        };
+        if !own_view() {
+            return skip("namespaces need root");
+        }
+        let mut node = Node::open(&directory, groups);
+        let shim_of = |task: &str| run_record(&directory, &named(&directory, task)).shim_pid;
+        for round in 0..20 {
+            let names = ["first", "second"].map(|it| format!("{it}{round}"));
+            let (mut first, mut second) = (
+                node.launch(&names[0], FIRST),
+                node.launch(&names[1], SECOND),
+            );
+            for (launch, uid, pids) in [(&mut first, 65_534, 8), (&mut second, 65_533, 100)] {
+                launch.user = Some(TaskUser { uid, ..nobody(&[]) });
+                launch.working_directory = "/".into();
+                launch.limits.pids = Some(pids);
+                launch.limits.memory_bytes = Some(64 << 20);
+            }
+            first.edits.nodes.push(NodeEdit {
+                host: device.clone(),
+                task: "/dev/granted".into(),
+                access: "rw".to_owned(),
+            });
+            let first = node.finish(first).await.stats;
+            assert!(first.pids_limit_hits > 0, "{}", node.output(&names[0]));
+            assert!(first.memory_peak_bytes >= 20 << 20, "{first:?}");
+
+            let second = node.finish(second).await;
+            assert_eq!(second.ending, Ending::Code(0), "{}", node.output(&names[1]));
+            assert_eq!(second.stats.pids_limit_hits, 0);
+            assert!(second.stats.memory_peak_bytes < 20 << 20, "{second:?}");
+            if shim_of(&names[0]) == shim_of(&names[1]) {
+                return;
             }
         }
         panic!("no shim was reused");

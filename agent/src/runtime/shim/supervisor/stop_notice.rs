@@ -61,7 +61,7 @@ impl Supervisor {
         };
         let kills = match &self.steps {
             Some(steps) => steps.oom_kills_outside(),
-            None => self.processes.stats().oom_kills,
+            None => self.processes.oom_kills(),
         };
         if kills == 0 {
             return Ok(());
