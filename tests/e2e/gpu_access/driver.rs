@@ -11,8 +11,8 @@ use crate::history::cluster::call;
 
 const SPEC: &str = "/run/cdi/nvidia.yaml";
 /// Prints where the dynamic linker finds `libcuda`.
-const LOADED: &str =
-    "LD_PRELOAD=libcuda.so.1 LD_TRACE_LOADED_OBJECTS=1 /run/probe | busybox grep libcuda";
+const LOADED: &str = "set -- $(LD_PRELOAD=libcuda.so.1 LD_TRACE_LOADED_OBJECTS=1 /run/probe | \
+    busybox grep libcuda); busybox realpath $3";
 const COMPAT: &str = "/usr/local/cuda/compat";
 
 /// The real generator writes the spec.
