@@ -69,11 +69,14 @@ fn io_limits_hold_and_show_as_stalls() {
         cluster.site.mete(&["batch", "wait", &job]).done();
         let shown = cluster.site.json(&["batch", "show", &job]);
         let element = &shown.one()["elements_list"][0];
+        let usage = |key: &str| element["usage"][key].as_u64().expect("a usage");
+        assert!(usage("wall_ms") >= 7000, "{flags}: {element}");
+        // Under emulation, a container computes for seconds, and is not stalled meanwhile.
+        let waited = 8000_u64.saturating_sub(usage("cpu_ms")).max(2000);
         assert!(
-            element["usage"]["wall_ms"].as_u64() >= Some(7000),
+            cluster.io_stall_ms(&job) >= waited / 2,
             "{flags}: {element}"
         );
-        assert!(cluster.io_stall_ms(&job) >= 4000, "{flags}: {element}");
     }
 }
 
