@@ -426,16 +426,17 @@ impl BatchService for Api {
         Ok(Response::new(Box::pin(page).await?))
     }
 
-    type QueryAllStream = ReceiverStream<Result<wire::QueryResponse, Status>>;
+    type QueryAllStream = ReceiverStream<Result<wire::QueryAllResponse, Status>>;
 
     async fn query_all(
         &self,
-        request: Request<wire::QueryRequest>,
+        request: Request<wire::QueryAllRequest>,
     ) -> Result<Response<Self::QueryAllStream>, Status> {
         let (api, caller) = (self.clone(), Caller::of(&request));
+        let query = request.into_inner().query.unwrap_or_default();
         let (sender, pages) = mpsc::channel(1);
         mete_client::spawn(async move {
-            let sent = api.send_pages(&caller, request.into_inner(), &sender);
+            let sent = api.send_pages(&caller, query, &sender);
             if let Err(status) = Box::pin(sent).await {
                 let _client_gone = sender.send(Err(status)).await;
             }

@@ -221,7 +221,7 @@ impl Api {
         &self,
         caller: &Caller,
         mut request: wire::QueryRequest,
-        pages: &mpsc::Sender<Result<wire::QueryResponse, Status>>,
+        pages: &mpsc::Sender<Result<wire::QueryAllResponse, Status>>,
     ) -> Result<(), Status> {
         // Each page with the history reads the database again, and each prepares the filter again.
         let filter = request.ids.len() + request.users.len() + request.names.len();
@@ -235,7 +235,7 @@ impl Api {
             request.page_token.clone_from(&page.next_page_token);
             // A database that is down would delay every page.
             request.history &= !page.missing.iter().any(|it| it.is_temporary);
-            permit.send(Ok(page));
+            permit.send(Ok(wire::QueryAllResponse { page: Some(page) }));
             if request.page_token.is_empty() {
                 break;
             }

@@ -22,8 +22,8 @@ use mete_model::Code;
 use mete_model::policy::{Cap, Key, Policy, ScopeKind};
 use mete_proto::admin::v1::{self as admin, Kind, Node};
 use mete_proto::batch::v1::{
-    GetRequest, GetResponse, JobRow, JobState, PartitionsRequest, PartitionsResponse, QueryRequest,
-    QueryResponse,
+    GetRequest, GetResponse, JobRow, JobState, PartitionsRequest, PartitionsResponse,
+    QueryAllRequest, QueryRequest, QueryResponse,
 };
 use mete_proto::convert::policy::read_cap_usage;
 use tokio::sync::mpsc;
@@ -274,7 +274,8 @@ async fn fetch_pages(
     mut request: QueryRequest,
     pages: mpsc::Sender<QueryResponse>,
 ) -> Outcome<MissingPeriods> {
-    let (mut missing, sent) = (MissingPeriods::default(), request.clone());
+    let (mut missing, query) = (MissingPeriods::default(), Some(request.clone()));
+    let sent = QueryAllRequest { query };
     let stream = batch.ask(|mut batch| async move { batch.query_all(sent).await });
     // An older framework must be asked for each page.
     let mut stream = match stream.await {
@@ -284,7 +285,8 @@ async fn fetch_pages(
     loop {
         let mut page = if let Some(stream) = &mut stream {
             let cut = || Status::unavailable("the batch framework ended the list early");
-            batch.in_time(stream.message()).await?.ok_or_else(cut)?
+            let message = batch.in_time(stream.message()).await?;
+            message.and_then(|it| it.page).ok_or_else(cut)?
         } else {
             let sent = request.clone();
             let call = batch.ask(|mut batch| async move {
