@@ -14,7 +14,6 @@ use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::net::TcpListener;
 use tokio::process::Child;
 use uuid::Uuid;
 
@@ -156,13 +155,6 @@ fn memory_of(pid: u32, field: &str) -> u64 {
 #[must_use]
 pub fn usage(message: impl Into<String>) -> CliError {
     CliError::new(Code::Usage, message)
-}
-
-/// Binds a free port on loopback.
-async fn bind_loopback() -> Outcome<TcpListener> {
-    let address = "127.0.0.1:0";
-    let bound = TcpListener::bind(address).await;
-    bound.map_err(|error| CliError::new(Code::File, format!("cannot listen on {address}: {error}")))
 }
 
 /// Sends SIGTERM to a daemon, and waits for its exit.

@@ -12,6 +12,7 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::figures::Figures;
 use mete_client::admin::{Cluster, admin};
 use mete_client::security::CREDENTIALS_VARIABLE;
+use mete_local_kubernetes::free_port;
 use mete_model::task::FakeTask;
 use mete_model::{Code, Inventory, NodeKey};
 use mete_proto::admin::v1::{
@@ -24,7 +25,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::{bind_loopback, security};
+use crate::security;
 
 /// Timeout for any wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,19 +52,9 @@ impl Masters {
     /// # Errors
     /// A master fails, or `TIMED_OUT`.
     pub(super) async fn start(home: &Path, count: usize, with_metrics: bool) -> Outcome<Self> {
-        let mut addresses = Vec::new();
-        let mut listeners = Vec::new();
-        for _ in 0..count * (1 + usize::from(with_metrics)) {
-            let listener = bind_loopback().await?;
-            let address = listener.local_addr();
-            addresses.push(
-                address
-                    .map_err(|error| CliError::io("cannot find a free port", &error))?
-                    .to_string(),
-            );
-            listeners.push(listener);
-        }
-        drop(listeners);
+        let mut addresses = (0..count * (1 + usize::from(with_metrics)))
+            .map(|_| Ok(format!("127.0.0.1:{}", free_port()?)))
+            .collect::<Outcome<Vec<_>>>()?;
         let mut masters = Self {
             home: home.to_owned(),
             metrics: addresses.split_off(count),

@@ -6,13 +6,13 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use mete_cli::error::{CliError, Outcome};
+use mete_local_kubernetes::free_port;
 use mete_model::Code;
 use tokio::process::{Child, Command};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::dial;
-use crate::bind_loopback;
 use crate::raw_call::raw_call;
 
 /// Timeout for the members to elect a leader.
@@ -84,13 +84,9 @@ impl Etcd {
         if !probe.is_ok_and(|status| status.success()) {
             return Ok(None);
         }
-        let mut ports = Vec::new();
-        for _ in 0..2 * count {
-            let listener = bind_loopback().await?;
-            let port = listener.local_addr().map(|address| address.port());
-            ports.push((port.unwrap_or(0), listener));
-        }
-        let ports: Vec<u16> = ports.into_iter().map(|(port, _)| port).collect();
+        let ports = (0..2 * count)
+            .map(|_| free_port())
+            .collect::<Outcome<Vec<_>>>()?;
         let (for_clients, for_peers) = ports.split_at(count);
         let all: Vec<String> = (1..)
             .zip(for_peers)
