@@ -12,6 +12,7 @@ use mete_sdk::{Code, Error, Reason};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::shared::recovery::Phase;
 use crate::shared::{Command, Shared};
 use crate::site::registration::{client, find};
 use crate::{Config, MAINTAIN_INTERVAL};
@@ -105,13 +106,7 @@ pub(crate) async fn watchdog(shared: Arc<Shared>) {
         }
     };
     let stalled = async {
-        drop(
-            shared
-                .ready
-                .subscribe()
-                .wait_for(|is_loaded| *is_loaded)
-                .await,
-        );
+        shared.until(Phase::is_loaded).await;
         while timeout(STALL_TIMEOUT, ping(&shared)).await.is_ok() {
             sleep(MAINTAIN_INTERVAL).await;
         }

@@ -153,6 +153,11 @@ pub(crate) fn set_shape(
     Ok(())
 }
 
+/// The job that a task or claim belongs to.
+pub(crate) fn job_of(id: &str) -> &str {
+    id.split(['/', '+']).next().unwrap_or(id)
+}
+
 /// Splits a companion's run into its element's run and its rank. Other runs have rank 0.
 pub(crate) fn split_run(run: &RunId) -> (RunId, usize) {
     let companion = run.task.as_str().split_once('+');

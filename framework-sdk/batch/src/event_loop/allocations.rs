@@ -21,7 +21,7 @@ use super::{EventLoop, RETRY_INTERVAL, attempt_in};
 use crate::allocation::bounds::NoLayout;
 use crate::allocation::inventory::{Node, Nodes};
 use crate::allocation::layout::{Basis, Group, Layout};
-use crate::allocation::{node_of, spec_in};
+use crate::allocation::{job_of, node_of, spec_in};
 use crate::job::element::Attempt;
 use crate::job::partitions::Target;
 use crate::job::{Job, run_id};
@@ -70,11 +70,6 @@ fn claim_id(run: &RunId, group: usize, target: &Target) -> String {
 fn run_of(claim: &str) -> Option<RunId> {
     let mut words = claim.split('+');
     run_id(words.next()?, words.next()?.parse().ok()?)
-}
-
-/// The job that a task or claim belongs to.
-pub(super) fn job_of(id: &str) -> &str {
-    id.split(['/', '+']).next().unwrap_or(id)
 }
 
 /// The job or component whose terms a group has, and its partition.

@@ -6,8 +6,8 @@ use mete_sdk::model::quota::Band;
 use mete_sdk::model::{Claim, Timestamp};
 use mete_sdk::{Code, Error, Reason, Result, Waiting};
 
-use super::allocations::job_of;
 use super::{ANSWER_TIMEOUT, EventLoop, RETRY_INTERVAL};
+use crate::allocation::job_of;
 use crate::job::Job;
 use crate::job::partitions::Target;
 use crate::launch::demand;

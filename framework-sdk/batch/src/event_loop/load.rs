@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use mete_sdk::{Code, Connected, Error, Result, RunInfo};
 
-use super::allocations::job_of;
-use super::{ANSWER_TIMEOUT, EventLoop, Iteration, blocked_owners};
-use crate::queue::Queue;
+use super::{ANSWER_TIMEOUT, EventLoop, Iteration};
 use crate::queue::mail::spool;
 use crate::records::task_records;
 use crate::records::{self, Jobs};
-use crate::shared::Shared;
+use crate::shared::recovery::Recovery;
+use crate::shared::{Shared, blocked_owners};
 
 const USAGE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -23,6 +22,13 @@ pub(super) async fn follow_usage(shared: Arc<Shared>) {
             shared.change(|queue| queue.set_store_usage(usage));
         }
     }
+}
+
+/// Runs work that grows with the queue on another thread. The event loop shares its task with the
+/// listener, which could otherwise accept no client meanwhile.
+async fn off_loop<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(Error::handler)
 }
 
 impl EventLoop {
@@ -41,6 +47,12 @@ impl EventLoop {
             () = self.shared.site.loaded() => {}
             () = self.shared.closed() => return Err(self.session.closed().unwrap_or(Error::Closed)),
         }
+        let recovery = Arc::new(Recovery {
+            runs: connected.snapshot.runs,
+            lost_nodes: self.lost_nodes,
+            limits: self.limits,
+        });
+        self.shared.begin_loading(Arc::clone(&recovery));
         let jobs = Box::pin(self.load_jobs()).await?;
         let retained = Box::pin(self.load_retained(&jobs)).await?;
         let usage = Box::pin(self.session.store().usage()).await?;
@@ -53,69 +65,44 @@ impl EventLoop {
         }
         let owners = blocked_owners::owners(jobs.iter().map(Box::as_ref));
         let blocked = blocked_owners::at_load(&self.shared, owners).await;
-        let mail = self.stored(spool::PREFIX).await?;
-        let count = jobs.len();
-        let runs = connected.snapshot.runs;
-        let framework = self.session.framework_id().unwrap_or_default();
-        let now = self.read_clock();
-        iteration.kills = self.shared.change(|queue| {
-            let mut fresh = Queue::new();
-            fresh.set_secure(self.shared.credentials.is_some());
-            fresh.set_blocked_owners(blocked);
-            fresh.set_lost_nodes(self.lost_nodes);
-            fresh.set_limits(self.limits);
-            fresh
-                .mails
-                .set_enabled(self.shared.settings.mail.program.is_some());
-            fresh.mails.spool.load(mail);
-            fresh.set_history(self.shared.history.is_some(), retained.removed_until);
-            fresh.set_policy(Arc::clone(queue.policy.current()));
-            fresh.number_after(retained.last_number);
-            for job in jobs {
-                fresh.insert(job);
-            }
-            fresh.set_store_usage(usage);
-            fresh.record_prices(now);
-            *queue = fresh;
-            queue.recover(&runs, |run| self.session.started(run), now)
-        });
+        let mail = self.shared.stored(spool::PREFIX).await?;
+        let (count, now) = (jobs.len(), self.read_clock());
+        let mut fresh = recovery.empty_queue(&self.shared, blocked);
+        fresh
+            .mails
+            .set_enabled(self.shared.settings.mail.program.is_some());
+        fresh.mails.spool.load(mail);
+        fresh.set_history(self.shared.history.is_some(), retained.removed_until);
+        fresh.number_after(retained.last_number);
+        let (shared, known) = (Arc::clone(&self.shared), Arc::clone(&recovery));
+        iteration.kills = off_loop(move || {
+            shared.change(|queue| {
+                fresh.set_policy(Arc::clone(queue.policy.current()));
+                jobs.into_iter().for_each(|job| fresh.insert(job));
+                fresh.set_store_usage(usage);
+                fresh.record_prices(now);
+                *queue = fresh;
+                queue.recover(&known.runs, |run| shared.session.started(run), now)
+            })
+        })
+        .await?;
         self.adopt_claims();
         self.load_restore().await?;
-        self.load_suspensions(&runs);
-        Box::pin(self.load_idle_warnings(&runs)).await;
-        let claims = self.session.claims();
-        let claimed = claims.iter().map(|it| job_of(it.claim.id.as_str()));
-        let now = self.read_clock();
+        let now = self.shared.now();
         self.shared
-            .change(|queue| queue.resume(&claimed.collect(), now));
-        self.shared.ready(framework);
+            .change(|queue| recovery.note_suspensions(queue, &self.session, now));
+        Box::pin(self.load_idle_warnings(&recovery.runs)).await;
+        let (shared, now) = (Arc::clone(&self.shared), self.read_clock());
+        let claimed = shared.claimed_jobs();
+        off_loop(move || shared.change(|queue| queue.resume(&claimed, now))).await?;
+        self.shared.end_loading();
         self.loaded = true;
         tracing::info!(
             jobs = count,
-            runs = runs.len(),
+            runs = recovery.runs.len(),
             "loaded the job queue from the store"
         );
         Ok(())
-    }
-
-    /// Records the suspensions whose statuses an earlier process has acknowledged.
-    fn load_suspensions(&self, runs: &[RunInfo]) {
-        let now = self.shared.now();
-        for (run, times) in runs
-            .iter()
-            .filter_map(|it| Some((&it.run, self.session.suspension(&it.run)?)))
-        {
-            self.shared.change(|queue| {
-                queue.note_preemptions(run, times);
-                if times.is_suspended() {
-                    queue.update_mark(
-                        run,
-                        (Some(Code::Suspended), "it is suspended for other work"),
-                        now,
-                    );
-                }
-            });
-        }
     }
 
     /// Marks the runs whose warnings of idle GPUs an earlier process has acknowledged.
@@ -140,17 +127,20 @@ impl EventLoop {
 
     /// Reads the jobs, and has the records that belong to none deleted.
     async fn load_jobs(&mut self) -> Result<Jobs> {
-        let stored = self.stored("job/").await?;
-        let mut jobs = records::read(&stored).map_err(Error::handler)?;
-        let unused = records::unused_payloads(&jobs, &stored);
+        let stored = self.shared.stored("job/").await?;
+        let decode = move || {
+            let jobs = records::read(&stored).map_err(Error::handler)?;
+            Ok::<_, Error>((records::unused_payloads(&jobs, &stored), jobs))
+        };
+        let (unused, mut jobs) = off_loop(decode).await??;
         self.unwritten.deletes.extend(unused);
-        drop(stored);
-        for (key, why) in records::read_ended(&mut jobs, &self.stored("ended/").await?) {
+        let ended = self.shared.stored("ended/").await?;
+        for (key, why) in records::read_ended(&mut jobs, &ended) {
             let name = String::from_utf8_lossy(&key);
             tracing::warn!(%name, why, "deleting an unusable stored record of ended elements");
             self.unwritten.deletes.push(key);
         }
-        let input = self.stored(task_records::INPUT).await?;
+        let input = self.shared.stored(task_records::INPUT).await?;
         let answers = self
             .session
             .store()
@@ -160,10 +150,5 @@ impl EventLoop {
         let unusable = task_records::read(&mut jobs, input, answers).map_err(Error::handler)?;
         self.unwritten.deletes.extend(unusable);
         Ok(jobs)
-    }
-
-    pub(super) async fn stored(&self, prefix: &str) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let records = self.session.store().list(prefix).await?.into_iter();
-        Ok(records.map(|record| (record.key, record.value)).collect())
     }
 }

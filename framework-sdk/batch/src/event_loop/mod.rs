@@ -16,16 +16,15 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout_at;
 
+use crate::allocation::job_of;
 use crate::job::element::Attempt;
 use crate::job::partitions::{NodeFilter, Target};
 use crate::launch::{LaunchTemplate, limit_of};
 use crate::queue::{Alteration, Limits, LostNodes, Queue};
 use crate::records::Writes;
-use crate::shared::signals;
-use crate::shared::{Command, Shared};
+use crate::shared::{Command, Shared, blocked_owners, signals};
 
 mod allocations;
-mod blocked_owners;
 mod claims;
 mod clock;
 mod gang;
@@ -345,10 +344,7 @@ impl EventLoop {
         let unusable = self.claims_on_old_agents(&offers);
         let mut offers = Offers::new(&self.session, offers);
         let claims = offers.claims();
-        let jobs: BTreeSet<&str> = claims
-            .iter()
-            .map(|it| allocations::job_of(it.as_str()))
-            .collect();
+        let jobs: BTreeSet<&str> = claims.iter().map(|it| job_of(it.as_str())).collect();
         let (mut is_outdated, mut is_avoiding, mut has_choice) = (false, false, false);
         for name in jobs.into_iter().filter(|job| !unusable.contains(*job)) {
             let Some(plan) = self.plan(name) else {

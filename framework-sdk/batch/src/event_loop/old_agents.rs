@@ -6,7 +6,7 @@ use mete_proto::exec::LABEL;
 use mete_sdk::Offer;
 
 use super::EventLoop;
-use super::allocations::job_of;
+use crate::allocation::job_of;
 use crate::launch::argv::needs_exec;
 use crate::queue::Queue;
 

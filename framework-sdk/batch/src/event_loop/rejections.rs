@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use mete_sdk::model::{Span, Timestamp};
 use mete_sdk::{Code, LaunchVerdict, Offer};
 
-use super::allocations;
+use crate::allocation;
 
 /// A job fails if its launches are still rejected after this long.
 const GIVE_UP_AFTER: Span = Span(2_000);
@@ -17,7 +17,7 @@ const GIVE_UP_AFTER: Span = Span(2_000);
 pub(super) struct Suspects(HashMap<String, Timestamp>);
 
 pub(super) fn job_of(verdict: &LaunchVerdict) -> &str {
-    allocations::job_of(verdict.run.task.as_str())
+    allocation::job_of(verdict.run.task.as_str())
 }
 
 fn rejection(verdict: &LaunchVerdict) -> Option<(Code, &str)> {
@@ -37,7 +37,7 @@ impl Suspects {
             let claim = offer
                 .claim
                 .as_ref()
-                .map(|it| allocations::job_of(it.as_str()));
+                .map(|it| allocation::job_of(it.as_str()));
             let suspect = claim
                 .filter(|it| self.0.contains_key(*it))
                 .map(str::to_owned);

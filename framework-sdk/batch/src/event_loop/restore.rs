@@ -23,7 +23,12 @@ const TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 impl EventLoop {
     /// The last step of loading the queue.
     pub(super) async fn load_restore(&mut self) -> Result<()> {
-        let (_, record) = self.stored(NUMBERS_KEY).await?.pop().unwrap_or_default();
+        let (_, record) = self
+            .shared
+            .stored(NUMBERS_KEY)
+            .await?
+            .pop()
+            .unwrap_or_default();
         let (restored, is_held) = (self.session.restored(), self.session.is_held());
         let is_first_load = self.shared.change(|queue| {
             queue.set_held(is_held);

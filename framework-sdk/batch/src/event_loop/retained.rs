@@ -55,7 +55,12 @@ impl Retained {
 impl EventLoop {
     /// Reads the record, given the stored jobs.
     pub(super) async fn load_retained(&mut self, jobs: &[Box<Job>]) -> Result<Retained> {
-        let (_, bytes) = self.stored(RETAINED_KEY).await?.pop().unwrap_or_default();
+        let (_, bytes) = self
+            .shared
+            .stored(RETAINED_KEY)
+            .await?
+            .pop()
+            .unwrap_or_default();
         self.retained = Retained::decode(&bytes);
         let framework = self.session.framework_id().unwrap_or_default();
         let retained = self.retained.completed(&framework, jobs, self.shared.now());

@@ -19,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Shared {
-    /// The policy for a request that has just arrived. The queue must be loaded.
+    /// The policy for a request that has just arrived. The first one must have arrived.
     pub(crate) async fn current_site(&self) -> Site {
         let arrived = Instant::now();
         let mut checked = self.site.checked.lock().await;

@@ -17,6 +17,11 @@ pub(crate) const PREFIX: &str = "job/-/shared/";
 /// The SHA-256 hash of a payload.
 pub(crate) type Hash = [u8; 32];
 
+pub(crate) fn key(hash: &[u8]) -> Vec<u8> {
+    let hex: String = hash.iter().map(|it| format!("{it:02x}")).collect();
+    format!("{PREFIX}{hex}").into_bytes()
+}
+
 #[derive(Debug)]
 pub(crate) struct Payload {
     pub hash: Hash,
@@ -32,8 +37,7 @@ impl Payload {
     }
 
     pub(crate) fn key(&self) -> Vec<u8> {
-        let hex: String = self.hash.iter().map(|it| format!("{it:02x}")).collect();
-        format!("{PREFIX}{hex}").into_bytes()
+        key(&self.hash)
     }
 
     /// Its size in the store.

@@ -51,6 +51,14 @@ fn parents(depends: &Dependency) -> impl Iterator<Item = (u64, After)> {
         })
 }
 
+/// The jobs that a job's state depends on. Returns `None` if its record does not name them all.
+pub(crate) fn needed_jobs(job: &Job) -> Option<impl Iterator<Item = u64>> {
+    let is_singleton = job.depends.conditions.contains(&Condition::Singleton);
+    let has_session = job.is_in_session() || job.spec.session.is_some();
+    let parents = parents(&job.depends).filter(|_| !job.is_over());
+    (!is_singleton && !has_session).then(|| parents.map(|(number, _)| number))
+}
+
 /// The jobs that it depends on with `aftercorr`.
 pub(super) fn corresponding(depends: &Dependency) -> impl Iterator<Item = u64> {
     parents(depends)

@@ -59,7 +59,7 @@ pub(crate) use blocking::aftercorr_reason;
 pub use capacity::Limits;
 pub(crate) use check::{check_job, check_launch};
 pub(crate) use companions::companions;
-pub(crate) use conditions::{drop_unknown, resolve, would_block};
+pub(crate) use conditions::{drop_unknown, needed_jobs, resolve, would_block};
 use mete_proto::batch::v1 as wire;
 use mete_sdk::RunId;
 use mete_sdk::model::Timestamp;

@@ -86,7 +86,7 @@ impl Queue {
     /// Decides why each job of a recovered queue waits, so that the first answer is complete. Has
     /// the claims sent again, because the policy may have changed and nothing would end an earlier
     /// process's exclusions. A job in the backlog needs no such work, unless it is `claimed`.
-    pub(crate) fn resume(&mut self, claimed: &BTreeSet<&str>, now: Timestamp) {
+    pub(crate) fn resume(&mut self, claimed: &BTreeSet<String>, now: Timestamp) {
         self.evaluate_conditions(now);
         self.take_demand();
         for job in self.jobs.values_mut() {
@@ -96,6 +96,15 @@ impl Queue {
                 job.wait.is_backlog = false;
                 self.outbox.spec_changed(job);
             }
+        }
+    }
+
+    /// Like [`Queue::resume`], for a few jobs of a longer queue. The window cannot be chosen from
+    /// those alone, so the earlier process's choice stands.
+    pub(crate) fn resume_part(&mut self, claimed: &BTreeSet<String>, now: Timestamp) {
+        self.resume(claimed, now);
+        for job in self.jobs.values_mut() {
+            job.wait.is_backlog = self.window.contains(job.number) && !claimed.contains(&job.name);
         }
     }
 

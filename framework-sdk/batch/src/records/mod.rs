@@ -146,7 +146,8 @@ fn is_job_key(key: &[u8]) -> bool {
     key.starts_with(b"job/") && !key.starts_with(payload::PREFIX.as_bytes())
 }
 
-fn job_key(number: u64) -> Vec<u8> {
+/// The key of a job's record, and the prefix of its pieces.
+pub(crate) fn job_key(number: u64) -> Vec<u8> {
     format!("job/{number:016x}").into_bytes()
 }
 
@@ -155,7 +156,7 @@ fn piece_key(number: u64, piece: usize) -> Vec<u8> {
 }
 
 /// The key prefix of a job's detail pages.
-fn ended_prefix(number: u64) -> Vec<u8> {
+pub(crate) fn ended_prefix(number: u64) -> Vec<u8> {
     format!("ended/{number:016x}/").into_bytes()
 }
 
@@ -335,6 +336,12 @@ pub(crate) fn read(records: &[(Vec<u8>, Vec<u8>)]) -> Result<Jobs, String> {
         job.recount();
     }
     Ok(jobs)
+}
+
+/// The keys of the payloads that a job's record needs.
+pub(crate) fn payload_keys(record: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let hashes = wire::JobRecord::decode(record).ok()?.shared;
+    Some(hashes.iter().map(|it| payload::key(it)).collect())
 }
 
 /// The keys of the payloads among `records` that no job has.

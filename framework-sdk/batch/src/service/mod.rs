@@ -5,6 +5,7 @@ mod budgets;
 pub(crate) mod executor_service;
 mod intake;
 mod list;
+mod previews;
 mod query;
 pub(crate) mod redact;
 mod reports;
@@ -43,6 +44,7 @@ use crate::queue::{
 use crate::records::task_records;
 use crate::refused::{Refused, stopping};
 use crate::shared::access::require_owner;
+use crate::shared::recovery::Phase;
 use crate::shared::signals;
 use crate::shared::{Command, Shared};
 
@@ -51,6 +53,9 @@ pub(crate) const MAX_BYTES: usize = 4 << 20;
 
 /// How long a call waits for the event loop.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a call waits for a process that is starting.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Size limit of a page of answers, which always has at least one record.
 const ANSWERS: u32 = 2 << 20;
@@ -157,23 +162,24 @@ impl Api {
 
     /// Waits, with a timeout, until the queue has been read from the store.
     pub(crate) async fn loaded(&self) -> Result<(), Status> {
+        self.until(Phase::is_loaded).await
+    }
+
+    async fn until(&self, has_reached: fn(&Phase) -> bool) -> Result<(), Status> {
         // Connections outlive the session in a process that has become a standby.
         if self.shared.session.closed().is_some() {
             return Err(stopping());
         }
-        let mut ready = self.shared.ready.subscribe();
-        let loaded = tokio::time::timeout(Duration::from_secs(5), ready.wait_for(|is| *is)).await;
-        match loaded {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(stopping()),
-            Err(_late) => {
+        let reached = tokio::time::timeout(START_TIMEOUT, self.shared.until(has_reached));
+        reached.await.map_err(|_late| {
+            let detail = if self.shared.phase.borrow().is_connected() {
+                "the batch framework is still loading its queue".to_owned()
+            } else {
                 let connection = self.shared.session.connection().borrow().clone();
-                let detail = format!(
-                    "the batch framework is not connected to a master yet ({connection:?})"
-                );
-                Err(Refused::new(Code::Busy, detail).into())
-            }
-        }
+                format!("the batch framework is not connected to a master yet ({connection:?})")
+            };
+            Refused::new(Code::Busy, detail).into()
+        })
     }
 
     /// In a secure cluster, asks the masters once which users the framework may run tasks as.
@@ -408,10 +414,12 @@ impl BatchService for Api {
         request: Request<wire::GetRequest>,
     ) -> Result<Response<wire::GetResponse>, Status> {
         let caller = Caller::of(&request);
-        self.loaded().await?;
         let request = request.into_inner();
         let from = read_token(&request.page_token, 0_usize)?;
         let limit = page(request.page_size);
+        if let Some(page) = Box::pin(self.get_early(&request.job, from, limit)).await? {
+            return Ok(Response::new(redact::get(&caller, page)));
+        }
         let page = self.get_job(&request.job, from, limit);
         Ok(Response::new(redact::get(&caller, Box::pin(page).await?)))
     }
@@ -420,7 +428,6 @@ impl BatchService for Api {
         &self,
         request: Request<wire::QueryRequest>,
     ) -> Result<Response<wire::QueryResponse>, Status> {
-        self.loaded().await?;
         let (caller, request) = (Caller::of(&request), request.get_ref());
         let page = self.query_jobs(&caller, request, usize::MAX);
         Ok(Response::new(Box::pin(page).await?))
@@ -471,7 +478,7 @@ impl BatchService for Api {
         &self,
         _request: Request<wire::PartitionsRequest>,
     ) -> Result<Response<wire::PartitionsResponse>, Status> {
-        self.loaded().await?;
+        self.until(Phase::is_connected).await?;
         self.load_profile().await?;
         let policy = self.shared.current_site().await.policy;
         let names = self.shared.roles.partitions(&policy).await?;

@@ -226,7 +226,6 @@ impl Api {
         // Each page with the history reads the database again, and each prepares the filter again.
         let filter = request.ids.len() + request.users.len() + request.names.len();
         while let Ok(permit) = pages.reserve().await {
-            self.loaded().await?;
             let max_jobs = match request.history {
                 true => usize::MAX,
                 false => STREAMED_JOBS.max(filter),
@@ -248,8 +247,11 @@ impl Api {
         caller: &Caller,
         request: &wire::QueryRequest,
         max_jobs: usize,
-    ) -> Result<wire::QueryResponse, Refused> {
+    ) -> Result<wire::QueryResponse, Status> {
         let from: Position = request.page_token.parse()?;
+        if let Some(page) = Box::pin(self.query_early(caller, request, from)).await? {
+            return Ok(page);
+        }
         let (framework, now) = (self.shared.framework(), self.shared.now());
         let query = query::Query::new(caller, request, framework, now, max_jobs);
         let none = BTreeMap::new();

@@ -12,7 +12,7 @@ use crate::refused::Refused;
 use crate::shared::Shared;
 
 /// The numbers that `train-41`, `41`, `train-41/7` or `41_7` may name.
-fn numbers_in(selector: &str) -> impl Iterator<Item = u64> {
+pub(crate) fn numbers_in(selector: &str) -> impl Iterator<Item = u64> {
     let job = selector.split('/').next().unwrap_or_default();
     let array = job.rsplit_once('_').map(|it| it.0);
     let names = [job].into_iter().chain(array);

@@ -27,11 +27,8 @@ fn readiness(shared: &Shared) -> Result<(), &'static str> {
     if !shared.is_connected() {
         return Err("not connected to a master");
     }
-    shared
-        .ready
-        .borrow()
-        .then_some(())
-        .ok_or("loading the job queue")
+    let is_loaded = shared.phase.borrow().is_loaded();
+    is_loaded.then_some(()).ok_or("loading the job queue")
 }
 
 #[allow(clippy::cast_precision_loss, reason = "Prometheus samples are floats")]

@@ -2,11 +2,13 @@
 //! that carries commands to the loop. The submodules are operations on that state.
 
 pub(crate) mod access;
+pub(crate) mod blocked_owners;
 pub(crate) mod bookings;
 mod estimate_cache;
 mod estimates;
-mod lookup;
+pub(crate) mod lookup;
 pub(crate) mod metrics;
+pub(crate) mod recovery;
 pub(crate) mod signals;
 
 use std::collections::BTreeMap;
@@ -24,6 +26,7 @@ use tokio::time::sleep;
 
 use self::access::Access;
 use self::estimate_cache::Estimates;
+use self::recovery::{Phase, Recovery};
 use crate::allocation::inventory::Inventory;
 use crate::history::History;
 use crate::job::input::Input;
@@ -96,7 +99,7 @@ pub(crate) struct Shared {
     commands: mpsc::Sender<Command>,
     pub(crate) changed: watch::Sender<u64>,
     framework: OnceLock<String>,
-    pub(crate) ready: watch::Sender<bool>,
+    pub(crate) phase: watch::Sender<Phase>,
     pub(crate) roles: Roles,
     pub(crate) site: SiteCache,
     pub(crate) hook: Hook,
@@ -139,7 +142,7 @@ impl Shared {
             commands,
             changed: watch::Sender::new(0),
             framework: OnceLock::new(),
-            ready: watch::Sender::new(false),
+            phase: watch::Sender::default(),
             roles,
             site,
             hook,
@@ -183,12 +186,22 @@ impl Shared {
         }
     }
 
-    pub(crate) fn ready(&self, framework: String) {
-        if self.framework.set(framework).is_ok() {
-            let now = self.now();
-            self.change(|queue| queue.activity.begin(now));
-        }
-        self.ready.send_replace(true);
+    pub(crate) fn begin_loading(&self, recovery: Arc<Recovery>) {
+        self.framework
+            .get_or_init(|| self.session.framework_id().unwrap_or_default());
+        self.phase.send_replace(Phase::Loading(recovery));
+    }
+
+    pub(crate) fn end_loading(&self) {
+        let now = self.now();
+        self.change(|queue| queue.activity.begin(now));
+        self.phase.send_replace(Phase::Loaded);
+    }
+
+    /// Waits until the process has come as far as `has_reached` asks.
+    pub(crate) async fn until(&self, has_reached: fn(&Phase) -> bool) {
+        // The sender lives as long as `self`.
+        drop(self.phase.subscribe().wait_for(has_reached).await);
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -234,12 +247,7 @@ impl Shared {
         if !self.roles.is_dynamic() {
             return std::future::pending().await;
         }
-        drop(
-            self.ready
-                .subscribe()
-                .wait_for(|is_loaded| *is_loaded)
-                .await,
-        );
+        self.until(Phase::is_loaded).await;
         loop {
             if let Err(refused) = self.reconcile_roles().await {
                 tracing::warn!(error = refused.detail, "cannot update roles; will retry");

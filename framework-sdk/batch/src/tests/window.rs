@@ -53,7 +53,7 @@ fn restart_explains_all_waits_and_resends_only_claims() {
         ..Limits::default()
     });
     queue.recover(&[], |_| None, NOW);
-    queue.resume(&BTreeSet::from(["job-1", "job-50"]), NOW);
+    queue.resume(&BTreeSet::from(["job-1", "job-50"].map(str::to_owned)), NOW);
 
     let waits = ["1", "5", "101"].map(|it| queue.find(it).expect("a job").row().waits);
     assert_eq!(waits, ["", "ORDER", "HELD"]);

@@ -1,5 +1,6 @@
 //! Integration tests of the batch framework, against the in-process master.
 
 mod conformance;
+mod loading;
 mod policy;
 mod quota;

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The blocked owners of stored jobs, which must be known before the first launch.
-pub(super) async fn at_load(shared: &Shared, owners: BTreeSet<String>) -> BTreeSet<String> {
+pub(crate) async fn at_load(shared: &Shared, owners: BTreeSet<String>) -> BTreeSet<String> {
     let finding = Box::pin(async {
         let blocked = list(&shared.credentials.as_ref()?.cluster()).await?;
         select(blocked, owners).await
@@ -31,7 +31,7 @@ pub(super) async fn at_load(shared: &Shared, owners: BTreeSet<String>) -> BTreeS
 }
 
 /// Keeps the queue's set current. While no master answers, the last one stands.
-pub(super) async fn follow(shared: Arc<Shared>) {
+pub(crate) async fn follow(shared: Arc<Shared>) {
     let Some(credentials) = &shared.credentials else {
         return;
     };
@@ -56,7 +56,7 @@ pub(super) async fn follow(shared: Arc<Shared>) {
 }
 
 /// The owners of the jobs that have not ended.
-pub(super) fn owners<'a>(jobs: impl Iterator<Item = &'a Job>) -> BTreeSet<String> {
+pub(crate) fn owners<'a>(jobs: impl Iterator<Item = &'a Job>) -> BTreeSet<String> {
     let live: BTreeSet<&String> = jobs
         .filter(|job| !job.is_over())
         .map(|job| &job.spec.user)
