@@ -93,8 +93,13 @@ impl Group {
     }
 
     fn set(&mut self, entry: &Entry, is_member: bool) {
-        for head in self.heads_at(entry.lane) {
-            self.heads.remove(&head);
+        // Only a lane's first job decides its turn, and most jobs join or leave behind that.
+        let first = self.lanes.get(&entry.lane).and_then(BTreeSet::first);
+        let moves_heads = first.is_none_or(|it| entry.rank <= *it);
+        if moves_heads {
+            for head in self.heads_at(entry.lane) {
+                self.heads.remove(&head);
+            }
         }
         let lane = self.lanes.entry(entry.lane).or_default();
         if is_member {
@@ -110,7 +115,9 @@ impl Group {
         if lane.is_empty() {
             self.lanes.remove(&entry.lane);
         }
-        self.heads.extend(self.heads_at(entry.lane));
+        if moves_heads {
+            self.heads.extend(self.heads_at(entry.lane));
+        }
     }
 
     fn choose(&self, places: usize, chosen: &mut Vec<u64>) {

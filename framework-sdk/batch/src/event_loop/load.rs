@@ -63,8 +63,7 @@ impl EventLoop {
             // Launches look up GPU numbers in it, but can do without.
             drop(tokio::time::timeout(ANSWER_TIMEOUT, self.shared.inventory.refresh()).await);
         }
-        let owners = blocked_owners::owners(jobs.iter().map(Box::as_ref));
-        let blocked = blocked_owners::at_load(&self.shared, owners).await;
+        let blocked = blocked_owners::at_load(&self.shared, &jobs).await;
         let mail = self.shared.stored(spool::PREFIX).await?;
         let (count, now) = (jobs.len(), self.read_clock());
         let mut fresh = recovery.empty_queue(&self.shared, blocked);

@@ -19,7 +19,7 @@ pub(super) fn due(jobs: &JobTable, runs: &[RunId]) -> Vec<(RunId, String)> {
         let (number, at) = jobs.locate(run)?;
         let job = jobs.get(&number).filter(|it| it.spec.slurm_names)?;
         let runs_again =
-            job.requeued.contains(&at) && job.elements.get(at)?.state == State::Running;
+            job.attempts.requeued.contains(&at) && job.elements.get(at)?.state == State::Running;
         let attempt = jobs.live_attempt(run).filter(|_| runs_again)?;
         Some((run.clone(), attempt.node_address.clone()))
     };

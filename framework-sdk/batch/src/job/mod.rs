@@ -3,6 +3,7 @@
 //! The submodules hold a job's parts, and what every part of the queue works on: the [`table`] of all
 //! jobs, their [`pending`] elements, and the [`outbox`] of effects.
 
+pub(crate) mod attempts;
 pub(crate) mod details;
 pub(crate) mod element;
 pub(crate) mod holds;
@@ -30,6 +31,7 @@ use mete_sdk::model::policy::Policy;
 use mete_sdk::model::{RolePath, Span, Timestamp, Usage};
 use mete_sdk::{Code, Exit, PreemptionCost, RunId, TaskId};
 
+use self::attempts::Attempts;
 use self::details::{Details, Kind};
 use self::element::{Element, Elements, State};
 use self::holds::Holds;
@@ -48,6 +50,7 @@ pub(crate) fn check_full_name(name: &str) -> Result<(), Refused> {
     Ok(())
 }
 
+/// A long queue consists mostly of these, and their spec alone takes 2 kB. So rare parts are boxed.
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
     /// Counts from 1; never used twice.
@@ -80,30 +83,15 @@ pub(crate) struct Job {
     pub details: Details,
     pub depends: Dependency,
     /// Why no element may be launched at present.
-    pub blocked: Option<Blocked>,
-    /// The most recent attempts that were followed by another.
-    pub past: Vec<wire::PastAttempt>,
-    /// The last attempts that were warned of their eviction.
-    pub warned: Vec<wire::Warned>,
-    /// The positions of running elements that run again however their attempt ends.
-    pub requeued: BTreeSet<usize>,
+    pub blocked: Option<Box<Blocked>>,
+    pub attempts: Attempts,
     pub holds: Holds,
-    /// The running attempts that are or were suspended.
-    pub suspensions: Vec<wire::Suspension>,
-    /// These three are as in [`wire::JobRecord`].
-    pub saved_at_ms: std::collections::BTreeMap<u32, u64>,
-    pub losses: u32,
-    pub lost_ms: u64,
     /// The prices of its attempts, oldest first.
     pub prices: Vec<wire::PriceRecord>,
     /// The mail events that have been sent, of those that the job gets only once.
     pub mailed: Vec<i32>,
     /// Set in the result of [`Job::components`].
     pub component: Option<u32>,
-    /// The nodes that its claim excludes because of failures there. Not stored.
-    pub avoided: BTreeSet<String>,
-    /// Why, for its user.
-    pub avoids: Box<str>,
     /// For a session job, the input of each task.
     pub input: Input,
     /// For a session job, the size of each stored record of answers.
@@ -277,19 +265,11 @@ impl Job {
             details: Details::default(),
             depends,
             blocked: None,
-            past: Vec::new(),
-            warned: Vec::new(),
-            requeued: BTreeSet::new(),
+            attempts: Attempts::default(),
             holds: Holds::default(),
-            suspensions: Vec::new(),
-            saved_at_ms: std::collections::BTreeMap::new(),
-            losses: 0,
-            lost_ms: 0,
             prices: Vec::new(),
             mailed: Vec::new(),
             component: None,
-            avoided: BTreeSet::new(),
-            avoids: Box::default(),
             input: Input::default(),
             answers: Vec::new(),
             answered: 0,
@@ -655,14 +635,14 @@ impl Job {
             } else {
                 0
             },
-            avoids: if self.avoided.is_empty() {
+            avoids: if self.attempts.avoided.is_empty() {
                 String::new()
             } else {
-                self.avoids.to_string()
+                self.attempts.avoids.to_string()
             },
             held_elements: self.holds.to_string(),
-            losses: self.losses,
-            lost_ms: self.lost_ms,
+            losses: self.attempts.losses,
+            lost_ms: self.attempts.lost_ms,
             redacted: false,
             time_limit_ms: self.time_limit_at(0),
             full_name: self.spec.full_name.clone(),

@@ -23,7 +23,8 @@ use crate::refused::Refused;
 pub(crate) struct JobTable {
     jobs: BTreeMap<u64, Box<Job>>,
     by_name: BTreeMap<String, u64>,
-    by_key: BTreeMap<(String, String), u64>,
+    /// The jobs by a hash of their idempotency key.
+    by_key: BTreeSet<(u64, u64)>,
     /// The unfinished jobs by a hash of their user and full name, and the reverse.
     namesakes: BTreeSet<(u64, u64)>,
     name_hashes: BTreeMap<u64, u64>,
@@ -141,14 +142,17 @@ impl JobTable {
 
     /// The job that was submitted with this idempotency key. An empty key matches none.
     pub(crate) fn by_key(&self, owner: &str, key: &str) -> Option<&Job> {
-        self.get(self.by_key.get(&(owner.to_owned(), key.to_owned()))?)
+        let hash = key_hash(key);
+        let numbers = self.by_key.range((hash, 0)..=(hash, u64::MAX));
+        let mut jobs = numbers.filter_map(|(_, number)| self.get(number));
+        jobs.rfind(|job| job.key == key && key_owner(job) == owner)
     }
 
     pub(crate) fn insert(&mut self, job: Box<Job>) {
         self.last_number = self.last_number.max(*job.ids().end());
         self.by_name.insert(job.name.clone(), job.number);
         if !job.key.is_empty() {
-            self.by_key.insert(scoped_key(&job), job.number);
+            self.by_key.insert((key_hash(&job.key), job.number));
         }
         self.jobs.insert(job.number, job);
     }
@@ -157,7 +161,7 @@ impl JobTable {
         let job = self.jobs.remove(&number)?;
         self.index_name(number);
         self.by_name.remove(&job.name);
-        self.by_key.remove(&scoped_key(&job));
+        self.by_key.remove(&(key_hash(&job.key), number));
         Some(job)
     }
 
@@ -395,10 +399,18 @@ fn name_hash(job: &Job) -> u64 {
     hasher.finish()
 }
 
-/// A job's owner and idempotency key. In an open cluster, all users share the empty owner.
-fn scoped_key(job: &Job) -> (String, String) {
-    let owner = (job.ownership != Ownership::Open).then(|| job.spec.user.clone());
-    (owner.unwrap_or_default(), job.key.clone())
+/// Whose idempotency key a job has. In an open cluster, all users share the empty owner.
+fn key_owner(job: &Job) -> &str {
+    match job.ownership {
+        Ownership::Open => "",
+        Ownership::Claimed | Ownership::Verified => &job.spec.user,
+    }
+}
+
+fn key_hash(key: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// Parses a job number in canonical form, rejecting `01` and `+1`.

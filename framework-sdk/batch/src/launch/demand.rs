@@ -73,8 +73,8 @@ pub(crate) fn wire_claim(job: &Job, count: u32) -> types::Claim {
 /// The claim for one of the job's partitions.
 pub(crate) fn claim_in(job: &Job, target: &Target, count: u32) -> types::Claim {
     let mut claim = unrestricted_claim(job, target, count);
-    if !job.avoided.is_empty() {
-        let names: Vec<&str> = job.avoided.iter().map(String::as_str).collect();
+    if !job.attempts.avoided.is_empty() {
+        let names: Vec<&str> = job.attempts.avoided.iter().map(String::as_str).collect();
         let terms = claim.terms.get_or_insert_default();
         let constraints = terms.constraints.get_or_insert_default();
         constraints.nodes.push(format!("node!={}", names.join("|")));

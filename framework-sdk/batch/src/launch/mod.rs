@@ -69,7 +69,7 @@ impl Start {
             array: job.is_array(),
             is_gang: job.spec.gang,
             rank: at,
-            losses: describe_losses(job.losses, Span(job.lost_ms))
+            losses: describe_losses(job.attempts.losses, Span(job.attempts.lost_ms))
                 .filter(|_| attempt > 1 && (at == 0 || !job.spec.gang)),
         })
     }

@@ -377,7 +377,7 @@ impl Queue {
         for (at, state, _) in states {
             if state == State::Running {
                 if let Some(job) = self.jobs.get_mut(&number) {
-                    job.requeued.insert(at);
+                    job.attempts.requeued.insert(at);
                     ending.extend(job.run(at));
                 }
                 self.dirty.mark_job(number);
@@ -479,7 +479,7 @@ impl Queue {
             job.holds = Holds::default();
             self.pending.set_holds(job);
         }
-        for suspension in &mut job.suspensions {
+        for suspension in &mut job.attempts.suspensions {
             suspension.time_limit_ms = changes.time_limit_ms.unwrap_or(suspension.time_limit_ms);
         }
         job.depends = fresh.depends;

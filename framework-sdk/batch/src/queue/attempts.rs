@@ -194,7 +194,7 @@ impl Queue {
         let cancelling = element.state == State::Cancelling;
         let mut end = self.warnings.end_of((number, at), update, current);
         // The attempt may have ended by itself, or at its time limit, before the kill arrived.
-        if job.requeued.remove(&at) {
+        if job.attempts.requeued.remove(&at) {
             self.dirty.mark_job(number);
             (end.phase, end.reason) = (TaskPhase::Killed, Some(Code::KilledByFramework));
         }
@@ -314,7 +314,7 @@ impl Queue {
         }
         if job.is_over() {
             job.ended = Some(job.over_since(ended));
-            job.avoided.clear();
+            job.attempts.avoided.clear();
             self.avoidance.forget(number);
             self.conditions.job_ended(&self.jobs, number);
         }

@@ -236,13 +236,13 @@ impl Avoidance {
                 .take(if job.is_planned() { 1 } else { LOOKAHEAD });
             let avoided = next.map(|at| self.avoided(job, at)).reduce(|a, b| &a & &b);
             let avoided = avoided.unwrap_or_default();
-            if job.avoided != avoided {
-                job.avoids = self
+            if job.attempts.avoided != avoided {
+                job.attempts.avoids = self
                     .failures
                     .get(&number)
                     .map(|it| it.describe(&avoided).into())
                     .unwrap_or_default();
-                job.avoided = avoided;
+                job.attempts.avoided = avoided;
                 outbox.spec_changed(job);
             }
         }
@@ -279,6 +279,7 @@ fn has_started(job: &Job) -> bool {
 /// How many of an element's recorded attempts were evicted.
 pub(super) fn evictions(job: &Job, at: usize) -> usize {
     let own = job
+        .attempts
         .past
         .iter()
         .filter(|it| job.indices.get(at) == Some(&it.index));
@@ -312,7 +313,7 @@ impl Queue {
         cause.truncate(cause.floor_char_boundary(MAX_CAUSE_BYTES));
         let conditions = job.spec.conditions.get_or_insert_default();
         (conditions.held, conditions.hold_cause) = (true, cause);
-        job.avoided.clear();
+        job.attempts.avoided.clear();
         self.avoidance.forget(number);
         self.conditions.add(job);
         self.outbox.spec_changed(job);
@@ -344,10 +345,11 @@ impl Queue {
     /// Records that the masters find no node for a job's claim. Another partition may have one.
     pub(crate) fn claim_is_infeasible(&mut self, name: &str) {
         let job = self.jobs.by_id(name);
-        if let Some(job) = job.filter(|it| !it.avoided.is_empty() && it.open_targets().len() < 2)
+        if let Some(job) =
+            job.filter(|it| !it.attempts.avoided.is_empty() && it.open_targets().len() < 2)
             && let Some(failures) = self.avoidance.failures.get_mut(&job.number)
         {
-            failures.mark_infeasible(job.avoided.clone());
+            failures.mark_infeasible(job.attempts.avoided.clone());
             self.outbox.touch(job.number);
         }
     }

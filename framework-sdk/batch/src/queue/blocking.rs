@@ -118,7 +118,7 @@ impl Queue {
                 return;
             }
         }
-        let blocked = held.or(blocked);
+        let blocked = held.or(blocked).map(Box::new);
         let job = self.jobs.get_mut(&number);
         let Some(job) = job.filter(|it| it.blocked != blocked) else {
             return;

@@ -20,7 +20,7 @@ impl Job {
 
     /// What preempting the element at a position costs.
     pub(super) fn cost_at(&self, at: usize) -> PreemptionCost {
-        let saved_at = self.saved_at_ms.get(&self.save_key(at));
+        let saved_at = self.attempts.saved_at_ms.get(&self.save_key(at));
         self.preemption_cost()
             .saved_at(saved_at.copied().map(Timestamp))
     }
@@ -43,8 +43,8 @@ impl Job {
         );
         let lost = self.cost_at(at).unsaved(ran, current.ended);
         if lost > Span::ZERO && self.spec.session.is_none() {
-            self.losses = self.losses.saturating_add(1);
-            self.lost_ms = self.lost_ms.saturating_add(lost.0);
+            self.attempts.losses = self.attempts.losses.saturating_add(1);
+            self.attempts.lost_ms = self.attempts.lost_ms.saturating_add(lost.0);
         }
     }
 
@@ -53,7 +53,7 @@ impl Job {
     pub(super) fn forget_save(&mut self, at: usize) {
         if !self.spec.gang {
             let key = self.save_key(at);
-            self.saved_at_ms.remove(&key);
+            self.attempts.saved_at_ms.remove(&key);
         }
     }
 }
@@ -86,7 +86,7 @@ impl Queue {
         let keys = Vec::from_iter(positions.into_iter().map(|at| job.save_key(at)));
         let added = keys
             .iter()
-            .filter(|it| !job.saved_at_ms.contains_key(it))
+            .filter(|it| !job.attempts.saved_at_ms.contains_key(it))
             .count();
         if added > 0 && records::job_bytes(job) + added * STORED_BYTES > records::MAX_JOB_BYTES {
             let detail =
@@ -94,7 +94,8 @@ impl Queue {
             return Err(Refused::field("jobs", detail));
         }
         if let Some(job) = self.jobs.get_mut(&number).filter(|_| !dry_run) {
-            job.saved_at_ms
+            job.attempts
+                .saved_at_ms
                 .extend(keys.into_iter().map(|it| (it, now.0)));
             self.dirty.mark_job(number);
         }

@@ -36,11 +36,16 @@ impl Queue {
             job.started = job.started.map(shift);
             job.wait.since = job.wait.since.map(shift);
             self.outbox.touch(number);
-            for warned in &mut job.warned {
+            for warned in &mut job.attempts.warned {
                 warned.from_ms = step.apply(Timestamp(warned.from_ms)).0;
                 warned.until_ms = step.apply(Timestamp(warned.until_ms)).0;
             }
-            for suspension in job.suspensions.iter_mut().filter(|it| it.since_ms > 0) {
+            for suspension in job
+                .attempts
+                .suspensions
+                .iter_mut()
+                .filter(|it| it.since_ms > 0)
+            {
                 suspension.since_ms = shift(Timestamp(suspension.since_ms)).0;
             }
             for at in 0..job.elements.touched().len() {

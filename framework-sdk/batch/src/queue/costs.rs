@@ -35,7 +35,7 @@ impl Queue {
         {
             let cost = job.preemption_cost();
             if job.spec.session.is_some()
-                || !job.saved_at_ms.is_empty()
+                || !job.attempts.saved_at_ms.is_empty()
                 || before.get(&job.number) != Some(&cost)
             {
                 let elements = job.elements.touched().iter().enumerate();

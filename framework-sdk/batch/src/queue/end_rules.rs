@@ -210,8 +210,8 @@ pub(super) fn note_past(job: &mut Job, at: usize, end: End) {
         usage: current.usage.map(job::wire_usage),
         stalls: (current.details.stalls.as_deref().copied()).map(mete_proto::convert::write_stalls),
     };
-    if job.past.len() >= MAX_PAST {
-        job.past.remove(0);
+    if job.attempts.past.len() >= MAX_PAST {
+        job.attempts.past.remove(0);
     }
-    job.past.push(past);
+    job.attempts.past.push(past);
 }

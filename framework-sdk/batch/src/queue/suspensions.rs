@@ -36,7 +36,7 @@ fn is_at(suspension: &Suspension, at: usize) -> bool {
 impl Job {
     fn suspension(&self, at: usize) -> Option<&Suspension> {
         let attempt = self.elements.get(at)?.current.as_ref()?.attempt;
-        (self.suspensions.iter()).find(|it| is_at(it, at) && it.attempt == attempt)
+        (self.attempts.suspensions.iter()).find(|it| is_at(it, at) && it.attempt == attempt)
     }
 
     /// Whether preemption may suspend it. A job that takes a warning signal is expected to exit on it.
@@ -76,7 +76,11 @@ impl Job {
 
     pub(crate) fn suspended_count(&self) -> u32 {
         let preempted = (0..self.elements.touched().len()).filter(|at| self.is_preempted(*at));
-        let stopped = self.suspensions.iter().map(|it| it.position as usize);
+        let stopped = self
+            .attempts
+            .suspensions
+            .iter()
+            .map(|it| it.position as usize);
         let stopped =
             stopped.filter(|at| self.is_stopped_by_operator(*at) && !self.is_preempted(*at));
         u32::try_from(preempted.chain(stopped).count()).unwrap_or(u32::MAX)
@@ -166,12 +170,12 @@ impl Job {
             ..self.suspension(at).copied().unwrap_or_default()
         };
         self.forget_suspension(at);
-        self.suspensions.push(record);
+        self.attempts.suspensions.push(record);
     }
 
     /// Drops the record of an element's attempt.
     pub(super) fn forget_suspension(&mut self, at: usize) {
-        self.suspensions.retain(|it| !is_at(it, at));
+        self.attempts.suspensions.retain(|it| !is_at(it, at));
     }
 }
 
@@ -274,7 +278,7 @@ impl Queue {
                 time_limit_ms: job.time_limit_of(at),
             };
             job.forget_suspension(at);
-            job.suspensions.push(suspension);
+            job.attempts.suspensions.push(suspension);
         }
         self.dirty.mark_job(number);
         self.outbox.bump_revision();
@@ -295,7 +299,7 @@ impl Queue {
             .details
             .suspension
             .replace(Box::new(times));
-        let mut stops = self.jobs.get_mut(&number)?.suspensions.iter_mut();
+        let mut stops = self.jobs.get_mut(&number)?.attempts.suspensions.iter_mut();
         if let Some(before) = before.filter(|it| it.is_suspended())
             && let Some(stop) = stops.find(|it| is_at(it, at) && it.since_ms > 0)
         {

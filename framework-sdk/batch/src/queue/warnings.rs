@@ -67,14 +67,14 @@ fn takes_signals(job: &Job, at: usize) -> bool {
 
 /// Adds an eviction warning to the job's record.
 fn store_warning(job: &mut Job, at: usize, attempt: u32, (from, until): (Timestamp, Timestamp)) {
-    job.warned.push(Warned {
+    job.attempts.warned.push(Warned {
         position: u32::try_from(at).unwrap_or(u32::MAX),
         attempt,
         from_ms: from.0,
         until_ms: until.0,
     });
-    job.warned
-        .drain(..job.warned.len().saturating_sub(MAX_STORED));
+    let surplus = job.attempts.warned.len().saturating_sub(MAX_STORED);
+    job.attempts.warned.drain(..surplus);
 }
 
 impl Warnings {
@@ -92,7 +92,7 @@ impl Warnings {
     pub(super) fn recall(&mut self, job: &Job, at: usize, attempt: u32) {
         let is_match =
             |it: &&Warned| usize::try_from(it.position) == Ok(at) && it.attempt == attempt;
-        if let Some(warned) = job.warned.iter().rfind(is_match) {
+        if let Some(warned) = job.attempts.warned.iter().rfind(is_match) {
             self.evicted.insert(
                 (job.number, at, attempt),
                 (Timestamp(warned.from_ms), Timestamp(warned.until_ms)),

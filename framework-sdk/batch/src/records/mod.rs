@@ -16,6 +16,7 @@ use mete_sdk::store::Write;
 use prost::Message;
 
 use crate::job::Admitted;
+use crate::job::attempts::{self, Attempts};
 use crate::job::details::{self, Kind, PageId};
 use crate::job::element::{Attempt, Element, STORED_BYTES, State};
 use crate::job::holds::Holds;
@@ -225,17 +226,17 @@ fn record_without_spec(job: &Job) -> wire::JobRecord {
             .collect(),
         unset_variables: job.shared.unset.clone(),
         recalled: job.is_recalled,
-        past: job.past.clone(),
-        warned: job.warned.clone(),
-        requeued: (job.requeued.iter().take(MAX_REQUEUED))
+        past: job.attempts.past.clone(),
+        warned: job.attempts.warned.clone(),
+        requeued: (job.attempts.requeued.iter().take(MAX_REQUEUED))
             .filter_map(|at| u32::try_from(*at).ok())
             .collect(),
         resources: None,
         held_elements: job.holds.to_string(),
-        suspensions: job.suspensions.clone(),
-        saved_at_ms: job.saved_at_ms.clone(),
-        losses: job.losses,
-        lost_ms: job.lost_ms,
+        suspensions: job.attempts.suspensions.clone(),
+        saved_at_ms: job.attempts.saved_at_ms.clone(),
+        losses: job.attempts.losses,
+        lost_ms: job.attempts.lost_ms,
         prices: job.prices.clone(),
         mailed: job.mailed.clone(),
         rest: ended_rest(job),
@@ -389,15 +390,19 @@ pub(crate) fn read_job(record: wire::JobRecord) -> Result<Box<Job>, String> {
     };
     job.shared.unset = record.unset_variables;
     job.shared.has_split_script = has_split_script;
-    (job.holds, job.suspensions, job.mailed) = (holds, record.suspensions, record.mailed);
+    (job.holds, job.mailed, job.prices) = (holds, record.mailed, record.prices);
     job.is_recalled = record.recalled;
-    job.past = record.past;
-    (job.saved_at_ms, job.losses, job.lost_ms) =
-        (record.saved_at_ms, record.losses, record.lost_ms);
-    job.prices = record.prices;
-    job.warned = record.warned;
     let requeued = record.requeued.into_iter();
-    job.requeued = requeued.filter_map(|at| at.try_into().ok()).collect();
+    job.attempts = Attempts::from(attempts::Records {
+        past: record.past,
+        warned: record.warned,
+        requeued: requeued.filter_map(|at| at.try_into().ok()).collect(),
+        suspensions: record.suspensions,
+        saved_at_ms: record.saved_at_ms,
+        losses: record.losses,
+        lost_ms: record.lost_ms,
+        ..attempts::Records::default()
+    });
     Ok(Box::new(job))
 }
 

@@ -118,7 +118,7 @@ pub(crate) fn get(
 /// Earlier attempts: of all elements on the first page, or of the one requested element.
 fn past(job: &Job, from: usize, only: Option<&usize>) -> Vec<wire::PastAttempt> {
     let only = only.and_then(|at| job.indices.get(*at));
-    let past = job.past.iter().filter(|_| from == 0);
+    let past = job.attempts.past.iter().filter(|_| from == 0);
     let past = past.filter(|past| only.is_none_or(|index| past.index == *index));
     past.cloned().collect()
 }

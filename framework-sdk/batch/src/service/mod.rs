@@ -348,7 +348,7 @@ impl BatchService for Api {
             let blocked = self
                 .shared
                 .read(|queue| would_block(queue.table(), &job, now));
-            job.blocked.clone_from(&blocked);
+            job.blocked = blocked.clone().map(Box::new);
             let wait = Duration::from_millis(request.estimate_wait_ms);
             return Ok(Response::new(wire::SubmitResponse {
                 expected_start: Box::pin(self.shared.estimate_new(&job, wait)).await,

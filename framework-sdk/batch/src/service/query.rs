@@ -396,7 +396,7 @@ fn allocation(
     }
     let mut allocation = wire::JobAllocation {
         id: job.id(at),
-        completing: element.state == State::Cancelling || job.requeued.contains(&at),
+        completing: element.state == State::Cancelling || job.attempts.requeued.contains(&at),
         node_count: requested.nodes,
         tasks: requested.tasks,
         cpu_milli: requested.cpu_milli,

@@ -18,10 +18,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The blocked owners of stored jobs, which must be known before the first launch.
-pub(crate) async fn at_load(shared: &Shared, owners: BTreeSet<String>) -> BTreeSet<String> {
+pub(crate) async fn at_load(shared: &Shared, jobs: &[Box<Job>]) -> BTreeSet<String> {
     let finding = Box::pin(async {
         let blocked = list(&shared.credentials.as_ref()?.cluster()).await?;
-        select(blocked, owners).await
+        select(blocked, owners(jobs)).await
     });
     timeout(LOAD_TIMEOUT, finding)
         .await
@@ -56,8 +56,9 @@ pub(crate) async fn follow(shared: Arc<Shared>) {
 }
 
 /// The owners of the jobs that have not ended.
-pub(crate) fn owners<'a>(jobs: impl Iterator<Item = &'a Job>) -> BTreeSet<String> {
+fn owners(jobs: &[Box<Job>]) -> BTreeSet<String> {
     let live: BTreeSet<&String> = jobs
+        .iter()
         .filter(|job| !job.is_over())
         .map(|job| &job.spec.user)
         .collect();

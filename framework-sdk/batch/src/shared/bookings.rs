@@ -52,8 +52,8 @@ impl Shared {
             .collect();
         let mut job = check_job(spec.clone(), String::new(), u64::MAX, Timestamp(0))?;
         self.read(|queue| job.admit_under(queue.policy.current()));
-        if alternatives::exist(&job, &booked, &job.avoided)
-            || !alternatives::exist(&job, &all, &job.avoided)
+        if alternatives::exist(&job, &booked, &job.attempts.avoided)
+            || !alternatives::exist(&job, &all, &job.attempts.avoided)
         {
             return Ok(());
         }
@@ -139,7 +139,7 @@ pub(crate) fn plan(
     bases: &[Basis; 3],
     (calendar, now): (&[Entry], Timestamp),
 ) -> Result<Layout, NoLayout> {
-    let anywhere = || alternatives::plan(job, target, nodes, &job.avoided, bases);
+    let anywhere = || alternatives::plan(job, target, nodes, &job.attempts.avoided, bases);
     let Some(role) = job
         .role
         .as_ref()
@@ -179,7 +179,7 @@ pub(crate) fn plan(
             .iter()
             .map(|it| &it.name)
             .filter(is_closed)
-            .chain(&job.avoided);
+            .chain(&job.attempts.avoided);
         alternatives::plan(job, target, nodes, &excluded.cloned().collect(), bases)
     };
     // Only the masters know whether the job may borrow booked nodes, so it tries the others first.

@@ -97,11 +97,10 @@ impl Shared {
             Phase::Connecting | Phase::Loading(_) | Phase::Loaded => return None,
         };
         let jobs = self.read_with_parents(numbers).await?;
-        let owners = blocked_owners::owners(jobs.values().map(Box::as_ref));
-        let mut queue = recovery.empty_queue(self, blocked_owners::at_load(self, owners).await);
+        let mut queue = recovery.empty_queue(self, blocked_owners::at_load(self, &jobs).await);
         let policy = Arc::clone(&self.site.known.borrow().as_ref()?.policy);
         queue.set_policy(policy);
-        jobs.into_values().for_each(|job| queue.insert(job));
+        jobs.into_iter().for_each(|job| queue.insert(job));
         let numbering = self.session.store().get(NUMBERS_KEY).await.ok()?;
         let numbering = numbering.map(|it| it.value).unwrap_or_default();
         // After a restore, results are first recalled from the nodes and the history.
@@ -118,14 +117,11 @@ impl Shared {
     }
 
     /// Reads jobs and, transitively, those that their state depends on.
-    async fn read_with_parents(
-        &self,
-        mut unread: BTreeSet<u64>,
-    ) -> Option<BTreeMap<u64, Box<Job>>> {
+    async fn read_with_parents(&self, mut unread: BTreeSet<u64>) -> Option<records::Jobs> {
         let mut jobs = BTreeMap::new();
         while jobs.len() + unread.len() <= MAX_PREVIEWED {
             let Some(number) = unread.pop_first() else {
-                return Some(jobs);
+                return Some(jobs.into_values().collect());
             };
             let job = self.read_job(number).await?;
             unread.extend(needed_jobs(&job)?.filter(|it| !jobs.contains_key(it)));

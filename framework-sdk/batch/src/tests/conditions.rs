@@ -98,7 +98,11 @@ fn dependency_uses_final_attempt() {
     queue.tick(NOW);
     let job = queue.find(&first).expect("the job");
     assert_eq!(job.state(), wire::JobState::Pending);
-    let past = job.past.first().expect("the attempt is remembered");
+    let past = job
+        .attempts
+        .past
+        .first()
+        .expect("the attempt is remembered");
     assert_eq!((past.state(), past.attempt), (wire::JobState::Evicted, 1));
     assert_eq!(waits(&queue, &second), "DEPENDENCY");
     run_all(&mut queue, &first, 0);
@@ -117,7 +121,7 @@ fn unstarted_attempt_is_not_recorded() {
     assert_eq!(run.attempt, 1);
     let never = ended(&run, TaskPhase::Refused, Some(Code::NamesTaken), None);
     queue.update(&never, NOW);
-    assert_eq!(queue.find(&name).expect("the job").past, []);
+    assert_eq!(queue.find(&name).expect("the job").attempts.past, []);
 }
 
 /// A failed element cancels only the dependent element with its index.
@@ -383,7 +387,7 @@ fn exit_after_eviction_warning_requeues() {
         let job = queue.find(&name).expect("the job");
         assert_eq!(job.is_over(), is_over);
         let named = |past: &wire::PastAttempt| past.message.starts_with("preempted by ticket t-1");
-        assert_eq!(job.past.iter().any(named), !is_over);
+        assert_eq!(job.attempts.past.iter().any(named), !is_over);
     }
 }
 
@@ -405,7 +409,11 @@ fn warning_follows_a_new_ticket() {
         assert_eq!(queue.take_signals().len(), 1);
         queue.update(&end, end.at);
         let job = queue.find(&name).expect("the job");
-        assert!(job.past[0].message.starts_with("preempted by ticket t-2"));
+        assert!(
+            job.attempts.past[0]
+                .message
+                .starts_with("preempted by ticket t-2")
+        );
     }
 }
 
@@ -418,11 +426,11 @@ fn long_past_messages() {
     end.message = "x".repeat(512);
     queue.update(&end, NOW);
     let mut job = queue.find(&name).expect("the job").clone();
-    assert_eq!(job.past[0].message, end.message);
+    assert_eq!(job.attempts.past[0].message, end.message);
 
     // The largest job still fits the store.
     job.key = "k".repeat(crate::records::MAX_JOB_BYTES);
-    job.past = vec![job.past[0].clone(); 40];
+    job.attempts.past = vec![job.attempts.past[0].clone(); 40];
     assert!(crate::records::job(&job).1.len() <= 256 << 10);
 }
 

@@ -108,7 +108,11 @@ fn saves_and_losses_are_stored() {
     );
     let job = |queue: &Queue| {
         let job = queue.find(&name).expect("the job");
-        (job.saved_at_ms.len(), job.losses, job.lost_ms)
+        (
+            job.attempts.saved_at_ms.len(),
+            job.attempts.losses,
+            job.attempts.lost_ms,
+        )
     };
     assert_eq!(job(&reloaded(&mut stored, &mut queue)), (1, 0, 0));
 

@@ -19,7 +19,7 @@ fn layout(site: &mut Site, spec: wire::JobSpec) -> Layout {
     let name = site.submit(spec);
     let job = site.job(&name);
     let (target, bases) = (&job.open_targets()[0], [Basis::Immediate]);
-    alternatives::plan(job, target, &site.nodes, &job.avoided, &bases).expect("a layout")
+    alternatives::plan(job, target, &site.nodes, &job.attempts.avoided, &bases).expect("a layout")
 }
 
 #[test]

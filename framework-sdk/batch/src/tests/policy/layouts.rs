@@ -10,7 +10,7 @@ fn layouts(site: &mut Site, spec: wire::JobSpec, basis: Basis) -> Vec<Vec<u64>> 
     let job = site.job(&name);
     assert!(job.is_planned());
     let layouts = job.open_targets().into_iter().map(|target| {
-        let layout = alternatives::plan(job, &target, &site.nodes, &job.avoided, &[basis]);
+        let layout = alternatives::plan(job, &target, &site.nodes, &job.attempts.avoided, &[basis]);
         let groups = layout.expect("a layout").groups.into_iter();
         groups
             .flat_map(|it| vec![it.shape.cpu.0 / 1000; it.tasks.len()])
