@@ -19,7 +19,7 @@ use mete_client::admin::SERVES_LABEL;
 use mete_model::constraints::{DevicePredicate, NODE, Predicate, Test};
 use mete_model::policy::{Cap, CapExcess, Key, Limits};
 use mete_model::quota::{Band, Charge};
-use mete_model::{Claim, ClaimId, FrameworkId, Terms, Timestamp};
+use mete_model::{Claim, ClaimId, Code, FrameworkId, Terms, Timestamp};
 use mete_state::caps::CapCharge;
 use mete_state::{ClaimRecord, State};
 
@@ -138,19 +138,6 @@ pub(crate) struct Allowance {
 }
 
 impl Allowance {
-    /// The cap on nodes that is to blame if the allocator has found no place, for this reason.
-    pub(super) fn confining(&self, reason: mete_model::Code) -> Option<&CapExcess> {
-        use mete_model::Code::{
-            FairWait, Infeasible, NoAgents, NoCapacity, NoShape, NotDecided, Order,
-        };
-        self.confined_by.as_ref().filter(|_| {
-            matches!(
-                reason,
-                FairWait | Infeasible | NoAgents | NoCapacity | NoShape | NotDecided | Order
-            )
-        })
-    }
-
     /// Keeps the tasks on the nodes of its full caps.
     pub(super) fn node_constraints(&self, state: &State) -> impl Iterator<Item = Predicate> {
         self.nodes.iter().map(|nodes| {
@@ -213,6 +200,8 @@ pub(crate) struct CappedClaims {
     futile: BTreeSet<ClaimKey>,
     /// Gangs that wait for idle room on the nodes of a cap, which any task may free.
     need_idle_room: BTreeSet<ClaimKey>,
+    /// Claims that a cap keeps on the nodes that it counts already.
+    confined: BTreeSet<ClaimKey>,
 }
 
 impl CappedClaims {
@@ -239,11 +228,16 @@ impl CappedClaims {
         ))
     }
 
-    /// A claim's allowance, and whether it is [held](Self::held).
-    pub(super) fn standing(&self, key: &ClaimKey) -> Option<(&Allowance, bool)> {
-        let entry = self.claims.get(key)?;
-        let is_held = entry.is_held() && entry.allowance.excess.is_some();
-        Some((&entry.allowance, is_held))
+    /// The cap on nodes that is to blame if the allocator has found no place for a claim, for this reason.
+    pub(super) fn confining(&self, key: &ClaimKey, reason: Code) -> Option<&CapExcess> {
+        use Code::{FairWait, Infeasible, NoAgents, NoCapacity, NoShape, NotDecided, Order};
+        let lacks_room = matches!(
+            reason,
+            FairWait | Infeasible | NoAgents | NoCapacity | NoShape | NotDecided | Order
+        );
+        // Each round asks about every waiting claim, and few are confined.
+        let key = self.confined.get(key).filter(|_| lacks_room)?;
+        self.claims.get(key)?.allowance.confined_by.as_ref()
     }
 
     /// The claims that had a ticket when they were last set, in any order.
@@ -369,6 +363,7 @@ impl CappedClaims {
 
     fn unlist(&mut self, entry: &Entry) {
         self.need_idle_room.remove(&entry.position.3);
+        self.confined.remove(&entry.position.3);
         for (cap, _) in &entry.request.caps {
             if let Some(counter) = self.counters.get_mut(cap)
                 && !counter.open.remove(&entry.position.3)
@@ -386,6 +381,9 @@ impl CappedClaims {
             .chain(&entry.allowance.confined_by);
         if caps.any(|it| it.measure == mete_model::policy::Measure::Nodes && it.wanted > 1) {
             self.need_idle_room.insert(entry.position.3.clone());
+        }
+        if entry.allowance.confined_by.is_some() {
+            self.confined.insert(entry.position.3.clone());
         }
 
         let blocking = entry.allowance.excess.as_ref().filter(|_| entry.is_held());

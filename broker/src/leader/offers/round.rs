@@ -2,7 +2,7 @@
 //!
 //! A round is incremental after each change, and full at a fixed interval while claims wait.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::{Dirty, Limits, Placement, Round, Targets, View, Waiting, unavailable};
 use mete_model::quota::Charge;
@@ -129,7 +129,8 @@ impl Offers {
         let unfinished = round.unfinished;
         let waiting = self.apply_round(round, cx);
         self.end_throttled_round(cx.state);
-        self.patch(cx, PatchMode::Quiet);
+        // The allocator saw no claim that was held before, so only these can be among its waiting ones.
+        let held = self.patch(cx, PatchMode::Quiet);
         self.publish_targets(cx.state, cx.now);
         let end = if unfinished {
             self.cache.mark_all_dirty();
@@ -144,12 +145,12 @@ impl Offers {
         let free = view.free();
         for waiting in waiting {
             let key = (waiting.framework, waiting.claim.clone());
-            let (allowance, is_held) = self.jobs.caps.standing(&key).unzip();
-            if is_held == Some(true) {
+            debug_assert_eq!(held.contains(&key), self.jobs.caps.held(&key).is_some());
+            if held.contains(&key) {
                 continue;
             }
             let waiting = explain(waiting, (&self.published.targets, view, &free));
-            match allowance.and_then(|it| it.confining(waiting.reason)) {
+            match self.jobs.caps.confining(&key, waiting.reason) {
                 Some(cap) => self
                     .reasons
                     .note_capped(key, (cap, waiting.remaining), cx.now.at),
@@ -162,18 +163,23 @@ impl Offers {
         end
     }
 
-    pub(super) fn patch(&mut self, cx: Context<'_>, patching: PatchMode) {
+    /// Brings the view up to date. Returns the claims that it has found held by a cap.
+    pub(super) fn patch(
+        &mut self,
+        cx: Context<'_>,
+        patching: PatchMode,
+    ) -> BTreeSet<(FrameworkId, ClaimId)> {
         self.grants.invalidate_quota();
         self.stale.touched(self.book.take_touched());
         self.stale.declined(self.declines.take_touched());
         let mut stale = std::mem::take(&mut self.stale);
         let reorders = matches!(patching, PatchMode::MarkDirty);
-        for key in self
-            .jobs
-            .update(&mut stale, (cx.state, &self.book), (cx.now.at, reorders))
-        {
-            if let Some(held) = self.jobs.caps.held(&key) {
-                self.reasons.note_capped(key, held, cx.now.at);
+        let changed = (self.jobs).update(&mut stale, (cx.state, &self.book), (cx.now.at, reorders));
+        let mut held = BTreeSet::new();
+        for key in changed {
+            if let Some(cap) = self.jobs.caps.held(&key) {
+                self.reasons.note_capped(key.clone(), cap, cx.now.at);
+                held.insert(key);
             }
         }
         self.published.is_stale |= !stale.is_empty();
@@ -204,6 +210,7 @@ impl Offers {
         }
         // Counted totals are set at the root, which commands do not report as a changed object.
         self.published.is_stale |= counted != self.cache.view().counted().total;
+        held
     }
 
     /// Makes the round's offers, and returns the claims that still wait.
