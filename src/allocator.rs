@@ -1,5 +1,4 @@
-//! The global memory allocator: the system's at first, and mimalloc with a long purge delay in the
-//! processes that ask for it.
+//! The global memory allocator: the system's at first, and mimalloc in the processes that ask for it.
 
 #![expect(
     unsafe_code,
@@ -9,6 +8,7 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ffi::{c_int, c_long};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use mete_proto::exec::SMALL_HEAP;
 use mimalloc::MiMalloc;
@@ -69,11 +69,17 @@ const PURGE_DELAY: c_int = 15;
 
 /// How long free memory is kept, in milliseconds. A busy master frees and reuses the same memory
 /// in every loop iteration; returning it sooner makes the kernel zero fresh pages each time.
-const PURGE_DELAY_MS: c_long = 60_000;
+const PURGE_DELAY_MS: c_long = 5_000;
+
+/// How often memory that has been free for that long is looked for.
+const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 
 unsafe extern "C" {
     /// Does not read the block.
     safe fn mi_is_in_heap_region(block: *const u8) -> bool;
+
+    /// Without `force`, returns only the memory whose purge delay has passed.
+    safe fn mi_collect(force: bool);
 
     /// Sets an option unless the environment has set it. Not thread-safe.
     safe fn mi_option_set_default(option: c_int, value: c_long);
@@ -91,5 +97,14 @@ pub fn use_large_heap() {
         mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS);
         WAS_LARGE.store(true, Ordering::Relaxed);
         IS_LARGE.store(true, Ordering::Release);
+    }
+}
+
+/// Returns free memory to the kernel. mimalloc itself does that only while it frees more, so a daemon
+/// that has become idle would keep its peak.
+pub async fn purge_periodically() {
+    while IS_LARGE.load(Ordering::Relaxed) {
+        mi_collect(false);
+        tokio::time::sleep(PURGE_INTERVAL).await;
     }
 }

@@ -414,6 +414,7 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
             format!("cannot start the async runtime: {error}"),
         )
     })?;
+    runtime.spawn(crate::allocator::purge_periodically());
     let has_local = applies("local", &cli.path) && !cli.globals.local;
     let outcome = guard(&cli).and_then(|()| runtime.block_on(Box::pin(repeated(cli))));
     let outcome = outcome.map_err(|error| match error.is(Code::NoLeader) {
