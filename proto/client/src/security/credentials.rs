@@ -40,6 +40,7 @@ pub struct Credentials(Arc<Inner>);
 struct Inner {
     source: Source,
     masters: Mutex<Vec<String>>,
+    configured: Mutex<Vec<String>>,
     refusal: Mutex<Option<String>>,
     loaded: tokio::sync::Mutex<Option<Arc<Loaded>>>,
 }
@@ -72,6 +73,7 @@ impl Credentials {
         Self(Arc::new(Inner {
             source,
             masters: Mutex::new(masters),
+            configured: Mutex::default(),
             refusal: Mutex::default(),
             loaded: tokio::sync::Mutex::default(),
         }))
@@ -164,6 +166,16 @@ impl Credentials {
         let mut known = self.0.masters.lock();
         known.retain(|it| !masters.contains(it));
         known.splice(..0, masters.iter().cloned());
+        *self.0.configured.lock() = masters.to_vec();
+    }
+
+    /// The addresses to call. Configured ones stay, because a master that has just moved still
+    /// lists its former address.
+    pub(super) fn addresses(&self) -> Vec<String> {
+        let (mut known, mut configured) = (self.masters(), self.0.configured.lock().clone());
+        configured.retain(|it| !known.contains(it));
+        known.append(&mut configured);
+        known
     }
 
     /// A dialer that presents these credentials.
@@ -176,7 +188,7 @@ impl Credentials {
     #[must_use]
     pub fn cluster(&self) -> Cluster {
         Cluster::with_dialer(
-            self.masters(),
+            self.addresses(),
             CALL_TIMEOUT,
             Dialer::new(Some(self.clone())),
         )
@@ -430,5 +442,18 @@ impl Default for Dialer {
     /// A dialer with [`Credentials::of_process`].
     fn default() -> Self {
         Self::new(Credentials::of_process())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outdated_list_does_not_replace_configured_master() {
+        let credentials = Credentials::in_memory(Bundle::default(), Vec::new());
+        credentials.add_masters(&["new:7443".to_owned()]);
+        credentials.learn_masters(&["old:7443".to_owned()]);
+        assert_eq!(credentials.cluster().masters(), ["old:7443", "new:7443"]);
     }
 }

@@ -78,7 +78,7 @@ impl AskMasters {
 
     fn cluster(&self) -> Cluster {
         let mut cluster = self.cluster.lock();
-        if cluster.masters() != self.credentials.masters() {
+        if cluster.masters() != self.credentials.addresses() {
             *cluster = self.credentials.cluster();
         }
         cluster.clone()
