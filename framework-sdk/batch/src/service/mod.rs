@@ -160,11 +160,17 @@ impl Api {
         Self { shared }
     }
 
-    /// Waits, with a timeout, until the queue has been read from the store.
+    /// Waits until the queue has been read from the store. The caller's deadline limits that.
     pub(crate) async fn loaded(&self) -> Result<(), Status> {
-        self.until(Phase::is_loaded).await
+        self.until(Phase::is_connected).await?;
+        tokio::select! {
+            biased;
+            () = self.shared.until(Phase::is_loaded) => Ok(()),
+            () = self.shared.closed() => Err(stopping()),
+        }
     }
 
+    /// Waits for a phase, and fails with `BUSY` if it does not begin soon.
     async fn until(&self, has_reached: fn(&Phase) -> bool) -> Result<(), Status> {
         // Connections outlive the session in a process that has become a standby.
         if self.shared.session.closed().is_some() {
@@ -306,7 +312,8 @@ impl BatchService for Api {
         &self,
         request: Request<wire::SubmitRequest>,
     ) -> Result<Response<wire::SubmitResponse>, Status> {
-        self.loaded().await?;
+        // After its own deadline, a submitter could not tell whether the job was stored.
+        self.until(Phase::is_loaded).await?;
         self.load_profile().await?;
         let caller = Caller::of(&request);
         let mut request = request.into_inner();
@@ -467,11 +474,20 @@ impl BatchService for Api {
         &self,
         request: Request<wire::EstimateStartsRequest>,
     ) -> Result<Response<wire::EstimateStartsResponse>, Status> {
-        self.loaded().await?;
-        if !request.get_ref().jobs.is_empty() {
-            check_jobs(&request.get_ref().jobs)?;
+        self.until(Phase::is_connected).await?;
+        let request = request.into_inner();
+        if !request.jobs.is_empty() {
+            check_jobs(&request.jobs)?;
         }
-        Ok(Response::new(self.shared.estimate(request.get_ref()).await))
+        let wait = Duration::from_millis(request.wait_ms);
+        let Ok(loaded) = tokio::time::timeout(wait, self.loaded()).await else {
+            return Ok(Response::new(wire::EstimateStartsResponse {
+                starts: Vec::new(),
+                partial: true,
+            }));
+        };
+        loaded?;
+        Ok(Response::new(self.shared.estimate(&request).await))
     }
 
     async fn partitions(

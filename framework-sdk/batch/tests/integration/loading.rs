@@ -5,12 +5,13 @@ use std::time::Duration;
 use mete_batch::Config;
 use mete_proto::batch::v1::batch_service_client::BatchServiceClient;
 use mete_proto::batch::v1::{
-    Conditions, GetRequest, GetResponse, JobSpec, JobState, ListRequest, PartitionsRequest,
-    QueriedJob, QueryRequest, SubmitRequest,
+    Conditions, EstimateStartsRequest, GetRequest, GetResponse, JobSpec, JobState, ListRequest,
+    PartitionsRequest, QueriedJob, QueryRequest, SubmitRequest,
 };
 use mete_proto::types::v1::{FakeTask, Shape};
 use mete_testing::{Method, Running, TestBroker, broker, virtual_clock};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -51,6 +52,13 @@ fn job(run_ms: u64, exit_code: i32, dependency: &str) -> JobSpec {
     }
 }
 
+fn submission(spec: JobSpec) -> SubmitRequest {
+    SubmitRequest {
+        spec: Some(spec),
+        ..SubmitRequest::default()
+    }
+}
+
 async fn describe(
     mut client: Client,
     number: u64,
@@ -74,11 +82,7 @@ async fn restarted(jobs: Vec<JobSpec>) -> (TestBroker, Running, Client) {
     let broker = broker.node("n1", |it| it.cpus(1)).start().await;
     let (first, mut client) = start(&broker, "first:7450").await;
     for spec in jobs {
-        let request = SubmitRequest {
-            spec: Some(spec),
-            ..SubmitRequest::default()
-        };
-        client.submit(request).await.expect("a job");
+        client.submit(submission(spec)).await.expect("a job");
         broker.advance(Duration::from_secs(2)).await;
     }
     first.crash();
@@ -110,8 +114,9 @@ async fn preview_equals_loaded_job() {
     });
     let mut previews = JoinSet::from_iter(calls).join_all().await;
     previews.sort_by_key(|it| it.0);
-    let refused = client.list(ListRequest::default()).await;
+    let refused = client.submit(submission(job(10, 0, ""))).await;
     let refused = refused.expect_err("the queue is not loaded yet");
+    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     assert!(refused.message().contains("still loading"), "{refused}");
 
     let rows = previews.iter().flat_map(|it| &it.1.0[0].row);
@@ -137,12 +142,20 @@ async fn preview_equals_loaded_job() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn singleton_and_unknown_job_wait() {
+async fn other_calls_wait_for_a_slow_load() {
     let jobs = vec![job(HOUR_MS, 0, ""), job(HOUR_MS, 0, "singleton")];
-    let (_broker, _framework, client) = restarted(jobs).await;
-    let both = tokio::join!(describe(client.clone(), 2), describe(client, 3));
-    for answer in [both.0, both.1] {
-        let refused = answer.expect_err("only the whole queue can tell");
-        assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
-    }
+    let (_broker, _framework, mut client) = restarted(jobs).await;
+    let estimates = client.estimate_starts(EstimateStartsRequest::default());
+    assert!(estimates.await.expect("an answer").into_inner().partial);
+    let began = Instant::now();
+    let (singleton, unknown, list) = tokio::join!(
+        describe(client.clone(), 2),
+        describe(client.clone(), 3),
+        client.list(ListRequest::default()),
+    );
+    assert!(began.elapsed() > 4 * LIST_DELAY);
+    let row = singleton.expect("the job").1.row.expect("its row");
+    assert_eq!(row.waits, "DEPENDENCY");
+    assert_eq!(unknown.expect_err("no such job").code(), Code::NotFound);
+    assert_eq!(list.expect("a list").into_inner().jobs.len(), 2);
 }
