@@ -398,6 +398,9 @@ impl Framework for TaskPool {
             for (name, group) in &mut self.groups {
                 let pause = pauses.get(name).copied().unwrap_or_default();
                 if group.apply_update(&run, update, pause, now) {
+                    if update.phase == TaskPhase::Failed {
+                        session.core.warnings.warn(name, &end_text(&run, update));
+                    }
                     break;
                 }
             }

@@ -265,14 +265,26 @@ fn explain_avoidance(answer: &mut ExplainResponse, row: &JobRow) {
 
 /// Says why a job has failed. The master knows only that it has no waiting tasks.
 fn explain_failure(answer: &mut ExplainResponse, row: &JobRow, elements: &[Element]) {
-    let (JobState::Failed, Some(first)) = (row.state(), answer.reasons.first_mut()) else {
+    let advice = match row.state() {
+        JobState::Failed => ("see the exit codes", "show"),
+        JobState::Timeout => ("see its limit, and submit it with a longer --time", "show"),
+        JobState::OutOfMemory => ("see its peak, and submit it with more --memory", "show"),
+        JobState::Evicted | JobState::NodeFail => ("run it again", "requeue"),
+        JobState::Unspecified
+        | JobState::Pending
+        | JobState::Running
+        | JobState::Completed
+        | JobState::Cancelled
+        | JobState::Deadline => return,
+    };
+    let Some(first) = answer.reasons.first_mut() else {
         return;
     };
     first.detail = match first_failure(row, elements) {
         Some(cause) => format!("job {} has failed: {cause}", row.job),
         None => format!("job {} has failed", row.job),
     };
-    let steps = [("see the exit codes", "show"), ("read its output", "logs")];
+    let steps = [advice, ("read its output", "logs")];
     let helps = steps.map(|(text, command)| Help {
         who: "change".to_owned(),
         text: text.to_owned(),
@@ -434,6 +446,20 @@ mod tests {
     }
 
     #[test]
+    fn summary_tells_dead_dependency() {
+        let row = JobRow {
+            job: "a-1".to_owned(),
+            elements: 1,
+            pending: 1,
+            waits: Code::Dependency.to_string(),
+            dependency_never_met: Some(true),
+            ..JobRow::default()
+        };
+        let summary = summary::of(&row, held_back(&row).as_ref(), None);
+        assert!(summary.starts_with("a-1 waits in vain"), "{summary}");
+    }
+
+    #[test]
     fn backlog_suggests_priority() {
         let row = JobRow {
             job: "a-1".to_owned(),
@@ -480,6 +506,17 @@ mod tests {
             answer.reasons[0].detail,
             "job a-1 has failed: on node n1: no /home"
         );
+        for (state, flag) in [
+            (JobState::Timeout, "--time"),
+            (JobState::OutOfMemory, "--memory"),
+        ] {
+            let row = JobRow {
+                state: state.into(),
+                ..row.clone()
+            };
+            explain_failure(&mut answer, &row, &[]);
+            assert!(answer.helps[0].text.ends_with(flag), "{answer:?}");
+        }
     }
 
     #[test]

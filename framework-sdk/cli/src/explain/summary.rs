@@ -1,6 +1,7 @@
 //! The sentence with which `why` begins for a job. It uses none of the scheduler's terms.
 
 use mete_model::Code;
+use mete_model::legacy::errors::read_never_met;
 use mete_proto::batch::v1::{JobRow, JobState};
 use mete_proto::explain::v1::Reason;
 
@@ -102,6 +103,11 @@ pub(super) fn of(row: &JobRow, reason: Option<&Reason>, failure: Option<&str>) -
 }
 
 fn cause(row: &JobRow, reason: &Reason) -> String {
+    if read_never_met(row.dependency_never_met, &row.waits_detail)
+        && reason.code == Code::Dependency.as_str()
+    {
+        return "in vain, because a job that it depends on did not end as required".to_owned();
+    }
     match CAUSES.iter().find(|it| it.0.as_str() == reason.code) {
         Some((_, cause)) => (*cause).to_owned(),
         None if !lacks_room(&reason.code) => format!("because {}", reason.detail),
