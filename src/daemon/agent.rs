@@ -61,7 +61,9 @@ pub async fn start(settings: &Agent) -> Outcome {
              masters' port can start them (see Limits in the README)",
         );
     }
-    announced(&address, text, running).await
+    announced(&address, text, running).await?;
+    note("the agent has stopped; tasks keep running, and it finds them when it starts again");
+    Ok(())
 }
 
 /// Clears GPUs' faults in the state directory of this host's agent.

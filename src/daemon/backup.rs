@@ -203,7 +203,9 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
         Time(taken.0).text().as_deref().unwrap_or("the backup"),
         display::ago(taken.0)
     ));
-    let listen = former.as_deref().unwrap_or("HOST:PORT");
+    // With --force, the former address may still be in use.
+    let listen = former.as_deref().filter(|_| !flags.force);
+    let listen = listen.unwrap_or("HOST:PORT");
     note(&match authority {
         Some(_) => format!("next: mete master start --state-dir {shown} --advertise {listen}"),
         None => format!("next: mete master start --state-dir {shown} --listen {listen}"),

@@ -96,6 +96,8 @@ def test_bad_arguments_submit_nothing(batch):
         batch.submit("echo hi")
     with pytest.raises(TypeError, match="'cpus'"):
         batch.submit(["true"], cpu=1)
+    with pytest.raises(TypeError, match="'time_limit'"):
+        batch.submit(["true"], time="1h")
     with pytest.raises(mete.UnavailableError):
         Batch(framework="other", timeout=0.5).submit(["true"])
     assert len(batch.jobs()) == before

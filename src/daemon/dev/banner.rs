@@ -91,6 +91,8 @@ pub(super) async fn banner(settings: &Settings, cluster: &DevCluster, link: &str
             "to add a machine within 24 hours, run this on it; keep it secret:\n  {}",
             join_line(cluster).await?
         ));
+    } else if is_secure {
+        note("for more machines, start with: mete dev --accept-machines --listen 0.0.0.0:7443");
     } else if !cluster.is_exposed {
         note("for more machines, start with: mete dev --accept-machines");
     }

@@ -126,9 +126,14 @@ class JobOptions(WorkerOptions, ContainerOptions, total=False):
     mail_to: str
 
 
+# The keywords for the command line's flags that have another name here.
+KEYWORD_OF_FLAG = {"time": "time_limit", "constraint": "where", "chdir": "cwd", "mem": "memory"}
+
+
 def check_names(options: Iterable[str], known: Iterable[str]) -> None:
     for name in sorted({*options} - {*known}):
-        hint = "".join(f"; did you mean {it!r}?" for it in difflib.get_close_matches(name, known, 1, 0.5))
+        matches = difflib.get_close_matches(KEYWORD_OF_FLAG.get(name, name), known, 1, 0.5)
+        hint = "".join(f"; did you mean {it!r}?" for it in matches)
         raise TypeError(f"unexpected keyword argument {name!r}{hint}")
 
 
