@@ -76,6 +76,9 @@ pub async fn run(client: &Client, flags: &Rebalance) -> Outcome {
     if pause < Span::seconds(1) {
         return Err(CliError::flag("--every", "must be at least 1s"));
     }
+    note(&format!(
+        "planning moves every {pause}, until it is stopped"
+    ));
     loop {
         match rebalance(client, flags).await {
             Err(error) if error.is(Code::Denied) || error.is(Code::Unsupported) => {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use mete_cli::command::Client;
 use mete_cli::confirm::confirm;
 use mete_cli::error::{CliError, Outcome};
+use mete_cli::masters;
 use mete_cli::output::{View, note};
 use mete_client::admin::access;
 use mete_client::security::rotation::RotationExt as _;
@@ -22,6 +23,7 @@ const MAX_NAMED: usize = 5;
 pub(super) async fn run(client: &Client) -> Outcome {
     let client = &client.clone().with_default_timeout();
     let dry_run = client.globals.dry_run;
+    wait_for_departures(client).await?;
     start(client, true).await?;
     let what = "the CA will be replaced; its saved keys and unused master tokens become invalid";
     confirm(client, &[what.to_owned()])?;
@@ -36,6 +38,19 @@ pub(super) async fn run(client: &Client) -> Outcome {
     AccessChangedView::new("CA", dry_run).print(&client.style, None, &text)?;
     if !dry_run {
         note("next: mete admin snapshot save FILE, because a restore needs the new key");
+    }
+    Ok(())
+}
+
+/// `admin member rm` returns before the master has left. If it stays, the leader refuses to rotate.
+async fn wait_for_departures(client: &Client) -> Outcome {
+    let deadline = Instant::now() + client.cluster.timeout();
+    while Instant::now() < deadline {
+        let raft = masters::raft(client).await?;
+        if raft.masters.iter().all(|it| it.wish != "leaving") {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
