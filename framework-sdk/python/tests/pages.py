@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-FENCE = re.compile(r'^```(\w*)(?: title="(.+?)")?\n((?s:.*?))^```$', re.MULTILINE)
+FENCE = re.compile(r'^ *```(\w*)(?: title="(.+?)")?\n((?s:.*?))^ *```$', re.MULTILINE)
 
 
 @dataclass(frozen=True)

@@ -58,6 +58,7 @@ const LONG: &[Package] = &[
     ("slurmctld", "slurmctld"),
     ("slurmd", "slurmd"),
     ("slurmdbd", "slurmdbd"),
+    ("sqlite3", "sqlite3"),
     ("/usr/sbin/sshd", "openssh-server"),
     ("strace", "strace"),
     ("/lib/systemd/systemd", "systemd"),
