@@ -22,6 +22,7 @@ use crate::job::partitions::{NodeFilter, Target};
 use crate::launch::{LaunchTemplate, limit_of};
 use crate::queue::{Alteration, Limits, LostNodes, Queue};
 use crate::records::Writes;
+use crate::refused::Refused;
 use crate::shared::{Command, Shared, blocked_owners, signals};
 
 mod allocations;
@@ -516,11 +517,18 @@ impl EventLoop {
             Command::Submit {
                 spec,
                 key,
+                is_repeat,
                 input,
                 reply,
             } => {
                 let is_interactive = unattended::is_interactive(&spec);
-                let submit = |queue: &mut Queue| queue.submit_with(*spec, input, key, now);
+                let submit = |queue: &mut Queue| {
+                    if is_repeat && queue.by_key(&spec.user, &key).is_none() {
+                        let detail = "the earlier submission with this key was not kept; try again";
+                        return Err(Refused::new(Code::Busy, detail));
+                    }
+                    queue.submit_with(*spec, input, key, now)
+                };
                 match self.shared.change(submit) {
                     Ok(submitted) => {
                         if submitted.fresh {

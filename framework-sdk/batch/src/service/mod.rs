@@ -327,10 +327,9 @@ impl BatchService for Api {
         }
         describe(&caller, request.dry_run, || spec.name.clone());
         let is_repeat = |queue: &Queue| queue.by_key(&spec.user, &request.key).is_some();
+        let is_repeat = !request.dry_run && self.shared.read(is_repeat);
         let mut notes = Vec::new();
-        let _pinned = if !request.dry_run && self.shared.read(is_repeat) {
-            // It is not admitted again, so it must not pass as a new job if the first is gone.
-            spec.name.clear();
+        let _pinned = if is_repeat {
             Arc::default()
         } else {
             notes = Box::pin(self.admit(&caller, &request, &mut spec, &input)).await?;
@@ -375,6 +374,7 @@ impl BatchService for Api {
         let command = Command::Submit {
             spec: Box::new(spec),
             key: request.key,
+            is_repeat,
             input,
             reply,
         };

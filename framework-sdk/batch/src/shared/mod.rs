@@ -47,6 +47,8 @@ pub(crate) enum Command {
     Submit {
         spec: Box<wire::JobSpec>,
         key: String,
+        /// A job had this key, so the spec was not admitted and must not become a new job.
+        is_repeat: bool,
         input: Input,
         reply: oneshot::Sender<Result<(String, usize), Refused>>,
     },

@@ -22,7 +22,7 @@ const LIST_DELAY: Duration = Duration::from_millis(1_500);
 
 const HOUR_MS: u64 = 3_600_000;
 
-async fn start(broker: &TestBroker, address: &str) -> (Running, Client) {
+pub(crate) async fn start(broker: &TestBroker, address: &str) -> (Running, Client) {
     let mut config = Config::new(vec![broker::ADDRESS.to_owned()], Vec::new());
     (config.session.dial, config.clock) = (broker.dial(), virtual_clock);
     config.limits.depth = 2;
@@ -32,7 +32,7 @@ async fn start(broker: &TestBroker, address: &str) -> (Running, Client) {
     (running, BatchServiceClient::new(channel))
 }
 
-fn job(run_ms: u64, exit_code: i32, dependency: &str) -> JobSpec {
+pub(crate) fn job(run_ms: u64, exit_code: i32, dependency: &str) -> JobSpec {
     JobSpec {
         name: "job".to_owned(),
         user: "u1".to_owned(),

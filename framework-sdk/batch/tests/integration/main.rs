@@ -4,3 +4,4 @@ mod conformance;
 mod loading;
 mod policy;
 mod quota;
+mod repeats;
