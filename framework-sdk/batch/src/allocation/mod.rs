@@ -24,7 +24,6 @@ use mete_proto::convert::{write_run, write_shape};
 use mete_proto::types::v1::Shape;
 use mete_sdk::RunId;
 use mete_sdk::model::policy::JobRules;
-use mete_sdk::model::{Bytes, MilliCpu};
 
 pub(crate) use self::bounds::takes_whole_nodes;
 use self::inventory::Node;
@@ -116,32 +115,13 @@ pub(crate) fn fit(
             let mut tests = request.constraints.nodes.iter();
             let unmet = tests.find(|it| !nodes.iter().any(|node| it.holds(&node.labels)));
             let unmet = unmet.map(|it| format!("no node matches '{:.200}'", it.to_string()));
-            if let Some(why) = unknown_type
-                .or(unmet)
-                .or_else(|| shortfall(&request, nodes))
-            {
+            if let Some(why) = unknown_type.or(unmet) {
                 detail = format!("{detail}: {why}");
             }
             Err(Refused::field(FIELD, detail))
         }
         Err(None) => Ok(None),
     }
-}
-
-/// Names an amount that a request needs on one node, and that no node has.
-fn shortfall(request: &Request, nodes: &[Node]) -> Option<String> {
-    let given = &request.given;
-    let cpus = MilliCpu(u64::from(given.cpus_per_task.max(given.min_cpus_per_node)) * 1000);
-    let max_cpus = nodes.iter().map(|it| it.total.cpu).max()?;
-    if cpus > max_cpus && !given.overcommit {
-        return Some(format!(
-            "it needs {cpus} CPUs on one node, and the largest has {max_cpus}"
-        ));
-    }
-    let memory = Bytes(given.memory_per_node_bytes?);
-    let max_memory = nodes.iter().map(|it| it.total.memory).max()?;
-    (memory > max_memory)
-        .then(|| format!("it needs {memory} on one node, and the largest has {max_memory}"))
 }
 
 /// Fills in a Slurm job's shape from its layout in each of its partitions. The layout is fixed if

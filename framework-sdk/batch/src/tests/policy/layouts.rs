@@ -25,10 +25,6 @@ fn partition_must_hold_job() {
     let refusal = "Requested node configuration is not available";
     for (spec, expected) in [
         (sbatch!("a", cpus_per_task: 5), refusal),
-        (
-            sbatch!("a", cpus_per_task: 64),
-            &format!("{refusal}: it needs 64 CPUs on one node, and the largest has 16"),
-        ),
         (sbatch!("a", min_nodes: 3), "partition a nodes nodes"),
         (
             sbatch!("a", required_nodes: vec!["b1".into()]),
