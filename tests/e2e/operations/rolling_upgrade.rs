@@ -89,7 +89,8 @@ fn upgrade_under_load_preserves_tasks() {
         site.start_agent(name, SHARE);
     }
     site.until_done(&["quota", "set", "/", "--count", "matlab=1"]);
-    let owner = "quota set owner --guarantee count/matlab=1 --grace 1h";
+    // In the first release, a guarantee covers a task only if it names each of its resources.
+    let owner = "quota set owner --guarantee count/matlab=1,cpu=0.1 --grace 1h";
     site.until_done(&Vec::from_iter(owner.split(' ')));
     spawn(site, "batch", "batch start --role batch --role owner", &[]);
     site.wait_for_batch();
@@ -110,7 +111,7 @@ fn upgrade_under_load_preserves_tasks() {
     ];
     wait_for_lines(site, "borrower", 1);
     submit("owner", "--array 0-0 --licence matlab --role owner", "true");
-    let ticket = open_ticket(site);
+    let mut ticket = open_ticket(site);
     spawn(
         site,
         "client",
@@ -149,6 +150,12 @@ fn upgrade_under_load_preserves_tasks() {
                 ELEMENTS.min(read(site, load).lines().count() + 1),
             );
         }
+        // Some earlier releases replace a ticket when one of their masters takes over.
+        let masters = site.json(&["admin", "raft", "status"]);
+        let leads = |it: &serde_json::Value| it["role"] == "leader" && it["name"] == host;
+        if masters.items().iter().any(leads) {
+            ticket = open_ticket(site);
+        }
         site.daemon(host).stop();
         site.set_prefix(host, Vec::new());
         site.restart(host);
@@ -170,7 +177,9 @@ fn upgrade_under_load_preserves_tasks() {
         let answer = site.mete(&["batch", "show", &jobs[3]]);
         holds(answer.stdout.contains("borrowed"), || answer.to_string())
     });
-    assert_eq!(open_ticket(site), ticket);
+    let name = ticket[0].as_str().expect("a name");
+    let shown = site.mete(&["ticket", "show", name]);
+    assert_eq!(open_ticket(site), ticket, "{shown}");
 
     touch(site, "end");
     within(Duration::from_secs(300), "the jobs to end", || {

@@ -80,7 +80,7 @@ fn scripts_with_an_older_agent() {
     site.wait_for_batch();
     let waiting = site.mete(&["submit", "job.sh"]).done();
     if earlier_is_first_release() {
-        site.wait_for_reason(&waiting, "exec-protocol");
+        site.wait_for_reason(&waiting, "a newer agent");
     } else {
         finishes_as_a_file(&site, &waiting);
     }
