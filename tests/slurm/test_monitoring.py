@@ -202,10 +202,12 @@ def test_exporter_command_lines(site):
         "squeue -a -r -h '-o %A|%a|%T|%C'": [f"{running}|batch|RUNNING|2", f"{held}|batch|PENDING|1"],
         "squeue -a -r -h '-o %A|%u|%T|%C'": [f"{running}|root|RUNNING|2"],
         "squeue -a -r -h -o%P --states=PENDING": ["batch"],
-        "sdiag": ["Backfilling stats", "Total backfilled heterogeneous job components: 0"],
+        "sdiag": ["Backfilling stats"],
     }
     for command, lines in expected.items():
         assert {" ".join(it.split()) for it in site.out(command).splitlines()} >= set(lines), command
+    # Slurm's count includes the jobs of earlier tests.
+    assert re.search(r"Total backfilled heterogeneous job components: \d+\n", site.out("sdiag") + "\n")
     assert re.search(r"^ ?batch\|", site.out("sshare -n -P -o account,fairshare"), re.MULTILINE)
 
 
