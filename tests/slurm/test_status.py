@@ -64,7 +64,7 @@ def test_a_brief_list_of_several_pages_lacks_nothing(mete):
     brief = mete.out(f"squeue -h -t all -S i -o '{columns}'").splitlines()
     # The comment needs the whole job.
     whole = mete.out(f"squeue -h -t all -S i -o '{columns}|%k'").splitlines()
-    assert [f"{line}|(null)" for line in brief] == whole
+    assert brief == [line.rpartition("|")[0] for line in whole]
     assert [line.split("|")[0] for line in brief[-len(held) :]] == held
 
 
