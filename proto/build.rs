@@ -7,14 +7,18 @@ const EQ_AND_HASH: &str = "#[derive(Eq, Hash)]";
 
 /// These traits are public API. prost omits them once a field is a repeated message, and then from
 /// every message that contains this one too.
-const HASHABLE: [&str; 10] = [
+const HASHABLE: [&str; 14] = [
+    ".mete.batch.v1.ChangeRequest",
+    ".mete.batch.v1.Changes",
     ".mete.batch.v1.Element",
     ".mete.batch.v1.EndedElement",
+    ".mete.batch.v1.SlurmRequest",
     ".mete.internal.v1.CheckpointUpdate",
     ".mete.internal.v1.ContainerEnd",
     ".mete.internal.v1.ExitRecord",
     ".mete.internal.v1.ShimSessionEvent",
     ".mete.internal.v1.StoredStatus",
+    ".mete.types.v1.Shape",
     ".mete.types.v1.Status",
     ".mete.types.v1.StatusDetails",
     ".mete.types.v1.Steps",

@@ -587,22 +587,15 @@ impl AdminService for Admin {
             }
         };
         let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
-        let mut warnings = Vec::new();
-        if !request.cancel && request.within_ms == 0 {
-            warnings.push(
-                "withinMs is 0 or missing, so the node's tasks are evicted at once".to_owned(),
+        if !request.cancel && request.within_ms == 0 && !request.dry_run && runs > 0 {
+            tracing::warn!(
+                node = request.node,
+                runs,
+                "a drain without withinMs evicts at once"
             );
-            if !request.dry_run && runs > 0 {
-                tracing::warn!(
-                    node = request.node,
-                    runs,
-                    "a drain without withinMs evicts at once"
-                );
-            }
         }
         Ok(Response::new(wire::DrainNodeResponse {
             revision,
-            warnings,
             runs: u32::try_from(runs).unwrap_or(u32::MAX),
             evicts_at_once: !request.cancel && since.after(within) <= now,
         }))

@@ -30,12 +30,11 @@ def test_removal_needs_the_full_name(cluster):
         assert admin.framework("webshop").state == "connected"
 
 
-@pytest.mark.filterwarnings("ignore:withinMs")
 def test_drain_without_a_deadline_warns(cluster):
     with Admin() as admin:
-        for within_ms, count in [(0, 1), (1000, 0)]:
+        for within_ms, at_once in [(0, True), (60_000, False)]:
             request = admin_pb2.DrainNodeRequest(node="n1", within_ms=within_ms, dry_run=True)
-            assert len(admin.call(request, admin_pb2.DrainNodeResponse).warnings) == count
+            assert admin.call(request, admin_pb2.DrainNodeResponse).evicts_at_once == at_once
 
 
 def test_new_role_lists_its_settings(cluster):

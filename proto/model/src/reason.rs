@@ -348,14 +348,17 @@ codes! {
         KeptForGpus "KEPT_FOR_GPUS";
         /// The task's GPUs have been idle for longer than the site allows.
         GpuIdle "GPU_IDLE";
-        /// The task is frozen, and has lent its CPUs and GPUs to other work.
-        Suspended "SUSPENDED";
     }
     Waiting {
         /// It would not end before a maintenance window of the nodes that it needs.
         Maintenance "MAINTENANCE";
         /// It waits for its booking, or would be in the way of another's.
         Booking "BOOKING";
+    }
+    // A code's position is public API, so new ones go here, at the end.
+    Node {
+        /// The task is frozen, and has lent its CPUs and GPUs to other work.
+        Suspended "SUSPENDED";
     }
 }
 

@@ -208,15 +208,15 @@ pub struct JobTerms {
     pub alternative: bool,
     /// How long the job had waited when the claim was declared.
     pub waited: Span,
-    /// When the job began to wait. The masters turn it into `waited` when the claim is first declared.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub waiting_since: Option<crate::Timestamp>,
     /// The booking that the job waits for and runs in; empty = none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reservation: String,
     /// A Unix group of the user that this booking names; empty = none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reservation_group: String,
+    /// When the job began to wait. The masters turn it into `waited` when the claim is first declared.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_since: Option<crate::Timestamp>,
 }
 
 /// The terms of a claim with their details.
