@@ -82,8 +82,19 @@ impl<'a> Cluster<'a> {
         if min <= 1 {
             return 1;
         }
-        let members = u32::try_from(self.members(request).len()).unwrap_or(u32::MAX);
-        min.saturating_sub(members).max(1)
+        // Each ticket is offered alone, so slots count only if one booking has all that is missing.
+        let slots = self.starting(request.key);
+        let slots = slots.filter_map(|it| self.tasks[it].booking());
+        let others = self
+            .members(request)
+            .len()
+            .saturating_sub(slots.clone().count());
+        let missing = min.saturating_sub(u32::try_from(others).unwrap_or(u32::MAX));
+        let mut bookings = BTreeSet::from_iter(slots).into_iter();
+        if bookings.any(|it| self.slots(it).count() >= missing as usize) {
+            return 1;
+        }
+        missing.max(1)
     }
 
     /// The scopes in which a stage may book `count` more tasks of a request.
