@@ -36,6 +36,10 @@ pub trait Host: Send {
     /// The write failed. The agent must stop rather than act on what it would forget.
     fn record(&mut self, records: Vec<Record>) -> impl Future<Output = io::Result<()>> + Send;
 
+    /// Announces a [`Host::prepare`] before the run's record is durable. Nothing of the task may run
+    /// yet, and a restart must undo whatever this does.
+    fn expect(&mut self, _start: &StartTask) {}
+
     /// Makes the run ready and, unless it is held, starts it.
     fn prepare(&mut self, start: StartTask);
 
@@ -305,8 +309,11 @@ async fn execute<H: Host>(
     for action in actions {
         match action {
             Action::Record(record) => records.push(record),
-            Action::Prepare(_)
-            | Action::Open(_)
+            Action::Prepare(ref start) => {
+                host.expect(start);
+                rest.push(action);
+            }
+            Action::Open(_)
             | Action::Resize { .. }
             | Action::Pause(..)
             | Action::Reclaims(_)

@@ -497,6 +497,15 @@ impl Host for NodeHost {
         Ok(())
     }
 
+    fn expect(&mut self, start: &StartTask) {
+        let run = run_name(&start.key);
+        if start.spec.containers.is_none() && !self.keys.contains_key(&run) {
+            let own = task_directory(&self.state_directory, &run);
+            let limits = launch::limits(start, &self.defaults, &own);
+            self.runtime.processes.expect(run, limits);
+        }
+    }
+
     fn prepare(&mut self, start: StartTask) {
         telemetry::task_span(&start.key).in_scope(|| tracing::info!("starting task"));
         if self.collides(&start.key) {

@@ -145,7 +145,7 @@ fn submitter(start: &StartTask) -> Option<&str> {
 }
 
 /// The limits that the kernel enforces; `own` is the task's directory.
-fn limits(start: &StartTask, defaults: &LaunchDefaults, own: &Path) -> Limits {
+pub(super) fn limits(start: &StartTask, defaults: &LaunchDefaults, own: &Path) -> Limits {
     let (spec, memory) = (&start.spec, start.resources.memory);
     let cores: Vec<u32> = start.resources.cores.iter().collect();
     Limits {

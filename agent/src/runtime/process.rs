@@ -15,6 +15,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::contact::ContactFile;
 use super::fork_server::ForkServer;
+use super::head_start::HeadStarts;
 use super::launch::{LaunchContext, own_oom_score};
 use super::mailbox::Mailboxes;
 use super::records::RunDirectory;
@@ -23,7 +24,7 @@ use super::{
     Events, FoundRun, FoundState, Launch, RunName, Runtime, RuntimeError, RuntimeEvent, Stop,
 };
 use super::{found, reconcile, supervise};
-use crate::cgroup::Isolation;
+use crate::cgroup::{Isolation, Limits};
 use crate::private_dir::private_directory;
 
 mod freezing;
@@ -80,6 +81,7 @@ pub(crate) struct Shared {
     pub(crate) events: mpsc::Sender<RuntimeEvent>,
     pub(crate) blocking: Semaphore,
     pub(crate) mailboxes: Mailboxes,
+    pub(crate) head_starts: HeadStarts,
 }
 
 impl Shared {
@@ -129,6 +131,7 @@ impl ProcessRuntime {
             events: sender,
             blocking: Semaphore::new(MAX_BLOCKED),
             mailboxes: Mailboxes::default(),
+            head_starts: HeadStarts::default(),
         });
         handle.spawn(reconcile::run_periodically(
             Arc::downgrade(&shared),
@@ -141,6 +144,13 @@ impl ProcessRuntime {
     #[must_use]
     pub fn sender(&self) -> mpsc::Sender<RuntimeEvent> {
         self.shared.events.clone()
+    }
+
+    /// Begins to prepare a run that [`Runtime::prepare`] or [`Runtime::forget`] will name later.
+    pub fn expect(&self, run: RunName, limits: Limits) {
+        if !self.shared.mailboxes.has(&run) {
+            HeadStarts::begin(&self.shared, &self.handle, run, limits);
+        }
     }
 
     /// How many runs it watches now.

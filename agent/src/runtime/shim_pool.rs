@@ -68,16 +68,7 @@ impl ShimPool {
         }
         let cgroup = cgroup.map(File::open).transpose()?;
         let cgroup = cgroup.as_ref().map(AsFd::as_fd);
-        let forked = self.fork_server.fork(cgroup);
-        if let Some(shim) = forked.and_then(|(process, channel)| {
-            self.send(
-                Shim {
-                    process,
-                    channel: Some(channel),
-                },
-                run,
-            )
-        }) {
+        if let Some(shim) = self.fork(cgroup).and_then(|shim| self.send(shim, run)) {
             return Ok(shim);
         }
         let process = self.fork_server.execute(
@@ -111,9 +102,30 @@ impl ShimPool {
             }
             None => false,
         };
-        if !is_idle {
-            return retire(shim).await;
+        if is_idle {
+            self.keep(shim);
+        } else {
+            retire(shim).await;
         }
+    }
+
+    /// Forks a shim for a run that is about to start, unless one is idle.
+    pub(crate) fn keep_one(&self, cgroup: Option<&Path>) {
+        if self.idle.lock().is_empty()
+            && let Ok(cgroup) = cgroup.map(File::open).transpose()
+            && let Some(shim) = self.fork(cgroup.as_ref().map(AsFd::as_fd))
+        {
+            self.keep(shim);
+        }
+    }
+
+    fn fork(&self, cgroup: Option<BorrowedFd<'_>>) -> Option<Shim> {
+        let (process, channel) = self.fork_server.fork(cgroup)?;
+        let channel = Some(channel);
+        Some(Shim { process, channel })
+    }
+
+    fn keep(&self, shim: Shim) {
         let (idle, key) = (
             Arc::clone(&self.idle),
             self.releases.fetch_add(1, Ordering::Relaxed),

@@ -79,6 +79,7 @@ pub(crate) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch:
     let mut run = Run::new(shared, mailbox, launch.run.clone());
     let timeout = Duration::from_millis(launch.prepare_timeout_ms).min(MAX_DELAY);
     run.ready_by = Some(Instant::now() + timeout);
+    let prepared = run.shared.head_starts.finish(&run.name).await;
     let ended = match run.begin(launch).await {
         Ok(started) => {
             run.shim = Some(started.shim);
@@ -92,6 +93,7 @@ pub(crate) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch:
             // The failed launch cleaned up after itself, and an existing directory belongs to
             // another run.
             run.own = false;
+            run.remove_unused(prepared).await;
             ended.stop_asked = run.mailbox.is_stopped();
             ended
         }
@@ -133,6 +135,8 @@ pub(crate) async fn adopted(shared: Arc<Shared>, mailbox: Arc<Mailbox>, name: Ru
 /// Removes what is left on disk of a run that is over.
 pub(crate) async fn forgotten(shared: Arc<Shared>, name: RunName) {
     let mut run = Run::new(shared, Arc::new(Mailbox::default()), name);
+    let prepared = run.shared.head_starts.finish(&run.name).await;
+    run.remove_unused(prepared).await;
     run.clean_up().await;
 }
 
@@ -626,6 +630,14 @@ impl Run {
         }
         if self.own && self.mailbox.is_forgotten() {
             self.clean_up().await;
+        }
+    }
+
+    /// Removes the cgroups that were prepared for a run that has got no shim.
+    async fn remove_unused(&mut self, prepared: Option<TaskCgroup>) {
+        if prepared.is_some() {
+            self.cgroup = prepared;
+            let _reported_as_an_orphan = self.remove_cgroup().await;
         }
     }
 
