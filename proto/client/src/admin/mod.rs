@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mete_model::Code;
 use mete_proto::access::v1::MemberKind;
 use mete_proto::access::v1::access_service_client::AccessServiceClient;
 use mete_proto::admin::v1::accounting_service_client::AccountingServiceClient;
@@ -40,6 +41,9 @@ pub const CLUSTER_PRINCIPAL: &str = "local";
 
 /// The label of a framework whose service address has an API other than the batch API.
 pub const SERVES_LABEL: &str = "serves";
+
+/// The name of the framework that takes the jobs of the cluster's users.
+const BATCH_NAME: &str = "batch";
 
 /// The delay between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -419,23 +423,39 @@ impl Cluster {
             if start.elapsed() >= limit {
                 return Err(error);
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            // A restarted framework is back within moments.
+            let pause = (start.elapsed() / 4).clamp(RETRY_INTERVAL / 10, RETRY_INTERVAL);
+            tokio::time::sleep(pause).await;
         }
     }
 
     async fn batch_address(&self) -> Result<String, Error> {
-        let (_, objects) = self.list(Kind::Framework, Filter::default()).await?;
-        let mut serving: Vec<_> = objects
-            .into_iter()
-            .filter_map(|object| match object.object {
-                Some(Row::Framework(row)) if serves_batch(&row) => Some(row),
-                _ => None,
-            })
-            .collect();
+        let if_serving = |object: Object| match object.object {
+            Some(Row::Framework(row)) if serves_batch(&row) => Some(row),
+            _ => None,
+        };
         // A job talks to its own framework, and anyone else to `batch`. No other stands in for
         // these, since the same job ids would name other jobs there.
         let own = std::env::var_os("METE_JOB").and(std::env::var("METE_FRAMEWORK").ok());
-        let mut preferred = own.as_deref().into_iter().chain(["batch"]);
+        let wanted = own.as_deref().unwrap_or(BATCH_NAME);
+        // A list waits for a new copy of the master's state, and those are rationed. `Get` needs none.
+        let mut serving = match self.get(Kind::Framework, wanted).await {
+            Ok((_, object)) => Vec::from_iter(if_serving(object).filter(|it| it.name == wanted)),
+            Err(error)
+                if matches!(
+                    error.code(),
+                    Code::NotFound | Code::Ambiguous | Code::Invalid
+                ) =>
+            {
+                Vec::new()
+            }
+            Err(error) => return Err(error),
+        };
+        if serving.is_empty() {
+            let (_, objects) = self.list(Kind::Framework, Filter::default()).await?;
+            serving.extend(objects.into_iter().filter_map(if_serving));
+        }
+        let mut preferred = [wanted, BATCH_NAME].into_iter();
         if let Some(name) = preferred.find(|name| serving.iter().any(|row| row.name == *name)) {
             serving.retain(|row| row.name == name);
         }
