@@ -58,7 +58,8 @@ impl Settings {
     pub fn new(dir: &Path) -> Self {
         Self {
             dir: dir.to_owned(),
-            cache_bytes: 48 << 20,
+            // Raft reads the log from memory, so the cache only has to hold the pages being written.
+            cache_bytes: 8 << 20,
             journal_bytes: 4 << 20,
             rotate_above_bytes: 256 << 20,
             rotate_above_live_factor: 8,
