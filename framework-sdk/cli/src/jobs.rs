@@ -110,21 +110,30 @@ pub async fn waits_of(
 ) -> Outcome<Waits> {
     let has_claim = |job: &&JobRow| which(job) && !reasons::has_no_claim(job);
     let mut waiting = jobs.iter().filter(has_claim);
-    let mut filter = Filter {
+    let mut waits = match (waiting.next(), waiting.next()) {
+        (None, _) => return Ok(Waits::new()),
+        (only, None) => claim_waits(client, only).await?,
+        (Some(_), Some(_)) => claim_waits(client, None).await?,
+    };
+    complete_waits(&mut waits, jobs.iter().filter(|job| which(job)));
+    Ok(waits)
+}
+
+/// The reasons of all waiting claims, or of one job's, by the job that owns the claim.
+pub async fn claim_waits(client: &Client, only: Option<&JobRow>) -> Outcome<Waits> {
+    let label = only.map(|job| (LABEL.to_owned(), reasons::claimant(job).to_owned()));
+    let filter = Filter {
         states: vec!["waiting".to_owned()],
+        labels: BTreeMap::from_iter(label),
         ..Filter::default()
     };
-    match (waiting.next(), waiting.next()) {
-        (None, _) => return Ok(Waits::new()),
-        (Some(only), None) => {
-            filter.labels =
-                BTreeMap::from([(LABEL.to_owned(), reasons::claimant(only).to_owned())]);
-        }
-        (Some(_), Some(_)) => {}
-    }
     let (_, claims) = client.cluster.list(Kind::Claim, filter).await?;
-    let mut waits: Waits = claims.into_iter().filter_map(claim_reason).collect();
-    for job in jobs.iter().filter(has_claim) {
+    Ok(claims.into_iter().filter_map(claim_reason).collect())
+}
+
+/// Adds to [`claim_waits`] the waiting jobs that have no claim of their own, or none yet.
+pub fn complete_waits<'a>(waits: &mut Waits, jobs: impl Iterator<Item = &'a JobRow>) {
+    for job in jobs.filter(|job| !reasons::has_no_claim(job)) {
         // A job that was just submitted or requeued may have no claim or decision yet.
         let reason = waits
             .get(reasons::claimant(job))
@@ -138,7 +147,6 @@ pub async fn waits_of(
             });
         waits.insert(job.job.clone(), reason);
     }
-    Ok(waits)
 }
 
 /// The job that a claim belongs to, and its waiting reason. Of the claims of a job with several

@@ -3,12 +3,16 @@
 use clap::Args;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
-use mete_cli::jobs::list::{ACTIVE_STATES, ENDED_STATES, Selection};
+use mete_cli::jobs::list::{ACTIVE_STATES, ENDED_STATES, ONE_PAGE, Selection, list_on};
 use mete_cli::jobs::starts::{self, SHORT_WAIT, Starts};
-use mete_cli::jobs::{self, Waits, command, exit, has_exit, own_user, reasons, state_name, waits};
+use mete_cli::jobs::{
+    self, Waits, claim_waits, command, complete_waits, exit, has_exit, own_user, reasons,
+    state_name, waits,
+};
 use mete_cli::output::view::{Time, non_zero};
-use mete_cli::output::{Format, Listing, Table, display, nearest, view};
+use mete_cli::output::{Format, Listing, Style, Table, display, nearest, reader_is_gone, view};
 use mete_common::hostlist;
+use mete_jobs::client::BatchConnection;
 use mete_model::Code;
 use mete_proto::batch::v1::{JobRow, JobState};
 
@@ -99,27 +103,65 @@ view! {
 pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> Outcome {
     let mut selection = flags.selection(client).await?;
     selection.only = Some(which);
-    let listed = jobs::list::list(client, &selection).await?;
-    print(client, &listed.jobs, Vec::new()).await
+    let mut left = selection.limit.unwrap_or(usize::MAX);
+    if !client.style.can_stream() || left <= ONE_PAGE {
+        let listed = jobs::list::list(client, &selection).await?;
+        return print(client, &listed.jobs, Vec::new()).await;
+    }
+    let batch = BatchConnection::open(&client.cluster).await?;
+    selection.limit = Some(ONE_PAGE);
+    let mut part = list_on(&batch, &selection).await?;
+    if part.older.is_none() {
+        return print(client, &part.jobs, Vec::new()).await;
+    }
+    // The jobs to come are not known yet, so these are fetched for all.
+    let mut warnings = Vec::new();
+    let claims = or_warn(claim_waits(client, None).await, &mut warnings);
+    let starts = Starts::fetch_named(client, Vec::new(), SHORT_WAIT).await;
+    let mut is_continued = false;
+    loop {
+        let mut waits = claims.clone().unwrap_or_default();
+        let waiting = part.jobs.iter().filter(|it| reasons::is_waiting(it));
+        complete_waits(&mut waits, waiting.filter(|_| claims.is_some()));
+        add_holds(&mut waits, &part.jobs);
+        let mut listing = listing(&part.jobs, &waits, &starts, &client.style);
+        (listing.warnings, listing.is_continued) = (std::mem::take(&mut warnings), is_continued);
+        listing.print(&client.style)?;
+        left -= part.jobs.len();
+        if part.older.is_none() || left == 0 || reader_is_gone() {
+            return Ok(());
+        }
+        (selection.below, selection.limit) = (part.older, Some(left.min(ONE_PAGE)));
+        (part, is_continued) = (list_on(&batch, &selection).await?, true);
+    }
 }
 
 /// Prints jobs with the reasons why they wait.
 pub(super) async fn print(client: &Client, jobs: &[JobRow], mut warnings: Vec<String>) -> Outcome {
-    let mut waits = waits(client, jobs).await.unwrap_or_else(|error| {
+    let mut waits = or_warn(waits(client, jobs).await, &mut warnings).unwrap_or_default();
+    add_holds(&mut waits, jobs);
+    let starts = Starts::fetch(client, &Vec::from_iter(jobs), SHORT_WAIT).await;
+    let mut listing = listing(jobs, &waits, &starts, &client.style);
+    listing.warnings = warnings;
+    listing.print(&client.style)
+}
+
+/// A list is of use without the masters' reasons.
+fn or_warn(waits: Outcome<Waits>, warnings: &mut Vec<String>) -> Option<Waits> {
+    let warn = |error: CliError| {
         let cause = error.message;
         warnings.push(format!(
             "cannot get waiting reasons from the masters: {cause}"
         ));
-        Waits::new()
-    });
+    };
+    waits.map_err(warn).ok()
+}
+
+fn add_holds(waits: &mut Waits, jobs: &[JobRow]) {
     waits.extend(jobs.iter().filter_map(|job| {
         let held = reasons::held_back(job)?;
         Some((job.job.clone(), held.into()))
     }));
-    let starts = Starts::fetch(client, &Vec::from_iter(jobs), SHORT_WAIT).await;
-    let mut listing = listing(jobs, &waits, &starts, client.style.format == Format::Wide);
-    listing.warnings = warnings;
-    listing.print(&client.style)
 }
 
 fn state(word: &str) -> Outcome<JobState> {
@@ -142,7 +184,8 @@ fn state(word: &str) -> Outcome<JobState> {
     )
 }
 
-fn listing(jobs: &[JobRow], waits: &Waits, starts: &Starts, is_wide: bool) -> Listing {
+fn listing(jobs: &[JobRow], waits: &Waits, starts: &Starts, style: &Style) -> Listing {
+    let is_wide = style.format == Format::Wide;
     let reason = |job: &JobRow| {
         let own = reasons::current(job);
         // A fault of the running part matters more than why the rest waits.
@@ -151,7 +194,12 @@ fn listing(jobs: &[JobRow], waits: &Waits, starts: &Starts, is_wide: bool) -> Li
             .filter(|_| own.is_empty() || job.state() != JobState::Running);
         waiting.map_or(own, |it| &it.code).to_owned()
     };
-    let mut table = Table::new("JobList", jobs, |job| JobView::new(job, waits, starts))
+    let table = if style.needs_items() {
+        Table::new("JobList", jobs, |job| JobView::new(job, waits, starts))
+    } else {
+        Table::plain(jobs).name(|job| &job.job)
+    };
+    let mut table = table
         .column("JOB", |job| &job.job)
         .column("STATE", mete_cli::jobs::shown_state)
         .column("USER", |job| &job.user)
@@ -240,8 +288,6 @@ pub fn problem(state: JobState, reason: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mete_cli::output::Style;
-
     use super::*;
 
     #[test]
@@ -263,7 +309,7 @@ mod tests {
                 std::slice::from_ref(&row),
                 &waits,
                 &Starts::default(),
-                false,
+                &Style::default(),
             )
             .text(&Style::default())
             .expect("a table")
@@ -300,7 +346,7 @@ mod tests {
             reason: "EXIT_CODE".to_owned(),
             ..JobRow::default()
         };
-        let text = listing(&[row], &Waits::new(), &Starts::default(), false)
+        let text = listing(&[row], &Waits::new(), &Starts::default(), &Style::default())
             .text(&Style::default())
             .expect("a table");
         assert_eq!(
@@ -320,7 +366,7 @@ mod tests {
         };
         let why = reasons::reason("NO_CAPACITY", "", "one task wants 2 cpu".to_owned()).into();
         let waits = Waits::from([("train-41".to_owned(), why)]);
-        let listing = listing(&[row], &waits, &Starts::default(), false);
+        let listing = listing(&[row], &waits, &Starts::default(), &Style::default());
         let text = listing.text(&Style::default()).expect("a table");
         assert!(
             text.contains("NO_CAPACITY") && !text.contains("EXIT_CODE"),

@@ -10,6 +10,9 @@ use crate::error::Outcome;
 const MIN_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 1_000;
 
+/// The highest [`Selection::limit`] that one request serves.
+pub const ONE_PAGE: usize = MAX_PAGE_SIZE - 1;
+
 /// The states of jobs that have not ended.
 pub const ACTIVE_STATES: [JobState; 2] = [JobState::Pending, JobState::Running];
 
@@ -59,7 +62,11 @@ pub struct Listed {
 
 /// Fetches the selected jobs.
 pub async fn list(client: &Client, selection: &Selection) -> Outcome<Listed> {
-    let batch = BatchConnection::open(&client.cluster).await?;
+    list_on(&BatchConnection::open(&client.cluster).await?, selection).await
+}
+
+/// The same on an open connection.
+pub async fn list_on(batch: &BatchConnection, selection: &Selection) -> Outcome<Listed> {
     let ask = |request| {
         let page = batch.ask(|mut batch| async move { batch.list(request).await });
         async { Ok(page.await?) }

@@ -41,6 +41,11 @@ impl Starts {
             1..=MAX_NAMED => {}
             _ => jobs.clear(),
         }
+        Self::fetch_named(client, jobs, wait).await
+    }
+
+    /// The same for jobs with these ids, or for all if there are none.
+    pub async fn fetch_named(client: &Client, jobs: Vec<String>, wait: Duration) -> Self {
         let request = EstimateStartsRequest {
             jobs,
             wait_ms: wait_ms(client, wait),

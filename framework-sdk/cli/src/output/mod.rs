@@ -88,6 +88,23 @@ pub struct Style {
 }
 
 impl Style {
+    /// Whether a list can be printed in parts: each row is a line that depends on no other row.
+    #[must_use]
+    pub fn can_stream(&self) -> bool {
+        matches!(self.format, Format::Jsonl | Format::Csv | Format::Name)
+            && self.sort.is_none()
+            && !self.check
+    }
+
+    /// Whether printing a list reads its JSON items, which cost more than the rest of a row.
+    #[must_use]
+    pub fn needs_items(&self) -> bool {
+        !(matches!(self.format, Format::Table | Format::Wide | Format::Name)
+            && self.fields.is_empty()
+            && self.filter.is_empty()
+            && self.sort.is_none())
+    }
+
     /// The plain table, for a list inside of a text.
     #[must_use]
     pub fn as_table(&self) -> Self {
@@ -116,6 +133,8 @@ pub struct Listing {
     pub footer: String,
     /// Printed on stderr, and included in the envelope.
     pub warnings: Vec<String>,
+    /// Earlier rows of the list have been printed, with its header; see [`Style::can_stream`].
+    pub is_continued: bool,
     /// Returns the items' field names, for checking `--fields` when there are no rows.
     pub fields: Option<fn() -> Vec<String>>,
 }
@@ -260,7 +279,10 @@ impl Listing {
         } else {
             &style.fields
         };
-        let mut text = csv::record(fields.iter().map(|field| field.as_str().into()));
+        let mut text = String::new();
+        if !self.is_continued {
+            text = csv::record(fields.iter().map(|field| field.as_str().into()));
+        }
         for row in &self.rows {
             let values = fields.iter().map(|field| find(&row.facts, field).cloned());
             text += &csv::record(values.map(Option::unwrap_or_default));
