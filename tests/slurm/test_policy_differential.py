@@ -7,10 +7,12 @@ mete imports the files that the running Slurm reads and writes.
 """
 
 import itertools
+import re
 
 import pytest
 import sites
 from mete.testing import wait_until
+from test_status_json import document, leaves
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not sites.can_start_slurm(), reason="needs root and Slurm")]
 
@@ -150,3 +152,35 @@ def test_policies_decide_as_under_slurm(name):
     for key, (under_slurm, under_mete) in different.items():
         print(f"{key}\n  Slurm: {under_slurm}\n  mete:  {under_mete}")
     assert {key.partition(": ")[2] for key in different} == DIFFERENCES.keys() & submissions.splitlines()
+
+
+DOCUMENTS = [
+    *(f"show {it}{more}" for it in ("account imaging", "user u2") for more in ("", " withassoc withcoord")),
+    *(f"show assoc account={it}" for it in ("imaging", "course user=u3")),
+    *(f"show qos {it}" for it in ("normal", "long", "debug", "large", "testing")),
+    "show account nosuch",
+    "show wckey",
+    "ping",
+]
+# Only their types are compared: mete has no ids, and the others depend on the site.
+UNEQUAL = re.compile(r"(\d\.id|users.0.default.qos|latency|hostname|description|organization)$")
+
+
+@pytest.mark.skipif(sites.VERSION == "22.05", reason="Slurm 22.05 lacks these documents")
+def test_sacctmgr_documents_are_slurms():
+    def read(site, line):
+        found = document(site, f"sacctmgr {line}")
+        del found["meta"]
+        for it in found.get("associations", []):
+            it["qos"].sort()
+            if it["account"] == "course":
+                # Each of its QOS has a MaxWall, which overrides this one. So the import leaves it out.
+                del it["max"]["jobs"]["per"]["wall_clock"]
+        return {path: type(it) if UNEQUAL.search(path) else it for path, it in leaves(found).items()}
+
+    rules, accounts, _ = ((POLICIES / "accounts" / it).read_text() for it in FILES)
+    with sites.start_slurm(rules, accounts, users=True) as slurm, sites.start_mete(users=True, roles=[]) as mete:
+        slurm.has_accounts = True
+        import_policy(slurm, mete)
+        for line in DOCUMENTS:
+            assert read(mete, line) == read(slurm, line), line

@@ -5,6 +5,7 @@ pub(super) mod assoc_mgr;
 mod change;
 mod draft;
 mod file;
+mod json;
 mod other;
 mod request;
 mod settings;
@@ -22,12 +23,13 @@ use mete_model::quota::Kind;
 use mete_proto::batch::v1::Partition;
 
 use super::accounts::Accounts;
-use super::syntax::{Syntax, accounting_table, print};
+use super::syntax::{JSON, Syntax, YAML, accounting_table, print, print_document, wants_document};
 use super::{query, usage};
-use crate::getopt::{flag, optional};
+use crate::getopt::flag;
 use crate::status::cluster;
 use crate::status::format::Value::{self, Missing};
 use crate::status::format::{Field, absent, field, number, text};
+use crate::status::json::document;
 use crate::status::rules::{combined, count, limit, list, thousandths, time, tres};
 
 #[rustfmt::skip]
@@ -50,8 +52,8 @@ const SYNTAX: Syntax = Syntax {
         (flag("immediate", 'i'), "Commit changes without asking"),
         (flag("oneliner", 'o'), "One line per record, which is the default"),
         (flag("verbose", 'v'), "No effect: there is nothing more to report"),
-        (optional("json", ' '), "Refused: use -P, or `mete policy show -o json`"),
-        (optional("yaml", ' '), "Refused: use -P, or `mete policy show -o yaml`"),
+        JSON,
+        YAML,
         (flag("help", 'h'), "--help"),
     ],
     variables: &[],
@@ -102,7 +104,7 @@ const FIELDS: &[Field<Line>] = &[
     field("", "", "Priority%10", |it| priority(&it.rules).map_or(Missing, number)),
     field("", "", "QOS%20", |it| list(&it.rules, Key::AllowQos).map_or(Missing, text)),
     field("", "Def QOS", "DefaultQOS%9", |it| it.rules.name(Key::DefaultQos).map_or(Missing, text)),
-    field("", "", "PreemptMode%11", preempt_mode),
+    field("", "", "PreemptMode%11", |it| text(preempt_mode(it))),
     field("", "", "Flags%40", flags),
 
     field("", "", "GrpTRES%13", |it| tres(&it.rules, Key::Cap)),
@@ -143,7 +145,7 @@ const FIELDS: &[Field<Line>] = &[
     absent("", "", "Classification%9 ClusterNodes%20 ControlHost%15 ControlPort%12 NodeCount%9", ""),
     absent("", "", "PluginIDSelect%14 TRES%20", ""),
     absent("", "", "MaxTRESRunMinsPA%16 MaxTRESRunMinsPU%16 Lineage%20", ""),
-    field("", "", "RPC%5", |it| text(if it.version < SlurmVersion::V2511 { "9728" } else { "11264" })),
+    field("", "", "RPC%5", |it| text(rpc_version(it).to_string())),
     field("", "Coord Accounts", "Coordinators%20", |it| text(it.coordinators.join(","))),
     absent("", "Def WCKey", "DefaultWCKey%10", ""),
 ];
@@ -159,13 +161,21 @@ fn priority(rules: &Rules) -> Option<i32> {
     rules.number(Key::Tier).or(rules.number(Key::Priority))
 }
 
-fn preempt_mode(line: &Line) -> Value {
-    text(match line.rules.flag(Key::Preemptible) {
+fn rpc_version(line: &Line) -> u32 {
+    if line.version < SlurmVersion::V2511 {
+        9728
+    } else {
+        11264
+    }
+}
+
+fn preempt_mode(line: &Line) -> &'static str {
+    match line.rules.flag(Key::Preemptible) {
         Some(true) | None if line.rules.flag(Key::Suspend) == Some(true) => "suspend",
         Some(true) => "requeue",
         Some(false) => "off",
         None => "cluster",
-    })
+    }
 }
 
 /// A job that breaks a limit by itself is always refused.
@@ -384,7 +394,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return Ok(0);
     };
     if options.operands == ["ping"] {
-        return Box::pin(other::ping(globals)).await;
+        return Box::pin(other::ping(globals, &options)).await;
     }
     if let Some(verb) = options
         .operands
@@ -404,7 +414,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut listing = Listing::read(&options.operands)?;
     listing.with_associations |= options.has("associations");
     if other::entities().any(|it| it == listing.entity) {
-        return print(&Box::pin(other::report(globals, &options, &listing)).await?);
+        return Box::pin(other::report(globals, &options, &listing)).await;
     }
     accounting_table(&options, FIELDS, &listing.columns(true, true))?;
     let client = Client::new(globals)?;
@@ -436,12 +446,15 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         .split(',')
         .any(|it| it.to_lowercase().starts_with("acc"));
     match listing.entity {
+        _ if wants_document(&options) => {}
         _ if listing.with_associations || !(has_policy || is_new) => {}
         "account" => lines.dedup_by(|a, b| a.name == b.name),
         "user" if !names_accounts => lines.dedup_by(|a, b| a.user == b.user),
         _ => {}
     }
-    if columns.to_lowercase().contains("coord") {
+    let mut words = options.operands.iter();
+    let has_modifier = words.any(|it| it.eq_ignore_ascii_case("withcoord"));
+    if columns.to_lowercase().contains("coord") || has_modifier && wants_document(&options) {
         for (role, user) in Box::pin(draft::coordinators(&client))
             .await?
             .unwrap_or_default()
@@ -455,6 +468,10 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
                 }
             }
         }
+    }
+    if wants_document(&options) {
+        let body = json::body(&listing, &lines);
+        return print_document(&options, &document(body, accounts.version));
     }
     let table = accounting_table(&options, FIELDS, columns)?;
     print(&table.render(&lines, !options.has("noheader")))

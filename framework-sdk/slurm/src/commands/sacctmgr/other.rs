@@ -1,17 +1,21 @@
 //! The entities of `sacctmgr` that do not come from the policy: the types of resources, the
 //! settings, and those of which mete has none.
 
+use std::time::Instant;
+
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::{display, out};
+use mete_jobs::slurm_version::SlurmVersion;
+use serde_json::Value;
 
 use super::Listing;
-use crate::commands::syntax::accounting_table;
+use crate::commands::syntax::{accounting_table, print, print_document, wants_document};
 use crate::commands::{query, version};
 use crate::getopt::Parsed;
 use crate::status::format::{Field, absent, field, number, text};
-use crate::status::json::TRES;
+use crate::status::json::{TRES, document, object};
 use crate::time;
 
 /// Entities with no lines, and their default columns.
@@ -55,26 +59,51 @@ pub(super) async fn report(
     globals: &Globals,
     options: &Parsed,
     listing: &Listing<'_>,
-) -> Outcome<String> {
+) -> Outcome<u8> {
     let (default, mut lines) = match EMPTY.iter().find(|it| it.0 == listing.entity) {
         Some((_, columns)) => (*columns, Vec::new()),
         None if listing.entity == "tres" => ("Type,Name,ID", TRES.to_vec()),
-        None => return Ok(configuration(version::or_default(globals).await.release())),
+        None if wants_document(options) => {
+            let body = object! { "slurmdbd_conf.TrackWCKey": false };
+            return print_body(globals, options, body).await;
+        }
+        None => return print(&configuration(version::or_default(globals).await.release())),
     };
     lines.retain(|it| listing.wants(it.2));
+    // Slurm has no document for the other entities either, and prints their tables.
+    if wants_document(options) && matches!(listing.entity, "tres" | "wckey") {
+        let items = Value::from_iter(lines.into_iter().map(|it| super::json::resource(it, 0)));
+        let body = match listing.entity {
+            "tres" => object! { "TRES": items },
+            _ => object! { "wckeys": items },
+        };
+        return print_body(globals, options, body).await;
+    }
     let table = accounting_table(options, FIELDS, listing.format.unwrap_or(default))?;
-    Ok(table.render(&lines, !options.has("noheader")))
+    print(&table.render(&lines, !options.has("noheader")))
+}
+
+async fn print_body(globals: &Globals, options: &Parsed, body: Value) -> Outcome<u8> {
+    print_document(options, &document(body, version::or_default(globals).await))
 }
 
 /// The batch framework stands for the database daemon.
-pub(super) async fn ping(globals: &Globals) -> Outcome<u8> {
-    let client = Client::new(globals)?;
+pub(super) async fn ping(globals: &Globals, options: &Parsed) -> Outcome<u8> {
+    let (client, began) = (Client::new(globals)?, Instant::now());
     let answer = query::partitions(&client).await;
-    let (hosts, state) = (
-        client.chosen.masters.join(","),
-        if answer.is_ok() { "UP" } else { "DOWN" },
-    );
-    out(&format!("slurmdbd(primary) at {hosts} is {state}\n"))?;
+    let hosts = client.chosen.masters.join(",");
+    if wants_document(options) {
+        let ping = object! {
+            "hostname": hosts, "responding": answer.is_ok(), "primary": true,
+            "latency": u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
+        };
+        // Asking for the version would wait for the cluster again.
+        let document = document(object! { "pings": [ping] }, SlurmVersion::V2511);
+        print_document(options, &document)?;
+    } else {
+        let state = if answer.is_ok() { "UP" } else { "DOWN" };
+        out(&format!("slurmdbd(primary) at {hosts} is {state}\n"))?;
+    }
     answer.map(|_| 0)
 }
 
