@@ -1,4 +1,4 @@
-"""Runs the `sh` blocks of the guide's pages, with values for their placeholders."""
+"""Runs the guide's `sh` blocks that need only a cluster on loopback, with values for their placeholders."""
 
 import json
 import os
@@ -7,8 +7,9 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import guide
 import pytest
-from pages import blocks
+from pages import ROOT
 
 from mete.testing import Cluster, wait_until
 
@@ -17,22 +18,12 @@ pytestmark = pytest.mark.long
 HISTORY_DIRECTORY = "/var/lib/mete/framework/batch"
 
 
-class Page:
-    """A page's blocks, each of which the test must take."""
+class Page(guide.Page):
+    """Runs its commands as a client of `cluster`."""
 
     def __init__(self, cluster, name):
+        super().__init__(name)
         self.cluster = cluster
-        self.unread = [it.text for it in blocks(f"docs/{name}.md", "sh")]
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, error, *_):
-        assert error or not self.unread, "no test runs these blocks"
-
-    def lines(self):
-        """The commands of the next block."""
-        return re.split(r"(?<!&&)\n", self.unread.pop(0).strip())
 
     def run(self, script, values=None):
         shell = self.start(script, values, stdout=subprocess.PIPE)
@@ -41,13 +32,11 @@ class Page:
         return printed
 
     def run_next(self, values=None):
-        return self.run("\n".join(self.lines()), values)
+        return self.run(self.script(), values)
 
     def start(self, script, values=None, **options):
         """Bash replaces itself with a single command, so the result is that command's process."""
-        if values:
-            names = "|".join(map(re.escape, sorted(values, key=len, reverse=True)))
-            script = re.sub(rf"(?<![\w-])(?:{names})(?![\w-])", lambda it: str(values[it[0]]), script)
+        script = guide.fill(script, values)
         where = {"cwd": self.cluster.directory, "stdin": subprocess.DEVNULL}
         return self.cluster.spawn("bash", "-eo", "pipefail", "-c", script, **where, **options)
 
@@ -148,11 +137,47 @@ def test_agent_is_configured_and_checked():
             stop(agent)
 
 
-@pytest.mark.parametrize("name", ["operate/batch", "operate/node-failures"])
-def test_batch_framework_starts(name):
-    with Cluster() as cluster, Page(cluster, name) as page:
-        page.start(page.lines()[0], env={"METE_LISTEN": cluster._reserve_address()})
-        wait_until(lambda: cluster.run("run", "true", check=False).returncode == 0, "a job")
+def assert_starts_batch(page):
+    page.start(page.script(), env={"METE_LISTEN": page.cluster._reserve_address()})
+    wait_until(lambda: page.cluster.run("run", "true", check=False).returncode == 0, "a job")
+
+
+def test_batch_framework_starts():
+    with Cluster() as cluster, Page(cluster, "operate/batch") as page:
+        assert_starts_batch(page)
+
+
+def test_batch_framework_starts_with_settings_for_node_failures():
+    with Cluster() as cluster, Page(cluster, "operate/node-failures") as page:
+        assert_starts_batch(page)
+
+
+def test_task_sees_its_deadline_and_an_eviction():
+    with Cluster(batch=True) as cluster, Page(cluster, "develop/task-environment") as page:
+        for name, text in {"step": "test ! -e saved", "checkpoint": "cp $METE_RECLAIM_FILE saved"}.items():
+            (cluster.directory / name).write_text(f"#!/bin/sh\n{text}\n")
+            (cluster.directory / name).chmod(0o755)
+        job = cluster.spawn(
+            "mete", "run", "--time=10m", "sh", "-c", page.script(), cwd=cluster.directory, stdout=subprocess.PIPE
+        )
+        assert 500 < int(job.stdout.readline().removesuffix(" s left\n")) <= 600
+        cluster.run("node", "drain", "n1", "--deadline=5m", "--yes")
+        job.communicate()
+        assert (cluster.directory / "saved").read_text().split()[1] == "DRAIN"
+
+
+def test_slurms_policy_is_imported_and_opened():
+    with Cluster(secure=True, batch=True) as cluster, Page(cluster, "operate/moving-from-slurm") as page:
+        shutil.copytree(ROOT / "docs/trial", cluster.directory, dirs_exist_ok=True)
+        page.run_next({"/etc/slurm/slurm.conf": "slurm.conf"})
+        cluster.run("policy", "apply", "-f", "policy.toml", "--yes")
+        report = (cluster.directory / "policy.toml").read_text()
+        role = re.search(r"--everyone --role (\w+)", report)[1]
+        (grant,) = page.lines({"science": role})
+        assert grant in report
+        assert role not in cluster.run("access", "list").stdout
+        page.run(grant)
+        assert role in cluster.run("access", "list").stdout
 
 
 def test_service_starts():
