@@ -251,6 +251,7 @@ impl SledStore {
             "log moved to a new generation"
         );
         self.log = copy;
+        generation::free_replaced_pages();
         let replaced = std::mem::replace(&mut self.number, number);
         let replaced = layout::generation_path(&dir, replaced);
         if let Err(error) = remove_if_exists(&replaced) {

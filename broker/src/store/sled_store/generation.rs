@@ -27,6 +27,16 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// a WAL starts a new incarnation and leaves this record alone, which invalidates the old frames.
 const WAL_POSITION: &[u8] = b"mjournaled";
 
+/// A batch with this many changes is a trim of the log.
+const LARGE_BATCH: usize = 64;
+
+/// Frees the pages and buffers that sled has replaced. It does that itself only in later operations, a
+/// little each time, so an idle master would keep three times the size of the log that it has trimmed.
+pub(super) fn free_replaced_pages() {
+    // Each flush frees up to 512 objects, and takes well under a microsecond if there are none.
+    (0..1024).for_each(|_| crossbeam_epoch::pin().flush());
+}
+
 /// One generation.
 #[derive(Debug)]
 pub(super) struct Generation {
@@ -233,6 +243,7 @@ impl Generation {
 
     fn write_to_sled(&self, writes: Vec<Vec<Change>>) -> Result<(), Fault> {
         for write in writes {
+            let is_large = write.len() >= LARGE_BATCH;
             let done = match <[Change; 1]>::try_from(write) {
                 Ok([(key, Some(value))]) => self.tree.insert(key, value).map(drop),
                 Ok([(key, None)]) => self.tree.remove(key).map(drop),
@@ -248,6 +259,9 @@ impl Generation {
                 }
             };
             done.map_err(|error| self.sled_fault(&error))?;
+            if is_large {
+                free_replaced_pages();
+            }
         }
         Ok(())
     }
