@@ -31,6 +31,16 @@ fn root_drains_own_node() {
 }
 
 #[test]
+fn outage_is_not_reported_as_a_refusal() {
+    let Some(mut cluster) = Cluster::with(&["n1"]) else {
+        return;
+    };
+    cluster.until("u1@n1", "(mete status 2>&1 || true) | grep DENIED");
+    cluster.site.kill("m1");
+    cluster.fails("u1@n1", "mete status", "UNREACHABLE");
+}
+
+#[test]
 fn root_resumes_after_hook() {
     let Some(mut cluster) = Cluster::new() else {
         return;

@@ -260,21 +260,27 @@ impl<'a> Retry<'a> {
             self.unresponsive.retain(|other| *other != address);
             return Err(Attempt::Transient(Error::Unresponsive(self.probe_timeout)));
         }
-        let dialing = self.connector.dial(&address);
-        dialing.await.map_err(|error| {
-            if lacks_credentials(&error) {
-                let status = refusal(
-                    tonic::Code::PermissionDenied,
-                    Code::Denied,
-                    root_cause(&error),
-                );
-                Attempt::Failed(status.into())
-            } else if is_redirected {
-                // The redirecting master has not yet noticed that the leader is gone.
-                Attempt::Transient(Error::unreachable("leader", &address, &error))
+        let error = match self.connector.dial(&address).await {
+            Ok(channel) => return Ok(channel),
+            Err(error) => error,
+        };
+        let mut cause = root_cause(&error);
+        if lacks_credentials(&error) {
+            // A master vouches for the users of its host. While it is down they ask the agent there,
+            // which refuses them, but their problem is the outage.
+            let connecting = tokio::net::TcpStream::connect(&address);
+            if let Ok(Err(down)) = tokio::time::timeout(self.probe_timeout, connecting).await {
+                cause = down.to_string();
             } else {
-                Attempt::Unreachable(format!("{address} {}", root_cause(&error)))
+                let status = refusal(tonic::Code::PermissionDenied, Code::Denied, cause);
+                return Err(Attempt::Failed(status.into()));
             }
+        }
+        Err(if is_redirected {
+            // The redirecting master has not yet noticed that the leader is gone.
+            Attempt::Transient(Error::unreachable("leader", &address, &error))
+        } else {
+            Attempt::Unreachable(format!("{address} {cause}"))
         })
     }
 }
