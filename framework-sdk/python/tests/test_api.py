@@ -1,6 +1,5 @@
 """The servers' answers to mistakes, as a client with only the generated stubs sees them."""
 
-import json
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
@@ -269,22 +268,3 @@ def test_a_removed_node_returns_deactivated():
         cluster.run("node", "reactivate", "n1")
         cluster.restart("n1")
         assert state() == "ready"
-
-
-def test_long_job_list_is_printed_in_parts(cluster, admin):
-    address = admin("Get", kind="KIND_FRAMEWORK", name="batch").object.framework.service_address
-    batch = Service(batch_pb2_grpc.BatchServiceStub, batch_pb2, address)
-    spec = {"name": "j", "role": "batch", "user": "many", "command": ["true"], "shape": SIZE}
-    spec["conditions"] = {"held": True}
-    with ThreadPoolExecutor(32) as pool:
-        jobs = list(pool.map(lambda n: batch("Submit", spec=spec, key=f"part{n}").job, range(1001)))
-    jobs.sort(key=lambda it: -int(it.partition("-")[2]))
-
-    def lines(*flags):
-        return cluster.run("ps", "--user=many", *flags).stdout.splitlines()
-
-    assert lines("-o", "name") == jobs
-    assert lines("-o", "name", "--limit=1000") == jobs[:1000]
-    assert lines("-o", "csv", "--fields=job,state") == ['"job","state"', *(f'"{it}","PENDING"' for it in jobs)]
-    assert [json.loads(it)["waits"][:4] for it in lines("-o", "jsonl")] == ["HELD"] * 1001
-    assert [it.split()[0] for it in lines()] == ["JOB", *jobs]

@@ -3,7 +3,7 @@
 use clap::Args;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
-use mete_cli::jobs::list::{ACTIVE_STATES, ENDED_STATES, ONE_PAGE, Selection, list_on};
+use mete_cli::jobs::list::{ACTIVE_STATES, ENDED_STATES, Listed, ONE_PAGE, Selection, list_on};
 use mete_cli::jobs::starts::{self, SHORT_WAIT, Starts};
 use mete_cli::jobs::{
     self, Waits, claim_waits, command, complete_waits, exit, has_exit, own_user, reasons,
@@ -108,7 +108,7 @@ pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
         let listed = jobs::list::list(client, &selection).await?;
         return print(client, &listed.jobs, Vec::new()).await;
     }
-    let batch = BatchConnection::open(&client.cluster).await?;
+    let mut batch = BatchConnection::open(&client.cluster).await?;
     selection.limit = Some(ONE_PAGE);
     let mut part = list_on(&batch, &selection).await?;
     if part.older.is_none() {
@@ -132,7 +132,24 @@ pub async fn list(client: &Client, flags: List, which: fn(&JobRow) -> bool) -> O
             return Ok(());
         }
         (selection.below, selection.limit) = (part.older, Some(left.min(ONE_PAGE)));
-        (part, is_continued) = (list_on(&batch, &selection).await?, true);
+        let next = next_part(client, &mut batch, &selection).await;
+        part = next.map_err(|error| error.detail("the list above is incomplete"))?;
+        is_continued = true;
+    }
+}
+
+/// A slow reader can outlast the framework's process. Job numbers hold for the next one too.
+async fn next_part(
+    client: &Client,
+    batch: &mut BatchConnection,
+    selection: &Selection,
+) -> Outcome<Listed> {
+    match list_on(batch, selection).await {
+        Err(error) if error.is_transient() => {
+            *batch = BatchConnection::open(&client.cluster).await?;
+            list_on(batch, selection).await
+        }
+        other => other,
     }
 }
 
