@@ -35,6 +35,7 @@ ACCOUNT_VIEWS = [
     "sacctmgr show qos normal,long,debug,large format=Name,MaxTRESPU,MaxJobsPU,MaxSubmitPU,MaxTRESPA",
     "sacctmgr -P show assoc user=u1,u2,u3,u4 format=Account,User,MaxJobs,QOS,DefaultQOS",
     "sacctmgr -P show assoc account=life,genomics,imaging,course format=Account,User,Share,GrpTRES,GrpSubmit",
+    "sacctmgr -P show assoc account=life withsubaccounts format=Account,User",
     "sacctmgr show user u1,u2,u3 format=User,DefaultAccount",
     "sacctmgr -P show assoc account=imaging format=Account,User,MaxWall,ParentName",
     "sshare -UP -o Account,User,RawShares,NormShares",

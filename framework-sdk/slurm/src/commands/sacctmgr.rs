@@ -75,7 +75,7 @@ const CLUSTER_COLUMNS: &str = "Cluster,ControlHost,ControlPort,RPC,Share,GrpJobs
 
 /// Words that ask for more detail, of which mete has none.
 const MODIFIERS: &str = "where tree withcoord withdeleted withrawqos withrawqoslevel withfed \
-    withclusters withsubaccounts wolimits wopinfo woplimits";
+    withclusters wolimits wopinfo woplimits";
 
 /// A QOS, an account, a user in an account, or the cluster.
 #[derive(Default)]
@@ -206,6 +206,8 @@ struct Listing<'a> {
     with_associations: bool,
     /// Accounts have their own lines even if users are selected.
     with_parents: bool,
+    /// The selected accounts include those below them.
+    with_subaccounts: bool,
     only_defaults: bool,
     /// A condition names another cluster or a partition, which no line has.
     matches_nothing: bool,
@@ -239,6 +241,9 @@ impl<'a> Listing<'a> {
             match (key.to_lowercase().trim_end_matches('s'), entity) {
                 _ if MODIFIERS.split(' ').any(|it| word.eq_ignore_ascii_case(it)) => {}
                 _ if word.eq_ignore_ascii_case("onlydefaults") => listing.only_defaults = true,
+                _ if word.eq_ignore_ascii_case("withsubaccounts") => {
+                    listing.with_subaccounts = true
+                }
                 _ if word.eq_ignore_ascii_case("withassoc") => listing.with_associations = true,
                 ("format", _) => listing.format = Some(value),
                 ("cluster", _) | ("name", "cluster") => {
@@ -317,7 +322,15 @@ impl<'a> Listing<'a> {
             }
         }
         let mut lines = Vec::new();
-        for account in accounts.all.iter().filter(|it| self.wants(&it.name)) {
+        let named = Vec::from_iter(accounts.all.iter().filter(|it| self.wants(&it.name)));
+        let is_wanted = |account: &&Partition| {
+            let mut rests = named
+                .iter()
+                .filter_map(|it| account.role.strip_prefix(&it.role));
+            self.wants(&account.name)
+                || self.with_subaccounts && rests.any(|it| it.starts_with('/'))
+        };
+        for account in accounts.all.iter().filter(is_wanted) {
             for user in members.get(account.name.as_str()).into_iter().flatten() {
                 let weight = weights.get(&account.role).copied();
                 lines.push(association(&accounts.policy, account, user, weight));
