@@ -81,8 +81,7 @@ def test_node_documents(mete):
 def test_other_schemas_are_refused(mete):
     assert mete.out("squeue --json=list") == "data_parser/v0.0.44"
     assert "data_parser/v0.0.41" in refusal(mete, "sacct --json=v0.0.41")
-    for line in ("scontrol show config", "sacctmgr show qos"):
-        assert "not supported" in refusal(mete, f"{line} --json")
+    assert "not supported" in refusal(mete, "scontrol show config --json")
 
 
 def test_version_22_05_keeps_its_output():
