@@ -10,7 +10,7 @@ from pages import assert_shown, blocks
 
 pytestmark = pytest.mark.long
 
-SSHD = "mkdir -p /run/sshd; exec /usr/sbin/sshd -De -f /dev/null -o UsePAM=yes -h /root/.ssh/id_ed25519"
+SSHD = "mkdir -p /run/sshd; exec /usr/sbin/sshd -De -f /dev/null -o UsePAM=yes -h ~/.ssh/id_ed25519"
 
 
 @pytest.fixture
