@@ -69,42 +69,41 @@ pub fn write_parts(parts: impl Iterator<Item = Part>, out: &mut dyn Write) -> io
     let mut piece = Piece::default();
     for part in parts {
         total = total.saturating_add(1);
-        piece.add(&part);
-        if piece.size >= PIECE {
+        piece.add(&part)?;
+        if piece.parts.len() + piece.specs.len() >= PIECE {
             std::mem::take(&mut piece).write(None, out)?;
         }
     }
     piece.write(Some(total), out)
 }
 
+/// The fields of a `SnapshotPiece`, encoded one value at a time. As structs, the records of a piece
+/// would take twenty times its size.
 #[derive(Debug, Default)]
 struct Piece {
-    message: stored::SnapshotPiece,
-    specs: Positions<Arc<ExtendedSpec>>,
-    size: usize,
+    parts: Vec<u8>,
+    specs: Vec<u8>,
+    positions: Positions<Arc<ExtendedSpec>>,
 }
 
 impl Piece {
-    fn add(&mut self, part: &Part) {
-        let before = self.message.specs.len();
-        let part = put_part(part, &mut self.specs, &mut self.message.specs);
-        // Field headers are not counted, so the size is approximate.
-        self.size += part.encoded_len();
-        self.size += self.message.specs[before..]
-            .iter()
-            .map(Message::encoded_len)
-            .sum::<usize>();
-        self.message.parts.push(part);
+    fn add(&mut self, part: &Part) -> io::Result<()> {
+        let [mut parts, mut specs] = <[stored::SnapshotPiece; 2]>::default();
+        parts.parts = vec![put_part(part, &mut self.positions, &mut specs.specs)];
+        parts.encode(&mut self.parts)?;
+        Ok(specs.encode(&mut self.specs)?)
     }
 
-    fn write(mut self, total: Option<u64>, out: &mut dyn Write) -> io::Result<()> {
-        self.message.format = SNAPSHOT_FORMAT;
-        self.message.total = total;
-        let bytes = self.message.encode_to_vec();
-        let size = u32::try_from(bytes.len())
+    /// Protobuf reads concatenated messages as one.
+    fn write(self, total: Option<u64>, out: &mut dyn Write) -> io::Result<()> {
+        let [mut head, mut end] = <[stored::SnapshotPiece; 2]>::default();
+        (head.format, end.total) = (SNAPSHOT_FORMAT, total);
+        let (head, end) = (head.encode_to_vec(), end.encode_to_vec());
+        let fields = [head, self.parts, self.specs, end];
+        let size = u32::try_from(fields.iter().map(Vec::len).sum::<usize>())
             .map_err(|_| io::Error::other("a snapshot piece exceeds 4 GiB"))?;
         out.write_all(&size.to_le_bytes())?;
-        out.write_all(&bytes)
+        fields.iter().try_for_each(|it| out.write_all(it))
     }
 }
 

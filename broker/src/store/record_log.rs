@@ -178,15 +178,15 @@ impl<K: KeyValueStore> RecordLog<K> {
         );
         // The last chunk stays in any case: it may hold the newest hard state.
         let removals = self.chunks.trim(first_retained.min(self.last));
-        if removals.iter().any(is_piece) {
-            return self.keys.apply_plan(Plan {
+        // A trim that is half on disk is still a log without gaps, since the lower keys go first. Only
+        // an entry in pieces must go whole. During one batch for all, sled could free nothing.
+        let mut records = removals.chunk_by(|_, next| is_piece(next));
+        records.try_for_each(|keys| {
+            self.keys.apply_plan(Plan {
                 writes: Vec::new(),
-                removals,
-            });
-        }
-        // No batch needed: a trim that is half on disk is still a log without gaps, since the lower
-        // keys go first. Only an entry in pieces must go whole.
-        removals.iter().try_for_each(|key| self.keys.remove(key))
+                removals: keys.to_vec(),
+            })
+        })
     }
 
     /// Makes `manifest` the live snapshot; returns the file that is not needed any more.

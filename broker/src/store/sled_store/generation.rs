@@ -27,8 +27,8 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// a WAL starts a new incarnation and leaves this record alone, which invalidates the old frames.
 const WAL_POSITION: &[u8] = b"mjournaled";
 
-/// A batch with this many changes is a trim of the log.
-const LARGE_BATCH: usize = 64;
+/// Removing a record can make sled rewrite a page, so a trim frees the old ones after this many.
+const REMOVALS_BETWEEN_FREES: usize = 64;
 
 /// Frees the pages and buffers that sled has replaced. It does that itself only in later operations, a
 /// little each time, so an idle master would keep three times the size of the log that it has trimmed.
@@ -242,8 +242,9 @@ impl Generation {
     }
 
     fn write_to_sled(&self, writes: Vec<Vec<Change>>) -> Result<(), Fault> {
+        let mut removals = 0;
         for write in writes {
-            let is_large = write.len() >= LARGE_BATCH;
+            removals += write.iter().filter(|(_, value)| value.is_none()).count();
             let done = match <[Change; 1]>::try_from(write) {
                 Ok([(key, Some(value))]) => self.tree.insert(key, value).map(drop),
                 Ok([(key, None)]) => self.tree.remove(key).map(drop),
@@ -259,7 +260,8 @@ impl Generation {
                 }
             };
             done.map_err(|error| self.sled_fault(&error))?;
-            if is_large {
+            if removals >= REMOVALS_BETWEEN_FREES {
+                removals = 0;
                 free_replaced_pages();
             }
         }
