@@ -113,7 +113,7 @@ pub(crate) fn add_details(job: &mut Job, records: &[wire::EndedRecord]) {
             records::restore(job, PageId { kind, number: 0 }, record);
         }
     }
-    job.details = Details::default();
+    *job.details = Details::default();
     for (at, element) in (0..).zip(job.elements.touched()) {
         if element.current.is_some() {
             job.details.push(Kind::of(element.state), at, 0);

@@ -50,7 +50,8 @@ pub(crate) fn check_full_name(name: &str) -> Result<(), Refused> {
     Ok(())
 }
 
-/// A long queue consists mostly of these, and their spec alone takes 2 kB. So rare parts are boxed.
+/// A long queue consists mostly of these, and their spec alone takes 2 kB. So rare parts are boxed: above
+/// 2,560 bytes, mimalloc would round each job up to 3,072.
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
     /// Counts from 1; never used twice.
@@ -80,7 +81,7 @@ pub(crate) struct Job {
     /// Elements that may run at a time; 0 = all.
     pub throttle: u32,
     /// Which ended elements still have their details.
-    pub details: Details,
+    pub details: Box<Details>,
     pub depends: Dependency,
     /// Why no element may be launched at present.
     pub blocked: Option<Box<Blocked>>,
@@ -262,7 +263,7 @@ impl Job {
             indices: array.indices,
             elements,
             throttle,
-            details: Details::default(),
+            details: Box::default(),
             depends,
             blocked: None,
             attempts: Attempts::default(),

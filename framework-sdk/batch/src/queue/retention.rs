@@ -113,7 +113,7 @@ impl Queue {
         }
         self.dirty.add_ended_job(&job);
         let touched = job.elements.touched().len();
-        job.details = Details::default();
+        *job.details = Details::default();
         self.insert(job);
         // Its details are stored again, or a restart would lose them.
         for at in 0..touched {

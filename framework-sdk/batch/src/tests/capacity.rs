@@ -61,3 +61,8 @@ fn crowded_store_sheds_oldest() {
     assert_eq!(queue.jobs().next().map(|it| it.number), Some(2));
     assert!(submit(&mut queue, "u1", 100_000).is_ok());
 }
+
+#[test]
+fn job_fits_its_size_class() {
+    assert!(size_of::<crate::job::Job>() <= 2_560);
+}
