@@ -502,7 +502,8 @@ impl Host for NodeHost {
         if start.spec.containers.is_none() && !self.keys.contains_key(&run) {
             let own = task_directory(&self.state_directory, &run);
             let limits = launch::limits(start, &self.defaults, &own);
-            self.runtime.processes.expect(run, limits);
+            let (request, _) = mete_model::legacy::argv::read(&start.spec.command);
+            self.runtime.processes.expect(run, limits, request.slurm);
         }
     }
 

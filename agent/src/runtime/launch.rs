@@ -69,17 +69,22 @@ fn at<E: std::fmt::Display>(stage: &'static str) -> impl FnOnce(E) -> LaunchErro
     move |error| LaunchError::Failed(stage, error.to_string())
 }
 
-/// Prepares a run and starts its shim. Cleans up on failure.
+/// Prepares a run and starts its shim. Cleans up on failure. A head start `has_directory` already.
 pub(crate) fn begin(
     context: &LaunchContext,
     isolation: &Isolation,
-    launch: &Launch,
+    (launch, has_directory): (&Launch, bool),
     mailbox: &Mailbox,
 ) -> Result<StartedShim, LaunchError> {
     check(launch).map_err(LaunchError::NotACommand)?;
     check_memory(isolation, launch)?;
     let directory = RunDirectory::of(&context.run_directory, &launch.run);
-    directory.create().map_err(|error| {
+    let created = if has_directory {
+        Ok(())
+    } else {
+        directory.create()
+    };
+    created.map_err(|error| {
         let path = directory.path().display();
         let text = if error.kind() == io::ErrorKind::AlreadyExists {
             format!("{path} already exists: this run was prepared before and cannot start twice")
@@ -243,11 +248,7 @@ fn namespaces(
         };
     }
     let settings = &context.view;
-    let mut private = if is_slurm {
-        settings.slurm_private
-    } else {
-        settings.private
-    };
+    let mut private = settings.private_to(is_slurm);
     // CUDA's IPC handles need one PID namespace. The node's is allowed where Slurm jobs get it too.
     private.pids &= launch.edits.shared_memory.is_none() || settings.slurm_private.pids;
     if private == view::Private::default()
@@ -374,15 +375,7 @@ fn spec(
         kill_grace_ms: launch.kill_grace_ms,
         go_at_once: launch.gate == Gate::Open,
         boot_id: context.boot_id.clone(),
-        shim_cgroups: isolation
-            .shims_v1()
-            .map(|at| ShimCgroupV1 {
-                controller: Controller::Cpuset.name().to_owned(),
-                directory: text(&at.directory),
-                owned: at.owned,
-            })
-            .into_iter()
-            .collect(),
+        shim_cgroups: shim_cgroups(isolation),
         time_limit_ms: launch.time_limit_ms,
         deadline_file: notices::deadline_file(launch),
         oom_score_adjust: context.oom_score,
@@ -403,6 +396,14 @@ fn spec(
         redirect_stderr: redirect.stderr,
         redirect_append: redirect.append,
     }
+}
+
+pub(super) fn shim_cgroups(isolation: &Isolation) -> Vec<ShimCgroupV1> {
+    Vec::from_iter(isolation.shims_v1().map(|at| ShimCgroupV1 {
+        controller: Controller::Cpuset.name().to_owned(),
+        directory: at.directory.to_string_lossy().into_owned(),
+        owned: at.owned,
+    }))
 }
 
 /// The GPU visibility variables. A task's own values count only if they cannot select the GPUs of

@@ -147,9 +147,9 @@ impl ProcessRuntime {
     }
 
     /// Begins to prepare a run that [`Runtime::prepare`] or [`Runtime::forget`] will name later.
-    pub fn expect(&self, run: RunName, limits: Limits) {
+    pub fn expect(&self, run: RunName, limits: Limits, is_slurm: bool) {
         if !self.shared.mailboxes.has(&run) {
-            HeadStarts::begin(&self.shared, &self.handle, run, limits);
+            HeadStarts::begin(&self.shared, &self.handle, run, limits, is_slurm);
         }
     }
 

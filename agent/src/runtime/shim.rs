@@ -20,6 +20,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
+use mete_proto::internal::v1::ShimSpec;
+use prost::Message;
+
+use self::init::Blank;
 use super::frame;
 use super::records::RunDirectory;
 
@@ -32,6 +36,7 @@ mod init;
 mod lease;
 mod log;
 mod mount_points;
+mod mounts;
 mod plan;
 mod processes;
 mod sessions;
@@ -45,7 +50,7 @@ pub(crate) fn main(directory: OsString) -> i32 {
     let outcome = if fork_server::is_requested(&directory) {
         fork_server::serve().and_then(|channel| channel.as_ref().map_or(Ok(()), serve_runs))
     } else {
-        run(directory.into(), system::inherited_connection())
+        run(directory.into(), system::inherited_connection(), None)
     };
     match outcome {
         // Everything is written. Running destructors would only trigger copy-on-write faults.
@@ -57,24 +62,32 @@ pub(crate) fn main(directory: OsString) -> i32 {
     }
 }
 
-/// Supervises the runs that arrive on the channel, until the agent closes it.
+/// Supervises the runs that arrive on the channel, until the agent closes it. A message without
+/// descriptors is the part of a coming run's spec that is known already.
 fn serve_runs(channel: &OwnedFd) -> io::Result<()> {
     let title = fork_server::ProcessTitle::find();
     let set_title = |text: &[u8]| title.iter().for_each(|title| title.replace(text));
     let mut signals = system::Signals::open()?;
-    let mut path = [0_u8; libc::PATH_MAX as usize];
+    let mut message = [0_u8; libc::PATH_MAX as usize];
+    let mut blank = None;
     loop {
         let mut descriptors = VecDeque::new();
-        let Ok(length @ 1..) = frame::receive(channel, &mut path, &mut descriptors) else {
+        let Ok(length @ 1..) = frame::receive(channel, &mut message, &mut descriptors) else {
             return Ok(());
         };
+        let message = message.get(..length).unwrap_or_default();
+        if descriptors.is_empty() {
+            drop(blank.take());
+            blank = prepare(message);
+            continue;
+        }
         let mut next = || descriptors.pop_front().ok_or(io::ErrorKind::InvalidData);
         rustix::stdio::dup2_stderr(next()?)?;
         let (connection, lock) = (next()?, next()?);
         let _meant_for_an_earlier_run = signals.take();
-        let path = path.get(..length).unwrap_or_default();
-        set_title(path);
-        if let Err(error) = run(OsStr::from_bytes(path).into(), Some(connection.into())) {
+        set_title(message);
+        let path = OsStr::from_bytes(message).into();
+        if let Err(error) = run(path, Some(connection.into()), blank.take()) {
             // The agent reads the error as soon as the lock is free.
             std::mem::forget(lock);
             return Err(error);
@@ -89,10 +102,17 @@ fn serve_runs(channel: &OwnedFd) -> io::Result<()> {
     }
 }
 
-fn run(path: PathBuf, agent: Option<UnixStream>) -> io::Result<()> {
+/// The launch meets any error again, and reports it.
+fn prepare(message: &[u8]) -> Option<Blank> {
+    let spec = ShimSpec::decode(message).ok()?;
+    supervisor::configure_shim(&spec);
+    Blank::ahead(spec.view.as_ref()?).ok()
+}
+
+fn run(path: PathBuf, agent: Option<UnixStream>, blank: Option<Blank>) -> io::Result<()> {
     let directory = RunDirectory::at(path);
     let spec = directory.spec()?;
-    supervisor::Supervisor::new(directory, spec, agent)?.run()
+    supervisor::Supervisor::new(directory, spec, agent)?.run(blank)
 }
 
 /// Writes to stderr, which is the run's `errors` file that the agent quotes.

@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mete_proto::internal::v1::ShimSpec;
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::runtime::Handle;
 
 use super::fork_server::ForkServer;
@@ -109,14 +111,16 @@ impl ShimPool {
         }
     }
 
-    /// Forks a shim for a run that is about to start, unless one is idle.
-    pub(crate) fn keep_one(&self, cgroup: Option<&Path>) {
-        if self.idle.lock().is_empty()
-            && let Ok(cgroup) = cgroup.map(File::open).transpose()
-            && let Some(shim) = self.fork(cgroup.as_ref().map(AsFd::as_fd))
-        {
-            self.keep(shim);
-        }
+    /// Has an idle or a new shim prepare for a run, of whose spec a part is known. Any run may get it.
+    pub(crate) fn prepare(&self, known: &ShimSpec, cgroup: Option<&Path>) -> Option<()> {
+        let idle = self.idle.lock().pop_last().map(|(_, shim)| shim);
+        let shim = idle.or_else(|| {
+            let cgroup = cgroup.map(File::open).transpose().ok()?;
+            self.fork(cgroup.as_ref().map(AsFd::as_fd))
+        })?;
+        let _died = frame::send_with(shim.channel.as_ref()?, &known.encode_to_vec(), &[]);
+        self.keep(shim);
+        Some(())
     }
 
     fn fork(&self, cgroup: Option<BorrowedFd<'_>>) -> Option<Shim> {

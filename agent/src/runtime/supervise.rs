@@ -80,7 +80,7 @@ pub(crate) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch:
     let timeout = Duration::from_millis(launch.prepare_timeout_ms).min(MAX_DELAY);
     run.ready_by = Some(Instant::now() + timeout);
     let prepared = run.shared.head_starts.finish(&run.name).await;
-    let ended = match run.begin(launch).await {
+    let ended = match run.begin(launch, prepared.is_some()).await {
         Ok(started) => {
             run.shim = Some(started.shim);
             run.cgroup = Some(started.cgroup);
@@ -196,12 +196,17 @@ impl Run {
 
     /// Runs the blocking part of the launch. If a stop or the deadline comes before the shim
     /// starts, waits for the clean-up, because the grant is not free until then.
-    async fn begin(&mut self, launch: Launch) -> Result<StartedShim, Ended> {
+    async fn begin(&mut self, launch: Launch, has_directory: bool) -> Result<StartedShim, Ended> {
         let shared = Arc::clone(&self.shared);
         let permit = self.unless_cancelled(shared.blocking.acquire()).await?;
         let (inside, mailbox) = (Arc::clone(&self.shared), Arc::clone(&self.mailbox));
         let mut work = tokio::task::spawn_blocking(move || {
-            launch::begin(&inside.context, &inside.isolation, &launch, &mailbox)
+            launch::begin(
+                &inside.context,
+                &inside.isolation,
+                (&launch, has_directory),
+                &mailbox,
+            )
         });
         let outcome = match self.unless_cancelled(&mut work).await {
             Ok(outcome) => outcome.ok(),
@@ -633,11 +638,12 @@ impl Run {
         }
     }
 
-    /// Removes the cgroups that were prepared for a run that has got no shim.
+    /// Removes what was prepared for a run that has got no shim.
     async fn remove_unused(&mut self, prepared: Option<TaskCgroup>) {
         if prepared.is_some() {
             self.cgroup = prepared;
             let _reported_as_an_orphan = self.remove_cgroup().await;
+            self.clean_up().await;
         }
     }
 

@@ -129,8 +129,7 @@ pub(crate) fn own(launch: &Launch, private: Private, tmp_output: bool) -> io::Re
             read_only: false,
             no_follow: launch.secure && path != Path::new(SHM),
         });
-    // Without this file, all runs would have the same pids.
-    let own_pids = private.pids && Path::new(pids::LAST_PID).exists();
+    let own_pids = has_own_pids(private);
     Ok(ShimView {
         host_pids: !own_pids,
         host_ipc: !private.shm || shared.is_some(),
@@ -142,6 +141,20 @@ pub(crate) fn own(launch: &Launch, private: Private, tmp_output: bool) -> io::Re
         uid: launch.user.as_ref().map_or(0, |user| user.uid),
         gid: launch.user.as_ref().map_or(0, |user| user.gid),
         pages: launch.limits.pages.clone(),
+    })
+}
+
+fn has_own_pids(private: Private) -> bool {
+    // Without this file, all runs would have the same pids.
+    private.pids && Path::new(pids::LAST_PID).exists()
+}
+
+/// The namespaces of a run without devices, and none of its mounts.
+pub(crate) fn blank(private: Private) -> Option<ShimView> {
+    (private != Private::default()).then(|| ShimView {
+        host_pids: !has_own_pids(private),
+        host_ipc: !private.shm,
+        ..ShimView::default()
     })
 }
 

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use mete_common::clock::corrected_start;
@@ -28,7 +28,7 @@ use rustix::process::{DumpableBehavior, Pid, Signal, kill_process, set_dumpable_
 use super::child;
 use super::control::{Connection, Control};
 use super::ending::{Ending, MainEnd};
-use super::init::NamespaceInit;
+use super::init::{Blank, NamespaceInit};
 use super::lease::LeaseTimer;
 use super::log::LogWriter;
 use super::processes::Processes;
@@ -64,7 +64,6 @@ mod steps;
 mod stop_notice;
 
 use self::freezing::Frozen;
-pub(super) use self::start::pipe;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -123,7 +122,11 @@ fn event(what: shim_event::What) -> ShimEvent {
 }
 
 /// Protects this process from the OOM killer and keeps it off exclusive cores.
-fn configure_shim(spec: &ShimSpec) {
+pub(super) fn configure_shim(spec: &ShimSpec) {
+    static IS_DONE: AtomicBool = AtomicBool::new(false);
+    if IS_DONE.swap(true, Ordering::Relaxed) {
+        return;
+    }
     // The OOM killer should pick the shim last. This needs root.
     let _refused = std::fs::write("/proc/self/oom_score_adj", "-999");
     let shim_cgroup = cgroup_from_wire(&ShimCgroups {
@@ -143,12 +146,11 @@ impl Supervisor {
         spec: ShimSpec,
         agent: Option<UnixStream>,
     ) -> io::Result<Self> {
-        static CONFIGURED: Once = Once::new();
         let control = Control::open(&directory, agent)?;
         let lease = LeaseTimer::of(&spec)?;
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let signals = Signals::open()?;
-        CONFIGURED.call_once(|| configure_shim(&spec));
+        configure_shim(&spec);
         let cgroup = spec
             .cgroups
             .as_ref()
@@ -191,11 +193,11 @@ impl Supervisor {
     }
 
     /// Starts the child and supervises it until the run ends.
-    pub(super) fn run(mut self) -> io::Result<()> {
+    pub(super) fn run(mut self, blank: Option<Blank>) -> io::Result<()> {
         if self.spec.go_at_once {
             self.go = Some(ShimGo::default());
         }
-        if let Err((stage, error)) = self.make_child() {
+        if let Err((stage, error)) = self.make_child(blank) {
             self.fail(&stage, &error);
             self.stage = Stage::Clearing;
         }

@@ -18,6 +18,16 @@ pub struct Settings {
     pub setuid: Setuid,
 }
 
+impl Settings {
+    pub(crate) fn private_to(&self, is_slurm: bool) -> Private {
+        if is_slurm {
+            self.slurm_private
+        } else {
+            self.private
+        }
+    }
+}
+
 impl Default for Settings {
     fn default() -> Self {
         Self {

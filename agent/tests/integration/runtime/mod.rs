@@ -8,6 +8,7 @@ mod adoption;
 mod cores;
 mod devices;
 mod disk;
+mod head_start;
 mod io;
 mod killed;
 mod limits;

@@ -1,10 +1,8 @@
 //! Tests that a shim supervises one run after another, and that no run sees anything of the last.
 
-use std::process::Command;
-
 use mete_agent::device::NodeEdit;
 use mete_agent::runtime::identity::ProcessStat;
-use mete_agent::runtime::{Ending, Gate, RunName, Runtime, TaskUser};
+use mete_agent::runtime::{Ending, Gate, Runtime, TaskUser};
 use mete_test_support::skip;
 
 use crate::runtime::devices::device;
@@ -111,59 +109,4 @@ fn next_user_inherits_nothing() {
         }
         panic!("no shim was reused");
     });
-}
-
-/// How many hierarchies have a cgroup of this run.
-fn cgroups_named(run: &RunName) -> usize {
-    let pattern = format!("{}.main", run.as_str());
-    let found = Command::new("find")
-        .args(["/sys/fs/cgroup", "-name", &pattern])
-        .output();
-    String::from_utf8_lossy(&found.expect("find").stdout)
-        .lines()
-        .count()
-}
-
-#[test]
-fn expected_run_gets_the_limits_of_its_launch() {
-    both(async |groups, directory| {
-        if groups == Groups::Without {
-            return;
-        }
-        let mut node = Node::open(&directory, groups);
-        let mut launch = node.launch("late", "for i in $(seq 20); do sleep 600 & done");
-        node.runtime
-            .expect(launch.run.clone(), launch.limits.clone());
-        wait_for("its cgroups", || cgroups_named(&launch.run) > 0).await;
-
-        launch.limits.pids = Some(8);
-        let run = launch.run.clone();
-        let ended = node.finish(launch).await;
-        assert!(ended.stats.pids_limit_hits > 0, "{ended:?}");
-        assert_eq!(cgroups_named(&run), 0);
-    });
-}
-
-#[test]
-fn expected_run_that_never_starts_leaves_no_cgroup() {
-    for is_launched in [false, true] {
-        both(async |groups, directory| {
-            if groups == Groups::Without {
-                return;
-            }
-            let mut node = Node::open(&directory, groups);
-            let mut launch = node.launch("never", "true");
-            let run = launch.run.clone();
-            node.runtime.expect(run.clone(), launch.limits.clone());
-            wait_for("its cgroups", || cgroups_named(&run) > 0).await;
-            if is_launched {
-                launch.command.clear();
-                let ending = node.finish(launch).await.ending;
-                assert!(matches!(ending, Ending::ExecFailed { .. }), "{ending:?}");
-            } else {
-                node.runtime.forget(&run);
-            }
-            wait_for("their removal", || cgroups_named(&run) == 0).await;
-        });
-    }
 }

@@ -11,7 +11,7 @@ use rustix::process::Pid;
 use rustix::thread::move_into_link_name_space;
 
 use super::super::child::{Child, Ends, Streams};
-use super::super::init::NamespaceInit;
+use super::super::init::Blank;
 use super::super::log::LogWriter;
 use super::super::plan::Plan;
 use super::super::spawner;
@@ -52,8 +52,8 @@ struct ShimEnds {
 }
 
 impl Supervisor {
-    pub(super) fn make_child(&mut self) -> Result<(), Failed> {
-        self.open_view()?;
+    pub(super) fn make_child(&mut self, blank: Option<Blank>) -> Result<(), Failed> {
+        self.open_view(blank)?;
         self.steps =
             Steps::open(&self.spec, &run_cgroup(&self.spec)).map_err(at("prepare job steps"))?;
         let log = LogWriter::open(
@@ -74,11 +74,14 @@ impl Supervisor {
     }
 
     /// Creates the run's namespaces, if its spec asks for them.
-    fn open_view(&mut self) -> Result<(), Failed> {
+    fn open_view(&mut self, blank: Option<Blank>) -> Result<(), Failed> {
         let Some(view) = &self.spec.view else {
             return Ok(());
         };
-        let init = NamespaceInit::start(view).map_err(at("set up the task's namespaces"))?;
+        let blank = blank.filter(|it| it.suits(view));
+        let blank = blank.map_or_else(|| Blank::new(view), Ok);
+        let init = blank.and_then(|it| it.fill(view));
+        let init = init.map_err(at("set up the task's namespaces"))?;
         if let Some(process) = &init.process {
             self.processes.exclude(process.pid());
         }
@@ -237,6 +240,6 @@ fn fork(child: &Child, cgroup: Option<&File>, pid_namespace: Option<&File>) -> i
 }
 
 /// A pipe that no command inherits: reading end, writing end.
-pub(in crate::runtime::shim) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
+pub(super) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(pipe_with(PipeFlags::CLOEXEC)?)
 }
