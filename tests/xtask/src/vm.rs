@@ -16,13 +16,14 @@ use crate::tally::Tally;
 
 /// The tests whose result depends on the kernel's cgroup, NUMA and quota support. Emulation is too
 /// slow for all of the agent's tests.
-const AGENT_TESTS: [&str; 9] = [
+const AGENT_TESTS: [&str; 10] = [
     "containers::limits::",
     "containers::parts::",
     "runtime::adoption::",
     "runtime::cores::",
     "runtime::devices::",
     "runtime::disk::",
+    "runtime::head_start::",
     "runtime::io::",
     "runtime::limits::",
     "runtime::view::",

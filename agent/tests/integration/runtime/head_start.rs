@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use mete_agent::runtime::identity::ProcessStat;
 use mete_agent::runtime::{Ending, Launch, RunName, Runtime};
@@ -11,6 +12,7 @@ use mete_test_support::skip;
 use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, unmount,
 };
+use tokio::time::timeout;
 
 use crate::runtime::node::{Groups, Node, both, own_view, records_of, wait_for};
 
@@ -84,14 +86,14 @@ fn blank() -> Option<File> {
         .find(|it| it.metadata().is_ok_and(|it| it.ino() != own.ino()))
 }
 
-/// Announces a launch, and returns the namespace that was prepared for it.
-async fn expect(node: &Node, launch: &Launch) -> File {
+/// Announces a launch, and returns the namespace that was prepared for it, unless that expired unseen.
+async fn expect(node: &Node, launch: &Launch) -> Option<File> {
     let found = std::cell::OnceCell::new();
     node.runtime
         .expect(launch.run.clone(), launch.limits.clone(), false);
     let exists = || blank().is_some_and(|it| found.set(it).is_ok());
-    wait_for("its namespaces", exists).await;
-    found.into_inner().expect("found")
+    let _missed = timeout(Duration::from_secs(2), wait_for("its namespaces", exists)).await;
+    found.into_inner()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,8 +108,8 @@ async fn expected_run_gets_the_prepared_namespaces() {
         let launch = node.launch("task", "test $PPID = 0 && readlink /proc/self/ns/mnt");
         let prepared = expect(&node, &launch).await;
         assert_eq!(node.finish(launch).await.ending, Ending::Code(0));
-        let inode = prepared.metadata().expect("open").ino();
-        if node.output("task").contains(&format!("mnt:[{inode}]")) {
+        let name = |it: &File| format!("mnt:[{}]", it.metadata().expect("open").ino());
+        if prepared.is_some_and(|it| node.output("task").contains(&name(&it))) {
             return;
         }
     }
