@@ -51,7 +51,8 @@ def test_job_waits_for_its_reservation(site):
     assert site.wait(job) == "COMPLETED"
     assert site.read("o") == "r n[2-3]\n"
     assert site.out("srun -t5 hostname") == "n1"
-    wait_until(lambda: site.out("sinfo -h -n n2 -o %t") == "resv")
+    # Asked about a single node, Slurm can go on showing it as `mix` after its job has ended.
+    wait_until(lambda: site.out("sinfo -h -n n2,n3 -o %t") == "resv")
     if site.cluster:
         assert "has only n[2-3]" in site.run("! sbatch --reservation=r -N3 --wrap true").stderr
 
