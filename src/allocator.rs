@@ -74,12 +74,20 @@ const PURGE_DELAY_MS: c_long = 5_000;
 /// How often memory that has been free for that long is looked for.
 const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The part of the heap that is filled first, and has no huge pages. They would make the unused parts
+/// of mimalloc's pages resident, 40 to 100 MiB. That matters little in a larger heap, where they save
+/// the TLB misses that otherwise cost a third of the launch rate.
+const SMALL_PAGES_BYTES: usize = 256 << 20;
+
 unsafe extern "C" {
     /// Does not read the block.
     safe fn mi_is_in_heap_region(block: *const u8) -> bool;
 
     /// Without `force`, returns only the memory whose purge delay has passed.
     safe fn mi_collect(force: bool);
+
+    /// Adds an arena. Those that mimalloc adds itself, once all are full, ask for huge pages.
+    safe fn mi_reserve_os_memory(bytes: usize, commit: bool, allow_huge_pages: bool) -> c_int;
 
     /// Sets an option unless the environment has set it. Not thread-safe.
     safe fn mi_option_set_default(option: c_int, value: c_long);
@@ -95,6 +103,8 @@ pub fn use_small_heap() {
 pub fn use_large_heap() {
     if std::env::var_os(SMALL_HEAP).is_none() {
         mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS);
+        // If this fails, the whole heap has huge pages.
+        mi_reserve_os_memory(SMALL_PAGES_BYTES, true, false);
         WAS_LARGE.store(true, Ordering::Relaxed);
         IS_LARGE.store(true, Ordering::Release);
     }
@@ -106,5 +116,39 @@ pub async fn purge_periodically() {
     while IS_LARGE.load(Ordering::Relaxed) {
         mi_collect(false);
         tokio::time::sleep(PURGE_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the kernel was asked for huge pages in the mapping that holds a block.
+    fn wants_huge_pages(block: &[u8]) -> bool {
+        let maps = std::fs::read_to_string("/proc/self/smaps").expect("procfs");
+        let range = |line: &str| {
+            let (start, end) = line.split(' ').next()?.split_once('-')?;
+            let [start, end] = [start, end].map(|it| usize::from_str_radix(it, 16).ok());
+            Some(start?..end?)
+        };
+        let holds_block =
+            |line: &str| range(line).is_some_and(|it| it.contains(&block.as_ptr().addr()));
+        let mut lines = maps.lines().skip_while(|it| !holds_block(it));
+        let flags = lines.find_map(|it| it.strip_prefix("VmFlags:"));
+        flags.expect("a mapping").contains(" hg")
+    }
+
+    #[test]
+    fn only_a_large_heap_has_huge_pages() {
+        if !std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists() {
+            return mete_test_support::skip("the kernel has no transparent huge pages");
+        }
+        use_large_heap();
+        let block = || Vec::<u8>::with_capacity(SMALL_PAGES_BYTES / 16);
+        let blocks: Vec<_> = std::iter::repeat_with(block).take(32).collect();
+        use_small_heap();
+
+        assert!(!wants_huge_pages(&blocks[0]));
+        assert!(wants_huge_pages(&blocks[31]));
     }
 }
