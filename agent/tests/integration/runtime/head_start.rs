@@ -74,6 +74,31 @@ fn expected_run_that_never_starts_leaves_nothing() {
     }
 }
 
+#[test]
+fn restart_undoes_head_start() {
+    both(async |groups, directory| {
+        if groups == Groups::Without {
+            return;
+        }
+        // Like a killed agent, it never launches the run and never cleans up.
+        let earlier = Node::open(&directory, groups);
+        let launch = earlier.launch("cut", "exit 3");
+        let run = launch.run.clone();
+        (earlier.runtime).expect(run.clone(), launch.limits.clone(), false);
+        wait_for("its cgroups", || cgroups_named(&run) > 0).await;
+        drop(earlier);
+
+        let mut node = Node::open(&directory, groups);
+        let is_gone = || {
+            let found = node.runtime.list().expect("the runs");
+            found.iter().for_each(|it| node.runtime.forget(&it.run));
+            found.is_empty() && cgroups_named(&run) == 0
+        };
+        wait_for("their removal", is_gone).await;
+        assert_eq!(node.finish(launch).await.ending, Ending::Code(3));
+    });
+}
+
 /// The mount namespace of an init process that a shim of this test has started.
 fn blank() -> Option<File> {
     let parent = |pid| Some(ProcessStat::read("/proc".as_ref(), pid)?.parent);
@@ -87,13 +112,18 @@ fn blank() -> Option<File> {
 }
 
 /// Announces a launch, and returns the namespace that was prepared for it, unless that expired unseen.
-async fn expect(node: &Node, launch: &Launch) -> Option<File> {
+pub(super) async fn expect(node: &Node, launch: &Launch) -> Option<File> {
     let found = std::cell::OnceCell::new();
     node.runtime
         .expect(launch.run.clone(), launch.limits.clone(), false);
     let exists = || blank().is_some_and(|it| found.set(it).is_ok());
     let _missed = timeout(Duration::from_secs(2), wait_for("its namespaces", exists)).await;
     found.into_inner()
+}
+
+/// How `readlink /proc/self/ns/mnt` names a namespace.
+pub(super) fn link_of(namespace: &File) -> String {
+    format!("mnt:[{}]", namespace.metadata().expect("open").ino())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,8 +138,7 @@ async fn expected_run_gets_the_prepared_namespaces() {
         let launch = node.launch("task", "test $PPID = 0 && readlink /proc/self/ns/mnt");
         let prepared = expect(&node, &launch).await;
         assert_eq!(node.finish(launch).await.ending, Ending::Code(0));
-        let name = |it: &File| format!("mnt:[{}]", it.metadata().expect("open").ino());
-        if prepared.is_some_and(|it| node.output("task").contains(&name(&it))) {
+        if prepared.is_some_and(|it| node.output("task").contains(&link_of(&it))) {
             return;
         }
     }

@@ -6,6 +6,7 @@ use mete_agent::runtime::{Ending, Gate, Runtime, TaskUser};
 use mete_test_support::skip;
 
 use crate::runtime::devices::device;
+use crate::runtime::head_start::{expect, link_of};
 use crate::runtime::node::{
     Groups, Node, both, kill, named, nobody, own_view, run_record, wait_for,
 };
@@ -63,12 +64,22 @@ fn reused_shim_is_clean() {
 
 #[test]
 fn next_user_inherits_nothing() {
+    check_next_user(false);
+}
+
+#[test]
+fn next_user_inherits_nothing_in_prepared_namespaces() {
+    check_next_user(true);
+}
+
+fn check_next_user(has_head_start: bool) {
     // It ends at its process limit, and leaves those processes behind.
     const FIRST: &str = "set -e; : < /dev/granted; touch /tmp/left /dev/shm/left; ipcmk -Q; \
         head -c 20M /dev/zero > /dev/shm/left; while :; do sleep 600 & done";
     const SECOND: &str = "set -ex; test $(id -u) = 65533; test $(ls /proc | grep -c '^[0-9]') -le 5; \
         for it in /dev/granted /tmp/left /dev/shm/left; do test ! -e $it; done; \
-        test $(wc -l < /proc/sysvipc/msg) = 1; for i in $(seq 20); do sleep 600 & done";
+        test $(wc -l < /proc/sysvipc/msg) = 1; readlink /proc/self/ns/mnt; \
+        for i in $(seq 20); do sleep 600 & done";
     both(async |groups, directory| {
         let Some(device) = device().filter(|_| groups == Groups::With) else {
             return;
@@ -99,11 +110,17 @@ fn next_user_inherits_nothing() {
             assert!(first.pids_limit_hits > 0, "{}", node.output(&names[0]));
             assert!(first.memory_peak_bytes >= 20 << 20, "{first:?}");
 
+            let mut prepared = None;
+            if has_head_start {
+                prepared = expect(&node, &second).await;
+            }
             let second = node.finish(second).await;
             assert_eq!(second.ending, Ending::Code(0), "{}", node.output(&names[1]));
             assert_eq!(second.stats.pids_limit_hits, 0);
             assert!(second.stats.memory_peak_bytes < 20 << 20, "{second:?}");
-            if shim_of(&names[0]) == shim_of(&names[1]) {
+            let was_prepared =
+                prepared.is_some_and(|it| node.output(&names[1]).contains(&link_of(&it)));
+            if shim_of(&names[0]) == shim_of(&names[1]) && was_prepared == has_head_start {
                 return;
             }
         }
