@@ -15,6 +15,9 @@ use crate::setup::{Tool, released_binary};
 use crate::tally::Tally;
 use crate::{LAST_RELEASE, junit, leaks, test_index};
 
+/// These run the leader for days ahead, which takes too long unless it is optimized.
+const FORECASTS: &str = "test(/::estimates_hold_beyond_depth/)";
+
 fn nextest(subcommand: &str) -> Result<Command> {
     nextest_for(subcommand, "--workspace")
 }
@@ -36,8 +39,10 @@ pub(crate) fn run_long(part: &str) -> Result<Tally> {
     let gate = config["profile"]["gate"]["default-filter"].as_str();
     let gate =
         gate.context("profile.gate.default-filter in .config/nextest.toml is not a string")?;
-    let mut nextest = with_fresh_seed()?;
-    nextest.arg(format!("--filterset=not ({gate}) & ({part})"));
+    let mut nextest = with_fresh_seed(nextest("run")?);
+    nextest.arg(format!(
+        "--filterset=not ({gate}) & not {FORECASTS} & ({part})"
+    ));
     nextest.env("METE_EARLIER", released_binary(LAST_RELEASE)?);
     run(nextest, "default")
 }
@@ -51,29 +56,32 @@ pub(crate) fn run_upgrades(earlier: &Path) -> Result<Tally> {
 
 /// The gate's tests that start no cluster, with a fresh seed and more simulated histories.
 pub(crate) fn run_gate_with_fresh_seed() -> Result<Tally> {
-    let mut nextest = with_fresh_seed()?;
+    let mut nextest = with_fresh_seed(nextest("run")?);
     nextest.arg("--filterset=not (binary_id(mete::e2e) | test(/^runs::oracle::/))");
     nextest.envs([("METE_SIMULATE_SEEDS", "100"), ("METE_QUOTA_SEEDS", "200")]);
     run(nextest, "gate")
 }
 
-/// The quota oracle on fresh trees, and the property judges on fixed owner scenarios. Optimizing them
-/// takes less time than it saves.
+/// The quota oracle on fresh trees, the property judges on fixed owner scenarios, and the longest
+/// forecasts. Optimizing them takes less time than it saves.
 pub(crate) fn run_oracle() -> Result<Tally> {
-    let mut nextest = with_fresh_seed()?;
-    nextest.args(["--test=judges", "--config=broker/simulator/fast.toml"]);
-    nextest.arg("--filterset=test(/^runs::oracle::/) | test(=runs::properties::owners)");
+    let mut nextest = with_fresh_seed(nextest_for("run", "--package=mete")?);
+    nextest.args(["--package=mete-judges", "--test=judges"]);
+    nextest.args(["--package=mete-replay", "--lib"]);
+    nextest.arg("--config=broker/simulator/fast.toml");
+    nextest.arg(format!(
+        "--filterset=test(/^runs::oracle::/) | test(=runs::properties::owners) | {FORECASTS}"
+    ));
     nextest.envs([("METE_TREES", "20000"), ("METE_SCENARIOS", "400")]);
-    run(nextest, "gate")
+    run(nextest, "default")
 }
 
-fn with_fresh_seed() -> Result<Command> {
+fn with_fresh_seed(mut nextest: Command) -> Command {
     // Tests derive ranges of seeds by shifting this one, so it must be small.
     let seed = (RandomState::new().hash_one(0) >> 32).to_string();
     println!("to repeat: METE_SEED={seed} PROPTEST_RNG_SEED={seed} cargo xtask test NAME");
-    let mut nextest = nextest("run")?;
     nextest.envs(["METE_SEED", "PROPTEST_RNG_SEED"].map(|name| (name, &seed)));
-    Ok(nextest)
+    nextest
 }
 
 /// `cargo xtask test NAME`.
