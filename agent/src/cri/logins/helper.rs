@@ -5,10 +5,7 @@ use std::process::Stdio;
 
 use mete_common::image_name::DOCKER_HUB;
 use rustix::process::{Gid, Uid};
-use rustix::thread::{
-    UnshareFlags, set_no_new_privs, set_thread_gid, set_thread_groups, set_thread_uid,
-    unshare_unsafe,
-};
+use rustix::thread::{UnshareFlags, set_no_new_privs, unshare_unsafe};
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
@@ -17,6 +14,7 @@ use super::{TIMEOUT, auth};
 use crate::cri::api::AuthConfig;
 use crate::cri::confine::on_own_thread;
 use crate::runtime::TaskUser;
+use crate::runtime::shim::system::become_user;
 
 const MAX_OUTPUT_BYTES: u64 = 64 << 10;
 /// The name under which Docker stores a login for Docker Hub.
@@ -106,15 +104,13 @@ fn spawn_as(mut command: Command, user: &TaskUser) -> io::Result<Child> {
     command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
     let groups: Vec<Gid> = user.groups.iter().copied().map(Gid::from_raw).collect();
-    let become_user = move || {
+    let prepare = move || {
         rustix::process::setsid()?;
-        set_thread_groups(&groups)?;
-        set_thread_gid(gid)?;
-        set_thread_uid(uid)?;
+        become_user(uid, gid, &groups)?;
         Ok(set_no_new_privs(true)?)
     };
     // SAFETY: the closure only makes system calls.
-    unsafe { command.pre_exec(become_user) };
+    unsafe { command.pre_exec(prepare) };
     let runtime = tokio::runtime::Handle::current();
     on_own_thread(|| {
         let _inside = runtime.enter();

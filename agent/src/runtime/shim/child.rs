@@ -201,7 +201,14 @@ impl Child {
         }
         rustix::process::umask(plan.umask);
         let _refused = rustix::process::setpriority_process(None, 0);
-        identity(plan).map_err(at("switch to the task's user"))?;
+        if let Some(user) = &spec.user {
+            system::become_user(
+                Uid::from_raw(user.uid),
+                Gid::from_raw(user.gid),
+                &plan.groups,
+            )
+            .map_err(at("switch to the task's user"))?;
+        }
         if let Streams::Terminal { size, to } = self.streams {
             terminal(size, borrow(to)).map_err(at("create a terminal"))?;
         }
@@ -457,15 +464,4 @@ pub(crate) fn resource(name: &str) -> Option<Resource> {
         "rttime" => Resource::Rttime,
         _ => return None,
     })
-}
-
-fn identity(plan: &Plan) -> rustix::io::Result<()> {
-    let Some(user) = &plan.spec.user else {
-        return Ok(());
-    };
-    let (gid, uid) = (Gid::from_raw(user.gid), Uid::from_raw(user.uid));
-    // One thread, so the thread's ids are the process's.
-    rustix::thread::set_thread_groups(&plan.groups)?;
-    rustix::thread::set_thread_res_gid(gid, gid, gid)?;
-    rustix::thread::set_thread_res_uid(uid, uid, uid)
 }

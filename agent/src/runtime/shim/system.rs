@@ -6,7 +6,7 @@ use std::os::fd::FromRawFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use rustix::process::Pid;
+use rustix::process::{Gid, Pid, Uid};
 
 /// Signals that the shim takes from a descriptor instead of a handler.
 const HANDLED: [libc::c_int; 4] = [libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
@@ -125,6 +125,34 @@ pub(super) fn normal_scheduling() -> io::Result<()> {
     } else {
         Err(io::Error::last_os_error())
     }
+}
+
+/// In a child with one thread: becomes a user, with a session keyring of its own as after a login.
+/// Every user who inherited the agent's could read the keys that the others add to it.
+#[expect(unsafe_code, reason = "no safe wrapper of keyctl exists")]
+pub(crate) fn become_user(uid: Uid, gid: Gid, groups: &[Gid]) -> io::Result<()> {
+    let keyctl = |operation: u32, [first, second]: [i32; 2]| {
+        let [first, second] = [first, second].map(libc::c_long::from);
+        // SAFETY: the only pointer that these operations get is null.
+        match unsafe { libc::syscall(libc::SYS_keyctl, operation, first, second) } {
+            -1 => Err(io::Error::last_os_error()),
+            _ => Ok(()),
+        }
+    };
+    // Root makes it, because a user may own only 200 keys.
+    if let Err(error) = keyctl(libc::KEYCTL_JOIN_SESSION_KEYRING, [0, 0])
+        // Where the call is missing or filtered, the user cannot reach any key either.
+        && !matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM))
+    {
+        return Err(error);
+    }
+    rustix::thread::set_thread_groups(groups)?;
+    rustix::thread::set_thread_res_gid(gid, gid, gid)?;
+    rustix::thread::set_thread_res_uid(uid, uid, uid)?;
+    // A process may read the keys in its user's keyring only through this link.
+    let keyrings = [libc::KEY_SPEC_USER_KEYRING, libc::KEY_SPEC_SESSION_KEYRING];
+    let _unavailable = keyctl(libc::KEYCTL_LINK, keyrings);
+    Ok(())
 }
 
 /// The total CPU time and the largest resident memory of a run's reaped processes.

@@ -127,3 +127,27 @@ fn check_next_user(has_head_start: bool) {
         panic!("no shim was reused");
     });
 }
+
+#[test]
+#[expect(unsafe_code, reason = "no safe wrapper of keyctl exists")]
+fn user_does_not_get_the_agents_keyring() {
+    // SAFETY: the name is a C string. Only this thread and those that it starts join the keyring.
+    let joined = unsafe {
+        let join = libc::KEYCTL_JOIN_SESSION_KEYRING;
+        libc::syscall(libc::SYS_keyctl, join, c"agents-keyring".as_ptr())
+    };
+    if joined < 0 || !rustix::process::geteuid().is_root() {
+        return skip("two users' keyrings need root and keyctl");
+    }
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let mut launch = node.launch("keys", "cat /proc/keys");
+        launch.user = Some(nobody(&[]));
+        launch.working_directory = "/".into();
+        assert_eq!(node.finish(launch).await.ending, Ending::Code(0));
+        let keys = node.output("keys");
+        assert!(!keys.contains("agents-keyring"), "{keys}");
+        // Its one entry is the user's own keyring.
+        assert!(keys.contains(" _ses: 1"), "{keys}");
+    });
+}
