@@ -5,6 +5,8 @@
 
 use super::{CgroupStats, Controller, Isolation, OutOfMemory, TaskCgroup};
 
+const PAGE_BYTES: u64 = 4096;
+
 /// The largest samples of a cgroup's memory, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct MemoryPeak {
@@ -36,6 +38,9 @@ impl MemoryPeak {
             Some(OutOfMemory::OwnLimit | OutOfMemory::GroupLimit) => 0,
             Some(OutOfMemory::Node) | None => self.cache,
         };
-        stats.memory_peak_bytes = stats.memory_peak_bytes.saturating_sub(cache).max(self.held);
+        // Zero would mean unknown, although a short run's whole mark can be cache.
+        let mark = stats.memory_peak_bytes;
+        let least = self.held.max(mark.min(PAGE_BYTES));
+        stats.memory_peak_bytes = mark.saturating_sub(cache).max(least);
     }
 }

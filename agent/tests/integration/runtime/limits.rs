@@ -186,3 +186,23 @@ fn kill_during_oom_leaves_nothing_frozen() {
         }
     });
 }
+
+#[test]
+fn short_run_does_not_report_the_shims_memory() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        if node.isolation.serves(Controller::Memory).is_none() {
+            return;
+        }
+        for number in 0..40 {
+            let mut launch = node.launch(&format!("t{number}"), "");
+            launch.command = vec!["true".to_owned()];
+            launch.limits.memory_bytes = Some(2 << 20);
+            let stats = node.finish(launch).await.stats;
+            assert!(
+                (1..=2 << 20).contains(&stats.memory_peak_bytes),
+                "{stats:?}"
+            );
+        }
+    });
+}
