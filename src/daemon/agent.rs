@@ -24,6 +24,10 @@ use crate::config::sources::load_local;
 /// The agent cannot start.
 pub async fn start(settings: &Agent) -> Outcome {
     crate::allocator::use_small_heap();
+    // Other users' tasks read what the agent makes, such as their cgroups. Private files have their own modes.
+    if rustix::process::geteuid().is_root() {
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    }
     let mut config = settings.config()?;
     let is_open = config.credentials.is_none();
     if let Some(credentials) = &config.credentials {

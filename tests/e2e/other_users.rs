@@ -87,3 +87,18 @@ fn dev_cluster_refuses_other_users() {
     }
     assert_eq!(site.json(&["batch", "list", "-A"]).items().len(), 2);
 }
+
+#[test]
+fn cgroups_are_readable_whatever_the_agents_umask() {
+    if !rustix::process::geteuid().is_root() {
+        return skip("cgroups need root");
+    }
+    let mut site = Site::with_master();
+    let strict = ["sh", "-c", r#"umask 077; exec "$0" "$@""#];
+    site.set_prefix("n1", strict.map(Into::into).into());
+    site.start_agent("n1", &[]);
+    site.start_batch();
+    // Other tests' cgroups can vanish during the search.
+    let script = r#"find /sys/fs/cgroup -name "$METE_RUN.*" -printf '%m\n' 2>/dev/null | sort -u"#;
+    assert_eq!(site.sh("run", script).done(), "755");
+}

@@ -471,10 +471,10 @@ fn limits(launch: &Launch) -> Vec<ShimLimit> {
         .collect()
 }
 
-/// The shim lowers its own score; its task gets the agent's back.
+/// The shim lowers its own score, and its task gets the agent's back. But a negative one is meant to
+/// protect only the agent: with -1000, the kernel could not end a task at its memory limit.
 pub(crate) fn own_oom_score() -> i32 {
     let text = std::fs::read_to_string("/proc/self/oom_score_adj");
-    text.ok()
-        .and_then(|text| text.trim().parse().ok())
-        .unwrap_or(0)
+    let score = text.ok().and_then(|text| text.trim().parse().ok());
+    score.unwrap_or(0).max(0)
 }
