@@ -66,15 +66,21 @@ fn wait_for_releases(site: &Site, releases: &str) {
     });
 }
 
-/// The name and the deadline of the only open ticket.
-fn open_ticket(site: &Site) -> [serde_json::Value; 2] {
+fn only_open_ticket(site: &Site) -> serde_json::Value {
     until("one open ticket", || {
         let tickets = site.json_on("client", &["ticket", "list"]);
         let [ticket] = tickets.items() else {
             return Err(tickets.0.to_string());
         };
-        Ok(["name", "deadline"].map(|key| ticket.get(key).expect(key).clone()))
+        Ok(ticket.clone())
     })
+}
+
+fn running_victims(ticket: &serde_json::Value) -> usize {
+    let list = |of: &serde_json::Value| of.as_array().expect("a list").clone();
+    let places = list(&ticket["places"]);
+    let victims = places.iter().flat_map(|it| list(&it["victims"]));
+    victims.filter(|it| it["end"] == "running").count()
 }
 
 #[test]
@@ -111,7 +117,7 @@ fn upgrade_under_load_preserves_tasks() {
     ];
     wait_for_lines(site, "borrower", 1);
     submit("owner", "--array 0-0 --licence matlab --role owner", "true");
-    let mut ticket = open_ticket(site);
+    let mut ticket = only_open_ticket(site);
     spawn(
         site,
         "client",
@@ -154,7 +160,7 @@ fn upgrade_under_load_preserves_tasks() {
         let masters = site.json(&["admin", "raft", "status"]);
         let leads = |it: &serde_json::Value| it["role"] == "leader" && it["name"] == host;
         if masters.items().iter().any(leads) {
-            ticket = open_ticket(site);
+            ticket = only_open_ticket(site);
         }
         site.daemon(host).stop();
         site.set_prefix(host, Vec::new());
@@ -177,9 +183,14 @@ fn upgrade_under_load_preserves_tasks() {
         let answer = site.mete(&["batch", "show", &jobs[3]]);
         holds(answer.stdout.contains("borrowed"), || answer.to_string())
     });
-    let name = ticket[0].as_str().expect("a name");
-    let shown = site.mete(&["ticket", "show", name]);
-    assert_eq!(open_ticket(site), ticket, "{shown}");
+    let last = only_open_ticket(site);
+    assert_eq!(last["deadline"], ticket["deadline"], "{ticket} {last}");
+    assert_eq!(running_victims(&last), 1, "{last}");
+    // An earlier leader that plans before the borrower's node has reconnected takes a second victim.
+    // At the first feature level, only a new ticket can spare that one.
+    if running_victims(&ticket) == 1 {
+        assert_eq!(last["name"], ticket["name"], "{ticket} {last}");
+    }
 
     touch(site, "end");
     within(Duration::from_secs(300), "the jobs to end", || {
