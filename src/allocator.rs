@@ -76,7 +76,7 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The part of the heap that is filled first, and has no huge pages. They would make the unused parts
 /// of mimalloc's pages resident, 40 to 100 MiB. That matters little in a larger heap, where they save
-/// the TLB misses that otherwise cost a third of the launch rate.
+/// TLB misses and so raise the launch rate.
 const SMALL_PAGES_BYTES: usize = 256 << 20;
 
 unsafe extern "C" {
