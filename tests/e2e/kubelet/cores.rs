@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use mete_test_support::containers::{PAUSE, pack_busybox};
 use serde_json::{Value, json};
 
-use super::bed::{Bed, IMAGE, Options, TIMEOUT, condition, container, cores, is_running, pod};
+use super::bed::{Bed, IMAGE, Options, TIMEOUT, container, cores, is_running, pod};
+use super::gangs::until_refused;
 use crate::support::{cpus, holds, within};
 
 type Cpus = BTreeSet<u32>;
@@ -178,20 +179,17 @@ fn pods_avoid_pinned_task_without_nri() {
     });
     bed.site.kill("n1");
     assert_eq!(run_shared(&bed, "unseen"), rest);
-    bed.site.restart("n1");
-    bed.site.wait_for_agent("n1");
-    bed.site.cli(&format!("batch cancel {job}")).done();
-    until_cpus(&bed, "unseen", &all);
 
     // Without the annotation, it would run on shared CPUs.
     let mut pinned = pinned_pod();
     pinned["metadata"]["annotations"]["mete/exclusive-cores"] = "main".into();
     bed.apply(pinned);
-    bed.until("pod/pinned", "to be refused", |it| {
-        condition(it, "PodScheduled")
-            .to_string()
-            .contains("need NRI")
-    });
+    until_refused(&bed, "pinned", "AGENT_UNAVAILABLE");
+    bed.site.restart("n1");
+    until_refused(&bed, "pinned", "need NRI");
+
+    bed.site.cli(&format!("batch cancel {job}")).done();
+    until_cpus(&bed, "unseen", &all);
     disable_nri(&mut bed, false);
     let pinned = bed.until("pod/pinned", "to run", is_running);
     assert_eq!(first_cpus(&bed, "pinned -c main"), cpus(&cores(&pinned)));

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use mete_sdk::{Code, Connection, Shape, TaskPhase};
 
 use super::needs::Needs;
-use super::pending::Hold;
+use super::pending::{Hold, Wait};
 use super::{KubeletBackend, annotations, unpaired};
 use crate::backend::{FilterRequest, FilterResult};
 use crate::bind::read_pod;
@@ -34,6 +34,12 @@ pub(crate) type Refusals<'a> = BTreeMap<&'a str, Refusal>;
 
 fn refuse_all<'a>(names: &[&'a str], why: &Refusal) -> Refusals<'a> {
     names.iter().map(|name| (*name, why.clone())).collect()
+}
+
+/// Whether these nodes were all refused only because their agents or the masters are away.
+pub(super) fn are_unreachable(refused: &Refusals<'_>) -> bool {
+    let is_away = |why: &Refusal| matches!(why.code, Some(Code::AgentUnavailable | Code::NoLeader));
+    refused.values().all(is_away)
 }
 
 /// Answers a filter call.
@@ -125,7 +131,11 @@ async fn check_and_hold<'a>(
         .filter(|it| !refused.contains_key(it))
         .collect();
     if passed.is_empty() {
-        pending.set_refused(uid, Some(needs.claim));
+        let wait = Wait {
+            claim: needs.claim,
+            was_unreachable: are_unreachable(&refused),
+        };
+        pending.set_refused(uid, Some(wait));
         return refused;
     }
     backend.volumes.begin(pod);

@@ -28,12 +28,20 @@ pub(super) struct Hold {
     pub(super) since: Instant,
 }
 
+/// What a refused pod waits for. Pods with an equal one take turns to be retried.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Wait {
+    pub(super) claim: String,
+    /// The masters or all of the pod's agents were unreachable, so it has not been told if it fits.
+    pub(super) was_unreachable: bool,
+}
+
 #[derive(Debug)]
 struct FilterCall {
     candidates: NodeNames,
     at: Instant,
-    /// The pod's claim, if no node passed and the scheduler has not been asked to retry.
-    refused: Option<String>,
+    /// Set if no node passed and the scheduler has not been asked to retry.
+    refused: Option<Wait>,
 }
 
 /// All maps are by pod UID.
@@ -104,20 +112,20 @@ impl Pending {
         self.calls.lock().get(uid).map(|it| it.at)
     }
 
-    /// Marks a pod of this claim as waiting for a retry, or with `None` as retried.
-    pub(super) fn set_refused(&self, uid: &str, claim: Option<String>) {
+    /// Marks a pod as waiting for a retry, or with `None` as retried.
+    pub(super) fn set_refused(&self, uid: &str, wait: Option<Wait>) {
         if let Some(call) = self.calls.lock().get_mut(uid) {
-            call.refused = claim;
+            call.refused = wait;
         }
     }
 
-    /// The pods that wait for a retry, by claim and in the order of their last attempts.
-    pub(super) fn refused(&self) -> BTreeMap<String, BTreeSet<(Instant, String)>> {
+    /// The pods that wait for a retry, grouped and in the order of their last attempts.
+    pub(super) fn refused(&self) -> BTreeMap<Wait, BTreeSet<(Instant, String)>> {
         let mut groups: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for (uid, call) in self.calls.lock().iter() {
-            if let Some(claim) = &call.refused {
+            if let Some(wait) = &call.refused {
                 groups
-                    .entry(claim.clone())
+                    .entry(wait.clone())
                     .or_default()
                     .insert((call.at, uid.clone()));
             }

@@ -14,7 +14,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 
 use super::KubeletBackend;
-use super::filter::check;
+use super::filter::{are_unreachable, check};
 use super::needs::Needs;
 use super::pending::reached_extender;
 use crate::patch::patch_pod;
@@ -47,19 +47,22 @@ pub(crate) async fn request_retry(shared: &Shared, pod: &Pod) -> bool {
 }
 
 /// Asks for a retry of one pod of each claim that fits now. Its bind makes the scheduler retry the
-/// others.
+/// others. A pod that does not fit is retried too if it still blames an outage that has ended.
 pub(super) fn retry_fitting(backend: &Arc<KubeletBackend>) {
     let shared = &backend.shared;
     let pending = &backend.pending;
-    for (claim, pods) in pending.refused() {
+    for (wait, pods) in pending.refused() {
         let mut pods = pods.iter().filter_map(|(_, uid)| shared.pods.get(uid));
         let Some((candidates, pod)) = pods.find_map(|pod| Some((pending.candidates(&pod)?, pod)))
         else {
             continue;
         };
         let names: Vec<&str> = candidates.iter().map(String::as_str).collect();
-        let fits = |needs| check(backend, uid_of(&pod), &needs, &names).len() < names.len();
-        if !Needs::of(shared, &pod).is_ok_and(fits) {
+        let is_due = |needs| {
+            let refused = check(backend, uid_of(&pod), &needs, &names);
+            refused.len() < names.len() || wait.was_unreachable && !are_unreachable(&refused)
+        };
+        if !Needs::of(shared, &pod).is_ok_and(is_due) {
             continue;
         }
         pending.set_refused(uid_of(&pod), None);
@@ -67,7 +70,7 @@ pub(super) fn retry_fitting(backend: &Arc<KubeletBackend>) {
         mete_client::spawn(async move {
             if !request_retry(&backend.shared, &pod).await {
                 tokio::time::sleep(RETRY_INTERVAL).await;
-                backend.pending.set_refused(uid_of(&pod), Some(claim));
+                backend.pending.set_refused(uid_of(&pod), Some(wait));
             }
         });
     }
