@@ -255,6 +255,7 @@ fn known_trees_keep_the_rules() {
         229_973_754_317_632,
         236_800_886_704_358,
         236_800_886_708_034,
+        74_500_764_747_131,
     ];
     match env_number("METE_TREE") {
         Some(seed) => check([seed].into_iter(), true),

@@ -154,7 +154,9 @@ impl<'a> Watch<'a> {
     fn changed(&mut self, state: &State, observed: Observation, at: Span) {
         let world = self.world;
         let tickets = || state.closed_tickets().chain(state.open_tickets());
-        let new: Vec<&Ticket> = tickets().filter(|it| it.id > self.last_ticket).collect();
+        let mut new: Vec<&Ticket> = tickets().filter(|it| it.id > self.last_ticket).collect();
+        // A setback is a loss that follows a win, so the order of opening matters.
+        new.sort_by_key(|it| it.id);
         let (mut booked, seen) = (Vec::new(), self.last_ticket);
         for notice in new.iter().filter_map(|ticket| notice(state, ticket)) {
             booked.extend_from_slice(&notice.slots);
