@@ -32,7 +32,7 @@ def bare_python(home):
 
 
 @pytest.mark.parametrize("secure", [False, True])
-def test_clients_survive_the_loss_of_every_daemon(secure):
+def test_clients_survive_the_loss_of_every_daemon(secure, capfd):
     with ThreadPoolExecutor() as threads, Cluster(masters=3, cpus=2, batch=True, secure=secure) as cluster:
         home, access = cluster.directory, {"credentials": cluster.credentials, "timeout": 120}
         admin, batch = Admin(cluster.masters, **access), Batch(cluster.masters, **access)
@@ -56,6 +56,7 @@ def test_clients_survive_the_loss_of_every_daemon(secure):
         cluster.restart("n1")
         cluster.restart("batch")
         (home / "go").touch()
+        assert "fork()" not in capfd.readouterr().err, "gRPC's fork handlers can crash the child"
 
         assert list(results) == [0] and list(lines) == ["b"]
         assert ended.result().completed == late.result().wait().completed == 1

@@ -1,6 +1,5 @@
 """Readers of users' files refuse hostile sizes within bounded CPU time and memory."""
 
-import resource
 import subprocess
 
 import pytest
@@ -34,16 +33,11 @@ def cluster():
         yield cluster
 
 
-def limit():
-    resource.setrlimit(resource.RLIMIT_CPU, (30, 30))
-    resource.setrlimit(resource.RLIMIT_DATA, (1 << 30, 1 << 30))
-
-
 @pytest.mark.parametrize(("line", "files"), CASES.values(), ids=CASES)
 def test_is_refused(cluster, tmp_path, line, files):
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    command = [cluster.binary, *line.split()]
-    result = subprocess.run(command, cwd=tmp_path, env=cluster.env, preexec_fn=limit, capture_output=True, check=False)
+    command = ["prlimit", "--cpu=30", f"--data={1 << 30}", cluster.binary, *line.split()]
+    result = subprocess.run(command, cwd=tmp_path, env=cluster.env, capture_output=True, check=False)
     assert result.returncode in (1, 2), result.stderr[-1000:]
     assert b"error[" in result.stderr

@@ -211,8 +211,9 @@ def test_dask_takes_default_role(secure, monkeypatch):
 def test_dask_outlives_policy_limit():
     if os.geteuid() == 0:
         try:
-            subprocess.run([sys.executable, "-c", "import distributed"], user="nobody", extra_groups=[], check=True)
-        except (OSError, subprocess.CalledProcessError):
+            nobody = ["setpriv", "--reuid=nobody", "--clear-groups"]
+            subprocess.run([*nobody, sys.executable, "-c", "import distributed"], check=True)
+        except subprocess.CalledProcessError:
             pytest.skip("tasks run as nobody, who cannot use this interpreter")
     # The workers may run as another user, who cannot write to the tests' directory.
     with Cluster(secure=True) as cluster, config.set(temporary_directory=None):

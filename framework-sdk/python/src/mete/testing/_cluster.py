@@ -216,8 +216,9 @@ class Cluster:
                 # An agent with root would need a Unix account for `USER`.
                 for path in (home, *home.rglob("*")):
                     os.chown(path, NOBODY, NOBODY)
-                command[0] = self._public_binary()
-                options |= {"user": NOBODY, "group": NOBODY, "extra_groups": []}
+                # With `user`, Popen forks, and gRPC's fork handlers can crash the child.
+                switch = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
+                command[:1] = [*switch, self._public_binary()]
         self._commands[name] = (command, options)
         self.restart(name)
         return name
