@@ -186,7 +186,7 @@ class Host(ExitStack):
         log = f"/run/{name}.log"
         self.run(f"install -m 666 /dev/null {log}")
         self.run(f"{{ {script}\n}} &>{log} &", user)
-        return self.until(f"cat {log}; grep -qE '{ready}' {log}")
+        return self.until(f"""text=$(cat {log}); echo "$text"; grep -qE '{ready}' <<<"$text" """)
 
     def write(self, path, text, user="root"):
         """Writes a file, which is executable if it is a script."""
