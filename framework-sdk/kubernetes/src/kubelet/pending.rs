@@ -28,11 +28,11 @@ pub(super) struct Hold {
     pub(super) since: Instant,
 }
 
-/// What a refused pod waits for. Pods with an equal one take turns to be retried.
+/// Groups refused pods. Each pass retries at most one pod of a group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Wait {
     pub(super) claim: String,
-    /// The masters or all of the pod's agents were unreachable, so it has not been told if it fits.
+    /// The filter could not check the fit: the masters or all candidate agents were unreachable.
     pub(super) was_unreachable: bool,
 }
 
