@@ -26,6 +26,16 @@ Argument = str | os.PathLike[str]
 # Below the ephemeral range, so that no outgoing connection takes a killed daemon's port.
 PORTS = range(12_000, 30_000)
 NOBODY = 65534
+# Runs its arguments as that user, with the default action for the signals that Python ignores.
+_AS_NOBODY = f"""
+import os, signal, sys
+signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+os.setgroups([])
+os.setgid({NOBODY})
+os.setuid({NOBODY})
+os.execv(sys.argv[1], sys.argv[1:])
+"""
 USER = "tester"
 
 
@@ -217,8 +227,7 @@ class Cluster:
                 for path in (home, *home.rglob("*")):
                     os.chown(path, NOBODY, NOBODY)
                 # With `user`, Popen forks, and gRPC's fork handlers can crash the child.
-                switch = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
-                command[:1] = [*switch, self._public_binary()]
+                command[:1] = [sys.executable, "-I", "-S", "-c", _AS_NOBODY, self._public_binary()]
         self._commands[name] = (command, options)
         self.restart(name)
         return name
