@@ -5,6 +5,7 @@ use rustix::process::Signal;
 
 use super::systemd::{sh, sh_until};
 use super::{AGENT, Cluster, Job};
+use crate::support::until;
 
 const QOS: &str = "/sys/fs/cgroup/io.cost.qos";
 
@@ -15,9 +16,13 @@ impl Cluster {
         level.expect("a level").to_owned()
     }
 
+    /// A running task is shown without stall times if its agent is slow to answer.
     fn io_stall_ms(&self, job: &str) -> u64 {
-        let task = self.site.json(&["task", "show", &format!("{job}#1")]);
-        task.one()["stalls"]["io_ms"].as_u64().expect("stall times")
+        until("stall times", || {
+            let task = self.site.json(&["task", "show", &format!("{job}#1")]);
+            let stall = task.one()["stalls"]["io_ms"].as_u64();
+            stall.ok_or_else(|| task.one().to_string())
+        })
     }
 
     fn restart_agent(&mut self, shell: &str) {
@@ -52,6 +57,7 @@ fn io_limits_hold_and_show_as_stalls() {
     ));
     let container = format!("--image {IMAGE} --mount {work} --chdir {work}");
     let read = "dd if=data of=/dev/null iflag=direct";
+    let now = "$(busybox date +%s)";
     // Each needs 8 s at its limit. The write goes through the page cache.
     let cases = [
         ("read=1MiB", "", format!("{read} bs=128k")),
@@ -65,14 +71,18 @@ fn io_limits_hold_and_show_as_stalls() {
     ];
     for (limit, kind, script) in cases {
         let flags = format!("submit --io-limit {limit} {kind}");
+        // The job times itself, since containerd notes a start only after the process has begun.
+        let script = format!("at={now}; {script} && echo $(({now} - at)) >seconds");
         let job = cluster.site.sh(flags.trim_end(), &script).done();
         cluster.site.mete(&["batch", "wait", &job]).done();
         let shown = cluster.site.json(&["batch", "show", &job]);
         let element = &shown.one()["elements_list"][0];
-        let usage = |key: &str| element["usage"][key].as_u64().expect("a usage");
-        assert!(usage("wall_ms") >= 7000, "{flags}: {element}");
+        let seconds = sh(&format!("cat {work}/seconds; rm {work}/seconds"));
+        let seconds: u64 = seconds.parse().expect("a number");
+        assert!(seconds >= 7, "{flags}: {seconds} s");
+        let cpu_ms = element["usage"]["cpu_ms"].as_u64().expect("a usage");
         // Under emulation, a container computes for seconds, and is not stalled meanwhile.
-        let waited = 8000_u64.saturating_sub(usage("cpu_ms")).max(2000);
+        let waited = 8000_u64.saturating_sub(cpu_ms).max(2000);
         assert!(
             cluster.io_stall_ms(&job) >= waited / 2,
             "{flags}: {element}"
