@@ -89,7 +89,7 @@ pub fn partition(group: &Group) -> Value {
     }
 }
 
-/// The fields in which the nodes of a [`line`] agree.
+/// The fields in which the nodes of a [`line()`] agree.
 pub const LINE_FIELDS: &str = "Partition,StateComplete,Features,Gres,GresUsed,AllocMem,Reason,User,TimeStamp,Reservation,CPUs,Memory";
 
 /// A line of `sinfo`, with the whole `partition` that it is part of.
