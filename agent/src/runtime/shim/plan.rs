@@ -150,6 +150,8 @@ impl StringArray {
 #[derive(Debug)]
 pub(super) struct Program {
     candidates: StringArray,
+    /// The candidates come from `PATH`.
+    is_search: bool,
     arguments: StringArray,
     variables: StringArray,
 }
@@ -163,6 +165,7 @@ impl Program {
         let path = environment.get("PATH").map_or("", String::as_str);
         Ok(Self {
             candidates: StringArray::new(candidates(name, path))?,
+            is_search: !name.contains('/'),
             arguments: StringArray::new(command.iter().cloned())?,
             variables: StringArray::new(
                 environment
@@ -192,7 +195,8 @@ impl Program {
             match error.raw_os_error() {
                 Some(libc::ENOENT | libc::ENOTDIR) if reason.is_some() => {}
                 // An unreadable directory in PATH is not the command's fault.
-                Some(libc::EACCES) if rustix::fs::stat(path.as_c_str()).is_err() => {}
+                Some(libc::EACCES)
+                    if self.is_search && rustix::fs::stat(path.as_c_str()).is_err() => {}
                 Some(libc::ENOENT | libc::ENOTDIR | libc::EACCES) => reason = Some(error),
                 _ => return error,
             }

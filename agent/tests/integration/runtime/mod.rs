@@ -19,6 +19,7 @@ mod stress;
 mod view;
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,7 +30,7 @@ use mete_agent::runtime::{Ending, Gate, Runtime, RuntimeEvent};
 
 use crate::node::{BOOT, agent_name, prepare_failure, short_or_long};
 use crate::runtime::node::{
-    Node, both, isolation, left_of, named, processes_with, records_of, run_record, wait_for,
+    Node, both, isolation, left_of, named, nobody, processes_with, records_of, run_record, wait_for,
 };
 
 #[test]
@@ -166,6 +167,30 @@ fn exec_failure_names_stage() {
             };
             assert_eq!(stage.as_str(), "check the command");
             assert!(text.contains(expected), "{task}: {text}");
+        }
+    });
+}
+
+#[test]
+fn closed_directory_denies_a_path_but_not_a_search() {
+    both(async |groups, directory| {
+        let mut node = Node::open(&directory, groups);
+        let closed = directory.join("closed");
+        let mut builder = std::fs::DirBuilder::new();
+        builder.mode(0o600).create(&closed).expect("writable");
+        let closed = closed.display().to_string();
+        for (task, command, number) in [
+            ("path", format!("{closed}/program"), libc::EACCES),
+            ("search", "program".to_owned(), libc::ENOENT),
+        ] {
+            let mut launch = node.launch(task, "");
+            launch.command = vec![command];
+            launch.environment.insert("PATH".to_owned(), closed.clone());
+            launch.user = rustix::process::geteuid().is_root().then(|| nobody(&[]));
+            launch.working_directory = "/".into();
+            let ending = node.finish(launch).await.ending;
+            let is_right = matches!(ending, Ending::ExecFailed { errno, .. } if errno == number);
+            assert!(is_right, "{task}: {ending:?}");
         }
     });
 }
