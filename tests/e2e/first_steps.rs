@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::support::reap::alive_since;
-use crate::support::reap::entries;
+use crate::support::reap::{alive_since, entries, processes_of};
 use crate::support::{Site, holds, until};
 use mete_sdk::Code;
 use rustix::process::Signal;
@@ -425,7 +424,7 @@ fn help_covers_codes_and_commands() {
 
 /// Asserts that no process of the demo is left, and none of its files.
 fn assert_demo_left_nothing(site: &Site) {
-    let processes = crate::support::reap::processes_of(site.root());
+    let processes = processes_of(site.root());
     assert!(processes.is_empty(), "still running: {processes:?}");
     for directory in ["work", "tmp"] {
         let entries = std::fs::read_dir(site.path(directory)).expect("a directory");
@@ -807,4 +806,21 @@ fn comparison_continues_after_failed_run() {
 fn policy_benchmark_runs_beyond_default_queue_depth() {
     let report = Site::new().json(&["bench", "policy", "--users", "510", "--pairs", "1"]);
     assert_eq!(report.one()["jobs"], 1020);
+}
+
+#[test]
+fn interrupted_benchmark_stops_its_daemons() {
+    let mut site = Site::new();
+    site.spawn("bench", &["bench", "commit", "--seconds", "60"]);
+    let wait_for_processes = |count: fn(usize) -> bool| {
+        until("the benchmark's processes", || {
+            let processes = processes_of(site.root());
+            holds(count(processes.len()), || format!("{processes:?}"))
+        });
+    };
+    // The benchmark and its three masters.
+    wait_for_processes(|count| count >= 4);
+    site.signal("bench", Signal::TERM);
+    wait_for_processes(|count| count == 0);
+    assert_eq!(site.daemon("bench").wait().code(), Some(1));
 }

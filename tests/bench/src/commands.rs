@@ -3,9 +3,10 @@
 use std::pin::Pin;
 
 use clap::Subcommand;
-use mete_cli::error::Outcome;
+use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::figures::Figures;
 use mete_client::security::Credentials;
+use mete_model::Code;
 
 use super::node::{self, neighbour};
 use super::{
@@ -72,19 +73,27 @@ pub enum Report {
     Builds((Vec<serde_json::Value>, Outcome)),
 }
 
-/// Runs a benchmark. Those that start Kubernetes or create cgroups clean up and fail when `stop` completes.
+/// Runs a benchmark. When `stop` completes, the benchmark is dropped, which ends its daemons.
 ///
 /// Not async and not inlined, so that the benchmarks are compiled in this crate and not in the
 /// caller's.
 ///
 /// # Errors
-/// An argument is out of range, or a component failed.
+/// An argument is out of range, a component failed, or `stop` completed.
 #[inline(never)]
 pub fn run(bench: Bench, stop: Stop) -> Pin<Box<dyn Future<Output = Outcome<Report>>>> {
-    Box::pin(dispatch(bench, stop))
+    Box::pin(async {
+        // Polling `stop` installs signal handlers. A benchmark that never yields would ignore them,
+        // so it goes first and keeps the default action.
+        tokio::select! {
+            biased;
+            report = Box::pin(dispatch(bench)) => report,
+            () = stop => Err(CliError::new(Code::Signal, "the benchmark was interrupted")),
+        }
+    })
 }
 
-async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
+async fn dispatch(bench: Bench) -> Outcome<Report> {
     let is_secure = matches!(&bench, Bench::Launches(it) if it.secure)
         || matches!(&bench, Bench::Failover(it) if it.secure);
     if !is_secure {
@@ -115,7 +124,7 @@ async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
             Report::Figures("BenchHistory", Box::pin(history::run(flags)).await?)
         }
         Bench::Overload(flags) => {
-            Report::Figures("BenchOverload", Box::pin(overload::run(flags, stop)).await?)
+            Report::Figures("BenchOverload", Box::pin(overload::run(flags)).await?)
         }
         Bench::Compare(flags) => Report::Builds(compare::run(&flags).await?),
         Bench::Allocator(flags) => Report::Figures("BenchAllocator", allocator::run(flags)?),
@@ -126,7 +135,7 @@ async fn dispatch(bench: Bench, stop: Stop) -> Outcome<Report> {
         Bench::Churn(flags) => Report::Figures("BenchChurn", churn::run(flags).await?),
         Bench::Node(flags) => Report::Figures("BenchNode", node::run(&flags).await?),
         Bench::Kubernetes(flags) => {
-            Report::Figures("BenchKubernetes", kubernetes::run(&flags, stop).await?)
+            Report::Figures("BenchKubernetes", kubernetes::run(&flags).await?)
         }
         Bench::Neighbour(flags) => Report::Figures("BenchNeighbour", neighbour::run(&flags).await?),
         Bench::Snapshot(flags) => Report::Figures("BenchSnapshot", snapshot::run(flags.tasks)?),

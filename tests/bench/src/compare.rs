@@ -115,7 +115,8 @@ async fn measure(binary: &Path, arguments: &[&str], path: &Path) -> Outcome<Valu
         .args(arguments)
         .args(["-o", "json"])
         .env("PATH", path);
-    let output = command.kill_on_drop(true).output().await;
+    // If this is interrupted, the run goes on to its end: killing it would leave its daemons running.
+    let output = command.output().await;
     let output = output
         .map_err(|error| CliError::io(&format!("cannot run {}", binary.display()), &error))?;
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();

@@ -10,7 +10,6 @@ use clap::{Args, value_parser};
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::figures::{Figures, decimal};
 use mete_client::admin::Cluster;
-use mete_model::Code;
 use mete_model::task::FakeTask;
 use mete_proto::batch::v1::{GetQueueStatusRequest, GetRequest, JobSpec, SubmitRequest};
 use mete_proto::types::v1 as wire;
@@ -18,7 +17,7 @@ use mete_proto::types::v1 as wire;
 use super::batch::{daemon, spawn_daemon};
 use super::cpu_limit::CpuLimit;
 use super::masters::{Fakes, Masters, counter};
-use super::{ScratchDir, Stop, float, milliseconds_since, note, percentile};
+use super::{ScratchDir, float, milliseconds_since, note, percentile};
 
 /// Twice what a node holds.
 const WAITING_PER_AGENT: u64 = 32;
@@ -48,13 +47,10 @@ pub struct Overload {
 ///
 /// # Errors
 /// The masters cannot be limited, or a call failed.
-pub async fn run(flags: Overload, stop: Stop) -> Outcome<Figures> {
+pub async fn run(flags: Overload) -> Outcome<Figures> {
     let home = ScratchDir::make()?;
     let masters = Masters::with_role(&home.0, 3, "dev").await?;
-    tokio::select! {
-        figures = Box::pin(measure(flags, &masters)) => figures,
-        () = stop => Err(CliError::new(Code::Signal, "the benchmark was interrupted")),
-    }
+    Box::pin(measure(flags, &masters)).await
 }
 
 async fn measure(flags: Overload, masters: &Masters) -> Outcome<Figures> {

@@ -31,7 +31,7 @@ use super::Kubernetes;
 use super::mete_node::framework;
 use super::pods::list_of;
 use crate::masters::{Fakes, Masters};
-use crate::{Stop, float, note, percentile, resident_mib_of, usage};
+use crate::{float, note, percentile, resident_mib_of, usage};
 
 /// A scheduler without an extender sends all its bindings at once. With many more than these, a
 /// small API server times out on all of them and never recovers.
@@ -56,7 +56,7 @@ const NEVER: Duration = Duration::from_hours(24);
 ///
 /// # Errors
 /// An argument is out of range, a prerequisite is missing, or a component failed or timed out.
-pub(super) async fn run(nodes: u32, size: &Kubernetes, stop: Stop) -> Outcome<Figures> {
+pub(super) async fn run(nodes: u32, size: &Kubernetes) -> Outcome<Figures> {
     if !(1..=MAX_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
         let message =
             format!("--pods must be between 1 and {MAX_PODS}, and --rounds between 1 and 100");
@@ -64,10 +64,7 @@ pub(super) async fn run(nodes: u32, size: &Kubernetes, stop: Stop) -> Outcome<Fi
     }
     let programs = Programs::find(&[])?;
     let home = ScratchDir::make()?;
-    tokio::select! {
-        measured = Box::pin(measure(programs, home.path(), (nodes, size))) => measured,
-        () = stop => Err(CliError::new(Code::TimedOut, "stopped")),
-    }
+    Box::pin(measure(programs, home.path(), (nodes, size))).await
 }
 
 /// A simulated node that advertises a container runtime.

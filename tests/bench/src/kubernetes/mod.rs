@@ -11,20 +11,19 @@
 use std::path::Path;
 
 use clap::Args;
-use mete_cli::error::{CliError, Outcome};
+use mete_cli::error::Outcome;
 use mete_cli::output::figures::{Figures, decimal};
 use mete_local_kubernetes::containers::{self, Containers, IMAGE};
 use mete_local_kubernetes::control::ControlPlane;
 use mete_local_kubernetes::kubelet::{self, Kubelet};
 use mete_local_kubernetes::programs::Programs;
 use mete_local_kubernetes::{ScratchDir, free_port};
-use mete_model::Code;
 
 use self::mete_node::MeteNode;
 use self::pods::{Load, Measured};
 use super::node::pods::Crictl;
 use super::{percentile, usage};
-use crate::{Stop, note};
+use crate::note;
 
 mod large_cluster;
 mod mete_node;
@@ -75,9 +74,9 @@ pub struct Kubernetes {
 ///
 /// # Errors
 /// An argument is out of range, a prerequisite is missing, or a component failed.
-pub async fn run(size: &Kubernetes, stop: Stop) -> Outcome<Figures> {
+pub async fn run(size: &Kubernetes) -> Outcome<Figures> {
     if let Some(nodes) = size.fake_nodes {
-        return large_cluster::run(nodes, size, stop).await;
+        return large_cluster::run(nodes, size).await;
     }
     if !(1..=MAX_PODS).contains(&size.pods) || !(1..=100).contains(&size.rounds) {
         let message =
@@ -87,10 +86,7 @@ pub async fn run(size: &Kubernetes, stop: Stop) -> Outcome<Figures> {
     containers::check()?;
     let programs = Programs::find(&[kubelet::PROGRAM])?;
     let home = ScratchDir::make()?;
-    tokio::select! {
-        measured = Box::pin(measure(programs, home.path(), size)) => measured,
-        () = stop => Err(CliError::new(Code::TimedOut, "stopped")),
-    }
+    Box::pin(measure(programs, home.path(), size)).await
 }
 
 /// The processes that outlast a turn, in the order in which they are dropped.
