@@ -809,6 +809,13 @@ fn policy_benchmark_runs_beyond_default_queue_depth() {
 }
 
 #[test]
+fn launch_benchmark_polls_web_page() {
+    let line = "bench launches --agents 10 --tasks 100 --masters 1 --tabs 4";
+    let report = Site::new().json(&line.split(' ').collect::<Vec<_>>());
+    assert_eq!(report.one()["tabs"], 4);
+}
+
+#[test]
 fn interrupted_benchmark_stops_its_daemons() {
     let mut site = Site::new();
     site.spawn("bench", &["bench", "commit", "--seconds", "60"]);

@@ -49,18 +49,17 @@ impl Page {
             .unwrap_or_default()
             .replace("http://", "");
         let (address, path) = link.split_at(link.find('/').ok_or_else(no_link)?);
+        let (prefix, _secret) = path.split_once('?').ok_or_else(no_link)?;
         let answer = scraper::get(address, path, "").await?;
-        let header = |name| {
-            answer
-                .lines()
-                .find_map(|it| it.strip_prefix(name))
-                .ok_or_else(no_link)
-        };
+        let cookie = answer
+            .lines()
+            .find_map(|it| it.strip_prefix("set-cookie: "))
+            .ok_or_else(no_link)?;
         Ok(Self {
             _server: server,
             address: address.to_owned(),
-            prefix: header("location: ")?.to_owned(),
-            cookie: format!("Cookie: {}\r\n", header("set-cookie: ")?),
+            prefix: prefix.to_owned(),
+            cookie: format!("Cookie: {cookie}\r\n"),
         })
     }
 
