@@ -90,6 +90,19 @@ fn exit_codes(site: &Site) {
         assert_eq!(answer.code, code, "{answer}");
         assert!(answer.stdout.is_empty(), "{answer}");
     }
+    for (program, code) in [(plain.as_str(), 126), ("no-such-command-anywhere", 127)] {
+        let job = site
+            .cli(&format!("submit -q --cpus 0.1 -- {program}"))
+            .done();
+        for line in [
+            format!("wait {job}"),
+            format!("submit --wait --cpus 0.1 -- {program}"),
+            format!("run --array 0-1 --cpus 0.1 -- {program}"),
+        ] {
+            let answer = site.cli(&line);
+            assert_eq!(answer.code, code, "{line}: {answer}");
+        }
+    }
     let json = site.sh("run -o json --cpus 0.1", "echo hi; exit 3");
     assert_eq!(json.code, 3, "{json}");
     let end = crate::support::command::Envelope::read(&json).one().clone();

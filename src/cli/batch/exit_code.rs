@@ -4,8 +4,9 @@
 //! signal, 126 and 127 if the command could not be executed, 125 if mete failed before it started,
 //! and otherwise 1.
 
+use mete_cli::command::Client;
 use mete_cli::error::exit;
-use mete_cli::jobs::state_name;
+use mete_cli::jobs::{self, state_name};
 use mete_cli::output::shared::{exit_code, exit_signal};
 use mete_cli::output::view;
 use mete_model::details::ExecFailure;
@@ -108,10 +109,23 @@ pub fn of_element(element: &Element) -> JobExit {
     })
 }
 
-/// The exit code of a whole job: the highest of its elements. A signal takes precedence over a
-/// code.
-#[must_use]
-pub fn of_row(row: &JobRow) -> JobExit {
+/// The exit code of the job or the elements that `name` selects and `row` summarizes: the highest
+/// of their codes. A signal takes precedence over a code.
+pub async fn of_job(client: &Client, name: &str, row: &JobRow) -> JobExit {
+    let summary = of_row(row);
+    if (summary.code, summary.by) != (exit::NOT_EXECUTABLE, ExitSource::Mete) {
+        return summary;
+    }
+    // Only the elements say why a command could not be executed.
+    let Ok(job) = Box::pin(jobs::selection(client, name)).await else {
+        return summary;
+    };
+    let failed = job.elements.iter().filter(|it| it.reason == row.reason);
+    let highest = failed.map(of_element).max_by_key(|it| it.code);
+    highest.unwrap_or(summary)
+}
+
+fn of_row(row: &JobRow) -> JobExit {
     of(&Termination {
         state: row.state(),
         code: (row.exit_code != 0).then_some(row.exit_code),

@@ -67,9 +67,10 @@ pub(super) async fn attach_terminal(client: &Client, job: &str) -> Outcome<u8> {
         last = Some((row, element.or(before)));
     }
     let (row, element) = last.ok_or_else(|| no_job(job))?;
-    let ending = element
-        .as_ref()
-        .map_or_else(|| exit_code::of_row(&row), exit_code::of_element);
+    let ending = match &element {
+        Some(element) => exit_code::of_element(element),
+        None => exit_code::of_job(client, job, &row).await,
+    };
     report_end(&row, ending);
     Ok(ending.code)
 }

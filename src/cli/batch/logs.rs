@@ -43,7 +43,7 @@ async fn final_code(client: &Client, job: &str, with_exit_code: bool) -> Outcome
         return Ok(0);
     }
     let (row, _, _) = jobs::get(client, job).await?;
-    Ok(exit_code::of_row(&row).code)
+    Ok(exit_code::of_job(client, job, &row).await.code)
 }
 
 /// Prints a job's logs.

@@ -242,7 +242,7 @@ impl<'a> JobFollower<'a> {
         let row = self.row.clone().ok_or_else(|| jobs::no_job(&self.job))?;
         let ending = match &self.element {
             Some(element) if !row.array => exit_code::of_element(element),
-            Some(_) | None => exit_code::of_row(&row),
+            Some(_) | None => exit_code::of_job(self.client, &self.job, &row).await,
         };
         let fact = format!("job {} is {}", self.job, state_name(row.state()));
         match self.missing.into_error() {

@@ -254,7 +254,7 @@ pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8>
         ));
     }
     Ok(if flags.exit_code {
-        exit_code::of_row(&row).code
+        exit_code::of_job(client, &row.job, &row).await.code
     } else {
         0
     })

@@ -14,7 +14,7 @@ use mete_model::Code;
 use mete_proto::batch::v1::JobRow;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::exit_code::{self, INTERRUPTED, JobEndView};
+use super::exit_code::{self, INTERRUPTED, JobEndView, JobExit};
 use super::list::done;
 use super::show;
 
@@ -51,21 +51,24 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
     let deadline = deadline(client);
     let mut rows = Vec::new();
     for job in &flags.jobs {
-        rows.push(wait_for_job(client, job, false, flags.until, deadline).await?);
+        let row = wait_for_job(client, job, false, flags.until, deadline).await?;
+        let ending = exit_code::of_job(client, job, &row).await;
+        rows.push((row, ending));
     }
-    let code = |row: &JobRow| (row.ended_ms != 0).then(|| exit_code::of_row(row).code);
-    let item = |row: &JobRow| JobEndView::new(row, exit_code::of_row(row));
+    let code = |(row, ending): &(JobRow, JobExit)| (row.ended_ms != 0).then_some(ending.code);
+    let item = |(row, ending): &(JobRow, JobExit)| JobEndView::new(row, *ending);
     Table::new("JobEndList", &rows, item)
-        .column("JOB", |row| &row.job)
-        .column("STATE", |row| state_name(row.state()))
+        .column("JOB", |(row, _)| &row.job)
+        .column("STATE", |(row, _)| state_name(row.state()))
         .column("EXIT", |row| {
             code(row).map_or_else(String::new, |code| code.to_string())
         })
-        .column("REASON", |row| &row.reason)
+        .column("REASON", |(row, _)| &row.reason)
         .finish(None)
         .print(&client.style)?;
     for row in rows
         .iter()
+        .map(|(row, _)| row)
         .filter(|it| it.array && it.failed > 0 && it.ended_ms != 0)
     {
         note(&format!(
@@ -84,7 +87,7 @@ pub async fn wait(client: &Client, flags: Wait) -> Outcome<u8> {
 pub async fn ended(client: &Client, job: &str) -> Outcome<u8> {
     let row = wait_for_job(client, job, true, WaitFor::Ended, deadline(client)).await?;
     note(&format!("-- {job} {} --", state_name(row.state())));
-    Ok(exit_code::of_row(&row).code)
+    Ok(exit_code::of_job(client, job, &row).await.code)
 }
 
 /// Waits until a job is running or has ended.
