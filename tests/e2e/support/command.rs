@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::fs::File;
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ static RUNS: AtomicU32 = AtomicU32::new(0);
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
     pub(crate) args: Vec<String>,
-    /// Exit code; -1 for a signal.
+    /// The exit code, or the negated number of the signal that killed it.
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
@@ -135,7 +136,9 @@ pub(crate) fn run_command(
         String::from_utf8_lossy(&bytes).into_owned()
     });
     let args = args.iter().map(|arg| (*arg).to_owned()).collect();
-    let code = status.and_then(|status| status.code()).unwrap_or(-1);
+    let code = status
+        .and_then(|status| status.code().or(status.signal().map(|number| -number)))
+        .unwrap_or(-1);
     let answer = Answer {
         args,
         code,
