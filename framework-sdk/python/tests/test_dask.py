@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -120,6 +121,25 @@ def test_workers_that_cannot_start_report_why(cluster, options, text):
 
 
 @long
+def test_workers_that_fail_on_the_only_idle_node_wait_for_another(tmp_path):
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\ncase $PWD in */n1/*) exit 1; esac\nexec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    with Cluster(agents=2, cpus=1, batch=True) as cluster:
+        job = cluster.run("submit", "-q", "--constraint=node=n2", "--cpus=1", "--", "sleep", "infinity").stdout.strip()
+        until(lambda: tasks(cluster, "batch"), "n2 to be busy")
+        with manager(cluster, 1, python=python) as dasks, Client(dasks) as client:
+            future = client.submit(abs, -42)
+            until(lambda: "worker-3 on n1 ended" in dasks.get_logs()["Cluster"], "a fourth failure")
+            cluster.run("cancel", job)
+            assert future.result(TIMEOUT) == 42
+
+        options = {"python": python, "claim_options": {"cpus": 0.5, "where": "node=n1"}}
+        with manager(cluster, 1, **options) as dasks, pytest.raises(WorkerError, match="workers cannot start"):
+            dasks.wait_for_workers(1, TIMEOUT)
+
+
+@long
 def test_workers_that_never_connect_are_given_up(cluster):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         options = {"contact_address": f"tls://127.0.0.1:{silent.getsockname()[1]}"}
@@ -193,6 +213,30 @@ def test_leader_failure_drain_and_lost_worker():
 
         cluster.run("task", "kill", f"{dasks.name}/worker-1")
         until(lambda: dasks.observed == {"worker-2"}, "the replacement")
+
+
+@long
+def test_restore_keeps_earlier_workers_and_replaces_later_ones():
+    with Cluster(cpus=2, memory="2GiB") as cluster, manager(cluster, 1) as dasks, Client(dasks) as client:
+        client.wait_for_workers(1, TIMEOUT)
+        data = client.scatter(42)
+        cluster.run("admin", "snapshot", "save", "backup")
+        dasks.scale(2)
+        with manager(cluster, 1) as later:
+            client.wait_for_workers(2, TIMEOUT)
+            later.wait_for_workers(1, TIMEOUT)
+
+            cluster.kill("m1")
+            shutil.rmtree(cluster._state / "m1")
+            cluster.run("admin", "snapshot", "restore", "backup", "--state-dir", cluster._state / "m1")
+            cluster.restart("m1")
+
+            until(lambda: dasks.observed == {"worker-0", "worker-2"}, "the later worker's replacement")
+            until(lambda: later.observed == {"worker-1"}, "the later cluster's replacement")
+        assert data.result(TIMEOUT) == 42
+        assert tasks(cluster, dasks.name) == {"worker-0", "worker-2"}
+        dasks.close()
+        assert not frameworks(cluster)
 
 
 @long

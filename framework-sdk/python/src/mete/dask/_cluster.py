@@ -200,16 +200,19 @@ class MeteCluster(SpecCluster):
             with closing(Connection(**self._target)) as connection:
                 role = default_role(connection, user_name(), self._claim._message.terms.job.partition)
             self._framework["role"] = role or "dev"
-        self._session = mete.start(
-            self._tasks, tick=1, connect_timeout=CONNECT_TIMEOUT, **self._framework, **self._target
-        )
-        # Dask closes the cluster later at exit, and needs the session for the teardown.
-        atexit.unregister(self._session.close)
-        if self.status != Status.created:  # The caller was interrupted.
-            _tear_down(self._session)
+        session = self._subscribe()
         # Report an unknown partition now, not when the first worker is wanted.
-        self._session._demand.build(CLAIM, self._claim)
-        return self._session
+        session._demand.build(CLAIM, self._claim)
+        return session
+
+    def _subscribe(self) -> mete.Session:
+        session = mete.start(self._tasks, tick=1, connect_timeout=CONNECT_TIMEOUT, **self._framework, **self._target)
+        self._session = session
+        # Dask closes the cluster later at exit, and needs the session for the teardown.
+        atexit.unregister(session.close)
+        if self.status not in (Status.created, Status.running):  # The cluster was closed meanwhile.
+            _tear_down(session)
+        return session
 
     async def _start(self) -> None:
         async with self._start_lock:
@@ -221,7 +224,7 @@ class MeteCluster(SpecCluster):
             task, address = self._tasks.task, self.scheduler.contact_address or self.scheduler.address
             self._tasks.task = replace(task, command=[*task.command, address])
             self._supervisor = Supervisor(
-                self.scheduler, session, self._tasks, self._death_timeout, self._start_timeout
+                self.scheduler, session, self._subscribe, self._tasks, self._death_timeout, self._start_timeout
             )
 
     async def _correct_state(self) -> None:

@@ -8,7 +8,7 @@ import math
 import pickle
 import time
 from collections import deque
-from collections.abc import Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 
 from distributed import Scheduler
 from distributed.scheduler import WorkerState
@@ -19,7 +19,7 @@ from mete.dask._tasks import Worker, WorkerTasks
 logger = logging.getLogger("mete.dask")
 
 MAX_FAILED_STARTS = 3
-RETIRE_RETRY_INTERVAL = 5.0
+RETRY_INTERVAL = 5.0
 CALL_POLL_INTERVAL = 1.0
 LAUNCH_TIME = 2.0
 """A replacement that is not launched within this time is assumed to lack room."""
@@ -34,6 +34,7 @@ class Supervisor:
         self,
         scheduler: Scheduler,
         session: mete.Session,
+        subscribe: Callable[[], mete.Session],
         tasks: WorkerTasks,
         death_timeout: float,
         start_timeout: float,
@@ -42,6 +43,8 @@ class Supervisor:
         self.log: deque[str] = deque(maxlen=1000)
         self._scheduler = scheduler
         self._session = session
+        self._subscribe = subscribe
+        self._reconnection: asyncio.Task[None] | None = None
         self._tasks = tasks
         self._workers = tasks.workers
         self._death_timeout = death_timeout
@@ -50,6 +53,7 @@ class Supervisor:
         self._give_up_at = math.inf
         self._problem: str | None = None
         self._failed_starts: deque[str] = deque(maxlen=MAX_FAILED_STARTS)
+        self._failed_nodes: set[str] = set()
         self._wait_reason: mete.Waiting | None = None
         self._retirements: set[asyncio.Task[None]] = set()
 
@@ -70,6 +74,9 @@ class Supervisor:
         self._tasks.back_off(run.node)
         if not worker.joined:
             self._failed_starts.append(message)
+            self._failed_nodes.add(run.node)
+            if len(self._failed_starts) == MAX_FAILED_STARTS:
+                self._tasks.look_beyond(frozenset(self._failed_nodes))
         return True
 
     def apply(self, plan: Collection[str]) -> None:
@@ -81,17 +88,39 @@ class Supervisor:
         if set(self._workers) != before and not self._session.closed:
             self._session.wake()
         if not plan:
-            self._failed_starts.clear()
+            self._forget_failed_starts()
         self._report_problems()
 
     def stop(self) -> None:
         for retirement in self._retirements:
             retirement.cancel()
+        if self._reconnection:
+            self._reconnection.cancel()
+
+    def _forget_failed_starts(self) -> None:
+        self._failed_starts.clear()
+        self._failed_nodes.clear()
+        self._tasks.look_beyond(frozenset())
+
+    async def _reconnect(self) -> None:
+        """Take over the framework after a restore, before its failover timeout ends all workers."""
+        launched = {name: worker for name, worker in self._workers.items() if worker.run}
+        while True:
+            try:
+                self._session = await asyncio.to_thread(self._subscribe)
+                break
+            except mete.UnavailableError as error:
+                self._report(logging.WARNING, f"cannot reconnect after the restore: {error}")
+                await asyncio.sleep(RETRY_INTERVAL)
+        self._report(logging.WARNING, f"framework {self._session.name} has reconnected after a restore")
+        for name in launched.keys() - {run.task for run in self._session.runs}:
+            launched[name].ended = launched[name].ended or "is not in the backup that the cluster was restored from"
+        self._reconnection = None
 
     def _check_connection(self, name: str, worker: Worker) -> str | None:
         if state := self._state_of(name):
             if not worker.joined:
-                self._failed_starts.clear()
+                self._forget_failed_starts()
                 self._give_up_at = math.inf
                 self._tasks.joined(worker, float(state.extra.get("mete_deadline", math.inf)))
             worker.joined, worker.absent_since = True, None
@@ -158,7 +187,7 @@ class Supervisor:
                 self._report(logging.INFO, f"{identity['name']} is retired")
         except Exception:
             logger.exception("cannot retire %s", ", ".join(workers))
-        await asyncio.sleep(RETIRE_RETRY_INTERVAL)
+        await asyncio.sleep(RETRY_INTERVAL)
         for worker in workers.values():
             worker.retiring = False
 
@@ -179,6 +208,11 @@ class Supervisor:
                 self._session.wait(0)
             except TimeoutError:
                 return None
+            except mete.RestoredError:
+                self._reconnection = self._reconnection or asyncio.create_task(self._reconnect())
+                if not self._reconnection.done():
+                    return None
+                return f"framework {self._session.name} cannot reconnect: {self._reconnection.exception()}"
             except Exception as error:  # noqa: BLE001 - reported to the user as a WorkerError
                 return f"framework {self._session.name} has ended: {error}"
             return f"framework {self._session.name} has ended"
@@ -204,7 +238,9 @@ class Supervisor:
             return f"the site policy refuses the workers: {self._tasks.policy_refusal}"
         if self._wait_reason and self._wait_reason.infeasible:
             return f"workers can never run ({self._wait_reason.code}): {self._wait_reason.detail}"
-        if len(self._failed_starts) == MAX_FAILED_STARTS:
+        # A broken node is often the only idle one, so its failures alone say nothing about the workers.
+        is_hopeless = len(self._failed_nodes) >= MAX_FAILED_STARTS or not self._tasks.has_other_node
+        if len(self._failed_starts) == MAX_FAILED_STARTS and is_hopeless:
             return f"workers cannot start: {self._failed_starts[-1]}"
         return None
 

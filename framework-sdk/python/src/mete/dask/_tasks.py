@@ -9,14 +9,16 @@ from __future__ import annotations
 import math
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from distributed.deploy.spec import ProcessInterface
 
 import mete
-from mete._units import optional_seconds
+from mete._units import optional_seconds, strings
 
 CLAIM = "workers"
+OTHER_NODE_CLAIM = "worker-on-other-node"
+"""Excludes the nodes where starts keep failing. Its wait reason tells whether another could run a worker."""
 MAX_BACKOFF = 60.0
 BACKOFF_RESET = 300.0
 MAX_HANDOVER = 300.0
@@ -75,6 +77,8 @@ class WorkerTasks(mete.Framework):
         self.task = task
         self.wait_reason: mete.Waiting | None = None
         self.policy_refusal: str | None = None
+        self.has_other_node = True
+        self._failing_nodes: frozenset[str] = frozenset()
         self._claim = claim
         self._time_limit = optional_seconds(task.time_limit, "time_limit")
         self._backoffs: dict[str, Backoff] = {}
@@ -88,18 +92,29 @@ class WorkerTasks(mete.Framework):
             delay = min(2 * last.delay, MAX_BACKOFF) if is_recent else 1.0
             self._backoffs[node] = Backoff(delay, now + delay)
 
+    def look_beyond(self, nodes: frozenset[str]) -> None:
+        """Also ask for one worker on any node but these. An empty set ends that."""
+        self._failing_nodes = nodes
+        self.has_other_node |= not nodes
+
     def joined(self, worker: Worker, deadline: float) -> None:
         """A worker has connected, and has reported the end of its time limit on its node's clock."""
         worker.startup_time = time.monotonic() - worker.launched_at
         worker.stated_limit, worker.deadline_on_node = self._time_limit, deadline
 
     def tick(self, session: mete.Session) -> None:
-        if (missing := len(self._unlaunched())) != session.wanted:
-            try:
+        missing, failing, claims = len(self._unlaunched()), sorted(self._failing_nodes), session.claims
+        try:
+            if missing != (claims[CLAIM].remaining if CLAIM in claims else 0):
                 session.want_remaining(CLAIM, self._claim, missing)
                 self.policy_refusal = None
-            except mete.PolicyError as error:
-                self.policy_refusal = error.detail
+            if missing and failing:
+                where = [*strings(self._claim.where), *(f"node!={node}" for node in failing)]
+                session.want_remaining(OTHER_NODE_CLAIM, replace(self._claim, where=where), 1)
+            else:
+                session.withdraw(OTHER_NODE_CLAIM)
+        except mete.PolicyError as error:
+            self.policy_refusal = error.detail
         released = {run for run in session.runs if run.task not in self.workers}
         if new := released - self._killed:
             session.kill(*new, reason="the Dask cluster released this worker")
@@ -107,7 +122,7 @@ class WorkerTasks(mete.Framework):
 
     def offers(self, session: mete.Session, offers: mete.Offers) -> None:
         now, slots, delays = time.monotonic(), [], []
-        for slot in offers.slots(CLAIM):
+        for slot in offers.slots():
             if (delay := self._backoffs.get(slot.node, Backoff()).until - now) > 0:
                 delays.append(delay)
             else:
@@ -150,7 +165,10 @@ class WorkerTasks(mete.Framework):
                 worker.reclaimed = f"is reclaimed within {notice.within:.0f} s ({notice.ticket}): {notice.because}"
 
     def waiting(self, session: mete.Session, waiting: mete.Waiting) -> None:
-        self.wait_reason = waiting if waiting.code else None
+        if waiting.claim == CLAIM:
+            self.wait_reason = waiting if waiting.code else None
+        elif self._failing_nodes:
+            self.has_other_node = not waiting.infeasible
 
     def connected(self, session: mete.Session) -> None:
         self.wait_reason = None
