@@ -101,6 +101,10 @@ fn stopped(ticket: &Value) -> impl Iterator<Item = &Value> {
     victims.filter(|it| it["end"] == "evicted" || it["end"] == "handed back")
 }
 
+pub(super) fn has_eviction(tickets: &BTreeMap<String, Value>) -> bool {
+    tickets.values().flat_map(stopped).next().is_some()
+}
+
 /// What is wrong with one eviction. A victim that was not evicted at the deadline left at the notice.
 fn eviction_fault(
     nodes: &BTreeMap<&str, Vec<&Run<'_>>>,

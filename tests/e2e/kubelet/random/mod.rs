@@ -1,5 +1,5 @@
 //! Random pods of mapped and unmapped namespaces and random jobs share two nodes of two CPUs each, for
-//! two minutes, or twenty with `METE_LONG=1`.
+//! two minutes, or twenty with `METE_LONG=1`, and then until something has been evicted.
 
 mod judge;
 
@@ -101,8 +101,13 @@ fn check(options: Options<'_>) {
     }
     let end = Instant::now() + Duration::from_secs(if is_long() { 1200 } else { 120 });
     let (mut rng, mut tasks, mut tickets) = (Rng::from_env(), BTreeMap::new(), BTreeMap::new());
-    for number in (0..).take_while(|_| Instant::now() < end) {
-        let next = Instant::now() + STEP;
+    for number in 0.. {
+        let now = Instant::now();
+        // A slow machine submits less in the same time, and may not have filled the nodes yet.
+        if now >= end && (judge::has_eviction(&tickets) || now >= end + TIMEOUT * 2) {
+            break;
+        }
+        let next = now + STEP;
         let (source, milli) = (&SOURCES[rng.index(SOURCES.len())], rng.between(1, 7) * 100);
         if unfinished(&bed).get(source.name).unwrap_or(&0) + milli <= source.max {
             submit(&bed, source, number, milli, rng.between(5, 40));
