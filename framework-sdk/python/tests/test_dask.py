@@ -39,6 +39,13 @@ def until(condition, what):
     return wait_until(condition, what, timeout=TIMEOUT)
 
 
+def restore(cluster, backup):
+    cluster.kill("m1")
+    shutil.rmtree(cluster._state / "m1")
+    cluster.run("admin", "snapshot", "restore", backup, "--state-dir", cluster._state / "m1")
+    cluster.restart("m1")
+
+
 def test_computation_survives_the_reclaim_of_half_the_workers(cluster):
     # The grace outlasts the test, so only an early release lets the owner's job run.
     cluster.run("quota", "set", "batch", "--guarantee", "cpu=1", "--grace", "1h")
@@ -140,6 +147,17 @@ def test_workers_that_fail_on_the_only_idle_node_wait_for_another(tmp_path):
 
 
 @long
+def test_workers_that_fail_on_three_nodes_do_not_wait_for_a_fourth():
+    with Cluster(agents=4, cpus=1, batch=True) as cluster:
+        cluster.run("submit", "--constraint=node=n4", "--cpus=1", "--", "sleep", "infinity")
+        until(lambda: tasks(cluster, "batch"), "n4 to be busy")
+        with manager(cluster, 1, python="/absent/python") as dasks:
+            with pytest.raises(WorkerError, match="workers cannot start"):
+                dasks.wait_for_workers(1, TIMEOUT)
+            assert all(f" on {node} ended" in dasks.get_logs()["Cluster"] for node in ("n1", "n2", "n3"))
+
+
+@long
 def test_workers_that_never_connect_are_given_up(cluster):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         options = {"contact_address": f"tls://127.0.0.1:{silent.getsockname()[1]}"}
@@ -226,17 +244,44 @@ def test_restore_keeps_earlier_workers_and_replaces_later_ones():
             client.wait_for_workers(2, TIMEOUT)
             later.wait_for_workers(1, TIMEOUT)
 
-            cluster.kill("m1")
-            shutil.rmtree(cluster._state / "m1")
-            cluster.run("admin", "snapshot", "restore", "backup", "--state-dir", cluster._state / "m1")
-            cluster.restart("m1")
-
+            restore(cluster, "backup")
             until(lambda: dasks.observed == {"worker-0", "worker-2"}, "the later worker's replacement")
             until(lambda: later.observed == {"worker-1"}, "the later cluster's replacement")
         assert data.result(TIMEOUT) == 42
         assert tasks(cluster, dasks.name) == {"worker-0", "worker-2"}
         dasks.close()
         assert not frameworks(cluster)
+
+
+@long
+def test_reconnection_waits_for_a_master(monkeypatch):
+    monkeypatch.setattr("mete.dask._cluster.CONNECT_TIMEOUT", 5)
+    with Cluster() as cluster, manager(cluster) as dasks:
+        start = mete.start
+
+        def start_without_a_master(*args, **options):
+            monkeypatch.setattr(mete, "start", start)
+            cluster.kill("m1")
+            return start(*args, **options)
+
+        monkeypatch.setattr(mete, "start", start_without_a_master)
+        cluster.run("admin", "snapshot", "save", "backup")
+        restore(cluster, "backup")
+        until(lambda: "cannot reconnect after the restore" in dasks.get_logs()["Cluster"], "a failed attempt")
+        cluster.restart("m1")
+        dasks.scale(1)
+        dasks.wait_for_workers(1, TIMEOUT)
+
+
+@long
+def test_refused_reconnection_fails_computations():
+    with Cluster() as cluster:
+        cluster.run("admin", "snapshot", "save", "backup")
+        cluster.run("quota", "set", "dev/later")
+        with manager(cluster, role="dev/later") as dasks, Client(dasks) as client:
+            restore(cluster, "backup")
+            with pytest.raises(WorkerError, match="cannot reconnect.*dev/later"):
+                client.submit(abs, -42).result(TIMEOUT)
 
 
 @long

@@ -14,11 +14,10 @@ from distributed import Scheduler
 from distributed.scheduler import WorkerState
 
 import mete
-from mete.dask._tasks import Worker, WorkerTasks
+from mete.dask._tasks import FailedStarts, Worker, WorkerTasks
 
 logger = logging.getLogger("mete.dask")
 
-MAX_FAILED_STARTS = 3
 RETRY_INTERVAL = 5.0
 CALL_POLL_INTERVAL = 1.0
 LAUNCH_TIME = 2.0
@@ -52,8 +51,6 @@ class Supervisor:
         self._has_worked = False
         self._give_up_at = math.inf
         self._problem: str | None = None
-        self._failed_starts: deque[str] = deque(maxlen=MAX_FAILED_STARTS)
-        self._failed_nodes: set[str] = set()
         self._wait_reason: mete.Waiting | None = None
         self._retirements: set[asyncio.Task[None]] = set()
 
@@ -73,10 +70,7 @@ class Supervisor:
         self._report(logging.WARNING, message)
         self._tasks.back_off(run.node)
         if not worker.joined:
-            self._failed_starts.append(message)
-            self._failed_nodes.add(run.node)
-            if len(self._failed_starts) == MAX_FAILED_STARTS:
-                self._tasks.look_beyond(frozenset(self._failed_nodes))
+            self._tasks.failed_starts.add(run.node, message)
         return True
 
     def apply(self, plan: Collection[str]) -> None:
@@ -88,7 +82,7 @@ class Supervisor:
         if set(self._workers) != before and not self._session.closed:
             self._session.wake()
         if not plan:
-            self._forget_failed_starts()
+            self._tasks.failed_starts = FailedStarts()
         self._report_problems()
 
     def stop(self) -> None:
@@ -96,11 +90,6 @@ class Supervisor:
             retirement.cancel()
         if self._reconnection:
             self._reconnection.cancel()
-
-    def _forget_failed_starts(self) -> None:
-        self._failed_starts.clear()
-        self._failed_nodes.clear()
-        self._tasks.look_beyond(frozenset())
 
     async def _reconnect(self) -> None:
         """Take over the framework after a restore, before its failover timeout ends all workers."""
@@ -120,7 +109,7 @@ class Supervisor:
     def _check_connection(self, name: str, worker: Worker) -> str | None:
         if state := self._state_of(name):
             if not worker.joined:
-                self._forget_failed_starts()
+                self._tasks.failed_starts = FailedStarts()
                 self._give_up_at = math.inf
                 self._tasks.joined(worker, float(state.extra.get("mete_deadline", math.inf)))
             worker.joined, worker.absent_since = True, None
@@ -238,10 +227,8 @@ class Supervisor:
             return f"the site policy refuses the workers: {self._tasks.policy_refusal}"
         if self._wait_reason and self._wait_reason.infeasible:
             return f"workers can never run ({self._wait_reason.code}): {self._wait_reason.detail}"
-        # A broken node is often the only idle one, so its failures alone say nothing about the workers.
-        is_hopeless = len(self._failed_nodes) >= MAX_FAILED_STARTS or not self._tasks.has_other_node
-        if len(self._failed_starts) == MAX_FAILED_STARTS and is_hopeless:
-            return f"workers cannot start: {self._failed_starts[-1]}"
+        if self._tasks.failed_starts.is_hopeless:
+            return f"workers cannot start: {self._tasks.failed_starts.last_message}"
         return None
 
     def _fail_computations(self, error: WorkerError) -> None:

@@ -19,6 +19,7 @@ from mete._units import optional_seconds, strings
 CLAIM = "workers"
 OTHER_NODE_CLAIM = "worker-on-other-node"
 """Excludes the nodes where starts keep failing. Its wait reason tells whether another could run a worker."""
+MAX_FAILED_STARTS = 3
 MAX_BACKOFF = 60.0
 BACKOFF_RESET = 300.0
 MAX_HANDOVER = 300.0
@@ -71,14 +72,39 @@ class Backoff:
     until: float = 0.0
 
 
+@dataclass
+class FailedStarts:
+    """The workers in a row that were lost before they connected."""
+
+    # Written by the supervisor.
+    count: int = 0
+    nodes: frozenset[str] = frozenset()
+    last_message: str = ""
+    # Written by the framework.
+    other_node_fits: bool = True
+
+    def add(self, node: str, message: str) -> None:
+        self.count += 1
+        self.nodes |= {node}
+        self.last_message = message
+
+    @property
+    def suspect_nodes(self) -> list[str]:
+        return sorted(self.nodes) if self.count >= MAX_FAILED_STARTS else []
+
+    @property
+    def is_hopeless(self) -> bool:
+        """A broken node is often the only idle one, so its failures alone say nothing about the workers."""
+        return len(self.nodes) >= MAX_FAILED_STARTS or not self.other_node_fits
+
+
 class WorkerTasks(mete.Framework):
     def __init__(self, claim: mete.Claim, task: mete.Task) -> None:
         self.workers: dict[str, Worker] = {}
         self.task = task
         self.wait_reason: mete.Waiting | None = None
         self.policy_refusal: str | None = None
-        self.has_other_node = True
-        self._failing_nodes: frozenset[str] = frozenset()
+        self.failed_starts = FailedStarts()
         self._claim = claim
         self._time_limit = optional_seconds(task.time_limit, "time_limit")
         self._backoffs: dict[str, Backoff] = {}
@@ -92,24 +118,19 @@ class WorkerTasks(mete.Framework):
             delay = min(2 * last.delay, MAX_BACKOFF) if is_recent else 1.0
             self._backoffs[node] = Backoff(delay, now + delay)
 
-    def look_beyond(self, nodes: frozenset[str]) -> None:
-        """Also ask for one worker on any node but these. An empty set ends that."""
-        self._failing_nodes = nodes
-        self.has_other_node |= not nodes
-
     def joined(self, worker: Worker, deadline: float) -> None:
         """A worker has connected, and has reported the end of its time limit on its node's clock."""
         worker.startup_time = time.monotonic() - worker.launched_at
         worker.stated_limit, worker.deadline_on_node = self._time_limit, deadline
 
     def tick(self, session: mete.Session) -> None:
-        missing, failing, claims = len(self._unlaunched()), sorted(self._failing_nodes), session.claims
+        missing, suspects, claims = len(self._unlaunched()), self.failed_starts.suspect_nodes, session.claims
         try:
             if missing != (claims[CLAIM].remaining if CLAIM in claims else 0):
                 session.want_remaining(CLAIM, self._claim, missing)
                 self.policy_refusal = None
-            if missing and failing:
-                where = [*strings(self._claim.where), *(f"node!={node}" for node in failing)]
+            if missing and suspects:
+                where = [*strings(self._claim.where), *(f"node!={node}" for node in suspects)]
                 session.want_remaining(OTHER_NODE_CLAIM, replace(self._claim, where=where), 1)
             else:
                 session.withdraw(OTHER_NODE_CLAIM)
@@ -167,8 +188,8 @@ class WorkerTasks(mete.Framework):
     def waiting(self, session: mete.Session, waiting: mete.Waiting) -> None:
         if waiting.claim == CLAIM:
             self.wait_reason = waiting if waiting.code else None
-        elif self._failing_nodes:
-            self.has_other_node = not waiting.infeasible
+        elif (failed := self.failed_starts).suspect_nodes:
+            failed.other_node_fits = not waiting.infeasible
 
     def connected(self, session: mete.Session) -> None:
         self.wait_reason = None
