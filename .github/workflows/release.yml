@@ -40,7 +40,11 @@ jobs:
         run: |
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends \
-            binutils dpkg gcc libc6-dev python3-venv qemu-user-static rpm
+            binutils dpkg gcc libc6-dev qemu-user-static rpm
+
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
 
       # xtask installs the compilers for glibc 2.28 with it.
       - uses: mamba-org/setup-micromamba@v3

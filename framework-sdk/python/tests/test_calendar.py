@@ -2,7 +2,7 @@
 
 import struct
 import time
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import pytest
 from recorder import Recorder, running, small
@@ -154,7 +154,7 @@ def test_summer_time_ends_the_night(tmp_path, monkeypatch):
     with Cluster(batch=True, roles=["ml"]) as cluster:
         for name, value in cluster.variables.items():
             monkeypatch.setenv(name, value)
-        start, end = (datetime.fromtimestamp(change + it, timezone.utc).time() for it in (-HOUR, HOUR + 5))
+        start, end = (datetime.fromtimestamp(change + it, UTC).time() for it in (-HOUR, HOUR + 5))
         Admin().set_quota("ml", guarantee={"cpu": 1}, grace=1)
         night = {"repeat": "daily", "start": start, "end": end, "time_zone": "Soon"}
         Admin().book("night", "batch", guarantee={"cpu": 1}, from_role="ml", **night)

@@ -124,7 +124,7 @@ def test_rust_tutorial_from_a_git_url(terminal, cluster, tmp_path):
     with (target / "test.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         # Only third-party crates can be reused: each commit builds ours under new names.
-        terminal.run('rm -rf "$CARGO_TARGET_DIR"/debug/{deps,build,.fingerprint}/{mete,libmete,hello,worklist}[-_]*')
+        terminal.run('rm -rf "$CARGO_TARGET_DIR"/debug/build/{mete,mete-*,hello*,worklist*}')
         terminal.run(RUST[0].text)
         terminal.follow(RUST)
         assert_survives_a_kill(cluster, tmp_path, target / "debug/worklist")

@@ -10,17 +10,15 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
 from mete._discovery import discover
-from mete._endpoint import Endpoint, R, Stream
+from mete._endpoint import Endpoint, Stream
 from mete._errors import MeteError, UnavailableError, error
 
 __all__ = ["Backoff", "Connection", "Endpoint", "Stream"]
 
-T = TypeVar("T")
 
 PROBE_TIMEOUT = 1.0
 MAX_PROBE_TIMEOUT = 8.0
@@ -80,7 +78,7 @@ class Connection:
                 self._recent.append(endpoint)
             return endpoint
 
-    def call(
+    def call[R: Message](
         self,
         request: Message,
         response: type[R],
@@ -106,7 +104,7 @@ class Connection:
             failure.may_have_applied = change and reply_lost
             raise
 
-    def stream(
+    def stream[R: Message](
         self, request: Message, response: type[R], *, method: str = "", wait: bool = True, timeout: float | None = None
     ) -> Stream[R]:
         """Opens a stream at the leader. With `wait`, the leader has the request on return."""
@@ -170,7 +168,7 @@ class Connection:
             return master.address
         return next((it.address for it in raft.masters if it.id == raft.leader), "")
 
-    def _retry(self, attempt: Callable[[Endpoint, str, float], T], timeout: float) -> T:
+    def _retry[T](self, attempt: Callable[[Endpoint, str, float], T], timeout: float) -> T:
         deadline = time.monotonic() + timeout
         backoff, probe_timeout, redirects = Backoff(), PROBE_TIMEOUT, 0
         refused: set[str] = set()

@@ -110,7 +110,7 @@ class Credentials:
         bundle = self._ask_socket() if self._is_socket else self._read()
         try:
             chain = Chain(bundle.certificate)
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             raise error("DENIED", f"the certificate from {self.path} is damaged") from None
         if chain.is_member and not self._is_socket and not chain.start <= time.time() < chain.half_life:
             try:

@@ -9,7 +9,7 @@ import os
 import re
 import socket
 import stat
-import sys
+import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -18,11 +18,6 @@ from typing import Any, Literal
 from mete._credentials import Credentials
 from mete._errors import error, invalid
 from mete._units import strings
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 DEFAULT_MASTER = "127.0.0.1:7443"
 

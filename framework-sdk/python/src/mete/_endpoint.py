@@ -6,14 +6,12 @@ import functools
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
 
 from mete._errors import error, from_rpc
-
-R = TypeVar("R", bound=Message)
 
 OPTIONS: list[tuple[str, int | str]] = [
     ("grpc.max_receive_message_length", 64 << 20),
@@ -34,7 +32,7 @@ OPTIONS: list[tuple[str, int | str]] = [
 ]
 
 
-class Stream(Generic[R]):
+class Stream[R: Message]:
     """The responses of a streaming call. Any thread may cancel it, which ends the iteration."""
 
     def __init__(self, endpoint: Endpoint, rpc: Any) -> None:
@@ -97,15 +95,17 @@ class Endpoint:
                     self._channel = grpc.secure_channel(target, tls, [*OPTIONS, name])
             return self._channel
 
-    def call(self, request: Message, response: type[R], *, timeout: float | None = 30, method: str = "") -> R:
+    def call[R: Message](
+        self, request: Message, response: type[R], *, timeout: float | None = 30, method: str = ""
+    ) -> R:
         reply: R = self._invoke("unary_unary", request, response, method, lambda rpc: rpc(request, timeout))
         return reply
 
-    def begin(self, request: Message, response: type[R], timeout: float) -> Any:
+    def begin[R: Message](self, request: Message, response: type[R], timeout: float) -> Any:
         """Starts a call and returns its `grpc.Future`."""
         return self._invoke("unary_unary", request, response, "", lambda rpc: rpc.future(request, timeout))
 
-    def stream(
+    def stream[R: Message](
         self, request: Message | Iterator[Message], response: type[R], *, method: str = "", timeout: float | None = None
     ) -> Stream[R]:
         kind = "unary_stream" if isinstance(request, Message) else "stream_stream"
@@ -133,7 +133,9 @@ class Endpoint:
         if self._closed:
             raise error("CLOSED", "the connection is closed") from None
 
-    def _invoke(self, kind: str, request: Any, response: type[R], method: str, start: Callable[[Any], Any]) -> Any:
+    def _invoke[R: Message](
+        self, kind: str, request: Any, response: type[R], method: str, start: Callable[[Any], Any]
+    ) -> Any:
         service, _, name = (method if "." in method else _method(request.DESCRIPTOR, method)).rpartition(".")
         try:
             create = getattr(self.channel, kind)

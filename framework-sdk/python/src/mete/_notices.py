@@ -33,5 +33,5 @@ def reclaim_notice() -> ReclaimNotice | None:
 def _read(variable: str) -> list[str]:
     try:
         return Path(os.environ[variable]).read_text().split()
-    except (KeyError, FileNotFoundError):
+    except KeyError, FileNotFoundError:
         return []

@@ -11,7 +11,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import ParamSpec, TypeVar
 
 from mete._connection import Connection
 from mete._dispatcher import Dispatcher
@@ -25,8 +24,6 @@ from mete.framework.v1 import framework_pb2 as pb
 
 log = logging.getLogger("mete")
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 FLUSH_TIMEOUT = 2
 JOIN_TIMEOUT = 1
@@ -139,7 +136,7 @@ def _check_handlers(framework: Framework) -> None:
                 log.warning("%s.%s is not a handler; did you mean `%s`?", type(framework).__name__, name, handler)
 
 
-def _arguments_of(create: Callable[P, Runner]) -> Callable[[Callable[[Runner], T]], Callable[P, T]]:
+def _arguments_of[**P, T](create: Callable[P, Runner]) -> Callable[[Callable[[Runner], T]], Callable[P, T]]:
     """Gives `run` and `start` one list of options, which type checkers and `help` both see."""
 
     def decorate(function: Callable[[Runner], T]) -> Callable[P, T]:

@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, overload
+from typing import Any, Literal, Self, TypedDict, Unpack, overload
 
 from google.protobuf.message import Message
 
@@ -26,11 +26,6 @@ from mete.events.v1 import events_pb2
 from mete.explain.v1 import explain_pb2
 from mete.types.v1 import calendar_pb2, types_pb2
 from mete.types.v1.policy_pb2 import Policy
-
-if TYPE_CHECKING:
-    from typing_extensions import Self, Unpack
-
-Response = TypeVar("Response", bound=Message)
 
 READS = ("Get", "List", "Explain", "Preview", "Check", "Plan", "WhoAmI")
 """Prefixes of the requests that change nothing."""
@@ -112,7 +107,7 @@ class Admin:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def call(self, request: Message, response: type[Response]) -> Response:
+    def call[Response: Message](self, request: Message, response: type[Response]) -> Response:
         """Makes any unary call of the masters. The type of the request selects the RPC."""
         change = not request.DESCRIPTOR.name.startswith(READS)
         answer = self._connection.call(request, response, change=change)
@@ -121,7 +116,7 @@ class Admin:
             warn(getattr(answer, "warnings", ()))
         return answer
 
-    def stream(self, request: Message, response: type[Response]) -> Stream[Response]:
+    def stream[Response: Message](self, request: Message, response: type[Response]) -> Stream[Response]:
         """Opens any server stream at the leader. It raises `UnavailableError` if it breaks."""
         return self._connection.stream(request, response)
 

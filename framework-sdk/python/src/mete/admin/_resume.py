@@ -5,27 +5,26 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from mete._connection import Backoff, Stream
 from mete._errors import MeteError, UnavailableError
 from mete._units import Duration, milliseconds
 
 log = logging.getLogger("mete")
-T = TypeVar("T")
 
 
 def deadline_after(timeout: Duration | None, field: str = "timeout") -> float:
     return math.inf if timeout is None else time.monotonic() + milliseconds(timeout, field) / 1000
 
 
-class Subscription(Generic[T]):
+class Subscription[T]:
     """An iterator that waits out failovers. It raises `TimeoutError` when its timeout has passed."""
 
     def __init__(
         self,
-        open_stream: Callable[[float], "Stream[Any]"],
-        read: Callable[["Stream[Any]"], Iterable[T]],
+        open_stream: Callable[[float], Stream[Any]],
+        read: Callable[[Stream[Any]], Iterable[T]],
         deadline: float,
         timeout_message: str,
     ) -> None:
@@ -48,20 +47,20 @@ class Subscription(Generic[T]):
         for stream in self._streams:
             stream.cancel()
 
-    def __enter__(self) -> "Subscription[T]":
+    def __enter__(self) -> Subscription[T]:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
 
-def _resume(
-    open_stream: Callable[[float], "Stream[Any]"],
-    read: Callable[["Stream[Any]"], Iterable[T]],
+def _resume[T](
+    open_stream: Callable[[float], Stream[Any]],
+    read: Callable[[Stream[Any]], Iterable[T]],
     deadline: float,
     timeout_message: str,
     closed: threading.Event,
-    current: list["Stream[Any]"],
+    current: list[Stream[Any]],
 ) -> Iterator[T]:
     backoff, failures = Backoff(), 0
     while not closed.is_set():

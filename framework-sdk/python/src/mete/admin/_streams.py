@@ -3,7 +3,7 @@
 import collections
 import dataclasses
 from collections.abc import Iterable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from mete._connection import Connection, Stream
 from mete._errors import MeteError, UnavailableError
@@ -11,11 +11,9 @@ from mete.admin._warnings import warn
 from mete.admin.v1 import admin_pb2
 from mete.events.v1 import events_pb2
 
-Row = TypeVar("Row")
-
 
 @dataclasses.dataclass(frozen=True)
-class Change(Generic[Row]):
+class Change[Row]:
     """An object's new value, or its last known value if it was removed or no longer matches."""
 
     key: str

@@ -8,7 +8,7 @@ import re
 import time
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Self, Unpack
 
 from google.protobuf.message import Message
 
@@ -25,9 +25,6 @@ from mete.batch._service import Response, Service
 from mete.batch._spec import JobOptions, dropped_variables, job_spec
 from mete.batch.v1 import batch_pb2 as pb
 from mete.explain.v1 import explain_pb2
-
-if TYPE_CHECKING:
-    from typing_extensions import Self, Unpack
 
 log = logging.getLogger("mete.batch")
 
@@ -73,7 +70,7 @@ class Batch:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def call(self, request: Message, response: type[Response]) -> Response:
+    def call[Response: Message](self, request: Message, response: type[Response]) -> Response:
         """Makes any unary call of the batch API. A call that is not idempotent is sent once."""
         return self._service.call(request, response)
 

@@ -9,7 +9,7 @@ import itertools
 import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any, Unpack
 
 from mete._errors import error
 from mete._units import Duration, milliseconds, optional_seconds, whole
@@ -18,12 +18,6 @@ from mete.batch._pool import Pool
 from mete.batch._spec import WorkerOptions, check_names
 from mete.batch._worker import Worker, worker_spec
 from mete.batch._worker_main import dumps
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 DEFAULT_WORKERS = 8
 
@@ -92,7 +86,7 @@ class Executor(concurrent.futures.Executor):
         weakref.finalize(self, self._pool.abandon)
         client._check_quota(spec)
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
         """Queues a call. The function and its arguments are pickled at once."""
         self._pool.check_open()
         try:
@@ -106,7 +100,7 @@ class Executor(concurrent.futures.Executor):
             return future
         return self._pool.put(pickles)
 
-    def map(
+    def map[T](
         self,
         fn: Callable[..., T],
         *iterables: Iterable[Any],
@@ -144,7 +138,7 @@ class Executor(concurrent.futures.Executor):
         self.kill_workers()
 
 
-def flatten(chunks: Iterable[list[T]]) -> Iterator[T]:
+def flatten[T](chunks: Iterable[list[T]]) -> Iterator[T]:
     for pending in map(collections.deque, chunks):
         while pending:
             yield pending.popleft()

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from concurrent.futures import BrokenExecutor, Future
 from typing import Any
 
-from mete.batch._late_threads import reserve_for
 from mete.batch._starts import StartPolicy
 from mete.batch._worker import RetiringError, Worker, WorkerLostError, decode
 
@@ -137,7 +136,6 @@ class Pool:
                 while len(self._threads) < wanted:
                     worker = self._new_worker()
                     thread = threading.Thread(target=self._run, args=(worker,), name="mete-executor", daemon=False)
-                    reserve_for(thread)
                     thread.start()
                     self._threads[worker] = thread
         except RuntimeError as error:  # No thread can be started.

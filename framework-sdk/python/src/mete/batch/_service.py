@@ -2,7 +2,6 @@
 
 import os
 import time
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -11,8 +10,6 @@ from mete._errors import UnavailableError
 from mete.admin._streams import pages
 from mete.admin.v1 import admin_pb2
 from mete.batch.v1 import batch_pb2
-
-Response = TypeVar("Response", bound=Message)
 
 CLUSTER_PRINCIPAL = "local"
 READS = (
@@ -58,7 +55,9 @@ class Service:
         endpoint = self._endpoint = self.connection.at(row.service_address, "framework")
         return endpoint
 
-    def call(self, request: Message, response: type[Response], timeout: float | None = None) -> Response:
+    def call[Response: Message](
+        self, request: Message, response: type[Response], timeout: float | None = None
+    ) -> Response:
         timeout = timeout or self.connection.timeout
         deadline, backoff, is_doubtful = time.monotonic() + timeout, Backoff(), False
         if not is_idempotent(request):

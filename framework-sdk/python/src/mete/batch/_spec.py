@@ -160,7 +160,7 @@ def job_spec(command: Sequence[str | os.PathLike[str]], given: Mapping[str, Any]
 def user_name() -> str:
     try:
         return os.environ.get("USER") or getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return str(os.getuid())
 
 

@@ -254,7 +254,7 @@ class MeteCluster(SpecCluster):
             if time.monotonic() > deadline:
                 waiting = self._tasks.wait_reason
                 reason = f"{waiting.code}: {waiting.detail}" if waiting else f"{len(self.worker_spec)} are requested"
-                raise asyncio.TimeoutError(f"only {running} of {n_workers} workers are running; {reason}")
+                raise TimeoutError(f"only {running} of {n_workers} workers are running; {reason}")
             await asyncio.sleep(POLL_INTERVAL / 2)
 
     async def _get_logs(self, cluster: bool = True, scheduler: bool = True, workers: Any = True) -> Any:

@@ -14,12 +14,9 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Self
 
 from mete.testing._wait import TIMEOUT, wait_until
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 Argument = str | os.PathLike[str]
 

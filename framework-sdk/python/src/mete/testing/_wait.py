@@ -2,14 +2,11 @@
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 TIMEOUT = 120.0  # seconds; allows for a loaded machine
 
 
-def wait_until(condition: Callable[[], T | None], what: str = "a condition", *, timeout: float = TIMEOUT) -> T:
+def wait_until[T](condition: Callable[[], T | None], what: str = "a condition", *, timeout: float = TIMEOUT) -> T:
     """Call `condition` until it returns a true value, and return that value.
 
     Raises `TimeoutError`, which mentions `what`, after `timeout` seconds.
