@@ -2,7 +2,7 @@
 // `cargo xtask conformance`; nothing else of mete needs it.
 module mete.test/conformance
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	github.com/onsi/ginkgo/v2/ginkgo

@@ -2,7 +2,7 @@
 // Built by `cargo xtask setup --long` where Go is found; nothing else of mete needs Go.
 module mete.test/containerd
 
-go 1.26.6
+go 1.27.0
 
 require (
 	cyphar.com/go-pathrs v0.2.5 // indirect

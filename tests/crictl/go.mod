@@ -2,7 +2,7 @@
 // wants newer libraries than the control plane is released with.
 module mete.test/crictl
 
-go 1.26.6
+go 1.27.0
 
 tool sigs.k8s.io/cri-tools/cmd/crictl
 

@@ -2,7 +2,7 @@
 // Built by tests where Go is found; nothing else of mete needs Go.
 module mete.test/go
 
-go 1.26.0
+go 1.27.0
 
 require (
 	google.golang.org/grpc v1.82.1

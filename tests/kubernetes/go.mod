@@ -3,7 +3,7 @@
 // nothing else of mete needs Go.
 module mete.test/kubernetes
 
-go 1.26.4
+go 1.27.0
 
 tool (
 	go.etcd.io/etcd/server/v3

@@ -1,7 +1,7 @@
 // NVIDIA's device plugin, DRA driver and container toolkit, which tests run on simulated GPUs.
 module mete.test/nvidia
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	github.com/NVIDIA/k8s-device-plugin/cmd/nvidia-device-plugin

@@ -1,7 +1,7 @@
 // Operators that create gangs of pods, for the tests with kubelets. Built by `cargo xtask setup --long`.
 module mete.test/operators
 
-go 1.26.4
+go 1.27.0
 
 tool (
 	github.com/kubeflow/mpi-operator/cmd/mpi-operator

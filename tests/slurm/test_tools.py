@@ -83,7 +83,8 @@ def test_snakemake(user):
 
 def test_nextflow(user):
     opens = [f"--add-opens=java.base/java.{it}=ALL-UNNAMED" for it in ("lang", "io", "nio.file.spi", "util")]
-    nextflow = ["java", *opens, "-XX:TieredStopAtLevel=1", "-cp", f"{installed('nextflow')}/*", "nextflow.cli.Launcher"]
+    java = installed("java") / "bin/java"
+    nextflow = [java, *opens, "-XX:TieredStopAtLevel=1", "-cp", f"{installed('nextflow')}/*", "nextflow.cli.Launcher"]
     env = {"NXF_OFFLINE": "true", "NXF_DISABLE_CHECK_LATEST": "true", "NXF_HOME": str(user.directory / "nxf")}
     ran = user.run(*nextflow, "run", "main.nf", "-process.executor=slurm", env=env, check=False, timeout=TIMEOUT)
     assert "`fails` terminated with an error exit status (3)" in ran.stdout, ran.stdout + ran.stderr

@@ -12,8 +12,8 @@ use crate::process::{cargo, command, is_installed, output, read, root, run};
 const NEXTEST: &str = "0.9.132";
 const DENY: &str = "0.19.0";
 const SEMVER_CHECKS: &str = "0.51.0";
-const BUF: &str = "@bufbuild/buf@1.75.0";
-const WEB: &str = "axe-core@4.14.1 eslint@10.17.0 @eslint/js@10.0.1 typescript@7.1.2";
+const BUF: &str = "@bufbuild/buf@1.76.0";
+const WEB: &str = "axe-core@4.14.2 eslint@10.17.0 @eslint/js@10.0.1 typescript@7.1.2";
 const OLDEST_KUBERNETES: &str =
     "kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16";
 const PYTHON_REQUIREMENTS: &str = "tests/xtask/requirements.txt";
@@ -100,6 +100,8 @@ impl Tool {
         Self::ColdFront,
         Self::Conda("apptainer", "apptainer=1.4.5"),
         Self::Nextflow,
+        // The newest that this Nextflow runs on.
+        Self::Conda("java", "openjdk=21.0.10"),
         Self::Slurm,
         Self::SemverChecks,
     ];
