@@ -41,7 +41,6 @@ const OF_LOGIN: [&str; 10] = [
 ];
 
 /// Runs the mode that `arguments` select.
-#[must_use]
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let words = Vec::from_iter(arguments.map(|it| it.to_string_lossy().into_owned()));
     let outcome = match words.as_slice() {

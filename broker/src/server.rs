@@ -341,9 +341,15 @@ async fn run_until(
         ));
     }
     tracing::info!(?addresses, "master ready");
+    let maintenance = async {
+        match &host {
+            Some(host) => host.run().await,
+            None => std::future::pending().await,
+        }
+    };
     let failed = tokio::select! {
         () = shutdown => None,
-        Some(never) = async { Some(host.as_ref()?.run().await) } => match never {},
+        never = maintenance => never,
         // It ends by itself only when this master was removed.
         _ = loop_ended => None,
         Some(served) = servers.join_next() => Some(served),

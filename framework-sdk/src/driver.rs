@@ -132,7 +132,7 @@ impl Driver {
     }
 
     /// One stream, from connecting to its end.
-    async fn read(&mut self, address: &str) -> Result<std::convert::Infallible, End> {
+    async fn read(&mut self, address: &str) -> Result<!, End> {
         let channel = tokio::time::timeout(CONNECT_TIMEOUT, self.connector.dial(address))
             .await
             .map_err(|_| lost("timed out connecting"))?
@@ -282,10 +282,7 @@ impl Driver {
             .collect()
     }
 
-    async fn deltas(
-        &mut self,
-        stream: &mut Streaming<fw::Event>,
-    ) -> Result<std::convert::Infallible, End> {
+    async fn deltas(&mut self, stream: &mut Streaming<fw::Event>) -> Result<!, End> {
         let core = Arc::clone(&self.core);
         loop {
             let (revision, message) = tokio::select! {

@@ -445,7 +445,7 @@ impl Offers {
                 continue;
             }
             let is_partly_used = open.offer.claim.is_some() && open.slots_left > 0;
-            let agent = Some(open.offer.agent).filter(|_| bundle.is_none());
+            let agent = bundle.is_none().then_some(open.offer.agent);
             let key = (bundle, agent, open.offer.role.clone());
             let accept = groups.entry(key).or_insert_with(|| open.accept());
             accept.offers.push(open.offer.id);

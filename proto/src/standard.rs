@@ -1,6 +1,5 @@
 //! The standard gRPC services of every mete server: health, and reflection v1 and v1alpha.
 
-use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 
@@ -66,15 +65,15 @@ impl<S: NamedService> NamedService for OnFirstCall<S> {
 
 impl<S> Service<http::Request<Body>> for OnFirstCall<S>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !> + Clone,
     S::Future: Send + 'static,
 {
     type Response = S::Response;
-    type Error = Infallible;
-    type Future = BoxFuture<S::Response, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<S::Response, !>;
 
     /// tonic's generated servers are always ready.
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -322,7 +322,6 @@ fn is_long_flag(word: &str) -> bool {
 }
 
 /// Runs one command and gives its exit code.
-#[must_use]
 pub fn start() -> ExitCode {
     clap_complete::CompleteEnv::with_factory(Cli::documented).complete();
     report_panics();

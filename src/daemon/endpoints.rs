@@ -1,6 +1,5 @@
 //! Serves `/metrics`, `/healthz` and `/readyz` over HTTP.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,7 +19,7 @@ const MAX_CONNECTIONS: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-pub(super) async fn serve(daemon: &'static str, listener: TcpListener) -> Infallible {
+pub(super) async fn serve(daemon: &'static str, listener: TcpListener) -> ! {
     let _source = metrics::source(move |samples| {
         let labels = [("daemon", daemon), ("version", env!("CARGO_PKG_VERSION"))];
         samples.gauge("build_info", "The daemon and its release", &labels, 1.0);

@@ -90,7 +90,7 @@ pub async fn start(settings: &Kube) -> Outcome {
     }
     tokio::select! {
         served = Box::pin(serve(settings, "https")) => served,
-        never = Box::pin(credentials.maintain(MAINTENANCE_INTERVAL)) => match never {},
+        never = Box::pin(credentials.maintain(MAINTENANCE_INTERVAL)) => never,
     }
 }
 

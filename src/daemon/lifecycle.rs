@@ -1,7 +1,6 @@
 //! What runs beside every daemon: the monitoring endpoints, systemd's notifications and the SIGHUP
 //! handler.
 
-use std::convert::Infallible;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::{Duration, Instant};
@@ -32,7 +31,7 @@ pub async fn supervised(
     running.await
 }
 
-async fn start(daemon: &'static str, address: Option<&str>) -> Outcome<JoinSet<Infallible>> {
+async fn start(daemon: &'static str, address: Option<&str>) -> Outcome<JoinSet<!>> {
     raise_file_limit();
     let mut tasks = JoinSet::new();
     if let Ok(mut hangups) = signal(SignalKind::hangup()) {
@@ -56,7 +55,7 @@ async fn start(daemon: &'static str, address: Option<&str>) -> Outcome<JoinSet<I
 }
 
 /// Reports the start, and keeps the unit's status line equal to `/readyz`.
-async fn notify_systemd(socket: String) -> Infallible {
+async fn notify_systemd(socket: String) -> ! {
     let (start, mut reported) = (Instant::now(), None);
     loop {
         if let Ok(ready) = tokio::task::spawn_blocking(metrics::check_ready).await

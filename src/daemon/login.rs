@@ -51,9 +51,9 @@ async fn serve(host: Credentials) -> Outcome {
         socket.path().display()
     ));
     tokio::select! {
-        never = socket.serve(&host, Arc::new(|uid, _| local::person(uid))) => match never {},
-        never = socket.keep_published(&host) => match never {},
-        never = host.maintain(REFRESH_INTERVAL) => match never {},
+        never = socket.serve(&host, Arc::new(|uid, _| local::person(uid))) => never,
+        never = socket.keep_published(&host) => never,
+        never = host.maintain(REFRESH_INTERVAL) => never,
         () = mete_cli::signals::stop_signal() => Ok(()),
     }
 }

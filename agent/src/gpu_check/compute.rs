@@ -9,6 +9,7 @@ use std::mem::ManuallyDrop;
 use std::ptr::{null, null_mut};
 
 use libloading::Library;
+use mete_client::root_cause;
 
 use super::{Computation, Identity};
 
@@ -53,9 +54,9 @@ impl Api {
         let mut errors = Vec::new();
         for name in names {
             // SAFETY: these libraries are made to be loaded at run time.
-            match unsafe { Library::new(name) }.map(ManuallyDrop::new) {
+            match unsafe { Library::new(*name) }.map(ManuallyDrop::new) {
                 Ok(library) => return Ok(Self { library, is_hip }),
-                Err(error) => errors.push(error.to_string()),
+                Err(error) => errors.push(root_cause(&error)),
             }
         }
         let first = errors.into_iter().next();
@@ -69,7 +70,7 @@ impl Api {
         let found = unsafe { self.library.get::<F>(name.as_bytes()) };
         found
             .map(|it| *it)
-            .map_err(|error| Computation::NoLibrary(error.to_string()))
+            .map_err(|error| Computation::NoLibrary(root_cause(&error)))
     }
 
     fn check(&self, call: &str, code: c_int) -> Outcome<()> {
@@ -193,5 +194,23 @@ impl Api {
         call!(self.hipDeviceSynchronize());
         call!(self.hipMemcpyDtoH(host => *mut u32, memory => Handle, bytes => usize));
         Ok("a fill and a copy on HIP".to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_the_missing_function() {
+        // SAFETY: this library is loaded already.
+        let library = unsafe { Library::new("libc.so.6") }.expect("glibc");
+        let api = Api {
+            library: ManuallyDrop::new(library),
+            is_hip: false,
+        };
+        // SAFETY: it is never called.
+        let found = unsafe { api.function::<extern "C" fn()>("cuInit") };
+        assert!(matches!(found, Err(Computation::NoLibrary(why)) if why.contains("cuInit")));
     }
 }

@@ -1,6 +1,5 @@
 //! Issues certificates to this node's tasks, their users and root, and to all its users if it is a login host.
 
-use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,9 +38,9 @@ pub(super) async fn serve(
     home: &Path,
     runs: &Path,
     mut state: watch::Receiver<AgentState>,
-) -> Infallible {
+) -> ! {
     let Some((socket, credentials)) = secure else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await
     };
     let is_login = Arc::new(AtomicBool::new(false));
     let (own_home, runs, serves_users) = (home.to_owned(), runs.to_owned(), Arc::clone(&is_login));
@@ -74,7 +73,7 @@ pub(super) async fn serve(
                 break;
             }
             is_login.store(true, Ordering::Relaxed);
-            return socket.keep_published(&credentials).await;
+            socket.keep_published(&credentials).await;
         }
         tokio::select! {
             never = socket.keep_published_for_root(&credentials) => never,
@@ -90,7 +89,7 @@ pub(super) async fn serve(
 
 /// Serves a second socket that all users can find. Clients try sockets in reverse order of their names,
 /// so they reach this one only if the host has no master, login daemon or login agent.
-async fn serve_sessions(home: &Path, credentials: &Credentials, vouch: Vouch) -> Infallible {
+async fn serve_sessions(home: &Path, credentials: &Credentials, vouch: Vouch) -> ! {
     match bind_as("adopted", home) {
         Ok(socket) => tokio::select! {
             never = socket.serve(credentials, vouch) => never,

@@ -371,7 +371,7 @@ async fn run_until(
             }
             result.map_err(state("write the checkpoint in", &home))
         }
-        never = identity_server => match never {},
+        never = identity_server => never,
         result = serving => result.map_err(StartError::from),
         linked = &mut linking => linked.map_err(StartError::from),
         () = devices => Ok(()),

@@ -73,7 +73,7 @@ pub(super) async fn serve(
     stream: UnixStream,
     pods: &PodRuntime,
     ready: impl FnOnce(),
-) -> io::Result<std::convert::Infallible> {
+) -> io::Result<!> {
     let mut connection = Connection::new(stream);
     let existing = timeout(HANDSHAKE_TIMEOUT, handshake(&mut connection)).await??;
     let isolation = pods.isolation();

@@ -196,6 +196,7 @@ impl Run {
 
     /// Runs the blocking part of the launch. If a stop or the deadline comes before the shim
     /// starts, waits for the clean-up, because the grant is not free until then.
+    #[expect(clippy::result_large_err, reason = "a run ends only once")]
     async fn begin(&mut self, launch: Launch, has_directory: bool) -> Result<StartedShim, Ended> {
         let shared = Arc::clone(&self.shared);
         let permit = self.unless_cancelled(shared.blocking.acquire()).await?;
@@ -239,6 +240,7 @@ impl Run {
     }
 
     /// Waits for `work`, unless the run is stopped or times out before its shim starts.
+    #[expect(clippy::result_large_err, reason = "a run ends only once")]
     async fn unless_cancelled<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Ended> {
         tokio::pin!(work);
         let ready_by = self.ready_by.unwrap_or_else(|| Instant::now() + MAX_DELAY);

@@ -186,7 +186,7 @@ pub(crate) fn shares(
             ScopeKind::User => Some(&cap.scope.name),
             ScopeKind::RoleUser => Some(&cap.scope.user),
             ScopeKind::Cluster | ScopeKind::Partition | ScopeKind::Qos | ScopeKind::Role => {
-                Some(&cap.holder).filter(|_| cap.key == Key::CapPerUser)
+                (cap.key == Key::CapPerUser).then_some(&cap.holder)
             }
         };
         user.is_none_or(is_selected) && (!is_role || is_at_or_below(&cap.scope.name, &request.role))

@@ -1,7 +1,6 @@
 //! A service wrapper that runs and encodes long reads on low-priority threads, so that they do not
 //! delay launches and heartbeats.
 
-use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use http_body_util::BodyExt;
@@ -42,14 +41,14 @@ impl<S: NamedService> NamedService for LowPriority<S> {
 
 impl<S> Service<Request<Body>> for LowPriority<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+    S: Service<Request<Body>, Response = Response<Body>, Error = !>,
     S::Future: Send + 'static,
 {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Response<Body>, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Response<Body>, !>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.service.poll_ready(context)
     }
 
@@ -72,7 +71,7 @@ where
 /// Encodes the response here instead of on the connection's thread. An error response stays
 /// trailers-only, because some clients read the status only from that form.
 async fn buffer_response(
-    answer: impl Future<Output = Result<Response<Body>, Infallible>>,
+    answer: impl Future<Output = Result<Response<Body>, !>>,
 ) -> Response<Body> {
     let Ok(answer) = answer.await;
     if answer.body().is_end_stream() {

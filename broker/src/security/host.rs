@@ -1,6 +1,5 @@
 //! The extra parts of a secure master: the guard, and the socket for local users.
 
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -102,7 +101,7 @@ impl Host {
         self.credentials.learn_masters(&all);
     }
 
-    pub(crate) async fn run(&self) -> Infallible {
+    pub(crate) async fn run(&self) -> ! {
         let following = async {
             loop {
                 self.learn_masters();

@@ -1,6 +1,5 @@
 //! Records the masters' host names, so that a dead master can still be named by its host.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use mete_state::{Master, State};
@@ -18,7 +17,7 @@ fn unnamed(state: &State) -> Vec<Master> {
         .collect()
 }
 
-pub(super) async fn record(registry: &Registry) -> Infallible {
+pub(super) async fn record(registry: &Registry) -> ! {
     loop {
         let masters = unnamed(&registry.handle.state());
         for master in masters {

@@ -3,7 +3,6 @@
 //! The leader commits a stage once all masters and connected servers have reached the one before.
 //! The new key never enters the log: masters copy it from each other.
 
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
@@ -182,7 +181,7 @@ fn servers_behind(state: &State, generation: u32) -> Vec<String> {
 }
 
 /// Keeps this master at the recorded stage and, on the leader, advances that.
-pub(super) async fn run(registry: &Registry) -> Infallible {
+pub(super) async fn run(registry: &Registry) -> ! {
     loop {
         if let Err(error) = Box::pin(step(registry)).await
             && error.code() != Code::NotLeader

@@ -178,7 +178,7 @@ extern "C" fn openat64(dir: c_int, path: *const c_char, flags: c_int, mode: c_ui
 
 /// Interposes the C library function.
 #[unsafe(no_mangle)]
-extern "C" fn write(descriptor: c_int, buffer: *const c_void, count: usize) -> isize {
+unsafe extern "C" fn write(descriptor: c_int, buffer: *const c_void, count: usize) -> isize {
     // SAFETY: the caller lends `count` readable bytes.
     let bytes = unsafe { std::slice::from_raw_parts(buffer.cast::<u8>(), count) };
     // Held over the call, so that the order of events is the order of writes.
@@ -346,7 +346,7 @@ extern "C" fn mkdir(path: *const c_char, mode: c_uint) -> c_int {
 
 /// Interposes the C library function: forgets the descriptor, then closes it.
 #[unsafe(no_mangle)]
-extern "C" fn close(descriptor: c_int) -> c_int {
+unsafe extern "C" fn close(descriptor: c_int) -> c_int {
     with(|recorder| recorder.open.remove(&descriptor));
     // SAFETY: the caller gives the descriptor up.
     unsafe { rustix::io::close(descriptor) };

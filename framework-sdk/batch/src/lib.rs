@@ -249,8 +249,8 @@ where
             Some(_) = watchdog.join_next() => Err(Error::Closed),
             result = event_loop.run(events, commands) => result,
             result = serving => result.map_err(Error::handler),
-            never = Box::pin(shared.maintain_roles()) => match never {},
-            never = maintaining => match never {},
+            never = Box::pin(shared.maintain_roles()) => never,
+            never = maintaining => never,
         };
         // Close the stream to the master, because nothing reads it any more.
         session.sever();

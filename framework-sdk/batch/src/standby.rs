@@ -40,7 +40,7 @@ pub async fn stand_by(config: &mut Config) -> Result<(), Error> {
     };
     tokio::select! {
         vacant = Box::pin(until_vacant(config)) => vacant,
-        never = Box::pin(credentials.maintain(MAINTAIN_INTERVAL)) => match never {},
+        never = Box::pin(credentials.maintain(MAINTAIN_INTERVAL)) => never,
     }
 }
 

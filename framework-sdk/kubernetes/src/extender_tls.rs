@@ -4,7 +4,6 @@
 //! Kubernetes client certificate whose user may bind pods. Any other client gets one answer, the
 //! health check or the reason for its refusal, and is then disconnected.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -156,7 +155,7 @@ impl Server {
         };
         let service = service_fn(move |request: Request<Incoming>| {
             let (server, peer) = (Arc::clone(&self), slot.admit().map(|()| peer.clone()));
-            async move { Ok::<_, Infallible>(Box::pin(server.reply(peer, from, request)).await) }
+            async move { Ok::<_, !>(Box::pin(server.reply(peer, from, request)).await) }
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
@@ -231,7 +230,7 @@ impl Server {
             return Err((StatusCode::FORBIDDEN, text));
         }
         let response = self.routes.call(request).await;
-        response.map_err(|never| match never {})
+        response.map_err(|never| never)
     }
 
     fn warn(&self, from: SocketAddr, text: &str) {

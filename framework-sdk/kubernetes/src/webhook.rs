@@ -4,7 +4,6 @@
 //! Both replicas serve it. They share a self-signed certificate in a Secret, and enter it in the
 //! configuration, so the manifests contain no key.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,7 +52,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Serves the webhook until it is dropped.
-pub async fn serve(client: &Client, config: &Config, listener: TcpListener) -> Infallible {
+pub async fn serve(client: &Client, config: &Config, listener: TcpListener) -> ! {
     let (sender, acceptors) = watch::channel(None);
     let routes = Router::new()
         .route("/", post(review_pod))

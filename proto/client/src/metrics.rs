@@ -1,6 +1,5 @@
 //! The metrics that every daemon has: call durations, refusals and its certificate's expiry.
 
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
@@ -45,18 +44,13 @@ pub(crate) struct Timed<S>(pub(crate) S);
 
 impl<S> Service<Request<Body>> for Timed<S>
 where
-    S: Service<
-            Request<Body>,
-            Response = Response<Body>,
-            Error = Infallible,
-            Future: Send + 'static,
-        >,
+    S: Service<Request<Body>, Response = Response<Body>, Error = !, Future: Send + 'static>,
 {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Response<Body>, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Response<Body>, !>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.0.poll_ready(cx)
     }
 

@@ -3,7 +3,6 @@
 //! The nodes are simulated, except one that runs a few light jobs, so that there are logs.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,7 +152,7 @@ fn node(number: u32) -> Inventory {
     node
 }
 
-async fn submit_forever(terminal: &Terminal) -> Outcome<Infallible> {
+async fn submit_forever(terminal: &Terminal) -> Outcome<!> {
     let real =
         [("finetune", "30m", FINETUNE), ("plot", "10m", PLOT)].map(|(name, time, script)| {
             let script = quote(script);

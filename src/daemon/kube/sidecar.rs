@@ -49,15 +49,14 @@ pub(super) async fn start(mut settings: Kube) -> Outcome {
     };
     let election = Election::new(&client, &settings.config());
     let renew = async {
-        Some(
-            Credentials::of_process()?
-                .maintain(MAINTENANCE_INTERVAL)
-                .await,
-        )
+        match Credentials::of_process() {
+            Some(credentials) => credentials.maintain(MAINTENANCE_INTERVAL).await,
+            None => std::future::pending().await,
+        }
     };
     tokio::select! {
         ended = Box::pin(follow(&settings, &election, &cluster, &stored, stop)) => ended,
-        Some(never) = Box::pin(renew) => match never {},
+        never = Box::pin(renew) => never,
     }
 }
 
@@ -143,7 +142,7 @@ async fn follow(
         let standby = readiness(|| Ok(()));
         tokio::select! {
             () = election.until(|leader| leader == pod) => drop(standby),
-            never = election.replace_disconnected_leader(cluster) => match never {},
+            never = election.replace_disconnected_leader(cluster) => never,
             () = stop.clone() => return Ok(()),
         }
         let listener = bind(&settings.listen, false).await?;
@@ -151,7 +150,7 @@ async fn follow(
         let deposed = async {
             tokio::select! {
                 () = election.until(|leader| leader != pod) => {}
-                never = stored.maintain(MAINTENANCE_INTERVAL) => match never {},
+                never = stored.maintain(MAINTENANCE_INTERVAL) => never,
                 () = stop.clone() => {}
             }
         };

@@ -197,7 +197,7 @@ impl Writer {
         let running = mete_client::spawn(async move {
             let drain = async { while events.next().await.is_some() {} };
             let write = async {
-                for number in 0_u64.. {
+                for number in 0..=u64::MAX {
                     let (key, value) = (format!("k{}", number % 5_000), number.to_string());
                     let write = Write::new().put(key.clone(), value.clone());
                     if writing.store().write(write).await.is_ok() {

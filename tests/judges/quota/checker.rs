@@ -148,7 +148,7 @@ impl<'a> Checker<'a> {
         let is_short = self.is_lost || state.agents().any(|agent| !agent.takes_new_work());
         if is_short != self.is_short {
             self.is_short = is_short;
-            self.recovered_at = Some(at).filter(|_| !is_short);
+            self.recovered_at = (!is_short).then_some(at);
             self.waits.clear();
         }
     }

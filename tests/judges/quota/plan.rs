@@ -126,7 +126,7 @@ impl Owner {
             self.grace
         };
         Box::new(RolePatch {
-            guarantee: BTreeMap::from([(Kind::Cpu, Some(milli).filter(|_| is_known))]),
+            guarantee: BTreeMap::from([(Kind::Cpu, is_known.then_some(milli))]),
             grace: Some(grace),
             weight_milli: Some(self.weight_milli),
             strict_owner: Some(self.strict),

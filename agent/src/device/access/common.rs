@@ -27,7 +27,7 @@ pub(crate) fn hidden_interconnects(settings: &Settings) -> Vec<(PathBuf, &'stati
     let hidden = INTERCONNECTS.into_iter().filter_map(|(pattern, setting)| {
         let nodes = expand(pattern.as_ref());
         let is_hidden = !nodes.iter().any(|it| given.contains(it));
-        Some((nodes.into_iter().min()?, setting)).filter(|_| is_hidden)
+        is_hidden.then_some((nodes.into_iter().min()?, setting))
     });
     hidden.collect()
 }

@@ -218,7 +218,7 @@ async fn begin_exec(mailbox: &Mailbox, exec: Exec) -> Result<Session, SessionErr
     if exec.terminal.is_none() {
         let (reading, writing) = pipe_pair()?;
         // Without a writer, stdin is empty.
-        let writing = Some(writing).filter(|_| exec.stdin);
+        let writing = exec.stdin.then_some(writing);
         ends.input = writing.map(sender).transpose()?;
         ends.takes_input = true;
         let (stdout, to_stdout) = pipe_pair()?;

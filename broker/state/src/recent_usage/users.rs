@@ -10,7 +10,7 @@ use crate::record::Run;
 impl RecentUsage {
     /// The meter of a run's user; `None` for a run without one.
     pub(crate) fn meter_of(&mut self, run: &Run) -> Option<&mut Meter> {
-        let account = Some(run).filter(|_| self.has_users).map(Account::of_user)?;
+        let account = self.has_users.then(|| Account::of_user(run))?;
         if account.user.is_empty() {
             return None;
         }

@@ -78,7 +78,7 @@ impl Job {
 
     /// Its partitions in the order of preference, or one empty name.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = &str> {
-        let names = Some(&*self.spec.partition).filter(|_| self.admitted.partitions);
+        let names = self.admitted.partitions.then_some(&*self.spec.partition);
         names.unwrap_or_default().split(',')
     }
 
@@ -92,7 +92,7 @@ impl Job {
 
     /// The rules that match it in a partition; `None` if its role is invalid.
     pub(crate) fn rules<'a>(&'a self, partition: &'a str) -> Option<JobRules<'a>> {
-        let qos = Some(&*self.spec.qos).filter(|_| self.admitted.qos);
+        let qos = self.admitted.qos.then_some(&*self.spec.qos);
         Some(self.policy.rules_for(Submission {
             user: &self.spec.user,
             role: self.role.as_ref()?,

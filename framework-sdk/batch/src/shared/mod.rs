@@ -12,7 +12,6 @@ pub(crate) mod recovery;
 pub(crate) mod signals;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
 use mete_client::Caller;
@@ -245,9 +244,9 @@ impl Shared {
     }
 
     /// Subscribes to the roles of requeued jobs, and unsubscribes from idle roles.
-    pub(crate) async fn maintain_roles(&self) -> Infallible {
+    pub(crate) async fn maintain_roles(&self) -> ! {
         if !self.roles.is_dynamic() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         self.until(Phase::is_loaded).await;
         loop {

@@ -4,7 +4,6 @@
 //! enrolments all present the same key. Credentials are replaced only by a successful enrolment.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
@@ -139,7 +138,7 @@ impl StoredCredentials {
     }
 
     /// Saves renewed certificates and the masters' current addresses for later pods.
-    pub async fn maintain(&self, interval: Duration) -> Infallible {
+    pub async fn maintain(&self, interval: Duration) -> ! {
         loop {
             if let Err(error) = Box::pin(self.save()).await {
                 tracing::warn!(%error, "cannot save the credentials; retrying");

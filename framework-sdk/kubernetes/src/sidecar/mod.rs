@@ -6,7 +6,6 @@
 
 mod credentials;
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::coordination::v1::Lease;
@@ -68,7 +67,7 @@ impl Election {
 
     /// On a standby, deletes the leader's pod if it has lost the masters. The leader cannot decide
     /// that itself, because to it a partition looks like an outage, in which restarts do harm.
-    pub async fn replace_disconnected_leader(&self, cluster: &Cluster) -> Infallible {
+    pub async fn replace_disconnected_leader(&self, cluster: &Cluster) -> ! {
         let (mut suspect, mut since) = (None, Instant::now());
         loop {
             sleep(MASTER_POLL_INTERVAL).await;

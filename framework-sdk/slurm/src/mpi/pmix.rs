@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::{fs, io, ptr, slice};
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW, Symbol};
+use mete_client::root_cause;
 use parking_lot::Mutex;
 use rustix::process::{getegid, geteuid};
 use tempfile::TempDir;
@@ -180,7 +181,8 @@ impl Api {
         let library = unsafe { Library::open(Some(LIBRARY), RTLD_NOW | RTLD_GLOBAL) };
         let library = library.map_err(|error| {
             io::Error::other(format!(
-                "{error}; install libpmix on the node or use mpirun"
+                "{}; install libpmix on the node or use mpirun",
+                root_cause(&error)
             ))
         })?;
         // The library starts threads, so it is never unloaded.
@@ -190,7 +192,8 @@ impl Api {
     /// Passes the function `name`, whose type must be `F`, to `call` and checks the status.
     unsafe fn call<F>(&self, name: &str, call: impl FnOnce(Symbol<F>) -> c_int) -> io::Result<()> {
         // SAFETY: the caller guarantees the type.
-        let function = unsafe { self.0.get(name.as_bytes()) }.map_err(io::Error::other)?;
+        let function = unsafe { self.0.get(name.as_bytes()) };
+        let function = function.map_err(|error| io::Error::other(root_cause(&error)))?;
         match call(function) {
             SUCCESS | OPERATION_SUCCEEDED => Ok(()),
             status => Err(io::Error::other(format!("{name} returned {status}"))),

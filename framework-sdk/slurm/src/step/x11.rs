@@ -176,7 +176,7 @@ fn write_authority(number: u16, cookie: &[u8]) -> io::Result<NamedTempFile> {
 }
 
 async fn accept(listener: TcpListener, cookie: Vec<u8>, tunnel: Tunnel) {
-    for id in 0.. {
+    for id in 0..=u64::MAX {
         let Ok((mut client, _)) = listener.accept().await else {
             sleep(ACCEPT_RETRY).await;
             continue;

@@ -1,6 +1,5 @@
 //! A process's certificate and key. They are loaded, and renewed at half their life, on use.
 
-use std::convert::Infallible;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -231,7 +230,7 @@ impl Credentials {
     }
 
     /// Keeps the stored certificates and addresses current while a daemon opens no connection.
-    pub async fn maintain(&self, interval: Duration) -> Infallible {
+    pub async fn maintain(&self, interval: Duration) -> ! {
         let (mut delay, mut outage) = (interval, crate::Outage::default());
         loop {
             match Box::pin(self.synchronize()).await {

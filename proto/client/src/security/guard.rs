@@ -1,6 +1,5 @@
 //! Authenticates a server's connections, and authorizes and audits each call.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -90,10 +89,10 @@ pub(crate) struct Guarded(pub(crate) Routes);
 
 impl Service<Request<Body>> for Guarded {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Response<Body>, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Response<Body>, !>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

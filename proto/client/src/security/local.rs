@@ -3,7 +3,6 @@
 //! The kernel names the client (`SO_PEERCRED`). The client sends its run, or nothing, and closes its
 //! side; the host answers with one `LocalAnswer`. No master takes part.
 
-use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -197,16 +196,16 @@ impl Socket {
     }
 
     /// Publishes the masters whenever `host` learns others.
-    pub async fn keep_published(&self, host: &Credentials) -> Infallible {
+    pub async fn keep_published(&self, host: &Credentials) -> ! {
         self.keep_listing(host, 0o644).await
     }
 
     /// The same for root only. Other users do not find the socket.
-    pub async fn keep_published_for_root(&self, host: &Credentials) -> Infallible {
+    pub async fn keep_published_for_root(&self, host: &Credentials) -> ! {
         self.keep_listing(host, 0o200).await
     }
 
-    async fn keep_listing(&self, host: &Credentials, mode: u32) -> Infallible {
+    async fn keep_listing(&self, host: &Credentials, mode: u32) -> ! {
         let mut published = Vec::new();
         loop {
             if published != host.masters() {
@@ -220,7 +219,7 @@ impl Socket {
     }
 
     /// Issues certificates that `host` signs.
-    pub async fn serve(&self, host: &Credentials, vouch: Vouch) -> Infallible {
+    pub async fn serve(&self, host: &Credentials, vouch: Vouch) -> ! {
         let limits = Arc::new(Limits::default());
         loop {
             match self.listener.accept().await {

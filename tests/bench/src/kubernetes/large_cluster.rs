@@ -8,7 +8,6 @@
 //! the next.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -295,7 +294,7 @@ struct Leases {
 impl Leases {
     /// Uses one connection, because an overloaded API server accepts no new ones. An unseen renewal
     /// counts as late.
-    async fn watch(&mut self, plane: &ControlPlane) -> Outcome<Infallible> {
+    async fn watch(&mut self, plane: &ControlPlane) -> Outcome<!> {
         let columns = "N:.metadata.name,R:.spec.renewTime,D:.spec.leaseDurationSeconds";
         loop {
             let mut watch = watch(plane, &["leases", "-n", "kube-node-lease"], columns)?;

@@ -195,7 +195,6 @@ async fn end(node: &mut LocalNode, burner: Launch) -> Outcome {
 }
 
 /// One of the two tasks, in a process of its own: `note`, or `burn` with a number of threads.
-#[must_use]
 pub fn work(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let word = arguments.next().unwrap_or_default();
     if word == "note" {

@@ -133,7 +133,7 @@ impl Framework for RoleFramework {
         progress.left = progress.left.saturating_sub(1);
         if progress.left == 0 {
             let ended = now;
-            let ran = Some(Execution { started, ended }).filter(|_| !progress.is_evicted);
+            let ran = (!progress.is_evicted).then_some(Execution { started, ended });
             let role = self.role;
             // The receiver is gone if the benchmark has timed out.
             let _ = self

@@ -56,7 +56,7 @@ impl Binary {
     /// Returns a copy at `path` that has no symbols.
     pub(super) fn strip(self, path: PathBuf) -> Result<Self> {
         let mut strip = match &self.cross {
-            Some(toolchain) => command(toolchain.tool(self.arch, "strip")),
+            Some(toolchain) => command(toolchain.tool("strip")),
             None => command("strip"),
         };
         run(strip.arg("-o").args([&path, &self.path]))?;

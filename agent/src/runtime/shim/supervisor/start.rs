@@ -179,7 +179,7 @@ impl Supervisor {
         });
         match own {
             Ok((input, output)) => {
-                self.stdin = Some(input).filter(|_| self.spec.stdin);
+                self.stdin = self.spec.stdin.then_some(input);
                 self.stdout = Some(output);
             }
             Err(error) => {

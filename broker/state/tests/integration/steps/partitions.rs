@@ -122,7 +122,7 @@ fn replaced(state: &State, framework: FrameworkId, task: Task) -> Option<RunId> 
     let runs = state.runs(framework);
     let mut open = runs.filter(|run| state.is_replaceable(run));
     match task.replaces {
-        0 => Some(run(task.run / 2)).filter(|_| task.cpu == 0),
+        0 => (task.cpu == 0).then(|| run(task.run / 2)),
         1 => None,
         _ => open.next().map(|run| run.id.clone()),
     }

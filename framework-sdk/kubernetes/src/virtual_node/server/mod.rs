@@ -13,7 +13,6 @@ mod stats;
 mod streams;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,9 +118,7 @@ impl From<Error> for Refusal {
 }
 
 fn full_response(status: StatusCode, kind: &'static str, text: impl Into<Bytes>) -> HttpResponse {
-    let body = Full::new(text.into())
-        .map_err(|never| match never {})
-        .boxed();
+    let body = Full::new(text.into()).map_err(|never| never).boxed();
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let kind = header::HeaderValue::from_static(kind);
@@ -255,7 +252,7 @@ impl Server {
 
 /// Serves a virtual node for as long as it is awaited. Sessions that are open when it is dropped
 /// end with the process.
-pub async fn serve(listener: TcpListener, node: Node, access: Access) -> Infallible {
+pub async fn serve(listener: TcpListener, node: Node, access: Access) -> ! {
     let server = Arc::new(Server {
         node,
         access,
@@ -293,7 +290,7 @@ async fn accept(server: Arc<Server>, stream: TcpStream, permit: OwnedSemaphorePe
     let _permit = permit;
     let service = service_fn(move |request| {
         let (server, peer) = (Arc::clone(&server), peer.clone());
-        async move { Ok::<_, Infallible>(Box::pin(server.reply(&peer, request)).await) }
+        async move { Ok::<_, !>(Box::pin(server.reply(&peer, request)).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

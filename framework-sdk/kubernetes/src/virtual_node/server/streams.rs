@@ -92,7 +92,7 @@ impl Server {
         if upstream.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Ok(upstream.map(|body| body.map_err(std::io::Error::other).boxed()));
         }
-        let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed());
+        let mut response = Response::new(Empty::new().map_err(|never| never).boxed());
         *response.status_mut() = upstream.status();
         *response.headers_mut() = upstream.headers().clone();
         let client = hyper::upgrade::on(&mut request);
