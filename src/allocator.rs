@@ -67,6 +67,9 @@ unsafe impl GlobalAlloc for Allocator {
 /// mimalloc's `mi_option_purge_delay`: milliseconds until free memory is returned to the kernel.
 const PURGE_DELAY: c_int = 15;
 
+/// Its `mi_option_allow_thp`: whether it asks for transparent huge pages in each new mapping.
+const ALLOW_THP: c_int = 43;
+
 /// How long free memory is kept, in milliseconds. A busy master frees and reuses the same memory
 /// in every loop iteration; returning it sooner makes the kernel zero fresh pages each time.
 const PURGE_DELAY_MS: c_long = 5_000;
@@ -87,10 +90,14 @@ unsafe extern "C" {
     safe fn mi_collect(force: bool);
 
     /// Adds an arena. Those that mimalloc adds itself, once all are full, ask for huge pages.
-    safe fn mi_reserve_os_memory(bytes: usize, commit: bool, allow_huge_pages: bool) -> c_int;
+    safe fn mi_reserve_os_memory(bytes: usize, commit: bool, allow_hugetlb: bool) -> c_int;
 
     /// Sets an option unless the environment has set it. Not thread-safe.
     safe fn mi_option_set_default(option: c_int, value: c_long);
+
+    safe fn mi_option_set(option: c_int, value: c_long);
+
+    safe fn mi_option_get(option: c_int) -> c_long;
 }
 
 /// Uses the system allocator from now on.
@@ -103,8 +110,11 @@ pub fn use_small_heap() {
 pub fn use_large_heap() {
     if std::env::var_os(SMALL_HEAP).is_none() {
         mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS);
+        let allow_thp = mi_option_get(ALLOW_THP);
+        mi_option_set(ALLOW_THP, 0);
         // If this fails, the whole heap has huge pages.
         mi_reserve_os_memory(SMALL_PAGES_BYTES, true, false);
+        mi_option_set(ALLOW_THP, allow_thp);
         WAS_LARGE.store(true, Ordering::Relaxed);
         IS_LARGE.store(true, Ordering::Release);
     }
