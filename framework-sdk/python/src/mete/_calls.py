@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 import grpc
+from google.protobuf.message import Message
 
 from mete._connection import Backoff
-from mete._endpoint import R
 from mete._errors import ClosedError, MeteError, UnavailableError, error, from_rpc, from_verdict
 from mete._events import Run, write_run
 from mete._link import EventStream, Link
@@ -54,7 +54,9 @@ class Calls:
         self._link.spawn("calls", self._send_changes)
         self._link.spawn("acks", self._send_acks)
 
-    def submit(self, request: Any, response: type[R], settle: Callable[[R | MeteError], None] | None = None) -> Call:
+    def submit[R: Message](
+        self, request: Any, response: type[R], settle: Callable[[R | MeteError], None] | None = None
+    ) -> Call:
         """Queues a change."""
         call = Call(request, response, settle)
         with self._link.lock:
@@ -64,7 +66,7 @@ class Calls:
             self._link.lock.notify_all()
         return call
 
-    def change(
+    def change[R: Message](
         self, request: Any, response: type[R], apply: Callable[[], None] | None = None, timeout: float | None = None
     ) -> R:
         """Waits for a change. On success, `apply` runs before any later call is settled."""
@@ -80,7 +82,7 @@ class Calls:
             raise late
         return cast(R, _result(call))
 
-    def read(self, request: Any, response: type[R]) -> R:
+    def read[R: Message](self, request: Any, response: type[R]) -> R:
         call = Call(request, response)
         self._complete(deque([call]))
         return cast(R, _result(call))

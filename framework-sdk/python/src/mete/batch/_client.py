@@ -21,7 +21,7 @@ from mete.admin._client import not_named
 from mete.admin._warnings import warn
 from mete.admin.v1 import admin_pb2
 from mete.batch._job import Job
-from mete.batch._service import Response, Service
+from mete.batch._service import Service
 from mete.batch._spec import JobOptions, dropped_variables, job_spec
 from mete.batch.v1 import batch_pb2 as pb
 from mete.explain.v1 import explain_pb2
