@@ -1,6 +1,7 @@
 """MeteCluster with real masters, agents and Dask workers."""
 
 import asyncio
+import contextlib
 import os
 import shutil
 import socket
@@ -13,6 +14,7 @@ import dask
 import pages
 import pytest
 from distributed import Client, Event, Security
+from tornado.iostream import IOStream, StreamClosedError
 
 import mete
 from mete.dask import MeteCluster, WorkerError
@@ -44,6 +46,17 @@ def restore(cluster, backup):
     shutil.rmtree(cluster._state / "m1")
     cluster.run("admin", "snapshot", "restore", backup, "--state-dir", cluster._state / "m1")
     cluster.restart("m1")
+
+
+def before_reconnection(monkeypatch, action):
+    start = mete.start
+
+    def act_and_start(*args, **options):
+        monkeypatch.setattr(mete, "start", start)
+        action()
+        return start(*args, **options)
+
+    monkeypatch.setattr(mete, "start", act_and_start)
 
 
 def test_computation_survives_the_reclaim_of_half_the_workers(cluster):
@@ -95,6 +108,35 @@ def test_scheduler_refuses_clients_without_the_key(cluster):
             with pytest.raises((OSError, asyncio.TimeoutError)):
                 Client(address, security=security, timeout=1)
         assert dasks.scheduler.http_server.address == "127.0.0.1"
+
+
+def test_broken_connection_leaves_the_others_open(cluster):
+    async def break_one_of_two(server_context, client_context):
+        """Return whether the other connection is still open."""
+        pairs = [socket.socketpair() for _ in range(2)]
+        servers = [IOStream(it).start_tls(True, server_context) for it, _ in pairs]
+        clients = [IOStream(it).start_tls(False, client_context) for _, it in pairs]
+        broken, other, peer, other_peer = await asyncio.gather(*servers, *clients)
+        peer.close()
+        with contextlib.suppress(StreamClosedError):
+            await broken.write(b"x")
+        assert broken.closed()
+        try:
+            other.read_bytes(1)
+            return not other.closed()
+        finally:
+            other.close()
+            other_peer.close()
+
+    def survives(security):
+        contexts = security.get_listen_args("worker"), security.get_connection_args("worker")
+        return asyncio.run(break_one_of_two(*(it["ssl_context"] for it in contexts)))
+
+    preload = {"preload": "import os; os.environ['OWN'] = 'kept'", "preload_argv": [[]]}
+    with manager(cluster, 1, worker_options=preload) as dasks, Client(dasks) as client:
+        assert survives(dasks.security)
+        assert client.submit(survives, dasks.security).result(TIMEOUT)
+        assert client.submit(os.getenv, "OWN").result(TIMEOUT) == "kept"
 
 
 def test_bad_arguments_leave_no_framework(cluster):
@@ -257,14 +299,7 @@ def test_restore_keeps_earlier_workers_and_replaces_later_ones():
 def test_reconnection_waits_for_a_master(monkeypatch):
     monkeypatch.setattr("mete.dask._cluster.CONNECT_TIMEOUT", 5)
     with Cluster() as cluster, manager(cluster) as dasks:
-        start = mete.start
-
-        def start_without_a_master(*args, **options):
-            monkeypatch.setattr(mete, "start", start)
-            cluster.kill("m1")
-            return start(*args, **options)
-
-        monkeypatch.setattr(mete, "start", start_without_a_master)
+        before_reconnection(monkeypatch, lambda: cluster.kill("m1"))
         cluster.run("admin", "snapshot", "save", "backup")
         restore(cluster, "backup")
         until(lambda: "cannot reconnect after the restore" in dasks.get_logs()["Cluster"], "a failed attempt")
@@ -274,13 +309,13 @@ def test_reconnection_waits_for_a_master(monkeypatch):
 
 
 @long
-def test_refused_reconnection_fails_computations():
-    with Cluster() as cluster:
+def test_refused_reconnection_fails_computations(monkeypatch):
+    with Cluster(roles=["ml"]) as cluster:
         cluster.run("admin", "snapshot", "save", "backup")
-        cluster.run("quota", "set", "dev/later")
-        with manager(cluster, role="dev/later") as dasks, Client(dasks) as client:
+        with manager(cluster, role="ml") as dasks, Client(dasks) as client:
+            before_reconnection(monkeypatch, lambda: cluster.run("quota", "rm", "ml"))
             restore(cluster, "backup")
-            with pytest.raises(WorkerError, match="cannot reconnect.*dev/later"):
+            with pytest.raises(WorkerError, match="cannot reconnect.*'ml'"):
                 client.submit(abs, -42).result(TIMEOUT)
 
 

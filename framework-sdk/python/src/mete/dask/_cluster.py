@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import base64
+import inspect
 import itertools
 import logging
 import math
@@ -39,6 +40,7 @@ from mete._connection import Connection
 from mete._policy import default_role
 from mete._task import inherited_variables
 from mete.batch._spec import user_name
+from mete.dask import _tls_errors
 from mete.dask._address import reachable_host
 from mete.dask._supervisor import Supervisor, WorkerError, logger
 from mete.dask._tasks import CLAIM, WorkerTasks
@@ -285,6 +287,7 @@ def _task(
     variables = {
         "DASK_INTERNAL_INHERIT_CONFIG": dask.config.serialize(config),
         "METE_DASK_MAIN": files("mete.dask").joinpath("_worker_main.py").read_text(),
+        "METE_DASK_TLS": inspect.getsource(_tls_errors),
         "METE_DASK_DIRECTORY": "." if options.get("cwd") else os.getcwd(),
         "METE_DASK_PATH": os.pathsep.join(_import_path()),
         # This holds the TLS key. Other users can read a process's arguments, but not its environment.

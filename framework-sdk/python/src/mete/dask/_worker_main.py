@@ -7,9 +7,20 @@ import pickle
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import dask
 from distributed import Nanny
+
+
+def add_preload(options: dict[str, Any], code: str) -> None:
+    """Also run `code` in the worker's process, after the user's preloads."""
+    preload, argv = (
+        options.get(it) or dask.config.get(f"distributed.worker.{it}") for it in ("preload", "preload_argv")
+    )
+    options["preload"] = [*([preload] if isinstance(preload, str) else preload), code]
+    if argv and not isinstance(argv[0], str):  # One list for each preload.
+        options["preload_argv"] = [*argv, []]
 
 
 async def main() -> None:
@@ -29,6 +40,10 @@ async def main() -> None:
         # Dask needs a function of the worker that plain pickle can pass to a new process.
         deadline = Path(os.environ["METE_DEADLINE_FILE"]).read_text().format
         options["startup_information"] = {**options.get("startup_information", {}), "mete_deadline": deadline}
+    # Dask logs a preload's text, so this one only refers to the source.
+    repair_tls = "import os; exec(os.environ['METE_DASK_TLS'], {})"
+    exec(repair_tls, {})  # noqa: S102 - the package's own source
+    add_preload(options, repair_tls)
     async with Nanny(sys.argv[1], **options) as nanny:
         await nanny.finished()
 
