@@ -11,7 +11,7 @@ use crate::process::{cargo, command, is_installed, output, read, root, run};
 
 const NEXTEST: &str = "0.9.132";
 const DENY: &str = "0.19.0";
-const SEMVER_CHECKS: &str = "0.51.0";
+const SEMVER_CHECKS: &str = "0.52.0";
 const BUF: &str = "@bufbuild/buf@1.76.0";
 const WEB: &str = "axe-core@4.14.2 eslint@10.17.0 @eslint/js@10.0.1 typescript@7.1.2";
 const OLDEST_KUBERNETES: &str =
