@@ -472,6 +472,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
         let detail = format!("cannot read the Raft membership in the backup: {why}");
         RunError::new(Code::SnapshotDamaged, detail, "use an older backup")
     })?;
+    let taken = state.revision();
     let state = state.restored_from_backup(&RestoreParams {
         cluster: head.cluster,
         at: now,
@@ -482,7 +483,7 @@ pub fn restore(backup: Backup, directory: &Path, now: Timestamp) -> Result<Found
         node: state.last_master().saturating_add(1),
         index: head
             .index
-            .saturating_add(mete_state::restore::RESTORE_REVISIONS),
+            .saturating_add(state.revision().saturating_sub(taken)),
     };
     let term = head.term.saturating_add(RESTORE_TERMS);
     let settings = || Settings::new(directory);

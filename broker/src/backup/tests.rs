@@ -238,12 +238,12 @@ proptest! {
 #[test]
 fn restore_starts_new_single_master_cluster() {
     let before = state(3);
-    let index = before.revision() + 4;
+    let (index, now) = (before.revision() + 4, before.clock());
     let file = bytes_with(before, &head(index), membership());
     let backup = read_bytes(&file).expect("a whole backup");
     let directory = tempfile::tempdir().expect("a directory");
 
-    let founded = restore(backup, directory.path(), Timestamp(5_000)).expect("restored");
+    let founded = restore(backup, directory.path(), now).expect("restored");
 
     assert_eq!(
         (founded.node, founded.index),

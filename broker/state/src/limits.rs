@@ -118,7 +118,7 @@ pub const EVICTION_GRACE: Span = Span::seconds(10);
 /// The maximum number of commands from one call of `State::due`.
 pub const DUE_AT_ONCE: usize = 1_000;
 
-/// After a restore, incarnations jump to the next multiple of this.
+/// After a restore, incarnations jump to a later multiple of this.
 pub const RESTORE_INCARNATIONS: u64 = 1_000_000;
 
 /// Members and tokens of a secure cluster.

@@ -2,8 +2,9 @@
 //!
 //! The old cluster kept running after the backup, for an unknown time. Every counter that clients
 //! may hold therefore jumps past anything the old cluster can have issued, so numeric comparisons
-//! stay valid. All existing framework processes are fenced, since their state may be ahead. Agents'
-//! runs are reconciled as on any reconnection.
+//! stay valid. The jump grows with the backup's age, so it also passes what an earlier restore of the
+//! same backup has issued. All existing framework processes are fenced, since their state may be
+//! ahead. Agents' runs are reconciled as on any reconnection.
 
 use mete_model::quota::TicketId;
 use mete_model::{AgentId, FrameworkId, GrantId, Timestamp};
@@ -15,8 +16,10 @@ pub use crate::limits::RESTORE_INCARNATIONS;
 use crate::record::{Agent, Restored};
 use crate::state::State;
 
-/// How far revisions and grant ids jump: a year and a half of 20,000 commits per second.
+/// The least that revisions and grant ids jump: a year and a half of commits at the highest rate.
 pub const RESTORE_REVISIONS: u64 = 1_000_000_000_000;
+
+const MAX_COMMITS_PER_MS: u64 = 20;
 
 /// The parameters of a restore that the backup's records do not contain.
 #[derive(Clone, Copy, Debug)]
@@ -46,9 +49,12 @@ impl State {
         }
         let meta = &mut self.meta;
         let taken = meta.revision;
-        meta.revision = taken.saturating_add(RESTORE_REVISIONS);
+        let age = params.at.since(meta.clock);
+        let jump = RESTORE_REVISIONS.saturating_add(age.0.saturating_mul(MAX_COMMITS_PER_MS));
+        let epochs = (age.0 / 1000).saturating_add(1);
+        meta.revision = taken.saturating_add(jump);
         meta.clock = meta.clock.max(params.at);
-        meta.last_grant = GrantId(meta.last_grant.0.saturating_add(RESTORE_REVISIONS));
+        meta.last_grant = GrantId(meta.last_grant.0.saturating_add(jump));
         meta.last_master = meta.last_master.max(params.above);
         meta.restored = Some(Restored {
             cluster: params.cluster,
@@ -64,7 +70,7 @@ impl State {
         self.tickets.forget_open();
         let last = self.meta.last_ticket.0;
         if last > 0 {
-            self.meta.last_ticket = TicketId(last.saturating_add(RESTORE_REVISIONS));
+            self.meta.last_ticket = TicketId(last.saturating_add(jump));
         }
         let (clock, revision) = (self.meta.clock, self.meta.revision);
         let unreachable = |agent: &&Agent| agent.condition == AgentCondition::Unreachable;
@@ -84,7 +90,7 @@ impl State {
             let Some(framework) = self.frameworks.get_mut(&id) else {
                 continue;
             };
-            let epoch = (framework.incarnation / RESTORE_INCARNATIONS).saturating_add(1);
+            let epoch = (framework.incarnation / RESTORE_INCARNATIONS).saturating_add(epochs);
             framework.incarnation = epoch.saturating_mul(RESTORE_INCARNATIONS);
             framework.answered = 0;
             // Treat it as connected, so the first leader restarts its failover timeout. The old

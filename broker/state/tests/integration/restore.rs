@@ -112,7 +112,7 @@ fn counters_skip_ahead() {
     cluster.restore();
 
     let state = &cluster.state;
-    assert_eq!(state.revision(), before.revision() + RESTORE_REVISIONS);
+    assert!(state.revision() > before.revision() + RESTORE_REVISIONS);
     assert_eq!(state.clock(), cluster.clock);
     assert_eq!(state.masters().count(), 0, "the old masters are gone");
     assert_eq!(state.last_master(), 3, "the membership was up to 3");
@@ -123,7 +123,8 @@ fn counters_skip_ahead() {
         (before.revision(), state.revision())
     );
     let framework = state.framework(framework_id(1)).expect("it stays");
-    assert_eq!(framework.incarnation, RESTORE_INCARNATIONS);
+    let first = framework.incarnation;
+    assert!(first >= RESTORE_INCARNATIONS);
     assert_eq!(framework.away, None, "it is awaited by the first leader");
     assert_eq!(state.runs(framework_id(1)).count(), 2, "runs stay");
     assert_eq!(state.claims(framework_id(1)).count(), 1, "claims stay");
@@ -131,7 +132,7 @@ fn counters_skip_ahead() {
     // A second restore skips ahead again.
     cluster.restore();
     let framework = cluster.state.framework(framework_id(1)).expect("it stays");
-    assert_eq!(framework.incarnation, 2 * RESTORE_INCARNATIONS);
+    assert_eq!(framework.incarnation, first + RESTORE_INCARNATIONS);
 }
 
 #[test]
@@ -158,7 +159,11 @@ fn failover_timeout_restarts() {
     assert_eq!(due.iter().filter(ends).count(), 0, "{due:?}");
 
     // The timeout starts when the new leader records the disconnection.
-    let incarnation = RESTORE_INCARNATIONS;
+    let incarnation = cluster
+        .state
+        .framework(framework)
+        .expect("kept")
+        .incarnation;
     let disconnect = Command::Disconnect {
         framework,
         incarnation,
@@ -223,6 +228,31 @@ fn old_incarnations_must_resubscribe() {
     assert_ne!(again.verdict, subscribed);
     let refused = cluster.step(Command::Subscribe(subscribe(incarnation)));
     assert_eq!(code(refused), Code::StaleIncarnation);
+}
+
+#[test]
+fn second_restore_of_a_backup_fences_the_first() {
+    let mut cluster = initial_cluster();
+    let backup = cluster.state.clone();
+    cluster.restore();
+    let reconnect = |cluster: &mut Cluster| {
+        let subscribed = cluster.step(Command::Subscribe(subscribe(0)));
+        subscribed.expect("a new process");
+        let framework = cluster.state.framework(framework_id(1));
+        framework.expect("kept").incarnation
+    };
+    let (first, revision) = (reconnect(&mut cluster), cluster.state.revision());
+
+    cluster.state = backup;
+    cluster.clock = cluster.clock.after(Span::seconds(2));
+    cluster.restore();
+
+    assert!(cluster.state.revision() > revision);
+    for _ in ["before a standby has subscribed", "afterwards"] {
+        let refused = cluster.step(Command::Subscribe(subscribe(first)));
+        assert_eq!(refused.map(drop).expect_err("fenced").code, Code::Restored);
+        reconnect(&mut cluster);
+    }
 }
 
 #[test]
