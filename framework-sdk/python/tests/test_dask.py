@@ -48,17 +48,6 @@ def restore(cluster, backup):
     cluster.restart("m1")
 
 
-def before_reconnection(monkeypatch, action):
-    start = mete.start
-
-    def act_and_start(*args, **options):
-        monkeypatch.setattr(mete, "start", start)
-        action()
-        return start(*args, **options)
-
-    monkeypatch.setattr(mete, "start", act_and_start)
-
-
 def test_computation_survives_the_reclaim_of_half_the_workers(cluster):
     # The grace outlasts the test, so only an early release lets the owner's job run.
     cluster.run("quota", "set", "batch", "--guarantee", "cpu=1", "--grace", "1h")
@@ -299,24 +288,50 @@ def test_restore_keeps_earlier_workers_and_replaces_later_ones():
 def test_reconnection_waits_for_a_master(monkeypatch):
     monkeypatch.setattr("mete.dask._cluster.CONNECT_TIMEOUT", 5)
     with Cluster() as cluster, manager(cluster) as dasks:
-        before_reconnection(monkeypatch, lambda: cluster.kill("m1"))
+        start = mete.start
+
+        def start_without_a_master(*args, **options):
+            monkeypatch.setattr(mete, "start", start)
+            cluster.kill("m1")
+            return start(*args, **options)
+
+        monkeypatch.setattr(mete, "start", start_without_a_master)
         cluster.run("admin", "snapshot", "save", "backup")
         restore(cluster, "backup")
-        until(lambda: "cannot reconnect after the restore" in dasks.get_logs()["Cluster"], "a failed attempt")
+        until(lambda: "cannot reconnect yet" in dasks.get_logs()["Cluster"], "a failed attempt")
         cluster.restart("m1")
         dasks.scale(1)
         dasks.wait_for_workers(1, TIMEOUT)
 
 
 @long
-def test_refused_reconnection_fails_computations(monkeypatch):
-    with Cluster(roles=["ml"]) as cluster:
+def test_reconnection_waits_for_a_role_that_the_backup_lacks():
+    with Cluster() as cluster:
         cluster.run("admin", "snapshot", "save", "backup")
+        cluster.run("quota", "set", "ml")
         with manager(cluster, role="ml") as dasks, Client(dasks) as client:
-            before_reconnection(monkeypatch, lambda: cluster.run("quota", "rm", "ml"))
             restore(cluster, "backup")
             with pytest.raises(WorkerError, match="cannot reconnect.*'ml'"):
                 client.submit(abs, -42).result(TIMEOUT)
+            cluster.run("quota", "set", "ml")
+            dasks.scale(1)
+            until(lambda: dasks.observed, "a worker")
+            assert client.submit(abs, -7).result(TIMEOUT) == 7
+
+
+@long
+def test_second_restore_of_a_backup():
+    with Cluster(cpus=2, batch=True) as cluster, manager(cluster, 1) as dasks:
+        dasks.wait_for_workers(1, TIMEOUT)
+        cluster.run("admin", "snapshot", "save", "backup")
+        for _ in range(2):
+            restore(cluster, "backup")
+            earlier = dasks.observed
+            dasks.scale(len(earlier) + 1)
+            until(lambda earlier=earlier: dasks.observed - earlier, "a new worker")
+            cluster.run("submit", "--wait", "--cpus=0.1", "--", "true")
+            dasks.scale(1)
+            until(lambda: len(dasks.observed) == 1, "its retirement")
 
 
 @long

@@ -44,6 +44,7 @@ class Supervisor:
         self._session = session
         self._subscribe = subscribe
         self._reconnection: asyncio.Task[None] | None = None
+        self._refusal: str | None = None
         self._tasks = tasks
         self._workers = tasks.workers
         self._death_timeout = death_timeout
@@ -92,19 +93,21 @@ class Supervisor:
             self._reconnection.cancel()
 
     async def _reconnect(self) -> None:
-        """Take over the framework after a restore, before its failover timeout ends all workers."""
+        """Take over the framework again, before its failover timeout ends all workers."""
         launched = {name: worker for name, worker in self._workers.items() if worker.run}
         while True:
             try:
                 self._session = await asyncio.to_thread(self._subscribe)
                 break
             except mete.UnavailableError as error:
-                self._report(logging.WARNING, f"cannot reconnect after the restore: {error}")
-                await asyncio.sleep(RETRY_INTERVAL)
-        self._report(logging.WARNING, f"framework {self._session.name} has reconnected after a restore")
+                self._report(logging.WARNING, f"cannot reconnect yet: {error}")
+            except mete.MeteError as error:  # An administrator may yet add the role or the grant.
+                self._refusal = f"framework {self._session.name} cannot reconnect: {error}"
+            await asyncio.sleep(RETRY_INTERVAL)
+        self._report(logging.WARNING, f"framework {self._session.name} has reconnected")
         for name in launched.keys() - {run.task for run in self._session.runs}:
-            launched[name].ended = launched[name].ended or "is not in the backup that the cluster was restored from"
-        self._reconnection = None
+            launched[name].ended = launched[name].ended or "is unknown to the masters, as after a restore"
+        self._reconnection = self._refusal = None
 
     def _check_connection(self, name: str, worker: Worker) -> str | None:
         if state := self._state_of(name):
@@ -197,10 +200,11 @@ class Supervisor:
                 self._session.wait(0)
             except TimeoutError:
                 return None
-            except mete.RestoredError:
+            # A backup that lacks the role or the grant gives the second.
+            except mete.RestoredError, mete.DeniedError:
                 self._reconnection = self._reconnection or asyncio.create_task(self._reconnect())
                 if not self._reconnection.done():
-                    return None
+                    return self._refusal
                 return f"framework {self._session.name} cannot reconnect: {self._reconnection.exception()}"
             except Exception as error:  # noqa: BLE001 - reported to the user as a WorkerError
                 return f"framework {self._session.name} has ended: {error}"
