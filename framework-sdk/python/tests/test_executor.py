@@ -117,6 +117,43 @@ def test_cached_script_functions_keep_their_cache_in_the_worker(cluster):
     assert cluster.spawn(sys.executable, "-c", script).wait() == 0
 
 
+def test_lazy_annotations_and_imports_of_a_script(cluster):
+    script = """if True:
+        import threading, typing
+        from dataclasses import dataclass
+        from mete.batch import Executor
+        lazy import json
+        lazy import xml.dom.minidom
+        lazy from fractions import Fraction
+        if typing.TYPE_CHECKING:
+            from decimal import Decimal
+        lock = threading.Lock()
+        @dataclass
+        class Node:
+            value: Decimal
+            next: Node | None = None
+            def last(self, *, skip: Decimal = 0) -> Node: return self.next.last() if self.next else self
+        def build(count: Decimal = 2): return Node(count, build(count - 1) if count else None)
+        def format(): return json.dumps(Fraction(4, 2).numerator), xml.dom.minidom.Element("a").toxml()
+        with Executor(1) as pool:
+            assert pool.submit(build).result().last() == Node(0)
+            assert pool.submit(format).result() == ("2", "<a/>")
+    """
+    assert cluster.spawn(sys.executable, "-c", script).wait() == 0
+
+
+def test_worker_names_the_wrong_python(cluster, tmp_path):
+    python = tmp_path / "python"
+    other = "import sys; sys.implementation.name = 'other'; sys.modules['cloudpickle'] = None"
+    python.write_text(f'#!/bin/sh\ncode=$2; shift 2\nexec {sys.executable} -c "{other}; $code" "$@"\n')
+    python.chmod(0o755)
+    with (
+        Executor(1, python=str(python)) as pool,
+        pytest.raises(futures.BrokenExecutor, match="the worker runs other 3"),
+    ):
+        pool.submit(abs, 1).result()
+
+
 def test_a_lost_worker_fails_only_its_call(cluster):
     class Odd(Exception):
         def __init__(self, _first, _second):

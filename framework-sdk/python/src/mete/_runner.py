@@ -1,7 +1,5 @@
 """Starts and stops a framework."""
 
-from __future__ import annotations
-
 import atexit
 import inspect
 import logging

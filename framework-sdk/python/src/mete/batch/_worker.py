@@ -24,7 +24,7 @@ from mete.batch import _worker_main
 from mete.batch._client import Batch
 from mete.batch._job import ACTIVE, Job, describe_end
 from mete.batch._spec import job_spec
-from mete.batch._worker_main import BANNER, HEADER, RETIRING, SECRET_BYTES, python_version
+from mete.batch._worker_main import BANNER, HEADER, PYTHON, RETIRING, SECRET_BYTES
 from mete.batch.v1 import batch_pb2
 from mete.explain.v1 import explain_pb2
 from mete.node.v1 import node_pb2
@@ -75,7 +75,7 @@ def decode(trace: bytes, pickled: bytes) -> tuple[Any, BaseException | None]:
 
 def worker_spec(python: str | os.PathLike[str] | None, options: Mapping[str, Any], secure: bool) -> batch_pb2.JobSpec:
     python = python or ("python3" if options.get("image") else sys.executable)
-    command = [python, "-uc", "import os; exec(os.environ.pop('METE_WORKER'))", python_version()]
+    command = [python, "-uc", "import os; exec(os.environ.pop('METE_WORKER'))", PYTHON]
     spec = job_spec(command, {"name": "executor", **options, "requeue": False}, secure=secure)
     spec.environment["METE_WORKER"] = inspect.getsource(_worker_main)
     path = sys.path if os.fspath(python) == sys.executable else []

@@ -15,6 +15,7 @@ import contextlib
 import functools
 import hashlib
 import io
+import itertools
 import math
 import os
 import pickle
@@ -26,20 +27,22 @@ import sys
 import threading
 import time
 import traceback
+import types
 import weakref
 from typing import Any
 
+PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
+# First, because another Python may lack the imports below.
+if __name__ == "__main__" and sys.argv[1] != PYTHON:
+    sys.exit(f"the worker runs {PYTHON}, but the client runs {sys.argv[1]}")
+
+import annotationlib
 import cloudpickle
 
 HEADER = struct.Struct("!QQ")
 SECRET_BYTES = 32
 ACCEPTED, RETIRING = b"\0", b"\1"
 BANNER = "mete worker listens on port "
-
-
-def python_version() -> str:
-    return f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
-
 
 CACHED_FUNCTION = type(functools.cache(len))
 cache_keys: "weakref.WeakKeyDictionary[Any, bytes]" = weakref.WeakKeyDictionary()
@@ -52,12 +55,53 @@ def is_importable(function: Any) -> bool:
     return found is function
 
 
+def names_in(code: types.CodeType) -> set[str]:
+    return set(code.co_names).union(*(names_in(it) for it in code.co_consts if isinstance(it, types.CodeType)))
+
+
+def resolve_lazy_imports(function: types.FunctionType) -> None:
+    """Import what a call would, including submodules, which cloudpickle finds only once they are loaded."""
+    names, scope = names_in(function.__code__), function.__globals__
+    for name in names & scope.keys():
+        if type(scope[name]) is types.LazyImportType:
+            eval(name, scope)  # Unlike `resolve`, this replaces the global.
+        if type(module := scope[name]) is types.ModuleType:
+            prefix = f"{module.__name__}."
+            for path in [it.removeprefix(prefix) for it in list(sys.lazy_modules) if it.startswith(prefix)]:
+                parent: object = module
+                for part in itertools.takewhile(names.__contains__, path.split(".")):
+                    parent = getattr(parent, part, None)
+
+
+def with_unresolved_annotations(function: types.FunctionType) -> types.FunctionType:
+    """A copy whose annotations can be read although they use undefined names."""
+    copy = types.FunctionType(
+        function.__code__, function.__globals__, None, function.__defaults__, function.__closure__
+    )
+    for name in ("__name__", "__qualname__", "__module__", "__doc__", "__kwdefaults__", "__dict__"):
+        setattr(copy, name, getattr(function, name))
+    copy.__annotations__ = annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
+    return copy
+
+
 class Dumper(cloudpickle.CloudPickler):  # type: ignore[misc]
-    """Also sends a script's `lru_cache` functions by value. Each has one cache per process."""
+    """Also sends what a script may hold and cloudpickle cannot: lazy imports and annotations, and caches."""
 
     def reducer_override(self, value: Any) -> Any:
-        if type(value) is not CACHED_FUNCTION or is_importable(value):
+        if type(value) is annotationlib.ForwardRef:  # It holds all the globals of its module.
+            return annotationlib.ForwardRef, (value.__forward_arg__,)
+        if type(value) is CACHED_FUNCTION and not is_importable(value):
+            return self._reduce_cached(value)
+        if type(value) is not types.FunctionType or is_importable(value):
             return super().reducer_override(value)
+        resolve_lazy_imports(value)
+        try:
+            return super().reducer_override(value)
+        except NameError:
+            return super().reducer_override(with_unresolved_annotations(value))
+
+    def _reduce_cached(self, value: Any) -> Any:
+        """Send an `lru_cache` function by value. It has one cache per process."""
 
         # This module has another name at the other end, so `restore` travels by value too, and
         # keeps its state in a module that both ends have.
@@ -261,9 +305,7 @@ class Server:
 
 
 def main() -> None:
-    version, secret_hash, lease = sys.argv[1:]
-    if version != python_version():
-        sys.exit(f"the worker runs {python_version()}, but the client runs {version}")
+    secret_hash, lease = sys.argv[2:]
     del sys.argv[1:]
     sys.path[:0] = filter(None, os.environ.pop("METE_WORKER_PATH").split(os.pathsep))
     Server(secret_hash, float(lease)).run()
