@@ -206,7 +206,9 @@ class Host(ExitStack):
         with tarfile.open(directory / "layer.tar", "w", dereference=True) as layer:
             # Python finds its library by os.py.
             for path in {*libraries, encodings, Path(encodings).with_name("os.py")}:
-                layer.add(path)
+                # Without ld.so.cache, the loader looks only in the system's directories.
+                is_elsewhere = ".so" in Path(path).suffixes and not path.startswith(("/lib", "/usr/lib"))
+                layer.add(path, f"lib/{Path(path).name}" if is_elsewhere else None)
             layer.add(python, "usr/bin/python")
         digest = hashlib.sha256((directory / "layer.tar").read_bytes()).hexdigest()
         config = {

@@ -69,7 +69,7 @@ fn healthy_node_passes() {
     };
     fixture.image(
         "glibc",
-        &format!("cp -L --parents $(ldd {METE} | grep -o '/[^ ]*') ."),
+        &format!("all=$(ldd {METE} | grep -o '/[^ ]*'); cp -L --parents $all .; cp -L $all lib"),
     );
     install_tool(&fixture, "nvidia-smi", &nvidia_list(0..8));
     fixture.start("");

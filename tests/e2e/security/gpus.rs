@@ -43,7 +43,8 @@ fn node_check_reveals_no_secret() {
     };
     let root = cluster.site.path("image");
     node.sh(&format!(
-        "mkdir {0}; cp -L --parents $(ldd /run/bin/mete | grep -o '/[^ ]*') {0}",
+        "mkdir {0}; all=$(ldd /run/bin/mete | grep -o '/[^ ]*')
+         cp -L --parents $all {0}; cp -L $all {0}/lib",
         root.display()
     ));
     let (name, entry, command) = ("mete.test/glibc:1".to_owned(), Vec::new(), Vec::new());

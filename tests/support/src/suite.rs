@@ -168,6 +168,11 @@ fn install_with_libraries(program: &Path, root: &Path, to: &str) {
     let ldd = String::from_utf8_lossy(&ldd.stdout).into_owned();
     let paths = ldd.split_whitespace().filter(|word| word.starts_with('/'));
     for path in paths {
-        install(Path::new(path), root, path.trim_start_matches('/'), 0o755);
+        // Without ld.so.cache, the loader looks only in the system's directories.
+        let to = match path.rsplit_once('/') {
+            Some((_, name)) if !path.starts_with("/lib") => format!("lib/{name}"),
+            _ => path.trim_start_matches('/').to_owned(),
+        };
+        install(Path::new(path), root, &to, 0o755);
     }
 }
