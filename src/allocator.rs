@@ -98,6 +98,15 @@ unsafe extern "C" {
     safe fn mi_option_set(option: c_int, value: c_long);
 
     safe fn mi_option_get(option: c_int) -> c_long;
+
+    #[cfg(target_env = "gnu")]
+    safe fn malloc_trim(keep: usize) -> c_int;
+}
+
+/// Returns the system allocator's free pages to the kernel.
+pub fn trim_small_heap() {
+    #[cfg(target_env = "gnu")]
+    malloc_trim(0);
 }
 
 /// Uses the system allocator from now on.

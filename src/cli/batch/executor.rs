@@ -9,6 +9,8 @@ use mete_model::Code;
 /// Runs the executor and returns its exit code: 125 outside a session's task, and 1 if the program
 /// fails repeatedly.
 pub(super) async fn run(cluster: Cluster, flags: Executor) -> Outcome<u8> {
+    // Parsing the command line took megabytes, which would count against the task's limit.
+    crate::allocator::trim_small_heap();
     let connect: Connect = Box::new(move || {
         let cluster = cluster.clone();
         Box::pin(async move { cluster.batch_channel().await.ok() })
