@@ -208,6 +208,12 @@ fn shm_size_limits_shared_memory() {
     }
 }
 
+fn evicted_pages() -> Option<String> {
+    let counters = std::fs::read_to_string("/proc/vmstat").expect("procfs");
+    let line = counters.lines().find(|it| it.starts_with("pgsteal_file "));
+    line.map(str::to_owned)
+}
+
 #[test]
 fn peak_memory_counts_spikes_not_cache() {
     let mut site = Site::new();
@@ -223,13 +229,19 @@ fn peak_memory_counts_spikes_not_cache() {
         ("container", format!(" --image {IMAGE} --mount {work}")),
     ] {
         let script = format!("dd if=/dev/zero of={work}/{name} bs=40M count=5");
-        let job = site
-            .sh(&format!("submit --memory 512MiB{flags}"), &script)
-            .done();
-        site.cli(&format!("batch wait {job}")).done();
-        let stats = site.json(&["batch", "stats", &job]);
-        let mib = stats.one()["rows"][1]["peak"].as_u64().expect("a peak") >> 20;
-        assert!((30..100).contains(&mib), "{name}: {mib} MiB");
+        // Some virtual machines empty their cache now and then. What no sample saw counts as used.
+        until("a run during which the kernel evicts nothing", || {
+            let before = evicted_pages();
+            let job = site
+                .sh(&format!("submit --memory 512MiB{flags}"), &script)
+                .done();
+            site.cli(&format!("batch wait {job}")).done();
+            let stats = site.json(&["batch", "stats", &job]);
+            let mib = stats.one()["rows"][1]["peak"].as_u64().expect("a peak") >> 20;
+            let is_right = (30..100).contains(&mib);
+            assert!(is_right || evicted_pages() != before, "{name}: {mib} MiB");
+            holds(is_right, || format!("{name}: {mib} MiB"))
+        });
     }
 }
 

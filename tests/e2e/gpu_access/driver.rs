@@ -205,7 +205,7 @@ fn hook_runs_nothing_of_the_container() {
     let script = format!(
         r#"mkdir {volume} sbin; ln -s /volume etc/ld.so.conf.d; mkdir volume
            printf '#!/bin/sh\n: >{ran}; : >/ran\n' >sbin/ldconfig; chmod +x sbin/ldconfig
-           echo 'int creat(); __attribute__((constructor)) void f(void) {{ creat("{ran}", 0); }}' |
+           echo 'int creat(const char *, unsigned); __attribute__((constructor)) void f(void) {{ creat("{ran}", 0); }}' |
            cc -shared -fPIC -o mark.so -x c -"#
     );
     let odd = fixture.image("odd", &script);

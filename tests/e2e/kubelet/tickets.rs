@@ -13,7 +13,7 @@ metadata: {name: refuse}
 spec:
   matchConstraints:
     resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods/binding]}]
-  validations: [{expression: "false", message: no bindings today}]
+  validations: [{expression: "!(CONDITION)", message: no bindings today}]
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -88,6 +88,19 @@ pub(super) fn until_protected(bed: &Bed, pod: &str) {
     });
 }
 
+/// Returns once the policy, which must cover n2, is in force. The API server takes a second for that.
+fn refuse_bindings(bed: &Bed, condition: &str) {
+    bed.apply(REFUSE_BINDINGS.replace("CONDITION", condition));
+    let binding = json!({"metadata": {"name": "absent"}, "target": {"name": "n2"}});
+    std::fs::write(bed.site.path("binding.json"), binding.to_string()).expect("a file");
+    let path = "/api/v1/namespaces/default/pods/absent/binding";
+    let create = format!("create --raw {path} -f {}", bed.site.arg("binding.json"));
+    within(TIMEOUT, "the admission policy", || {
+        let error = bed.try_kubectl(&create).expect_err("no such pod");
+        holds(error.contains("no bindings today"), || error.clone())
+    });
+}
+
 #[test]
 fn spares_costly_pods() {
     let Some(bed) = one_node() else { return };
@@ -125,7 +138,7 @@ fn spares_costly_pods() {
 fn refused_binding_preempts_once() {
     let Some(bed) = one_node() else { return };
     guarantee(&bed, "ml");
-    bed.apply(REFUSE_BINDINGS);
+    refuse_bindings(&bed, "true");
     submit_on(&bed, "n1", "1.5");
     until_tasks(&bed, "batch", 1);
     bed.apply(sized("owner", "1"));
@@ -208,7 +221,7 @@ fn refused_node_is_avoided() {
     }) else {
         return;
     };
-    bed.apply(REFUSE_BINDINGS.replace(r#""false""#, r#""object.target.name != 'n2'""#));
+    refuse_bindings(&bed, "object.target.name == 'n2'");
     bed.run(&on_node("n1", sized("first", "1500m")));
     bed.apply(on_node("n2", sized("stuck", "1m")));
     until_refused(&bed, "stuck", "no bindings today");
