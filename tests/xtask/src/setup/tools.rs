@@ -1,6 +1,7 @@
 //! Tools that come from registries, all but Slurm at pinned versions. Each is installed in the cache
 //! and linked as `target/tools/NAME`, where the tests look for it.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
@@ -72,6 +73,9 @@ impl Tool {
 
     pub(crate) const OLDEST_KUBERNETES: Self = Self::Conda("kubernetes-oldest", OLDEST_KUBERNETES);
 
+    /// Parsl needs dill, which cannot pickle a function in Python 3.15.
+    const WORKFLOW_PYTHON: Self = Self::Conda("workflow-python", "python=3.14.8");
+
     /// All of these are prebuilt.
     pub(super) const GATE: &[Self] = &[
         Self::Nextest,
@@ -131,11 +135,11 @@ impl Tool {
         match self {
             Self::Nextest | Self::SemverChecks => "cargo",
             Self::Buf | Self::Web => "npm",
-            Self::Python | Self::Workflows | Self::Clients | Self::ColdFront => "python3",
+            Self::Python | Self::Clients | Self::ColdFront => "python3",
             Self::Nextflow => "mvn",
             Self::Slurm => "apt-get",
             Self::Go(_) => "go",
-            Self::Deny | Self::Conda(..) => "micromamba",
+            Self::Deny | Self::Workflows | Self::Conda(..) => "micromamba",
             Self::ReleaseSource(_) | Self::Release(_) => "git",
         }
     }
@@ -148,10 +152,13 @@ impl Tool {
             Self::Deny => conda_install(&format!("{name}={inputs}"), to),
             Self::SemverChecks => cargo_install(name, &inputs, to),
             Self::Buf | Self::Web => npm_install(&inputs, to),
-            Self::Python => pip_install(PYTHON_REQUIREMENTS, to),
-            Self::Workflows => pip_install(WORKFLOW_REQUIREMENTS, to),
-            Self::Clients => pip_install(CLIENT_REQUIREMENTS, to),
-            Self::ColdFront => pip_install(COLDFRONT_REQUIREMENTS, to),
+            Self::Python => pip_install("python3", PYTHON_REQUIREMENTS, to),
+            Self::Workflows => {
+                let python = Self::WORKFLOW_PYTHON.install()?.join("bin/python");
+                pip_install(python, WORKFLOW_REQUIREMENTS, to)
+            }
+            Self::Clients => pip_install("python3", CLIENT_REQUIREMENTS, to),
+            Self::ColdFront => pip_install("python3", COLDFRONT_REQUIREMENTS, to),
             Self::Nextflow => maven_install(NEXTFLOW_POM, to),
             Self::Slurm => run(command(root().join(UNPACK_SLURM)).arg(to)),
             Self::Go(module) => go_build(&root().join("tests").join(module), to),
@@ -248,8 +255,8 @@ fn maven_install(pom: &str, to: &Path) -> Result<()> {
         .arg(format!("-DoutputDirectory={}", to.display())))
 }
 
-fn pip_install(requirements: &str, to: &Path) -> Result<()> {
-    run(command("python3").args(["-m", "venv"]).arg(to))?;
+fn pip_install(python: impl AsRef<OsStr>, requirements: &str, to: &Path) -> Result<()> {
+    run(command(python).args(["-m", "venv"]).arg(to))?;
     run(command(to.join("bin/pip"))
         .args([
             "install",
