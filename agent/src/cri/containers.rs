@@ -336,8 +336,9 @@ impl Containers {
                 return self.stop_one(run, &name, grace, why).await;
             }
         }
-        run.state.publish();
+        // In this order, a restart of the agent takes back nothing that was reported.
         run.state.save().await;
+        run.state.publish();
         Ok(())
     }
 
