@@ -200,7 +200,7 @@ class Supervisor:
                 self._session.wait(0)
             except TimeoutError:
                 return None
-            # A backup that lacks the role or the grant gives the second.
+            # After a restore, the masters answer DENIED if the backup lacks the role or the grant.
             except mete.RestoredError, mete.DeniedError:
                 self._reconnection = self._reconnection or asyncio.create_task(self._reconnect())
                 if not self._reconnection.done():
