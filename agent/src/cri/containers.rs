@@ -336,9 +336,7 @@ impl Containers {
                 return self.stop_one(run, &name, grace, why).await;
             }
         }
-        // In this order, a restart of the agent takes back nothing that was reported.
-        run.state.save().await;
-        run.state.publish();
+        run.state.commit().await;
         Ok(())
     }
 

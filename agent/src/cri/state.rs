@@ -382,8 +382,7 @@ impl RunState {
             restarts: state.restarts,
             ..waiting(name, reason)
         };
-        self.publish();
-        self.save().await;
+        self.commit().await;
     }
 
     /// Clears the reason why a container waits, if it is this one.
@@ -417,8 +416,7 @@ impl RunState {
             before,
             ..ContainerState::default()
         };
-        self.publish();
-        self.save().await;
+        self.commit().await;
     }
 
     /// Records an exit; returns the exit code and the run time.
@@ -473,8 +471,7 @@ impl RunState {
             before: state.before.take(),
             ..ContainerState::default()
         };
-        self.publish();
-        self.save().await;
+        self.commit().await;
         let ran = if started_ms == 0 {
             0
         } else {
@@ -533,7 +530,14 @@ impl RunState {
         }
     }
 
-    /// Publishes the current state to watchers.
+    /// Records a change of the containers' states, and then publishes it. In this order, a restart
+    /// of the agent takes back nothing that a watcher has seen.
+    pub(super) async fn commit(&self) {
+        self.save().await;
+        self.publish();
+    }
+
+    /// Publishes the current state to watchers. After a change, use [`Self::commit`].
     pub(super) fn publish(&self) {
         let status_cache = &self.cx.shared.status_cache;
         status_cache.put(&self.cx.name, &self.cx.reference, self.group_state());

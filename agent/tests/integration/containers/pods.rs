@@ -10,6 +10,7 @@ use mete_model::container::{
 };
 use mete_model::{Bytes, Container, ContainerGroup, Span};
 use mete_proto::convert::write_container;
+use mete_proto::internal::v1::ContainerProgress;
 use mete_proto::node::v1::{
     ContainerSupplies, GroupState, Guest, SuppliedFile, SupplyRequest, VolumeFiles,
 };
@@ -17,7 +18,7 @@ use mete_proto::types::v1::{ContainerPhase, ContainerState};
 use mete_test_support::containers::Release;
 use prost::Message;
 
-use crate::containers::node::{Node, both, container, wait_for};
+use crate::containers::node::{Node, TIMEOUT, both, container, wait_for};
 
 /// The published state of a task's group.
 fn group(node: &Node, task: &str) -> GroupState {
@@ -242,6 +243,37 @@ fn probe_results_survive_restart() {
         );
         let ended = node.end(&run, 300).await;
         assert!(ended.stop_asked, "{ended:?}");
+    });
+}
+
+/// A restarted agent continues from the record, so it would take back whatever is not in there.
+#[test]
+fn states_are_recorded_before_published() {
+    both(async |containerd, directory| {
+        let mut node = Node::open(directory, containerd);
+        let names = ["a", "b", "c", "d", "e"];
+        let pod = ContainerGroup {
+            containers: names.map(|name| container(name, "true")).into(),
+            end: GroupEnd::All,
+            ..ContainerGroup::default()
+        };
+        let mut changes = node.runtime.status_cache().changes();
+        let run = node.prepare(node.launch("pod", pod));
+        let record = directory.join("runs").join(run.as_str()).join("progress");
+        let mut published = GroupState::default();
+        while !published.over {
+            let change = tokio::time::timeout(TIMEOUT, changes.changed()).await;
+            change.expect("a change in time").expect("a live cache");
+            published = group(&node, "pod");
+            let record = std::fs::read(&record).unwrap_or_default();
+            let recorded = ContainerProgress::decode(&*record).expect("a whole record");
+            for state in published.containers.iter().filter(|it| !it.id.is_empty()) {
+                // Without restarts a phase only advances, and the record may be ahead.
+                let covers = |it: &ContainerState| it.id == state.id && it.phase >= state.phase;
+                assert!(recorded.states.iter().any(covers), "{state:?}");
+            }
+        }
+        assert_eq!(node.end_of(&run).await.ending, Ending::Code(0));
     });
 }
 
