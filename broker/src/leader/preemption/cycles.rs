@@ -2,9 +2,9 @@
 //!
 //! With several resource kinds, a claim can win resources, lose them to an owner of another kind,
 //! and win them again. A claim that keeps doing so is paused for ten minutes, and then until the
-//! targets change.
+//! targets change. Claims that preempt by band or fair share are paused before owners.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use mete_model::quota::Cause;
@@ -42,6 +42,8 @@ struct ClaimHistory {
     /// It has won since it last lost a whole ticket.
     has_recovered: bool,
     wasted: u32,
+    /// The claims from which its recent tickets took what those had won by band or fair share.
+    rivals: BTreeSet<ClaimKey>,
     displaced: u32,
     last_displaced: Option<Timestamp>,
     changed: Timestamp,
@@ -58,6 +60,7 @@ impl ClaimHistory {
         if self.wins.len() > RECENT_WINS {
             self.wins.remove(0);
             self.wasted = 0;
+            self.rivals.clear();
         }
         if self.pause().is_none() {
             self.changed = at;
@@ -106,22 +109,46 @@ impl Cycles {
     /// Records a ticket that has ended.
     pub(super) fn add(&mut self, ticket: &Ticket, gave_way: bool, state: &State) {
         let at = ticket.ended.unwrap_or_default();
+        let mut rivals = Vec::new();
         for (_, victim) in ticket.victims().filter(|(_, it)| it.end.is_reclaimed()) {
             let live = state.run(victim.framework, &victim.run);
             if let Some(run) = live.or_else(|| state.past_run(victim.framework, &victim.run))
-                && let Some(claim) = run.claim.clone()
-                && let Some(history) = self.0.get_mut(&(run.framework, claim))
+                && let Some(claim) = run.claim.clone().map(|it| (run.framework, it))
+                && let Some(history) = self.0.get_mut(&claim)
             {
+                rivals.extend(history.has_won.then(|| claim.clone()));
                 history.lose(run, at);
+                if history.wasted >= MAX_WASTED {
+                    self.pause_rivals_first(&claim, at);
+                }
             }
         }
         let Some(by) = &ticket.claimant else { return };
         let history = self.0.entry((by.framework, by.claim.clone()));
         if ticket.launched > 0 {
-            history.or_default().win(ticket, at);
+            let history = history.or_default();
+            history.win(ticket, at);
+            history.rivals.extend(rivals);
         } else if gave_way && (ticket.cause == Cause::R0 || ticket.cause.is_fair()) {
             history.or_default().give_way(ticket, at);
         }
+    }
+
+    /// Gives a claim that is due for a full pause a fresh start, if a rival can be paused instead.
+    ///
+    /// An owner can lose several times in each turn of a cycle, and so reach its limit before the
+    /// claim that drives the cycle does. But only the owner was promised its room.
+    fn pause_rivals_first(&mut self, claim: &ClaimKey, at: Timestamp) {
+        let Some(mut history) = self.0.remove(claim) else {
+            return;
+        };
+        for rival in std::mem::take(&mut history.rivals) {
+            if let Some(rival) = self.0.get_mut(&rival).filter(|it| it.pause().is_none()) {
+                (rival.losses, rival.changed) = (MAX_LOSSES, at);
+                history.wasted = 0;
+            }
+        }
+        self.0.insert(claim.clone(), history);
     }
 
     /// Forgets what is old, and ends pauses. `targets` is their current revision.
