@@ -3,6 +3,7 @@
 #include <dlfcn.h>
 #include <fcntl.h>
 #include <linux/futex.h>
+#include <semaphore.h>
 #include <stdarg.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
@@ -42,7 +43,20 @@ time_t time(time_t *result) {
   return now.tv_sec;
 }
 
-// gRPC's C core waits until a time of day, which the kernel compares with the true clock.
+// The kernel compares the end of a wait with the true clock.
+static struct timespec unshifted(const struct timespec *until) {
+  struct timespec result = *until;
+  if (result.tv_sec > *offset) result.tv_sec -= *offset;
+  return result;
+}
+
+// Python's locks wait until a time of day, if it was built for a glibc without sem_clockwait.
+int sem_timedwait(sem_t *semaphore, const struct timespec *until) {
+  struct timespec end = unshifted(until);
+  return sem_clockwait(semaphore, CLOCK_REALTIME, &end);
+}
+
+// So does gRPC's C core.
 long syscall(long number, ...) {
   static long (*real)(long, ...);
   if (!real) real = dlsym(RTLD_NEXT, "syscall");
@@ -53,8 +67,7 @@ long syscall(long number, ...) {
   va_end(list);
   struct timespec until;
   if (number == SYS_futex && (args[1] & FUTEX_CLOCK_REALTIME) && args[3]) {
-    until = *(struct timespec *)args[3];
-    if (until.tv_sec > *offset) until.tv_sec -= *offset;
+    until = unshifted((struct timespec *)args[3]);
     args[3] = (long)&until;
   }
   return real(number, args[0], args[1], args[2], args[3], args[4], args[5]);
