@@ -160,7 +160,8 @@ pub(super) fn reason_message(code: Code, short: Option<&Short>, behind: Option<&
     }
     if code == Code::NoShape {
         return numbers.map_or_else(
-            || "enough is free in total, but no single node fits a task".to_owned(),
+            // This includes an owner that finds no victims, for which nothing may be free at all.
+            || "no single node has room for a task".to_owned(),
             |(want, have)| {
                 format!(
                     "enough is free in total, but not on one node: one task wants {want}, and \

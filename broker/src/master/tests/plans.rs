@@ -12,7 +12,7 @@ use crate::leader::dry_run::{QuotaForecast, forecast_quota_change};
 
 pub(super) type Change = BTreeMap<mete_model::RolePath, Option<RolePatch>>;
 
-fn guarantees(name: &str, milli: u64) -> Change {
+pub(super) fn guarantees(name: &str, milli: u64) -> Change {
     let patch = RolePatch {
         guarantee: [(Kind::Cpu, Some(milli))].into(),
         ..RolePatch::default()
@@ -31,7 +31,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    fn new(nodes: &[u64]) -> Self {
+    pub(super) fn new(nodes: &[u64]) -> Self {
         let mut world = World::new();
         let nodes = nodes.iter().enumerate();
         let agents = nodes.map(|(number, cpus)| world.agent(&format!("n{number}"), cpus * 1000));

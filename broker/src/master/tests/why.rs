@@ -8,7 +8,7 @@ use mete_proto::explain::v1 as wire;
 use mete_state::{ClaimRecord, Run, State};
 use mete_test_support::Rng;
 
-use super::plans::{Cluster, random_cluster};
+use super::plans::{Cluster, guarantees, random_cluster};
 use super::world::*;
 use crate::admin::Feed;
 use crate::admin::what_if::WhatIf;
@@ -305,4 +305,23 @@ async fn reasons_match_exhaustive_search() {
     ] {
         assert!(seen.contains(&code), "{code} was never met: {seen:?}");
     }
+}
+
+#[tokio::test]
+async fn blocked_owner_reports_no_free_capacity() {
+    // Each node is full, with an owned task of two CPUs and a borrowed one of one.
+    let mut cluster = Cluster::new(&[3, 3]);
+    cluster.set(guarantees("a", 4000));
+    cluster.set(guarantees("b", 2000));
+    cluster.set(guarantees("c", 0));
+    for (name, milli, count) in [("a", 2000, 2), ("c", 1000, 2), ("b", 2000, 1)] {
+        cluster.add_claim(name, milli, count);
+        cluster.seconds(5);
+    }
+
+    let answer = explain_object(&mut cluster.world, wire::Subject::Role, "b").await;
+    assert_eq!(code_of(&answer), Code::NoShape);
+    let detail = &answer.reasons[0].detail;
+    assert!(!detail.contains("is free"), "{detail}");
+    assert!(detail.contains("no single node has room"), "{detail}");
 }
