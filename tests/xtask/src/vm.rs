@@ -7,12 +7,11 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::RELEASES;
 use crate::nextest::{parse_skip, test_binary};
-use crate::package;
 use crate::process::{command, is_installed, is_root, root};
 use crate::setup::released_binary;
 use crate::tally::Tally;
+use crate::{RELEASES, build, package};
 
 /// The tests whose result depends on the kernel's cgroup, NUMA and quota support. Emulation is too
 /// slow for all of the agent's tests.
@@ -40,7 +39,7 @@ pub(crate) fn run() -> Result<Tally> {
         ));
     }
     let e2e = test_binary("mete::e2e")?;
-    let mete = e2e.with_file_name("../mete");
+    let mete = build::mete_binary()?;
     let packages = tempfile::tempdir_in(root().join("target"))?;
     let mut guest = command(root().join("tests/guest/run"));
     for (variable, revision) in [("METE_PACKAGE", 1), ("METE_NEXT_PACKAGE", 2)] {
