@@ -3,6 +3,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::time::Duration;
 
 #[cfg(doc)]
 use mete_model::details::Exec;
@@ -19,6 +20,15 @@ pub const OUTPUT: &str = "METE_OUTPUT";
 
 /// The variable with the path for stderr.
 pub const ERROR: &str = "METE_ERROR";
+
+/// The variable that makes a task append to those files, whatever its [`Redirect`] says.
+pub const APPEND: &str = "METE_APPEND";
+
+/// The variable that makes a task wait for the client that reads its output. The task does not see it.
+pub const ATTACHED: &str = "METE_ATTACHED";
+
+/// A task no longer waits for a client that has not reported for this long.
+pub const DETACH_AFTER: Duration = Duration::from_secs(60);
 
 /// The variable with a line for the task's user, which is written to stderr before the command starts.
 pub const START_NOTICE: &str = "METE_START_NOTICE";
@@ -75,7 +85,7 @@ pub fn open_output<'a>(
         {
             drop(std::fs::create_dir_all(directory));
         }
-        open_file(path, redirect.append)
+        open_file(path, redirect.append || variable(APPEND).is_some())
             .map_err(|error| io::Error::new(error.kind(), format!("'{path}': {error}")))
     };
     let stdout = redirect.stdout.then(|| open(OUTPUT)).transpose()?;

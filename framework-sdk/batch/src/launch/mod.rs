@@ -15,7 +15,7 @@ use mete_jobs::amounts;
 use mete_jobs::checkpoint::{ADVICE, describe_losses};
 use mete_jobs::pattern::Names;
 use mete_proto::batch::v1::{AllocatedNode, Element, OutputFiles, SlurmAmounts, SlurmRequest};
-use mete_proto::exec::{ERROR, OUTPUT};
+use mete_proto::exec::{APPEND, ERROR, OUTPUT};
 use mete_sdk::model::details::{Exec, ExtendedSpec, TaskDetails};
 use mete_sdk::model::{Span, TaskSpec, Timestamp};
 use mete_sdk::{ExtendedLaunch, Launch, RunId, Slot};
@@ -55,6 +55,8 @@ pub(crate) struct Start {
     pub partition: String,
     /// The notice of its job's lost work, for a restarted element or the first rank of a restarted gang.
     pub losses: Option<String>,
+    /// Its files may hold output of this job, which it must not empty.
+    pub appends: bool,
 }
 
 impl Start {
@@ -71,8 +73,29 @@ impl Start {
             rank: at,
             losses: describe_losses(job.attempts.losses, Span(job.attempts.lost_ms))
                 .filter(|_| attempt > 1 && (at == 0 || !job.spec.gang)),
+            // Slurm empties the files at every start. The first ranks of a gang open theirs before
+            // any of them runs, whereas no element of an array knows that it is the first.
+            appends: job.spec.slurm.is_none()
+                && (attempt > 1 || (shares_file(job) && (!job.spec.gang || job.started.is_some()))),
         })
     }
+}
+
+/// Whether several elements of a job may write to one file.
+fn shares_file(job: &Job) -> bool {
+    let path = |pattern: &str, index: u32| {
+        let names = Names {
+            id: index.into(),
+            index: (!job.spec.gang).then_some(index),
+            node_id: index as usize,
+            task: index as usize,
+            ..Names::default()
+        };
+        names.fill_native(pattern, index)
+    };
+    let mut patterns = job.spec.files.iter().flat_map(|it| [&it.output, &it.error]);
+    // `%b` is the last digit of the index.
+    job.elements.len() > 1 && patterns.any(|it| !it.is_empty() && path(it, 0) == path(it, 10))
 }
 
 /// The files to which an element's last attempt writes, unless the job was renamed since.
@@ -257,6 +280,9 @@ impl LaunchTemplate {
         // Profiles export the login host's name. Slurm replaces it only for a batch script.
         if self.request.is_some() && self.details.exec.script.is_some() {
             set("HOSTNAME", node.to_owned());
+        }
+        if start.appends && self.files != OutputFiles::default() {
+            set(APPEND, "1".to_owned());
         }
         let names = self.names(start, node);
         if let Some((name, pattern)) = self

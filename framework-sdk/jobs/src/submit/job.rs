@@ -13,8 +13,6 @@ use mete_sdk::model::{Bytes, Code, MilliCpu};
 use super::flags::JobFlags;
 use super::values::{DeviceCount, once};
 use super::{Outcome, SubmitError, Submitter, absolute, gpus, image, job_file, rules, source};
-use crate::array::Array;
-use crate::pattern::Names;
 use crate::submit::export;
 
 const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
@@ -106,30 +104,7 @@ fn build(
         spec.command.insert(0, interpreter.to_owned());
     }
     add_submitter_context(flags, &mut spec)?;
-    if let Some(pattern) = overwritten_file(&spec) {
-        (submitter.warn)(&format!(
-            "the elements overwrite each other's output in {pattern}; put %a in the name, or use --append"
-        ));
-    }
     Ok(spec)
-}
-
-/// An output pattern that gives several elements of an array the same file, which each truncates.
-fn overwritten_file(spec: &JobSpec) -> Option<&String> {
-    let files = spec.files.as_ref().filter(|it| !it.append && !spec.gang)?;
-    let has_several = spec.array.parse::<Array>().ok()?.indices.len() > 1;
-    let path = |pattern: &str, index: u32| {
-        let names = Names {
-            id: index.into(),
-            index: Some(index),
-            ..Names::default()
-        };
-        names.fill_native(pattern, index)
-    };
-    let mut patterns = [&files.output, &files.error].into_iter();
-    patterns.find(|it| {
-        has_several && !it.is_empty() && !it.starts_with("/dev/") && path(it, 0) == path(it, 1)
-    })
 }
 
 /// Applies flags to `spec`, overriding what it already contains.

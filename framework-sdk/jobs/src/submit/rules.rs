@@ -92,7 +92,7 @@ pub struct Files {
     /// Write stderr to a separate file
     #[arg(long, value_name = "PATTERN", value_parser = values::some_text)]
     pub err: Option<String>,
-    /// Append to the files instead of truncating them
+    /// Append to the files; otherwise an element's first attempt empties those that are its own
     #[arg(long)]
     pub append: bool,
 }
