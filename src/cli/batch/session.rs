@@ -207,17 +207,6 @@ pub fn tasks(flags: &JobFlags, session: &str, path: &Path) -> Outcome<(JobSpec, 
     Ok((spec, text.into_bytes()))
 }
 
-/// A job that was found a moment ago, but not by `Answers`, is only in the history database.
-fn explain_archived(error: CliError, row: &JobRow) -> CliError {
-    if !error.is(Code::NotFound) || row.ended_ms == 0 {
-        return error;
-    }
-    let job = &row.job;
-    let message = format!("{job} has left the queue, so the outputs of its tasks are gone");
-    CliError::new(Code::NotFound, message)
-        .next(format!("mete batch show {job}"), "see how it ended")
-}
-
 /// Prints the tasks' answers, one per line; with `-f`, until the job ends.
 pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8> {
     let index = flags.job.split_once('/').map(|(_, index)| index);
@@ -231,7 +220,7 @@ pub async fn answers(client: &Client, flags: &Logs, row: &JobRow) -> Outcome<u8>
         let page = client
             .cluster
             .ask_batch(|mut batch| async move { batch.answers(request).await });
-        let page = page.await.map_err(|error| explain_archived(error, row))?;
+        let page = page.await?;
         let selected = page.answers.iter();
         let selected = selected.filter(|answer| only.is_none_or(|index| answer.index == index));
         let lines: Vec<String> = selected.map(|answer| line(&row.job, answer)).collect();

@@ -5,7 +5,30 @@ use super::cluster::{
 };
 use super::database::Database;
 
-on_each_database!(prune);
+on_each_database!(prune, answers_last_until_pruned);
+
+fn answers_last_until_pruned(database: Database) {
+    let site = cluster::start(&keeping(0, &database));
+    let program =
+        r#"echo '{"ready":true}'; while read -r _; do echo '{"ok":true,"output":42}'; done"#;
+    site.sh("batch session start answer --cpus=0.1", program)
+        .done();
+    std::fs::write(site.path("work/inputs"), "1\n2\n3\n").expect("writable");
+    let job = site.cli("submit --session answer --wait inputs").done();
+    site.cli("batch session stop answer --drain").done();
+    wait_for_stored(&site, &[]);
+
+    let answers = site.mete(&["logs", &job]).done();
+    assert_eq!(answers.matches(r#""output":42"#).count(), 3, "{answers}");
+
+    database.sql("UPDATE jobs SET ended_ms = ended_ms - 1800000");
+    let location = database.location();
+    site.cli(&format!(
+        "admin history prune {location} --before 10m --yes"
+    ))
+    .done();
+    assert_eq!(database.sql("SELECT COUNT(*) FROM answers").trim(), "0");
+}
 
 fn prune(database: Database) {
     let site = cluster::start(&keeping(0, &database));

@@ -11,6 +11,8 @@ use super::EventLoop;
 use crate::history::archived::Batch;
 use crate::history::{Error, Receipt};
 use crate::queue::Queue;
+use crate::service::answers;
+use crate::shared::Shared;
 
 /// Jobs that end within this time share a transaction. It is also the delay of a retry.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -27,6 +29,23 @@ pub(super) struct Archiver {
     receipt: Receipt,
     /// When the last write ended; `None` if the next is due at once.
     last: Option<Instant>,
+}
+
+/// Adds the answers of the batch's jobs. A job whose answers cannot all be read yet waits for the next.
+async fn read_answers(shared: &Shared, batch: &mut Batch) {
+    for job in batch
+        .jobs
+        .iter_mut()
+        .filter(|it| !it.answer_keys.is_empty())
+    {
+        let Ok(records) = answers::stored(shared, job.answer_keys.clone()).await else {
+            break;
+        };
+        job.answers = records;
+    }
+    batch
+        .jobs
+        .retain(|it| it.answers.len() == it.answer_keys.len());
 }
 
 impl EventLoop {
@@ -51,11 +70,12 @@ impl EventLoop {
         let Some(history) = self.shared.history.as_ref().map(Arc::clone) else {
             return self.prune(false);
         };
-        let batch = self
+        let mut batch = self
             .shared
             .change(|queue| queue.history_batch(&self.unstored));
-        let last = self.archiver.receipt;
+        let (shared, last) = (Arc::clone(&self.shared), self.archiver.receipt);
         self.archiver.writing.spawn(async move {
+            read_answers(&shared, &mut batch).await;
             let written = history.write(&batch, last).await;
             (batch, written)
         });

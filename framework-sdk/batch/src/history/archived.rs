@@ -34,6 +34,10 @@ pub(crate) struct JobRow {
     pub summary: wire::JobRow,
     /// An `ArchivedJob`.
     pub record: Vec<u8>,
+    /// Where the store has the answers of its tasks.
+    pub answer_keys: Vec<Vec<u8>>,
+    /// Those records, for the table `answers`, once they are read.
+    pub answers: Vec<Vec<u8>>,
 }
 
 /// A row of the table `element_details`. No attempt ends twice, so the first one identifies it.
@@ -75,6 +79,8 @@ impl JobRow {
             full_name: job.full_name().to_owned(),
             summary: job.row(),
             record: archived.encode_to_vec(),
+            answer_keys: records::task_records::answers_from(job, 0, u32::MAX),
+            answers: Vec::new(),
         }
     }
 }

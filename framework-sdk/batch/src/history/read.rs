@@ -285,6 +285,22 @@ impl Reader<'_> {
         Ok(found)
     }
 
+    /// At most `limit` of a job's records of answers, from the one numbered `from`.
+    pub(crate) async fn answers(
+        &mut self,
+        number: u64,
+        from: usize,
+        limit: usize,
+    ) -> Result<Vec<Vec<u8>>, Error> {
+        let (queue, number, from) = (self.queue, integer(number), integer(from as u64));
+        let select = format!(
+            "SELECT record FROM answers WHERE queue = {queue} AND number = {number} AND part >= {from} \
+             ORDER BY part LIMIT {limit}"
+        );
+        let rows = self.connection.rows(&select, &[]).await?;
+        Ok(rows.iter().map(|row| row.bytes(0).to_vec()).collect())
+    }
+
     /// Gives a job all the details that the database has of it.
     pub(crate) async fn complete(&mut self, job: &mut Job) -> Result<(), Error> {
         let (queue, number) = (self.queue, integer(job.number));

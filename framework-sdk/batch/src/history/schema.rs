@@ -7,13 +7,20 @@ pub(super) const VERSION: u64 = 1;
 
 const TABLES: &str = include_str!("schema.sql");
 
-/// Older releases ignore this table, so it is added to their databases under the same version.
-const UNFINISHED_JOBS: &str = "CREATE TABLE unfinished_jobs (
-    queue BIGINT NOT NULL,
-    number BIGINT NOT NULL,
-    record BYTEA NOT NULL,
-    PRIMARY KEY (queue, number)
-);";
+/// The names and columns of the tables that older releases ignore, and that are therefore added to
+/// their databases under the same version.
+const ADDED_TABLES: [(&str, &str); 2] = [
+    (
+        "unfinished_jobs",
+        "queue BIGINT NOT NULL, number BIGINT NOT NULL, record BYTEA NOT NULL,
+         PRIMARY KEY (queue, number)",
+    ),
+    (
+        "answers",
+        "queue BIGINT NOT NULL, number BIGINT NOT NULL, part BIGINT NOT NULL, record BYTEA NOT NULL,
+         PRIMARY KEY (queue, number, part)",
+    ),
+];
 
 /// Fails unless the database has this release's schema.
 pub(super) async fn check(connection: &mut Connection) -> Result<(), Error> {
@@ -40,13 +47,17 @@ pub(super) async fn prepare(connection: &mut Connection) -> Result<(), Error> {
         }
         checked => checked?,
     }
-    match connection
-        .row("SELECT number FROM unfinished_jobs LIMIT 1", &[])
-        .await
-    {
-        Err(Error::Sql(missing)) => create(connection, UNFINISHED_JOBS, missing).await,
-        found => found.map(drop),
+    for (table, columns) in ADDED_TABLES {
+        let probe = format!("SELECT number FROM {table} LIMIT 1");
+        match connection.row(&probe, &[]).await {
+            Err(Error::Sql(missing)) => {
+                let definition = format!("CREATE TABLE {table} ({columns});");
+                create(connection, &definition, missing).await?;
+            }
+            found => drop(found?),
+        }
     }
+    Ok(())
 }
 
 async fn check_encoding(connection: &mut Connection) -> Result<(), Error> {

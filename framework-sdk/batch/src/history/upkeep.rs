@@ -5,11 +5,12 @@ use super::connection::{Connection, Row, Value};
 use super::{Database, Error, integer, schema};
 
 /// The tables with data, and their keys.
-const TABLES: [(&str, &str); 5] = [
+const TABLES: [(&str, &str); 6] = [
     ("queues", "queue"),
     ("gaps", "queue, from_ms, until_ms"),
     ("jobs", "queue, number"),
     ("unfinished_jobs", "queue, number"),
+    ("answers", "queue, number, part"),
     (
         "element_details",
         "queue, number, first_position, first_attempt",
@@ -44,11 +45,13 @@ impl Database {
                 .await?
                 .number(0);
             if !dry_run && count > 0 {
+                schema::prepare(&mut connection).await?;
                 let script = format!(
                     "BEGIN;
                      DELETE FROM gaps WHERE until_ms <= {before} AND queue IN (SELECT queue {old});
                      INSERT INTO gaps SELECT DISTINCT queue, 0, {before} {old};
                      DELETE FROM element_details WHERE (queue, number) IN (SELECT queue, number {old});
+                     DELETE FROM answers WHERE (queue, number) IN (SELECT queue, number {old});
                      DELETE {old};
                      COMMIT;"
                 );

@@ -102,6 +102,13 @@ impl History {
                     "ON CONFLICT DO NOTHING",
                 )
                 .await?;
+            let answers = batch.jobs.iter().flat_map(|job| {
+                let parts = (0..).zip(&job.answers);
+                parts.map(|(part, record)| record_row(queue, &[job.number, part], record))
+            });
+            connection
+                .insert("answers", answers.collect(), "ON CONFLICT DO NOTHING")
+                .await?;
             let copies = batch
                 .unfinished
                 .iter()

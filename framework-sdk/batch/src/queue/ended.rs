@@ -145,7 +145,7 @@ impl EndedJobs {
             }
             if let (Some(job), Some(entry)) = (jobs.get(number), self.jobs.get_mut(number)) {
                 let row = JobRow::of(job);
-                bytes += row.record.len();
+                bytes += row.record.len() + job.answered;
                 batch.jobs.push(row);
                 entry.1 = Progress::Sent;
             }

@@ -27,6 +27,13 @@ impl Queue {
     /// The next rows for the database. An `unstored` job may still be withdrawn.
     pub(crate) fn history_batch(&mut self, unstored: &BTreeSet<u64>) -> Batch {
         let mut batch = self.ended_jobs.batch(&self.jobs, unstored);
+        // The others come again in the next batch.
+        let is_whole = |number: &u64| {
+            self.jobs
+                .get(number)
+                .is_some_and(|it| self.has_all_answers(it))
+        };
+        batch.jobs.retain(|row| is_whole(&row.number));
         self.copies
             .fill(&mut batch, (&self.jobs, unstored), self.now);
         batch

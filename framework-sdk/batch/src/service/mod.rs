@@ -1,6 +1,7 @@
 //! The gRPC `BatchService`, which users call. Reads lock the queue directly; changes are sent to
 //! the event loop and answered once they are stored.
 
+pub(crate) mod answers;
 mod budgets;
 pub(crate) mod executor_service;
 mod intake;
@@ -26,7 +27,6 @@ use mete_proto::batch::v1::batch_service_server::BatchService;
 use mete_proto::types::v1::Verdict;
 use mete_sdk::model::Timestamp;
 use mete_sdk::{Code, Error};
-use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
@@ -41,9 +41,7 @@ use crate::queue::{
     Alteration, Queue, check_job, drop_unknown, resolve, unreachable_node, user_signals,
     would_block,
 };
-use crate::records::task_records;
 use crate::refused::{Refused, stopping};
-use crate::shared::access::require_owner;
 use crate::shared::recovery::Phase;
 use crate::shared::signals;
 use crate::shared::{Command, Shared};
@@ -56,12 +54,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a call waits for a process that is starting.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Size limit of a page of answers, which always has at least one record.
-const ANSWERS: u32 = 2 << 20;
-
-/// Records of answers in one page.
-const MAX_RECORDS: usize = 1_024;
 
 /// The default and maximum page size.
 const PAGE: (u32, u32) = (1_000, 10_000);
@@ -647,35 +639,8 @@ impl BatchService for Api {
         self.loaded().await?;
         let request = request.into_inner();
         let from = read_token(&request.page_token, 0_usize)?;
-        let (keys, last) = self.shared.read(|queue| {
-            let job = queue.find(&request.job)?;
-            require_owner(&caller, job, "read the output of")?;
-            let mut keys = task_records::answers_from(job, from, ANSWERS);
-            keys.truncate(MAX_RECORDS);
-            let all = from.saturating_add(keys.len()) >= job.answers.len();
-            let last = all && job.is_over() && queue.has_all_answers(job);
-            Ok::<_, Status>((keys, last))
-        })?;
-        let requested = keys.len();
-        let records = self.shared.session.store().get_all(keys).await;
-        let records = records.map_err(|error| not_read(&error))?;
-        // The last records may not have been written yet.
-        let records: Vec<_> = records.into_iter().map_while(|record| record).collect();
-        let (next, last) = (
-            from.saturating_add(records.len()),
-            last && records.len() == requested,
-        );
-        let mut answers = Vec::new();
-        for record in records {
-            let record = wire::AnswersRecord::decode(record.value.as_slice());
-            let record = record.map_err(|error| Status::data_loss(error.to_string()))?;
-            answers.extend(record.answers);
-        }
-        Ok(Response::new(wire::AnswersResponse {
-            answers,
-            next_page_token: next.to_string(),
-            last,
-        }))
+        let page = answers::page(&self.shared, &caller, &request.job, from);
+        Ok(Response::new(Box::pin(page).await?))
     }
 }
 
@@ -683,13 +648,6 @@ impl BatchService for Api {
 fn describe(caller: &Caller, dry_run: bool, jobs: impl FnOnce() -> String) {
     let prefix = if dry_run { "dry run: " } else { "" };
     caller.describe(|| format!("{prefix}{}", cut(&jobs())));
-}
-
-fn not_read(error: &Error) -> Refused {
-    Refused::new(
-        error.code().unwrap_or(Code::Internal),
-        format!("cannot read the broker's store: {error}"),
-    )
 }
 
 fn check_jobs(jobs: &[String]) -> Result<(), Refused> {
