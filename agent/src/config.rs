@@ -32,7 +32,7 @@ pub mod permitted {
     /// [`super::Config::log_file_bytes`].
     pub const LOG_FILE_BYTES: RangeInclusive<u64> = 64 << 10..=1 << 40;
     /// [`super::Config::log_files`].
-    pub const LOG_FILES: RangeInclusive<u32> = 1..=100;
+    pub const LOG_FILES: RangeInclusive<u32> = 0..=100;
     /// [`super::Config::pids_limit`], up to the kernel's maximum.
     pub const PIDS_LIMIT: RangeInclusive<u32> = 0..=1 << 22;
     /// [`super::Config::rest_grace`].
@@ -128,9 +128,9 @@ pub struct Config {
     pub reserved_pages: Pages,
     /// The network ports to offer; `None` = the default range, or a block of it for a part.
     pub ports: Option<PortSet>,
-    /// The size at which a task's log rotates, unless its spec sets one.
+    /// The unit of `log_files`, unless a task's spec sets one.
     pub log_file_bytes: u64,
-    /// The number of log files kept per task, unless its spec sets one.
+    /// How many such units of output a task keeps, unless its spec says; 0 = all.
     pub log_files: u32,
     /// The maximum processes and threads per task; 0 = half of the kernel's limit.
     pub pids_limit: u32,
@@ -202,7 +202,7 @@ impl Config {
             shim: None,
             node_address: String::new(),
             beacon: Duration::from_secs(3),
-            keep_tasks: Span::days(7),
+            keep_tasks: *permitted::KEEP_TASKS.end(),
             disk: DiskThresholds::default(),
             health_check: HealthCheck {
                 program: None,
@@ -222,7 +222,7 @@ impl Config {
             reserved_pages: Pages::NONE,
             ports: None,
             log_file_bytes: 10 << 20,
-            log_files: 5,
+            log_files: 0,
             pids_limit: 0,
             rest_grace: Span::seconds(2),
             ulimits: Vec::new(),

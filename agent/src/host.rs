@@ -23,6 +23,7 @@ mod kubelet_node;
 mod launch;
 mod node_groups;
 mod ports;
+mod pressure;
 mod private_state;
 mod program;
 mod reclaims;
@@ -49,7 +50,7 @@ use mete_model::details::ExecFailure;
 use mete_model::{Code, Exit, Span, Timestamp};
 use mete_proto::node::v1::LogEnd;
 use prost::Message;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::cgroup::Isolation;
@@ -65,9 +66,11 @@ use crate::device::Edits;
 use crate::driver::Host;
 use crate::final_status;
 use crate::runtime::contact::{self, ContactFile};
+use crate::runtime::logs::attachment::{ATTACHMENT_FILE, Attachment};
 use crate::runtime::records::now_ms;
 use crate::runtime::saved_exit::{EXIT_FILE, SavedExit};
 use crate::runtime::stop_cause::StopCause;
+use crate::runtime::view::scratch::KEPT_TMP;
 use crate::runtime::{Events, Resize, RunName, Runtime, RuntimeEvent, Stop, notices};
 use crate::task_dir::{COLLECTED_FILE, END_FILE, log_directory, run_name, task_directory};
 
@@ -119,8 +122,6 @@ struct NodeHost {
     /// The last [`Event::DiskPressure`].
     disk_problem: Option<String>,
     problems: watch::Receiver<Vec<String>>,
-    /// Wakes the collector.
-    released: Arc<Notify>,
     hardware: Hardware,
     isolation: Arc<Isolation>,
     /// The last [`Event::BindingsWidened`].
@@ -164,7 +165,6 @@ impl NodeHost {
             stuck: StuckRuns::new(Arc::clone(&health)),
             health,
             disk_problem: None,
-            released: Arc::default(),
             hardware,
             isolation,
             widened: BTreeMap::new(),
@@ -256,6 +256,8 @@ impl NodeHost {
                 ) {
                     end = self.saved_end(&key).unwrap_or(end);
                 }
+                let tmp = task_directory(&self.state_directory, run).join(KEPT_TMP);
+                ending::note_kept_tmp(&mut end, &tmp);
                 telemetry::task_ended(&key, &end);
                 self.write_end(run, &end, ended.log_bytes_dropped);
                 self.finish(key, end)
@@ -330,8 +332,19 @@ impl NodeHost {
             final_status::DISCARDED_FILE,
             final_status::WARNED_FILE,
             mete_proto::exec::STOP_CAUSE,
+            ATTACHMENT_FILE,
         ] {
             let _none = std::fs::remove_file(task_directory(home, &launch.run).join(file));
+        }
+        let _none = crate::removal::remove_all(&task_directory(home, &launch.run).join(KEPT_TMP));
+        if launch
+            .environment
+            .remove(mete_proto::exec::ATTACHED)
+            .is_some()
+            && let Err(error) = Attachment::beside(&launch.log_directory).create()
+        {
+            let text = format!("cannot write to the task's directory: {error}");
+            return self.fail(start.key.clone(), Ending::PrepareFailed(text));
         }
         let _none = notices::directory(&launch).map(std::fs::remove_dir_all);
         self.runtime.prepare(launch);
@@ -617,7 +630,6 @@ impl Host for NodeHost {
         self.keys.remove(&run);
         self.hooks.release(&run);
         self.runtime.forget(&run);
-        self.released.notify_one();
     }
 
     fn final_status(&self, key: &RunKey) -> Option<mete_model::ExtendedStatus> {

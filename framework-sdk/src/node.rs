@@ -192,7 +192,7 @@ impl Logs {
         (!self.incomplete.is_empty()).then_some(&self.incomplete)
     }
 
-    /// After [`LogChunk::End`], whether rotation had deleted the start of the log before it was read.
+    /// After [`LogChunk::End`], whether the node dropped output before it was read.
     #[must_use]
     pub fn start_discarded(&self) -> bool {
         self.start_discarded
@@ -202,7 +202,8 @@ impl Logs {
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the node stays unreachable; reading can resume later from
-    /// [`Logs::position`]. [`Error::Refused`] if the agent does not have the run.
+    /// [`Logs::position`]. [`Error::Refused`] if the agent does not have the run, and with
+    /// `LOG_INCOMPLETE` in place of `None` if output is missing.
     pub async fn next(&mut self) -> Result<Option<LogChunk>> {
         while !self.ended {
             match self.read().await {
@@ -233,7 +234,8 @@ impl Logs {
                 }
             }
         }
-        Ok(None)
+        let missing = |why| Err(Error::Refused(Reason::new(Code::LogIncomplete, why)));
+        self.incomplete().map_or(Ok(None), missing)
     }
 
     /// `None` for a chunk that carries nothing this release understands.

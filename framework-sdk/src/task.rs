@@ -155,7 +155,7 @@ impl TaskSpec {
         self
     }
 
-    /// Sets log rotation: the size of each file and the number of files to keep.
+    /// Limits the log to the newest `files` times `file` bytes.
     #[must_use]
     pub fn logs(mut self, file: Bytes, files: u32) -> Self {
         self.run.log_file = Some(file);

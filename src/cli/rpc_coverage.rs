@@ -130,6 +130,7 @@ const REACHED: [(&str, &str); 75] = [
         "NodeService.SetTimeLimit",
         "mete batch set train-41 --time 2h",
     ),
+    ("NodeService.AcknowledgeLog", "mete run -- true"),
     ("NodeService.Ledger", "mete agent show n1"),
     ("NodeService.NoteWarning", "mete batch start"),
     ("NodeService.Ends", "mete framework set batch --revive"),

@@ -606,8 +606,8 @@ fn health() -> Vec<Setting> {
     vec![
         Setting::maybe(
             "disk.collect_below",
-            "Delete finished tasks' data and unused images while less than this is free; 0 never \
-             does. By default half of the disk, at most 2GiB, or twice min_free if that is more",
+            "Delete finished tasks' files and unused images while less than this is free, and output \
+             from halfway to min_free; 0 never does. By default half of the disk, at most 2GiB, or twice min_free if that is more",
             SIZE,
             "20GiB",
             |agent| &mut agent.agent.disk.collect_below,
@@ -651,21 +651,22 @@ fn tasks() -> Vec<Setting> {
     vec![
         Setting::within(
             "tasks.keep",
-            "How long the directories and logs of ended tasks are kept",
+            "The longest that the directories and logs of ended tasks are kept",
             TIME,
             permitted::KEEP_TASKS,
             |agent| &mut agent.agent.keep_tasks,
         ),
         Setting::within(
             "tasks.log_file",
-            "Size at which a task's log is rotated, unless the task sets its own",
+            "The unit of log_files, unless the task sets its own",
             SIZE,
             permitted::LOG_FILE_BYTES,
             |agent| &mut agent.agent.log_file_bytes,
         ),
         Setting::within(
             "tasks.log_files",
-            "Number of log files kept per task, unless the task sets its own",
+            "Keep only the newest log_files times log_file of a task's output, unless the task sets \
+             its own limit; 0 keeps all",
             COUNT_U32,
             permitted::LOG_FILES,
             |agent| &mut agent.agent.log_files,

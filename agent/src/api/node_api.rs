@@ -1,7 +1,7 @@
 //! `NodeService`: serves logs, the ledger and sessions directly from the agent, bypassing the
 //! masters.
 //!
-//! A log stream continues across rotations, can be resumed, and always ends with a reason.
+//! A log stream can be resumed, and always ends with a reason and with what is missing from it.
 //! `sessions.rs` implements the sessions.
 
 use std::path::{Path, PathBuf};
@@ -17,10 +17,11 @@ use mete_proto::convert::{
 };
 use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
 use mete_proto::node::v1::{
-    AttachRequest, EndsRequest, EndsResponse, ExecRequest, ForwardRequest, LedgerRequest,
-    LedgerResponse, LedgerRun, LoadRequest, LoadResponse, LogChunk, LogEnd, LogLine, LogLines,
-    LogPreparing, LogStream, LogsRequest, NoteWarningRequest, NoteWarningResponse,
-    SetTimeLimitRequest, SetTimeLimitResponse, StepsRequest, StepsResponse, log_chunk,
+    AcknowledgeLogRequest, AcknowledgeLogResponse, AttachRequest, EndsRequest, EndsResponse,
+    ExecRequest, ForwardRequest, LedgerRequest, LedgerResponse, LedgerRun, LoadRequest,
+    LoadResponse, LogChunk, LogEnd, LogLine, LogLines, LogPreparing, LogStream, LogsRequest,
+    NoteWarningRequest, NoteWarningResponse, SetTimeLimitRequest, SetTimeLimitResponse,
+    StepsRequest, StepsResponse, log_chunk,
 };
 use mete_proto::types::v1::RunRef;
 use prost::Message;
@@ -39,6 +40,7 @@ use crate::core::{LedgerRow, RunKey};
 use crate::cri::CriRuntime;
 use crate::driver::{self, LedgerSnapshot, Query};
 use crate::link::read_key;
+use crate::runtime::logs::attachment::Attachment;
 use crate::runtime::logs::{self, Begin, LogReader, Position};
 use crate::runtime::stop_cause::StopCause;
 use crate::runtime::{RunName, Sessions};
@@ -346,14 +348,15 @@ impl NodeService for NodeApi {
                 return Err(refuse(Code::NotFound, &detail));
             }
         }
-        let reader = open(&directory, &request).map_err(|error| unreadable(&error))?;
+        let asked = request.clone();
+        let opening = tokio::task::spawn_blocking(move || open(&directory, &asked));
+        let reader = opening.await.map_err(|_cancelled| stopping())?;
+        let reader = reader.map_err(|error| unreadable(&error))?;
         let (sender, receiver) = mpsc::channel(LOG_QUEUE_LEN);
         let follower = Follower {
             api: self.clone(),
             key,
             run,
-            start_discarded: reader.position().is_none()
-                && directory.join(logs::DISCARDED).exists(),
             reader,
             request,
             sender,
@@ -362,6 +365,23 @@ impl NodeService for NodeApi {
         };
         mete_client::spawn(follower.run());
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+    }
+
+    async fn acknowledge_log(
+        &self,
+        request: Request<AcknowledgeLogRequest>,
+    ) -> Result<Response<AcknowledgeLogResponse>, Status> {
+        let (caller, request) = (Caller::of(&request), request.into_inner());
+        let key = read_key(request.run, "run").map_err(|faults| invalid(&faults))?;
+        self.authorize(&caller, &key).await?;
+        let attachment = Attachment::beside(&self.logs_of(&run_name(&key)));
+        let noted = if request.detach {
+            attachment.remove()
+        } else {
+            attachment.renew(read_position(&request.position).map_or(0, |it| it.offset))
+        };
+        noted.map_err(|error| refuse(Code::File, &format!("cannot note the position: {error}")))?;
+        Ok(Response::new(AcknowledgeLogResponse {}))
     }
 
     async fn load(&self, _: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
@@ -438,7 +458,7 @@ fn read_position(bytes: &[u8]) -> Option<Position> {
     };
     (bytes.len() == 24).then_some(())?;
     Some(Position {
-        device: number(0)?,
+        has_gap: number(0)? == 1,
         inode: number(8)?,
         offset: number(16)?,
     })
@@ -447,7 +467,7 @@ fn read_position(bytes: &[u8]) -> Option<Position> {
 fn write_position(position: Option<Position>) -> Vec<u8> {
     position
         .map(|at| {
-            [at.device, at.inode, at.offset]
+            [at.has_gap.into(), at.inode, at.offset]
                 .iter()
                 .flat_map(|n| n.to_le_bytes())
                 .collect()
@@ -460,7 +480,6 @@ struct Follower {
     key: RunKey,
     run: RunName,
     reader: LogReader,
-    start_discarded: bool,
     request: LogsRequest,
     sender: mpsc::Sender<Result<LogChunk, Status>>,
     /// The last launch progress of a task that has not started.
@@ -470,7 +489,7 @@ struct Follower {
 
 impl Follower {
     async fn run(mut self) {
-        loop {
+        while !self.sender.is_closed() {
             // Query the phase before reading, so that the run's last output is never missed.
             let phase = match self.phase().await {
                 Ok(phase) => phase,
@@ -490,7 +509,13 @@ impl Follower {
             }
             if over || !self.request.follow {
                 let mut end = self.end(over);
-                end.start_discarded = self.start_discarded;
+                end.start_discarded = self.reader.has_gap();
+                if self.reader.has_gap() && end.incomplete.is_empty() {
+                    end.incomplete = format!(
+                        "node {} dropped a part, for lack of disk space or at the log's size limit",
+                        self.api.node_name
+                    );
+                }
                 let chunk = self.chunk(log_chunk::Chunk::End(end));
                 let _reader_gone = self.sender.send(Ok(chunk)).await;
                 return;

@@ -27,9 +27,9 @@ use super::api::{
     ListContainerStatsRequest, ListContainersRequest, ListImagesRequest, ListPodSandboxRequest,
     PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxStatus, PodSandboxStatusRequest,
     PortForwardRequest, PullImageRequest, RemoveContainerRequest, RemoveImageRequest,
-    RemovePodSandboxRequest, ReopenContainerLogRequest, RunPodSandboxRequest, RuntimeConfigRequest,
-    StartContainerRequest, StatusRequest, StopContainerRequest, StopPodSandboxRequest,
-    UpdateContainerResourcesRequest, VersionRequest,
+    RemovePodSandboxRequest, RunPodSandboxRequest, RuntimeConfigRequest, StartContainerRequest,
+    StatusRequest, StopContainerRequest, StopPodSandboxRequest, UpdateContainerResourcesRequest,
+    VersionRequest,
 };
 use super::connection::HeldConnector;
 
@@ -509,14 +509,6 @@ impl Client {
         let status = within(QUICK_TIMEOUT, status).await?.status;
         status
             .ok_or_else(|| CriError::Refused("the runtime returned no container status".to_owned()))
-    }
-
-    pub(super) async fn reopen_log(&self, id: &str) -> Result<(), CriError> {
-        let container_id = id.to_owned();
-        let mut held_connection = self.runtime.clone();
-        let reopen =
-            held_connection.reopen_container_log(ReopenContainerLogRequest { container_id });
-        within(QUICK_TIMEOUT, reopen).await.map(drop)
     }
 
     /// The usage of the containers with these labels.

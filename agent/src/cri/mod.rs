@@ -15,7 +15,7 @@
 //! start        creates the sandbox and containers; prepare, images, dra, retry: their inputs
 //! device_access  GPU driver files and RDMA limits
 //! containers   restarts and hooks; probes, actions, tls: health checks
-//! ephemeral    ephemeral containers; resize: in-place resize; logs: rotation
+//! ephemeral    ephemeral containers; resize: in-place resize; logs: their limit
 //! finish       stops a run and cleans up
 //! state        spec, progress and container states; status_cache, progress: for watchers
 //! volumes      volumes and mounts; supplies: projected files

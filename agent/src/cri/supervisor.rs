@@ -17,7 +17,7 @@ use super::containers::{Containers, Phase};
 use super::context::RunContext;
 use super::finish::finish;
 use super::listing::Listing;
-use super::logs::rotate_logs;
+use super::logs::trim_logs;
 use super::plan::is_sidecar;
 use super::processes::Processes;
 use super::record::{pod_cgroup, shares_processes};
@@ -261,10 +261,10 @@ impl Supervisor {
         Ok(false)
     }
 
-    /// Waits until something may have changed, and rotates the logs meanwhile.
+    /// Waits until something may have changed, and trims the logs meanwhile.
     async fn wait_for_change(&mut self) -> Result<(), Halt> {
         if self.logs_at <= Instant::now() {
-            rotate_logs(&self.run).await;
+            trim_logs(&self.run).await;
             self.run.state.sample_memory().await;
             self.run.state.publish_deadline().await;
             // The health of DRA devices may have changed.

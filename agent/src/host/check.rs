@@ -165,7 +165,7 @@ fn disk_space(config: &Config) -> Row {
         Some(problem) => Row::new(name, Outcome::Fail, problem, fix),
         None if space.needs_collection() => {
             let fact = format!(
-                "{fact}: finished tasks' logs are deleted below {}, or when inodes run out",
+                "{fact}: finished tasks' files are deleted below {}, or when inodes run out",
                 Bytes(space.collect_below)
             );
             Row::new(name, Outcome::Warn, fact, fix)

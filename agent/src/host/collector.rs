@@ -4,16 +4,16 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::Span;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::disk_space::DiskSpace;
 use super::health::{Health, Source};
+use super::pressure::Pressure;
 use super::sweep;
 use crate::config::DiskThresholds;
 use crate::cri::CriRuntime;
@@ -21,7 +21,7 @@ use crate::driver::{self, Query};
 use crate::task_dir::run_name;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
-const TASK_INTERVAL: Duration = Duration::from_secs(1);
+const TASK_INTERVAL: Duration = Duration::from_millis(250);
 const IMAGE_INTERVAL: Duration = Duration::from_secs(5);
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -33,8 +33,6 @@ pub(super) struct Collector {
     pub(super) keep: Span,
     pub(super) thresholds: DiskThresholds,
     pub(super) queries: mpsc::Sender<Query>,
-    /// Notified when the agent releases a finished run.
-    pub(super) released: Arc<Notify>,
     pub(super) containers: CriRuntime,
 }
 
@@ -43,7 +41,9 @@ impl Collector {
     pub(super) async fn run(&self, health: &Health) {
         tokio::join!(
             self.expire_tasks(),
-            self.collect_tasks(),
+            // Apart, so that measuring many files does not delay the answer to a flood of output.
+            self.collect_tasks(DiskSpace::needs_collection, Pressure::collect_files),
+            self.collect_tasks(DiskSpace::lacks_room_for_output, Pressure::collect_output),
             self.collect_images(health)
         );
     }
@@ -77,14 +77,14 @@ impl Collector {
         }
     }
 
-    async fn collect_tasks(&self) {
+    async fn collect_tasks(
+        &self,
+        is_short: fn(&DiskSpace) -> bool,
+        collect: fn(&Pressure) -> usize,
+    ) {
         loop {
-            let _elapsed = timeout(TASK_INTERVAL, self.released.notified()).await;
-            if !self
-                .space(&self.home)
-                .await
-                .is_some_and(|it| it.needs_collection())
-            {
+            sleep(TASK_INTERVAL).await;
+            if !self.space(&self.home).await.is_some_and(|it| is_short(&it)) {
                 continue;
             }
             // The loop may itself be waiting for space. End files alone then tell what has finished.
@@ -92,11 +92,15 @@ impl Collector {
                 .await
                 .ok()
                 .flatten();
-            let (home, thresholds, started_at) =
-                (self.home.clone(), self.thresholds, Instant::now());
-            match spawn_blocking(move || sweep::collect(&home, thresholds, known.as_ref())).await {
+            let pressure = Pressure {
+                home: self.home.clone(),
+                thresholds: self.thresholds,
+                known,
+            };
+            let started_at = Instant::now();
+            match spawn_blocking(move || collect(&pressure)).await {
                 Ok(tasks @ 1..) => {
-                    tracing::info!(target: "mete::event", kind = "tasks_collected", tasks, "disk pressure: collected the data of finished tasks")
+                    tracing::info!(target: "mete::event", kind = "tasks_collected", tasks, "disk pressure: collected the data of tasks")
                 }
                 // Limits the cost of scanning while other data causes the pressure.
                 _ => sleep(started_at.elapsed() * 10).await,

@@ -21,7 +21,7 @@ pub(super) struct DiskSpace {
     pub(super) free: u64,
     pub(super) collect_below: u64,
     min_free: u64,
-    lacks_inodes: bool,
+    pub(super) lacks_inodes: bool,
 }
 
 impl DiskSpace {
@@ -53,6 +53,15 @@ impl DiskSpace {
 
     pub(super) fn needs_collection(&self) -> bool {
         self.free < self.collect_below || (self.lacks_inodes && self.collect_below > 0)
+    }
+
+    /// Output is the last to go: halfway from the start of the collection to a full disk.
+    pub(super) fn lacks_room_for_output(&self) -> bool {
+        self.free
+            < self
+                .collect_below
+                .midpoint(self.min_free)
+                .min(self.collect_below)
     }
 
     pub(super) fn is_full(&self) -> bool {

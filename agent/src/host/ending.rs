@@ -1,5 +1,7 @@
 //! Converts a runtime's report of a run's end to the core's types and to status messages.
 
+use std::path::Path;
+
 use mete_model::{Bytes, Span, Timestamp, Usage};
 
 use crate::core;
@@ -97,4 +99,12 @@ fn note(ended: &Ended) -> String {
         notes.push(format!("its cgroup could not be removed: {left}"));
     }
     notes.join("; ")
+}
+
+/// Says where the files are that a run left in its private `/tmp`, if there are any.
+pub(super) fn note_kept_tmp(end: &mut core::RunEnd, tmp: &Path) {
+    if tmp.exists() {
+        let separator = if end.note.is_empty() { "" } else { "; " };
+        end.note += &format!("{separator}its /tmp is kept in {}", tmp.display());
+    }
 }

@@ -97,7 +97,7 @@ pub(super) fn launch(
         log_file_bytes: spec
             .log_file
             .map_or(defaults.log_file_bytes, |bytes| bytes.0),
-        log_files: spec.log_files.unwrap_or(defaults.log_files).max(1),
+        log_files: spec.log_files.unwrap_or(defaults.log_files),
         limits: limits(start, defaults, &own),
         cores,
         // Below a private directory.

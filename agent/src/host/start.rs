@@ -641,7 +641,6 @@ fn maintenance<'a>(
         keep: config.keep_tasks,
         thresholds,
         queries,
-        released: Arc::clone(&host.released),
         containers: host.runtime.containers.clone(),
     };
     async move {

@@ -267,9 +267,9 @@ fn enforces_devices(isolation: &Isolation) -> bool {
     rows.any(|row| row.kind == "devices" && row.level == EnforcementLevel::Enforced)
 }
 
-/// Removes an ended run's `/tmp`, resctrl group and steps' containers.
+/// Removes an ended run's view, resctrl group and steps' containers.
 pub(crate) fn clear(spec: Option<&ShimSpec>) {
-    view::clear(spec);
+    spec.iter().flat_map(|it| &it.view).for_each(view::clear);
     if let Some(spec) = spec.filter(|spec| !spec.step_directory.is_empty()) {
         let _none = crate::removal::remove_all(&Path::new(&spec.step_directory).join(CONTAINERS));
     }

@@ -133,11 +133,11 @@ pub struct Launch {
     pub runs_as_submitter: bool,
     /// Where its pids should start, in units of 2^-32 of their range.
     pub pid_offset: u32,
-    /// Where `log`, `log.1` … are written; made when absent.
+    /// Where `log` is written; made when absent.
     pub log_directory: PathBuf,
-    /// The size at which the log rotates.
+    /// The unit of `log_files`.
     pub log_file_bytes: u64,
-    /// How many log files are kept, the current one included; at least 1.
+    /// How many such units of output are kept; 0 = all.
     pub log_files: u32,
     /// The limits that the kernel enforces.
     pub limits: Limits,
@@ -195,7 +195,7 @@ impl Launch {
             pid_offset: 0,
             log_directory: own.join("log"),
             log_file_bytes: 10 << 20,
-            log_files: 5,
+            log_files: 0,
             limits: Limits::default(),
             cores: Vec::new(),
             edits: Edits::default(),

@@ -34,7 +34,7 @@ mod ending;
 mod fork_server;
 mod init;
 mod lease;
-mod log;
+pub(super) mod log;
 mod mount_points;
 mod mounts;
 mod plan;
@@ -118,20 +118,6 @@ fn run(path: PathBuf, agent: Option<UnixStream>, blank: Option<Blank>) -> io::Re
 /// Writes to stderr, which is the run's `errors` file that the agent quotes.
 pub(crate) fn log_error(text: &str) {
     let _best_effort = writeln!(io::stderr(), "{text}");
-}
-
-/// A log writer for the tests of the reader: takes pieces, and `None` at the end.
-#[cfg(test)]
-pub(crate) fn log_for_tests(
-    directory: &std::path::Path,
-    max_bytes: u64,
-    files: u32,
-) -> impl FnMut(Option<(super::logs::Stream, &[u8], u64)>) + use<> {
-    let mut log = log::LogWriter::open(directory, max_bytes, files).expect("a writable directory");
-    move |piece| match piece {
-        Some((stream, bytes, at_ns)) => log.write(stream, bytes, at_ns),
-        None => log.finish(2),
-    }
 }
 
 #[cfg(test)]

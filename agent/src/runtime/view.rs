@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
-use mete_proto::internal::v1::{ShimMount, ShimSpec, ShimView};
+use mete_proto::internal::v1::{ShimMount, ShimView};
 
 use self::scratch::{SHM, TMP};
 pub use self::settings::{Private, Settings, Setuid};
@@ -16,7 +16,6 @@ use super::Launch;
 use super::edits::NodeEdit;
 use super::spawn::can_create_namespaces;
 use crate::cgroup::{Enforcement, EnforcementLevel};
-use crate::removal;
 
 pub(crate) mod pids;
 pub(crate) mod scratch;
@@ -197,19 +196,11 @@ fn make_tmp(path: &Path) -> io::Result<()> {
     std::fs::set_permissions(path, world_writable).map_err(named)
 }
 
-/// Removes what was made for a run that is over.
-pub(crate) fn clear(spec: Option<&ShimSpec>) {
-    let view = spec.and_then(|spec| spec.view.as_ref());
-    if let Some(offset) = view.and_then(|view| view.pid_offset) {
+/// Releases what was made for a run that is over.
+pub(crate) fn clear(view: &ShimView) {
+    if let Some(offset) = view.pid_offset {
         pids::release(offset);
     }
-    let tmp = view.map(|view| &view.tmp);
-    let Some(tmp) = tmp.filter(|tmp| !tmp.is_empty()) else {
-        return;
-    };
-    if let Err(error) = removal::remove_all(tmp.as_ref())
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!(path = %tmp, %error, "cannot remove the /tmp of an ended task");
-    }
+    // The shim has done this, unless it was killed.
+    scratch::keep_tmp(view);
 }

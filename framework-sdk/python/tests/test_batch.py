@@ -38,6 +38,17 @@ def test_job_equals_that_of_the_command(cluster, batch, monkeypatch, flags, opti
     assert ours == theirs
 
 
+def test_missing_output_raises(cluster, batch):
+    job = batch.submit(["seq", "3"])
+    job.wait()
+    (log,) = cluster.directory.parent.rglob(f"tasks/*{job.id}*/log/log")
+    log.write_bytes(log.read_bytes().replace(b"stdout F 2", b"\0" * 10))
+    lines = job.follow(stream="stdout")
+    assert (next(lines), next(lines)) == ("1", "3")
+    with pytest.raises(mete.MeteError, match="incomplete"):
+        next(lines)
+
+
 def test_dependent_jobs(batch):
     first = batch.submit(["sh", "-c", "echo $METE_INDEX; echo e >&2"], array=[1, 5], hold=True, key="k")
     assert batch.submit(list(first.status().command), key="k") == first == batch.job(first.id.split("-")[1])

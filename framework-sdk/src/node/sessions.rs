@@ -252,6 +252,26 @@ impl NodeClient {
         answer.map(drop).map_err(|status| node_error(&status))
     }
 
+    /// Reports that a run's attached client has its log up to a [position](super::Logs::position), or
+    /// with `None` that it reads no more.
+    ///
+    /// # Errors
+    /// The node is unreachable, or does not have the run.
+    pub async fn acknowledge_log(
+        &self,
+        framework_id: &str,
+        run: &RunId,
+        position: Option<Vec<u8>>,
+    ) -> Result<()> {
+        let request = pb::AcknowledgeLogRequest {
+            run: Some(reference(framework_id, run)),
+            detach: position.is_none(),
+            position: position.unwrap_or_default().into(),
+        };
+        let answer = self.client().await?.acknowledge_log(request).await;
+        answer.map(drop).map_err(|status| node_error(&status))
+    }
+
     /// The job steps of a running task so far, with the present usage of those that run.
     ///
     /// # Errors

@@ -56,6 +56,13 @@ impl NodeService for Agent {
         Err(Status::unimplemented(""))
     }
 
+    async fn acknowledge_log(
+        &self,
+        _: Request<pb::AcknowledgeLogRequest>,
+    ) -> Result<Response<pb::AcknowledgeLogResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn logs(
         &self,
         request: Request<pb::LogsRequest>,

@@ -176,9 +176,9 @@ pub struct TaskSpec {
     pub time_limit: Option<Span>,
     /// Shown and searched, never interpreted.
     pub labels: BTreeMap<String, String>,
-    /// Largest size of one log file; `None` = 10 MiB.
+    /// The unit of `log_files`; `None` = the node's.
     pub log_file: Option<Bytes>,
-    /// Log files kept; `None` = 5.
+    /// How many such units of output are kept; `None` = the node's limit, by default none.
     pub log_files: Option<u32>,
     /// For simulated agents only.
     pub fake: FakeTask,

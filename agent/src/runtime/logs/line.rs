@@ -3,7 +3,7 @@
 //! `F` marks a full line and `P` a partial one, including a last line without a newline. The task's
 //! output can be reconstructed byte for byte.
 
-use std::io::Write;
+use jiff::Timestamp;
 
 /// Content of a line beyond this goes into the next one.
 pub const MAX_CONTENT: usize = 16 << 10;
@@ -53,51 +53,57 @@ impl LogLine {
     }
 }
 
-/// The head of a line: everything before the content.
-#[must_use]
-pub fn head(at_ns: u64, stream: Stream, whole: bool) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(44);
-    let (date, nanos) = (
-        Civil::from_unix(at_ns / 1_000_000_000),
-        at_ns % 1_000_000_000,
-    );
-    let Civil {
-        year,
-        month,
-        day,
-        hour,
-        minute,
-        second,
-    } = date;
-    let tag = if whole { 'F' } else { 'P' };
-    let stream = stream.name();
-    let written = write!(
-        bytes,
-        "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{nanos:09}Z \
-         {stream} {tag} "
-    );
-    debug_assert!(written.is_ok(), "a Vec takes every write");
-    bytes
+/// The present time in Unix nanoseconds.
+pub(crate) fn now_ns() -> u64 {
+    u64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(0)
 }
 
-/// Parses the complete lines in `bytes`, skipping invalid ones, and returns the bytes consumed.
+/// What the lines that a task wrote at one time to one stream begin with.
+#[derive(Debug)]
+pub(crate) struct Head(String);
+
+impl Head {
+    pub(crate) fn new(at_ns: u64, stream: Stream) -> Self {
+        let time = Timestamp::from_nanosecond(at_ns.into()).unwrap_or(Timestamp::MAX);
+        Self(format!("{time:.9} {} ", stream.name()))
+    }
+
+    /// Appends a line to `bytes`.
+    pub(crate) fn write(&self, content: &[u8], whole: bool, bytes: &mut Vec<u8>) {
+        bytes.extend_from_slice(self.0.as_bytes());
+        bytes.extend_from_slice(if whole { b"F " } else { b"P " });
+        bytes.extend_from_slice(content);
+        bytes.push(b'\n');
+    }
+}
+
+/// Parses the complete lines in `bytes`, with `None` for invalid ones, and returns the bytes consumed.
 #[must_use]
-pub fn parse_lines(bytes: &[u8]) -> (Vec<LogLine>, usize) {
+pub fn parse_lines(bytes: &[u8]) -> (Vec<Option<LogLine>>, usize) {
     let mut lines = Vec::new();
     let mut used = 0;
-    for line in bytes.split_inclusive(|byte| *byte == b'\n') {
-        let Some(line) = line.strip_suffix(b"\n") else {
-            break;
-        };
-        used += line.len() + 1;
-        lines.extend(parse(line));
+    let mut last = LastTime::default();
+    for end in memchr::memchr_iter(b'\n', bytes) {
+        lines.push(bytes.get(used..end).and_then(|it| parse(it, &mut last)));
+        used = end + 1;
     }
     (lines, used)
 }
 
-fn parse(line: &[u8]) -> Option<LogLine> {
+/// Spares parsing the same time again: the lines of one write share it.
+#[derive(Default)]
+struct LastTime<'a> {
+    text: &'a [u8],
+    at_ns: Option<u64>,
+}
+
+fn parse<'a>(line: &'a [u8], last: &mut LastTime<'a>) -> Option<LogLine> {
     let mut parts = line.splitn(4, |byte| *byte == b' ');
-    let at_ns = parse_time(std::str::from_utf8(parts.next()?).ok()?)?;
+    let text = parts.next()?;
+    if text != last.text {
+        let at_ns = std::str::from_utf8(text).ok().and_then(parse_time);
+        *last = LastTime { text, at_ns };
+    }
     let stream = match parts.next()? {
         b"stdout" => Stream::Stdout,
         b"stderr" => Stream::Stderr,
@@ -110,110 +116,15 @@ fn parse(line: &[u8]) -> Option<LogLine> {
         _ => return None,
     };
     Some(LogLine {
-        at_ns,
+        at_ns: last.at_ns?,
         stream,
         whole,
         content: parts.next()?.to_vec(),
     })
 }
 
-/// Parses an RFC 3339 time, in UTC or with an offset such as `+02:00`.
 fn parse_time(text: &str) -> Option<u64> {
-    let (text, ahead) = match text.strip_suffix('Z') {
-        Some(text) => (text, 0),
-        None => {
-            let (text, zone) = text.split_at_checked(text.len().checked_sub(6)?)?;
-            let (sign, zone) = zone.split_at_checked(1)?;
-            let (hours, minutes) = zone.split_once(':')?;
-            let (hours, minutes) = (hours.parse::<i64>().ok()?, minutes.parse::<i64>().ok()?);
-            let seconds = hours
-                .checked_mul(60)?
-                .checked_add(minutes)?
-                .checked_mul(60)?;
-            match sign {
-                "+" => (text, seconds),
-                "-" => (text, -seconds),
-                _ => return None,
-            }
-        }
-    };
-    let utc = parse_utc(text)?;
-    utc.checked_add_signed(ahead.checked_mul(-1_000_000_000)?)
-}
-
-fn parse_utc(text: &str) -> Option<u64> {
-    let (date, time) = text.split_once('T')?;
-    let mut date = date.split('-').map(|part| part.parse::<u64>().ok());
-    let (year, month, day) = (date.next()??, date.next()??, date.next()??);
-    let (time, fraction) = time.split_once('.').unwrap_or((time, "0"));
-    let mut time = time.split(':').map(|part| part.parse::<u64>().ok());
-    let (hour, minute, second) = (time.next()??, time.next()??, time.next()??);
-    if !(1970..3000).contains(&year) || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-        return None;
-    }
-    if hour > 23 || minute > 59 || second > 60 || fraction.is_empty() || fraction.len() > 9 {
-        return None;
-    }
-    let nanos = fraction.parse::<u64>().ok()? * 10_u64.pow(9 - u32::try_from(fraction.len()).ok()?);
-    let days = days_before(year, month) + day - 1;
-    Some((((days * 24 + hour) * 60 + minute) * 60 + second) * 1_000_000_000 + nanos)
-}
-
-struct Civil {
-    year: u64,
-    month: u64,
-    day: u64,
-    hour: u64,
-    minute: u64,
-    second: u64,
-}
-
-fn is_leap(year: u64) -> bool {
-    (year.is_multiple_of(4) && !year.is_multiple_of(100)) || year.is_multiple_of(400)
-}
-
-fn days_in(year: u64, month: u64) -> u64 {
-    match month {
-        2 if is_leap(year) => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
-
-/// Days from 1970-01-01 to the first of this month.
-fn days_before(year: u64, month: u64) -> u64 {
-    let years = (year - 1970) * 365;
-    // Leap days of all years before this one, since 1970.
-    let before = year - 1;
-    let leaps = (before / 4 - before / 100 + before / 400) - (1969 / 4 - 1969 / 100 + 1969 / 400);
-    years + leaps + (1..month).map(|month| days_in(year, month)).sum::<u64>()
-}
-
-impl Civil {
-    fn from_unix(seconds: u64) -> Self {
-        let (days, rest) = (seconds / 86_400, seconds % 86_400);
-        // Never too late: a year has at least 365 days; at most a few steps back.
-        let mut year = 1970 + days / 365;
-        while days_before(year, 1) > days {
-            year -= 1;
-        }
-        let mut day = days - days_before(year, 1);
-        let mut month = 1;
-        while day >= days_in(year, month) {
-            day -= days_in(year, month);
-            month += 1;
-        }
-        let (hour, minute, second) = (rest / 3600, rest / 60 % 60, rest % 60);
-        Self {
-            year,
-            month,
-            day: day + 1,
-            hour,
-            minute,
-            second,
-        }
-    }
+    u64::try_from(text.parse::<Timestamp>().ok()?.as_nanosecond()).ok()
 }
 
 #[cfg(test)]
@@ -223,7 +134,7 @@ mod tests {
 
     #[test]
     fn times_are_rfc_3339() {
-        let text = |at| String::from_utf8(head(at, Stream::Stdout, true)).expect("ASCII");
+        let text = |at| Head::new(at, Stream::Stdout).0 + "F ";
 
         assert_eq!(text(0), "1970-01-01T00:00:00.000000000Z stdout F ");
         // Known pairs, from date(1).
@@ -238,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn skips_invalid_and_defers_partial_lines() {
+    fn reports_invalid_and_defers_partial_lines() {
         let text = b"nonsense\n2026-01-01T00:00:00Z stderr P half\n2026-01-01T00:00:00Z std";
 
         let (lines, used) = parse_lines(text);
 
-        assert_eq!(lines.len(), 1);
-        assert_eq!(lines[0].bytes(), b"half");
+        let bytes = lines.iter().map(|it| it.as_ref().map(LogLine::bytes));
+        assert_eq!(Vec::from_iter(bytes), [None, Some(b"half".to_vec())]);
         assert_eq!(used, text.len() - b"2026-01-01T00:00:00Z std".len());
     }
 
@@ -274,12 +185,11 @@ mod tests {
             ),
             whole in any::<bool>(),
         ) {
-            let mut bytes = head(at_ns, Stream::Stderr, whole);
-            bytes.extend(&content);
-            bytes.push(b'\n');
+            let mut bytes = Vec::new();
+            Head::new(at_ns, Stream::Stderr).write(&content, whole, &mut bytes);
             let (lines, used) = parse_lines(&bytes);
             prop_assert_eq!(used, bytes.len());
-            prop_assert_eq!(lines, vec![LogLine { at_ns, stream: Stream::Stderr, whole, content }]);
+            prop_assert_eq!(lines, vec![Some(LogLine { at_ns, stream: Stream::Stderr, whole, content })]);
         }
     }
 }

@@ -37,9 +37,10 @@ use super::steps::Steps;
 use super::system::{self, Signals};
 use crate::cgroup::Isolation;
 use crate::runtime::identity::{ProcessStat, describe};
-use crate::runtime::logs::Stream;
+use crate::runtime::logs::line::{Stream, now_ns};
 use crate::runtime::notices;
 use crate::runtime::records::{RunDirectory, cgroup_from_wire, now_ms};
+use crate::runtime::view::scratch;
 
 /// What the main process left behind gets this long between SIGTERM and SIGKILL.
 const REST_GRACE: u64 = 2000;
@@ -84,6 +85,8 @@ pub(super) struct Supervisor {
     signals: Signals,
     control: Control,
     log: Option<LogWriter>,
+    /// The pipes are not read, so that the task waits for its client.
+    is_held: bool,
     /// The write end of the task's stdin, or the master side of its terminal.
     stdin: Option<File>,
     stdout: Option<File>,
@@ -164,6 +167,7 @@ impl Supervisor {
             signals,
             control,
             log: None,
+            is_held: false,
             stdin: None,
             stdout: None,
             stderr: None,
@@ -442,6 +446,13 @@ impl Supervisor {
     /// Reads each stream at most `max_reads` times, so that a flood in one cannot starve the other.
     fn read_output(&mut self, max_reads: u32) {
         let Some(log) = &mut self.log else { return };
+        if self.ending.stop_asked || self.stage == Stage::Clearing {
+            log.stop_waiting();
+        }
+        self.is_held = log.is_behind();
+        if self.is_held {
+            return;
+        }
         let streams = [
             (&mut self.stdout, Stream::Stdout),
             (&mut self.stderr, Stream::Stderr),
@@ -628,6 +639,7 @@ impl Supervisor {
             self.tick_at,
             self.force_at.filter(|_| self.tick_at.is_none()),
             self.sessions.next(),
+            self.is_held.then(|| Instant::now() + TICK),
             self.log.as_ref().and_then(LogWriter::partial_at),
             self.steps.as_ref().and_then(Steps::next),
             (self.stage == Stage::Running).then_some(self.sample_at),
@@ -645,10 +657,8 @@ impl Supervisor {
         if let Some(lease) = &self.lease {
             fds.push(PollFd::new(&lease.timer, PollFlags::IN));
         }
-        for pipe in [&self.stdout, &self.stderr, &self.report]
-            .into_iter()
-            .flatten()
-        {
+        let output = self.stdout.iter().chain(&self.stderr);
+        for pipe in output.filter(|_| !self.is_held).chain(&self.report) {
             fds.push(PollFd::new(pipe, PollFlags::IN));
         }
         fds.extend(self.control.connections.iter().map(Connection::watched));
@@ -685,6 +695,7 @@ impl Supervisor {
         if let Some(init) = self.init.take() {
             init.end();
         }
+        self.spec.view.iter().for_each(scratch::keep_tmp);
         self.save_exit(&record);
         let mut written = self.directory.write("exit", &record);
         // As with the run record: the reference is in the file only.
@@ -726,11 +737,4 @@ impl Supervisor {
         }
         Ok(())
     }
-}
-
-fn now_ns() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.map_or(0, |since| {
-        u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
-    })
 }

@@ -3,6 +3,7 @@
 use mete_test_support::SmallDisk;
 
 use super::log::LogWriter;
+use crate::runtime::logs::attachment::Attachment;
 use crate::runtime::logs::{Begin, LogLine, LogReader, Stream};
 
 #[test]
@@ -12,7 +13,7 @@ fn full_disk_reports_dropped_output() {
         return;
     };
     let path = disk.path();
-    let mut log = LogWriter::open(path, 10 << 20, 5).expect("room for an empty file");
+    let mut log = LogWriter::open(path, 0).expect("room for an empty file");
     let filler = path.join("filler");
     log.write(Stream::Stdout, b"before\n", 1);
     std::fs::write(&filler, vec![0; 80 << 10]).expect_err("less room than that");
@@ -27,16 +28,35 @@ fn full_disk_reports_dropped_output() {
     let mut reader = LogReader::open(path, Begin::default()).expect("readable");
     let lines = reader.read().expect("readable");
     let text = String::from_utf8(lines.iter().flat_map(LogLine::bytes).collect()).expect("text");
-    assert_eq!(
-        text,
-        "before\n[mete: 10000 bytes of output dropped: the disk is full]\nafter\n"
-    );
+    assert_eq!(text, "before\n[mete: output is missing here]\nafter\n");
+}
+
+#[test]
+fn full_disk_holds_attached_task() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let Some(disk) = SmallDisk::mount(directory.path(), 64) else {
+        return;
+    };
+    let (path, filler) = (disk.path().join("log"), disk.path().join("filler"));
+    Attachment::beside(&path).create().expect("room");
+    let mut log = LogWriter::open(&path, 0).expect("room for an empty file");
+    log.write(Stream::Stdout, b"before\n", 1);
+    std::fs::write(&filler, vec![0; 80 << 10]).expect_err("less room than that");
+
+    log.write(Stream::Stdout, &b"x\n".repeat(500), 2);
+    assert!(log.is_behind());
+    std::fs::remove_file(&filler).expect("there");
+    assert!(!log.is_behind());
+
+    let mut reader = LogReader::open(&path, Begin::default()).expect("readable");
+    assert_eq!(reader.read().expect("readable").len(), 501);
+    assert!(!reader.has_gap() && log.dropped_total() == 0);
 }
 
 #[test]
 fn unfinished_line_is_written_up_to_a_whole_character() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let mut log = LogWriter::open(directory.path(), 10 << 20, 5).expect("a log");
+    let mut log = LogWriter::open(directory.path(), 0).expect("a log");
     let (start, rest) = "\r50%█\n".as_bytes().split_at(5);
     log.write(Stream::Stderr, start, 1);
     let due = log.partial_at().expect("a timer");

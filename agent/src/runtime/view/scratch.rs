@@ -1,17 +1,22 @@
-//! Keeps a private `/tmp` or `/dev/shm` from hiding the paths that a task names.
+//! Keeps a private `/tmp` or `/dev/shm` from hiding the paths that a task names, or what it writes.
 
 use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
 use std::io;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 
 use mete_client::security::CREDENTIALS_VARIABLE;
 use mete_proto::exec::{ERROR, OUTPUT, STEPS};
-use mete_proto::internal::v1::ShimSpec;
+use mete_proto::internal::v1::{ShimSpec, ShimView};
 
 use crate::runtime::Launch;
 
 pub(super) const TMP: &str = "/tmp";
 pub(super) const SHM: &str = "/dev/shm";
+
+/// Where in its directory an ended task's `/tmp` is.
+pub(crate) const KEPT_TMP: &str = "tmp";
 
 /// The entries of the node's `directory` that stay visible in the launch's private one, or `None`
 /// if it gets the node's directory itself.
@@ -84,7 +89,28 @@ fn normalize(path: &Path) -> PathBuf {
     normal
 }
 
-/// Fails if an output file would be deleted with the run. Call it in the run's namespaces and
+/// Hands an ended run's `/tmp` to its user, as [`KEPT_TMP`], unless the run left nothing there.
+pub(crate) fn keep_tmp(view: &ShimView) {
+    let tmp = Path::new(&view.tmp);
+    // It lies in a private directory of the task's.
+    let Some(task) = tmp.ancestors().nth(2) else {
+        return;
+    };
+    // The task could have replaced a deeper mount point's parent with a symbolic link.
+    let mount_points = view.mounts.iter().map(|it| Path::new(&it.task));
+    let in_tmp = mount_points.filter(|it| it.parent() == Some(TMP.as_ref()));
+    for path in in_tmp.filter_map(|it| Some(tmp.join(it.file_name()?))) {
+        let _is_gone = fs::remove_dir(&path).or_else(|_| fs::remove_file(&path));
+    }
+    if fs::remove_dir(tmp).is_err_and(|it| it.kind() == io::ErrorKind::DirectoryNotEmpty) {
+        // Where this fails, the files stay where they are, and go with the task's directory.
+        let _best_effort = fs::set_permissions(tmp, Permissions::from_mode(0o700))
+            .and_then(|()| chown(tmp, Some(view.uid), Some(view.gid)))
+            .and_then(|()| fs::rename(tmp, task.join(KEPT_TMP)));
+    }
+}
+
+/// Fails if an output file would not be where its user looks for it. Call it in the run's namespaces and
 /// working directory. It allocates only if the run has output files.
 pub(crate) fn check_output(spec: &ShimSpec) -> io::Result<()> {
     let Some(view) = &spec.view else {
@@ -101,7 +127,7 @@ pub(crate) fn check_output(spec: &ShimSpec) -> io::Result<()> {
         let is_private = real.starts_with(SHM) || (real.starts_with(TMP) && !view.tmp.is_empty());
         if is_private && !view.mounts.iter().any(|it| real.starts_with(&it.task)) {
             return Err(io::Error::other(format!(
-                "'{name}' leads to {}, which is private to the task and deleted with it; choose another directory",
+                "'{name}' leads to {}, which is private to the task; choose another directory",
                 real.display()
             )));
         }

@@ -38,10 +38,8 @@ fn exit_and_output_are_exact() {
         let mut lines: Vec<&str> = output.lines().collect();
         lines.sort_unstable();
         assert_eq!(lines, ["error", "out", "the spec"]);
-        // Exact to the last byte, across rotations.
-        let mut long = node.launch("long", single("seq 1 400000"));
-        long.log_file_bytes = 4 << 20;
-        long.log_files = 20;
+        // Exact to the last byte.
+        let long = node.launch("long", single("seq 1 400000"));
         assert_eq!(node.finish(long).await.ending, Ending::Code(0));
         let output = node.output("long", "main");
         let (lines, is_whole) = (output.lines().count(), output.ends_with("\n400000\n"));

@@ -2,6 +2,8 @@
 //! at any moment.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use mete_agent::cgroup::Controller;
@@ -119,10 +121,10 @@ fn all_exit_statuses_are_exact() {
 fn output_flood_starves_nothing() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        // The line is repeated, because the flood soon rotates it out of the log.
+        // The line is repeated, because the flood soon pushes it out of the log.
         let script = "yes 0123456789 & while sleep 0.2; do echo heard >&2; done";
         let mut launch = node.launch("flood", script);
-        launch.log_file_bytes = 64 << 20;
+        (launch.log_file_bytes, launch.log_files) = (64 << 20, 2);
         let (run, logs) = (launch.run.clone(), launch.log_directory.clone());
         node.runtime.prepare(launch);
         node.started(&run).await;
@@ -137,26 +139,21 @@ fn output_flood_starves_nothing() {
             ended.stop_asked && ended.log_bytes_dropped == 0,
             "{ended:?}"
         );
-        let mut files: Vec<_> = std::fs::read_dir(&logs)
-            .expect("logs")
-            .map(|entry| entry.expect("readable").metadata().expect("there").len())
-            .collect();
-        files.sort_unstable();
-        assert!(files.len() <= 5, "no more files than asked for: {files:?}");
-        assert!(files.iter().all(|bytes| *bytes <= 64 << 20), "{files:?}");
+        let stored = logs.join("log").metadata().expect("a log").blocks() * 512;
+        assert!(stored < 170 << 20, "no more than asked for: {stored}");
         let left = left_of(&directory, &run);
         assert!(left.is_empty(), "{groups:?}: {left:?}");
     });
 }
 
 fn log_contains(logs: &std::path::Path, wanted: &[u8]) -> bool {
-    let Ok(files) = std::fs::read_dir(logs) else {
+    let Ok(mut file) = std::fs::File::open(logs.join("log")) else {
         return false;
     };
-    files.flatten().any(|file| {
-        let bytes = std::fs::read(file.path()).unwrap_or_default();
-        bytes.windows(wanted.len()).any(|window| window == wanted)
-    })
+    let mut bytes = Vec::new();
+    drop(file.seek(SeekFrom::End(-(32 << 20))));
+    drop(file.take(32 << 20).read_to_end(&mut bytes));
+    bytes.windows(wanted.len()).any(|window| window == wanted)
 }
 
 #[test]

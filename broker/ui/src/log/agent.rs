@@ -87,7 +87,10 @@ async fn copy(source: &Source, position: &str) -> Outcome<Part> {
                 }
                 skipped += bytes.drain(..bytes.len().saturating_sub(MAX_BYTES)).len();
             }
-            LogChunk::End(end) => part.ended = end.reason != LOG_CONTINUES,
+            LogChunk::End(end) => {
+                part.ended = end.reason != LOG_CONTINUES;
+                break;
+            }
         }
         // The job may write faster than this reads.
         if skipped > 0 && started.elapsed().as_secs() > 0 {

@@ -39,7 +39,8 @@ def _entries(
                 for chunk in chunks:
                     if chunk.HasField("end"):
                         if chunk.end.incomplete:
-                            log.warning("the log of %s is incomplete: %s", request.run.run.task, chunk.end.incomplete)
+                            task = request.run.run.task
+                            raise error("LOG_INCOMPLETE", f"the log of {task} is incomplete: {chunk.end.incomplete}")
                         return
                     failures, limit, backoff = 0, MAX_ATTEMPTS, Backoff(5)
                     yield from chunk.lines.lines

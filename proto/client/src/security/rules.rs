@@ -110,7 +110,7 @@ pub fn rule(path: &str) -> Option<(Rule, Audit)> {
         | (FRAMEWORK, "Suppress" | "Revive" | "UpdateFramework" | "AnswerReclaim" | "Resize")
         | (FRAMEWORK, "RecordTimeLimit" | "SetPreemptionCost" | "Acknowledge" | "Reconcile")
         | (FRAMEWORK, "StoreGet" | "StoreList" | "StoreWrite")
-        | (NODE, "Logs" | "Ends" | "Steps" | "NoteWarning")
+        | (NODE, "Logs" | "AcknowledgeLog" | "Ends" | "Steps" | "NoteWarning")
         | (GROUP, "Supply" | "Groups" | "Usage" | "Health") => (PersonOrFramework(User), Refusals),
 
         (ADMIN, "PlanRoles") => (Person(Operator), Refusals),

@@ -56,11 +56,11 @@ impl Supervisor {
         self.open_view(blank)?;
         self.steps =
             Steps::open(&self.spec, &run_cgroup(&self.spec)).map_err(at("prepare job steps"))?;
-        let log = LogWriter::open(
-            self.spec.log_directory.as_ref(),
-            self.spec.log_file_bytes,
-            self.spec.log_files,
-        );
+        let limit = self
+            .spec
+            .log_file_bytes
+            .saturating_mul(self.spec.log_files.into());
+        let log = LogWriter::open(self.spec.log_directory.as_ref(), limit);
         self.log = Some(log.map_err(at("open the log"))?);
         let (own, ends) = self.ends().map_err(at("create a pipe"))?;
         self.main = Some(self.start_command(self.spec.clone(), &ends, Some(&own.gate))?);

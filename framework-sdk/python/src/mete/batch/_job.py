@@ -172,7 +172,10 @@ class Job:
         return reason
 
     def logs(self, index: int | None = None, *, stream: Output = None, tail: int | None = None) -> str:
-        """The output so far of the latest attempt: of one element, or of all in index order."""
+        """The output so far of the latest attempt: of one element, or of all in index order.
+
+        Like `follow`, it raises `LOG_INCOMPLETE` if any of the output that it asks for is missing.
+        """
         self._require_logs()
         lines = (line for it in self._elements(index) for line in self._read(it, stream, tail, follow=False))
         return "".join(f"{line}\n" for line in lines)
