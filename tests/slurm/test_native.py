@@ -47,11 +47,12 @@ def test_a_job_files_directory_may_be_relative(user):
     assert user.out("mete run -f data/job.toml") == str(user.directory / "data")
 
 
-def test_logs_warns_of_output_lost_to_rotation(user):
+def test_logs_fails_beyond_the_nodes_limit(user):
     for lines, is_lost in {2000: False, 9000: True}.items():
         job = user.out(f"mete submit --wait -- seq {lines}").split()[0]
-        logs = user.run(f"mete logs {job}")
-        assert ("rotation deleted" in logs.stderr) == is_lost != logs.stdout.startswith("1\n")
+        logs = user.run(f"mete logs {job}", check=False)
+        assert ("LOG_INCOMPLETE" in logs.stderr) == bool(logs.returncode) == is_lost != logs.stdout.startswith("1\n")
+    assert user.out("mete run -- seq 90000").split() == [str(it + 1) for it in range(90000)]
 
 
 def test_submit_warns_of_a_job_that_can_never_run(user):

@@ -1,22 +1,28 @@
 //! Streams a task's log from its agent to stdout and stderr. After a disconnect it resumes at the
 //! last position, so no line is lost or repeated. An incomplete log is an error.
 
+use std::time::Instant;
+
 use clap::Args;
 use mete_model::{Bytes, Code, RunId, Span, TaskId};
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{Kind, Task};
+use mete_proto::exec::DETACH_AFTER;
 use mete_proto::types::v1 as types;
 use mete_sdk::node::{
     LogChunk, LogEnd, LogLine, LogOptions, LogPreparing, LogStream, Logs, NodeClient,
 };
 use parking_lot::Mutex;
 
+use self::receipts::Receipts;
 use crate::client::Cluster;
 use crate::command::Client;
 use crate::error::{CliError, Outcome};
 use crate::output::progress::{Mode, Progress};
 use crate::output::view::Time;
 use crate::output::{display, note, out_bytes, reader_is_gone, view};
+
+mod receipts;
 
 /// The flags that select and format log lines.
 #[derive(Clone, Debug, Default, Args)]
@@ -100,6 +106,8 @@ pub struct CopyOptions {
     pub target: Target,
     /// How to report the task's preparation, such as an image pull.
     pub progress: Mode,
+    /// This is the client that the task waits for.
+    pub is_attached: bool,
 }
 
 impl CopyOptions {
@@ -111,6 +119,7 @@ impl CopyOptions {
             reading,
             target: if is_json { Target::Json } else { Target::Own },
             progress: client.globals.progress,
+            is_attached: false,
         }
     }
 }
@@ -123,17 +132,35 @@ impl CopyOptions {
 /// # Errors
 /// The agent's refusal; `UNREACHABLE` when not following, or when the task is over;
 /// `LOG_INCOMPLETE` after the last line if the agent has lost output.
-pub async fn copy(cluster: &Cluster, mut source: Source, options: CopyOptions) -> Outcome<LogEnd> {
+pub async fn copy(cluster: &Cluster, source: Source, options: CopyOptions) -> Outcome<LogEnd> {
+    let receipts = Receipts::new(source.clone());
+    let copied = tokio::select! {
+        copied = Box::pin(copy_to_end(cluster, source, &options, &receipts)) => copied,
+        never = receipts.keep_sending(), if options.is_attached => match never {},
+    };
+    if options.is_attached
+        && (reader_is_gone() || copied.as_ref().is_err_and(|it| it.is(Code::File)))
+    {
+        receipts.detach().await;
+    }
+    copied
+}
+
+async fn copy_to_end(
+    cluster: &Cluster,
+    mut source: Source,
+    options: &CopyOptions,
+    receipts: &Receipts,
+) -> Outcome<LogEnd> {
     let mut position = Vec::new();
     let since_ms = options
         .reading
         .since
         .map(|since| display::now().0.saturating_sub(since.0));
-    let mut has_warned = false;
-
+    let mut unreachable_since = None;
     let mut progress = Progress::new(options.progress, &source.label, "Ctrl-C to detach");
     loop {
-        let mut logs = open(&source, &options, since_ms, position.clone());
+        let mut logs = open(&source, options, since_ms, position.clone());
         let error = loop {
             match logs.next().await {
                 Ok(Some(LogChunk::Preparing(preparing))) => {
@@ -142,8 +169,14 @@ pub async fn copy(cluster: &Cluster, mut source: Source, options: CopyOptions) -
                 }
                 Ok(Some(LogChunk::Lines(lines))) => {
                     progress.clear();
-                    has_warned = false;
-                    write(&source, &options, &lines)?;
+                    unreachable_since = None;
+                    // A reader that pauses blocks the write, and must not block the receipts.
+                    let (from, how) = (source.clone(), options.clone());
+                    let writing = tokio::task::spawn_blocking(move || write(&from, &how, &lines));
+                    let written = writing.await;
+                    written
+                        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
+                    receipts.record(&source, logs.position());
                     if reader_is_gone() {
                         return Ok(LogEnd {
                             reason: "stdout was closed".to_owned(),
@@ -153,12 +186,6 @@ pub async fn copy(cluster: &Cluster, mut source: Source, options: CopyOptions) -
                     }
                 }
                 Ok(Some(LogChunk::End(end))) => {
-                    if logs.start_discarded() && options.reading.tail.or(since_ms).is_none() {
-                        let label = &source.label;
-                        note(&format!(
-                            "warning: log rotation deleted the oldest output of {label}"
-                        ));
-                    }
                     return logs.incomplete().map_or(Ok(end), |why| {
                         let message = format!("the log of {} is incomplete: {why}", source.label);
                         Err(CliError::new(Code::LogIncomplete, message))
@@ -179,18 +206,22 @@ pub async fn copy(cluster: &Cluster, mut source: Source, options: CopyOptions) -
             // Its agent listens somewhere else now, or this attempt ran on another node.
             continue;
         }
-        if let Some(detail) = ended {
+        // The last output of an attached task outlasts a restart of its agent.
+        let is_patient = options.is_attached
+            && is_unreachable
+            && unreachable_since.is_none_or(|it: Instant| it.elapsed() < DETACH_AFTER);
+        if let Some(detail) = ended.filter(|_| !is_patient) {
             return Err(from_sdk(&source, &error).detail(detail));
         }
         if !is_unreachable || !options.reading.follow {
             return Err(from_sdk(&source, &error));
         }
-        if !has_warned {
+        if unreachable_since.is_none() {
             note(&format!(
                 "-- {}: its node is unreachable; retrying --",
                 source.label
             ));
-            has_warned = true;
+            unreachable_since = Some(Instant::now());
         }
     }
 }

@@ -5,16 +5,26 @@
 //! and otherwise 1.
 
 use mete_cli::command::Client;
-use mete_cli::error::exit;
+use mete_cli::error::{CliError, exit};
 use mete_cli::jobs::{self, state_name};
 use mete_cli::output::shared::{exit_code, exit_signal};
 use mete_cli::output::view;
+use mete_model::Code;
 use mete_model::details::ExecFailure;
 use mete_proto::batch::v1::{Element, JobRow, JobState};
 use mete_proto::convert::complete_status_details;
 
 /// The exit code after Ctrl-C: 128 + SIGINT.
 pub(super) const INTERRUPTED: u8 = exit::SIGNAL_BASE + 2;
+
+/// Gives an error the exit code 125, in a command that otherwise exits with a job's code. Ctrl-C and
+/// an expired `--timeout` are the user's doing, and keep theirs.
+pub(super) fn own_failure(error: CliError, has_timeout: bool) -> CliError {
+    if error.exit == INTERRUPTED || (has_timeout && error.is(Code::TimedOut)) {
+        return error;
+    }
+    error.with_mete_exit_code()
+}
 
 /// The origin of an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

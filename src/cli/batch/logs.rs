@@ -117,7 +117,7 @@ pub async fn logs(client: &Client, mut flags: Logs) -> Outcome<u8> {
     for source in sources {
         copies.add(source);
     }
-    while let Some((_, copied)) = copies.step().await {
+    while let Some(copied) = copies.step().await {
         // The other elements' logs are still delivered; the last error is the command's.
         if let Some(earlier) = copied.err().and_then(|error| missing.replace(error)) {
             note(&format!("-- {} --", earlier.message));
@@ -165,7 +165,7 @@ pub struct LogCopier {
     how: CopyOptions,
     print_end: bool,
     waiting: VecDeque<Source>,
-    running: JoinSet<(Source, Outcome)>,
+    running: JoinSet<Outcome>,
 }
 
 impl LogCopier {
@@ -199,13 +199,13 @@ impl LogCopier {
                 if reports_end && let Ok(end) = &end {
                     print_end(&source.label, end);
                 }
-                (source, end.map(drop))
+                end.map(drop)
             });
         }
     }
 
     /// Waits for one copy to finish and returns its result, or `None` if none is left. Cancel-safe.
-    pub async fn step(&mut self) -> Option<(Source, Outcome)> {
+    pub async fn step(&mut self) -> Option<Outcome> {
         self.fill();
         let joined = self.running.join_next().await?;
         Some(joined.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())))

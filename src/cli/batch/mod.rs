@@ -15,7 +15,6 @@ mod interactive;
 pub mod job_spec;
 pub mod list;
 pub mod logs;
-mod missing_output;
 pub mod remote;
 pub mod run;
 pub mod session;
@@ -104,6 +103,25 @@ pub enum Batch {
 
 /// Dispatches a `mete batch` subcommand and returns its exit code.
 pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
+    let has_jobs_code = matches!(
+        command,
+        Batch::Run(_)
+            | Batch::Wait(_)
+            | Batch::Submit(Submit { wait: true, .. })
+            | Batch::Logs(Logs {
+                exit_code: true,
+                ..
+            })
+    );
+    match dispatch(globals, command).await {
+        Err(error) if has_jobs_code => {
+            Err(exit_code::own_failure(error, globals.timeout.is_some()))
+        }
+        outcome => outcome,
+    }
+}
+
+async fn dispatch(globals: &Globals, command: Batch) -> Outcome<u8> {
     let done = |()| 0;
     let client = || Client::new(globals);
     // Commands that pass on another program's exit code report their own failure as 125.
@@ -124,7 +142,7 @@ pub async fn run(globals: &Globals, command: Batch) -> Outcome<u8> {
             .map(done)
         }
         Batch::Submit(flags) => Box::pin(submit::submit(&client()?, flags)).await,
-        Batch::Run(flags) => Box::pin(run::run(&runner()?, flags)).await,
+        Batch::Run(flags) => Box::pin(run::run(&client()?, flags)).await,
         Batch::Exec(flags) => exec::exec(&runner()?, flags).await,
         Batch::Remote(flags) => remote::remote(&runner()?, &flags.words).await,
         Batch::List(flags) => list::list(&client()?, flags, |_| true).await.map(done),

@@ -1,9 +1,9 @@
 //! `mete run`: submits a job, streams its output and exits with its exit code.
 //!
-//! The client only observes: after Ctrl-C the job keeps running. `mete logs -f` uses the same code
-//! to follow an unfinished job.
+//! The job waits for this client and runs only once, but after Ctrl-C it keeps running.
+//! `mete logs -f` uses the same code to follow an unfinished job, as a mere observer.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
@@ -17,12 +17,12 @@ use mete_cli::output::progress::Progress;
 use mete_cli::output::{View, note};
 use mete_jobs::submit::flags::JobFlags;
 use mete_model::Code;
-use mete_proto::batch::v1::{Element, JobRow, JobState, WatchResponse};
+use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState, WatchResponse};
+use mete_proto::exec::ATTACHED;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::exit_code::{self, ExitSource, INTERRUPTED, JobEndView, JobExit};
 use super::logs::{LogCopier, Logs, launch_failure};
-use super::missing_output::MissingOutput;
 use super::{cancel, dry_run, interactive, job_spec, show, slurm_names, submit};
 use crate::cli::sessions::attach::send_input;
 
@@ -39,7 +39,8 @@ const CANCEL_WINDOW: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Exit code: the command's own; 128 + n if signal n killed it; 127 if it was not found; 126 if it was
-not executable; 125 if mete failed before it started; 1 if mete stopped it (time limit, lost node).
+not executable; 125 if mete failed or output is missing; 1 if mete stopped it (time limit, lost node).
+The job waits for a slow reader of its output, and is not requeued unless you add --requeue.
 Ctrl-C detaches and leaves the job running; a second Ctrl-C cancels it.
 The command runs on a node. It receives stdin only with -i (-it for a shell); use --env to pass
 environment variables.
@@ -66,10 +67,7 @@ pub struct Run {
 /// Exit code 125 if mete could not start the command or lost its output; 2 for an invalid job.
 pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let as_mete_failure = |error: CliError| error.exit(exit::METE_FAILED);
-    let mut spec = match job_spec::build(client, &flags.job, None, flags.command).await {
-        Err(error) if error.exit != exit::USAGE => return Err(as_mete_failure(error)),
-        built => built?,
-    };
+    let mut spec = job_spec::build(client, &flags.job, None, flags.command).await?;
     interactive::check(&spec)?;
     if spec.reuse > 0 {
         let message = "mete run does not support --reuse: the elements share their executors' logs";
@@ -79,6 +77,8 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
         ));
     }
     let (has_input, has_terminal) = (spec.stdin, spec.terminal);
+    let runs_once = attach_streams(&mut spec);
+    let is_attached = spec.environment.contains_key(ATTACHED);
     let is_dry_run = client.globals.dry_run;
     slurm_names::apply(client, &mut spec, flags.job.needs.role.is_some())
         .await
@@ -101,6 +101,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
         },
         target: if machine { Target::Stderr } else { Target::Own },
         progress: client.globals.progress,
+        is_attached,
     };
     let limit = client.globals.timeout.map(Duration::from);
     let client = client.clone().with_default_timeout();
@@ -109,6 +110,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     }
     let mut follower = JobFollower::new(&client, &answer.job, how, false);
     follower.forwards_stdin = has_input;
+    follower.runs_once = runs_once;
     let watching = follower.watch(flags.kill_on_interrupt);
     let watched = match limit {
         Some(limit) => tokio::time::timeout(limit, watching).await,
@@ -131,6 +133,22 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     Ok(ending.code)
 }
 
+/// Makes a job whose streams lead to this client wait for it, and keeps it from running again
+/// unless its user has asked for that. Returns whether it must run only once.
+fn attach_streams(spec: &mut JobSpec) -> bool {
+    let has_output = spec.files.as_ref().is_none_or(|it| it.output.is_empty());
+    if has_output && !spec.terminal {
+        spec.environment.insert(ATTACHED.to_owned(), "1".to_owned());
+    }
+    let may_repeat = spec.ends.as_ref().is_some_and(|it| it.requeue)
+        || mete_jobs::checkpoint::of(spec).is_some();
+    if may_repeat || !(has_output || spec.stdin) {
+        return false;
+    }
+    spec.ends.get_or_insert_default().no_requeue = true;
+    spec.retries == 0
+}
+
 /// Reports an end that mete caused or observed, as opposed to the command's own exit.
 pub(super) fn report_end(row: &JobRow, ending: JobExit) {
     if ending.by == ExitSource::Command {
@@ -143,7 +161,7 @@ pub(super) fn report_end(row: &JobRow, ending: JobExit) {
     }
     if row.state() == JobState::Evicted {
         note(&format!(
-            "the job was preempted; for details: mete show {job}"
+            "the job was preempted; with --requeue it would run again. For details: mete show {job}"
         ));
     }
 }
@@ -162,23 +180,33 @@ pub async fn attach(client: &Client, job: &str, only: Option<u32>, flags: Logs) 
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Begun {
+    attempt: u32,
+    /// The log of this or an earlier attempt was requested.
+    has_output: bool,
+}
+
 struct JobFollower<'a> {
     client: &'a Client,
     job: String,
     copies: LogCopier,
-    /// The (index, attempt) pairs whose logs have been requested.
-    seen: BTreeSet<(u32, u32)>,
+    /// By index, the last attempt that has begun.
+    seen: BTreeMap<u32, Begun>,
     row: Option<JobRow>,
     /// The most recently updated element.
     element: Option<Element>,
     progress: Progress,
-    missing: MissingOutput,
+    /// Why the output is not whole.
+    missing: Option<CliError>,
     /// Ctrl-C never cancels, because this process did not submit the job.
     detach_only: bool,
     /// Only this element of the array.
     only: Option<u32>,
     /// Forward stdin to the first attempt.
     forwards_stdin: bool,
+    /// Output of a second attempt would spoil that of the first.
+    runs_once: bool,
 }
 
 impl<'a> JobFollower<'a> {
@@ -187,14 +215,15 @@ impl<'a> JobFollower<'a> {
             client,
             job: job.to_owned(),
             copies: LogCopier::new(client.cluster.clone(), how, print_end),
-            seen: BTreeSet::new(),
+            seen: BTreeMap::new(),
             row: None,
             element: None,
             progress: Progress::new(client.globals.progress, job, "Ctrl-C detaches"),
-            missing: MissingOutput::default(),
+            missing: None,
             detach_only: false,
             only: None,
             forwards_stdin: false,
+            runs_once: false,
         }
     }
 
@@ -213,7 +242,7 @@ impl<'a> JobFollower<'a> {
                     Some(change) => self.take(change)?,
                     None => break,
                 },
-                Some((source, copied)) = self.copies.step() => self.missing.record(&source, copied),
+                Some(copied) = self.copies.step() => self.record(copied),
                 _ = why.tick() => self.show_waiting_reason().await,
                 _ = ticks.tick() => {
                     if self.row.as_ref().is_none_or(|row| row.started_ms == 0) {
@@ -233,7 +262,7 @@ impl<'a> JobFollower<'a> {
         loop {
             tokio::select! {
                 step = self.copies.step() => match step {
-                    Some((source, copied)) => self.missing.record(&source, copied),
+                    Some(copied) => self.record(copied),
                     None => break,
                 },
                 _ = tokio::signal::ctrl_c() => return Ok(None),
@@ -245,14 +274,12 @@ impl<'a> JobFollower<'a> {
             Some(_) | None => exit_code::of_job(self.client, &self.job, &row).await,
         };
         let fact = format!("job {} is {}", self.job, state_name(row.state()));
-        match self.missing.into_error() {
+        match self.missing {
             Some(error) if self.detach_only => Err(error.detail(fact)),
             // A failed command keeps its own code; success would claim that the output is there.
-            Some(error) if ending.code == 0 && error.is(Code::File) => Err(error.detail(fact)),
             Some(error) if ending.code == 0 => Err(error
                 .detail(fact)
-                .next(format!("mete logs {}", self.job), "try again")
-                .exit(exit::METE_FAILED)),
+                .next(format!("mete logs {}", self.job), "try again")),
             Some(_) | None => Ok(Some((row, ending))),
         }
     }
@@ -268,31 +295,69 @@ impl<'a> JobFollower<'a> {
             note(&format!("-- {unknown} --"));
         }
         for element in elements {
-            let begun = element.started_ms != 0 || element.ended_ms != 0;
-            let key = (element.index, element.attempt);
-            if (begun || element.details_dropped) && self.seen.insert(key) {
-                let label = label(&row, &element);
-                self.missing.begin(&label, element.attempt);
-                if let Some(failure) = launch_failure(&label, &element) {
-                    note(&failure);
-                } else if element.details_dropped {
-                    self.missing.record_unknown_node(&label, element.attempt);
-                } else if !element.node_address.is_empty() {
-                    let target = source(&row, &element, false)?;
-                    if std::mem::take(&mut self.forwards_stdin) {
-                        self.forward_stdin(target.clone());
-                    }
-                    self.copies.add(target);
-                } else {
-                    note(&format!(
-                        "-- {label} runs on a simulated node and produces no output --"
-                    ));
-                }
-            }
+            self.begin(&row, &element)?;
             self.element = Some(element);
         }
         self.row = Some(row);
         Ok(())
+    }
+
+    /// Starts to copy the output of an element's attempt, if it has just begun.
+    fn begin(&mut self, row: &JobRow, element: &Element) -> Outcome {
+        // An attempt that was given up before it started has no log.
+        let has_ended = element.ended_ms != 0 && element.state() != JobState::Pending;
+        let label = label(row, element);
+        let failure = launch_failure(&label, element);
+        let has_begun = element.started_ms != 0 || has_ended || element.details_dropped;
+        let before = self.seen.get(&element.index).copied();
+        if !(has_begun || failure.is_some())
+            || before.is_some_and(|it| it.attempt >= element.attempt)
+        {
+            return Ok(());
+        }
+        let is_repeated = before.is_some_and(|it| it.has_output);
+        let begun = Begun {
+            attempt: element.attempt,
+            has_output: is_repeated || failure.is_none(),
+        };
+        self.seen.insert(element.index, begun);
+        let incomplete = |why| Err(CliError::new(Code::LogIncomplete, format!("{label} {why}")));
+        if let Some(failure) = failure {
+            note(&failure);
+        } else if is_repeated && self.runs_once {
+            self.record(incomplete(
+                "was requeued; only its first attempt's output is printed",
+            ));
+        } else if element.details_dropped {
+            self.record(incomplete(
+                "has no output to print: its node is no longer known",
+            ));
+        } else if element.node_address.is_empty() {
+            note(&format!(
+                "-- {label} runs on a simulated node and produces no output --"
+            ));
+        } else {
+            if is_repeated {
+                note(&format!(
+                    "-- {label} runs again: attempt {} --",
+                    element.attempt
+                ));
+            }
+            let target = source(row, element, false)?;
+            if std::mem::take(&mut self.forwards_stdin) {
+                self.forward_stdin(target.clone());
+            }
+            self.copies.add(target);
+        }
+        Ok(())
+    }
+
+    /// Reports missing output at once. The command fails when the job has ended.
+    fn record(&mut self, copied: Outcome) {
+        if let Err(error) = copied {
+            note(&format!("-- {} --", error.message));
+            self.missing = Some(error);
+        }
     }
 
     fn forward_stdin(&self, target: Source) {

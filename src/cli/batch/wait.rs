@@ -30,7 +30,8 @@ pub enum WaitFor {
 /// `wait`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Exit code: the job's, or the highest among several jobs; 7 if --timeout expires.
+Exit code: the job's, or the highest among several jobs; 125 if mete failed, as for an unknown job;
+7 if --timeout expires.
 
 Example:
   mete wait train-41 --for running")]
