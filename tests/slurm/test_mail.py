@@ -2,18 +2,18 @@
 
 import json
 import re
-import sys
 
+import psutil
 import pytest
 import sites
 from mete.testing import Cluster, wait_until
 from test_status import expect
 
 # Records its call in the job's directory, hangs for the recipient `slow`, and waits for a file for `gated`.
-PROGRAM = f"""#!{sys.executable} -IS
+PROGRAM = """#!/usr/bin/env -S python3 -IS
 import json, os, signal, sys, time
 with open(os.environ["SLURM_JOB_WORK_DIR"] + "/mail", "a") as file:
-    file.write(json.dumps([sys.argv[1:], dict(os.environ)]) + "\\n")
+    file.write(json.dumps([sys.argv[1:], dict(os.environ, pid=os.getpid())]) + "\\n")
 if sys.argv[3].startswith("slow"):
     signal.pause()
 while sys.argv[3].startswith("gated") and not os.path.exists(os.environ["SLURM_JOB_WORK_DIR"] + "/go"):
@@ -128,11 +128,12 @@ def test_exit_code_of_a_failed_start(site):
 
 
 def test_waiting_mail_survives_a_restart(site):
-    """Four programs run at a time."""
+    """Four programs run at a time, and end with the framework even if it is killed."""
     site.submit("true", "--mail-type=end,array_tasks", "--mail-user=slow", "-a1-6")
-    calls(site, 4)
+    senders = [it[1]["pid"] for it in calls(site, 4)]
     expect(site, "squeue -h")
     site.cluster.restart("batch")
+    wait_until(lambda: not any(map(psutil.pid_exists, senders)), "the end of the first senders")
     wait_until(lambda: len(set(subjects(site, 4))) == 6, "all mail")
 
 

@@ -26,6 +26,7 @@ const STDERR_TIMEOUT: Duration = Duration::from_millis(50);
 /// A running program. Unless it has succeeded, dropping it kills its process group.
 struct Process {
     child: Child,
+    watchdog: Option<Child>,
     group: Option<Pid>,
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -34,24 +35,45 @@ impl Drop for Process {
     fn drop(&mut self) {
         if let Some(group) = self.group {
             kill_process_group(group, Signal::KILL).ok();
+        } else if let Some(watchdog) = &mut self.watchdog {
+            // Before its input closes: a program that succeeded may go on in the background.
+            watchdog.start_kill().ok();
         }
     }
+}
+
+/// Starts a process group that is killed when the returned process's input closes, as it does if
+/// the framework dies. Nothing would enforce a program's timeout then. `PR_SET_PDEATHSIG` would
+/// miss set-gid mailers and the commands of a script.
+fn start_watchdog() -> io::Result<Child> {
+    Command::new("/bin/sh")
+        .args(["-c", "read -r line; kill -s KILL 0"])
+        .env_clear()
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0)
+        .spawn()
 }
 
 impl Process {
     /// Uses a thread of its own, because loading a program from a network file system can block.
     async fn spawn(mut command: Command, permit: Option<OwnedSemaphorePermit>) -> io::Result<Self> {
         let spawn = move || {
+            // In an image without a shell, the container's end kills the program.
+            let watchdog = start_watchdog().ok();
+            let group = watchdog.as_ref().and_then(Child::id);
             let child = command
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .stderr(Stdio::piped())
-                .process_group(0)
+                .process_group(group.unwrap_or(0).cast_signed())
                 .kill_on_drop(true)
                 .spawn()?;
             Ok(Self {
-                group: child.id().and_then(|it| Pid::from_raw(it.cast_signed())),
+                group: (group.or(child.id())).and_then(|it| Pid::from_raw(it.cast_signed())),
                 child,
+                watchdog,
                 _permit: permit,
             })
         };
