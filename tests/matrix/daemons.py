@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from machine import IMAGE, ROOT, USERS, home, remove_cgroups
+from machine import COVER, IMAGE, ROOT, USERS, home, remove_cgroups
 from mete.testing import CommandError, wait_until
 
 MASTERS = {f"m{it}": f"127.0.0.1:740{it}" for it in (1, 2, 3)}
@@ -120,7 +120,7 @@ class Node:
         assert (line := self._unshare.stdout.readline()) == b"\n", line
         self._init = child_of(self._unshare.pid)
         self._enter = f"nsenter --target {self._init} --mount --uts --pid"
-        self.shell(f"hostname {self.name}; mount -t tmpfs -o mode=755 run /run; echo {uuid.uuid4()} >/run/boot")
+        self.shell(f"hostname {self.name}; {COVER} -t tmpfs -o mode=755 run /run; echo {uuid.uuid4()} >/run/boot")
         self.shell("mount --bind /run/boot /proc/sys/kernel/random/boot_id; mount --make-rshared /")
         if len(os.sched_getaffinity(0)) < NODE_CPUS:
             self.shell(f"LAST_CPU={NODE_CPUS - 1} {ROOT}/bin/add-cpus /run/cpus true")

@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from daemons import Cluster, Daemon, Node, call, join, mete
-from machine import HERE, PAUSE, ROOT
+from machine import COVER, HERE, PAUSE, ROOT
 from mete.testing import wait_until
 
 TOOLS = HERE.parents[1] / "target/tools"
@@ -115,7 +115,7 @@ class KubeletNode(Node):
 
     def start_services(self):
         super().start_services()
-        self.shell(f"cd {self._directory}; mkdir -p lib log; mount --bind lib /var/lib; mount --bind log /var/log")
+        self.shell(f"cd {self._directory}; mkdir -p lib log; {COVER} --bind lib /var/lib; mount --bind log /var/log")
         self.shell(f"cd /proc/sys; for it in {SYSCTLS}; do cp $it /run; mount --bind /run/${{it##*/}} $it; done")
         self._create_cgroups()
         self._configure_network()

@@ -9,14 +9,14 @@ from contextlib import contextmanager
 
 import machine
 import psutil
-from machine import ISOLATE, ROOT, run
+from machine import COVER, ISOLATE, ROOT, run
 
 HOSTS = ("lab1", "lab2", "lab3", "lab4")
 USER = "user1"
-BOOT = """
+BOOT = f"""
 hostname $0
-for it in /tmp /dev/shm; do mount -t tmpfs -o mode=1777 own $it; done
-mount -t tmpfs -o mode=755 own /run
+for it in /tmp /dev/shm; do {COVER} -t tmpfs -o mode=1777 own $it; done
+{COVER} -t tmpfs -o mode=755 own /run
 head -c 8 /dev/zero >/run/clock && mount --bind /run/clock /mnt/clock
 ip link set lo up
 echo up

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import re
+import shlex
 import shutil
 import struct
 import subprocess
@@ -13,7 +14,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
+TESTS, PACKAGE = HERE.parent, HERE.parents[1] / "src/package"
 ROOT = Path("/mnt")
+# Takes the place of `mount` where that could hide the checkout or this Python.
+COVER = f"{ROOT}/cover"
 USERS = {"user1": 23101, "user2": 23102, "user3": 23103}
 IMAGE, PAUSE = "mete.test/bash:1", "mete.test/pause:1"
 # The PID namespace ends all daemons and tasks with the scenario, even if pytest is killed.
@@ -34,10 +38,11 @@ def prepare(mounts):
     os.umask(0o022)
     run("ip", "link", "set", "lo", "up")
     hide_host({ROOT / name: path for name, path in mounts.items()})
+    cover = ["env", f"KEEP_VISIBLE={':'.join(map(str, needed_directories()))}", str(TESTS / "support/cover")]
+    write_wrapper(Path(COVER), *cover)
     for user, uid in USERS.items():
         shutil.copytree(HERE / "programs", home(user))
-        (home(user) / "python").write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
-        (home(user) / "python").chmod(0o755)
+        write_wrapper(home(user) / "python", sys.executable)
         run("chown", "-R", f"{uid}:{uid}", home(user))
     (ROOT / "clock").write_bytes(struct.pack("l", 0))
     run("cc", "-shared", "-fPIC", "-o", ROOT / "clock.so", HERE / "clock.c", "-ldl")
@@ -58,14 +63,24 @@ def prepare(mounts):
         run("mount", "-t", "tmpfs", "empty", installed)
 
 
-def hide_host(mounts):
-    """Empty the scratch directories, and those that keep other users from this Python, which stays."""
-    needed = {Path(it) for it in (sys.prefix, sys.base_prefix, *sys.path) if os.path.isdir(it)}
+def write_wrapper(path, *command):
+    path.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+    path.chmod(0o755)
+
+
+def needed_directories():
+    """Those of this Python, its modules, and the files of the checkout that hosts use."""
+    needed = {Path(it) for it in (TESTS, PACKAGE, sys.prefix, sys.base_prefix, *sys.path) if os.path.isdir(it)}
     link = Path(sys.executable)
     while link.is_symlink():
         link = link.parent / link.readlink()
         needed.add(link.parent)
-    needed |= {it.resolve() for it in needed}
+    return needed | {it.resolve() for it in needed}
+
+
+def hide_host(mounts):
+    """Empty the scratch directories, and those that keep other users from the needed ones, which stay."""
+    needed = needed_directories()
     hidden = {parent for it in needed for parent in it.parents if not parent.stat().st_mode & 0o001}
     hidden |= {ROOT, Path("/run"), Path("/tmp")}
     mounts |= {it: it for it in needed if hidden.intersection(it.parents)}

@@ -6,7 +6,6 @@ import shlex
 import shutil
 import struct
 import subprocess
-from pathlib import Path
 
 import lab as hosts
 import pytest
@@ -150,7 +149,8 @@ def test_missing_directory_is_named(lab):
 @pytest.fixture(scope="module")
 def project(lab):
     lab.run("lab1", "./python -m venv --without-pip venv && mkdir lib && echo STEPS = 4 >lib/settings.py")
-    lab.run("lab1", f"cp -r {Path(tqdm.__file__).parent} venv/lib/*/site-packages; echo {shlex.quote(TRAIN)} >train.py")
+    lab.run("lab1", f"cp -r {shlex.quote(tqdm.__path__[0])} venv/lib/*/site-packages")
+    lab.run("lab1", f"echo {shlex.quote(TRAIN)} >train.py")
     return ". venv/bin/activate; export PYTHONPATH=$PWD/lib"
 
 

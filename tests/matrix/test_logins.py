@@ -13,12 +13,12 @@ import uuid
 import lab as hosts
 import pytest
 from lab import read_until
-from machine import HERE, ROOT, remove_cgroups
+from machine import PACKAGE, ROOT, TESTS, remove_cgroups
 from mete.testing import wait_until
 
 pytestmark = pytest.mark.long
 
-PAM = HERE.parents[1] / "src/package/pam"
+PAM = shlex.quote(str(PACKAGE / "pam"))
 TOOLS = ("cc", "ip", "pam-auth-update", "rsync", "ssh", "sshd")
 # The directories that the set-up changes. All hosts share a copy.
 COPIED = "/etc /usr/share/pam-configs /var/lib/pam /var/cache/debconf"
@@ -76,7 +76,7 @@ def set_up(lab, cgroup):
     for host in ("lab2", "lab3"):
         root(host, f"mete join --state-dir /run/agent {root('lab1', 'mete token create agent -q 2>/dev/null')}")
         agent = f"mete agent start --state-dir /run/agent --cgroup-root /{cgroup}-{host}"
-        start(host, f"{HERE.parent}/gpu/simulate /run/gpus bash -c '{SSHD}; exec {agent}'", "is registered")
+        start(host, f"'{TESTS}/gpu/simulate' /run/gpus bash -c '{SSHD}; exec {agent}'", "is registered")
     lab.restart_master = lambda: start("lab1", MASTER, "master listens")
     for user in ("user1", "user2"):
         lab.run("lab1", "mete ssh --print-config >>.ssh/config", user=user)

@@ -61,7 +61,7 @@ def test_ranks_find_each_other_in_every_kind_of_step(mete, mpi):
         "srun --mpi=pmix -m cyclic ./ranks": "0 1 0 1",
         "srun -N1 -n1 ./ranks": "0",
         "srun -n2 sh -c './ranks >/dev/null && ./ranks'": "0 1",
-        f"srun -n2 {sys.executable} -c 'import subprocess; subprocess.run(\"./ranks\")'": "0 1",
+        f"srun -n2 '{sys.executable}' -c 'import subprocess; subprocess.run(\"./ranks\")'": "0 1",
         f"mpirun.{mpi} -n 3 ./ranks": "0 0 2",
     }
     assert output(mete, "-N2 --ntasks-per-node=2", "\n".join(steps)) == list(steps.values())

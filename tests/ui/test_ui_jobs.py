@@ -102,7 +102,7 @@ def test_failed_job_shows_its_exit_code_and_the_log_of_each_attempt(cluster, sho
 def test_job_and_node_show_usage_beside_the_request(cluster, show):
     if cluster.json("node", "show", "n1")[0]["enforcement"].get("memory") != "ENFORCED":
         pytest.skip("measuring a task needs cgroups")
-    script = f"exec {sys.executable} -c 'data = b\"x\" * (200 << 20)\nwhile True: pass'"
+    script = f"exec '{sys.executable}' -c 'data = b\"x\" * (200 << 20)\nwhile True: pass'"
     job = submit(cluster, "busy", "--memory=512MiB", "--cpu-limit=0.5", script=script)
     page = show(cluster, f"job?name={job}")
     expect(cell(page, "usage-memory", "Requested")).to_have_text("512 MiB")

@@ -53,18 +53,18 @@ mount --make-rshared /
 chmod 1777 /tmp
 hostname $NAME
 ip link set lo up
-exec $WRAPPER sh -c 'echo up; sleep infinity & wait'
+exec ${SIMULATE:+"$SIMULATE" /run/gpus} sh -c 'echo up; sleep infinity & wait'
 """
 INSTALL = f"""
-cd {PACKAGE}
+cd '{PACKAGE}'
 cp etc/* /etc/mete
 cp pam/mete /etc/pam.d
 cp pam/profile /usr/share/pam-configs/mete
 cp systemd/* /usr/lib/systemd/system
 mkdir -p /usr/share/mete
 cp -r chart local-context.toml rolling-upgrade /usr/share/mete
-systemd-sysusers $PWD/sysusers.conf
-systemd-tmpfiles --create $PWD/tmpfiles.conf
+systemd-sysusers "$PWD/sysusers.conf"
+systemd-tmpfiles --create "$PWD/tmpfiles.conf"
 mete slurm link /usr/local/bin
 useradd --create-home --shell /bin/bash --password '*' ada
 """
@@ -109,15 +109,16 @@ class Host(ExitStack):
         self.callback(wait_until, self._remove_cgroups, "the host's cgroups to be empty")
         with ExitStack() as on_failure:
             on_failure.push(self)
-            self._boot(directory, f"{ROOT}/tests/gpu/simulate /run/gpus" if gpus else "")
+            self._boot(directory, gpus)
             self._plug_in()
             self.write("/etc/environment", f"METE_CGROUP_ROOT=/{self.cgroup}\n")
             self.write("/usr/local/bin/systemctl", SYSTEMCTL)
             self.run(INSTALL)
             on_failure.pop_all()
 
-    def _boot(self, directory, wrapper):
-        env = {"PATH": PATH, "NAME": self.name, "BINARY": find_binary(None), "WRAPPER": wrapper}
+    def _boot(self, directory, gpus):
+        simulate = ROOT / "tests/gpu/simulate" if gpus else ""
+        env = {"PATH": PATH, "NAME": self.name, "BINARY": find_binary(None), "SIMULATE": simulate}
         shared = [ROOT, *(it.resolve() for it in TOOLS.glob("*") if it.is_symlink() and it.exists())]
         command = [*ISOLATE.split(), "sh", "-ec", BOOT, "boot", *shared]
         holder = self.enter_context(subprocess.Popen(command, cwd=directory, env=env, stdout=subprocess.PIPE))

@@ -6,7 +6,7 @@ use mete_test_support::containers::{Containerd, Image, Release};
 
 use crate::support::command::Answer;
 use crate::support::gpus::GpuNode;
-use crate::support::{Site, free_port, holds, until};
+use crate::support::{COVER, Site, free_port, holds, until};
 
 /// Has glibc and the probe, but no driver.
 const IMAGE: &str = "mete.test/probe:1";
@@ -29,7 +29,7 @@ impl Fixture {
         node.enter();
         std::fs::write(site.path("probe.c"), include_str!("probe.c")).expect("a file");
         node.sh(&format!(
-            "cd {}; for at in /run /var/lib; do mount -t tmpfs -o mode=755 own $at; done
+            "cd {}; for at in /run /var/lib; do {COVER} -t tmpfs -o mode=755 own $at; done
              mkdir -p containerd/cdi /run/cdi; mount --bind containerd/cdi /run/cdi
              cc -o /run/probe probe.c -ldl",
             site.arg("")

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::scripted::{Found, Plugin, device};
 use crate::support::gpus::{GpuNode, MINORS, uuid};
-use crate::support::{METE, Site, command, holds, until};
+use crate::support::{COVER, METE, Site, command, holds, until};
 
 /// A cluster without agents. Those named `n1` and `n2` will run on the simulated node.
 fn cluster() -> Option<(Site, GpuNode)> {
@@ -24,7 +24,7 @@ fn cluster_of(node: impl FnOnce(&Site) -> Option<GpuNode>) -> Option<(Site, GpuN
     let mut site = Site::new();
     let node = node(&site)?;
     // Hides the host's kubelet directory.
-    node.sh("mount -t tmpfs empty /var/lib");
+    node.sh(&format!("{COVER} -t tmpfs empty /var/lib"));
     site.set_prefix("n1", node.prefix());
     site.set_prefix("n2", node.prefix());
     site.start_master();

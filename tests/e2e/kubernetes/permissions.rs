@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::kubernetes::stage::{Stage, container, first, pod};
 use crate::kubernetes::{done, is_running};
 use crate::support::control_plane::{NEWEST, OLDEST};
-use crate::support::{Site, holds, until};
+use crate::support::{COVER, Site, holds, until};
 
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
@@ -51,7 +51,7 @@ fn restart_with_in_cluster_config(stage: &mut Stage, token: &str) {
         .expect("a port");
     let authority = stage.plane.authority();
     let shell = format!(
-        "mount -t tmpfs none /run && mkdir -p {ACCOUNT} && cd {ACCOUNT} && cp {} ca.crt && \
+        "{COVER} -t tmpfs none /run && mkdir -p {ACCOUNT} && cd {ACCOUNT} && cp {} ca.crt && \
          printf {token} > token && printf kube-system > namespace && \
          export KUBERNETES_SERVICE_HOST={host} KUBERNETES_SERVICE_PORT={port}",
         authority.display()

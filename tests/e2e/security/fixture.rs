@@ -20,7 +20,7 @@ use tonic_prost::ProstCodec;
 use crate::chaos::machines::{Machines, Plan};
 use crate::support::command::{Answer, Envelope, run_command};
 use crate::support::daemon::program;
-use crate::support::{CLIENT, DEADLINE, METE, Site, free_port, holds, until};
+use crate::support::{CLIENT, DEADLINE, METE, Site, free_port, holds, until, with_cover};
 
 pub(super) const U1: &str = "u1@login";
 pub(super) const U2: &str = "u2@login";
@@ -68,7 +68,7 @@ impl Cluster {
         let unshared = unsafe { unshare_unsafe(UnshareFlags::NEWNS) };
         unshared.expect("a mount namespace");
         let sh = |script: &str| run_command(&site, program(&site, "sh"), &["-c", script], None);
-        sh(include_str!("setup.sh")).done();
+        sh(&with_cover(include_str!("setup.sh"))).done();
         if sh("id u1").code != 0 {
             skip("secure clusters: libnss-systemd is missing; cargo xtask setup installs it");
             return None;

@@ -3,7 +3,7 @@
 set -e
 umask 022
 mount --make-rslave /
-mount -t tmpfs -o mode=755 mete-test /run
+cover -t tmpfs -o mode=755 mete-test /run
 mkdir /run/bin /run/userdb
 touch /run/bin/mete
 chmod 755 .. .

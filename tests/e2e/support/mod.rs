@@ -39,6 +39,15 @@ pub(crate) use self::wait::wait_for_file;
 /// The program under test.
 pub(crate) const METE: &str = env!("CARGO_BIN_EXE_mete");
 
+/// Takes the place of `mount` in a script, where that could hide the checkout or the program.
+pub(crate) const COVER: &str = concat!(
+    "env KEEP_VISIBLE='",
+    env!("CARGO_BIN_EXE_mete"),
+    "' '",
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/support/cover'"
+);
+
 /// How `mete dev` is started here.
 const DEV: &[&str] = &[
     "dev",
@@ -55,6 +64,11 @@ pub(crate) const CLIENT: &str = "desk";
 pub(crate) const NOBODY: u32 = 65_534;
 
 static SITES: AtomicU32 = AtomicU32::new(0);
+
+/// The text of a script file, with [`COVER`] as its function `cover`.
+pub(crate) fn with_cover(script: &str) -> String {
+    script.replacen('\n', &format!("\ncover() {{ {COVER} \"$@\"; }}\n"), 1)
+}
 
 /// One cluster in one temporary directory.
 #[derive(Debug)]

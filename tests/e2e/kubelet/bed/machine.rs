@@ -8,8 +8,8 @@ use std::process::{Child, Command, Stdio};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use super::CONTROL;
-use crate::support::Site;
 use crate::support::command::run_command;
+use crate::support::{Site, with_cover};
 
 /// Moves this thread into a new network namespace, the control machine's, which has no route to the
 /// host. Installs the scripts in the site's `bin`.
@@ -29,8 +29,11 @@ pub(super) fn enter_control_machine(site: &Site) {
         mkdir "$0"; cd "$0"
         printf %s "$1" > machine; printf %s "$2" > on; chmod +x machine on"#
     );
-    let (machine, on) = (include_str!("machine.sh"), include_str!("on.sh"));
-    let args = ["-ec", &script, &site.arg("bin"), machine, on];
+    let (machine, on) = (
+        with_cover(include_str!("machine.sh")),
+        include_str!("on.sh"),
+    );
+    let args = ["-ec", &script, &site.arg("bin"), &machine, on];
     run_command(site, Command::new("sh"), &args, None).done();
 }
 

@@ -74,8 +74,8 @@ connect() {
 mount_filesystems() {
     cd "$home"
     mkdir lib log etc overlay
-    mount -t tmpfs -o mode=755 run /run
-    mount --bind lib /var/lib
+    cover -t tmpfs -o mode=755 run /run
+    cover --bind lib /var/lib
     mount --bind log /var/log
     mount -t overlay -o lowerdir=/etc,upperdir=etc,workdir=overlay etc /etc
     umount --lazy /sys

@@ -10,14 +10,14 @@ use super::stock::{
 };
 use crate::kubelet::bed::{Bed, Options, container, pod};
 use crate::kubelet::gangs::until_tasks;
-use crate::support::holds;
+use crate::support::{COVER, holds};
 
 const DRIVER: &str = "gpu.nvidia.com";
 
 /// The driver wants to find `nvidia-smi`, but calls it only to configure sharing.
 fn start_driver(bed: &mut Bed) {
     let script = format!(
-        "mount -t tmpfs opt /opt; mkdir /opt/bin; cp /bin/true /opt/bin/nvidia-smi
+        "{COVER} -t tmpfs opt /opt; mkdir /opt/bin; cp /bin/true /opt/bin/nvidia-smi
         exec {} --node-name=n1 --image-name=- --container-driver-root=/ --cdi-root=/var/run/cdi \
             --nvidia-cdi-hook-path={} --kubeconfig=$KUBECONFIG",
         tool_path("nvidia/gpu-kubelet-plugin").display(),

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{Background, Fixture, claim, object, pod, pod_with};
 use crate::kubernetes::get;
-use crate::support::{holds, until};
+use crate::support::{COVER, holds, until};
 
 const CLASS: &str = "mete.resource";
 const FIRST: &str = "example.com/resource/Dev-1";
@@ -17,9 +17,10 @@ const SECOND: &str = "example.com/resource/Dev-2";
 
 /// Starts the plugin with the site's directory as `/var/lib/kubelet`.
 pub(super) fn plugin(fixture: &Fixture, program: &Path) -> Background {
-    let script = r#"mount -t tmpfs none /var/lib && ln -s "$1" /var/lib/kubelet && exec "$0""#;
+    let script =
+        format!(r#"{COVER} -t tmpfs none /var/lib && ln -s "$1" /var/lib/kubelet && exec "$0""#);
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", script]).arg(program);
+    command.args(["--mount", "sh", "-c", &script]).arg(program);
     fixture.spawn("plugin", command.arg(fixture.site.path("kubelet")))
 }
 
