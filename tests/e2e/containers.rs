@@ -208,12 +208,6 @@ fn shm_size_limits_shared_memory() {
     }
 }
 
-fn evicted_pages() -> Option<String> {
-    let counters = std::fs::read_to_string("/proc/vmstat").expect("procfs");
-    let line = counters.lines().find(|it| it.starts_with("pgsteal_file "));
-    line.map(str::to_owned)
-}
-
 #[test]
 fn peak_memory_counts_spikes_not_cache() {
     let mut site = Site::new();
@@ -224,24 +218,22 @@ fn peak_memory_counts_spikes_not_cache() {
     if rustix::fs::statfs(&work).is_ok_and(|it| it.f_type == 0x0102_1994) {
         return mete_test_support::skip("peak memory: temporary files are on a tmpfs");
     }
-    for (name, flags) in [
-        ("process", String::new()),
-        ("container", format!(" --image {IMAGE} --mount {work}")),
+    let container = format!(" --image {IMAGE} --mount {work}");
+    // Only the parent learns the peak of a process that has exited, so this one outlives a sample.
+    let lasting_spike = "x=$(dd if=/dev/zero bs=30M count=1 | tr '\\0' x); x=; sleep 4";
+    for (flags, spike, expected) in [
+        ("", "true", 0..30),
+        ("", "dd if=/dev/zero of=/dev/null bs=40M count=1", 30..100),
+        (container.as_str(), "true", 0..30),
+        (container.as_str(), lasting_spike, 30..150),
     ] {
-        let script = format!("dd if=/dev/zero of={work}/{name} bs=40M count=5");
-        // Some virtual machines empty their cache now and then. What no sample saw counts as used.
-        until("a run during which the kernel evicts nothing", || {
-            let before = evicted_pages();
-            let job = site
-                .sh(&format!("submit --memory 512MiB{flags}"), &script)
-                .done();
-            site.cli(&format!("batch wait {job}")).done();
-            let stats = site.json(&["batch", "stats", &job]);
-            let mib = stats.one()["rows"][1]["peak"].as_u64().expect("a peak") >> 20;
-            let is_right = (30..100).contains(&mib);
-            assert!(is_right || evicted_pages() != before, "{name}: {mib} MiB");
-            holds(is_right, || format!("{name}: {mib} MiB"))
-        });
+        let script = format!("{spike}; dd if=/dev/zero of={work}/f bs=1M count=200; rm {work}/f");
+        let job = site.sh(&format!("submit --memory 512MiB{flags}"), &script);
+        let job = job.done();
+        site.cli(&format!("batch wait {job}")).done();
+        let stats = site.json(&["batch", "stats", &job]);
+        let mib = stats.one()["rows"][1]["peak"].as_u64().expect("a peak") >> 20;
+        assert!(expected.contains(&mib), "{spike}{flags}: {mib} MiB");
     }
 }
 

@@ -168,6 +168,10 @@ fn dev_cluster_runs_without_root() {
         "ACCOUNTED_ONLY",
         "what cannot be enforced is said"
     );
+    let hog = "dd if=/dev/zero bs=200M count=1 | sleep 1000";
+    let answer = site.sh("run --memory 50MiB", hog);
+    let is_ended = answer.code == 137 && answer.stderr.contains("memory limit of 50 MiB");
+    assert!(is_ended, "{answer}");
     assert_eq!(run(&of_root, &["id", "-u"]).done(), "0");
 }
 

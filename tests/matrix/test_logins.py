@@ -116,7 +116,8 @@ def test_session_has_the_jobs_cgroup_and_gpus(lab, ssh):
 
 def test_session_is_counted_and_ends_with_the_job(lab, ssh):
     job = start_job(lab, "--memory 300M")
-    work = "head -c 150M /dev/zero | tail >/dev/null; setsid nohup sleep 4242 &>/dev/null & echo ready; sleep 4243"
+    work = "dd if=/dev/zero bs=150M count=1 | sleep 4; "
+    work += "setsid nohup sleep 4242 &>/dev/null & echo ready; sleep 4243"
     session = lab.spawn("lab1", f"{ssh} {shlex.quote(work)}")
     read_until(session, "ready")
     lab.run("lab1", f"mete cancel {job}; mete wait {job}", succeeds=False)

@@ -7,6 +7,8 @@ use super::{Controller, Isolation, V2};
 pub enum EnforcementLevel {
     /// The kernel enforces it.
     Enforced,
+    /// The task is killed when a sample finds it over the limit.
+    Measured,
     /// Bound to the named cores, but others may run there and the task may change it.
     AffinityOnly,
     /// Counted in the ledger only.
@@ -41,7 +43,7 @@ impl Isolation {
             self.row(
                 "memory",
                 Controller::Memory,
-                EnforcementLevel::AccountedOnly,
+                EnforcementLevel::Measured,
                 "limit",
             ),
             self.row(
@@ -90,6 +92,11 @@ impl Isolation {
             || format!("no cgroup hierarchy with controller {name} is usable"),
             |why| format!("controller {name} is not usable: {why}"),
         );
+        let fact = if otherwise == EnforcementLevel::Measured {
+            format!("{what}: enforced by sampling, because {why}")
+        } else {
+            why
+        };
         let fix = if rustix::process::geteuid().is_root() {
             "mount the cgroup controller writable; the --cgroup-root cgroup must contain no \
              processes"
@@ -99,7 +106,7 @@ impl Isolation {
         Enforcement {
             kind,
             level: otherwise,
-            fact: why,
+            fact,
             fix: fix.to_owned(),
         }
     }

@@ -9,7 +9,7 @@ use super::{Controller, Isolation, TaskCgroup, files};
 pub struct CgroupStats {
     /// CPU time of all its processes, nanoseconds.
     pub cpu_ns: u64,
-    /// Peak memory usage in bytes.
+    /// Peak memory in bytes. As read from the kernel, it still includes the page cache.
     pub memory_peak_bytes: u64,
     /// Time kept waiting by its CPU limit, nanoseconds.
     pub throttled_ns: u64,

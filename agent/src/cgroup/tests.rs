@@ -164,7 +164,7 @@ fn lost_write_removes_cgroup() {
 }
 
 #[test]
-fn unwritable_controller_is_accounted_only() {
+fn unwritable_controller_is_not_used() {
     let (fake, found) = Fake::new(&["cpu", "memory"], None);
     fake.refuse("memory.limit_in_bytes");
     let part = PartLimits {
@@ -174,7 +174,7 @@ fn unwritable_controller_is_accounted_only() {
 
     let isolation = Isolation::open(fake, found, "a", part);
 
-    assert_eq!(level(&isolation, "memory"), EnforcementLevel::AccountedOnly);
+    assert_eq!(level(&isolation, "memory"), EnforcementLevel::Measured);
     assert_eq!(level(&isolation, "cpu"), EnforcementLevel::Enforced);
     let row = isolation
         .enforcement()

@@ -231,19 +231,20 @@ fn ended_by_the_kill(end: &RunEnd) -> bool {
 fn unrequested_end(end: &RunEnd, memory: Bytes) -> (TaskPhase, Option<Code>, String) {
     let failed = |reason, message: String| (TaskPhase::Failed, Some(reason), message);
     if let Some(own_limit) = end.out_of_memory {
+        let peak = end.usage.map_or(Bytes::ZERO, |usage| usage.memory_peak);
         return if own_limit {
-            let peak = end.usage.map(|usage| usage.memory_peak);
-            let peak = peak.filter(|peak| !peak.is_zero());
-            let peak = peak.map_or_else(String::new, |peak| format!("; peak usage was {peak}"));
-            failed(
-                Code::OutOfMemory,
-                format!("exceeded its memory limit of {memory}{peak}"),
-            )
+            let mut text = format!("exceeded its memory limit of {memory}");
+            if !peak.is_zero() {
+                text += &format!("; peak usage was {peak}");
+            }
+            failed(Code::OutOfMemory, text)
+        } else if memory.is_zero() || peak > memory {
+            let text = "the node ran out of memory, and the task used more than it had requested";
+            failed(Code::NodeOutOfMemory, text.to_owned())
         } else {
-            failed(
-                Code::NodeOutOfMemory,
-                "the node ran out of memory".to_owned(),
-            )
+            // The node did not provide what it had granted, so the task may run again.
+            let text = format!("the node ran out of memory, with the task within its {memory}");
+            (TaskPhase::Lost, Some(Code::NodeOutOfMemory), text)
         };
     }
     if end.out_of_pages {

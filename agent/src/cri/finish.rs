@@ -23,7 +23,7 @@ use super::run::{CALL_TIMEOUT, Halt, RETRY_INTERVAL, Run};
 use super::start::may_have_run;
 use super::state::{NOT_STARTED, OOM_KILLED, milliseconds};
 use super::{shutdown, watchdog};
-use crate::cgroup::{CgroupStats, OutOfMemory};
+use crate::cgroup::{CgroupStats, OomClues};
 use crate::runtime::identity::describe;
 use crate::runtime::records::now_ms;
 use crate::runtime::{Ended, Ending, RuntimeEvent, StuckProcess};
@@ -84,13 +84,15 @@ async fn end(run: &mut Run, halt: Halt) -> Ended {
         Some(id) => last_status(run, id).await,
         None => None,
     };
-    let stats = run.cx.shared.isolation.stats(&run.cx.pod_cgroup.cgroup);
+    let (isolation, cgroup) = (&run.cx.shared.isolation, &run.cx.pod_cgroup.cgroup);
+    let stats = isolation.stats(cgroup);
+    let left = isolation.memory_held(cgroup);
+    run.state.memory.peak.add_held(left.unwrap_or(0));
     let mut ended = Ended {
         forced,
         ..determine_end(run, halt, task.is_some(), status.as_ref(), stats)
     };
     ended.node_stopped = shutdown::has_ended_run(run, &ended).await;
-    run.state.sample_memory().await.apply(&mut ended.stats);
     run.state.record_end(&ended).await;
     run.state.publish_last().await;
     ended
@@ -339,35 +341,32 @@ async fn remove_groups(run: &Run) -> Option<String> {
 }
 
 fn determine_end(
-    run: &Run,
+    run: &mut Run,
     halt: Halt,
     has_started: bool,
     status: Option<&ContainerStatus>,
     mut stats: CgroupStats,
 ) -> Ended {
     let ended_ms = status.map_or(0, |status| milliseconds(status.finished_at));
-    let (spec, progress) = (run.state.spec(), run.state.progress());
-    let stop_ms = progress.stop_ms;
-    let after_stop = || watchdog::of_wall(spec, ended_ms) >= stop_ms;
+    let stop_ms = run.state.progress().stop_ms;
+    let after_stop = || watchdog::of_wall(run.state.spec(), ended_ms) >= stop_ms;
     let stop_asked = stop_ms != 0 && (ended_ms == 0 || after_stop());
-    let for_memory = status.is_some_and(|status| {
-        let by_kill = status.exit_code == i32::from(SIGNAL_EXIT_BASE) + 9;
-        by_kill && (status.reason == OOM_KILLED || stats.oom_kills > 0) && !stop_asked
-    });
-    let lost_a_process =
-        status.is_some_and(|status| status.reason == OOM_KILLED) || run.state.has_oom_kill();
-    if !for_memory && run.state.is_pod() {
-        // A pod's phase follows its containers' exit codes; their states carry the reason.
-        stats.oom_kills = 0;
-    } else if (for_memory || lost_a_process)
-        && stats
-            .out_of_memory()
-            .is_none_or(|cause| cause == OutOfMemory::Node)
-    {
-        // It was counted in the container's own group, which is gone.
-        stats.oom_kills = stats.oom_kills.max(1);
-        stats.memory_limit_hits = stats.memory_limit_hits.max(1);
+    let is_pod = run.state.is_pod();
+    let kill_code = i32::from(SIGNAL_EXIT_BASE) + 9;
+    let clues = OomClues {
+        was_killed: status.is_some_and(|it| it.exit_code == kill_code) && !stop_asked,
+        is_reported: status.is_some_and(|it| it.reason == OOM_KILLED)
+            || (!is_pod && run.state.has_oom_kill()),
+    };
+    run.state.memory.correct(&mut stats, clues);
+    let for_memory = clues.was_killed && stats.oom_kills > 0;
+    if is_pod {
+        // A pod's phase follows its containers' exit codes, and Kubernetes has one reason for all
+        // OOM kills.
+        stats.oom_kills = for_memory.into();
+        stats.memory_limit_hits = stats.memory_limit_hits.max(stats.oom_kills);
     }
+    let (spec, progress) = (run.state.spec(), run.state.progress());
     let task = deciding(run).unwrap_or_default();
     let code = run.state.exit_code_of(&task);
     // A runtime that was killed during a start SIGKILLs the container before its first

@@ -450,7 +450,10 @@ fn resources(launch: &Launch, container: &Container, cores: &[u32]) -> LinuxCont
             _ => number(weight.clamp(2, 262_144)),
         },
         memory_limit_in_bytes: number(memory.unwrap_or(container.memory).0),
-        oom_score_adj: container.oom_score.into(),
+        oom_score_adj: match container.oom_score {
+            0 => crate::runtime::launch::oom_score(&launch.limits, 0).into(),
+            stated => stated.into(),
+        },
         cpuset_cpus: format_list(cores),
         // Inherited from the run's cgroup, where they can change.
         cpuset_mems: String::new(),

@@ -21,7 +21,7 @@ use super::record::{Record, end_from_wire, end_to_wire, pod_cgroup, shares_proce
 use super::run::Run;
 use super::state::{EXIT_UNSEEN, NOT_STARTED, OOM_KILLED, milliseconds};
 use super::watchdog;
-use crate::cgroup::{Isolation, slices};
+use crate::cgroup::{Isolation, MemoryPeak, slices};
 use crate::runtime::records::{RunDirectory, now_ms};
 use crate::runtime::saved_exit::SavedExit;
 use crate::runtime::shim::system::Signals;
@@ -131,6 +131,7 @@ impl Watched {
             stats: Isolation::detached().stats(&pod_cgroup(&self.spec).0.cgroup),
             ..Ended::bare(Ending::Code(0))
         };
+        MemoryPeak::resume(self.progress.max_held_bytes, 0).apply(&mut ended.stats);
         ended.stats.oom_kills = 0;
         for (step, id) in self.exited()? {
             let status = exit_status(&self.spec.socket, id)?;

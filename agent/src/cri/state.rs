@@ -15,15 +15,16 @@ use mete_proto::internal::v1::{ContainerBegun, ContainerProgress, ContainerRun, 
 use mete_proto::node::v1::GroupState;
 use mete_proto::types::v1::{ContainerPhase, ContainerState};
 use prost::Message;
+use rustix::process::Signal;
 
 use super::actions::Target;
 use super::api::ContainerStatus;
 use super::context::RunContext;
 use super::processes::{HeldProcess, Processes};
-use super::record::{end_to_wire, shares_processes};
+use super::record::{end_to_wire, pod_cgroup, shares_processes};
 use super::status_cache::last_state;
 use super::watchdog;
-use crate::cgroup::MemoryPeak;
+use crate::cgroup::{MemoryMeter, MemoryPeak};
 use crate::runtime::logs::{Begin, CONTAINERS, LogReader};
 use crate::runtime::records::now_ms;
 use crate::runtime::{Ended, notices};
@@ -77,6 +78,7 @@ pub(super) struct RunState {
     held: BTreeMap<String, HeldProcess>,
     awaits_supplies: bool,
     resize_fault: String,
+    pub(super) memory: MemoryMeter,
 }
 
 /// The spec.
@@ -92,7 +94,10 @@ impl RunState {
             .states
             .iter()
             .map(|it| (it.name.clone(), it.clone()));
+        let mut memory = MemoryMeter::new(pod_cgroup(&spec).1.memory_bytes);
+        memory.peak = MemoryPeak::resume(progress.max_held_bytes, progress.max_cache_bytes);
         Self {
+            memory,
             states: states.collect(),
             held: BTreeMap::new(),
             awaits_supplies: group.awaits_supplies,
@@ -222,19 +227,30 @@ impl RunState {
         }
     }
 
-    /// Samples the run's memory. The maxima are recorded, so they survive an agent restart.
-    pub(super) async fn sample_memory(&mut self) -> MemoryPeak {
-        let before = MemoryPeak {
-            held: self.progress.max_held_bytes,
-            cache: self.progress.max_cache_bytes,
+    /// Samples the run's memory. The peak is recorded, so it survives an agent restart.
+    pub(super) async fn sample_memory(&mut self) {
+        // A resize changes the limit.
+        let limit = self.spec.held.as_ref().and_then(|it| it.memory_bytes);
+        let mut memory = std::mem::replace(&mut self.memory, MemoryMeter::new(limit));
+        memory.limit = limit;
+        let begun = self.progress.begun.iter();
+        let containers: Vec<_> = begun.map(|it| self.processes_of(&it.id)).collect();
+        let cx = Arc::clone(&self.cx);
+        let sample = move || {
+            if memory.sample(&cx.shared.isolation, &cx.pod_cgroup.cgroup, Vec::new) {
+                containers.iter().for_each(|it| it.signal(Signal::KILL));
+            }
+            memory
         };
-        let mut peak = before;
-        peak.sample(&self.cx.shared.isolation, &self.cx.pod_cgroup.cgroup);
-        if peak != before {
-            (self.progress.max_held_bytes, self.progress.max_cache_bytes) = (peak.held, peak.cache);
+        let Some(memory) = self.cx.shared.blocking(sample).await else {
+            return;
+        };
+        let peak = (memory.peak.bytes(), memory.peak.mapped);
+        self.memory = memory;
+        if peak != (self.progress.max_held_bytes, self.progress.max_cache_bytes) {
+            (self.progress.max_held_bytes, self.progress.max_cache_bytes) = peak;
             self.save().await;
         }
-        peak
     }
 
     pub(super) async fn record_sandbox_attempt(&mut self, after: u32) -> bool {

@@ -217,6 +217,7 @@ impl Supervisor {
             return;
         }
         self.has_reported_start = true;
+        self.run.state.memory.begin();
         let at_ms = self.run.state.record_started().await;
         let (shared, run) = (&self.run.cx.shared, self.run.cx.name.clone());
         shared.emit(RuntimeEvent::Started { run, at_ms }).await;
@@ -261,11 +262,13 @@ impl Supervisor {
         Ok(false)
     }
 
-    /// Waits until something may have changed, and trims the logs meanwhile.
+    /// Waits until something may have changed, and samples memory and trims logs meanwhile.
     async fn wait_for_change(&mut self) -> Result<(), Halt> {
+        if self.run.state.memory.due <= Instant::now().into_std() {
+            self.run.state.sample_memory().await;
+        }
         if self.logs_at <= Instant::now() {
             trim_logs(&self.run).await;
-            self.run.state.sample_memory().await;
             self.run.state.publish_deadline().await;
             // The health of DRA devices may have changed.
             if self.run.cx.shared.drivers.serves(self.run.cx.name.as_str()) {
@@ -275,7 +278,8 @@ impl Supervisor {
         }
         // A clone also sees changes since the last reconcile began.
         let mut listings = self.listings.clone();
-        let changed = self.containers.changed(self.logs_at);
+        let sample_at = Instant::from_std(self.run.state.memory.due);
+        let changed = self.containers.changed(self.logs_at.min(sample_at));
         let mailbox = Arc::clone(&self.run.cx.mailbox);
         let woken = self.run.interruptible(async move {
             tokio::select! {

@@ -33,6 +33,7 @@ struct Task {
     record: RunRecord,
     cgroup: TaskCgroup,
     has_steps: bool,
+    oom_score: i32,
 }
 
 impl Task {
@@ -42,6 +43,7 @@ impl Task {
             record: directory.run_record().ok()??,
             cgroup: cgroup_from_wire(spec.cgroups.as_ref()?),
             has_steps: !spec.step_directory.is_empty(),
+            oom_score: spec.oom_score_adjust,
         };
         // A session that joined a frozen cgroup would hang.
         let is_open = task.cgroup.tracks() && !Isolation::detached().is_frozen(&task.cgroup);
@@ -95,6 +97,8 @@ pub fn adopt(config: &Config, user: &str, pid: u32) -> Result<(), Refusal> {
     let task = find(config, user)?;
     let moved = Isolation::detached().adopt_process(pid, &task.cgroup, task.has_steps);
     moved.map_err(|it| Refusal::Failed("move the session into its job", it.to_string()))?;
+    let score = task.oom_score.to_string();
+    let _refused = fs::write(format!("/proc/{pid}/oom_score_adj"), score);
     // The shim empties the cgroup after the main process has ended, and would miss a later arrival.
     if !task.is_running() {
         return Err(Refusal::NoTask(user.to_owned()));

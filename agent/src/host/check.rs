@@ -444,7 +444,9 @@ fn cgroups(config: &Config) -> Vec<Row> {
         .map(|row| {
             let outcome = match row.level {
                 EnforcementLevel::Enforced => Outcome::Ok,
-                EnforcementLevel::AffinityOnly | EnforcementLevel::AccountedOnly => Outcome::Warn,
+                EnforcementLevel::Measured
+                | EnforcementLevel::AffinityOnly
+                | EnforcementLevel::AccountedOnly => Outcome::Warn,
             };
             // Do not warn about what the user cannot fix.
             let outcome = if row.fix.is_empty() {

@@ -181,7 +181,7 @@ pub(super) fn describe(
 
 fn level(level: EnforcementLevel) -> Enforcement {
     match level {
-        EnforcementLevel::Enforced => Enforcement::Enforced,
+        EnforcementLevel::Enforced | EnforcementLevel::Measured => Enforcement::Enforced,
         EnforcementLevel::AffinityOnly => Enforcement::AffinityOnly,
         EnforcementLevel::AccountedOnly => Enforcement::AccountedOnly,
     }

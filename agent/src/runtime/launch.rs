@@ -378,11 +378,11 @@ fn spec(
         shim_cgroups: shim_cgroups(isolation),
         time_limit_ms: launch.time_limit_ms,
         deadline_file: notices::deadline_file(launch),
-        oom_score_adjust: context.oom_score,
+        oom_score_adjust: oom_score(&launch.limits, context.oom_score),
         stop_if_silent_ms: launch.stop_if_silent_ms,
         contact_file: text(&context.contact_file),
         rest_grace_ms: launch.rest_grace_ms,
-        held: (!cgroup.is_empty()).then(|| limits_to_wire(held)),
+        held: Some(limits_to_wire(held)),
         view: None,
         allow_setuid: context.view.setuid.allows(launch.runs_as_submitter),
         ensure_tmpdir: context.view.ensure_tmpdir,
@@ -469,6 +469,12 @@ fn limits(launch: &Launch) -> Vec<ShimLimit> {
             hard,
         })
         .collect()
+}
+
+/// A task's OOM score adjustment. The maximum counts like all of the node's memory, so the kernel
+/// kills the tasks without a request before any with one. Raising it needs no privilege.
+pub(crate) fn oom_score(limits: &Limits, with_request: i32) -> i32 {
+    limits.memory_bytes.map_or(1000, |_| with_request)
 }
 
 /// The shim lowers its own score, and its task gets the agent's back. But a negative one is meant to

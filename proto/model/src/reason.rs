@@ -136,7 +136,7 @@ codes! {
         LaunchTimeout "LAUNCH_TIMEOUT";
         /// The task exceeded its time limit.
         TimeLimit "TIME_LIMIT";
-        /// The task exceeded its memory limit, and the kernel killed one of its processes.
+        /// The task exceeded its memory limit, and at least one of its processes was killed.
         OutOfMemory "OUT_OF_MEMORY";
         /// The node ran out of memory, and the kernel killed this task.
         NodeOutOfMemory "NODE_OUT_OF_MEMORY";

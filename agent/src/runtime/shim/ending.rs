@@ -18,6 +18,11 @@ pub(super) enum MainEnd {
 }
 
 impl MainEnd {
+    /// Whether it died of SIGKILL, or is a shell whose command did.
+    pub(super) fn is_kill(self) -> bool {
+        matches!(self, Self::Signal(9) | Self::Code(137))
+    }
+
     /// Converts a wait status.
     pub(super) fn of(status: ExitStatus) -> Option<Self> {
         let number = |number: Option<i32>| number.and_then(|number| u32::try_from(number).ok());
@@ -63,15 +68,8 @@ impl Ending {
         dropped: u64,
     ) -> ExitRecord {
         // Without cgroup counters, fall back to the rusage of the reaped children.
-        let Usage {
-            cpu_ns,
-            memory_bytes,
-        } = self.usage;
         if stats.cpu_ns == 0 {
-            stats.cpu_ns = cpu_ns;
-        }
-        if stats.memory_peak_bytes == 0 {
-            stats.memory_peak_bytes = memory_bytes;
+            stats.cpu_ns = self.usage.cpu_ns;
         }
         let how = match (self.failure, self.main, self.started_ms) {
             (Some(failure), _, _) => Some(exit_record::How::Failure(failure)),

@@ -10,7 +10,7 @@ use std::path::Path;
 use mete_proto::exec::{SLURM_COMMANDS, STEP_HELPER};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, waitid};
 
-use crate::cgroup::{Isolation, MemoryPeak, TaskCgroup};
+use crate::cgroup::{CgroupStats, Isolation, MemoryMeter, OomClues, TaskCgroup};
 use crate::runtime::handle::ProcessHandle;
 use crate::runtime::identity::{self, ProcessStat};
 
@@ -22,7 +22,7 @@ const MAX_PROCESSES: usize = 100_000;
 pub(super) struct Processes {
     isolation: Isolation,
     cgroup: TaskCgroup,
-    peak: MemoryPeak,
+    pub(super) memory: MemoryMeter,
     /// The namespace's init process, which does not count as part of the run.
     init: Option<u32>,
     /// No process was left at an earlier check, so none can appear.
@@ -30,11 +30,11 @@ pub(super) struct Processes {
 }
 
 impl Processes {
-    pub(super) fn new(cgroup: TaskCgroup) -> Self {
+    pub(super) fn new(cgroup: TaskCgroup, memory_limit: Option<u64>) -> Self {
         Self {
             isolation: Isolation::detached(),
             cgroup,
-            peak: MemoryPeak::default(),
+            memory: MemoryMeter::new(memory_limit),
             init: None,
             all_exited: Cell::new(false),
         }
@@ -45,22 +45,35 @@ impl Processes {
         self.init = Some(init);
     }
 
-    pub(super) fn sample_memory(&mut self) {
-        self.peak.sample(&self.isolation, &self.cgroup);
+    /// See [`MemoryMeter::sample`].
+    pub(super) fn sample_memory(&mut self) -> bool {
+        let init = self.init;
+        let untracked = || {
+            let all = descendants(std::process::id()).into_keys();
+            all.filter(|pid| Some(*pid) != init).collect()
+        };
+        self.memory.sample(&self.isolation, &self.cgroup, untracked)
+    }
+
+    /// Adds the processes that have exited to the peak: their largest `ru_maxrss`, and the shared
+    /// memory that they left behind.
+    pub(super) fn add_exited(&mut self, max_rss: u64) {
+        let left = self.isolation.memory_held(&self.cgroup);
+        self.memory.peak.add_held(left.unwrap_or(0));
+        self.memory.peak.add_max_rss(max_rss);
     }
 
     pub(super) fn oom_kills(&self) -> u64 {
         self.isolation.usage(&self.cgroup).oom_kills
     }
 
-    /// The final counters. Those that explain a failure are read only if there may be one.
-    pub(super) fn stats(&mut self, may_have_failed: bool) -> crate::cgroup::CgroupStats {
+    /// The counters. Those that explain a failure are read only if there may be one.
+    pub(super) fn stats(&mut self, may_have_failed: bool, clues: OomClues) -> CgroupStats {
         let mut stats = self.isolation.usage(&self.cgroup);
         if may_have_failed || stats.oom_kills > 0 {
             self.isolation.add_limit_hits(&self.cgroup, &mut stats);
         }
-        self.sample_memory();
-        self.peak.apply(&mut stats);
+        self.memory.correct(&mut stats, clues);
         stats
     }
 
@@ -80,7 +93,7 @@ impl Processes {
     }
 
     fn descendants(&self) -> BTreeMap<u32, u32> {
-        let mut found = descendants();
+        let mut found = descendants(std::process::id());
         if let Some(init) = self.init {
             found.remove(&init);
         }
@@ -185,7 +198,7 @@ fn has_children() -> bool {
 }
 
 /// Signals processes, each given with its parent.
-fn signal_each(processes: BTreeMap<u32, u32>, signal: Signal) {
+pub(super) fn signal_each(processes: BTreeMap<u32, u32>, signal: Signal) {
     let procfs = Path::new("/proc");
     for (pid, parent) in processes {
         let Ok(Some(handle)) = ProcessHandle::open(pid) else {
@@ -198,9 +211,8 @@ fn signal_each(processes: BTreeMap<u32, u32>, signal: Signal) {
     }
 }
 
-/// All processes below this one, each with its parent.
-fn descendants() -> BTreeMap<u32, u32> {
-    let own = std::process::id();
+/// All processes below `own`, each with its parent.
+pub(super) fn descendants(own: u32) -> BTreeMap<u32, u32> {
     let Some(first) = children(own) else {
         return descendants_by_scan(own);
     };

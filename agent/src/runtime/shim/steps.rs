@@ -21,7 +21,7 @@ use rustix::event::{PollFd, PollFlags};
 
 use self::step::Step;
 use super::control::Connection;
-use crate::cgroup::{CgroupStats, Controller, Isolation, TaskCgroup};
+use crate::cgroup::{CgroupStats, Controller, Isolation, OomClues, TaskCgroup};
 
 /// Further helpers are turned away, and their steps have no cgroup or record.
 const MAX_CLIENTS: usize = 512;
@@ -36,6 +36,8 @@ pub(super) enum Action {
     SignalScript { signal: u32, helper: u32 },
     /// The job depends on a step that is gone, so the run must end.
     Lose,
+    /// A step has lost processes for lack of memory, which may be the fault of the node.
+    CheckMemory,
 }
 
 #[derive(Debug)]
@@ -58,8 +60,10 @@ pub(super) struct Steps {
     leftovers: Vec<TaskCgroup>,
     /// Names the cgroups, because the ids come from the user.
     count: u64,
-    /// The sums of the memory events of ended steps.
+    /// The sums of the memory events of ended steps, and their highest peak.
     events: CgroupStats,
+    /// The shim is killing the run, because it measured more than the limit.
+    pub(super) is_run_over_limit: bool,
 }
 
 impl Steps {
@@ -90,6 +94,7 @@ impl Steps {
             leftovers: Vec::new(),
             count: 0,
             events: CgroupStats::default(),
+            is_run_over_limit: false,
         }))
     }
 
@@ -153,6 +158,7 @@ impl Steps {
             }
             (What::End(reported), Some(step)) => {
                 reply.oom_kills = self.end(step, &read_step(&reported));
+                actions.extend((reply.oom_kills > 0).then_some(Action::CheckMemory));
                 Ok(())
             }
             (What::SignalScript(signal), None) => {
@@ -182,7 +188,7 @@ impl Steps {
             self.leftovers.push(cgroup);
             return Err(error);
         }
-        Ok(Step::new(record, cgroup, self.oom_kills()))
+        Ok(Step::new(record, cgroup, pid, self.oom_kills()))
     }
 
     /// Moves only the run's own processes: another of the user's would leave its limits.
@@ -215,6 +221,7 @@ impl Steps {
         let (record, stats, cgroup) = step.end(&self.isolation, reported);
         self.events.oom_kills += stats.oom_kills;
         self.events.memory_limit_hits += stats.memory_limit_hits;
+        self.events.memory_peak_bytes = self.events.memory_peak_bytes.max(stats.memory_peak_bytes);
         self.leftovers.push(cgroup);
         self.ended.insert(record);
         self.ended.trim();
@@ -225,7 +232,9 @@ impl Steps {
     fn abandon(&mut self, step: Step, is_ending: bool) {
         let mut reported = StepRecord::default();
         reported.exit = Some(mete_model::Exit::Signal(9));
-        reported.state = if is_ending {
+        reported.state = if self.is_run_over_limit {
+            StepState::OutOfMemory
+        } else if is_ending {
             StepState::Cancelled
         } else if self.oom_kills() > step.earlier_oom_kills {
             StepState::OutOfMemory
@@ -235,28 +244,38 @@ impl Steps {
         self.end(step, &reported);
     }
 
-    pub(super) fn sample_memory(&mut self) {
-        for step in self.clients.iter_mut().filter_map(|it| it.step.as_mut()) {
+    /// Takes the samples that are due.
+    pub(super) fn sample_memory(&mut self, now: Instant) {
+        let steps = self.clients.iter_mut().filter_map(|it| it.step.as_mut());
+        for step in steps.filter(|it| it.memory.due <= now) {
             step.sample_memory(&self.isolation);
         }
+    }
+
+    pub(super) fn next_sample(&self) -> Option<Instant> {
+        let steps = self.clients.iter().filter_map(|it| it.step.as_ref());
+        steps.map(|it| it.memory.due).min()
     }
 
     /// All records, with the present usage of the running steps.
     pub(super) fn records(&mut self) -> Records {
         let mut records = self.ended.clone();
         for step in self.clients.iter_mut().filter_map(|it| it.step.as_mut()) {
-            records.insert(step.measure(&self.isolation).0);
+            step.sample_memory(&self.isolation);
+            records.insert(step.measure(&self.isolation, OomClues::default()).0);
         }
         records.trim();
         records
     }
 
-    /// Adds the memory events of ended steps to the run's, since v1 counts only a cgroup's own.
+    /// Adds the memory events and peaks of ended steps to the run's.
     pub(super) fn complete(&self, stats: &mut CgroupStats) {
-        if self.run.v1.contains_key(&Controller::Memory) {
-            stats.oom_kills += self.events.oom_kills;
-            stats.memory_limit_hits += self.events.memory_limit_hits;
-        }
+        // On v1, a cgroup counts only its own events.
+        let is_v1 = self.run.v1.contains_key(&Controller::Memory);
+        let combine = |run: u64, steps: u64| if is_v1 { run + steps } else { run.max(steps) };
+        stats.oom_kills = combine(stats.oom_kills, self.events.oom_kills);
+        stats.memory_limit_hits = combine(stats.memory_limit_hits, self.events.memory_limit_hits);
+        stats.memory_peak_bytes = stats.memory_peak_bytes.max(self.events.memory_peak_bytes);
     }
 
     /// The next timer deadline.

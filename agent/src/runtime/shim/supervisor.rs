@@ -35,7 +35,7 @@ use super::processes::Processes;
 use super::sessions::Sessions;
 use super::steps::Steps;
 use super::system::{self, Signals};
-use crate::cgroup::Isolation;
+use crate::cgroup::{Isolation, OomClues};
 use crate::runtime::identity::{ProcessStat, describe};
 use crate::runtime::logs::line::{Stream, now_ns};
 use crate::runtime::notices;
@@ -50,7 +50,6 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(20);
 /// The same once something is stuck.
 const SLOW_TICK: Duration = Duration::from_secs(1);
-const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_NAMED: usize = 32;
 /// A child that was not started yet gets this long to see that its gate is closed.
 const GATE_GRACE: Duration = Duration::from_secs(1);
@@ -58,6 +57,7 @@ const GATE_GRACE: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
 
 mod freezing;
+mod memory;
 mod requests;
 mod shutdown;
 mod start;
@@ -112,7 +112,6 @@ pub(super) struct Supervisor {
     exited_at: Option<Instant>,
     lease: Option<LeaseTimer>,
     tick_at: Option<Instant>,
-    sample_at: Instant,
     stuck: Vec<u32>,
     sessions: Sessions,
     steps: Option<Steps>,
@@ -159,10 +158,11 @@ impl Supervisor {
             .as_ref()
             .map(cgroup_from_wire)
             .unwrap_or_default();
+        let memory_limit = spec.held.as_ref().and_then(|it| it.memory_bytes);
         Ok(Self {
             spec,
             directory,
-            processes: Processes::new(cgroup),
+            processes: Processes::new(cgroup, memory_limit),
             init: None,
             signals,
             control,
@@ -188,7 +188,6 @@ impl Supervisor {
             exited_at: None,
             lease,
             tick_at: None,
-            sample_at: Instant::now() + MEMORY_SAMPLE_INTERVAL,
             stuck: Vec::new(),
             sessions: Sessions::default(),
             steps: None,
@@ -362,6 +361,7 @@ impl Supervisor {
         self.stage = Stage::Running;
         self.ending.started_ms = now_ms();
         self.started_at = Some(Instant::now());
+        self.processes.memory.begin();
         self.set_time_limit(self.spec.time_limit_ms);
         self.broadcast(shim_event::What::Started(ShimStarted {
             at_ms: self.ending.started_ms,
@@ -570,14 +570,7 @@ impl Supervisor {
         {
             log.write_partial(now_ns());
         }
-        if self.sample_at <= now {
-            self.processes.sample_memory();
-            self.steps.iter_mut().for_each(Steps::sample_memory);
-            if self.time_limit_at.is_some() {
-                self.publish_deadline();
-            }
-            self.sample_at = now + MEMORY_SAMPLE_INTERVAL;
-        }
+        self.sample_memory(now);
         if self.time_limit_at.is_some_and(|at| at <= now) {
             self.time_limit_at = None;
             if !self.ending.stop_asked {
@@ -642,7 +635,7 @@ impl Supervisor {
             self.is_held.then(|| Instant::now() + TICK),
             self.log.as_ref().and_then(LogWriter::partial_at),
             self.steps.as_ref().and_then(Steps::next),
-            (self.stage == Stage::Running).then_some(self.sample_at),
+            self.next_sample(),
         ];
         let next = timers.into_iter().flatten().min();
         let timeout = next.map(|at| at.saturating_duration_since(Instant::now()));
@@ -684,7 +677,12 @@ impl Supervisor {
         let may_have_failed = self.ending.main != Some(MainEnd::Code(0))
             || self.steps.is_some()
             || (self.spec.held.as_ref()).is_some_and(|it| !it.pages.is_empty());
-        let mut stats = self.processes.stats(may_have_failed);
+        let clues = OomClues {
+            was_killed: self.ending.main.is_some_and(MainEnd::is_kill) && !self.ending.stop_asked,
+            is_reported: false,
+        };
+        self.processes.add_exited(self.ending.usage.memory_bytes);
+        let mut stats = self.processes.stats(may_have_failed, clues);
         if let Some(mut steps) = self.steps.take() {
             // The helpers are gone, but their connections may not have been read.
             drop(steps.poll(true));

@@ -12,6 +12,7 @@ mod head_start;
 mod io;
 mod killed;
 mod limits;
+mod memory;
 mod node;
 mod reuse;
 mod sessions;

@@ -1,8 +1,11 @@
 //! One running step on this node: its cgroup and its usage.
 
+use mete_model::Exit;
 use mete_model::details::{StepRecord, StepState};
+use rustix::process::Signal;
 
-use crate::cgroup::{CgroupStats, Isolation, MemoryPeak, TaskCgroup};
+use super::super::processes::{descendants, signal_each};
+use crate::cgroup::{CgroupStats, Isolation, MemoryMeter, OomClues, TaskCgroup};
 use crate::runtime::records::now_ms;
 
 const MAX_NAME_BYTES: usize = 64;
@@ -11,49 +14,71 @@ const MAX_NAME_BYTES: usize = 64;
 pub(super) struct Step {
     record: StepRecord,
     cgroup: TaskCgroup,
-    peak: MemoryPeak,
+    /// The parent of its tasks.
+    helper: u32,
+    pub(super) memory: MemoryMeter,
     /// The run's count when the step began.
     pub(super) earlier_oom_kills: u64,
 }
 
 impl Step {
-    pub(super) fn new(mut record: StepRecord, cgroup: TaskCgroup, earlier_oom_kills: u64) -> Self {
+    pub(super) fn new(
+        mut record: StepRecord,
+        cgroup: TaskCgroup,
+        helper: u32,
+        earlier_oom_kills: u64,
+    ) -> Self {
         let name = &mut record.name;
         name.truncate(name.floor_char_boundary(MAX_NAME_BYTES));
         (record.state, record.exit) = (StepState::Running, None);
         (record.started_ms, record.ended_ms) = (now_ms(), 0);
         record.nodes = Vec::new();
         Self {
+            memory: MemoryMeter::new(Some(record.memory_bytes).filter(|bytes| *bytes > 0)),
             record,
             cgroup,
-            peak: MemoryPeak::default(),
+            helper,
             earlier_oom_kills,
         }
     }
 
     pub(super) fn sample_memory(&mut self, isolation: &Isolation) {
-        self.peak.sample(isolation, &self.cgroup);
+        let helper = self.helper;
+        let untracked = || descendants(helper).into_keys().collect();
+        if self.memory.sample(isolation, &self.cgroup, untracked) {
+            signal_each(descendants(helper), Signal::KILL);
+        }
     }
 
     /// The record with the usage so far.
-    pub(super) fn measure(&mut self, isolation: &Isolation) -> (StepRecord, CgroupStats) {
+    pub(super) fn measure(
+        &mut self,
+        isolation: &Isolation,
+        clues: OomClues,
+    ) -> (StepRecord, CgroupStats) {
         let mut stats = isolation.stats(&self.cgroup);
-        self.sample_memory(isolation);
-        self.peak.apply(&mut stats);
+        self.memory.correct(&mut stats, clues);
         let mut record = self.record.clone();
         record.cpu_ms = stats.cpu_ns / 1_000_000;
         record.memory_peak_bytes = stats.memory_peak_bytes;
-        record.task_memory_peak_bytes = stats.memory_peak_bytes / u64::from(record.tasks.max(1));
+        let mean = stats.memory_peak_bytes / u64::from(record.tasks.max(1));
+        let largest_process = self.memory.peak.process.min(stats.memory_peak_bytes);
+        record.task_memory_peak_bytes = mean.max(largest_process);
         (record, stats)
     }
 
-    /// The final record. `reported` has the outcome, and the usage for a node without cgroups.
+    /// The final record. `reported` has the outcome, and the rusage of the tasks.
     pub(super) fn end(
         mut self,
         isolation: &Isolation,
         reported: &StepRecord,
     ) -> (StepRecord, CgroupStats, TaskCgroup) {
-        let (mut record, stats) = self.measure(isolation);
+        let clues = OomClues {
+            was_killed: reported.exit == Some(Exit::Signal(9)),
+            is_reported: false,
+        };
+        self.memory.peak.add_max_rss(reported.memory_peak_bytes);
+        let (mut record, stats) = self.measure(isolation, clues);
         (record.exit, record.ended_ms) = (reported.exit, now_ms());
         record.state = if stats.oom_kills > 0 {
             StepState::OutOfMemory
@@ -64,10 +89,6 @@ impl Step {
         };
         if stats.cpu_ns == 0 {
             record.cpu_ms = reported.cpu_ms;
-        }
-        if stats.memory_peak_bytes == 0 {
-            record.memory_peak_bytes = reported.memory_peak_bytes;
-            record.task_memory_peak_bytes = reported.memory_peak_bytes;
         }
         (record, stats, self.cgroup)
     }

@@ -22,6 +22,7 @@ impl Supervisor {
                         self.processes.signal_script(main, signal);
                     }
                 }
+                Action::CheckMemory => self.end_if_displaced(),
                 Action::Lose => {
                     self.ending.step_lost = true;
                     self.stop(&ShimStop {

@@ -53,7 +53,7 @@ impl Supervisor {
             .then_some(StopCause::NodeFailure)
     }
 
-    /// Writes Slurm's line if the kernel has killed processes outside the steps, which write their own.
+    /// Writes Slurm's line if processes were killed for memory outside the steps, which write their own.
     pub(super) fn write_memory_notice(&mut self) -> io::Result<()> {
         let variables = &self.spec.environment;
         let Some(job) = variables.get(NOTICE).and(variables.get("SLURM_JOB_ID")) else {
@@ -63,6 +63,7 @@ impl Supervisor {
             Some(steps) => steps.oom_kills_outside(),
             None => self.processes.oom_kills(),
         };
+        let kills = kills.max(self.processes.memory.has_exceeded.into());
         if kills == 0 {
             return Ok(());
         }
