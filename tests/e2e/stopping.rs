@@ -147,6 +147,53 @@ fn container_child_oom_fails_job() {
     with_containers(check_child_oom);
 }
 
+/// A job holds 600 MiB of the node's 1,024, and one without a request takes the rest. Returns the
+/// number of the first one's attempts and the exit codes of its `dd`.
+fn run_beside_hog(site: &Site, mode: &[String], first: &str) -> (usize, String) {
+    let script = format!(
+        "echo >> attempts; {first}
+        {{ dd if=/dev/zero bs=600M count=1; echo $? >> codes; }} | {{
+            dd bs=1 count=1; : > ready; until [ -e end ]; do sleep 0.05; done; cat; }} > /dev/null"
+    );
+    let careful = submit(site, mode, "--memory=800MiB", &script);
+    wait_for_file(&site.path("work/ready"));
+    let hog = "exec dd if=/dev/zero of=/dev/null bs=1100M count=1";
+    let (state, shown) = wait_for_end(site, &submit(site, &[], "--name=hog", hog));
+    let is_blamed = state == "FAILED" && shown.contains("NODE_OUT_OF_MEMORY");
+    assert!(is_blamed, "{mode:?}: {shown}");
+    std::fs::write(site.path("work/end"), "").expect("a file");
+    let (state, shown) = wait_for_end(site, &careful);
+    assert_eq!(state, "COMPLETED", "{mode:?}: {shown}");
+    let [attempts, codes, ..] = ["attempts", "codes", "ready", "end"].map(|name| {
+        let path = site.path(&format!("work/{name}"));
+        let text = std::fs::read_to_string(&path).expect("a file");
+        std::fs::remove_file(path).expect("ours");
+        text
+    });
+    (attempts.len(), codes)
+}
+
+#[test]
+fn job_within_its_request_is_killed_last() {
+    with_containers(|site, containers| {
+        for mode in [modes(&[""]), containers].concat() {
+            let (_, codes) = run_beside_hog(site, &mode, "");
+            assert!(codes.starts_with("0\n"), "{mode:?}: {codes}");
+        }
+    });
+}
+
+#[test]
+fn job_killed_for_anothers_memory_is_requeued() {
+    with_containers(|site, containers| {
+        for mode in [modes(&["", "--reuse=1"]), containers].concat() {
+            let volunteer = "echo 1000 > /proc/self/oom_score_adj";
+            let (attempts, _) = run_beside_hog(site, &mode, volunteer);
+            assert!(attempts > 1, "{mode:?}");
+        }
+    });
+}
+
 fn check_limit_change(site: &Site, modes: Modes) {
     let mut jobs = Vec::new();
     for (number, mode) in modes.iter().enumerate() {

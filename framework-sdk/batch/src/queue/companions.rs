@@ -103,7 +103,8 @@ fn combine(
         let is_loss = it.phase == TaskPhase::Lost
             || matches!(it.reason, Some(Code::SupervisorLost | Code::Evicted));
         // The script may have carried on after its step, and the nodes' clocks may differ.
-        let has_lost_step = it.phase == TaskPhase::Lost && it.reason == Some(Code::SupervisorLost);
+        let has_lost_step = it.phase == TaskPhase::Lost && it.reason == Some(Code::SupervisorLost)
+            || matches!(it.reason, Some(Code::OutOfMemory | Code::NodeOutOfMemory));
         let came_first = was_killed(&first) || it.at < first.at || (is_loss && has_failed);
         !was_killed(it) && (came_first || has_lost_step)
     });

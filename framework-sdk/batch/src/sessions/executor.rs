@@ -361,7 +361,7 @@ async fn supervise_task(
             not_started,
             out_of_memory: false,
         };
-        oom::report(&mut result, oom_kills);
+        oom::report(&mut result, oom_kills).await;
         return TaskEnd {
             result,
             program_usable,
