@@ -4,7 +4,7 @@ use anyhow::Result;
 use clap::builder::PossibleValuesParser;
 
 use crate::long;
-use crate::steps::{self, LINTS, Step, TESTS, long_steps};
+use crate::steps::{self, Step, gate_steps, long_steps};
 use crate::tally::Tally;
 
 #[derive(Debug, clap::Args)]
@@ -24,7 +24,7 @@ pub(crate) struct Args {
 }
 
 fn step_names() -> PossibleValuesParser {
-    PossibleValuesParser::new(TESTS.iter().chain(LINTS).chain(long_steps()).map(|it| it.0))
+    PossibleValuesParser::new(gate_steps().chain(long_steps()).map(|it| it.0))
 }
 
 pub(crate) fn run(args: &Args) -> Result<Tally> {
@@ -32,17 +32,9 @@ pub(crate) fn run(args: &Args) -> Result<Tally> {
         let is_in = |names: &[String]| names.iter().any(|it| it == step.0);
         (by_default && args.only.is_empty() || is_in(&args.only)) && !is_in(&args.skip)
     };
-    let gate = TESTS.iter().chain(LINTS).filter(|it| is_selected(it, true));
+    let gate = gate_steps().filter(|it| is_selected(it, true));
     let mut tally = steps::run(gate, args.no_skips);
     let steps = long_steps().filter(|it| is_selected(it, args.long));
-    let steps: Vec<_> = steps.map(|it| it.0.to_owned()).collect();
-    if !steps.is_empty() {
-        let (budget, list) = (None, false);
-        tally.add(long::run(&long::Args {
-            budget,
-            list,
-            steps,
-        })?);
-    }
+    tally.add(long::run_only(steps)?);
     Ok(tally)
 }

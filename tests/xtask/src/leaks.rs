@@ -1,17 +1,23 @@
-//! Finds the mounts, cgroups and files that a test run leaves on the host.
+//! Finds the processes, mounts, cgroups and files that a test run leaves on the host.
 //!
-//! Tests get a temporary directory of their own, so whatever remains there is theirs. Elsewhere a new
-//! path may belong to another cluster or test run on this machine, so it is a failure only in CI.
+//! xtask adopts the tests' orphans and gives them a temporary directory of their own, so whatever
+//! remains of either is theirs. Elsewhere a new path may belong to another cluster or test run on
+//! this machine, so it is a failure only in CI.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Result;
 
+use crate::children;
 use crate::process::read;
 use crate::tally::Tally;
+
+/// How long a process that was told to end may outlive the tests.
+const GRACE: Duration = Duration::from_secs(10);
 
 /// Directories that all agents or container runtimes of a host share.
 const SHARED: &[&str] = &[
@@ -31,7 +37,10 @@ pub(crate) fn check(tests: impl FnOnce(&Path) -> Result<Tally>) -> Result<Tally>
     fs::set_permissions(&temp, PermissionsExt::from_mode(0o1777))?;
     let absent: Vec<_> = shared_directories().filter(|it| !it.exists()).collect();
     let before = host_paths()?;
-    let mut tally = tests(temp.path())?;
+    let (tally, orphans) = children::without_orphans(GRACE, || tests(temp.path()))?;
+    let mut tally = tally?;
+    let orphans = orphans.iter().map(|it| format!("the tests left {it}"));
+    tally.failed.extend(orphans);
     let describe = |path: &PathBuf| format!("the tests left {}", path.display());
     tally
         .failed

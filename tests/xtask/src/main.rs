@@ -6,9 +6,11 @@
     reason = "a developer tool that reports on stdout"
 )]
 
+mod affected;
 mod book;
 mod build;
 mod checks;
+mod children;
 mod ci;
 mod conformance;
 mod demo;
@@ -39,6 +41,8 @@ const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1];
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask")]
 enum Cli {
+    /// Run the tests, lints and long steps that your changes can affect, and list the rest
+    Check(affected::Args),
     /// Install the test tools and run the tests; or build and run only the Rust tests with a name
     Test {
         /// Fail if a test is skipped
@@ -82,6 +86,8 @@ enum Cli {
 
 fn main() -> Result<ExitCode> {
     let tally = match Cli::parse() {
+        Cli::Check(args) if args.list => return affected::list(&args).map(|()| ExitCode::SUCCESS),
+        Cli::Check(args) => affected::run(&args)?,
         Cli::Test { no_skips, args } if args.is_empty() => steps::run(steps::TESTS, no_skips),
         Cli::Test { no_skips, args } => {
             let mut tally = nextest::run_selected(&args)?;

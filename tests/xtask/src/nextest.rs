@@ -3,6 +3,7 @@
 //! nextest cannot skip a test at run time. A test that lacks something on this host prints a
 //! `SKIPPED` line and returns, and this module counts it as skipped from the JUnit report.
 
+use std::ffi::OsStr;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,27 +11,41 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::process::{self, command, root};
+use crate::process::{self, command, root, workspace};
 use crate::setup::{Tool, released_binary};
 use crate::tally::Tally;
 use crate::{LAST_RELEASE, junit, leaks, test_index};
+
+pub(crate) const E2E: &str = "binary_id(mete::e2e)";
 
 /// These run the leader for days ahead, which takes too long unless it is optimized.
 const FORECASTS: &str = "test(/::estimates_hold_beyond_depth/)";
 
 fn nextest(subcommand: &str) -> Result<Command> {
-    nextest_for(subcommand, "--workspace")
+    nextest_for(subcommand, &workspace())
 }
 
-fn nextest_for(subcommand: &str, packages: &str) -> Result<Command> {
+fn nextest_for(subcommand: &str, packages: &[impl AsRef<OsStr>]) -> Result<Command> {
     let mut nextest = command(Tool::Nextest.install()?.join("bin/cargo-nextest"));
-    nextest.args(["nextest", subcommand, "--locked", packages]);
+    nextest
+        .args(["nextest", subcommand, "--locked"])
+        .args(packages);
     Ok(nextest)
 }
 
 /// The gate's tests, with the fixed default seed.
 pub(crate) fn run_gate() -> Result<Tally> {
     run(nextest("run")?, "gate")
+}
+
+/// The gate's tests that the filter `gate` selects, and all that `whole` selects, with the fixed seed.
+pub(crate) fn run_part(packages: &[String], gate: &str, whole: &str) -> Result<Tally> {
+    let mut nextest = nextest_for("run", packages)?;
+    nextest.args(["--ignore-default-filter", "--no-tests=pass"]);
+    nextest.arg(format!(
+        "--filterset=default() & ({gate}) | not {FORECASTS} & ({whole})"
+    ));
+    run(nextest, "gate")
 }
 
 /// The tests that the gate leaves out and the filter `part` selects, with a fresh seed.
@@ -65,7 +80,7 @@ pub(crate) fn run_gate_with_fresh_seed() -> Result<Tally> {
 /// The quota oracle on fresh trees, the property judges on fixed owner scenarios, and the longest
 /// forecasts. Optimizing them takes less time than it saves.
 pub(crate) fn run_oracle() -> Result<Tally> {
-    let mut nextest = with_fresh_seed(nextest_for("run", "--package=mete")?);
+    let mut nextest = with_fresh_seed(nextest_for("run", &["--package=mete"])?);
     nextest.args(["--package=mete-judges", "--test=judges"]);
     nextest.args(["--package=mete-replay", "--lib"]);
     nextest.arg("--config=broker/simulator/fast.toml");
@@ -99,7 +114,7 @@ pub(crate) fn run_selected(args: &[String]) -> Result<Tally> {
         );
         // Cargo takes features from the selected packages. With the binary's package among them,
         // every dependency stays as it is already built.
-        let mut nextest = nextest_for("run", "--package=mete")?;
+        let mut nextest = nextest_for("run", &["--package=mete"])?;
         // An edit is likely to follow, so prepare for it.
         nextest.args(selection).env("METE_INCREMENTAL", "1");
         nextest
@@ -147,9 +162,9 @@ pub(crate) fn test_binary(id: &str) -> Result<PathBuf> {
     Ok(path.with_context(|| format!("no test binary {id}"))?.into())
 }
 
-/// The package and name of every test of both suites.
-pub(crate) fn all_tests() -> Result<Vec<(String, String)>> {
-    let list = process::output(nextest("list")?.arg("--message-format=json"))?;
+/// The package and name of every test of these packages, in both suites.
+pub(crate) fn all_tests(packages: &[String]) -> Result<Vec<(String, String)>> {
+    let list = process::output(nextest_for("list", packages)?.arg("--message-format=json"))?;
     let list: Value = serde_json::from_str(&list)?;
     let mut tests = Vec::new();
     for suite in list["rust-suites"]

@@ -4,7 +4,10 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Error, Result, ensure};
+use serde_json::Value;
+
+use crate::children;
 
 /// The root of the checkout.
 pub(crate) fn root() -> &'static Path {
@@ -32,12 +35,25 @@ pub(crate) fn cargo(args: &str) -> Command {
     cargo
 }
 
-/// Runs a command with our stdout and stderr; fails unless it exits with 0.
+/// Cargo's options that select every package.
+pub(crate) fn workspace() -> [String; 1] {
+    ["--workspace".to_owned()]
+}
+
+/// Cargo's description of the workspace's own packages.
+pub(crate) fn metadata() -> Result<Value> {
+    let metadata = output(&mut cargo("metadata --format-version 1 --no-deps"))?;
+    Ok(serde_json::from_str(&metadata)?)
+}
+
+/// Runs a command with our stdout and stderr. Unless it exits with 0, the error is its `ExitStatus`.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
-    let status = command.status();
+    let status = command.spawn().and_then(|it| children::wait_for(&it));
     let status = status.with_context(|| format!("cannot start `{}`", describe(command)))?;
-    ensure!(status.success(), "`{}`: {status}", describe(command));
-    Ok(())
+    match status.success() {
+        true => Ok(()),
+        false => Err(Error::msg(status).context(format!("`{}`", describe(command)))),
+    }
 }
 
 /// Like [`run`], but returns the command's stdout.

@@ -5,7 +5,7 @@
 //! that also works in tasks, which inherit no variables.
 
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 use std::{env, fs};
 
 use anyhow::Result;
@@ -20,6 +20,9 @@ const ENVIRONMENT: &str = "target/python";
 
 /// Each worker runs a cluster or two, and more would wait for the longest file anyway.
 const MAX_WORKERS: usize = 4;
+
+/// pytest's exit code if no test is selected.
+const NO_TESTS: i32 = 5;
 
 /// Recreates `target/python` with an editable install, which generates the stubs again.
 pub(crate) fn install_package() -> Result<()> {
@@ -49,10 +52,37 @@ pub(crate) fn module(args: &str) -> Command {
 }
 
 pub(crate) fn run_gate() -> Result<Tally> {
+    run(&mut gate_pytest()?)
+}
+
+/// The gate's tests, except those in these files.
+pub(crate) fn run_gate_without(files: &[String]) -> Result<Tally> {
+    run_without(&mut gate_pytest()?, files)
+}
+
+/// The tests marked `long`, except those in these files. Those that lack a tool skip themselves.
+pub(crate) fn run_long_without(files: &[String]) -> Result<Tally> {
+    run_without(long_pytest()?.args(["-m", "long"]), files)
+}
+
+fn run_without(pytest: &mut Command, files: &[String]) -> Result<Tally> {
+    for file in files {
+        pytest.arg("--ignore").arg(root().join(file));
+    }
+    run(pytest).or_else(
+        |error| match error.downcast_ref().and_then(ExitStatus::code) {
+            Some(NO_TESTS) => Ok(Tally::default()),
+            _ => Err(error),
+        },
+    )
+}
+
+fn gate_pytest() -> Result<Command> {
     // The tests of one file share a cluster, so they go to the same worker.
     let workers = std::thread::available_parallelism()?.get().min(MAX_WORKERS);
-    let pytest = format!("pytest --timeout=300 --numprocesses={workers} --dist=loadfile");
-    run(module(&pytest).args(["-m", "not long"]))
+    let mut pytest = module("pytest --timeout=300 --dist=loadfile");
+    pytest.args(["-m", "not long", &format!("--numprocesses={workers}")]);
+    Ok(pytest)
 }
 
 /// The tests marked `long` that pytest's arguments `part` select.

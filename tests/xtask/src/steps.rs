@@ -12,7 +12,8 @@ use crate::checks::{
     clippy_config, demo_build, dependencies, edges, links, protobuf, scripts, semver, shared_build,
     test_names,
 };
-use crate::process::{self, cargo};
+use crate::nextest::E2E;
+use crate::process::{self, cargo, workspace};
 use crate::tally::Tally;
 use crate::{RELEASES, book, conformance, nextest, package, python, setup, vm};
 
@@ -23,9 +24,7 @@ pub(crate) const TESTS: &[Step] = &[
     ("setup", || setup::run(false)),
     ("tests", nextest::run_gate),
     ("python", python::run_gate),
-    ("doctests", || {
-        check(&mut cargo("test --locked --workspace --doc"))
-    }),
+    ("doctests", || doctests(&workspace())),
 ];
 
 /// `cargo xtask lint`. The last three look at the tests' build.
@@ -40,7 +39,7 @@ pub(crate) const LINTS: &[Step] = &[
     ("clippy", clippy),
     ("demo-build", demo_build::run),
     ("shared-build", shared_build::run),
-    ("test-names", test_names::run),
+    ("test-names", || test_names::run(&workspace())),
 ];
 
 /// The long suite's steps that install what they need.
@@ -75,14 +74,20 @@ pub(crate) const LONG_WITH_TOOLS: &[Step] = &[
     ("arm", package::check_arm),
 ];
 
-const E2E: &str = "binary_id(mete::e2e)";
 const KUBERNETES: &str = "test(/^(kubelet|kubernetes)::/)";
+
+pub(crate) fn gate_steps() -> impl Iterator<Item = &'static Step> {
+    TESTS.iter().chain(LINTS)
+}
 
 pub(crate) fn long_steps() -> impl Iterator<Item = &'static Step> {
     LONG.iter().chain(LONG_WITH_TOOLS)
 }
 
-pub(crate) fn run(steps: impl IntoIterator<Item = &'static Step>, no_skips: bool) -> Tally {
+pub(crate) fn run<'a>(
+    steps: impl IntoIterator<Item = &'a (&'static str, impl Fn() -> Result<Tally> + 'a)>,
+    no_skips: bool,
+) -> Tally {
     let mut summary = Summary::new();
     for (name, step) in steps {
         let start = Summary::begin(name);
@@ -141,6 +146,11 @@ impl Summary {
 
 fn check(command: &mut Command) -> Result<Tally> {
     process::run(command).map(|()| Tally::passed())
+}
+
+/// `packages` are Cargo's options that select them.
+pub(crate) fn doctests(packages: &[String]) -> Result<Tally> {
+    check(cargo("test --locked --doc").args(packages))
 }
 
 /// The upgrade tests from each release but the last, which the other long steps start from.

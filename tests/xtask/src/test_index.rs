@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use serde_json::Value;
 
-use crate::process::{cargo, output, read};
+use crate::process::{metadata, read};
 use crate::tokens::Token::{Group, Word};
 use crate::tokens::{Token, tokenize};
 
@@ -24,8 +24,7 @@ pub(crate) struct Binary {
 
 /// Every target of the workspace that `cargo test` builds.
 pub(crate) fn binaries() -> Result<Vec<Binary>> {
-    let metadata = output(&mut cargo("metadata --format-version 1 --no-deps"))?;
-    let metadata: Value = serde_json::from_str(&metadata)?;
+    let metadata = metadata()?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut binaries = Vec::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {

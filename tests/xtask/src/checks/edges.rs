@@ -7,7 +7,7 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::module_cycles;
-use crate::process::{cargo, output};
+use crate::process::metadata;
 use crate::tally::Tally;
 
 /// What one package may name in its manifest.
@@ -246,8 +246,7 @@ const fn rule(
 }
 
 pub(crate) fn run() -> Result<Tally> {
-    let metadata = output(&mut cargo("metadata --format-version 1 --no-deps"))?;
-    let metadata = serde_json::from_str(&metadata)?;
+    let metadata = metadata()?;
     let mut failures = check(&metadata);
     for target in list(&metadata["packages"])
         .iter()

@@ -2,23 +2,22 @@
 //! no library with `test = false` has any.
 
 use anyhow::Result;
-use serde_json::Value;
 
-use crate::process::{cargo, output};
+use crate::process::metadata;
 use crate::tally::Tally;
 use crate::{nextest, test_index};
 
-pub(crate) fn run() -> Result<Tally> {
+/// `packages` are Cargo's options for those whose tests it builds and lists.
+pub(crate) fn run(packages: &[String]) -> Result<Tally> {
     let mut failures = Vec::new();
     let binaries = test_index::binaries()?;
-    for (package, test) in nextest::all_tests()? {
+    for (package, test) in nextest::all_tests(packages)? {
         let mut own = binaries.iter().filter(|it| it.package == package);
         if !own.any(|binary| binary.tests.contains(&test)) {
             failures.push(format!("test_index.rs does not find {test} of {package}"));
         }
     }
-    let metadata = output(&mut cargo("metadata --format-version 1 --no-deps"))?;
-    let metadata: Value = serde_json::from_str(&metadata)?;
+    let metadata = metadata()?;
     let packages = metadata["packages"].as_array().into_iter().flatten();
     for target in packages.flat_map(|it| it["targets"].as_array().into_iter().flatten()) {
         if let Some(root) = target["src_path"].as_str()

@@ -1,11 +1,13 @@
 //! Stops a step at a deadline the way Ctrl-C would, so that the test runners clean up.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use rustix::process::{Pid, Signal, getpgrp, getpid, kill_process};
+
+use crate::children::Process;
 
 const POLL: Duration = Duration::from_millis(100);
 
@@ -20,19 +22,19 @@ pub(super) fn run_until<T>(deadline: Option<Instant>, step: impl FnOnce() -> T) 
     };
     let (running, ended) = mpsc::sync_channel::<()>(0);
     let watchdog = thread::spawn(move || {
-        let mut interrupted = BTreeMap::new();
+        let mut interrupted = HashMap::new();
         let mut wait = deadline.saturating_duration_since(Instant::now());
         while ended.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
             wait = POLL;
-            let group = process_group();
-            for child in children(&group, getpid().as_raw_pid()) {
+            let processes = Process::all();
+            for child in children_in_group(&processes, getpid()) {
                 let since = *interrupted.entry(child).or_insert_with(|| {
                     // Only once: a second signal would abort its clean-up.
-                    signal_tree(&group, child, Signal::INT);
+                    signal_tree(&processes, child, Signal::INT);
                     Instant::now()
                 });
                 if since.elapsed() > GRACE {
-                    signal_tree(&group, child, Signal::KILL);
+                    signal_tree(&processes, child, Signal::KILL);
                 }
             }
         }
@@ -43,28 +45,16 @@ pub(super) fn run_until<T>(deadline: Option<Instant>, step: impl FnOnce() -> T) 
     watchdog.join().is_ok_and(|it| it).then_some(result)
 }
 
-/// The id and parent of each process in this group. Signalling the whole group would also hit
+/// The children of a process that are in this group. Signalling the whole group would also hit
 /// whatever started xtask.
-fn process_group() -> Vec<(i32, i32)> {
-    let member = |entry: fs::DirEntry| {
-        let pid = entry.file_name().to_str()?.parse().ok()?;
-        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
-        let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(1);
-        let mut number = || fields.next()?.parse::<i32>().ok();
-        let (parent, group) = (number()?, number()?);
-        (group == getpgrp().as_raw_pid()).then_some((pid, parent))
-    };
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(member).collect()
+fn children_in_group(processes: &[Process], parent: Pid) -> impl Iterator<Item = Pid> {
+    let is_child = move |it: &&Process| it.parent == parent && it.group == Some(getpgrp());
+    processes.iter().filter(is_child).map(|it| it.pid)
 }
 
-fn children(group: &[(i32, i32)], parent: i32) -> impl Iterator<Item = i32> {
-    group.iter().filter(move |it| it.1 == parent).map(|it| it.0)
-}
-
-fn signal_tree(group: &[(i32, i32)], pid: i32, signal: Signal) {
-    let _already_ended = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
-    children(group, pid).for_each(|child| signal_tree(group, child, signal));
+fn signal_tree(processes: &[Process], pid: Pid, signal: Signal) {
+    let _already_ended = kill_process(pid, signal);
+    children_in_group(processes, pid).for_each(|child| signal_tree(processes, child, signal));
 }
 
 #[cfg(test)]

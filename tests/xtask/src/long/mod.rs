@@ -20,13 +20,13 @@ use crate::tally::Tally;
 pub(crate) struct Args {
     /// Stop after this time, such as 45m or 2h, and leave out steps that are known to take longer
     #[arg(long, value_name = "TIME", value_parser = parse_budget)]
-    pub(crate) budget: Option<Duration>,
+    budget: Option<Duration>,
     /// Run nothing; show when each step last passed and how long it takes
     #[arg(long, conflicts_with = "budget")]
     pub(crate) list: bool,
     /// Consider only these steps
     #[arg(value_name = "STEP", value_parser = PossibleValuesParser::new(long_steps().map(|it| it.0)))]
-    pub(crate) steps: Vec<String>,
+    steps: Vec<String>,
 }
 
 fn parse_budget(text: &str) -> Result<Duration> {
@@ -107,6 +107,19 @@ pub(crate) fn list(args: &Args) -> Result<()> {
         println!("{}", candidate.describe());
     }
     Ok(())
+}
+
+/// Runs these steps, if there are any, without a budget.
+pub(crate) fn run_only(steps: impl Iterator<Item = &'static Step>) -> Result<Tally> {
+    let args = Args {
+        budget: None,
+        list: false,
+        steps: steps.map(|it| it.0.to_owned()).collect(),
+    };
+    match args.steps.is_empty() {
+        true => Ok(Tally::default()),
+        false => run(&args),
+    }
 }
 
 pub(crate) fn run(args: &Args) -> Result<Tally> {
