@@ -165,8 +165,7 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
     } else if let Some(reason) = killed.filter(|_| ended_by_the_kill(end)) {
         if reason == Code::DeviceGone {
             // No client requested the kill, so the framework may restart the task elsewhere.
-            let text =
-                "one of its devices failed, and the task is configured to end when that happens";
+            let text = "one of its devices failed";
             (TaskPhase::Lost, Some(reason), text.to_owned())
         } else {
             (

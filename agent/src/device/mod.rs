@@ -302,6 +302,12 @@ impl Devices {
         devices.filter(has_failed).cloned().collect()
     }
 
+    /// Whether a device is a GPU whose memory cannot be trusted.
+    #[must_use]
+    pub fn is_corrupt(&self, id: &DeviceId) -> bool {
+        self.gpus_of(id).iter().any(|it| it.is_corrupt)
+    }
+
     /// Whether tasks end when a device of this class fails under them.
     #[must_use]
     pub fn ends_task(&self, class: &ClassPath) -> bool {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mete_model::details::{ExecFailure, GpuUsage};
 use mete_model::task::LAUNCH_TIMEOUT;
-use mete_model::{Code, DeviceId, DeviceShare, GrantId};
+use mete_model::{Code, DeviceId, DeviceShare, GrantId, Span};
 use mete_proto::internal::v1::CheckpointDevices;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, spawn_blocking};
@@ -413,8 +413,8 @@ impl RunDevices {
         self.held.remove(key);
     }
 
-    /// The events for runs with failed devices: a kill if the run ends with its device, else a
-    /// health update.
+    /// The events for runs with failed devices: a kill if the run ends with its device or its results
+    /// cannot be trusted, else a health update.
     pub(super) fn failed(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
         self.failed.retain(|key, _| self.held.contains_key(key));
@@ -425,11 +425,9 @@ impl RunDevices {
             let ends = |it: &&DeviceShare| {
                 self.end_with_device.contains(&key) || self.devices.ends_task(&it.class)
             };
-            if let Some(share) = shares
-                .iter()
-                .filter(ends)
-                .find(|it| failed.contains(&it.id))
-            {
+            let mut broken = shares.iter().filter(|it| failed.contains(&it.id));
+            let corrupt = broken.clone().find(|it| self.devices.is_corrupt(&it.id));
+            if let Some(share) = corrupt.or_else(|| broken.find(ends)) {
                 tracing::warn!(
                     run = %key,
                     device = %share.id,
@@ -437,7 +435,8 @@ impl RunDevices {
                 );
                 events.push(Event::Kill(KillTask {
                     key,
-                    grace: None,
+                    // It must not save a checkpoint from that memory.
+                    grace: corrupt.map(|_| Span::ZERO),
                     reason: Code::DeviceGone,
                 }));
                 continue;

@@ -73,6 +73,29 @@ fn faults_last_until_reset_or_cleared() {
 }
 
 #[test]
+fn memory_errors_requeue_job() {
+    let Some((mut site, node)) = cluster() else {
+        return;
+    };
+    site.start_agent("n1", &[]);
+    let script = "echo $METE_DEVICES > next; mv next gpu.$METE_ATTEMPT; until [ -e end ]; do sleep 0.1; done";
+    let job = site.sh("submit --cpus=0.1 --gpus=1", script).done();
+    let gpu_of = |attempt: u32| {
+        let file = site.path(&format!("work/gpu.{attempt}"));
+        let id = until("the attempt to start", || {
+            std::fs::read_to_string(&file).map_err(|it| it.to_string())
+        });
+        (0..8).find(|it| uuid(*it) == id.trim()).expect("a GPU")
+    };
+    node.set(&format!("{}.ecc", gpu_of(1)), 1);
+    node.set(&format!("{}.xid", gpu_of(2)), 48);
+    gpu_of(3);
+    finish(&site, &job);
+    let shown = site.json(&["batch", "show", &job]);
+    assert_eq!(shown.one()["past"][0]["reason"], "DEVICE_GONE");
+}
+
+#[test]
 fn xids_follow_catalog_and_instance() {
     let Some((mut site, node)) = cluster() else {
         return;

@@ -208,7 +208,7 @@ fn failed_gpus_are_withdrawn() {
         return;
     };
     site.start_agent("n1", &[]);
-    hold(&site, "0");
+    hold(&site, "2");
     // Xid 31 is a page fault of an application.
     for (name, value) in [("3.xid", 31), ("1.lost", 1), ("2.remap", 1), ("0.xid", 48)] {
         node.set(name, value);

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::last_scan::LastScan;
-use super::xid::{CONTAINED_ERROR, Xid, is_fatal};
+use super::xid::{CONTAINED_ERROR, UNCONTAINED_ERRORS, Xid, is_fatal};
 use super::{Gpu, Selection, Vendor};
 use crate::boot_file::BootFile;
 
@@ -39,6 +39,11 @@ impl Record {
         self.xid.take_if(|_| self.is_confirmed && state.is_none());
         self.is_confirmed = self.xid.is_some() && state.is_some();
         self.xid.map(|code| format!("Xid {code}")).or(state)
+    }
+
+    fn is_corrupt(&self, gpu: &Gpu) -> bool {
+        gpu.memory_errors > self.accepted_errors
+            || self.xid.is_some_and(|it| UNCONTAINED_ERRORS.contains(&it))
     }
 }
 
@@ -160,10 +165,12 @@ impl Faults {
         }
         self.judged.clear();
         for gpu in self.scan.gpus() {
-            let own = self.records.entry(gpu.uuid.clone()).or_default().judge(gpu);
+            let record = self.records.entry(gpu.uuid.clone()).or_default();
+            let own = record.judge(gpu);
             let parent = (self.judged.iter()).find(|it| gpu.parent.as_ref() == Some(&it.uuid));
             self.judged.push(Gpu {
                 fault: parent.and_then(|it| it.fault.clone()).or(own),
+                is_corrupt: parent.is_some_and(|it| it.is_corrupt) || record.is_corrupt(gpu),
                 ..gpu.clone()
             });
         }

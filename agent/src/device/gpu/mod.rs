@@ -107,6 +107,8 @@ pub struct Gpu {
     pub is_lost: bool,
     /// Why it has failed.
     pub fault: Option<String>,
+    /// Whether its fault is an uncorrectable memory error that was not contained.
+    pub is_corrupt: bool,
     /// Why a new task could not use it, although a running one may go on.
     pub obstacle: Option<String>,
 }

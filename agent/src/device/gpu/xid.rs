@@ -12,6 +12,9 @@ const UNKNOWN: u64 = 999;
 /// An uncorrectable memory error that affects only the application that met it.
 pub(super) const CONTAINED_ERROR: u64 = 94;
 
+/// The uncorrectable memory errors that may affect any application on the GPU or its MIG instance.
+pub(super) const UNCONTAINED_ERRORS: [u64; 3] = [48, 95, 140];
+
 /// The ids of a GPU instance and a compute instance, as far as an event names them.
 pub(super) type Instance = (Option<u32>, Option<u32>);
 
