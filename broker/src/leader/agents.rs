@@ -18,7 +18,7 @@ pub mod replacements;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use mete_model::{AgentId, ExtendedStatus, FrameworkId, Inventory, RunId, Span};
+use mete_model::{AgentId, Code, ExtendedStatus, FrameworkId, Inventory, RunId, Span, Timestamp};
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::agent::v1::{MasterBeacon, Redirect, Welcome};
 use mete_proto::convert::write_run_ref;
@@ -68,6 +68,8 @@ struct Link {
     polled: (u64, LeaseRound),
     /// The latest heartbeat that the leader may acknowledge.
     confirmed_progress: u64,
+    /// The last contact before this link, if the agent was unreachable.
+    last_contact: Option<Timestamp>,
     /// Statuses received but not proposed yet.
     statuses: Vec<(FrameworkId, ExtendedStatus)>,
     /// Other processes that tried to register with this agent's identity.
@@ -215,6 +217,7 @@ impl Agents {
             progress: (0, LeaseRound::default()),
             polled: (0, LeaseRound::default()),
             confirmed_progress: 0,
+            last_contact: state.last_contact(hello.agent),
             statuses: Vec::new(),
             rivals: Rivals::default(),
             unhealthy: None,
@@ -300,7 +303,7 @@ impl Agents {
             && let Some(older) = self.links.remove(&older)
         {
             let refusal = Refusal::new(
-                mete_model::Code::StaleIncarnation,
+                Code::StaleIncarnation,
                 "a newer connection from the same agent replaced this one",
             );
             older.end(&refusal);
@@ -378,6 +381,12 @@ impl Agents {
             }
             if entry.statuses.is_empty() {
                 self.status_links.push((link, now));
+            }
+            for (_, status) in &mut statuses {
+                // The agent cannot know when its node went down, and dates the loss by its restart.
+                if status.reason == Some(Code::NodeRebooted) && status.exit.is_none() {
+                    status.at = entry.last_contact.unwrap_or(status.at);
+                }
             }
             entry.statuses.extend(statuses);
         }
@@ -503,7 +512,7 @@ impl Agents {
             && let Some(link) = self.links.remove(&link)
         {
             let detail = "the agent's heartbeat timed out";
-            link.end(&Refusal::new(mete_model::Code::Unreachable, detail));
+            link.end(&Refusal::new(Code::Unreachable, detail));
             self.flapping.lost(agent, now);
         }
     }
@@ -538,7 +547,7 @@ impl Agents {
             && let Some(link) = self.links.remove(&link)
         {
             let detail = "an operator removed this node permanently";
-            link.end(&Refusal::new(mete_model::Code::GoneByOperator, detail));
+            link.end(&Refusal::new(Code::GoneByOperator, detail));
         }
         self.replacements.found(agent);
         self.failed_starts.forget(agent);

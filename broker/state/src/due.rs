@@ -4,7 +4,7 @@
 
 use mete_model::{AgentId, FrameworkId, Timestamp};
 
-use crate::apply::{replace, tickets, unreachable};
+use crate::apply::{replace, tickets};
 use crate::command::{AgentCondition, Command};
 use crate::limits::{DUE_AT_ONCE, TOMBSTONE_AGE};
 use crate::state::State;
@@ -130,7 +130,6 @@ impl State {
                 }
                 let runs = self.runs_on(id);
                 runs.filter_map(|run| replace::when(self, run, agent.since))
-                    .chain(unreachable::deadlines(self, id).map(|(_, end)| end))
                     .min()
             }
             Timer::Deactivation(id) => {

@@ -71,7 +71,10 @@ mod user_usage;
 /// The highest feature level that this release supports. Any change in behaviour is gated on a new
 /// level, so that two releases never apply a command differently.
 /// A role setting that declares a higher level raises it.
-pub const LEVEL: u32 = mete_model::quota::settings::max_level(SCHEDULER_LEVEL);
+pub const LEVEL: u32 = mete_model::quota::settings::max_level(SILENCE_LEVEL);
+
+/// The feature level from which a run on an unreachable node ends only with the node's return or removal.
+pub const SILENCE_LEVEL: u32 = 15;
 
 /// The feature level of the ownership of runs, the tiers of the site policy, and jobs' exact waits.
 pub const SCHEDULER_LEVEL: u32 = 14;

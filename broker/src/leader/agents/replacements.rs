@@ -1,4 +1,4 @@
-//! Paces the replacement of runs on unreachable agents, and their loss after a time limit.
+//! Paces the replacement of runs on unreachable agents.
 //!
 //! The state knows when a run's `replace_after` has passed; this module decides when to mark it
 //! replaceable. Agents return within seconds when a partition heals, so a new leader first waits

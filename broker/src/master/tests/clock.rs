@@ -197,32 +197,48 @@ fn writes_wait_for_sync() {
 }
 
 #[test]
-fn limit_ends_unreachable_run() {
+fn late_result_counts() {
     let mut world = World::new();
     let mut limited = launch("t", "c", 1000);
-    Arc::make_mut(&mut limited.spec).time_limit = Some(Span::minutes(2));
-    let (mut agent, _framework) = world.running_as(limited);
-    world.pass_alive(20_000, &mut [&mut agent]);
-
-    world.pass(310_000);
-    assert_eq!(task(&world).phase, TaskPhase::Running);
-    world.pass(10_000);
-    assert_eq!(task(&world).end().unwrap().reason, Some(Code::TimeLimit));
-    assert_charged(&world, 20, 2);
-}
-
-#[test]
-fn partition_keeps_results() {
-    let mut world = World::new();
-    let mut limited = launch("t", "c", 1000);
-    Arc::make_mut(&mut limited.spec).time_limit = Some(Span::minutes(2));
+    let spec = Arc::make_mut(&mut limited.spec);
+    spec.time_limit = Some(Span::minutes(6));
+    spec.partition.replace_after = Some(Span::minutes(8));
     let (agent, framework) = world.running_as(limited);
-    let _other = world.agent("n2", 1000);
-    world.pass(400_000);
+    world.pass(600_000);
 
     let agent = world.reconnect_agent(agent, 8000, vec![held_run(&framework, "t")]);
     world.status(&agent, framework.id, status("t", 2, TaskPhase::Finished));
     assert_eq!(task(&world).phase, TaskPhase::Finished);
+    // The limit and the kill grace.
+    assert_charged(&world, 370, 2);
+}
+
+#[test]
+fn lost_run_ends_at_last_contact() {
+    for agent_reports in [false, true] {
+        let mut world = World::new();
+        let (mut agent, framework) = world.running();
+        world.pass_alive(20_000, &mut [&mut agent]);
+        let contact = world.master.now().at;
+        world.pass(100_000);
+
+        let mut held = held_run(&framework, "t");
+        if agent_reports {
+            held.phase = TaskPhase::Lost;
+        }
+        let mut hello = world.hello(agent.key, "n1", 8000, vec![held]);
+        if let Event::AgentHello { hello, .. } = &mut hello.event {
+            "another".clone_into(&mut hello.inventory.boot_id);
+        }
+        agent.link = hello.link;
+        world.step(vec![hello.event]);
+        let mut lost = status("t", 2, TaskPhase::Lost);
+        (lost.reason, lost.exit, lost.at) = (Some(Code::NodeRebooted), None, world.master.now().at);
+        world.status(&agent, framework.id, lost);
+
+        let ended = task(&world).end().unwrap().at;
+        assert!(ended.0.abs_diff(contact.0) < 4000, "{ended:?} {contact:?}");
+    }
 }
 
 #[test]

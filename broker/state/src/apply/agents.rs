@@ -13,7 +13,7 @@ use mete_model::{
 };
 
 use super::validate::Faults;
-use super::{ApplyContext, Plan, preview_of, replace, runs};
+use super::{ApplyContext, Plan, preview_of, replace, runs, unreachable};
 use crate::OPERATOR_LEVEL;
 use crate::command::{AdmitAgent, AgentCondition, HeldRun};
 use crate::deactivation::Deactivation;
@@ -236,6 +236,10 @@ const WIPED: (Code, &str) = (
     "its node came back with an empty state directory",
 );
 const REBOOTED: (Code, &str) = (Code::NodeRebooted, "its node was started anew");
+const REMOVED: (Code, &str) = (
+    Code::GoneByOperator,
+    "an operator removed its agent for good",
+);
 const NOT_ON_NODE: (Code, &str) = (Code::NotOnNode, "its agent came back without it");
 
 impl Admission<'_> {
@@ -262,14 +266,17 @@ impl Plan for Admission<'_> {
             .inventory(id)
             .is_some_and(|it| it.boot_id != admit.inventory.boot_id)
         {
-            super::unreachable::refund(state, ctx, id, |_| true);
+            unreachable::refund(state, ctx, id, |_| true);
+        } else {
+            unreachable::refund_overdue(state, id, ctx.at);
         }
+        let lost_at = unreachable::lost_at(state, id, ctx.at);
         let was_ready = put_agent(state, ctx, id, admit);
         for (framework, status) in self.missed_statuses {
             runs::record(state, ctx, framework, status);
         }
-        for (framework, run, (reason, message)) in &self.ends {
-            runs::lose(state, ctx, *framework, run, *reason, message);
+        for (framework, run, why) in &self.ends {
+            runs::lose(state, ctx, *framework, run, *why, lost_at);
         }
         replace::settle(state, ctx, id, Some(&admit.held));
         if !was_ready {
@@ -453,7 +460,8 @@ impl Plan for Remove {
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let id = self.agent;
-        super::unreachable::refund(state, ctx, id, |_| true);
+        unreachable::refund(state, ctx, id, |_| true);
+        let lost_at = unreachable::lost_at(state, id, ctx.at);
         let Some(agent) = state.agents.get_mut(&id).filter(|_| self.changes) else {
             return Verdict::Done;
         };
@@ -472,8 +480,7 @@ impl Plan for Remove {
             .map(|run| (run.framework, run.id.clone()))
             .collect();
         for (framework, run) in &lost {
-            let message = "an operator removed its agent for good";
-            runs::lose(state, ctx, *framework, run, Code::GoneByOperator, message);
+            runs::lose(state, ctx, *framework, run, REMOVED, lost_at);
         }
         // Its capacity no longer counts.
         state.ledger.set_total(id, &Resources::default());

@@ -11,7 +11,7 @@ use mete_model::{
     legacy,
 };
 
-use super::{ApplyContext, policy, unreachable};
+use super::{ApplyContext, policy};
 use crate::SITE_LEVEL;
 use crate::bill::{Bill, OPEN_ENDED, SetAside};
 use crate::budgets::price_of;
@@ -322,7 +322,7 @@ impl State {
         let backup = self.accounting.window.and_then(|it| it.backup);
         let lost: BTreeMap<_, _> = self
             .agents()
-            .filter_map(|it| Some((it.id, unreachable::last_contact(self, it.id)?)))
+            .filter_map(|it| Some((it.id, self.last_contact(it.id)?)))
             .collect();
         let runs = self.runs.values_mut().flat_map(CowMap::values_mut);
         for run in runs.filter(|it| !it.phase.is_terminal()) {

@@ -5,7 +5,7 @@ use mete_model::{Code, FrameworkId, RunId, Span};
 
 use super::gangs::stranded_victims;
 use super::validate::Faults;
-use super::{ApplyContext, Plan, preview_of, runs, tickets};
+use super::{ApplyContext, Plan, preview_of, replace, runs, tickets};
 use crate::command::AgentCondition;
 use crate::effect::{ItemVerdict, Verdict};
 use crate::limits::ITEMS_OF_A_CALL;
@@ -149,6 +149,9 @@ impl Plan for Killing<'_> {
         } else {
             Vec::new()
         };
+        for (framework, run) in &self.runs {
+            replace::refund_given_up(state, ctx, *framework, run);
+        }
         for (framework, run) in &self.runs {
             runs::kill(state, ctx, *framework, run, &self.request);
         }

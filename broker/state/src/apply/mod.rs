@@ -49,7 +49,7 @@ pub(crate) mod teardown;
 pub(crate) mod tick;
 pub(crate) mod tickets;
 pub(crate) mod time_limit;
-pub(crate) mod unreachable;
+mod unreachable;
 pub(crate) mod validate;
 
 use std::collections::BTreeSet;

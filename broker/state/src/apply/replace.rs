@@ -33,7 +33,7 @@ pub(crate) fn mark(state: &State, at: Timestamp, id: AgentId) -> Result<Mark, Re
         let due = state.runs_on(id).filter(due);
         runs.extend(due.map(|run| (run.framework, run.id.clone())));
     }
-    let has_overdue = unreachable::deadlines(state, id).any(|(_, end)| end <= at);
+    let has_overdue = !unreachable::overdue(state, id, at).is_empty();
     Ok(Mark {
         agent: id,
         runs,
@@ -56,7 +56,9 @@ impl Plan for Mark {
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         let at = ctx.at;
         for (framework, run) in &self.runs {
-            super::billing::refund_job(state, ctx, *framework, run);
+            if state.level() < crate::SILENCE_LEVEL {
+                super::billing::refund_job(state, ctx, *framework, run);
+            }
             put(state, ctx, *framework, run, |links| {
                 links.replaceable = Some(at);
             });
@@ -65,6 +67,19 @@ impl Plan for Mark {
         unreachable::end_overdue(state, ctx, self.agent);
         state.refresh_timer(Timer::Runs(self.agent));
         Verdict::Done
+    }
+}
+
+/// Refunds the job of a replaceable run that is about to be killed. Until then the job may go on.
+pub(super) fn refund_given_up(
+    state: &mut State,
+    ctx: &mut ApplyContext,
+    framework: FrameworkId,
+    id: &RunId,
+) {
+    let is_given_up = |run: &Run| run.replacement.places().replaceable.is_some();
+    if state.level() >= crate::SILENCE_LEVEL && state.run(framework, id).is_some_and(is_given_up) {
+        super::billing::refund_job(state, ctx, framework, id);
     }
 }
 

@@ -6,7 +6,9 @@
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use mete_model::{Code, ExtendedStatus, FrameworkId, RunId, Status, StatusSource, TaskPhase};
+use mete_model::{
+    Code, ExtendedStatus, FrameworkId, RunId, Status, StatusSource, TaskPhase, Timestamp,
+};
 
 use super::{ApplyContext, billing, gates, replace, resize, suspend};
 use crate::effect::{Change, Effect};
@@ -143,8 +145,8 @@ pub(crate) fn lose(
     ctx: &mut ApplyContext,
     framework: FrameworkId,
     run: &RunId,
-    reason: Code,
-    message: &str,
+    (reason, message): (Code, &str),
+    at: Timestamp,
 ) {
     let Some(sequence) = state.run(framework, run).map(|run| run.sequence) else {
         return;
@@ -161,7 +163,7 @@ pub(crate) fn lose(
         reason: Some(reason),
         message: message.to_owned(),
         source,
-        at: ctx.at,
+        at,
         exit: None,
         usage: None,
         coalesced: false,

@@ -1,21 +1,21 @@
-//! Rules for runs on an unreachable agent: they end after their time limit, and those that turn
-//! out to have died with their node are charged only until its last contact.
+//! Rules for runs on an unreachable agent. They are charged as if they ran, and get back what turns
+//! out to be too much: the time since the last contact if they died with their node, and otherwise
+//! the time beyond their limit.
 
 use std::collections::BTreeSet;
 
 use mete_model::task::KILL_GRACE;
-use mete_model::{AgentId, Code, Span, Timestamp};
+use mete_model::{AgentId, Code, FrameworkId, RunId, Span, Timestamp};
 
 use super::{ApplyContext, Plan, masters, runs};
-use crate::RECOVERY_LEVEL;
 use crate::command::AgentCondition;
 use crate::effect::Verdict;
 use crate::record::{Agent, Run};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
+use crate::{RECOVERY_LEVEL, SILENCE_LEVEL};
 
-/// An agent gets at least this long to return and report how its runs ended. It is the default of
-/// Slurm's `SlurmdTimeout`.
+/// No time limit counts as passed before an agent has been unreachable for this long.
 const MIN_WAIT: Span = Span::minutes(5);
 
 #[derive(Debug)]
@@ -43,16 +43,27 @@ fn find(state: &State, id: AgentId) -> Option<&Agent> {
         .then_some(agent)
 }
 
-/// The agent's last contact, if it is unreachable.
-pub(super) fn last_contact(state: &State, id: AgentId) -> Option<Timestamp> {
-    let since = find(state, id)?.since;
-    Some(Timestamp(
-        since.0.saturating_sub(state.timeline.agent_timeout.0),
-    ))
+impl State {
+    /// The agent's last contact, if it is unreachable.
+    #[must_use]
+    pub fn last_contact(&self, id: AgentId) -> Option<Timestamp> {
+        let since = find(self, id)?.since;
+        Some(Timestamp(
+            since.0.saturating_sub(self.timeline.agent_timeout.0),
+        ))
+    }
+}
+
+/// When the runs ended that turn out, at `now`, to be lost with this agent.
+pub(super) fn lost_at(state: &State, id: AgentId, now: Timestamp) -> Timestamp {
+    let contact = state.last_contact(id);
+    contact
+        .filter(|_| state.level() >= SILENCE_LEVEL)
+        .unwrap_or(now)
 }
 
 /// When each run of an unreachable agent has been stopped for its time limit at the latest.
-pub(crate) fn deadlines(state: &State, id: AgentId) -> impl Iterator<Item = (&Run, Timestamp)> {
+fn deadlines(state: &State, id: AgentId) -> impl Iterator<Item = (&Run, Timestamp)> {
     find(state, id).into_iter().flat_map(move |agent| {
         let earliest = state.timeline.after(agent.since, MIN_WAIT);
         // No shim enforces the limit of a kubelet's pod.
@@ -71,19 +82,37 @@ pub(crate) fn deadlines(state: &State, id: AgentId) -> impl Iterator<Item = (&Ru
     })
 }
 
-/// Ends the runs whose [`deadlines`] have passed.
-pub(super) fn end_overdue(state: &mut State, ctx: &mut ApplyContext, id: AgentId) {
-    let overdue = deadlines(state, id).filter(|(_, end)| *end <= ctx.at);
-    let overdue: BTreeSet<_> = overdue
+/// Takes back what the runs of a returning agent were charged beyond their [`deadlines`].
+pub(super) fn refund_overdue(state: &mut State, id: AgentId, now: Timestamp) {
+    let overdue =
+        deadlines(state, id).filter(|(_, end)| *end < now && state.level() >= SILENCE_LEVEL);
+    for (run, end) in Vec::from_iter(overdue.map(|(run, end)| (run.clone(), end))) {
+        state.accounting.refund(&run, end..now, &state.timeline);
+    }
+}
+
+/// The runs that a `MarkReplaceable` below [`SILENCE_LEVEL`] ends, because their [`deadlines`] have passed.
+pub(super) fn overdue(
+    state: &State,
+    id: AgentId,
+    now: Timestamp,
+) -> BTreeSet<(FrameworkId, RunId)> {
+    deadlines(state, id)
+        .filter(|(_, end)| *end <= now && state.level() < SILENCE_LEVEL)
         .map(|(run, _)| (run.framework, run.id.clone()))
-        .collect();
+        .collect()
+}
+
+/// Ends the runs that are [`overdue`].
+pub(super) fn end_overdue(state: &mut State, ctx: &mut ApplyContext, id: AgentId) {
+    let (overdue, now) = (overdue(state, id, ctx.at), ctx.at);
     refund(state, ctx, id, |run| {
         overdue.contains(&(run.framework, run.id.clone()))
     });
     for (framework, run) in overdue {
         let message =
             "its time limit passed while its node was unreachable; the outcome is unknown";
-        runs::lose(state, ctx, framework, &run, Code::TimeLimit, message);
+        runs::lose(state, ctx, framework, &run, (Code::TimeLimit, message), now);
     }
 }
 
@@ -94,7 +123,7 @@ pub(super) fn refund(
     id: AgentId,
     select: impl Fn(&Run) -> bool,
 ) {
-    let Some(contact) = last_contact(state, id) else {
+    let Some(contact) = state.last_contact(id) else {
         return;
     };
     let now = ctx.at;

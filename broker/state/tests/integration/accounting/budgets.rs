@@ -1,8 +1,9 @@
 //! Tests bills and budgets. Balances are in billed minutes.
 
 use mete_model::JobTerms;
+use mete_model::details::ExtendedSpec;
 use mete_model::policy::{Key, Policy, Scope, ScopeKind, Value};
-use mete_state::{SITE_LEVEL, Verdict};
+use mete_state::{AgentCondition, SILENCE_LEVEL, SITE_LEVEL, Verdict};
 
 use super::*;
 use crate::support::{claim, claim_id};
@@ -61,9 +62,15 @@ fn site(rules: &[(Key, Value)], min: u32) -> Cluster {
 
 /// Launches tasks of one CPU with a time limit, in one command.
 fn start(cluster: &mut Cluster, runs: &[&str], minutes: Option<u64>) -> Vec<Code> {
+    start_as(cluster, runs, |spec| {
+        spec.time_limit = minutes.map(Span::minutes)
+    })
+}
+
+fn start_as(cluster: &mut Cluster, runs: &[&str], change: impl Fn(&mut ExtendedSpec)) -> Vec<Code> {
     let tasks = runs.iter().map(|run| {
         let mut task = task(run_id(run), Some(claim_id("job")), cpu(1000));
-        Arc::make_mut(&mut task.spec).time_limit = minutes.map(Span::minutes);
+        change(Arc::make_mut(&mut task.spec));
         task
     });
     let launch = Launch {
@@ -242,6 +249,32 @@ fn node_fault_refunds_the_whole_gang() {
         assert_eq!(balance(cluster, 50), [spent, 0]);
         assert_eq!(used(&cluster.state, 0..DAY, DAY), [("", [20_000, 0, 0])]);
     }
+}
+
+#[test]
+fn gang_on_unreachable_node_is_refunded_when_killed() {
+    let cluster = &mut site(&[], 2);
+    at(
+        cluster,
+        0,
+        Command::RaiseLevel {
+            level: SILENCE_LEVEL,
+        },
+    );
+    let policy = |spec: &mut ExtendedSpec| spec.partition.replace_after = Some(Span::minutes(5));
+    start_as(cluster, &["a#1", "b#1"], policy);
+    let (agent, condition) = (agent_id(1), AgentCondition::Unreachable);
+    at(cluster, 1, Command::SetAgentCondition { agent, condition });
+    at(cluster, 10, Command::MarkReplaceable { agent });
+    assert_eq!(balance(cluster, 10), [20, 0]);
+    let kill = Command::Kill {
+        caller: unnumbered(framework_id(1), 1),
+        runs: vec![run_id("b#1")],
+        grace: None,
+        reason: String::new(),
+    };
+    at(cluster, 20, kill);
+    assert_eq!(balance(cluster, 20), [0, 0]);
 }
 
 #[test]
