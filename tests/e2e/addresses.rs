@@ -8,7 +8,7 @@ use crate::support::{CLIENT, Site, command, holds, until};
 
 /// A site on machines of these names, at 10.77.0.1 and up. None has a default route. Bind both in
 /// this order, so that the site is dropped first.
-fn site_on(names: &[&str]) -> (Machines, Site) {
+pub(crate) fn site_on(names: &[&str]) -> (Machines, Site) {
     let mut site = Site::new();
     let plan = |name: &&str| Plan {
         name: (*name).to_owned(),
@@ -41,7 +41,7 @@ fn add_other_network(machines: &Machines, name: &str) {
     sh(machines, name, script);
 }
 
-fn start_master(site: &mut Site, name: &str, init: &[&str]) -> String {
+pub(crate) fn start_master(site: &mut Site, name: &str, init: &[&str]) -> String {
     let state = site.arg(name);
     let init = [&["master", "init", "--state-dir", &state], init].concat();
     let initialized = site.json_on(name, &init);
@@ -60,7 +60,7 @@ fn start_agent(site: &mut Site, flags: &[&str]) {
     site.wait_for_agent("n1");
 }
 
-fn start_batch(site: &mut Site, flags: &[&str]) {
+pub(crate) fn start_batch(site: &mut Site, flags: &[&str]) {
     site.until_done(&["quota", "set", "batch"]);
     site.spawn(
         "batch",

@@ -101,7 +101,7 @@ fn placements(site: &Site, job: &str) -> Vec<(u64, String)> {
     ranks.iter().filter_map(placement).collect()
 }
 
-/// With METE_LONG=1 there are 64 ranks, and the lost node is not removed by hand.
+/// With METE_LONG=1 there are 64 ranks.
 #[test]
 fn gang_survives_leader_and_agent_loss() {
     let is_long = mete_test_support::is_long();
@@ -145,9 +145,7 @@ fn gang_survives_leader_and_agent_loss() {
     let (_, node) = first.last().expect("ranks");
     let dead = names.iter().find(|name| site.node(name) == *node);
     site.kill(dead.expect("one of ours"));
-    if !is_long {
-        site.until_done(&["node", "rm", node, "--yes"]);
-    }
+    site.until_done(&["node", "rm", node, "--yes"]);
     wait_for_steps(site, ranks, &[0, 1, 0, 1]);
     let second = placements(site, &job);
     assert_eq!(second.len(), ranks);

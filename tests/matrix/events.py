@@ -38,6 +38,17 @@ def restart(select, how, s):
         daemon.start()
 
 
+def stopped_agent(s):
+    """Its host still answers, and the stop outlasts every timeout for a host that does not."""
+    s.warm_up()
+    s.n1.stop()
+    stopped = time.monotonic()
+    s.finish_one()
+    s.expect_status(healthy=False, naming="unreachable")
+    s.last(340, since=stopped)
+    s.n1.start()
+
+
 def upgrade(s):
     s.warm_up()
     install("current")
@@ -241,6 +252,7 @@ HIDE_USERS = "head -1 /etc/passwd >/run/passwd; mount --bind /run/passwd /etc/pa
 
 EVENTS = [
     Event("agent_restart", partial(restart, lambda it: (it.nodes[:1], "unreachable"), SIGTERM)),
+    Event("stopped_agent", stopped_agent),
     Event("framework_restart", partial(restart, lambda it: (it.frameworks, "batch"), SIGKILL)),
     Event("leader_restart", partial(restart, lambda it: ([it.leader()], "master"), SIGKILL)),
     Event("upgrade", upgrade, release="earlier"),

@@ -17,6 +17,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 /// The variable from which the agent takes the path of the script's stdin.
 pub const INPUT: &str = "METE_STDIN_FILE";
 
+/// The variable with the address that a run's agent had at the launch.
+pub const NODE_ADDRESS: &str = "METE_NODE_ADDRESS";
+
 /// The first argument that makes the mete binary run the helper.
 pub const ARGUMENT: &str = "__step";
 

@@ -60,10 +60,15 @@ impl Database {
 
     /// Waits until the table has exactly the jobs with these names, in this order.
     pub(super) fn wait_for(&self, names: &[&str]) {
-        until(&format!("the database to have {names:?}"), || {
-            let rows = self.try_sql("SELECT name FROM jobs ORDER BY number")?;
+        self.wait_for_rows("SELECT name FROM jobs ORDER BY number", names);
+    }
+
+    /// Waits until a query returns exactly these rows.
+    pub(super) fn wait_for_rows(&self, query: &str, expected: &[&str]) {
+        until(&format!("the database to have {expected:?}"), || {
+            let rows = self.try_sql(query)?;
             rows.lines()
-                .eq(names.iter().copied())
+                .eq(expected.iter().copied())
                 .then_some(())
                 .ok_or(rows)
         });

@@ -27,6 +27,7 @@ mod connections;
 mod database;
 mod kills;
 mod limits;
+mod lost;
 mod outage;
 mod reports;
 mod restore;

@@ -1,8 +1,12 @@
-//! What users see of a job on an unreachable node, and the timeout that gives such jobs up.
+//! What users see of a job on an unreachable node, and when such jobs are given up.
+
+use std::time::{Duration, Instant};
 
 use super::{SCRIPT, SHARE, finish_job, show, start_job, starts, wait_for_starts};
+use crate::addresses::{site_on, start_batch, start_master};
+use crate::chaos::has_namespaces;
 use crate::support::reap::alive_since;
-use crate::support::{Site, holds, until};
+use crate::support::{CLIENT, Site, holds, until, within};
 
 fn wait_for_job(site: &Site, job: &str, state: &str, reason: &str) {
     until(&format!("{job} to be {state} with {reason}"), || {
@@ -27,6 +31,14 @@ fn commands_report_unknown_outcome() {
         assert!(text.contains(&unknown), "{text}");
         assert!(text.contains("time limit has passed"), "{text}");
     }
+    for line in ["ps", "show 1"] {
+        let text = site.cli(line).done();
+        assert!(
+            text.contains("UNKNOWN") && !text.contains("RUNNING"),
+            "{text}"
+        );
+    }
+    assert_eq!(site.cli("slurm squeue -h -o %t%R").done(), "R(NodeDown)");
     site.mete(&["logs", &job])
         .refused(4, "UNREACHABLE")
         .stderr_has(&unknown);
@@ -58,6 +70,86 @@ fn job_survives_by_default() {
         holds(shown["reason"].is_null(), || shown.to_string())
     });
     finish_job(&site, &job, 1);
+}
+
+/// Starts a gang of two on two nodes. Each rank appends its PID to `starts`, and notes a SIGTERM.
+fn start_gang(site: &Site) -> String {
+    let script = "trap 'echo $$ >> stopped; exit 1' TERM; echo $$ >> starts; until [ -e end ]; do sleep 0.2; done";
+    let job = site
+        .sh("submit --cpus=0.1 --gang 2 --spread node:1", script)
+        .done();
+    wait_for_starts(site, 2);
+    job
+}
+
+/// Longer than a gang waits for a host.
+const OUTAGE: Duration = Duration::from_secs(340);
+
+#[test]
+fn gang_outlasts_stopped_agent() {
+    let mut site = Site::with_agents(&["n1", "n2"], SHARE);
+    let job = start_gang(&site);
+    site.daemon("n1").stop();
+    let (stopped, ranks) = (Instant::now(), starts(&site));
+    within(2 * OUTAGE, "the outage to pass", || {
+        assert!(ranks.iter().all(|it| alive_since(*it).is_some()));
+        holds(stopped.elapsed() > OUTAGE, String::new)
+    });
+    site.restart("n1");
+    finish_job(&site, &job, 2);
+}
+
+#[test]
+fn gang_leaves_silent_host() {
+    if !has_namespaces() {
+        return;
+    }
+    let (machines, mut site) = site_on(&["m1", "n1", "n2", "batch", CLIENT]);
+    site.set_address("10.77.0.1:7443");
+    start_master(&mut site, "m1", &[]);
+    start_batch(&mut site, &["--listen", "0.0.0.0:0"]);
+    for name in ["n1", "n2"] {
+        let (state, run, node) = (site.arg(name), site.arg("run"), site.node(name));
+        let start = [
+            "agent",
+            "start",
+            "--state-dir",
+            &state,
+            "--run-dir",
+            &run,
+            "--name",
+            &node,
+        ];
+        let flags = ["--listen", "0.0.0.0:7444", "--insecure", "--view", "host"];
+        site.spawn(name, &[&start[..], &flags, SHARE].concat());
+        site.wait_for_agent(name);
+    }
+    let job = start_gang(&site);
+    let links = [("m1", "n1"), ("n1", "m1"), ("batch", "n1")]
+        .map(|(from, to)| (from.to_owned(), to.to_owned()));
+    machines.drop_packets(&links, 100).expect("nft");
+    let (cut, ranks) = (Instant::now(), starts(&site));
+    let alive = || {
+        ranks
+            .iter()
+            .filter(|it| alive_since(**it).is_some())
+            .count()
+    };
+    within(2 * OUTAGE, "the other rank to be stopped", || {
+        holds(alive() == 1, String::new)
+    });
+    assert!(cut.elapsed() > Duration::from_mins(5));
+
+    machines.heal().expect("nft");
+    wait_for_starts(&site, 4);
+    assert_eq!(alive(), 0);
+    finish_job(&site, &job, 4);
+    let stopped = std::fs::read_to_string(site.path("work/stopped")).expect("a file");
+    assert_eq!(
+        stopped.lines().count(),
+        1,
+        "the old rank got a grace period"
+    );
 }
 
 /// A cluster of one agent, whose batch framework gives up lost nodes with this action.

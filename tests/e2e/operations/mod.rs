@@ -14,7 +14,7 @@ mod node_stop;
 mod output;
 mod queue_lifetime;
 mod restarts;
-mod restore;
+pub(crate) mod restore;
 mod rolling_upgrade;
 mod stuck;
 

@@ -35,7 +35,7 @@ fn wait_for_history(site: &Site) {
     });
 }
 
-fn restore(site: &mut Site, flags: &[&str]) {
+pub(crate) fn restore(site: &mut Site, flags: &[&str]) {
     site.kill("master");
     let directory = site.arg("master");
     fs::remove_dir_all(&directory).expect("its directory");

@@ -60,8 +60,11 @@ fn attempt_ends_with_last_run() {
     let failed = (TaskPhase::Failed, Some(Code::ExitCode));
     let killed = (TaskPhase::Killed, Some(Code::KilledByFramework));
     let lost = (TaskPhase::Lost, Some(Code::NodeUnreachable));
+    let rebooted = (TaskPhase::Lost, Some(Code::NodeRebooted));
     for (ends, state) in [
         ([(0, done), (1, lost)], JobState::Completed),
+        ([(1, rebooted), (0, done)], JobState::Completed),
+        ([(1, rebooted), (0, killed)], JobState::Pending),
         ([(0, failed), (1, killed)], JobState::Failed),
         ([(0, failed), (1, lost)], JobState::Pending),
         ([(1, lost), (0, done)], JobState::Pending),
@@ -120,4 +123,32 @@ fn stored_request_hides_shape() {
         records::read(&[stored]).expect("readable")[0].spec,
         job.spec
     );
+}
+
+#[test]
+fn any_unreachable_node_marks_attempt() {
+    let mut queue = Queue::new();
+    let job = queue.submit(spec(SlurmRequest::default()), String::new(), Timestamp(0));
+    let name = job.expect("a job").name;
+    let node = |name: &str| AllocatedNode {
+        node: name.to_owned(),
+        ..AllocatedNode::default()
+    };
+    let attempt = Attempt {
+        nodes: ["a", "b", "c"].map(node).into(),
+        ..Attempt::default()
+    };
+    let first = queue.start_next(&name, attempt).expect("a start").run;
+    for (rank, is_unreachable, expected) in [
+        (2, true, Some("c")),
+        (1, true, Some("b")),
+        (1, false, Some("c")),
+        (2, false, None),
+    ] {
+        queue.set_unreachable(&run_at(&first, rank).expect("a run"), is_unreachable);
+        assert_eq!(
+            crate::queue::unreachable_node(queue.table(), &name),
+            expected
+        );
+    }
 }

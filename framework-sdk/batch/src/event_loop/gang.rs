@@ -113,12 +113,6 @@ impl RankMap {
 }
 
 impl EventLoop {
-    /// Stops waiting for runs that the broker has declared replaceable.
-    pub(super) fn mark_lost(&self, runs: &[RunId]) {
-        let now = self.shared.now();
-        self.shared.change(|queue| queue.mark_lost(runs, now));
-    }
-
     /// Launches a gang in one accept, or nothing if the offers are too few. Returns whether it did.
     pub(super) fn fill_gang(
         &mut self,

@@ -30,6 +30,7 @@ mod claims;
 mod clock;
 mod gang;
 mod history;
+mod host_probe;
 mod load;
 mod mail;
 mod node_list;
@@ -106,6 +107,7 @@ pub(crate) struct EventLoop {
     limits: Limits,
     steps: clock::Steps,
     lost_nodes: LostNodes,
+    unreachable: unreachable::UnreachableNodes,
     /// The running mail programs.
     mailing: JoinSet<mail::Mailed>,
 }
@@ -177,6 +179,7 @@ impl EventLoop {
             limits,
             steps: clock::Steps::new(),
             lost_nodes,
+            unreachable: unreachable::UnreachableNodes::new(),
             mailing: JoinSet::new(),
         }
     }
@@ -284,17 +287,10 @@ impl EventLoop {
         self.read_clock();
         match event {
             Event::Connected(connected) => {
-                let replaceable = connected
-                    .snapshot
-                    .runs
-                    .iter()
-                    .filter(|it| it.replaceable.is_some());
-                let replaceable: Vec<RunId> = replaceable.map(|it| it.run.clone()).collect();
                 self.connected(connected, iteration).await?;
-                self.mark_unreachable(None);
-                self.mark_lost(&replaceable);
+                self.follow_nodes(None);
             }
-            Event::Replaceable(replaceable) => self.mark_lost(&replaceable.runs),
+            Event::Replaceable(replaceable) => self.follow_nodes(Some(replaceable.agent)),
             Event::Offers(offers) => {
                 for batch in self.suspects.isolate(offers) {
                     let began = tokio::time::Instant::now();
@@ -311,7 +307,7 @@ impl EventLoop {
             Event::Closed(error) => return Err(error),
             Event::Disconnected(why) => tracing::info!(why, "lost the connection to the master"),
             Event::Reclaim(notice) => self.on_reclaim(&notice),
-            Event::AgentChanged(change) => self.mark_unreachable(Some(change.agent)),
+            Event::AgentChanged(change) => self.follow_nodes(Some(change.agent)),
             Event::Waiting(waiting) => self.on_waiting(&waiting),
             Event::Ownership(runs) => self.on_ownership(&runs),
             Event::Rescinded(_) => {}
@@ -336,6 +332,7 @@ impl EventLoop {
                 queue.update(update, now);
             }
         });
+        self.follow_ends(&updates);
         iteration
             .updates
             .extend(updates.iter().map(|update| (update.run(), update.sequence)));
@@ -599,6 +596,7 @@ impl EventLoop {
             return Ok(());
         }
         self.follow_release().await;
+        self.give_up_silent_nodes();
         // Also here, so that timers that expired during the wait take effect in this iteration.
         let now = self.read_clock();
         self.shared.change(|queue| queue.tick(now));
@@ -723,12 +721,12 @@ impl EventLoop {
     /// Sends pending kills and collects the verdicts of the request in flight.
     async fn kill(&mut self) -> Result<()> {
         if self.killing.is_none() && !self.kills.is_empty() {
-            let runs: Vec<RunId> = self.kills.iter().cloned().collect();
+            let (runs, grace) = self.next_kills();
             let (session, targets) = (self.session.clone(), runs.clone());
             let requeued = self.shared.read(|it| requeue_notes::due(it.table(), &runs));
             let verdicts = mete_client::spawn(async move {
                 requeue_notes::send(&session, requeued).await;
-                session.kill(&targets, None, "cancelled").await
+                session.kill(&targets, grace, "cancelled").await
             });
             self.killing = Some(Killing { runs, verdicts });
         }

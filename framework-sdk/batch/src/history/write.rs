@@ -2,15 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use mete_proto::batch::v1::JobState;
+use mete_sdk::Code;
 use mete_sdk::model::Timestamp;
 
 use super::connection::{Connection, Row, Value};
 use super::read::{decode, list, state_name};
 use super::{Error, History, WRITE_TIMEOUT, schema, text, within};
 use crate::history::archived::{Batch, JobRow};
+use crate::job::element::State;
 
 /// Lost jobs that are decoded at a time.
 const LOST_PER_READ: usize = 200;
+
+const UNKNOWN_FATE: &str = "it is unknown whether it ran and how it ended: the job was lost when the masters \
+                            were restored or the batch framework was removed";
 
 /// The columns of `jobs`. The first two are its key.
 const COLUMNS: [&str; 15] = [
@@ -175,7 +181,8 @@ async fn insert_ended(
         values.push(Value::Bytes(row.record.clone()));
         Row(values)
     });
-    // A requeued job replaces its row. A process that has been superseded cannot undo that.
+    // A requeued job replaces its row, and a process that has been superseded cannot undo that. The
+    // result that a lost node brings back may be older than the loss.
     let updates: Vec<_> = COLUMNS
         .iter()
         .skip(2)
@@ -183,8 +190,9 @@ async fn insert_ended(
         .collect();
     let replace = format!(
         "ON CONFLICT (queue, number) DO UPDATE SET {} \
-         WHERE excluded.ended_ms >= jobs.ended_ms AND excluded.record <> jobs.record",
-        updates.join(", ")
+         WHERE (excluded.ended_ms >= jobs.ended_ms OR jobs.state = '{}') AND excluded.record <> jobs.record",
+        updates.join(", "),
+        state_name(JobState::NodeFail)
     );
     connection
         .insert(
@@ -218,7 +226,7 @@ async fn delete_copies(
         .await
 }
 
-/// Cancels the jobs of which only a copy is left, after a restore or the framework's removal. Returns
+/// Ends the jobs of which only a copy is left, after a restore or the framework's removal. Returns
 /// as [`insert_ended`].
 async fn write_off_lost(
     connection: &mut Connection,
@@ -251,7 +259,7 @@ async fn write_off_lost(
             .iter()
             .filter_map(|it| decode(it).ok())
         {
-            job.write_off("the job was lost when the batch framework was removed or the masters were restored", now);
+            job.write_off(State::NodeFail, (Code::ExitUnknown, UNKNOWN_FATE), now);
             jobs.push(JobRow::of(&job));
         }
         longest = longest.max(insert_ended(connection, queue, &jobs).await?);

@@ -1,5 +1,6 @@
 //! One element of a job: its state, which is stored in four bytes, and its latest attempt.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use mete_proto::batch::v1::AllocatedNode;
@@ -106,6 +107,16 @@ pub(crate) struct Attempt {
     pub partition: String,
     /// Whether a guarantee covers it; `None` until the leader reports that. Not persisted.
     pub is_owned: Option<bool>,
+    /// The positions of its unreachable nodes; 0 is `node`. Not persisted.
+    pub unreachable_ranks: BTreeSet<usize>,
+}
+
+impl Attempt {
+    /// The first of its nodes that is unreachable.
+    pub(crate) fn unreachable_node(&self) -> Option<&str> {
+        let rank = *self.unreachable_ranks.first()?;
+        Some(self.nodes.get(rank).map_or(&self.node, |it| &it.node))
+    }
 }
 
 impl Default for Element {
@@ -222,6 +233,14 @@ impl Element {
             },
             current: None,
         })
+    }
+
+    /// Whether this attempt is the last one, and was given up with its unreachable node.
+    pub(crate) fn was_given_up(&self, attempt: u32) -> bool {
+        let is_it =
+            |it: &Attempt| it.attempt == attempt && it.reason == Code::NodeUnreachable.as_str();
+        matches!(self.state, State::Pending | State::NodeFail)
+            && self.current.as_deref().is_some_and(is_it)
     }
 
     /// The present attempt, if it has not ended and its node is unreachable.

@@ -411,28 +411,27 @@ impl Job {
         *slot = slot.saturating_add(1);
     }
 
-    /// Cancels the unfinished elements of a job that has lost its queue. It is then fit only for the
+    /// Ends the unfinished elements of a job that has lost its queue. It is then fit only for the
     /// history.
-    pub(crate) fn write_off(&mut self, why: &str, now: Timestamp) {
+    pub(crate) fn write_off(&mut self, state: State, (code, why): (Code, &str), now: Timestamp) {
         let mut is_explained = false;
         for at in 0..self.elements.touched().len().max(1) {
             let Some(element) = self.elements.get_mut(at).filter(|it| !it.state.is_final()) else {
                 continue;
             };
-            let was_launched =
-                std::mem::replace(&mut element.state, State::Cancelled) != State::Pending;
+            let was_launched = std::mem::replace(&mut element.state, state) != State::Pending;
             element.current.take_if(|_| !was_launched);
             element.attempts = element.attempts.saturating_add(was_launched.into());
             if was_launched || !std::mem::replace(&mut is_explained, true) {
                 let current = element.current.get_or_insert_default();
                 (current.attempt, current.ended) = (element.attempts.into(), now);
-                (current.reason, current.message) = (Code::TornDown.to_string(), why.to_owned());
+                (current.reason, current.message) = (code.to_string(), why.to_owned());
                 self.details
-                    .push(Kind::Other, u32::try_from(at).unwrap_or(u32::MAX), 0);
+                    .push(Kind::of(state), u32::try_from(at).unwrap_or(u32::MAX), 0);
             }
         }
         if matches!(self.elements.rest(), (State::Pending, rest) if !rest.is_empty()) {
-            self.elements.set_rest(State::Cancelled);
+            self.elements.set_rest(state);
         }
         self.recount();
         (self.started, self.ended) = (self.started.or(Some(now)), Some(now));

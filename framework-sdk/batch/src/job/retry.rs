@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use mete_sdk::{Code, Exit, TaskPhase};
+use mete_sdk::model::StatusSource;
+use mete_sdk::{Code, Exit, ExtendedUpdate, TaskPhase};
 
 use crate::job::element::State;
 
@@ -39,6 +40,12 @@ pub(crate) struct AttemptHistory {
     pub requeues: u8,
     /// The retries that the user allows.
     pub retries: u32,
+}
+
+/// Whether a run was lost with its node. Such a status has the time of the node's last contact.
+pub(crate) fn is_node_loss(end: &ExtendedUpdate) -> bool {
+    let is_from_masters = matches!(end.source, StatusSource::Master | StatusSource::Operator);
+    end.phase == TaskPhase::Lost && (is_from_masters || end.reason == Some(Code::NodeRebooted))
 }
 
 fn is_evicted(end: End) -> bool {

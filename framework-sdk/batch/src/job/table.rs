@@ -385,6 +385,10 @@ impl JobTable {
             earliest = started.map_or(job.submitted, |it| it.started.after(ran));
         }
         let plausible = update.at.max(earliest).min(now);
+        // A run may start after its node's last heartbeat.
+        if super::retry::is_node_loss(update) {
+            return plausible;
+        }
         Step::between(update.at, plausible).map_or(update.at, |_| now)
     }
 }

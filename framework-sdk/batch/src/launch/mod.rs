@@ -14,6 +14,7 @@ use std::sync::Arc;
 use mete_jobs::amounts;
 use mete_jobs::checkpoint::{ADVICE, describe_losses};
 use mete_jobs::pattern::Names;
+use mete_jobs::step_helper::NODE_ADDRESS;
 use mete_proto::batch::v1::{AllocatedNode, Element, OutputFiles, SlurmAmounts, SlurmRequest};
 use mete_proto::exec::{APPEND, ERROR, OUTPUT};
 use mete_sdk::model::details::{Exec, ExtendedSpec, TaskDetails};
@@ -421,6 +422,9 @@ impl LaunchTemplate {
                 &mut launch.environment,
                 variables::of_run(&names, Some(node)),
             );
+            launch
+                .environment
+                .insert(NODE_ADDRESS.to_owned(), node.node_address.clone());
             launch.labels.insert(
                 allocation::LABEL.to_owned(),
                 allocation::write_label(nodes.len(), node),
@@ -456,6 +460,9 @@ impl LaunchTemplate {
         set_time_limit(&mut launch, limits.min());
         let period = variables::of_period(self.request.as_ref(), now, launch.spec.time_limit);
         assign(&mut launch.environment, period);
+        launch
+            .environment
+            .insert(NODE_ADDRESS.to_owned(), slot.node_address.clone());
         launch
     }
 }

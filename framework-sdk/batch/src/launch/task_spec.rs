@@ -13,8 +13,9 @@ use crate::job::{Job, Ownership};
 use crate::launch::argv;
 use crate::launch::launcher;
 
-/// How long a gang waits for a node that is unreachable.
-pub(crate) const WAIT_FOR_NODE: Duration = Duration::from_secs(60);
+/// How long a job on several nodes waits for a host that does not answer. It is the default of Slurm's
+/// `SlurmdTimeout`.
+pub(crate) const WAIT_FOR_NODE: Duration = Duration::from_mins(5);
 
 /// The variable that tells an attempt its time limit, in seconds.
 pub(crate) const TIME_LIMIT: &str = "METE_TIME_LIMIT";

@@ -1,14 +1,13 @@
 //! The life cycle of an element's attempts: launch, statuses, and the end or retry that follows.
 
 use mete_proto::batch::v1::MailEvent;
-use mete_sdk::model::{Span, StatusSource, Timestamp};
-use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
+use mete_sdk::model::{Span, Timestamp};
+use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
 
 use super::gang::running;
 use super::{Queue, Start, end_rules, gang_ends, unreachable};
 use crate::job::element::{Attempt, State};
 use crate::job::retry::{AttemptHistory, End, Next, wait};
-use crate::sessions::framework_status;
 
 impl Queue {
     /// Takes the next element of a job for a launch. It counts as running from here on.
@@ -112,6 +111,7 @@ impl Queue {
     /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
     pub(crate) fn update(&mut self, update: &ExtendedUpdate, now: Timestamp) {
         let update = &*unreachable::as_node_loss(update);
+        self.reopen_for_late_result(update, now);
         self.update_mark(&update.run(), (update.reason, &update.message), now);
         if let Some(times) = update.details.suspension.as_deref() {
             self.note_preemptions(&update.run(), *times);
@@ -205,7 +205,6 @@ impl Queue {
         };
         let next = end_rules::judge(&job.spec, end, cancelling, tries, now);
         let next = self.lost_nodes.judge(end, next);
-        let next = unreachable::judge_overdue(&job.spec, update, next);
         let next = gang_ends::share_timeout(job, next);
         let has_failed = end.phase == TaskPhase::Failed && !cancelling;
         let requeue = has_failed
@@ -233,53 +232,6 @@ impl Queue {
         {
             self.update(&task, update.at);
         }
-    }
-
-    /// Treats runs on an unreachable node as lost. They are killed when the node returns.
-    pub(crate) fn mark_lost(&mut self, runs: &[RunId], now: Timestamp) {
-        for run in runs {
-            let text = "its node was unreachable for too long".to_owned();
-            let lost = ExtendedUpdate::from(TaskUpdate {
-                source: StatusSource::Master,
-                ..framework_status(
-                    run,
-                    TaskPhase::Lost,
-                    Some(self.lost_nodes.reason()),
-                    text,
-                    now,
-                )
-                .base
-            });
-            self.update(&lost, now);
-            self.outbox.kill([run.clone()]);
-        }
-    }
-
-    /// Records whether the node of a live run is unreachable. The mark is not stored.
-    pub(crate) fn set_unreachable(&mut self, run: &RunId, is_unreachable: bool) {
-        if let Some(work) = self.sessions.work_of(&self.jobs, run) {
-            self.set_unreachable(&work, is_unreachable);
-            if is_unreachable {
-                self.overdue.add(work);
-            }
-        }
-        let element = self.jobs.locate(run);
-        let element = element.and_then(|(job, at)| self.jobs.get_mut(&job)?.elements.get_mut(at));
-        let Some(element) = element.filter(|it| {
-            matches!(it.state, State::Running | State::Cancelling)
-                && it.attempt() == run.attempt
-                && it.unreachable().is_some() != is_unreachable
-        }) else {
-            return;
-        };
-        let current = element.current.get_or_insert_default();
-        (current.reason, current.message) = if is_unreachable {
-            let message = format!("node {} is unreachable; outcome unknown", current.node);
-            (Code::NodeUnreachable.to_string(), message)
-        } else {
-            Default::default()
-        };
-        self.outbox.bump_revision();
     }
 
     /// Moves an element to a final state.

@@ -16,7 +16,6 @@ impl Queue {
         self.warnings.clock_stepped(step);
         self.mails.clock_stepped(step);
         self.sessions.clock_stepped(step);
-        self.overdue.clock_stepped(step);
         // A step back may undo a jump from before the load, which moved no stored time. Times that
         // still precede the load therefore keep their dates.
         let loaded_at = self.loaded_at.take();

@@ -15,6 +15,7 @@ use mete_sdk::{Code, ExtendedUpdate, RunId, RunInfo, TaskPhase};
 use super::Queue;
 use crate::allocation::{LABEL, read_label, run_at, split_run};
 use crate::job::outbox::Outbox;
+use crate::job::retry::is_node_loss;
 use crate::job::table::JobTable;
 use crate::sessions::framework_status;
 
@@ -105,7 +106,9 @@ fn combine(
         // The script may have carried on after its step, and the nodes' clocks may differ.
         let has_lost_step = it.phase == TaskPhase::Lost && it.reason == Some(Code::SupervisorLost)
             || matches!(it.reason, Some(Code::OutOfMemory | Code::NodeOutOfMemory));
-        let came_first = was_killed(&first) || it.at < first.at || (is_loss && has_failed);
+        // The loss of a node is dated at its last contact, and must not undo a script's later success.
+        let is_earlier = it.at < first.at && !is_node_loss(it);
+        let came_first = was_killed(&first) || is_earlier || (is_loss && has_failed);
         !was_killed(it) && (came_first || has_lost_step)
     });
     if let Some((rank, cause)) = causes.min_by_key(|(_, it)| it.at) {

@@ -81,7 +81,6 @@ pub(crate) use crate::launch::Start;
 use crate::records;
 use crate::records::dirty::DirtyRecords;
 use crate::refused::Refused;
-use crate::sessions::overdue::UnreachableTasks;
 use crate::sessions::{Sessions, reuse};
 
 /// The part of the store's limit that evicted details may take while they wait for the database.
@@ -132,7 +131,6 @@ pub(crate) struct Queue {
     pub(crate) mails: mail::Mails,
     details: detail_budget::DetailBudget,
     lost_nodes: LostNodes,
-    overdue: UnreachableTasks,
     /// When the queue was loaded, unless the clock has been stepped since.
     loaded_at: Option<Timestamp>,
     pub(crate) restore: restore::Restore,
@@ -364,7 +362,6 @@ impl Queue {
     pub(crate) fn tick(&mut self, now: Timestamp) -> Option<Timestamp> {
         self.now = now;
         let timers = [
-            self.end_overdue_tasks(now),
             self.evaluate_conditions(now),
             self.gangs.expire(&self.jobs, &mut self.outbox, now),
             self.avoidance.tick(&mut self.outbox, now),

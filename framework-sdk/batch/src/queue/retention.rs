@@ -3,12 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use mete_sdk::Code;
 use mete_sdk::model::Timestamp;
 
 use super::Queue;
 use crate::history::archived::Batch;
 use crate::job::Job;
 use crate::job::details::Details;
+use crate::job::element::State;
 
 /// Bounds the time for which one call locks the queue.
 const MAX_REMOVALS: usize = 4_000;
@@ -54,7 +56,11 @@ impl Queue {
             .collect();
         for number in numbers {
             if let Some(job) = self.jobs.get_mut(&number) {
-                job.write_off("the batch framework was removed", now);
+                job.write_off(
+                    State::Cancelled,
+                    (Code::TornDown, "the batch framework was removed"),
+                    now,
+                );
             }
             self.track(number);
         }

@@ -275,19 +275,4 @@ impl Queue {
             self.outbox.kill(runs);
         }
     }
-
-    /// Ends the tasks whose time limit has passed on an unreachable node. Returns the next timer.
-    pub(super) fn end_overdue_tasks(&mut self, now: Timestamp) -> Option<Timestamp> {
-        let mut next = None;
-        for task in self.overdue.tasks() {
-            let Some((due, lost)) = self.overdue.check(&self.jobs, task, now) else {
-                continue;
-            };
-            next = next.into_iter().chain([due]).min();
-            if let Some(lost) = lost {
-                self.update(&lost, now);
-            }
-        }
-        next
-    }
 }

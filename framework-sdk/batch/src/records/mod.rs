@@ -545,6 +545,7 @@ pub(crate) fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -
         let location = location.unwrap_or_default();
         let current = Attempt {
             is_owned: None,
+            unreachable_ranks: BTreeSet::new(),
             limit_ms: 0,
             partition: ended.partition.clone(),
             nodes: ended.nodes.clone(),

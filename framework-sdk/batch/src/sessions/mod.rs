@@ -9,7 +9,6 @@
 //! [`executor`] is the worker process. The rest is the queue's side, and is pure.
 
 pub mod executor;
-pub(crate) mod overdue;
 mod pool;
 pub(crate) mod reuse;
 pub(crate) mod task;

@@ -158,7 +158,7 @@ fn node_loss_undoes_uncancelled_failure() {
         if is_cancelled {
             queue.cancel(&name, false, NOW).expect("one is left");
         }
-        queue.mark_lost(&runs[2..], NOW);
+        queue.mark_lost(&runs[2..], NOW, NOW);
         assert_eq!(queue.take_kills(), runs[2..]);
         queue.tick(Timestamp(NOW.0 + 60_000));
         let again: Vec<u32> = start(&mut queue, &name)

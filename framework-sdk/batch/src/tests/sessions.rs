@@ -345,7 +345,7 @@ fn crashing_tasks_keep_session_open() {
 }
 
 #[test]
-fn unreachable_task_times_out() {
+fn late_result_of_task_counts() {
     let (mut queue, job) = queue_for(wire::JobSpec {
         reuse: 1,
         time_limit_ms: 60_000,
@@ -353,14 +353,13 @@ fn unreachable_task_times_out() {
     });
     let session = queue.find(&job).expect("the job").spec.in_session.clone();
     executors(&mut queue, &session, 1);
-    let (executor, _) = dispatch_one(&mut queue);
+    let (executor, task) = dispatch_one(&mut queue);
     queue.set_unreachable(&executor, true);
-    for after in [0, 299_000] {
-        queue.tick(Timestamp(NOW.0 + after));
-        assert_eq!(state(&queue, &job), wire::JobState::Running);
-    }
-    queue.tick(Timestamp(NOW.0 + 300_000));
-    assert_eq!(state(&queue, &job), wire::JobState::NodeFail);
+    let late = Timestamp(NOW.0 + 3_600_000);
+    queue.tick(NOW);
+    queue.tick(late);
+    queue.result(&executor, &result(&task, wire::Outcome::Ok), late);
+    assert_eq!(state(&queue, &job), wire::JobState::Completed);
 }
 
 #[test]

@@ -41,7 +41,7 @@ fn policy_applies_without_stop_report() {
             let stopped = ended(&run, TaskPhase::Killed, Some(Code::OutOfContact), None);
             queue.update(&stopped, NOW);
         } else {
-            queue.mark_lost(&[run], NOW);
+            queue.mark_lost(&[run], NOW, NOW);
         }
         queue.tick(LATER);
 
@@ -56,12 +56,51 @@ fn policy_applies_without_stop_report() {
 }
 
 #[test]
-fn overdue_job_is_final() {
+fn late_result_reaches_job_and_dependant() {
+    for fail in [false, true] {
+        let (mut queue, name) = queue_with("", 0);
+        let timeout = Some(Span::seconds(60));
+        queue.set_lost_nodes(LostNodes { timeout, fail });
+        let conditions = Some(wire::Conditions {
+            dependency: "afterok:1".to_owned(),
+            keep_unmet: true,
+            ..wire::Conditions::default()
+        });
+        let dependant = add_job(
+            &mut queue,
+            wire::JobSpec {
+                conditions,
+                ..spec("", 0)
+            },
+        );
+        let run = start(&mut queue, &name).expect("it is ready");
+        queue.mark_lost(std::slice::from_ref(&run), NOW, LATER);
+        queue.tick(LATER);
+        assert_eq!(start(&mut queue, &dependant), None);
+
+        queue.update(&finished(&run), LATER);
+        queue.tick(LATER);
+        let job = queue.find(&name).expect("the job");
+        assert_eq!(
+            (job.state(), job.attempts.past.len()),
+            (wire::JobState::Completed, 0)
+        );
+        assert!(start(&mut queue, &dependant).is_some());
+    }
+}
+
+#[test]
+fn late_result_spares_next_attempt() {
     let (mut queue, name) = queue_with("", 0);
+    let timeout = Some(Span::seconds(60));
+    queue.set_lost_nodes(LostNodes {
+        timeout,
+        fail: false,
+    });
     let run = start(&mut queue, &name).expect("it is ready");
-    queue.update(
-        &ended(&run, TaskPhase::Lost, Some(Code::TimeLimit), None),
-        NOW,
-    );
-    assert_eq!(state(&queue, &name), wire::JobState::NodeFail);
+    queue.mark_lost(std::slice::from_ref(&run), NOW, NOW);
+    queue.tick(LATER);
+    let next = start(&mut queue, &name).expect("it is requeued");
+    queue.update(&finished(&run), LATER);
+    assert!(queue.table().is_running(&next));
 }

@@ -2,6 +2,7 @@
 
 mod conformance;
 mod loading;
+mod lost_nodes;
 mod policy;
 mod quota;
 mod repeats;
