@@ -363,12 +363,22 @@ fn size_line(spec: &JobSpec) -> (&'static str, String) {
     ("executors", range)
 }
 
-/// A job's state for people: `SUSPENDED` if all its running elements are.
+/// A job's state for people: `SUSPENDED` if all its running elements are, and else as [`known_state`].
 pub fn shown_state(row: &JobRow) -> String {
     if row.suspended > 0 && row.suspended == row.running {
         "SUSPENDED".to_owned()
     } else {
-        state_name(row.state())
+        known_state(row.state(), &row.reason)
+    }
+}
+
+/// The state of a job or an element for people: `UNKNOWN` if it ran on a node that is unreachable.
+#[must_use]
+pub fn known_state(state: JobState, reason: &str) -> String {
+    if state == JobState::Running && reason == Code::NodeUnreachable.as_str() {
+        "UNKNOWN".to_owned()
+    } else {
+        state_name(state)
     }
 }
 

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import socket
 import sys
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
@@ -98,8 +99,27 @@ def test_call_moves_away_from_an_unreachable_node(monkeypatch):
     with Cluster(batch=True) as cluster, Executor(1, batch=Batch(cluster.masters), cwd=cluster.directory) as pool:
         future = pool.submit(os.system, "if mkdir first; then sleep 300; exit 1; fi")
         wait_until((cluster.directory / "first").exists, "the call's start")
+        host, port = Admin(cluster.masters).node("n1").node_address.split(":")
         cluster.kill("n1")
-        cluster.add_agent()
+        # With its backlog full, the port answers as little as a host that is down.
+        with socket.create_server((host, int(port)), backlog=0), socket.create_connection((host, int(port))):
+            cluster.add_agent()
+            assert future.result() == 0
+
+
+def test_call_outlasts_a_stopped_agent(monkeypatch):
+    monkeypatch.setattr("mete.batch._worker.LEASE", 10)
+    with Cluster(batch=True) as cluster, Executor(1, batch=Batch(cluster.masters), cwd=cluster.directory) as pool:
+        future = pool.submit(os.system, "mkdir first && until [ -e go ]; do sleep 0.1; done")
+        wait_until((cluster.directory / "first").exists, "the call's start")
+        job = Batch(cluster.masters).job("1")
+        cluster.kill("n1")
+        # That takes longer than the lease.
+        wait_until(lambda: job.why().code == "NODE_UNREACHABLE", "the node to be unreachable")
+        with pytest.warns(UserWarning, match="unknown whether the job still runs"):
+            assert job.state() == "running"
+        cluster.restart("n1")
+        (cluster.directory / "go").touch()
         assert future.result() == 0
 
 

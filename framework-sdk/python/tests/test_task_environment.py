@@ -118,5 +118,5 @@ def test_files(cluster):
 def test_secure_clusters():
     with Cluster(secure=True, batch=True) as cluster:
         received = names(job(cluster, "--", "env"))
-    of_job = {"METE_JOB", "METE_EXPORT_ALL", *INHERITED, *DEFAULTS}
+    of_job = {"METE_JOB", "METE_NODE_ADDRESS", "METE_EXPORT_ALL", *INHERITED, *DEFAULTS}
     assert received == documented("Every task", "Secure clusters") | of_job

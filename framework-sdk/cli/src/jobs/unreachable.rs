@@ -16,8 +16,11 @@ fn is_unreachable(element: &&Element) -> bool {
     element.state() == JobState::Running && element.reason == Code::NodeUnreachable.as_str()
 }
 
+/// The unreachable nodes of elements that have only one node.
 fn nodes(elements: &[Element]) -> Vec<&str> {
-    let affected = elements.iter().filter(is_unreachable);
+    let affected = elements
+        .iter()
+        .filter(|it| is_unreachable(it) && it.nodes.len() <= 1);
     let nodes: BTreeSet<&str> = affected.map(|element| element.node.as_str()).collect();
     nodes.into_iter().collect()
 }
@@ -27,7 +30,13 @@ fn nodes(elements: &[Element]) -> Vec<&str> {
 pub fn summary(elements: &[Element]) -> Option<String> {
     let nodes = nodes(elements);
     let subject = match nodes.as_slice() {
-        [] => return None,
+        // The framework knows which of an element's nodes it is.
+        [] => {
+            return elements
+                .iter()
+                .find(is_unreachable)
+                .map(|it| it.message.clone());
+        }
         [node] => format!("node {node} is"),
         few if few.len() <= MAX_NAMED_NODES => format!("nodes {} are", few.join(", ")),
         many => format!("{} nodes are", many.len()),

@@ -223,7 +223,7 @@ const JOB_GAPS: &[Gap] = &[
     ("PropagateResourceLimits*", "", "jobs inherit the submitter's CORE, FSIZE, NOFILE and STACK limits, unless --propagate names others"),
     ("RebootProgram", OFF, "--reboot is ignored"),
     ("ReturnToService", "2", "a lost node takes jobs again as soon as its agent is back"),
-    ("SlurmdTimeout", "", "a job with several nodes loses its attempt when one of them is silent for a minute"),
+    ("SlurmdTimeout", "", "a job with several nodes loses its attempt when one of their hosts has not answered for five minutes"),
     ("SwitchType", OFF, "jobs get no network resources from this plugin"),
     ("TaskPlugin", "", "the agents' settings decide how jobs are confined, and tasks are bound to CPUs only with -c or --cpu-bind"),
     ("TmpFS", "/tmp", "--tmp counts the disk space that the agent offers, not this directory's"),

@@ -377,6 +377,7 @@ fn full_reason(row: &Row) -> String {
 fn nodes_or_reason(row: &Row) -> Value {
     match row.state().1 {
         "PD" | "F" | "TO" | "OOM" | "DL" => text(["(", &full_reason(row), ")"].concat()),
+        "R" if row.reason() == "NodeDown" => text("(NodeDown)"),
         _ => nodes(row),
     }
 }

@@ -15,8 +15,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::absence::{Absence, CHECK_INTERVAL};
 use super::helper;
-use super::registry::{CLIENT_TIMEOUT, Registry};
+use super::registry::Registry;
 use super::resume::Channel;
 use super::streams::{reader, writer};
 use super::wire::{Reply, Request};
@@ -122,7 +123,7 @@ async fn accept(
             Some(stream) => stream,
             None => tokio::select! {
                 accepted = listener.accept() => accepted?.0,
-                () = sleep(CLIENT_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
+                () = client_timeout() => return Err(io::ErrorKind::TimedOut.into()),
                 _ = is_over.wait_for(|it| *it) => return Ok(()),
             },
         };
@@ -133,5 +134,12 @@ async fn accept(
             },
             accepted = listener.accept() => next = Some(accepted?.0),
         }
+    }
+}
+
+async fn client_timeout() {
+    let mut absence = Absence::begin();
+    while !absence.is_too_long() {
+        sleep(CHECK_INTERVAL).await;
     }
 }

@@ -8,6 +8,7 @@
 //! A helper on another node is detached from its exec command, so it outlives the agent and `srun`
 //! resumes its stream. It ends when `srun` or its watchdog closes that stream.
 
+mod absence;
 mod binding;
 mod components;
 mod container;

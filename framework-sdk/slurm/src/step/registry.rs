@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mete_proto::exec::STEPS;
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
@@ -16,12 +16,10 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio::net::unix::pipe;
 
+use super::absence::Absence;
 use super::now_ms;
 use super::placement::{Demand, Node, Share};
 
-/// How long an interactive job or a step survives without its client, for example while its agent
-/// restarts.
-pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running step.
@@ -179,14 +177,14 @@ impl Registry {
 
     /// Blocks until [`Registry::release`], and returns its exit code.
     pub(super) fn wait_for_release(&self) -> io::Result<u8> {
-        let mut seen = Instant::now();
+        let mut absence = Absence::begin();
         loop {
             if let Ok(&[code]) = fs::read(self.0.join("released")).as_deref() {
                 return Ok(code);
             }
             if writer(&self.0.join("client"))?.is_some() {
-                seen = Instant::now();
-            } else if seen.elapsed() > CLIENT_TIMEOUT {
+                absence = Absence::begin();
+            } else if absence.is_too_long() {
                 return Err(io::Error::other(
                     "the job's salloc or srun has disconnected",
                 ));

@@ -31,6 +31,10 @@ class JobFailedError(MeteError):
     """A job ended in another state than `completed`. `code` is the reason, such as `EXIT_CODE`."""
 
 
+def is_unreachable(row: pb.JobRow) -> bool:
+    return row.state == pb.JOB_STATE_RUNNING and row.reason == "NODE_UNREACHABLE"
+
+
 def state_name(state: int) -> str:
     return str(pb.JobState.Name(state)).removeprefix("JOB_STATE_").lower()
 
@@ -75,8 +79,18 @@ class Job:
         return self._get().row
 
     def state(self) -> str:
-        """`pending`, `running`, `completed`, `failed`, `cancelled` or another Slurm state."""
-        return state_name(self.status().state)
+        """`pending`, `running`, `completed`, `failed`, `cancelled` or another Slurm state.
+
+        A job on an unreachable node has not ended, so it is `running`, with a warning.
+        """
+        row = self.status()
+        if is_unreachable(row):
+            self._warn(self._why(row))
+        return state_name(row.state)
+
+    def _warn(self, reason: explain_pb2.Reason) -> None:
+        subject = f"job {self.id} cannot run on the current nodes: " if reason.code == "INFEASIBLE" else ""
+        warn([f"{subject}{reason.detail} (code {reason.code})"])
 
     def expected_start(self) -> datetime | None:
         """When its next element will start, if all jobs use their time limits. None if that is unknown."""
@@ -110,8 +124,8 @@ class Job:
         """Waits for the job to end, through outages of any length.
 
         Raises `TimeoutError`, or with `check`, `JobFailedError` if the job did not complete.
-        Warns once if no node can run the job. Returns the final `status()`, whose `state` is a
-        `batch_pb2.JobState` number; `state()` gives its name.
+        Warns once if no node can run the job, or its node is unreachable. Returns the final `status()`,
+        whose `state` is a `batch_pb2.JobState` number; `state()` gives its name.
         """
         row = self._wait(deadline_after(timeout))
         if check and row.state != pb.JOB_STATE_COMPLETED:
@@ -133,9 +147,9 @@ class Job:
                 reason = explain_pb2.Reason(code=failure.code, detail=failure.detail)
             if time.monotonic() >= deadline:
                 raise TimeoutError(f"job {self.id} has not ended: {reason.detail} (code {reason.code})")
-            if reason.code == "INFEASIBLE" and not has_warned:
+            if reason.code in ("INFEASIBLE", "NODE_UNREACHABLE") and not has_warned:
                 has_warned = True
-                warn([f"job {self.id} cannot run on the current nodes: {reason.detail} (code {reason.code})"])
+                self._warn(reason)
             interval = min(2 * interval, CHECK_INTERVAL)
 
     def _end_reason(self, row: pb.JobRow) -> explain_pb2.Reason:
@@ -154,6 +168,9 @@ class Job:
     def _why(self, row: pb.JobRow, timeout: float | None = None) -> explain_pb2.Reason:
         if row.state not in ACTIVE:
             return self._end_reason(row)
+        if is_unreachable(row):
+            detail = f"a node of job {self.id} is unreachable: it is unknown whether the job still runs there"
+            return explain_pb2.Reason(code=row.reason, detail=detail)
         if not row.pending:
             return explain_pb2.Reason(code="NOTHING_WAITS", detail=f"{self.id} is running")
         if row.waits:

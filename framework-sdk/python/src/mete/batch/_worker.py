@@ -24,7 +24,7 @@ from mete.batch import _worker_main
 from mete.batch._client import Batch
 from mete.batch._job import ACTIVE, Job, describe_end
 from mete.batch._spec import job_spec
-from mete.batch._worker_main import BANNER, HEADER, PYTHON, RETIRING, SECRET_BYTES
+from mete.batch._worker_main import BANNER, HEADER, PYTHON, RETIRING, SECRET_BYTES, is_agent_down
 from mete.batch.v1 import batch_pb2
 from mete.explain.v1 import explain_pb2
 from mete.node.v1 import node_pb2
@@ -32,7 +32,7 @@ from mete.node.v1 import node_pb2
 log = logging.getLogger("mete.batch")
 
 LEASE = 60
-"""The seconds without contact after which a worker and its client give each other up."""
+"""The seconds without contact after which a worker and its client give each other up, unless the agent is down."""
 
 REPORT_WAIT_AFTER = 10
 CHUNK_BYTES = 64 << 10
@@ -281,7 +281,7 @@ class Worker:
                 # Without an orderly close, the ack may have been lost after the call started.
                 self.may_have_call |= not self._tunnel.was_closed
             self._disconnect()
-            if was_reached:
+            if was_reached or self._awaits_agent():
                 contact = time.monotonic()
             if self._interrupted.wait(backoff.next()):
                 break
@@ -290,6 +290,13 @@ class Worker:
             if time.monotonic() - contact > LEASE:
                 raise self._unreachable(failure)
         raise WorkerLostError("CLOSED", "the worker was killed")
+
+    def _awaits_agent(self) -> bool:
+        # A firewall may refuse connections too, but then the masters still reach the node.
+        try:
+            return is_agent_down(self._element.node_address) and not self._node().connected
+        except UnavailableError:
+            return True
 
     def is_retiring(self) -> bool:
         """Asks an idle worker whether it would decline a call. An outage is left to the next call."""

@@ -229,6 +229,16 @@ class Lifetime:
             sys.exit(128 + signal.SIGTERM)
 
 
+def is_agent_down(address: str) -> bool:
+    """Whether the host at `HOST:PORT` answers, and nothing listens there."""
+    host, _, port = address.rpartition(":")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), timeout=1).close()
+    except (OSError, ValueError) as failure:
+        return isinstance(failure, ConnectionRefusedError)
+    return False
+
+
 class Server:
     """Reads requests in background threads, so that calls can run in the main thread."""
 
@@ -263,10 +273,14 @@ class Server:
 
     def watch_lease(self) -> None:
         """Frees the job's resources if the client has died, or a call's thread blocks the exit."""
-        unattended = 0
+        unattended, agent = 0, os.environ.get("METE_NODE_ADDRESS", "")
+        # In a container with its own network, a loopback address is not the agent's.
+        sees_agent = not is_agent_down(agent)
         while unattended < self.lease:
             time.sleep(1)
-            unattended = 0 if self.clients and threading.main_thread().is_alive() else unattended + 1
+            # The client comes through the agent, and waits while that is down.
+            is_attended = self.clients or (sees_agent and is_agent_down(agent))
+            unattended = 0 if is_attended and threading.main_thread().is_alive() else unattended + 1
         os.write(2, b"the executor's client is gone\n")
         os._exit(1)
 
