@@ -96,6 +96,17 @@ struct Outcomes {
     unconfirmed: BTreeSet<AgentId>,
 }
 
+impl Outcomes {
+    /// A node that failed the command has recovered, and so may the others that failed with it.
+    fn drop_unconfirmed(&mut self) {
+        for node in std::mem::take(&mut self.unconfirmed) {
+            if let Some(failures) = self.failed.get_mut(&node) {
+                failures.count = failures.confirmed;
+            }
+        }
+    }
+}
+
 /// The confirmed failures of one node.
 #[derive(Debug, Default)]
 struct Evidence {
@@ -197,7 +208,9 @@ impl FailedStarts {
             suspect.excused = Some(now);
             if suspect.contexts.remove(&context) {
                 for (_, outcomes) in self.commands.range_mut(Key::range(context)) {
-                    outcomes.failed.remove(&agent);
+                    if outcomes.failed.remove(&agent).is_some() {
+                        outcomes.drop_unconfirmed();
+                    }
                 }
             }
         }

@@ -32,6 +32,8 @@ fn blames_only_outliers() {
         ("one witness", "a-1 b-1 a+2 b+2 a-1", Some((2, false))),
         ("past outage", "a-1 b-1 a+2 b+3", Some((2, false))),
         ("outage", "a+2 b+3 a-1 b-1 a-1", None),
+        ("ended outage", "a-1 a-2 a-3 a+1 a+2", None),
+        ("left behind", "a-1 a-2 a+1 a-2 a+1", Some((1, false))),
         ("typo", "a-1 a-2 a-3 b+2 b+3", None),
         ("pinned", "a-1 b-1 a-1 c+2 c+3", None),
         ("local file", "a-1 a-2 a+3 a-1 a+3", None),
