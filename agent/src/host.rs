@@ -11,6 +11,7 @@ pub mod check;
 mod collector;
 mod container_socket;
 mod disk_space;
+mod disk_user;
 mod ending;
 mod foreign_pages;
 mod hardware;
@@ -376,10 +377,20 @@ impl NodeHost {
 
     fn handle_device_event(&mut self, update: DeviceEvent) {
         match update {
-            DeviceEvent::Allocated(start, Ok((user, edits))) => {
-                self.launch_after_prolog(*start, user, edits)
+            DeviceEvent::Allocated(start, allocated) => {
+                self.stuck.remove(&start.key);
+                match allocated {
+                    Ok((user, edits)) => self.launch_after_prolog(*start, user, edits),
+                    Err(ending) => self.abort(start.key, ending),
+                }
             }
-            DeviceEvent::Allocated(start, Err(ending)) => self.abort(start.key, ending),
+            DeviceEvent::LookupHangs(key) => {
+                if self.run_devices.is_allocating(&key) {
+                    let step = Some("looking up its user and groups");
+                    let stuck = self.stuck.insert(key, &[], 0, step, false);
+                    self.own_events.push_back(stuck);
+                }
+            }
             DeviceEvent::Core(event) => self.own_events.push_back(event),
             DeviceEvent::Listed(devices) => {
                 self.hardware.set_devices(devices);
@@ -554,6 +565,7 @@ impl Host for NodeHost {
         }
         self.suspensions.cancel(key);
         if self.run_devices.cancel(key) {
+            self.stuck.remove(key);
             let end = RunEnd::bare(Ending::NeverStarted);
             let key = key.clone();
             self.own_events.push_back(Event::Ended { key, end });
@@ -622,6 +634,7 @@ impl Host for NodeHost {
         // A pod's run can be released without a stop.
         self.run_devices.cancel(key);
         self.run_devices.forget(key);
+        self.stuck.remove(key);
         self.hardware.update_ports(|ports| ports.release(key));
         self.early_resizes.remove(key);
         self.suspensions.cancel(key);

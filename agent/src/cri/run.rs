@@ -17,7 +17,7 @@ use super::client::CriError;
 use super::context::RunContext;
 use super::state::RunState;
 use super::watchdog;
-use crate::runtime::{Ending, RuntimeEvent, Stage};
+use crate::runtime::{Ending, RuntimeEvent, Stage, hang};
 
 /// A year: no deadline.
 const NEVER: Duration = Duration::from_secs(366 * 86_400);
@@ -137,7 +137,15 @@ impl Run {
         call: impl Future<Output = Result<T, CriError>> + Send + 'static,
     ) -> Result<Result<T, CriError>, Halt> {
         let mut call = mete_client::spawn(call);
-        match self.interruptible(&mut call).await {
+        let (cx, is_ready) = (Arc::clone(&self.cx), self.is_ready);
+        // Later calls open the mounts that a user has chosen, and so say little about the node.
+        let report = async move {
+            if !is_ready {
+                let step = "the container runtime creates its sandbox";
+                cx.shared.emit(hang::event(cx.name.clone(), step)).await;
+            }
+        };
+        match self.interruptible(hang::watch(&mut call, report)).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(_stopping)) => Err(None),
             Err(halt) => {

@@ -27,7 +27,7 @@ use super::runtime::Shared;
 use super::state::OOM_KILLED;
 use super::{dra, prepare, start};
 use crate::runtime::mailbox::Mailbox;
-use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent};
+use crate::runtime::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent, hang};
 
 /// Interval between checks of log sizes, memory usage and device health.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,7 +39,8 @@ pub(super) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch:
         let shared = Arc::clone(&shared);
         move || start::begin(&shared, &launch)
     };
-    let ended = match shared.blocking(work).await {
+    let report = shared.emit(hang::event(run.clone(), hang::CREATING_FILES));
+    let ended = match hang::watch(shared.blocking(work), report).await {
         Some(Ok(())) => return adopted(shared, mailbox, run).await,
         Some(Err(ending)) => Ended::bare(ending),
         None => Ended::bare(Ending::NeverStarted),

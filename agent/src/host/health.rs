@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use mete_client::security::{Credentials, clock, now};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::disk_space::DiskSpace;
+use super::disk_user::DiskUser;
 use super::program::health_check;
 use crate::config::{DiskThresholds, HealthCheck};
+use crate::driver::Query;
 use crate::private_dir;
 use crate::runtime::spawn;
 
@@ -117,7 +119,13 @@ impl Health {
         drop(timeout(FIRST_RESULT_TIMEOUT, checked).await);
     }
 
-    pub(super) async fn watch_disk(&self, home: &Path, thresholds: DiskThresholds) {
+    pub(super) async fn watch_disk(
+        &self,
+        home: &Path,
+        thresholds: DiskThresholds,
+        queries: &mpsc::Sender<Query>,
+    ) {
+        let mut user = DiskUser::default();
         loop {
             sleep(DISK_INTERVAL).await;
             let path = home.to_owned();
@@ -132,7 +140,16 @@ impl Health {
                     probe.await
                 }
             };
-            self.set(Source::StateDisk, problem.unwrap_or_default());
+            let problem = problem.unwrap_or_default();
+            self.set(
+                Source::StateDisk,
+                problem.as_deref().map(|it| user.add_to(it)),
+            );
+            // The search may take a while, so its result comes with the next check.
+            match problem {
+                Some(_) => user.search(home, queries).await,
+                None => user = DiskUser::default(),
+            }
         }
     }
 

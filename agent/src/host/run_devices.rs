@@ -33,7 +33,7 @@ use crate::discover::part::Part;
 use crate::driver::Query;
 use crate::kubelet::{Pairing, Share};
 use crate::link::GpuChannel;
-use crate::runtime::user;
+use crate::runtime::{hang, user};
 
 const QUEUE: usize = 64;
 /// The minimum and maximum interval between device list updates. Each update rescinds the node's
@@ -46,6 +46,8 @@ pub(super) enum DeviceEvent {
     Core(Event),
     /// Allocation has finished, with the run's user and edits or the reason why it cannot start.
     Allocated(Box<StartTask>, Result<(RunAs, Edits), Ending>),
+    /// The name service has not answered for this run. It may still do so.
+    LookupHangs(RunKey),
     /// The current device list.
     Listed(Vec<Listed>),
 }
@@ -237,7 +239,8 @@ impl RunDevices {
             let limit = start.spec.launch_timeout.unwrap_or(LAUNCH_TIMEOUT);
             let until = Instant::now() + Duration::from(limit);
             let allocated = async {
-                let user = find_user(start.clone(), policy, until).await?;
+                let report = to_loop.send(DeviceEvent::LookupHangs(start.key.clone()));
+                let user = hang::watch(find_user(start.clone(), policy, until), report).await?;
                 if let Some(hold) = hold {
                     acquire(&devices, &hold, cleaned, until).await?;
                 }

@@ -646,7 +646,7 @@ fn maintenance<'a>(
     async move {
         let _registered = telemetry.register();
         tokio::join!(
-            health.watch_disk(&collector.home, thresholds),
+            health.watch_disk(&collector.home, thresholds, &collector.queries),
             health.watch_spawn(),
             health.watch_clock(config.credentials.as_ref()),
             health.watch_program(&config.health_check),

@@ -130,6 +130,7 @@ fn describe(processes: &[StuckProcess], total: u32, step: Option<&str>) -> Strin
     });
     let named = abridge(named, total as usize, ", ");
     match step {
+        Some(step) if total == 0 => format!("its start hangs while {step}"),
         Some(step) => format!("its start hangs while {step}: {named}"),
         None if total > 0 => format!("{named} survived SIGKILL"),
         None => {

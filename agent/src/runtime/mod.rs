@@ -43,6 +43,7 @@ pub mod view;
 
 pub(crate) mod cores;
 pub(crate) mod gpu_access;
+pub(crate) mod hang;
 mod head_start;
 pub(crate) mod launch;
 pub(crate) mod leftovers;

@@ -21,7 +21,9 @@ use super::mailbox::Mailbox;
 use super::process::Shared;
 use super::records::{RunDirectory, cgroup_from_wire, ended_from_wire};
 use super::shim_pool::Shim;
-use super::{Ended, Ending, FoundState, Launch, RunName, RuntimeEvent, Stop, found, reconcile};
+use super::{
+    Ended, Ending, FoundState, Launch, RunName, RuntimeEvent, Stop, found, hang, reconcile,
+};
 use crate::cgroup::TaskCgroup;
 
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,8 +31,6 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The remaining processes of a lost run are reported as stuck after this long.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// How often a run that has not started is checked for blocked processes.
-const START_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A set-up that is blocked at this many checks in a row is stopped, so that it can run elsewhere.
 const MAX_BLOCKED_CHECKS: u32 = 2;
 const MAX_DELAY: Duration = Duration::from_secs(366 * 86_400);
@@ -79,8 +79,15 @@ pub(crate) async fn launched(shared: Arc<Shared>, mailbox: Arc<Mailbox>, launch:
     let mut run = Run::new(shared, mailbox, launch.run.clone());
     let timeout = Duration::from_millis(launch.prepare_timeout_ms).min(MAX_DELAY);
     run.ready_by = Some(Instant::now() + timeout);
-    let prepared = run.shared.head_starts.finish(&run.name).await;
-    let ended = match run.begin(launch, prepared.is_some()).await {
+    let (name, events) = (run.name.clone(), run.shared.events.clone());
+    let begin = async {
+        let prepared = run.shared.head_starts.finish(&run.name).await;
+        let begun = run.begin(launch, prepared.is_some()).await;
+        (prepared, begun)
+    };
+    let report = events.send(hang::event(name, hang::CREATING_FILES));
+    let (prepared, begun) = hang::watch(Box::pin(begin), report).await;
+    let ended = match begun {
         Ok(started) => {
             run.shim = Some(started.shim);
             run.cgroup = Some(started.cgroup);
@@ -159,7 +166,7 @@ impl Run {
             ready_by: None,
             kill_shim_at: None,
             timed_out: false,
-            check_start_at: Some(Instant::now() + START_CHECK_INTERVAL),
+            check_start_at: Some(Instant::now() + hang::AFTER),
             blocked_checks: 0,
             peer_pid: None,
             unkillable: false,
@@ -427,7 +434,7 @@ impl Run {
     async fn deadlines(&mut self) {
         let now = Instant::now();
         if self.check_start_at.is_some_and(|at| at <= now) {
-            self.check_start_at = Some(now + START_CHECK_INTERVAL);
+            self.check_start_at = Some(now + hang::AFTER);
             // Once the run is prepared, its shim cannot tell whether a killed command had begun.
             let is_blocked = self.check_start().await.is_some() && !self.reported[0];
             self.blocked_checks = if is_blocked {

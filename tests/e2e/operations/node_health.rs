@@ -9,7 +9,7 @@ use mete_test_support::containers::{IMAGE, Release};
 use rustix::process::Signal;
 
 use super::{SHARE, finish_job, start_job};
-use crate::support::command::Answer;
+use crate::support::command::{self, Answer};
 use crate::support::reap::alive_since;
 use crate::support::{Site, free_port, holds, until, within};
 
@@ -109,6 +109,25 @@ fn inode_exhaustion_triggers_collection() {
     site.wait_for_job(&job, "state", "COMPLETED");
     site.wait_for_log("n1", "tasks_collected");
     site.cli("run --cpus=0.1 -- true").done();
+}
+
+#[test]
+fn full_disk_names_its_task() {
+    let mut site = Site::with_master();
+    let Some(_disk) = SmallDisk::mount(&site.path("n1"), 100 << 10) else {
+        return;
+    };
+    site.start_agent("n1", &["--containers=off"]);
+    site.start_batch();
+    start_job(&site, &[]);
+    let fill = "cat /dev/zero >$(dirname $METE_GRANT_FILE)/filler; sleep 900";
+    let submit = ["submit", "--cpus=0.1", "--name=hog", "--", "sh", "-c", fill];
+    let job = command::run(&site, &submit, &[("USER", "ada")]).done();
+    wait_for_problem(&site, "of user ada holds");
+    for line in ["status".to_owned(), format!("why node {}", site.node("n1"))] {
+        let shown = site.cli(&line).stdout;
+        assert!(shown.contains(&format!("task {job}")), "{shown}");
+    }
 }
 
 #[test]
