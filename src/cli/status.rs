@@ -83,7 +83,8 @@ view! {
         unarchived: u64,
         history_database: Option<String>,
         history_error: Option<String>,
-mail_error: Option<String>,
+        mail_error: Option<String>,
+        start_error: Option<String>,
         history_error_since: Time = Time(status.history_error_since_ms),
     }
 }

@@ -145,6 +145,19 @@ def bad_node(damage, repair, s):
     mete("node reactivate n1")
 
 
+def outage(damage, repair, s):
+    """All nodes have the fault for a minute. The judge finds any waiting unit that fails."""
+    s.warm_up()
+    for node in s.cluster.nodes:
+        node.shell(damage)
+    since = time.monotonic()
+    s.finish_one()
+    s.expect_status(healthy=False, naming="cannot start")
+    s.last(60, since=since)
+    for node in s.cluster.nodes:
+        node.shell(repair)
+
+
 def reboot(s):
     s.warm_up()
     s.n1.stop()
@@ -262,6 +275,8 @@ EVENTS = [
     Event("time_limit", time_limit, interrupts=NODES, limit=120),
     Event("missing_mount", partial(bad_node, *HIDE_HOMES)),
     Event("missing_user", partial(bad_node, *HIDE_USERS)),
+    Event("mount_outage", partial(outage, *HIDE_HOMES)),
+    Event("user_outage", partial(outage, *HIDE_USERS)),
     Event("reboot", reboot, interrupts=("n1",)),
     Event("clock_step", clock_step),
     Event("long_shutdown", long_shutdown, interrupts=NODES),

@@ -223,6 +223,10 @@ fn fixed_text(code: Code) -> String {
         (Code::NothingWaits, "it has no waiting tasks"),
         (Code::Held, "it is held until its user releases it"),
         (Code::QueueHeld, "the queue is held after a restore"),
+        (
+            Code::StartsFailing,
+            "starts that used to work fail on every node",
+        ),
         (Code::BeginTime, "its begin time has not come yet"),
         (
             Code::Dependency,

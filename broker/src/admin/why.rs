@@ -161,13 +161,14 @@ fn help(audience: &str, text: impl Into<String>, command: impl Into<String>) -> 
 
 /// The layer that a waiting reason belongs to.
 fn layer(code: Code) -> &'static str {
-    const FRAMEWORK: [Code; 8] = [
+    const FRAMEWORK: [Code; 9] = [
         Code::GangBelowMinimum,
         Code::FrameworkAway,
         Code::Declined,
         Code::Throttled,
         Code::Held,
         Code::QueueHeld,
+        Code::StartsFailing,
         Code::BeginTime,
         Code::Dependency,
     ];

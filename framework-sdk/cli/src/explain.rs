@@ -303,10 +303,10 @@ fn unblock(row: &JobRow) -> Option<Help> {
             command: format!("mete access revoke blocked --user {}", row.user),
         });
     }
-    if code == Code::QueueHeld {
+    if matches!(code, Code::QueueHeld | Code::StartsFailing) {
         return Some(Help {
             who: "admin".to_owned(),
-            text: "see how to release the queue".to_owned(),
+            text: "see what stops the queue".to_owned(),
             command: "mete status".to_owned(),
         });
     }

@@ -334,6 +334,8 @@ codes! {
         QueueHeld "QUEUE_HELD";
         /// The job would exceed a cap of the site policy.
         Capped "CAPPED";
+        /// Starts that used to work fail on every node.
+        StartsFailing "STARTS_FAILING";
     }
     Answer {
         /// The site policy or the site's submit hook refuses the job or the change.

@@ -1,9 +1,10 @@
 //! A node that cannot start tasks costs no job, and a job that cannot start costs no node.
+//! A fault of all nodes costs neither.
 
 use serde_json::Value;
 
 use super::SHARE;
-use crate::support::{Site, holds, until};
+use crate::support::{Site, command, holds, until};
 
 /// Three nodes, of which `n1` lacks the directory `home/ada`.
 fn site_with_bad_node() -> Option<Site> {
@@ -98,6 +99,58 @@ fn bad_jobs_spare_nodes() {
             "{node}"
         );
     }
+}
+
+#[test]
+fn missing_shared_directory_keeps_jobs() {
+    let mut site = Site::with_agents(&["n1"], &["--share", "1200m,1GiB"]);
+    site.start_agent("n2", SHARE);
+    let (home, away) = (site.path("home"), site.path("away"));
+    std::fs::create_dir_all(home.join("ada")).expect("a directory");
+    let sbatch = format!(
+        "slurm sbatch --parsable --mem=32 -D {}",
+        site.arg("home/ada")
+    );
+    let sbatch = |flag| site.cli(&format!("{sbatch} {flag} --wrap true")).done();
+    site.wait_for_job(&submit(&site, "--chdir=~", "true"), "state", "COMPLETED");
+    let kinds = ["", "--array=1-20", "--array=1-20 --reuse=2", "--gang=2"];
+    let mut jobs =
+        Vec::from(kinds.map(|it| submit(&site, &format!("--hold --chdir=~ {it}"), "true")));
+    let start = "batch session start pool --cpus=0.1 --max=2 --chdir";
+    let session = site
+        .cli(&format!("{start} {} -- cat", site.arg("home/ada")))
+        .done();
+    std::fs::write(site.path("work/tasks"), "1\n2\n3\n").expect("a file");
+    jobs.push(
+        site.cli(&format!("submit --hold --session {session} tasks"))
+            .done(),
+    );
+    let script = sbatch("-H");
+    let release = |job: &String| drop(site.mete(&["batch", "release", job]).done());
+
+    std::fs::rename(&home, &away).expect("a rename");
+    jobs.iter().for_each(release);
+    until("status to name the cause", || {
+        let status = site.cli("status --check");
+        let is_named = ["cannot start on", "home/ada"].map(|it| status.stderr.contains(it));
+        holds(status.code == 9 && is_named == [true; 2], || {
+            status.to_string()
+        })
+    });
+    release(&script);
+    for job in jobs.iter().chain([&script]) {
+        site.wait_for_reason(job, "STARTS_FAILING");
+    }
+    site.wait_for_reason(&jobs[1], "No such file");
+    site.cli("run --cpus=0.1 -- true").done();
+    let typo = ["run", "--cpus=0.1", "--", "/no/program"];
+    assert_eq!(command::run(&site, &typo, &[("USER", "bob")]).code, 127);
+
+    std::fs::rename(&away, &home).expect("a rename");
+    for job in jobs.iter().chain([&script]) {
+        site.mete(&["wait", job, "--timeout=2m"]).done();
+    }
+    site.cli("status --check").done();
 }
 
 #[test]

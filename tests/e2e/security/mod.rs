@@ -7,6 +7,7 @@ mod gpus;
 mod history;
 mod hosts;
 mod lifecycle;
+mod name_service;
 mod permissions;
 mod policy;
 mod rotation;

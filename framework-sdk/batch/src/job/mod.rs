@@ -114,6 +114,8 @@ pub(crate) struct Job {
 pub(crate) struct Wait {
     /// Since when it could start.
     pub since: Option<Timestamp>,
+    /// A hold, a dependency or the like has kept it from starting.
+    pub was_blocked: bool,
     /// It has no claim, because too many jobs are ahead of it.
     pub is_backlog: bool,
     /// No node could run it when it last had a claim.
@@ -147,7 +149,7 @@ pub(crate) enum Ownership {
 /// Why a job may not launch elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Blocked {
-    /// `HELD`, `BEGIN_TIME`, `DEPENDENCY` or `POLICY`.
+    /// Such as `HELD`, `BEGIN_TIME`, `DEPENDENCY` or `POLICY`.
     pub code: Code,
     pub detail: String,
     /// The job's dependency can never be met.

@@ -24,7 +24,7 @@ use crate::records;
 use crate::refused::Refused;
 
 /// An element's attempt count must fit in one byte.
-const MAX_ATTEMPTS: u8 = 250;
+pub(super) const MAX_ATTEMPTS: u8 = 250;
 
 /// A change to a job.
 #[derive(Clone, Debug, PartialEq)]

@@ -165,7 +165,7 @@ impl Queue {
         };
         self.undo_gang_failure((number, at), update, now);
         self.avoidance
-            .note_start(&self.jobs, &mut self.outbox, (number, at), update);
+            .note_start(&self.jobs, &mut self.outbox, (number, at), update, now);
         self.mark_running((number, at), update, now);
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
@@ -200,7 +200,7 @@ impl Queue {
         }
         let tries = AttemptHistory {
             failures: element.attempts.saturating_sub(element.requeues),
-            requeues: element.requeues,
+            requeues: (element.requeues).saturating_sub(self.avoidance.excused(number, at)),
             retries: job.spec.retries,
         };
         let next = end_rules::judge(&job.spec, end, cancelling, tries, now);

@@ -1,5 +1,5 @@
-//! Applies each job's [`Failures`]: requeues commands that never ran, and keeps claims and launches
-//! away from the nodes that failed them.
+//! Applies the [`Outages`] and each job's [`Failures`]: requeues commands that never ran, and keeps
+//! claims and launches away from the nodes that failed them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,9 +11,11 @@ use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
 
 use super::Queue;
 use super::failures::{Failures, MAX_ATTEMPTS, MAX_CAUSE_BYTES, Names};
+use super::needs::Need;
+use super::outages::Outages;
 use crate::allocation::inventory::Node;
 use crate::job::Job;
-use crate::job::element::{Attempt, State};
+use crate::job::element::{Attempt, Element, State};
 use crate::job::outbox::Outbox;
 use crate::job::pending::{LOOKAHEAD, Pending};
 use crate::job::retry::{MAX_REQUEUES, Next};
@@ -30,8 +32,41 @@ enum Remedy {
     Hold(String),
 }
 
+/// An attempt whose command never ran.
+struct FailedStart<'a> {
+    job: &'a Job,
+    /// The job whose claim placed it: the same, or its session.
+    owner: &'a Job,
+    at: usize,
+    node: &'a str,
+    update: &'a ExtendedUpdate,
+}
+
+/// An element's failed starts during outages.
+#[derive(Debug, Default)]
+struct Excused {
+    attempts: u8,
+    /// Between two outages a like job has started, so each one counts against the element.
+    outages: u8,
+    last_outage: Timestamp,
+}
+
+impl Excused {
+    /// Records one in the outage that began at this time. Returns whether to try again.
+    fn add(&mut self, outage: Timestamp) -> bool {
+        self.attempts = self.attempts.saturating_add(1);
+        if std::mem::replace(&mut self.last_outage, outage) != outage {
+            self.outages = self.outages.saturating_add(1);
+        }
+        self.outages < MAX_ATTEMPTS
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Avoidance {
+    pub(crate) outages: Outages,
+    /// By job and position.
+    excused: BTreeMap<u64, BTreeMap<usize, Excused>>,
     /// By job.
     failures: BTreeMap<u64, Failures>,
     /// The nodes that took tasks when they were last listed.
@@ -48,6 +83,7 @@ impl Avoidance {
     pub(super) fn clock_stepped(&mut self, step: Step) {
         self.incomplete_until = step.apply(self.incomplete_until);
         self.now = step.apply(self.now);
+        self.outages.clock_stepped(step);
         let timers = self.timers.iter();
         self.timers = timers.map(|&(when, job)| (step.apply(when), job)).collect();
         self.failures
@@ -70,6 +106,26 @@ impl Avoidance {
 
     pub(super) fn forget(&mut self, number: u64) {
         self.failures.remove(&number);
+        self.excused.remove(&number);
+    }
+
+    /// How many of an element's requeues were due to outages.
+    pub(super) fn excused(&self, number: u64, at: usize) -> u8 {
+        let element = self.excused.get(&number).and_then(|it| it.get(&at));
+        element.map_or(0, |it| it.attempts)
+    }
+
+    /// Learns what has worked from a job of an earlier process.
+    pub(super) fn recall(&mut self, job: &Job) {
+        let has_run = |it: &Element| {
+            it.state == State::Completed
+                || it.state == State::Running && it.current.as_ref().is_some_and(|it| it.running)
+        };
+        if let Some(at) = job.started
+            && job.elements.touched().iter().any(has_run)
+        {
+            self.outages.started(job, at);
+        }
     }
 
     pub(super) fn is_backing_off(&self, session: u64) -> bool {
@@ -92,28 +148,35 @@ impl Avoidance {
         outbox: &mut Outbox,
         (number, at): (u64, usize),
         update: &ExtendedUpdate,
-    ) {
-        if !self.failures.is_empty()
-            && let Some(job) = jobs.get(&number).filter(|it| !it.spawns())
-            && let Some(element) = job
-                .elements
-                .get(at)
-                .filter(|it| it.attempt() == update.attempt)
-            && let Some(current) = element.current.as_deref()
-            && let Some(owner) = jobs.get(&jobs.placed_by(job))
-            && let Some(failures) = self.failures.get_mut(&owner.number)
-        {
-            let is_news = if is_single(job, current) {
-                (!current.running || job.is_in_session())
-                    && (update.phase == TaskPhase::Running || update.exit.is_some())
+        now: Timestamp,
+    ) -> Option<()> {
+        let job = jobs.get(&number).filter(|_| !is_failed_start(update))?;
+        let element = job.elements.get(at);
+        let element = element.filter(|it| it.attempt() == update.attempt)?;
+        let current = element.current.as_deref()?;
+        // Of a session's task, only the result shows that it has started.
+        let has_begun = (!current.running || job.is_in_session())
+            && (update.phase == TaskPhase::Running || update.exit.is_some());
+        if has_begun {
+            let began = if current.running {
+                current.started
             } else {
-                !job.spec.gang && update.phase == TaskPhase::Finished
+                now
             };
-            if is_news && !is_failed_start(update) {
-                failures.started(owner, at, &current.node);
-                outbox.touch(owner.number);
-            }
+            self.outages.started(job, began);
         }
+        let is_news = if is_single(job, current) {
+            has_begun && !job.spawns()
+        } else {
+            !job.spec.gang && update.phase == TaskPhase::Finished
+        };
+        if is_news && !self.failures.is_empty() {
+            let owner = jobs.get(&jobs.placed_by(job))?;
+            let failures = self.failures.get_mut(&owner.number)?;
+            failures.started(owner, at, &current.node);
+            outbox.touch(owner.number);
+        }
+        Some(())
     }
 
     /// Records a failed attempt. Returns what to do instead of the `usual` next step, if anything.
@@ -140,70 +203,92 @@ impl Avoidance {
             .find(|it| Some(&it.agent_id) == agent.as_ref());
         let node = companion.map_or(&current.node, |it| &it.node);
         let owner = jobs.get(&jobs.placed_by(job)).filter(|it| !it.is_over())?;
-        let is_listed = now >= self.incomplete_until;
-        let may_pass = update.reason == Some(Code::PrepareFailed) || !is_listed;
-        let nodes = &self.nodes;
-        let failures = self
-            .failures
-            .entry(owner.number)
-            .or_insert_with(|| Failures::new(has_started(owner)));
-        let is_requeued = if is_failed_start(update) {
-            failures.note_cause(node, &update.message);
-            let cause = update
-                .details
-                .exec_failure
-                .unwrap_or(ExecFailure::NotExecutable);
-            let cause = (!may_pass).then_some(cause);
-            let no_requeue = job.spec.ends.as_ref().is_some_and(|it| it.no_requeue);
-            let may_have_run = job.spec.gang || current.nodes.len() > 1 && update.exit.is_some();
-            // The tasks of a session share one history, which each success resets.
-            let max = if job.is_in_session() {
-                MAX_ATTEMPTS - 1
-            } else {
-                MAX_REQUEUES
+        let remedy = if is_failed_start(update) {
+            let start = FailedStart {
+                job,
+                owner,
+                at,
+                node,
+                update,
             };
-            let may_repeat = !(no_requeue && may_have_run);
-            let has_attempts = failures.not_started((owner, at), (node, cause), nodes, now)
-                && usize::from(element.requeues) < usize::from(max) + evictions(job, at);
-            let is_held = job.spec.conditions.as_ref().is_some_and(|it| it.held);
-            if update.details.exec_failure == Some(ExecFailure::Prolog)
-                && may_repeat
-                && job.spec.session.is_none()
-                && (is_held
-                    || !has_attempts
-                    || failures.prolog_failed(job, node, is_listed.then_some(nodes.as_slice())))
-            {
-                let cause = if current.nodes.len() > 1 {
-                    update.message.clone()
-                } else {
-                    format!("on node {node}: {}", update.message)
-                };
-                return Some(Remedy::Hold(cause));
-            }
-            has_attempts && may_repeat
+            self.judge_start(&start, now)
         } else {
-            failures.failed(owner, at, node, now);
-            false
+            failures_of(&mut self.failures, owner).failed(owner, at, node, now);
+            None
         };
-        self.timers.extend(
-            failures
-                .deadlines(owner, at, node)
-                .into_iter()
-                .map(|it| (it, owner.number)),
-        );
-        if is_requeued
+        let failures = self.failures.get_mut(&owner.number)?;
+        let deadlines = failures.deadlines(owner, at, node).into_iter();
+        self.timers.extend(deadlines.map(|it| (it, owner.number)));
+        if remedy.is_some()
             && job.is_in_session()
-            && failures.avoided(owner, at, nodes, now).contains(node)
+            && failures.avoided(owner, at, &self.nodes, now).contains(node)
         {
             let mut executors: Vec<_> = owner.running().collect();
             executors.retain(|run| jobs.live_attempt(run).is_some_and(|it| it.node == *node));
             return Some(Remedy::Requeue(executors));
-        } else if !is_requeued && update.reason == Some(Code::PrepareFailed) {
+        } else if remedy.is_none() && update.reason == Some(Code::PrepareFailed) {
             let summary = failures.summary(owner, at)?;
             let current = jobs.attempt_mut(number, at)?;
             current.message = format!("{summary}; last error: {}", current.message);
         }
-        is_requeued.then_some(Remedy::Requeue(Vec::new()))
+        remedy
+    }
+
+    /// Decides whose fault a failed start is. Returns `None` if the element fails.
+    fn judge_start(&mut self, start: &FailedStart<'_>, now: Timestamp) -> Option<Remedy> {
+        let &FailedStart {
+            job,
+            owner,
+            at,
+            node,
+            update,
+        } = start;
+        let element = job.elements.get(at)?;
+        let is_on_one_node = element.current.as_ref()?.nodes.len() < 2;
+        let is_listed = now >= self.incomplete_until;
+        let may_pass = update.reason == Some(Code::PrepareFailed) || !is_listed;
+        let cause = update.details.exec_failure;
+        let lasting_cause = (!may_pass).then_some(cause.unwrap_or(ExecFailure::NotExecutable));
+        let no_requeue = job.spec.ends.as_ref().is_some_and(|it| it.no_requeue);
+        let may_have_run = job.spec.gang || !is_on_one_node && update.exit.is_some();
+        let may_repeat = !(no_requeue && may_have_run);
+        // The tasks of a session share one history, which each success resets.
+        let max = if job.is_in_session() {
+            MAX_ATTEMPTS - 1
+        } else {
+            MAX_REQUEUES
+        };
+        let requeues = element
+            .requeues
+            .saturating_sub(self.excused(job.number, at));
+        let (failures, nodes) = (failures_of(&mut self.failures, owner), &self.nodes);
+        failures.note_cause(node, &update.message);
+        let mut has_attempts = failures.not_started((owner, at), (node, lasting_cause), nodes, now)
+            && usize::from(requeues) < usize::from(max) + evictions(job, at);
+        if cause == Some(ExecFailure::Prolog) && may_repeat && job.spec.session.is_none() {
+            let is_held = job.spec.conditions.as_ref().is_some_and(|it| it.held);
+            let nodes = is_listed.then_some(nodes.as_slice());
+            if is_held || !has_attempts || failures.prolog_failed(job, node, nodes) {
+                return Some(Remedy::Hold(if is_on_one_node {
+                    format!("on node {node}: {}", update.message)
+                } else {
+                    update.message.clone()
+                }));
+            }
+        } else {
+            let need = Need::unmet(job, update);
+            let message = &update.message;
+            let message = &message[..message.floor_char_boundary(MAX_CAUSE_BYTES)];
+            if let Some(outage) = self.outages.failed((owner, need), (node, message), now) {
+                let excused = self.excused.entry(job.number).or_default();
+                has_attempts = excused.entry(at).or_default().add(outage.since)
+                    && element.attempts < super::alter::MAX_ATTEMPTS;
+                if failures.excuse((owner, at), &outage.failed_on, nodes) {
+                    self.outages.trip(need, owner.number);
+                }
+            }
+        }
+        (has_attempts && may_repeat).then_some(Remedy::Requeue(Vec::new()))
     }
 
     /// The ready element to launch on a node. Gangs and planned layouts rely on their claims.
@@ -252,6 +337,11 @@ impl Avoidance {
     pub(crate) fn reconnected(&mut self, now: Timestamp) {
         self.incomplete_until = now.after(RECONNECT_TIME);
     }
+}
+
+fn failures_of<'a>(all: &'a mut BTreeMap<u64, Failures>, job: &Job) -> &'a mut Failures {
+    let new = || Failures::new(has_started(job));
+    all.entry(job.number).or_insert_with(new)
 }
 
 /// Whether the status says that the command never ran.

@@ -75,17 +75,30 @@ impl Queue {
     /// Returns whether the set has changed.
     pub(crate) fn set_blocked_owners(&mut self, users: BTreeSet<String>) -> bool {
         let changed = self.blocked_owners.replace(users);
-        if changed.is_empty() {
-            return false;
+        self.evaluate_jobs_of(&changed);
+        !changed.is_empty()
+    }
+
+    /// Has the conditions of these users' jobs evaluated again.
+    fn evaluate_jobs_of(&mut self, users: &BTreeSet<String>) {
+        if !users.is_empty() {
+            let jobs = self.jobs.values();
+            let jobs = jobs.filter(|it| !it.is_over() && users.contains(&it.spec.user));
+            jobs.for_each(|job| self.conditions.add(job));
         }
-        for job in self
-            .jobs
-            .values()
-            .filter(|it| changed.contains(&it.spec.user))
-        {
-            self.conditions.add(job);
+    }
+
+    /// Has the jobs evaluated that outages block or let through. Returns the next timer.
+    pub(super) fn follow_outages(&mut self, now: Timestamp) -> Option<Timestamp> {
+        let next = self.avoidance.outages.tick(&self.jobs, now);
+        let affected = std::mem::take(&mut self.avoidance.outages.affected);
+        self.evaluate_jobs_of(&affected.users);
+        for owner in affected.jobs {
+            let numbers = self.sessions.jobs_of(owner).chain([owner]);
+            let jobs = numbers.filter_map(|it| self.jobs.get(&it));
+            jobs.for_each(|job| self.conditions.add(job));
         }
-        true
+        next
     }
 
     fn evaluate(&mut self, number: u64, now: Timestamp) {
@@ -118,7 +131,15 @@ impl Queue {
                 return;
             }
         }
-        let blocked = held.or(blocked).map(Box::new);
+        let owner = self.jobs.get(&number).map(|it| self.jobs.placed_by(it));
+        let blocked = held.or(blocked).or_else(|| {
+            let (job, owner) = (self.jobs.get(&number)?, self.jobs.get(&owner?)?);
+            self.avoidance.outages.block(job, owner)
+        });
+        if let Some(owner) = owner.and_then(|it| self.jobs.get_mut(&it)) {
+            owner.wait.was_blocked |= blocked.is_some();
+        }
+        let blocked = blocked.map(Box::new);
         let job = self.jobs.get_mut(&number);
         let Some(job) = job.filter(|it| it.blocked != blocked) else {
             return;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use mete_sdk::RunId;
 use mete_sdk::model::Timestamp;
+use mete_sdk::{Code, RunId};
 
 use super::Queue;
 use super::window::{Outlook, position};
@@ -30,6 +30,8 @@ impl Queue {
         if job.spec.gang && !self.gangs.may_start(job, ready) {
             return 0;
         }
+        let is_probe = !job.spec.gang && self.avoidance.outages.is_probe(job.number);
+        let ready = if is_probe { ready.min(1) } else { ready };
         job.wanted().min(u32::try_from(ready).unwrap_or(u32::MAX))
     }
 
@@ -94,7 +96,9 @@ impl Queue {
         }
         job.wait.is_infeasible = false;
         self.window.remove(number);
-        if job.blocked.is_some() && job.started.is_none() {
+        // An outage costs a job none of its age.
+        let blocked = job.blocked.as_ref();
+        if blocked.is_some_and(|it| it.code != Code::StartsFailing) && job.started.is_none() {
             (job.wait.since, job.wait.credit, job.wait.claimed_since) = Default::default();
         }
     }

@@ -1,5 +1,5 @@
-//! Where one job has failed: decides whether a failed start is tried again, and which nodes the next
-//! attempts avoid. None of it is stored; after a restart, a bad node costs one more attempt.
+//! Where one job has failed: decides whether a start that has never worked is tried again, and which
+//! nodes the next attempts avoid. None of it is stored; after a restart, a bad node costs one more attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +17,11 @@ use crate::launch::alternatives;
 pub(super) const MAX_ATTEMPTS: u8 = 6;
 
 /// This many nodes that cannot execute a job, and none that can, rule out the node as the cause.
-const MAX_NODES: usize = 3;
+pub(super) const MAX_NODES: usize = 3;
 
 /// How long an element first waits for another node before it tries the same one again.
 const FIRST_WAIT: Span = Span::minutes(1);
+const MAX_WAIT_DOUBLINGS: u8 = 4;
 
 /// How long a job whose program may be misspelled waits for other nodes.
 const NOT_FOUND_WAIT: Span = Span::seconds(30);
@@ -136,7 +137,8 @@ impl Failures {
         }
         let history = self.elements.entry(history_of(job, at)).or_default();
         if history.backoff_until <= now {
-            history.avoid_until = now.after(Span(FIRST_WAIT.0 << history.attempts.min(10)));
+            let doublings = history.attempts.min(MAX_WAIT_DOUBLINGS);
+            history.avoid_until = now.after(Span(FIRST_WAIT.0 << doublings));
             history.attempts = history.attempts.saturating_add(1);
             history.backoff_until = now.after(Span::seconds(backoff(history.attempts).as_secs()));
         }
@@ -147,7 +149,7 @@ impl Failures {
                 .after(NOT_FOUND_WAIT);
         }
         history.not_started_on.insert(node.to_owned());
-        let may_pass = self.has_started || matches!(cause, None | Some(ExecFailure::UnknownUser));
+        let may_pass = cause.is_none();
         let may_wait = may_pass && history.attempts < MAX_ATTEMPTS;
         let max_nodes = if may_pass {
             MAX_ATTEMPTS.into()
@@ -162,6 +164,25 @@ impl Failures {
             !self.is_hopeless && (may_wait || may_move && self.can_exclude(job, nodes, &tried));
         self.is_hopeless = !is_retried && !self.has_started;
         is_retried
+    }
+
+    /// Records that the failed start was part of an outage, which says nothing against the job.
+    /// Returns whether that has left the job no node.
+    pub(super) fn excuse(
+        &mut self,
+        (job, at): (&Job, usize),
+        outage: &Names,
+        nodes: &[Node],
+    ) -> bool {
+        self.is_hopeless = false;
+        // Once the element has been everywhere, it goes round again: any node may recover first.
+        let history = self.elements.get(&history_of(job, at));
+        let tried = history.map(|it| it.not_started_on.clone());
+        if tried.is_some_and(|it| !self.can_exclude(job, nodes, &it)) {
+            let history = self.elements.entry(history_of(job, at)).or_default();
+            history.not_started_on.clear();
+        }
+        !self.can_exclude(job, nodes, outage)
     }
 
     /// Records a failed prolog. Returns whether the job has started nowhere, and this is its second

@@ -35,6 +35,8 @@ mod gang_ends;
 mod holds;
 pub(crate) mod mail;
 mod marks;
+mod needs;
+pub(crate) mod outages;
 mod payloads;
 mod policy;
 mod queued;
@@ -283,6 +285,7 @@ impl Queue {
         self.conditions.add(&job);
         self.payloads.add_job(&job);
         self.capacity.add_job(&job);
+        self.avoidance.outages.submitted(&job);
         self.jobs.insert(job);
         self.copies.mark(number);
         self.track(number);
@@ -362,6 +365,7 @@ impl Queue {
     pub(crate) fn tick(&mut self, now: Timestamp) -> Option<Timestamp> {
         self.now = now;
         let timers = [
+            self.follow_outages(now),
             self.evaluate_conditions(now),
             self.gangs.expire(&self.jobs, &mut self.outbox, now),
             self.avoidance.tick(&mut self.outbox, now),

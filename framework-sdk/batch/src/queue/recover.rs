@@ -77,6 +77,7 @@ impl Queue {
         kills.extend(self.gangs.recover(&self.jobs, now));
         for job in self.jobs.values() {
             self.conditions.replay_parents(&self.jobs, job.number);
+            self.avoidance.recall(job);
         }
         self.touch_all_demand();
         self.outbox.bump_revision();

@@ -2,6 +2,9 @@
 
 use mete_client::Caller;
 use mete_proto::batch::v1 as wire;
+use mete_sdk::Code;
+
+use crate::queue::outages;
 
 /// A message with only these fields of another.
 macro_rules! keep {
@@ -23,6 +26,9 @@ pub(crate) fn row(caller: &Caller, row: wire::JobRow) -> wire::JobRow {
         held_by_operator, suspended, held_elements, cpu_milli, gpu_milli,
         suspended_ms, suspended_since_ms
     );
+    if public.waits == Code::StartsFailing.as_str() {
+        outages::BLOCKED.clone_into(&mut public.waits_detail);
+    }
     public.redacted = true;
     public
 }

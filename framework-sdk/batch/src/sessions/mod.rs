@@ -248,10 +248,15 @@ impl Sessions {
         }
     }
 
+    /// The unfinished jobs that supply a session's tasks.
+    pub(crate) fn jobs_of(&self, session: u64) -> impl Iterator<Item = u64> {
+        let session = self.open.get(&session).into_iter();
+        session.flat_map(|it| &it.jobs).copied()
+    }
+
     /// The number of a session's tasks that are running or may run.
     fn open_tasks(&self, jobs: &JobTable, session: u64) -> u32 {
-        let numbers = self.open.get(&session).into_iter().flat_map(|it| &it.jobs);
-        let jobs = numbers.filter_map(|number| jobs.get(number));
+        let jobs = self.jobs_of(session).filter_map(|it| jobs.get(&it));
         let open = jobs.map(|job| {
             let counts = job.counts();
             let waiting = if job.blocked.is_some() {

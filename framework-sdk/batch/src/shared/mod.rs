@@ -268,7 +268,7 @@ impl Shared {
         self.roles.release_idle(&self.session, &used).await
     }
 
-    /// Only an operator gets the database's own message, which may name hosts, users and files.
+    /// Only an operator gets the messages of the database and the nodes, which may name hosts, users and files.
     pub(crate) fn status(&self, is_operator: bool) -> wire::GetQueueStatusResponse {
         let mut status = self.read(Queue::status);
         if let Some(history) = &self.history {
@@ -287,6 +287,9 @@ impl Shared {
         }
         let (since, fault) = self.mail_failure.lock().clone().unwrap_or_default();
         (status.mail_error_since_ms, status.mail_error) = (since.0, fault);
+        let outage = self.read(|queue| queue.avoidance.outages.report(is_operator));
+        let (since, error) = outage.unwrap_or_default();
+        (status.start_error_since_ms, status.start_error) = (since.0, error);
         status
     }
 

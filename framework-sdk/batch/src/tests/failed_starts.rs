@@ -6,12 +6,8 @@ use mete_sdk::model::details::ExecFailure;
 use super::*;
 use crate::allocation::inventory::Node;
 
-/// A queue with one job, and a node for each letter.
-fn cluster(nodes: &str, spec: wire::JobSpec) -> (Queue, String) {
-    let (mut queue, name) = queue_for(wire::JobSpec {
-        shape: cpu_shape(1000),
-        ..spec
-    });
+/// A node for each letter.
+pub(super) fn nodes(names: &str) -> Vec<Node> {
     let node = |name: char| Node {
         name: name.into(),
         total: Resources {
@@ -20,11 +16,20 @@ fn cluster(nodes: &str, spec: wire::JobSpec) -> (Queue, String) {
         },
         ..Node::default()
     };
-    queue.set_nodes(nodes.chars().map(node).collect());
+    names.chars().map(node).collect()
+}
+
+/// A queue with one job and these nodes.
+fn cluster(names: &str, spec: wire::JobSpec) -> (Queue, String) {
+    let (mut queue, name) = queue_for(wire::JobSpec {
+        shape: cpu_shape(1000),
+        ..spec
+    });
+    queue.set_nodes(nodes(names));
     (queue, name)
 }
 
-fn not_started(run: &RunId, cause: ExecFailure) -> ExtendedUpdate {
+pub(super) fn not_started(run: &RunId, cause: ExecFailure) -> ExtendedUpdate {
     let mut update = ended(run, TaskPhase::Failed, Some(Code::ExecFailed), None);
     update.details.exec_failure = Some(cause);
     update
@@ -60,7 +65,7 @@ fn attempts_are_bounded() {
     for (nodes, idle, cause, expected, end) in [
         ("a", "a", Setup, "a", Failed),
         ("abcde", "abcde", Setup, "abc", Failed),
-        ("a", "a", UnknownUser, "aaaaaa", Failed),
+        ("a", "a", UnknownUser, "aaaaaaa", Pending),
         ("ab", "a", NotFound, "aa", Failed),
         ("ab", "a", Setup, "aa", Pending),
     ] {

@@ -26,6 +26,7 @@ mod gangs;
 mod history;
 mod mail;
 mod names;
+mod outages;
 mod payloads;
 mod policy;
 mod restore;
@@ -365,7 +366,17 @@ fn eviction_requeues_without_backoff() {
 
 #[test]
 fn repeated_setup_failure_ends_job() {
-    let (mut queue, name) = queue_with("", 5);
+    // With a device, the failure may be due to the job's request.
+    let mut shape = cpu_shape(1000);
+    shape.get_or_insert_default().devices = vec![types::DeviceWant {
+        class: "fpga".to_owned(),
+        count: 1,
+        milli: 0,
+    }];
+    let (mut queue, name) = queue_for(wire::JobSpec {
+        shape,
+        ..spec("", 5)
+    });
     let mut now = NOW;
     let mut attempts = 0;
     while !queue.find(&name).expect("the job").is_over() {

@@ -1,4 +1,4 @@
-//! How full the batch frameworks' queues are, and whether their history is written.
+//! How full the batch frameworks' queues are, and whether their jobs start and their history is written.
 
 use std::time::Duration;
 
@@ -127,6 +127,13 @@ impl Queue {
             problems.push(format!(
                 "framework {name}: mail has failed for {span}: {}; check mail.program",
                 status.mail_error
+            ));
+        }
+        if !status.start_error.is_empty() {
+            let span = display::span(now_ms.saturating_sub(status.start_error_since_ms));
+            problems.push(format!(
+                "framework {name}: for {span}, {}; see mete help STARTS_FAILING",
+                status.start_error
             ));
         }
         problems

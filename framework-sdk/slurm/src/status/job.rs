@@ -513,7 +513,7 @@ impl Row {
             | "LUMP_BLOCKED" => "Resources",
             "QUOTA_LIMIT" | "QUOTA_BORROW_EXHAUSTED" => "AssociationResourceLimit",
             "INFEASIBLE" => "BadConstraints",
-            "NO_AGENTS" => "ReqNodeNotAvail",
+            "NO_AGENTS" | "STARTS_FAILING" => "ReqNodeNotAvail",
             "MAINTENANCE" => "ReqNodeNotAvail, Reserved for maintenance",
             "BOOKING" if self.job.spec.reservation.is_empty() => {
                 "ReqNodeNotAvail, May be reserved for other job"
