@@ -25,8 +25,9 @@ const BYTES_PER_INODE: u64 = 16 << 10;
 /// A task that holds less did not fill the disk.
 const MIN_WEIGHT: u64 = 8 << 20;
 
+/// What lies below a directory.
 #[derive(Debug, Default)]
-struct Usage {
+pub(super) struct Usage {
     directory: PathBuf,
     bytes: u64,
     files: u64,
@@ -34,7 +35,7 @@ struct Usage {
 
 impl Usage {
     /// Follows no symlink, and enters no other file system.
-    fn of(directory: PathBuf) -> Self {
+    pub(super) fn of(directory: PathBuf) -> Self {
         let device = directory.metadata().map(|it| it.dev()).ok();
         let mut unread = vec![directory.clone()];
         let mut usage = Self {
@@ -55,7 +56,7 @@ impl Usage {
         usage
     }
 
-    fn weight(&self) -> u64 {
+    pub(super) fn weight(&self) -> u64 {
         self.bytes.max(self.files * BYTES_PER_INODE)
     }
 

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeSet, BinaryHeap};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use super::disk_space::DiskSpace;
+use super::disk_user::Usage;
 use super::sweep::{self, finished};
 use crate::config::DiskThresholds;
 use crate::cri::last_state;
@@ -24,9 +24,6 @@ const DISK_PER_TASK: u64 = 1 << 20;
 
 /// A client may still be about to read the log of a task that ended this recently.
 const RECENT: Duration = Duration::from_secs(60);
-
-/// What any file costs, so that many small ones are large when inodes run out.
-const MIN_FILE_SIZE: u64 = 4096;
 
 /// The data of one task. The greatest is deleted first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,7 +70,10 @@ impl Pressure {
     pub(super) fn collect_files(&self) -> usize {
         let ended = finished(&self.home, self.known.as_ref());
         let all = ended.iter().map(|(when, task)| {
-            let bytes = files_of(task).iter().map(|path| tree_size(path)).sum();
+            let bytes = files_of(task)
+                .into_iter()
+                .map(|it| Usage::of(it).weight())
+                .sum();
             Data::new(task.clone(), bytes, Some(*when))
         });
         let emptied = self.largest_first(all.collect(), DiskSpace::needs_collection, |task| {
@@ -180,19 +180,6 @@ fn files_of(task: &Path) -> Vec<PathBuf> {
     let kept = ["log", COLLECTED_FILE, END_FILE, OWNER_FILE, ATTACHMENT_FILE];
     let is_kept = |path: &PathBuf| kept.iter().any(|name| path.ends_with(name));
     entries(task).filter(|path| !is_kept(path)).collect()
-}
-
-fn tree_size(top: &Path) -> u64 {
-    let (mut bytes, mut unvisited) = (0, vec![top.to_owned()]);
-    while let Some(path) = unvisited.pop() {
-        if let Ok(found) = path.symlink_metadata() {
-            bytes += MIN_FILE_SIZE.max(found.blocks() * 512);
-            if found.is_dir() {
-                unvisited.extend(entries(&path));
-            }
-        }
-    }
-    bytes
 }
 
 fn remove_output(task: &Path) -> io::Result<()> {
