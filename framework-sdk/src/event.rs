@@ -35,7 +35,7 @@ pub struct Connected {
 pub struct Rescinded {
     /// The ids of the offers.
     pub offers: Vec<OfferId>,
-    /// The reason, such as `AGENT`, `ROLE_LEFT`, `SUPPRESSED`, `CLAIM_WITHDRAWN`, `LEADER_CHANGE`.
+    /// The reason, such as `AGENT`, `ROLE_LEFT`, `SUPPRESSED`, `CLAIM_WITHDRAWN`, `CLAIM_CHANGED`.
     pub reason: String,
 }
 

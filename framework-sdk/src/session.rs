@@ -200,6 +200,7 @@ impl Session {
 
     /// Declares or updates a claim. Repeating it has no effect, even after a restart, because every
     /// launch counts against the claim permanently. Raise the count to ask for more tasks.
+    /// If it asks for something else, its open offers are rescinded and new ones follow.
     ///
     /// # Errors
     /// [`Error::Invalid`], [`Error::Denied`], or the error that closed the session.

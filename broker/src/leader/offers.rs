@@ -10,6 +10,7 @@ pub(crate) mod balance;
 pub mod book;
 mod calendar;
 pub(crate) mod caps;
+mod claim_changes;
 pub mod declines;
 mod declining;
 mod deferred;
@@ -90,6 +91,7 @@ impl<'a> Context<'a> {
 pub(crate) struct Offers {
     timing: Timing,
     book: OfferBook,
+    claim_changes: Vec<claim_changes::ClaimChange>,
     declines: Declines,
     deferred: deferred::Deferred,
     earmarks: Earmarks,
@@ -134,6 +136,7 @@ impl Offers {
             timing,
             book,
             declines,
+            claim_changes: Vec::new(),
             deferred: deferred::Deferred::new(),
             earmarks: Earmarks::default(),
             grants: Grants::default(),

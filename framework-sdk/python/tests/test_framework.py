@@ -32,6 +32,23 @@ def test_reports_exit_labels_ports_and_logs(cluster):
         assert session.idle
 
 
+def test_launch_on_the_offer_of_a_changed_claim_is_refused(cluster):
+    refusals = []
+
+    class Grows(Recorder):
+        def offers(self, session, offers):
+            session.want("c", mete.Claim(cpus=0.5, memory="64MiB"))
+            super().offers(session, offers)
+
+        def refused(self, session, run, error):
+            refusals.append(error.code)
+
+    with running(recorder := Grows()) as session:
+        session.want("c", small())
+        [started] = recorder.reached("running")
+        assert (started.run.resources.cpus, refusals) == (0.5, ["OFFER_RESCINDED"])
+
+
 def test_successor_takes_over_runs_counts_and_unacknowledged_updates(cluster):
     class NeverHandlesEnds(Recorder):
         def update(self, session, update):

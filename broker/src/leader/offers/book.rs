@@ -34,6 +34,8 @@ pub enum RescindReason {
     Suppressed,
     /// The claim was withdrawn or needs no more offers.
     ClaimWithdrawn,
+    /// The claim asks for something else.
+    ClaimChanged,
     /// An operator rescinded it.
     Operator,
     /// The framework disconnected, was superseded, or does not read its stream.
@@ -51,6 +53,7 @@ impl RescindReason {
             Self::RoleLeft => "ROLE_LEFT",
             Self::Suppressed => "SUPPRESSED",
             Self::ClaimWithdrawn => "CLAIM_WITHDRAWN",
+            Self::ClaimChanged => "CLAIM_CHANGED",
             Self::Operator => "OPERATOR",
             Self::FrameworkAway => "FRAMEWORK_AWAY",
             Self::Granted => "GRANTED",

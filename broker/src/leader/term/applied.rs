@@ -129,6 +129,8 @@ impl LeaderTerm {
                     self.offers.reopen(placeholders);
                 } else if let CallKind::Accept(accept) = &call.kind {
                     self.offers.reopen(accept.offers());
+                } else if let CallKind::Demand = &call.kind {
+                    self.offers.take_claim_change(call.caller);
                 }
                 let duplicates = self.orders.done(call.caller);
                 if refusal.code().is_retryable() {
@@ -295,6 +297,8 @@ impl LeaderTerm {
         let answer = match result {
             Ok(outcome) => {
                 if matches!(kind, CallKind::Demand) {
+                    let cx = Context::new(&self.agents, &self.frameworks, state, now);
+                    self.offers.apply_claim_change(caller, cx);
                     self.offers.demand_changed(caller, &outcome.changes, state);
                 }
                 let verdict = self.follow_call((caller, kind), outcome.verdict, state, now);
@@ -308,6 +312,8 @@ impl LeaderTerm {
                     // The command was rejected, so all the offered resources are free again.
                     self.offers
                         .settle(caller, *accept, Vec::new(), state, now, &mut self.counters);
+                } else if let CallKind::Demand = kind {
+                    self.offers.take_claim_change(caller);
                 }
                 self.counters.calls_refused = self.counters.calls_refused.saturating_add(1);
                 Err(Refusal::from(rejection))

@@ -150,14 +150,21 @@ impl LeaderTerm {
         state: &State,
         now: Now,
     ) -> Handled {
+        let cx = Context::new(&self.agents, &self.frameworks, state, now);
         match action {
-            FrameworkAction::Accept(accept) => self.accept(caller, accept, replies, state, now),
+            FrameworkAction::Accept(accept) => {
+                self.offers
+                    .rescind_changing(caller.framework, &accept.offers, cx);
+                self.accept(caller, accept, replies, state, now)
+            }
             FrameworkAction::Grant(grant) => self.grant(caller, grant, replies, state, now),
             FrameworkAction::Decline {
                 offers,
                 reason,
                 refuse,
             } => {
+                // Otherwise the decline would withhold the resources from the changed claim.
+                self.offers.rescind_changing(caller.framework, &offers, cx);
                 let answer = fence_of(state, caller).map(|_| {
                     let verdicts =
                         self.offers
@@ -242,6 +249,7 @@ impl LeaderTerm {
             }
             Ok(Preview::NoChange(_) | Preview::Change) => {
                 let cx = Context::new(&self.agents, &self.frameworks, state, now);
+                self.offers.propose_claim_change(&command, cx);
                 match self.offers.hold_growth(&command, cx) {
                     Ok(placeholders) => self.send_call(
                         caller,

@@ -1,11 +1,13 @@
 //! The life cycle of one offer, and what survives a restart in the middle of it.
 
-use mete_model::{Code, TaskPhase};
+use mete_model::{Claim, ClaimTerms, Code, Span, TaskPhase};
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::framework::v1::event;
+use tokio::sync::oneshot;
 
 use super::world::*;
 use crate::admin::Feed;
+use crate::event::Event;
 use crate::request::{FrameworkAction, Reply, Request};
 
 #[test]
@@ -91,6 +93,90 @@ fn satisfied_claim_releases_other_offers() {
         rescinds_in(&framework.receive()),
         [(1, "CLAIM_WITHDRAWN".to_owned())]
     );
+}
+
+#[test]
+fn changed_claim_gets_a_new_offer() {
+    let changes: [fn(&mut Claim); 4] = [
+        |it| it.shape.cpu.0 = 4000,
+        |it| it.shape.cpu.0 = 500,
+        |it| it.expected_runtime = Some(Span::minutes(5)),
+        |it| {
+            it.terms = ClaimTerms {
+                band: mete_model::quota::Band::Spill,
+                ..ClaimTerms::default()
+            }
+            .into();
+        },
+    ];
+    for change in changes {
+        let (mut world, agent, mut framework) = World::with_claim(8000, 1);
+        let old = framework.offers()[0].0;
+        let mut changed = claim("c", "a", 1000, 1);
+        change(&mut changed);
+        let milli = changed.shape.cpu.0;
+
+        world.demand(&mut framework, vec![changed]);
+        world.pass(100);
+
+        let events = framework.receive();
+        assert_eq!(rescinds_in(&events), [(1, "CLAIM_CHANGED".to_owned())]);
+        let verdicts = world.accept(&mut framework, &[old], vec![launch("old", "c", 1000)]);
+        assert_eq!(codes(&verdicts), [Code::OfferRescinded]);
+        let new = offers_in(&events)[0].0;
+        world.accept(&mut framework, &[new], vec![launch("new", "c", milli)]);
+        assert_eq!(agent.starts(), ["new"]);
+    }
+}
+
+#[test]
+fn changed_claim_refuses_an_accept_before_it_applies() {
+    let (mut world, agent, mut framework) = World::with_claim(8000, 1);
+    let old = framework.offers()[0].0;
+    let change = FrameworkAction::UpdateDemand {
+        version: 2,
+        upsert: vec![claim("c", "a", 4000, 1)],
+        remove: Vec::new(),
+    };
+    let accept = FrameworkAction::Accept(accept_of(&[old], vec![launch("old", "c", 1000)]));
+    let [(change, _changed), (accept, mut accepted)] = [change, accept].map(|action| {
+        let (reply, answer) = oneshot::channel();
+        // Neither call has been answered when the second is sent.
+        let caller = mete_state::Caller {
+            answered: 1,
+            ..framework.next_caller()
+        };
+        let request = Request::Framework { caller, action };
+        (Event::Call { request, reply }, answer)
+    });
+
+    world.step(vec![change, accept]);
+    world.pass(100);
+
+    let verdicts = launched(accepted.try_recv().unwrap());
+    assert_eq!(codes(&verdicts), [Code::OfferRescinded]);
+    assert!(agent.starts().is_empty());
+    assert_eq!(framework.offers().len(), 1, "a new offer follows");
+}
+
+#[test]
+fn changed_claim_keeps_an_offer_that_still_serves() {
+    let (mut world, agent, mut framework) = World::with_claim(8000, 1);
+    let offer = framework.offers()[0].0;
+    let mut changed = claim("c", "a", 1000, 3);
+    changed.priority = 7;
+    changed.labels.insert("note".to_owned(), "new".to_owned());
+    changed.terms = ClaimTerms {
+        reserve_after: Some(Span::ZERO),
+        ..ClaimTerms::default()
+    }
+    .into();
+
+    world.demand(&mut framework, vec![changed]);
+
+    assert!(rescinds_in(&framework.receive()).is_empty());
+    world.accept(&mut framework, &[offer], vec![launch("t", "c", 1000)]);
+    assert_eq!(agent.starts(), ["t"]);
 }
 
 #[test]

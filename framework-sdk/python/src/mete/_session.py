@@ -105,7 +105,10 @@ class Session:
         return self._link.end is not None
 
     def want(self, id: str, claim: Claim) -> None:
-        """Declares or updates a claim. Repeating it has no effect, even after a restart."""
+        """Declares or updates a claim. Repeating it has no effect, even after a restart.
+
+        If it asks for something else, its open offers are rescinded and new ones follow.
+        """
         self._demand.change([self._demand.build(id, claim)])
 
     def want_all(self, claims: Mapping[str, Claim]) -> None:

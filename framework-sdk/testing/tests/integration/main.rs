@@ -1,6 +1,7 @@
 //! Integration tests of the in-process test master.
 
 mod broker;
+mod claims;
 mod cluster;
 mod direct;
 mod mistakes;
