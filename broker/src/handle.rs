@@ -13,6 +13,7 @@ use mete_model::{Code, FrameworkId, Span};
 use mete_state::State;
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use crate::event::{Event, LinkId, Query, StreamId, SubscribeRequest};
 use crate::load::Watchdog;
@@ -39,6 +40,9 @@ pub(crate) const MAX_REGISTRATIONS_PER_TURN: usize = 256;
 
 /// How long a registering agent waits for an election, and then for space in the queue.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a master serves watches without a leader. An ordinary election is over sooner.
+const LEADERLESS_LIMIT: Duration = Duration::from_secs(3);
 
 /// Agent hellos that are read concurrently. The rest stay unread, so they delay no other caller.
 const MAX_CONCURRENT_HELLOS: usize = 256;
@@ -72,6 +76,8 @@ struct Inner {
     last_stream: AtomicU64,
     stopped: AtomicBool,
     known_leader: watch::Sender<KnownLeader>,
+    /// Since when no leader is known; `None` while one is.
+    leaderless_since: watch::Sender<Option<Instant>>,
     departed: Mutex<Vec<u64>>,
     /// Limits the agent hellos that are read concurrently.
     hello_permits: Semaphore,
@@ -118,6 +124,7 @@ fn channel_with_budget(size: usize, max_kibibytes: u32, state: SharedState) -> (
             last_stream: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
             known_leader: watch::Sender::default(),
+            leaderless_since: watch::Sender::new(Some(Instant::now())),
             departed: Mutex::default(),
             hello_permits: Semaphore::new(MAX_CONCURRENT_HELLOS),
             watchdog: Watchdog::default(),
@@ -284,7 +291,39 @@ impl Handle {
 
     /// Publishes the current leader. Called by the event loop.
     pub fn publish_leader(&self, known_leader: KnownLeader) {
+        let is_leaderless = known_leader == KnownLeader::Nobody;
         self.inner.known_leader.send_replace(known_leader);
+        let since = &self.inner.leaderless_since;
+        since.send_modify(|it| *it = is_leaderless.then(|| it.unwrap_or_else(Instant::now)));
+    }
+
+    /// Checks that this master has had a leader lately, so that its state is current.
+    ///
+    /// # Errors
+    /// `NO_LEADER`.
+    pub fn check_current(&self) -> Result<(), Refusal> {
+        let since = *self.inner.leaderless_since.borrow();
+        if since.is_none_or(|it| it.elapsed() < LEADERLESS_LIMIT) {
+            return Ok(());
+        }
+        let detail = "this master has no leader, so it may miss changes; ask another master";
+        Err(Refusal::new(Code::NoLeader, detail))
+    }
+
+    /// Resolves to the refusal of [`Self::check_current`] as soon as there is one.
+    pub async fn until_stale(&self) -> Refusal {
+        let mut changes = self.inner.leaderless_since.subscribe();
+        loop {
+            let since = *changes.borrow_and_update();
+            if let Err(refusal) = self.check_current() {
+                return refusal;
+            }
+            match since {
+                Some(since) => tokio::time::sleep_until(since + LEADERLESS_LIMIT).await,
+                // This handle keeps the sender alive.
+                None => drop(changes.changed().await),
+            }
+        }
     }
 
     /// Waits until a leader is known, and succeeds if it is this master. It bypasses the event

@@ -42,18 +42,11 @@ pub struct Events {
 /// `COMPACTED` if the requested events have been discarded, or any other failure of the call.
 pub async fn run(client: &Client, flags: Events) -> Outcome {
     let follow = flags.follow || client.globals.watch.is_some();
-    let mut request = WatchRequest {
-        follow,
-        ..WatchRequest::default()
-    };
-    match flags.since {
-        Some(Since::Revision(revision)) => {
-            check_reached(client, revision, follow).await?;
-            request.from_revision = Some(revision);
-        }
-        Some(Since::Ago(ms)) => request.since_ms_ago = Some(ms),
-        None if !follow => request.since_ms_ago = Some(DEFAULT_LOOKBACK_MS),
-        None => {}
+    if follow && client.globals.local {
+        return Err(CliError::flag("--local", "following events needs a leader"));
+    }
+    if let Some(Since::Revision(revision)) = flags.since {
+        check_reached(client, revision, follow).await?;
     }
     let mut printer = Printer {
         client,
@@ -61,36 +54,57 @@ pub async fn run(client: &Client, flags: Events) -> Outcome {
         last: (0, 0),
         follow,
     };
+    if follow {
+        return keep_following(flags.since, &mut printer).await;
+    }
+    let since = flags.since.unwrap_or(Since::Ago(DEFAULT_LOOKBACK_MS));
+    copy(since, false, &mut printer).await?;
+    listing(&printer.events, printer.last.0).print(&client.style)
+}
+
+/// Follows the events after `since`, or from now, over any number of streams.
+async fn keep_following(mut since: Option<Since>, printer: &mut Printer<'_>) -> Outcome {
+    let mut is_resumed = false;
     loop {
-        match copy(client, &request, &mut printer).await {
-            Ok(()) if !follow || reader_is_gone() => return printer.finish(),
+        match follow(&mut since, printer).await {
+            Ok(()) if reader_is_gone() => return Ok(()),
             Ok(()) => {}
-            Err(error) if follow && error.is_transient() => {
-                note(&format!(
-                    "the event stream was interrupted ({}); reconnecting",
-                    error.message
-                ));
-            }
+            Err(error) if error.is_transient() => note(&format!(
+                "the event stream was interrupted ({}); reconnecting",
+                error.message
+            )),
             // Each master keeps its own event history, and a different one may be answering.
-            Err(error) if follow && printer.last.0 > 0 && error.is(Code::Compacted) => {
+            Err(error) if is_resumed && error.is(Code::Compacted) => {
+                if let Some(Since::Revision(start)) = since {
+                    printer.last = printer.last.max((start, u32::MAX));
+                }
                 let last = printer.last.0;
                 note(&format!(
                     "events after revision {last} have been discarded: some may be missing here"
                 ));
-                request.from_revision = None;
-                request.since_ms_ago = Some(GAP_LOOKBACK_MS);
-                tokio::time::sleep(RECONNECT_DELAY).await;
-                continue;
+                since = Some(Since::Ago(GAP_LOOKBACK_MS));
             }
             Err(error) => return Err(error),
         }
-        // Request the last revision again, as it may have more events. Duplicates are skipped.
-        if printer.last.0 > 0 {
-            request.from_revision = Some(printer.last.0.saturating_sub(1));
-            request.since_ms_ago = None;
-        }
+        is_resumed = true;
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
+}
+
+/// Follows one stream. It turns `since` into a revision, because "now" or an age would name a later
+/// starting point on each reconnection.
+async fn follow(since: &mut Option<Since>, printer: &mut Printer<'_>) -> Outcome {
+    let start = match *since {
+        Some(Since::Revision(revision)) => revision,
+        Some(Since::Ago(_)) | None => printer.client.cluster.status().await?.revision,
+    };
+    if let Some(age @ Since::Ago(_)) = *since {
+        copy(age, false, printer).await?;
+    }
+    *since = Some(Since::Revision(start));
+    // Request the last revision again, as it may have more events. Duplicates are skipped.
+    let resume = start.max(printer.last.0.saturating_sub(1));
+    copy(Since::Revision(resume), true, printer).await
 }
 
 /// Reports a `--since` revision that the cluster has not reached yet.
@@ -124,8 +138,17 @@ fn ahead(revision: u64, newest: u64, follow: bool) -> Option<String> {
     (revision > newest).then(|| message + waits)
 }
 
-async fn copy(client: &Client, request: &WatchRequest, printer: &mut Printer<'_>) -> Outcome {
-    let mut stream = watch_events(client, *request).await?;
+async fn copy(since: Since, follow: bool, printer: &mut Printer<'_>) -> Outcome {
+    let mut request = WatchRequest {
+        follow,
+        local: printer.client.globals.local,
+        ..WatchRequest::default()
+    };
+    match since {
+        Since::Revision(revision) => request.from_revision = Some(revision),
+        Since::Ago(ms) => request.since_ms_ago = Some(ms),
+    }
+    let mut stream = watch_events(printer.client, request).await?;
     while let Some(event) = stream.message().await? {
         printer.take(event)?;
         if reader_is_gone() {
@@ -176,19 +199,13 @@ impl Printer<'_> {
         listing.choose(&style)?;
         out(&listing.text(&style)?)
     }
-
-    fn finish(self) -> Outcome {
-        if self.follow {
-            return Ok(());
-        }
-        listing(&self.events, self.last.0).print(&self.client.style)
-    }
 }
 
-/// The newest `limit` events of the last `back_ms` milliseconds, as JSON.
+/// The newest `limit` events of the last `back_ms` milliseconds, as JSON, even without a leader.
 pub async fn latest(client: &Client, back_ms: u64, limit: usize) -> Outcome<Vec<Value>> {
     let request = WatchRequest {
         since_ms_ago: Some(back_ms),
+        local: true,
         ..WatchRequest::default()
     };
     let mut stream = watch_events(client, request).await?;

@@ -49,11 +49,13 @@ pub struct WatchRoles {
 }
 
 impl WatchRoles {
-    /// Watches this role and its descendants; empty = all.
+    /// Watches this role and its descendants; empty = all. The reader has rows of the `known` roles.
     #[must_use]
-    pub fn of(top: String) -> Self {
+    pub fn of(top: String, known: Vec<String>) -> Self {
+        let known = known.into_iter().map(|it| (it, wire::Role::default()));
         Self {
             top,
+            sent: known.collect(),
             ..Self::default()
         }
     }
@@ -244,7 +246,7 @@ mod tests {
 
     #[test]
     fn only_changes_are_resent() {
-        let mut watch = WatchRoles::of(String::new());
+        let mut watch = WatchRoles::default();
         let first = watch.differing(roles(&[("a", 0), ("b", 0)]));
         assert_eq!(first.put.len(), 2);
         let then = watch.differing(roles(&[("b", 1), ("c", 0)]));

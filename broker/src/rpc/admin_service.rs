@@ -19,7 +19,7 @@ use mete_state::command::{AddMaster, SetMaster};
 use mete_state::{ChangeRoles, Command, Drain, OPERATOR_LEVEL, Verdict};
 use tonic::{Request, Response, Status};
 
-use super::feed_stream::{Answers, SendError, Sink, stream};
+use super::feed_stream::{Answers, SendError, Sink, current_stream};
 use super::malformed::Malformed;
 use super::reply::{applied, bounded, offer_verdicts, validate, verdicts, wrong_reply};
 use super::save_snapshot::Saves;
@@ -231,13 +231,14 @@ impl AdminService for Admin {
                 Filter::read(request.filter.clone(), &watched, faults)?,
             ))
         })?;
+        self.handle.check_current()?;
         if let Some(from) = request.from_revision {
             list::check_reached(&self.handle, &self.feed, from).await?;
         }
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
         let watch = Watch::begin(&handle, &feed, kinds, filter, request.from_revision)?;
-        let responses = stream(move |sink| feed_watch(handle, feed, watch, caller, sink));
-        Ok(Response::new(responses))
+        let feeding = move |sink| feed_watch(handle, feed, watch, caller, sink);
+        Ok(Response::new(current_stream(&self.handle, feeding)))
     }
 
     async fn set_role(
@@ -326,12 +327,13 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::WatchRolesRequest>,
     ) -> Result<Response<Self::WatchRolesStream>, Status> {
-        let mut watch = WatchRoles::of(request.into_inner().role);
+        let wire::WatchRolesRequest { role, known } = request.into_inner();
+        let mut watch = WatchRoles::of(role, known);
         let (handle, feed) = (self.handle.clone(), Arc::clone(&self.feed));
         // Poll before opening the stream, so that a follower redirects in the response itself.
         let first = watch.next(&handle, &feed).await?;
-        let responses = stream(move |sink| feed_roles(handle, feed, (watch, first), sink));
-        Ok(Response::new(responses))
+        let feeding = move |sink| feed_roles(handle, feed, (watch, first), sink);
+        Ok(Response::new(current_stream(&self.handle, feeding)))
     }
 
     async fn remove_role(

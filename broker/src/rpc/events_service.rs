@@ -9,7 +9,7 @@ use mete_proto::events::v1::event_service_server::EventService;
 use mete_state::State;
 use tonic::{Request, Response, Status};
 
-use super::feed_stream::{Answers, SendError, Sink, stream};
+use super::feed_stream::{Answers, SendError, Sink, current_stream, stream};
 use super::status;
 use crate::admin::events::Names;
 use crate::admin::feed::Cursor;
@@ -50,8 +50,14 @@ impl Events {
                 let fault = "needs since_ms_ago and cannot be combined with follow";
                 faults.add(At::root("newest"), fault);
             }
+            if request.local && request.follow {
+                faults.add(At::root("local"), "cannot be combined with follow");
+            }
             Some(())
         })?;
+        if !request.local {
+            self.handle.check_current()?;
+        }
         match request.from_revision {
             // From a revision that does not come, the stream delivers all new events.
             Some(from) if request.follow => drop(list::wait_for(&self.feed, from).await),
@@ -101,7 +107,12 @@ impl EventService for Events {
             without_tasks: request.without_tasks,
             remaining: limit(&request),
         };
-        Ok(Response::new(stream(move |sink| reading.run(sink))))
+        let feeding = move |sink| reading.run(sink);
+        Ok(Response::new(if request.follow {
+            current_stream(&self.handle, feeding)
+        } else {
+            stream(feeding)
+        }))
     }
 }
 

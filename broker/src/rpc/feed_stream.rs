@@ -9,6 +9,8 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use crate::handle::Handle;
+
 /// Capacity of the stream, in messages.
 const CAPACITY: usize = 4;
 
@@ -57,6 +59,26 @@ where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     stream_with_timeout(SEND_TIMEOUT, feed)
+}
+
+/// Like [`stream`], for what must be current. On a master that is cut off, a stream of changes would
+/// look as on a quiet cluster, so it ends with `NO_LEADER`.
+/// Call [`Handle::check_current`] first: clients try another master when a stream does not open.
+pub fn current_stream<T, F>(handle: &Handle, feed: impl FnOnce(Sink<T>) -> F) -> Answers<T>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<(), Status>> + Send + 'static,
+{
+    let handle = handle.clone();
+    stream(|sink| {
+        let feeding = feed(sink);
+        async move {
+            tokio::select! {
+                end = feeding => end,
+                refusal = handle.until_stale() => Err(refusal.into()),
+            }
+        }
+    })
 }
 
 fn stream_with_timeout<T, F>(timeout: Duration, feed: impl FnOnce(Sink<T>) -> F) -> Answers<T>

@@ -112,7 +112,11 @@ async fn follow(shared: &Shared) -> Result<(), String> {
     };
     let channel = shared.config.session.dial.dial(&address).await;
     let mut masters = AdminServiceClient::new(channel.map_err(|error| error.to_string())?);
-    let stream = masters.watch_roles(WatchRolesRequest::default()).await;
+    let request = WatchRolesRequest {
+        known: shared.roles.paths(),
+        ..WatchRolesRequest::default()
+    };
+    let stream = masters.watch_roles(request).await;
     let mut stream = stream.map_err(|status| status.to_string())?.into_inner();
     let mut written: BTreeMap<String, Value> = BTreeMap::new();
     let mut revision = 0;

@@ -17,6 +17,10 @@ impl Roles {
         roles.retain(|path, _| !removed.contains(path));
     }
 
+    pub(crate) fn paths(&self) -> Vec<String> {
+        self.0.lock().keys().cloned().collect()
+    }
+
     pub(crate) fn get(&self, path: &str) -> Option<Role> {
         self.0.lock().get(path).cloned()
     }

@@ -46,8 +46,9 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
         "admin upgrade check", "node gpus",
     ]),
     (QUERY | WATCH | CHECK, &["why", "node fit", "agent show"]),
+    (QUERY | WATCH | LOCAL | ROWS, &["events"]),
     (QUERY | WATCH | ROWS, &[
-        "events", "offer list", "offer history", "ticket list", "quota history",
+        "offer list", "offer history", "ticket list", "quota history",
         "admin raft status", "admin member list", "usage report", "policy history", "policy queue", "calendar list",
         "policy budgets",
     ]),

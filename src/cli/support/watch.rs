@@ -1,6 +1,6 @@
 //! Lists the broker's objects once, or with `--watch` keeps the list current from a change stream.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::objects::ROOT;
 use mete_cli::output::{CLEAR, Format, Listing, note, out, out_bytes, reader_is_gone, view};
-use mete_model::Span;
+use mete_model::{Code, Span};
 use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::admin::v1::{
     Filter, Kind, Object, ObjectKey, WatchRequest, WatchResponse, WatchRolesRequest,
@@ -52,7 +52,7 @@ pub async fn show(
     table.draw(client, revision, &shape)?;
     let mut after = revision;
     loop {
-        let opened = Changes::after(client, kind, &filter, after).await;
+        let opened = Changes::after(client, kind, &filter, after, &table).await;
         let broken = match opened {
             Ok(mut stream) => loop {
                 match stream.message().await {
@@ -74,13 +74,19 @@ pub async fn show(
         };
         if let Some(error) = broken {
             let error: mete_cli::error::CliError = error;
-            if !error.is_transient() {
+            if error.is(Code::Compacted) {
+                // Each master keeps its own changes, and a different one may be answering.
+                let (revision, objects) = client.cluster.list(kind, filter.clone()).await?;
+                table.take(client, table.change_to(revision, objects), &shape)?;
+                after = revision;
+            } else if error.is_transient() {
+                note(&format!(
+                    "the watch was interrupted ({}); resuming after revision {after}",
+                    error.message
+                ));
+            } else {
                 return Err(error);
             }
-            note(&format!(
-                "the watch was interrupted ({}); resuming after revision {after}",
-                error.message
-            ));
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
@@ -93,10 +99,19 @@ enum Changes {
 }
 
 impl Changes {
-    async fn after(client: &Client, kind: Kind, filter: &Filter, after: u64) -> Outcome<Self> {
+    async fn after(
+        client: &Client,
+        kind: Kind,
+        filter: &Filter,
+        after: u64,
+        table: &Table,
+    ) -> Outcome<Self> {
         if kind == Kind::Role {
             let opened = client.cluster.read(|channel| async move {
-                let request = WatchRolesRequest::default();
+                let request = WatchRolesRequest {
+                    known: table.rows.keys().cloned().collect(),
+                    ..WatchRolesRequest::default()
+                };
                 admin(channel).watch_roles(request).await
             });
             return Ok(Self::Roles(opened.await?));
@@ -169,6 +184,22 @@ impl Table {
             out_bytes(CLEAR.as_bytes())?;
         }
         listing.print(&client.style)
+    }
+
+    /// The change that makes these the only rows.
+    fn change_to(&self, revision: u64, put: Vec<Object>) -> WatchResponse {
+        let kept: BTreeSet<String> = put.iter().filter_map(key).collect();
+        let gone = self.rows.keys().filter(|it| !kept.contains(*it));
+        let removed = gone.map(|key| ObjectKey {
+            key: key.clone(),
+            ..ObjectKey::default()
+        });
+        WatchResponse {
+            revision,
+            put,
+            removed: removed.collect(),
+            warnings: Vec::new(),
+        }
     }
 
     /// Applies a change. On a terminal it redraws the table; otherwise it prints the changed rows.
@@ -253,7 +284,8 @@ mod tests {
             revision: 1,
             object: Some(Row::Node(node)),
         };
-        let mut table = Table::new(vec![object]);
-        assert!(table.rows.remove("n1").is_some());
+        let table = Table::new(vec![object.clone()]);
+        assert_eq!(table.change_to(2, Vec::new()).removed[0].key, "n1");
+        assert!(table.change_to(2, vec![object]).removed.is_empty());
     }
 }

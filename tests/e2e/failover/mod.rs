@@ -6,6 +6,7 @@
 mod five;
 mod membership;
 mod overload;
+mod watches;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

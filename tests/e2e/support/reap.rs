@@ -46,7 +46,7 @@ pub(crate) fn report(site: &Site) {
         &["offer", "list", "--timeout", "3s"],
         &["batch", "list", "-A", "--timeout", "3s"],
         &["why", "framework", "batch", "--timeout", "3s"],
-        &["events", "--since", "5m", "--timeout", "3s"],
+        &["events", "--since", "5m", "--local", "--timeout", "3s"],
     ];
     for query in QUERIES {
         let result = std::panic::catch_unwind(|| command::run(site, query, &[]));
