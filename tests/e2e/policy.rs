@@ -187,3 +187,22 @@ fn manual_lists_every_key() {
     let missing: Vec<String> = rows.filter(|row| !KEYS.contains(row)).collect();
     assert!(missing.is_empty(), "policy-keys.md lacks {missing:#?}");
 }
+
+#[test]
+fn job_numbers_continue_after_an_import() {
+    let mut site = Site::with_master();
+    site.start_batch();
+    std::fs::write(site.path("work/slurm.conf"), "FirstJobId=500000").expect("a file");
+    std::fs::write(site.path("work/config"), "NEXT_JOB_ID = 512345").expect("a file");
+    let imported = site.cli("policy import --slurm-conf slurm.conf --job-ids config");
+    let submit = |site: &Site| site.cli("submit --name j --hold -- true").done();
+
+    with_file(&site, "apply --yes", &imported.done()).done();
+    assert_eq!(submit(&site), "j-2000000");
+
+    with_file(&site, "apply --yes", "cluster = { first_job_id = 7 }").done();
+    site.kill("batch");
+    site.restart("batch");
+    site.until_done(&["batch", "list"]);
+    assert_eq!(submit(&site), "j-2000001", "numbers never go back");
+}

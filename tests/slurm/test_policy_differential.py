@@ -130,7 +130,8 @@ def show_all(site, views):
 
 def import_policy(slurm, mete):
     """Imports and applies the configuration of the running Slurm."""
-    options = ["--slurm-conf", slurm.env["SLURM_CONF"]]
+    slurm.run("scontrol show config >config.txt")
+    options = ["--slurm-conf", slurm.env["SLURM_CONF"], "--job-ids", slurm.directory / "config.txt"]
     if slurm.has_accounts:
         slurm.run("sacctmgr dump mete file=accounts.dump && sacctmgr -P show qos >qos.txt")
         options += ["--accounts", slurm.directory / "accounts.dump", "--qos", slurm.directory / "qos.txt"]

@@ -76,6 +76,9 @@ pub const LEVEL: u32 = mete_model::quota::settings::max_level(SILENCE_LEVEL);
 /// The feature level from which a run on an unreachable node ends only with the node's return or removal.
 pub const SILENCE_LEVEL: u32 = 15;
 
+/// The feature level of the policy key `first_job_id`.
+pub const FIRST_JOB_LEVEL: u32 = 15;
+
 /// The feature level of the ownership of runs, the tiers of the site policy, and jobs' exact waits.
 pub const SCHEDULER_LEVEL: u32 = 14;
 

@@ -29,6 +29,7 @@ BLOCKS_NOT_RUN = {
 COMMANDS_NOT_RUN = {
     ("operate/containers", "apt-get install"): "needs a mirror; `cargo xtask setup` installs the same packages",
     ("operate/moving-from-slurm", "sacctmgr dump"): "needs Slurm; tests/slurm/test_trial.py runs the same command",
+    ("operate/moving-from-slurm", "scontrol show"): "needs Slurm; tests/slurm/test_policy_differential.py runs it",
     ("operate/moving-from-slurm", "sacctmgr -P"): "needs Slurm; tests/slurm/test_trial.py runs the same command",
     ("pod-gpus", "kubectl -n gpu-operator"): "needs NVIDIA's GPU operator",
     ("pod-gpus", "mete kube check # says"): "passes only once the operator has restarted its device plugin",

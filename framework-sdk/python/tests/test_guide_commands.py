@@ -169,7 +169,7 @@ def test_task_sees_its_deadline_and_an_eviction():
 def test_slurms_policy_is_imported_and_opened():
     with Cluster(secure=True, batch=True) as cluster, Page(cluster, "operate/moving-from-slurm") as page:
         shutil.copytree(ROOT / "docs/trial", cluster.directory, dirs_exist_ok=True)
-        page.run_next({"/etc/slurm/slurm.conf": "slurm.conf"})
+        page.run_next({"/etc/slurm/slurm.conf": "slurm.conf", "config.txt": "sacct.txt"})
         cluster.run("policy", "apply", "-f", "policy.toml", "--yes")
         report = (cluster.directory / "policy.toml").read_text()
         role = re.search(r"--everyone --role (\w+)", report)[1]

@@ -27,6 +27,10 @@ pub struct ImportArgs {
     /// QOS, as printed by `sacctmgr -P show qos`
     #[arg(long, value_name = "LIST", value_hint = FilePath)]
     qos: Option<PathBuf>,
+    /// Output of `scontrol show config` or `sacct -P`, so that job ids continue after Slurm's last one
+    /// instead of its MaxJobId; repeatable
+    #[arg(long, value_name = "FILE", value_hint = FilePath)]
+    job_ids: Vec<PathBuf>,
 }
 
 view! {
@@ -67,6 +71,7 @@ pub fn run(args: ImportArgs, globals: &Globals) -> Outcome {
         topology: args.topology.as_deref(),
         accounts: args.accounts.as_deref(),
         qos: args.qos.as_deref(),
+        job_ids: &args.job_ids,
     });
     let imported = imported.map_err(failure)?;
     PolicyImportView::new(&imported).print(&globals.style(), None, &imported.toml)?;

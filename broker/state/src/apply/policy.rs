@@ -66,6 +66,9 @@ pub(crate) fn set<'a>(
         let what = format!("the policy key {}", key.name());
         masters::require_level(state, crate::SITE_LEVEL, &what)?;
     }
+    if is_used(&Key::FirstJobId) {
+        masters::require_level(state, crate::FIRST_JOB_LEVEL, "the policy key first_job_id")?;
+    }
     let mut faults = Faults::default();
     faults.short_text("actor", actor);
     for (field, fault) in policy.validate() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mete_client::Caller;
 use mete_proto::batch::v1::{Changes, JobSpec};
 use mete_sdk::Code;
-use mete_sdk::model::policy::{JobRules, Policy, Scope, ScopeKind, Violation};
+use mete_sdk::model::policy::{JobRules, Key, Policy, Scope, ScopeKind, Violation};
 
 use super::alter::{is_move, is_resize};
 use super::check_launch;
@@ -252,6 +252,10 @@ impl SitePolicy {
 impl Queue {
     /// Applies a new policy to all jobs, and has their claims sent again.
     pub(crate) fn set_policy(&mut self, policy: Arc<Policy>) {
+        let cluster = policy.tables.get(&Scope::CLUSTER);
+        if let Some(first) = cluster.and_then(|it| it.number(Key::FirstJobId)) {
+            self.number_after(u64::try_from(first - 1).unwrap_or(0));
+        }
         for job in self.jobs.values_mut() {
             job.policy = Arc::clone(&policy);
             if !job.is_over() {

@@ -11,6 +11,7 @@ mod conf;
 mod dump;
 mod files;
 mod framework;
+mod job_ids;
 mod known;
 mod limits;
 mod machines;
@@ -51,6 +52,8 @@ pub struct Inputs<'a> {
     pub accounts: Option<&'a Path>,
     /// The output of `sacctmgr -P show qos`.
     pub qos: Option<&'a Path>,
+    /// Outputs of `scontrol show config` or `sacct -P`, which tell the last job id.
+    pub job_ids: &'a [PathBuf],
 }
 
 /// The result of an import.
@@ -87,6 +90,7 @@ pub fn machines(slurm_conf: &Path) -> Result<Vec<Machine>, Error> {
             topology: None,
             accounts: None,
             qos: None,
+            job_ids: &[],
         },
         &mut ledger,
     )?;
@@ -107,6 +111,7 @@ pub fn import(inputs: Inputs<'_>) -> Result<Imported, Error> {
     ledger.check()?;
     let mut site = Site::new(&records, inputs.qos.is_some());
     let labels = translate(&mut site);
+    job_ids::translate(&mut site, job_ids::read(inputs.job_ids)?);
     ledger.check()?;
 
     let faults = site.policy.validate().into_iter();

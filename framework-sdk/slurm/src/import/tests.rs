@@ -10,7 +10,7 @@ use super::{Error, Imported, Inputs, Outcome, import};
 const ENFORCED: &str =
     "AccountingStorageEnforce=limits,qos\nPartitionName=p Nodes=ALL Default=YES\n";
 
-/// Imports files, among which `slurm.conf`, `dump` and `qos` are the inputs.
+/// Imports files, among which `slurm.conf`, `dump`, `qos` and `ids` are the inputs.
 fn try_files(files: &[(&str, &[u8])]) -> Result<Imported, Error> {
     let directory = tempfile::tempdir().expect("a directory");
     for (name, bytes) in files {
@@ -24,6 +24,9 @@ fn try_files(files: &[(&str, &[u8])]) -> Result<Imported, Error> {
         topology: None,
         accounts: Some(dump.as_path()).filter(|it| it.exists()),
         qos: Some(qos.as_path()).filter(|it| it.exists()),
+        job_ids: Some(directory.path().join("ids"))
+            .filter(|it| it.exists())
+            .as_slice(),
     })
 }
 
@@ -194,6 +197,7 @@ mod syntax {
             topology,
             accounts,
             qos,
+            job_ids: &[],
         });
         assert!(matches!(directory, Err(Error::Unreadable(_))));
     }
@@ -337,12 +341,42 @@ mod partitions {
     }
 
     #[test]
+    fn job_ids_continue_after_slurms() {
+        let with = |conf: &str, ids: &str| {
+            try_files(&[("slurm.conf", conf.as_bytes()), ("ids", ids.as_bytes())])
+        };
+        let config = "MpiDefault = none\nNEXT_JOB_ID             = 3200451\n";
+        let sacct = "User|JobID\nu1|7000002_[4-9]\nu1|12.batch\nu2|6999999+1\n";
+        for (conf, ids, first) in [
+            ("FirstJobId=500000", config, 5_000_000),
+            ("FirstJobId=500000", sacct, 9_000_000),
+            ("FirstJobId=20000000", config, 21_000_000),
+            ("ClusterName=c", "JobID|JobIDRaw\n9_1|1999999\n", 3_000_000),
+        ] {
+            let it = with(conf, ids).expect("an import");
+            it.assert_has("cluster", &format!("first_job_id = {first};"));
+            assert!(it.report.contains("Slurm's last was"), "{}", it.report);
+        }
+        for (conf, first) in [
+            ("FirstJobId=500000", 68_000_000),
+            ("MaxJobId=999999", 1_000_000),
+        ] {
+            let it = site(conf, "", "");
+            it.assert_has("cluster", &format!("first_job_id = {first};"));
+            assert!(it.report.contains("id is not known"), "{}", it.report);
+        }
+        for ids in ["JobID|User\n", "NEXT_JOB_ID = 0\n", "hello"] {
+            assert!(faults(with("ClusterName=c", ids)).contains("no job id found"));
+        }
+    }
+
+    #[test]
     fn global_settings() {
         let conf = "SelectType=select/linear EnforcePartLimits=ALL MaxMemPerCPU=1024\n\
             Licenses=cad:3,sim.x\nPartitionName=a Nodes=ALL\n\
             PartitionName=b Nodes=ALL MaxMemPerCPU=4096";
         let it = site(conf, "", "");
-        let cluster = "users_extend_time = false; whole_nodes = true; preemptible = false; \
+        let cluster = "first_job_id = 68000000; users_extend_time = false; whole_nodes = true; preemptible = false; \
             require_all_partitions = true";
         assert_eq!(it.table("cluster"), cluster);
         assert_eq!(it.table("partitions.a"), "max_memory_per_cpu = '1GiB'");

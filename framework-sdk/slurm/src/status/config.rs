@@ -16,7 +16,7 @@ const FIXED: &str = "AccountingStorageEnforce=associations,limits,qos \
     AcctGatherInterconnectType=acct_gather_interconnect/none \
     AcctGatherProfileType=acct_gather_profile/none BOOT_TIME=Unknown \
     CoreSpecPlugin=core_spec/none CpuFreqDef=Unknown DefMemPerNode=UNLIMITED \
-    EnforcePartLimits=ANY ExtSensorsType=ext_sensors/none FirstJobId=1 GresTypes=gpu \
+    EnforcePartLimits=ANY ExtSensorsType=ext_sensors/none GresTypes=gpu \
     HASH_VAL=Match HealthCheckNodeState=ANY JobAcctGatherType=jobacct_gather/cgroup \
     JobCompType=jobcomp/none JobContainerType=job_container/none \
     LaunchType=launch/slurm LogTimeFormat=iso8601_ms MaxJobId=4294967293 MaxMemPerNode=UNLIMITED \
@@ -123,6 +123,10 @@ pub fn settings(site: &Site) -> Vec<(String, String)> {
         (
             "JobDefaults",
             super::partition::job_defaults(&site.rules).unwrap_or("(null)".to_owned()),
+        ),
+        (
+            "FirstJobId",
+            site.rules.number(Key::FirstJobId).unwrap_or(1).to_string(),
         ),
         ("JobFileAppend", switch(Key::AppendOutput, false)),
         ("JobRequeue", switch(Key::Requeue, true)),

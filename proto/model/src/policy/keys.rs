@@ -122,6 +122,8 @@ macro_rules! keys {
 keys! {
     /// The cluster's name in Slurm's commands.
     Name "name" Name [Cluster];
+    /// The lowest number of a new job. Numbers never go back, even if it is lowered.
+    FirstJobId "first_job_id" Number [Cluster];
     /// The role's name in Slurm's commands.
     Account "account" Name [Role];
     /// A text for people.
