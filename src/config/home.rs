@@ -19,7 +19,7 @@ pub fn host_name() -> String {
 }
 
 /// The system's directory if this user may write there, as root and the package's accounts do.
-/// Otherwise it is the user's, and named after the host because machines often share a home.
+/// Otherwise it is the user's.
 #[must_use]
 pub fn of(daemon: &str) -> PathBuf {
     let system = Path::new(SYSTEM).join(daemon);
@@ -30,6 +30,12 @@ pub fn of(daemon: &str) -> PathBuf {
     if user.is_root() || owns_parent || access(&system, Access::WRITE_OK).is_ok() {
         return system;
     }
+    of_user(daemon)
+}
+
+/// The user's directory, which is named after the host because machines often share a home.
+#[must_use]
+pub fn of_user(daemon: &str) -> PathBuf {
     default_home(MemberKind::User, "")
         .with_file_name(daemon)
         .join(host_name())

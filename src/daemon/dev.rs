@@ -4,6 +4,7 @@
 //! It needs no root and listens on loopback by default. `mete demo` and the benchmarks build on it.
 
 mod banner;
+mod resume;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -36,10 +37,11 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use self::banner::banner;
-use super::dev_home;
+use self::resume::{Unfinished, check_absent_nodes, farewell};
+use super::dev_home::{self, Home};
 use super::dev_security::{self, enrol};
 use super::fake_size::FakeSize;
-use super::leftovers::{self, TempStateDir};
+use super::leftovers;
 use super::teardown::tear_down;
 use super::{bind, machine, publish};
 use crate::config::agent::Agent;
@@ -103,9 +105,13 @@ pub struct Dev {
     /// Put simulated nodes in racks of this size, with the labels rack=r1, rack=r2 and so on
     #[arg(long, value_name = "N", requires = "fake", value_parser = values::some)]
     pub fake_rack_size: Option<u32>,
-    /// Keep the state in this directory; by default it is deleted on exit
+    /// Keep the state in this directory [default: ~/.local/state/mete/dev-open/HOST; with --secure, as
+    /// with --accept-machines]
     #[arg(long, value_name = "DIR", value_parser = values::directory, value_hint = DirPath)]
     pub state_dir: Option<PathBuf>,
+    /// Start empty, and on exit kill the jobs and delete the state; the default with --fake or --headless
+    #[arg(long, conflicts_with_all = ["state_dir", "accept_machines"])]
+    pub temporary: bool,
     /// Let other machines join: be secure, listen on all interfaces, keep the state in
     /// ~/.local/state/mete/dev/HOST (for root, /var/lib/mete/dev), and print the line that adds a machine
     #[arg(long, conflicts_with_all = ["insecure", "headless"])]
@@ -136,6 +142,23 @@ pub struct Dev {
     /// Program that reads each job as JSON, and may change or refuse it
     #[arg(long, value_name = "PROGRAM", value_parser = values::directory, value_hint = FilePath)]
     pub submit_hook: Option<PathBuf>,
+}
+
+impl Dev {
+    /// Where the state is kept; `None` for a temporary cluster.
+    fn state_directory(&self) -> Option<PathBuf> {
+        // Simulated nodes would complete the jobs that wait for real ones. Programs start headless
+        // clusters, often several at once, and expect each to be empty.
+        let is_temporary = self.temporary || self.fake > 0 || self.headless;
+        if self.state_dir.is_some() || is_temporary && !self.accept_machines {
+            self.state_dir.clone()
+        } else if self.secure || self.accept_machines {
+            Some(home::of("dev"))
+        } else {
+            // A cluster that is secure stays so, which is why an open one has its own directory.
+            dev_home::if_usable(home::of_user("dev-open"))
+        }
+    }
 }
 
 /// What the cluster is made of.
@@ -228,8 +251,7 @@ pub struct DevCluster {
     first_node: String,
     parts: JoinSet<Outcome>,
     stop: watch::Sender<Stop>,
-    /// The temporary directory, if there is no state directory. It is removed at shutdown.
-    temporary: Option<TempStateDir>,
+    home: Home,
 }
 
 impl DevCluster {
@@ -268,10 +290,10 @@ impl DevCluster {
             ));
         }
         let address = publish(&listener, None, &[]).await;
-        let (home, temporary) =
-            dev_home::open(settings.state_directory.as_deref(), settings.is_demo)?;
+        let opened = dev_home::open(settings.state_directory.as_deref(), settings.is_demo)?;
+        let home = opened.path().to_owned();
         if is_secure {
-            dev_security::prepare(&home, temporary.is_some())?;
+            dev_security::prepare(&home, settings.state_directory.is_none())?;
         }
         let stop = watch::Sender::new(Stop::None);
         let mut cluster = Self {
@@ -283,7 +305,7 @@ impl DevCluster {
             first_node: String::new(),
             parts: JoinSet::new(),
             stop,
-            temporary,
+            home: opened,
         };
         cluster.spawn_master(settings, &home, listener);
         let client = Cluster::new(vec![address], READY_TIMEOUT);
@@ -293,6 +315,7 @@ impl DevCluster {
             })
             .await?;
         make_roles(&client, &settings.roles).await?;
+        check_absent_nodes(&client, &home, settings.nodes).await?;
         cluster.spawn_agents(settings, &home, &agent).await?;
         cluster.spawn_fakes(settings);
         if settings.batch {
@@ -324,7 +347,7 @@ impl DevCluster {
     /// could find them.
     pub async fn stop(mut self) -> Outcome {
         self.stop.send_replace(Stop::Frameworks);
-        if self.temporary.is_some() {
+        if let Home::Temporary(_) = self.home {
             tear_down(&self.client(CALL_TIMEOUT)).await;
         }
         self.stop.send_replace(Stop::All);
@@ -338,7 +361,7 @@ impl DevCluster {
             first
         };
         let ended = tokio::time::timeout(Duration::from_secs(10), ending).await;
-        if let Some(home) = &self.temporary {
+        if let Home::Temporary(home) = &self.home {
             // Anything left behind is in temporary directories.
             let _ = home.remove();
         }
@@ -598,6 +621,7 @@ pub async fn run(flags: Dev, start_page: StartPage) -> Outcome {
     if let Some(size) = &flags.fake_size {
         machine::check_gpus("--fake-size", size, flags.fake)?;
     }
+    let state_directory = flags.state_directory();
     let mut hook = load_variables::<Batch>("METE_SUBMIT_HOOK__")?.hook;
     hook.program = flags.submit_hook.or(hook.program);
     if let Some(fault) = hook.fault() {
@@ -614,9 +638,7 @@ pub async fn run(flags: Dev, start_page: StartPage) -> Outcome {
         fake: flags.fake,
         fake_size: flags.fake_size,
         fake_labels: machine::FakeLabels::new(flags.fake_label, flags.fake_rack_size)?,
-        state_directory: flags
-            .state_dir
-            .or_else(|| flags.accept_machines.then(|| home::of("dev"))),
+        state_directory,
         listen: flags.listen,
         insecure: flags.insecure,
         secure: flags.secure || flags.accept_machines,
@@ -640,16 +662,11 @@ pub async fn run(flags: Dev, start_page: StartPage) -> Outcome {
         error = cluster.failed() => return Err(error),
         () = stop_signal() => {}
     }
-    if let Some(directory) = settings.state_directory.as_ref().filter(|_| !headless) {
-        let directory = directory.display();
-        let more = if flags.accept_machines {
-            " --accept-machines"
-        } else {
-            ""
-        };
-        note(&format!(
-            "tasks keep running; resume with: mete dev{more} --state-dir {directory}"
-        ));
+    if !headless {
+        let client = cluster.client(CALL_TIMEOUT);
+        let jobs = tokio::time::timeout(CALL_TIMEOUT, Unfinished::count(&client)).await;
+        let jobs = jobs.ok().and_then(Result::ok);
+        note(&farewell(jobs, settings.state_directory.as_deref()));
     }
     cluster.stop().await
 }

@@ -3,25 +3,54 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use mete_agent::discover::lock::{DirectoryLock, LockError};
 use mete_agent::discover::separate::runtime_directory_of;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::note;
 use mete_model::Code;
 
-use super::leftovers::TempStateDir;
+use super::leftovers::{HOLDER, TempStateDir};
 use super::make_directory;
 
 /// A file that says that only the demo has used the directory.
 const DEMO_MARKER: &str = "demo";
 
-/// Returns the state directory, or else a temporary one with its lock.
-pub(super) fn open(
-    state_directory: Option<&Path>,
-    is_demo: bool,
-) -> Outcome<(PathBuf, Option<TempStateDir>)> {
+/// A dev cluster's directory, locked for as long as the cluster runs.
+#[derive(Debug)]
+pub(super) enum Home {
+    Kept {
+        path: PathBuf,
+        _lock: DirectoryLock,
+    },
+    /// It is removed at shutdown.
+    Temporary(TempStateDir),
+}
+
+impl Home {
+    pub(super) fn path(&self) -> &Path {
+        match self {
+            Self::Kept { path, .. } => path,
+            Self::Temporary(it) => &it.path,
+        }
+    }
+}
+
+/// The default directory, unless the user has no home or cannot write there.
+pub(super) fn if_usable(directory: PathBuf) -> Option<PathBuf> {
+    if directory.is_absolute() && make_directory(&directory).is_ok() {
+        return Some(directory);
+    }
+    note(&format!(
+        "warning: this cluster is temporary, because {} cannot be created; pass --state-dir DIR",
+        directory.display()
+    ));
+    None
+}
+
+/// Opens the state directory, or else a temporary one.
+pub(super) fn open(state_directory: Option<&Path>, is_demo: bool) -> Outcome<Home> {
     let Some(directory) = state_directory else {
-        let home = TempStateDir::make()?;
-        return Ok((home.path.clone(), Some(home)));
+        return TempStateDir::make().map(Home::Temporary);
     };
     make_directory(directory)?;
     check_home(directory)?;
@@ -29,8 +58,22 @@ pub(super) fn open(
     if directory.join("run").is_symlink() {
         run_directory(directory)?;
     }
+    let home = Home::Kept {
+        path: directory.to_owned(),
+        _lock: DirectoryLock::take(directory, HOLDER).map_err(from_lock)?,
+    };
     mark(directory, is_demo)?;
-    Ok((directory.to_owned(), None))
+    Ok(home)
+}
+
+fn from_lock(error: LockError) -> CliError {
+    let LockError::Held { directory, holder } = &error else {
+        return CliError::new(Code::StateDirectory, error.to_string());
+    };
+    let message = format!("{} is in use by {holder}", directory.display());
+    CliError::new(Code::StateDirectory, message)
+        .next("--temporary", "start a second cluster that keeps nothing")
+        .next("--state-dir DIR", "start one with its own state")
 }
 
 pub(super) fn run_directory(home: &Path) -> Outcome<PathBuf> {
@@ -85,7 +128,7 @@ fn check_home(directory: &Path) -> Outcome {
         if name == "master" {
             return Ok(());
         }
-        if !is_agent && !["run", "lost+found", DEMO_MARKER].contains(&name.as_str()) {
+        if !is_agent && !["run", "lock", "lost+found", DEMO_MARKER].contains(&name.as_str()) {
             unexpected.insert(name);
         }
     }

@@ -1,6 +1,6 @@
 //! Cleans up the tasks and directories of dev clusters that were killed.
 //!
-//! A dev cluster without a state directory uses a temporary directory and holds a lock in it for
+//! A temporary dev cluster has a directory under `TMPDIR`, and holds a lock in it for
 //! its whole life. If such a directory belongs to this user and its lock is free, its cluster is
 //! dead. The next dev cluster stops its tasks through their shims, as their agent would have.
 
@@ -25,7 +25,7 @@ use uuid::Uuid;
 const NAME: &str = "mete-dev-";
 
 /// The lock holder's name.
-const HOLDER: &str = "mete dev";
+pub(super) const HOLDER: &str = "mete dev";
 
 /// Timeout for stopping the tasks of one agent.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,6 +1,6 @@
 //! Teardown of a temporary cluster: removes its frameworks and kills their tasks.
 //!
-//! It runs when `dev` or `demo` stops without a state directory. A cluster that keeps its state
+//! It runs when a temporary `dev` or `demo` stops. A cluster that keeps its state
 //! leaves its tasks running, because the next start adopts them.
 
 use std::collections::BTreeSet;
@@ -72,13 +72,17 @@ async fn leave(cluster: &Cluster) -> Outcome {
     }
 }
 
-async fn live(cluster: &Cluster, real: &BTreeSet<String>) -> Outcome<Vec<RunRef>> {
+/// Selects the tasks that have not ended.
+pub(super) fn live_tasks() -> Filter {
     let states = ["staging", "starting", "running", "finishing"];
-    let filter = Filter {
+    Filter {
         states: states.map(str::to_owned).into(),
         ..Filter::default()
-    };
-    let (_, tasks) = cluster.list(Kind::Task, filter).await?;
+    }
+}
+
+async fn live(cluster: &Cluster, real: &BTreeSet<String>) -> Outcome<Vec<RunRef>> {
+    let (_, tasks) = cluster.list(Kind::Task, live_tasks()).await?;
     let runs = tasks.into_iter().filter_map(|object| match object.object {
         Some(Row::Task(task)) if real.contains(&task.node) => Some(RunRef {
             framework_id: task.framework_id,

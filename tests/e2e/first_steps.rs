@@ -680,10 +680,7 @@ fn dev_cleans_up_only_dead_clusters() {
     // Without a lock file, nothing proves that a directory's cluster is dead.
     let foreign = site.path("tmp/mete-dev-without-lock");
     std::fs::create_dir(&foreign).expect("a directory");
-    site.spawn(
-        "second",
-        &["dev", "--listen", "127.0.0.1:0", "--nodes", "1"],
-    );
+    site.spawn("second", &["dev", "--listen", "127.0.0.1:0", "--temporary"]);
     site.wait_for_log("second", "try: mete run");
     let log = site.daemon("second").log();
     let path = leftover.display().to_string();

@@ -13,6 +13,7 @@ mod compatibility;
 mod conformance;
 mod containers;
 mod crash_recovery;
+mod dev_state;
 mod devices;
 mod disk_io;
 mod durability;

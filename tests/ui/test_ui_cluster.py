@@ -143,7 +143,7 @@ def link_of(directory, *command):
 
 @pytest.mark.parametrize("flags", [[], ["--secure"]], ids=["open", "secure"])
 def test_dev_prints_a_working_link(visit, tmp_path, flags):
-    with link_of(tmp_path, "dev", "--listen=127.0.0.1:0", *flags) as link:
+    with link_of(tmp_path, "dev", "--temporary", "--listen=127.0.0.1:0", *flags) as link:
         page = visit(link, "jobs")
         expect(page.locator("#view")).to_contain_text("no jobs yet")
         expect(page.locator("header p")).to_contain_text(" at 127.0.0.1")

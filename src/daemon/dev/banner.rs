@@ -45,7 +45,7 @@ pub(super) async fn banner(settings: &Settings, cluster: &DevCluster, link: &str
     let is_secure = Credentials::of_process().is_some();
     let state = match &settings.state_directory {
         Some(directory) => format!("in {}", directory.display()),
-        None => "in memory, lost on exit (keep it with --state-dir DIR)".to_owned(),
+        None => "temporary, lost on exit (keep it with --state-dir DIR)".to_owned(),
     };
     note(&format!(
         "mete {} dev cluster ready in {:.1}s",

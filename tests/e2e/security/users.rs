@@ -199,7 +199,11 @@ fn dev_keeps_host_cluster_as_default() {
     let Some(mut cluster) = Cluster::with(&[]) else {
         return;
     };
-    cluster.spawn("dev", "root@m1", "dev --nodes 0 --listen 127.0.0.1:0");
+    cluster.spawn(
+        "dev",
+        "root@m1",
+        "dev --temporary --nodes 0 --listen 127.0.0.1:0",
+    );
     cluster.site.wait_for_log("dev", "pass --context dev");
     cluster.admin("mete access whoami; mete status --context dev");
     cluster.site.daemon("dev").stop();
