@@ -20,7 +20,7 @@ const PACKAGES: [&str; 5] = [
 const FOR_FRAMEWORKS: &str = "GroupService";
 
 /// Each RPC, and a command line that calls it.
-const REACHED: [(&str, &str); 75] = [
+const REACHED: [(&str, &str); 76] = [
     ("AccountingService.GetUsage", "mete usage report --since 7d"),
     ("AccountingService.ListGpus", "mete node gpus"),
     (
