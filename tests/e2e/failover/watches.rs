@@ -71,7 +71,7 @@ fn watchers_leave_a_leaderless_master() {
     isolate(&trio, old);
     trio.wait_for_leader_but(old);
     trio.site.set_address(&others);
-    trio.site.until_done(&["quota", "remove", "early", "--yes"]);
+    trio.site.until_done(&["quota", "rm", "early", "--yes"]);
     trio.site.until_done(&["quota", "set", "late"]);
 
     trio.site.wait_for_log("roles", "early  removed");

@@ -98,8 +98,8 @@ fn satisfied_claim_releases_other_offers() {
 #[test]
 fn changed_claim_gets_a_new_offer() {
     let changes: [fn(&mut Claim); 4] = [
-        |it| it.shape.cpu.0 = 4000,
-        |it| it.shape.cpu.0 = 500,
+        |it| *it = claim("c", "a", 4000, 1),
+        |it| *it = claim("c", "a", 500, 1),
         |it| it.expected_runtime = Some(Span::minutes(5)),
         |it| {
             it.terms = ClaimTerms {
