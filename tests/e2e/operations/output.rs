@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
-use mete_test_support::SmallDisk;
 use mete_test_support::wait::{holds, until};
+use mete_test_support::{SmallDisk, skip};
 use rustix::process::Signal;
 
 use crate::support::daemon::program_of;
@@ -117,7 +117,7 @@ fn slow_reader_gets_every_byte() {
         site.restart(daemon);
         read(part);
     }
-    site.wait_for_job("1", "state", "RUNNING");
+    site.wait_for_job("sh-1", "state", "RUNNING");
     assert!(wait_for_output(&site, 0) < 130_000_000, "the job waits");
     read(10_001..=20_000);
 
@@ -137,7 +137,7 @@ fn node_keeps_all_output_of_a_closed_pipe() {
     let mut client = run_into_pipe(&site, "seq -f %09999.0f 8000");
     drop(client.stdout.take());
 
-    site.wait_for_job("1", "state", "COMPLETED");
+    site.wait_for_job("sh-1", "state", "COMPLETED");
 
     assert!(client.wait().expect("it ends").success());
     assert_eq!(site.mete(&["logs", "1"]).done().len(), 80_000_000 - 1);
@@ -151,8 +151,9 @@ fn evict_client(site: &mut Site, flags: &[&str], code: i32) -> String {
     let args = [&["run", "--cpus=0.1"], flags, &["--", "sh", "-c", ATTEMPTS]];
     site.spawn("client", &args.concat());
     site.wait_for_log("client", "attempt 1");
-    site.cli("node drain n1 --deadline 1s --wait").done();
-    site.cli("node drain n1 --cancel").done();
+    let drain = format!("node drain {}", site.node("n1"));
+    site.cli(&format!("{drain} --deadline 1s --wait")).done();
+    site.cli(&format!("{drain} --cancel")).done();
     site.daemon("client").exits(code)
 }
 
@@ -210,16 +211,16 @@ fn only_the_first_attempt_empties_a_file() {
 
 #[test]
 fn private_tmp_is_kept() {
-    let site = Site::cluster();
+    let site = Site::dev(&[]);
     if !site.may_mount() {
-        return;
+        return skip("a private /tmp needs root");
     }
     for (job, script, is_kept) in [("1", "true", false), ("2", "echo 42 >/tmp/result", true)] {
         site.sh("run --cpus=0.1", script).done();
         let shown = site.mete(&["show", job]).done();
         assert_eq!(shown.contains("its /tmp is kept in"), is_kept, "{shown}");
     }
-    let [result] = &find(site.path("n1/tasks"), "result")[..] else {
+    let [result] = &find(site.root().to_owned(), "result")[..] else {
         panic!("one result");
     };
     assert_eq!(std::fs::read_to_string(result).expect("readable"), "42\n");
