@@ -170,7 +170,7 @@ fn dev_cluster_runs_without_root() {
     );
     let hog = "dd if=/dev/zero bs=200M count=1 | sleep 1000";
     let answer = site.sh("run --memory 50MiB", hog);
-    let is_ended = answer.code == 137 && answer.stderr.contains("memory limit of 50 MiB");
+    let is_ended = answer.code == 137 && answer.stderr.contains("OUT_OF_MEMORY");
     assert!(is_ended, "{answer}");
     assert_eq!(run(&of_root, &["id", "-u"]).done(), "0");
 }

@@ -158,7 +158,10 @@ fn run_beside_hog(site: &Site, mode: &[String], first: &str) -> (usize, String) 
     let careful = submit(site, mode, "--memory=800MiB", &script);
     wait_for_file(&site.path("work/ready"));
     let hog = "exec dd if=/dev/zero of=/dev/null bs=1100M count=1";
-    let (state, shown) = wait_for_end(site, &submit(site, &[], "--name=hog", hog));
+    // Some hosts limit an agent's containers and processes separately.
+    let mut hog_mode = mode.to_vec();
+    hog_mode.retain(|flag| !flag.starts_with("--reuse"));
+    let (state, shown) = wait_for_end(site, &submit(site, &hog_mode, "--name=hog", hog));
     let is_blamed = state == "FAILED" && shown.contains("NODE_OUT_OF_MEMORY");
     assert!(is_blamed, "{mode:?}: {shown}");
     std::fs::write(site.path("work/end"), "").expect("a file");

@@ -152,6 +152,9 @@ impl Supervisor {
         }
         dra::prepare_claims(run).await?;
         prepare::make_files(run).await?;
+        // The first sample subscribes to OOM events, and a container may run long before the
+        // runtime reports its start.
+        run.state.sample_memory().await;
         self.run_init_containers(&sandbox).await?;
         self.start_all(&sandbox).await?;
         self.watch(&sandbox).await
