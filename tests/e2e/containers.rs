@@ -222,8 +222,8 @@ fn peak_memory_counts_spikes_not_cache() {
     // Only the parent learns the peak of a process that has exited, so this one outlives a sample.
     let lasting_spike = "x=$(dd if=/dev/zero bs=30M count=1 | tr '\\0' x); x=; sleep 4";
     for (flags, spike, expected) in [
-        ("", "true", 0..30),
-        ("", "dd if=/dev/zero of=/dev/null bs=40M count=1", 30..100),
+        ("", "true", 0..10),
+        ("", "dd if=/dev/zero of=/dev/null bs=80M count=1", 70..100),
         (container.as_str(), "true", 0..30),
         (container.as_str(), lasting_spike, 30..150),
     ] {

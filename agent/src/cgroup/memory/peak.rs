@@ -8,6 +8,8 @@ use super::process::ProcessMemory;
 use crate::cgroup::{CgroupStats, Isolation, TaskCgroup};
 
 const PAGE_BYTES: u64 = 4096;
+/// The kernel counts resident pages in batches, so two readings may differ by this much.
+const COUNTER_ERROR: u64 = 1 << 20;
 
 /// The largest figures so far, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -53,8 +55,16 @@ impl MemoryPeak {
         self.held = self.held.max(bytes);
     }
 
-    /// Adds a process's `VmHWM` or `ru_maxrss`, in bytes.
-    pub(crate) fn add_max_rss(&mut self, bytes: u64) {
+    /// Adds the largest `ru_maxrss` of the children that `parent` has reaped, in bytes. A child
+    /// has its parent's pages until it executes, so a figure that these explain says nothing.
+    pub(crate) fn add_reaped(&mut self, max_rss: u64, parent: u32) {
+        let inherited = ProcessMemory::read(parent).map_or(0, |it| it.max_rss);
+        if max_rss > inherited + COUNTER_ERROR {
+            self.add_max_rss(max_rss);
+        }
+    }
+
+    fn add_max_rss(&mut self, bytes: u64) {
         self.process = self.process.max(bytes.saturating_sub(self.mapped));
     }
 

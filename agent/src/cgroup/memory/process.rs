@@ -21,7 +21,7 @@ impl ProcessMemory {
         pids.iter().copied().filter_map(Self::read).collect()
     }
 
-    fn read(pid: u32) -> Option<Self> {
+    pub(super) fn read(pid: u32) -> Option<Self> {
         let status = read(pid, "status")?;
         let bytes = |key| Some(number(&status, key)? << 10);
         Some(Self {

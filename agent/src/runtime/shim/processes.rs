@@ -60,7 +60,7 @@ impl Processes {
     pub(super) fn add_exited(&mut self, max_rss: u64) {
         let left = self.isolation.memory_held(&self.cgroup);
         self.memory.peak.add_held(left.unwrap_or(0));
-        self.memory.peak.add_max_rss(max_rss);
+        self.memory.peak.add_reaped(max_rss, std::process::id());
     }
 
     pub(super) fn oom_kills(&self) -> u64 {

@@ -77,7 +77,8 @@ impl Step {
             was_killed: reported.exit == Some(Exit::Signal(9)),
             is_reported: false,
         };
-        self.memory.peak.add_max_rss(reported.memory_peak_bytes);
+        let peak = &mut self.memory.peak;
+        peak.add_reaped(reported.memory_peak_bytes, self.helper);
         let (mut record, stats) = self.measure(isolation, clues);
         (record.exit, record.ended_ms) = (reported.exit, now_ms());
         record.state = if stats.oom_kills > 0 {
