@@ -113,7 +113,12 @@ fn missing_shared_directory_keeps_jobs() {
     );
     let sbatch = |flag| site.cli(&format!("{sbatch} {flag} --wrap true")).done();
     site.wait_for_job(&submit(&site, "--chdir=~", "true"), "state", "COMPLETED");
-    let kinds = ["", "--array=1-20", "--array=1-20 --reuse=2", "--gang=2"];
+    let kinds = [
+        "--no-requeue",
+        "--array=1-20",
+        "--array=1-20 --reuse=2",
+        "--gang=2",
+    ];
     let mut jobs =
         Vec::from(kinds.map(|it| submit(&site, &format!("--hold --chdir=~ {it}"), "true")));
     let start = "batch session start pool --cpus=0.1 --max=2 --chdir";

@@ -283,7 +283,7 @@ impl Avoidance {
                 let excused = self.excused.entry(job.number).or_default();
                 has_attempts = excused.entry(at).or_default().add(outage.since)
                     && element.attempts < super::alter::MAX_ATTEMPTS;
-                if failures.excuse((owner, at), &outage.failed_on, nodes) {
+                if failures.excuse((owner, at), &outage.failed_on, nodes, now) {
                     self.outages.trip(need, owner.number);
                 }
             }

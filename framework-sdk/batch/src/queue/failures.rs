@@ -49,6 +49,14 @@ struct History {
     avoid_until: Timestamp,
 }
 
+impl History {
+    /// Waits for another node, twice as long after each failed start.
+    fn avoid_from(&mut self, now: Timestamp) {
+        let doublings = self.attempts.saturating_sub(1).min(MAX_WAIT_DOUBLINGS);
+        self.avoid_until = now.after(Span(FIRST_WAIT.0 << doublings));
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     elements: BTreeMap<usize, History>,
@@ -137,9 +145,8 @@ impl Failures {
         }
         let history = self.elements.entry(history_of(job, at)).or_default();
         if history.backoff_until <= now {
-            let doublings = history.attempts.min(MAX_WAIT_DOUBLINGS);
-            history.avoid_until = now.after(Span(FIRST_WAIT.0 << doublings));
             history.attempts = history.attempts.saturating_add(1);
+            history.avoid_from(now);
             history.backoff_until = now.after(Span::seconds(backoff(history.attempts).as_secs()));
         }
         if cause == Some(ExecFailure::NotFound) && !self.has_started && may_be_typo(job) {
@@ -173,15 +180,20 @@ impl Failures {
         (job, at): (&Job, usize),
         outage: &Names,
         nodes: &[Node],
+        now: Timestamp,
     ) -> bool {
         self.is_hopeless = false;
+        let mut history = self
+            .elements
+            .remove(&history_of(job, at))
+            .unwrap_or_default();
+        // A missing program is no typo here, so it gets the full wait.
+        history.avoid_from(now);
         // Once the element has been everywhere, it goes round again: any node may recover first.
-        let history = self.elements.get(&history_of(job, at));
-        let tried = history.map(|it| it.not_started_on.clone());
-        if tried.is_some_and(|it| !self.can_exclude(job, nodes, &it)) {
-            let history = self.elements.entry(history_of(job, at)).or_default();
+        if !self.can_exclude(job, nodes, &history.not_started_on) {
             history.not_started_on.clear();
         }
+        self.elements.insert(history_of(job, at), history);
         !self.can_exclude(job, nodes, outage)
     }
 

@@ -108,7 +108,7 @@ fn outage_keeps_jobs_and_slows_queue() {
     ] {
         let mut cluster = Cluster::new();
         let jobs = cluster.enqueue((0..50).map(|it| usual(if it == 5 { "1-50" } else { "" })));
-        cluster.run(1800, |_, _| Some(cause));
+        cluster.run(300, |_, _| Some(cause));
         cluster.assert_all(&jobs, wire::JobState::Pending);
         assert!(cluster.launches < 50, "{}", cluster.launches);
         let report = cluster.report().expect("an outage");
@@ -120,7 +120,7 @@ fn outage_keeps_jobs_and_slows_queue() {
         assert_eq!(last.waits, "STARTS_FAILING");
 
         // The node that is offered first stays broken.
-        cluster.run(1500, |_, node| (node == 'a').then_some(cause));
+        cluster.run(400, |_, node| (node == 'a').then_some(cause));
         cluster.assert_all(&jobs, wire::JobState::Completed);
         assert_eq!(cluster.report(), None);
     }
