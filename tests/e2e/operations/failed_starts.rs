@@ -122,8 +122,9 @@ fn missing_shared_directory_keeps_jobs() {
     let mut jobs =
         Vec::from(kinds.map(|it| submit(&site, &format!("--hold --chdir=~ {it}"), "true")));
     let start = "batch session start pool --cpus=0.1 --max=2 --chdir";
+    let answer = r#"echo '{"ready":true}'; while read -r _; do echo '{"ok":true}'; done"#;
     let session = site
-        .cli(&format!("{start} {} -- cat", site.arg("home/ada")))
+        .sh(&format!("{start}={}", site.arg("home/ada")), answer)
         .done();
     std::fs::write(site.path("work/tasks"), "1\n2\n3\n").expect("a file");
     jobs.push(
