@@ -13,14 +13,11 @@ pub(crate) fn mete_binary() -> Result<PathBuf> {
     run(&mut cargo("build"), "dev")
 }
 
-/// An example from the tests' build. Alone, it would compile dependencies again with other features.
+/// An example of the SDK. Without the binary's package, dependencies would get other features.
 pub(crate) fn example(name: &str) -> Result<PathBuf> {
-    let artifacts = artifacts(&mut cargo("test --workspace --no-run"))?;
-    let mut examples = artifacts
-        .iter()
-        .filter(|it| it["target"]["kind"][0] == "example");
-    let example = examples.find(|it| it["target"]["name"] == name);
-    let path = example.and_then(|it| it["executable"].as_str());
+    let artifacts =
+        artifacts(cargo("build --package=mete --package=mete-sdk --example").arg(name))?;
+    let path = artifacts.iter().find_map(|it| it["executable"].as_str());
     Ok(path.context("cargo built no example")?.into())
 }
 

@@ -42,9 +42,10 @@ fn assert_plan(suites: &Suites, file: &str, depth: Depth, expected: &str) {
 fn a_crate_affects_the_suites_that_run_it() {
     let suites = suites();
     let batch = "+mete-batch +jobs mete-replay mete failover test_mail test_batch clippy
-        -mete-broker -mete-judges -test_framework -book -slurm -oracle";
+        -mete-broker -mete-judges -test_connection -book -slurm -oracle";
     assert_plan(&suites, BATCH, Subjects, batch);
-    let allocator = "+mete-allocator mete-judges mete-batch test_framework oracle -mete-agent -vm";
+    let allocator =
+        "+mete-allocator mete-judges mete-batch test_connection oracle -mete-agent -arm";
     assert_plan(&suites, "broker/allocator/src/lib.rs", Subjects, allocator);
     let page = "+test_ui_jobs test_first_hour manual -test_mail -durability -mete-batch";
     assert_plan(&suites, "broker/ui/src/assets/page.js", Subjects, page);
@@ -61,7 +62,12 @@ fn a_crate_affects_the_suites_that_run_it() {
 fn depth_chooses_among_affected_steps() {
     let suites = suites();
     assert_plan(&suites, BATCH, All, "slurm matrix e2e demo-build -semver");
-    assert_plan(&suites, "agent/src/cgroup/v2.rs", Gate, "mete-agent -vm");
+    assert_plan(
+        &suites,
+        "broker/allocator/src/lib.rs",
+        Gate,
+        "mete-allocator -oracle",
+    );
     let deferred = Plan::new(&suites, &[BATCH.to_owned()], Subjects).deferred_steps();
     assert!(deferred.contains(&"slurm") && !deferred.contains(&"semver"));
 }
