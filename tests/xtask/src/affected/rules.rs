@@ -81,8 +81,9 @@ pub(super) struct Subject {
 
 /// A suite's first row applies.
 pub(super) const SUBJECTS: &[Subject] = &[
+    subject(&["tests/e2e/history"], &["framework-sdk/batch/src/history"]),
     subject(
-        &["tests/e2e/jobs", "tests/e2e/scripts", "tests/e2e/history"],
+        &["tests/e2e/jobs", "tests/e2e/scripts"],
         &[
             "framework-sdk/batch/src",
             "framework-sdk/jobs/src",

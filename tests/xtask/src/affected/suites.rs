@@ -69,7 +69,7 @@ impl Suite {
         is_used || (self.named.iter()).any(|path| starts().any(|at| is_at(path, at)))
     }
 
-    /// Whether the file has its tests, or the code that they are about.
+    /// Whether the file has its tests, a helper that they import, or the code that they are about.
     pub(super) fn is_about(&self, file: &str, role: Role<'_>) -> bool {
         if let Kind::Crate { .. } = self.kind {
             return role == Role::Library(&self.name) || role == Role::Tests(&self.path);
@@ -77,8 +77,12 @@ impl Suite {
         let subject = SUBJECTS
             .iter()
             .find(|it| matches_any(&self.path, it.suites));
-        subject.is_some_and(|it| matches_any(file, it.code))
-            || self.modules.iter().any(|it| matches(file, it))
+        let is_own = match role {
+            Role::Tests(path) => path == self.path,
+            Role::Shared(_) => self.modules.iter().any(|it| matches(file, it)),
+            Role::Library(_) | Role::PythonPackage | Role::Page | Role::Unknown => false,
+        };
+        is_own || subject.is_some_and(|it| matches_any(file, it.code))
     }
 
     pub(super) fn is_in_step(&self, step: &str) -> bool {

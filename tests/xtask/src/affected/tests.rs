@@ -98,11 +98,11 @@ fn a_test_affects_those_that_import_it() {
     for (file, expected) in [
         (
             "tests/slurm/test_status.py",
-            "+test_status +test_mail -test_batch -manual",
+            "+test_status test_mail -test_batch -manual",
         ),
         (
             "tests/e2e/chaos/machines.rs",
-            "+chaos +security -manual -python",
+            "+chaos security -manual -python",
         ),
         ("tests/e2e/support/mod.rs", "chaos manual -python"),
         ("tests/matrix/lab.py", "+test_logins test_matrix -test_mail"),
