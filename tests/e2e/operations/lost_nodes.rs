@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{SCRIPT, SHARE, finish_job, show, start_job, starts, wait_for_starts};
+use super::{SHARE, finish_job, show, start_job, starts, wait_for_starts};
 use crate::addresses::{site_on, start_batch, start_master};
 use crate::chaos::has_namespaces;
 use crate::support::reap::alive_since;
@@ -165,8 +165,7 @@ fn cluster(action: &str) -> Site {
 #[test]
 fn requeued_attempts_do_not_overlap() {
     let mut site = cluster("requeue");
-    site.spawn("client", &["run", "--cpus=0.1", "--", "sh", "-c", SCRIPT]);
-    wait_for_starts(&site, 1);
+    start_job(&site, &[]);
     site.start_agent("n2", SHARE);
     site.kill("n1");
 
@@ -174,10 +173,7 @@ fn requeued_attempts_do_not_overlap() {
     finish_job(&site, "1", 2);
     let past = &show(&site, "1")["past"][0];
     assert_eq!(past["reason"], "NODE_UNREACHABLE");
-    // The last attempt's output has arrived, so the client succeeds.
-    let status = site.daemon("client").wait();
-    let log = site.daemon("client").log();
-    assert!(status.success() && log.contains("done\n"), "{log}");
+    assert_eq!(site.cli("logs 1").done(), "done");
 
     site.restart("n1");
     site.wait_for_agent("n1");

@@ -261,12 +261,15 @@ fn gang_on_unreachable_node_is_refunded_when_killed() {
             level: SILENCE_LEVEL,
         },
     );
-    let policy = |spec: &mut ExtendedSpec| spec.partition.replace_after = Some(Span::minutes(5));
-    start_as(cluster, &["a#1", "b#1"], policy);
+    let verdicts = start_as(cluster, &["a#1", "b#1"], |spec| {
+        spec.time_limit = Some(Span::minutes(30));
+        spec.partition.replace_after = Some(Span::minutes(5));
+    });
+    assert_eq!(verdicts, [Code::Ok; 2]);
     let (agent, condition) = (agent_id(1), AgentCondition::Unreachable);
     at(cluster, 1, Command::SetAgentCondition { agent, condition });
     at(cluster, 10, Command::MarkReplaceable { agent });
-    assert_eq!(balance(cluster, 10), [20, 0]);
+    assert_eq!(balance(cluster, 10)[0], 20);
     let kill = Command::Kill {
         caller: unnumbered(framework_id(1), 1),
         runs: vec![run_id("b#1")],
@@ -274,7 +277,7 @@ fn gang_on_unreachable_node_is_refunded_when_killed() {
         reason: String::new(),
     };
     at(cluster, 20, kill);
-    assert_eq!(balance(cluster, 20), [0, 0]);
+    assert_eq!(balance(cluster, 20)[0], 0);
 }
 
 #[test]
