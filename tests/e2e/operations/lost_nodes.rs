@@ -72,9 +72,9 @@ fn job_survives_by_default() {
     finish_job(&site, &job, 1);
 }
 
-/// Starts a gang of two on two nodes. Each rank appends its PID to `starts`, and notes a SIGTERM.
+/// Starts a gang of two on two nodes. Each rank appends its PID to `starts`, and notes a grace period.
 fn start_gang(site: &Site) -> String {
-    let script = "trap 'echo $$ >> stopped; exit 1' TERM; echo $$ >> starts; until [ -e end ]; do sleep 0.2; done";
+    let script = "trap 'sleep 2; echo $$ >> stopped; exit 1' TERM; echo $$ >> starts; until [ -e end ]; do sleep 0.2; done";
     let job = site
         .sh("submit --cpus=0.1 --gang 2 --spread node:1", script)
         .done();

@@ -46,4 +46,8 @@ async fn only_gang_gives_up_silent_node() {
             );
         }
     }
+    let master = broker.master().await.expect("a master");
+    let state = master.state();
+    let killed = state.all_runs().filter(|it| it.kill.is_some());
+    assert_eq!(Vec::from_iter(killed.map(|it| it.kill_grace().0)), [0, 0]);
 }
