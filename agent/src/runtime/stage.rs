@@ -4,12 +4,31 @@ use mete_model::details::ExecFailure;
 use mete_model::legacy;
 
 use std::fmt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 // The shim's steps whose failure is the task's fault. Exit records identify them by these strings,
 // and shims outlive an agent upgrade, so they must not change.
 pub(super) const EXECVE: &str = "execve";
 pub(super) const CHDIR: &str = "change directory";
 pub(super) const OPEN_OUTPUT: &str = "open the output file";
+
+/// Ends the text of a failed [`CHDIR`] for which [`is_unmounted`] holds.
+pub(super) const UNMOUNTED: &str = "; its file system seems not to be mounted";
+
+/// Whether a missing directory would lie below an unused mount point: an empty directory of root's near
+/// the top, such as `/home`. That tells an outage from a misspelled path.
+pub(super) fn is_unmounted(missing: &Path) -> bool {
+    const MAX_COMPONENTS: usize = 4;
+    let nearest = missing
+        .ancestors()
+        .find_map(|it| Some((it, it.metadata().ok()?)));
+    nearest.is_some_and(|(path, found)| {
+        found.uid() == 0
+            && path.components().count() <= MAX_COMPONENTS
+            && path.read_dir().is_ok_and(|mut it| it.next().is_none())
+    })
+}
 
 /// Checks a group's settings and mounts. A file that is missing there is not the program.
 pub(crate) const CHECK_CONTAINERS: &str = "check the containers";
@@ -37,6 +56,10 @@ impl Stage {
     #[must_use]
     pub fn exec_failure(&self, errno: i32, text: &str) -> ExecFailure {
         match (self.as_str(), errno) {
+            (CHDIR, libc::ESTALE | libc::EIO | libc::ENOTCONN | libc::EHOSTDOWN) => {
+                ExecFailure::FileSystem
+            }
+            (CHDIR, _) if text.ends_with(UNMOUNTED) => ExecFailure::FileSystem,
             (CHDIR | OPEN_OUTPUT, _) => ExecFailure::Setup,
             (_, libc::ENOENT) => ExecFailure::NotFound,
             (stage, 0) => {

@@ -47,7 +47,9 @@ impl ErrorCause {
             Self::Exec(ExecFailure::NotExecutable | ExecFailure::UnknownUser) => {
                 "COMMAND_NOT_EXECUTABLE"
             }
-            Self::Exec(ExecFailure::Setup | ExecFailure::Prolog) => "COMMAND_SETUP",
+            Self::Exec(ExecFailure::Setup | ExecFailure::Prolog | ExecFailure::FileSystem) => {
+                "COMMAND_SETUP"
+            }
         }
     }
 

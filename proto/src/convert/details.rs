@@ -23,7 +23,11 @@ const DNS_POLICIES: [(DnsPolicy, i32); 2] = [
     (DnsPolicy::Cluster, wire::DnsPolicy::Cluster as i32),
     (DnsPolicy::Node, wire::DnsPolicy::Node as i32),
 ];
-const EXEC_FAILURES: [(ExecFailure, i32); 6] = [
+const EXEC_FAILURES: [(ExecFailure, i32); 7] = [
+    (
+        ExecFailure::FileSystem,
+        wire::ExecFailure::FileSystem as i32,
+    ),
     (ExecFailure::NotFound, wire::ExecFailure::NotFound as i32),
     (
         ExecFailure::NotExecutable,

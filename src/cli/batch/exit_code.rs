@@ -97,7 +97,7 @@ const NEVER_RAN: [&str; 5] = [
 pub fn not_executed(failure: Option<ExecFailure>) -> u8 {
     match failure {
         Some(ExecFailure::NotFound | ExecFailure::MissingMount) => exit::COMMAND_NOT_FOUND,
-        Some(ExecFailure::Setup) => exit::METE_FAILED,
+        Some(ExecFailure::Setup | ExecFailure::FileSystem) => exit::METE_FAILED,
         Some(_) | None => exit::NOT_EXECUTABLE,
     }
 }

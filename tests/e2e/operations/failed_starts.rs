@@ -202,3 +202,27 @@ fn released_port_comes_last() {
     let ports = std::collections::BTreeSet::from_iter(lines(&site, "work/ports"));
     assert_eq!(ports.len(), 4, "{ports:?}");
 }
+
+#[test]
+fn first_job_waits_for_unmounted_file_system() {
+    let mut site = Site::with_master();
+    if !site.may_mount() {
+        return mete_test_support::skip("mount namespaces need root");
+    }
+    let mount = "mount -t tmpfs none /media && mkdir /media/ada && exec \"$@\"";
+    let prefix = ["unshare", "--mount", "sh", "-c", mount, "sh"];
+    site.set_prefix("n1", prefix.map(str::to_owned).into());
+    site.start_agent("n1", SHARE);
+    site.start_batch();
+    site.cli("run --chdir /media/ada true").done();
+    assert_eq!(site.cli("run --chdir /media/typo true").code, 125);
+    site.cli("run rmdir /media/ada").done();
+
+    let job = site.cli("submit --chdir /media/bob true").done();
+    site.wait_for_reason(&job, "STARTS_FAILING");
+    site.cli("status --check").refused(9, "CHECK_FAILED");
+    site.cli("run mkdir /media/bob").done();
+
+    site.wait_for_job(&job, "state", "COMPLETED");
+    site.cli("status --check").done();
+}

@@ -397,6 +397,13 @@ pub(super) fn failure(reported: &[u8], command: &[String]) -> Option<LaunchFailu
     let text = match command.first() {
         Some(program) if stage == stage::EXECVE => format!("'{program}': {text}"),
         Some(_) | None if subject.is_empty() => text,
+        Some(_) | None
+            if errno == libc::ENOENT
+                && stage == stage::CHDIR
+                && stage::is_unmounted(std::path::Path::new(&*subject)) =>
+        {
+            format!("{subject}: {text}{}", stage::UNMOUNTED)
+        }
         Some(_) | None => format!("{subject}: {text}"),
     };
     Some(LaunchFailure { stage, errno, text })

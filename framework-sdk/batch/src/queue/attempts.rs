@@ -296,7 +296,9 @@ impl Queue {
         if free {
             element.requeues = element.requeues.saturating_add(1);
         }
-        let failures = element.attempts.saturating_sub(evictions);
+        // An outage paces its own probes.
+        let blameless = evictions.saturating_add(self.avoidance.excused(number, at));
+        let failures = element.attempts.saturating_sub(blameless);
         let wait = u64::try_from(wait(end, failures).as_millis()).unwrap_or(u64::MAX);
         self.pending.delay(number, at, now.after(Span(wait)));
         if end_rules::has_reached_node(end) {

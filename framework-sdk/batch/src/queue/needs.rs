@@ -1,6 +1,7 @@
 //! What a job needs from a node in order to start. Jobs with a need in common fail together when
 //! the cluster stops meeting it, and a start of one shows that it is met for all.
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 
@@ -13,7 +14,7 @@ use crate::job::Job;
 /// The components of a path that usually name a file system, as in `/scratch/ada`.
 const FILE_SYSTEM_DEPTH: usize = 3;
 
-/// A hash of some of a job's settings, which always include its user.
+/// A hash of some of a job's settings. Those of an outage include its user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Need(u64);
 
@@ -35,9 +36,9 @@ impl Need {
         // An executor opens no output files; its tasks do.
         let files = job.spec.files.iter().filter(|_| !job.spawns());
         let files = files.flat_map(|it| [&it.output, &it.error]);
-        let outputs: Vec<_> = files
-            .filter_map(|file| Path::new(file).parent())
-            .map(|parent| Some(own.join(parent)).filter(|it| it != own))
+        let outputs: BTreeSet<_> = files
+            .filter_map(|file| Some(own.join(Path::new(file).parent()?)))
+            .filter(|parent| parent != own)
             .collect();
         Self::new((&job.spec.user, directory, outputs))
     }
@@ -50,6 +51,20 @@ impl Need {
         let components = Path::new(&job.spec.working_directory).components();
         let top: std::path::PathBuf = components.take(FILE_SYSTEM_DEPTH).collect();
         Self::paths(job, &top)
+    }
+
+    /// The top directory of the working directory, such as `/home`, whoever uses it.
+    pub(super) fn mount_point(job: &Job) -> Self {
+        Self::new(Path::new(&job.spec.working_directory).components().nth(1))
+    }
+
+    fn own_mount_point(job: &Job) -> Self {
+        Self::new((&job.spec.user, Self::mount_point(job).0))
+    }
+
+    /// Whether a node has found this job's file system missing, and not just a path in it.
+    pub(super) fn is_mount_point_of(self, job: &Job) -> bool {
+        self == Self::own_mount_point(job)
     }
 
     /// Everything else: the program, its input, and the containers and devices.
@@ -67,11 +82,12 @@ impl Need {
     }
 
     /// A job's needs, from the narrowest to the widest.
-    pub(super) fn all(job: &Job) -> [Self; 4] {
+    pub(super) fn all(job: &Job) -> [Self; 5] {
         [
             Self::command(job),
             Self::directory(job),
             Self::file_system(job),
+            Self::own_mount_point(job),
             Self::account(job),
         ]
     }
@@ -88,6 +104,7 @@ impl Need {
         let has_existed = spec.environment.get("SLURM_SUBMIT_DIR") == Some(&spec.working_directory);
         match failure.details.exec_failure {
             Some(ExecFailure::UnknownUser) => Self::account(job),
+            Some(ExecFailure::FileSystem) => Self::own_mount_point(job),
             None if is_plain && failure.reason == Some(mete_sdk::Code::PrepareFailed) => {
                 Self::account(job)
             }

@@ -114,6 +114,7 @@ impl Outages {
     /// Records a start, which ends the earlier outages of its needs.
     pub(super) fn started(&mut self, job: &Job, at: Timestamp) {
         self.last_start = self.last_start.max(at);
+        self.note_met(Need::mount_point(job), at);
         for need in Need::all(job) {
             self.note_met(need, at);
             if self.open.get(&need).is_some_and(|it| it.since <= at) {
@@ -149,7 +150,8 @@ impl Outages {
         let has_waited = job.wait.was_blocked || waited > AT_ONCE;
         let met = self.met.get(&need);
         let is_proven = met.is_some_and(|at| has_waited || *at >= job.submitted)
-            || self.open.get(&need).is_some_and(|it| it.is_proven);
+            || self.open.get(&need).is_some_and(|it| it.is_proven)
+            || need.is_mount_point_of(job) && self.met.contains_key(&Need::mount_point(job));
         // A job whose settings never had a chance gets the benefit of the doubt during an outage
         // of its user's other jobs, or of all jobs.
         let explains = |it: &Outage| {
@@ -230,6 +232,11 @@ impl Outages {
             let has_expired = now.since(outage.since) > MAX_AGE;
             if has_expired {
                 self.met.remove(need);
+                let waiting = outage.blocked.iter().chain(&outage.probes);
+                let mut waiting = waiting.filter_map(|it| jobs.get(it));
+                if let Some(job) = waiting.find(|it| need.is_mount_point_of(it)) {
+                    self.met.remove(&Need::mount_point(job));
+                }
             }
             if has_expired || !outage.has_jobs(jobs) {
                 over.push(*need);

@@ -165,6 +165,31 @@ fn new_directories_share_outage() {
 }
 
 #[test]
+fn missing_file_system_keeps_first_jobs() {
+    let mut cluster = Cluster::new();
+    let with_output = wire::JobSpec {
+        files: Some(wire::OutputFiles {
+            output: "out".to_owned(),
+            ..wire::OutputFiles::default()
+        }),
+        ..usual("")
+    };
+    let waited = cluster.enqueue([with_output]);
+    cluster.run(5, |_, _| Some(ExecFailure::Setup));
+    cluster.assert_all(&waited, wire::JobState::Pending);
+    cluster.run(30, |_, _| None);
+
+    let jobs = [cluster.submit(job("bob", "/home/bob/new", "1-20"))];
+    let never_mounted = [cluster.submit(job("bob", "/data/bob", ""))];
+    cluster.run(90, |_, _| Some(ExecFailure::FileSystem));
+    cluster.assert_all(&jobs, wire::JobState::Pending);
+    cluster.assert_all(&never_mounted, wire::JobState::Failed);
+    assert!(cluster.report().is_some());
+    cluster.run(45, |_, _| None);
+    cluster.assert_all(&jobs, wire::JobState::Completed);
+}
+
+#[test]
 fn deleted_directory_stalls_no_other() {
     let mut cluster = Cluster::new();
     let is_gone = |spec: &wire::JobSpec, _| {

@@ -111,4 +111,6 @@ pub enum ExecFailure {
     MissingMount,
     /// The node's prolog failed for this task.
     Prolog,
+    /// The file system of the working directory is not mounted, or has failed.
+    FileSystem,
 }
