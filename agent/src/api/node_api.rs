@@ -578,7 +578,7 @@ impl Follower {
                     ..LogEnd::default()
                 };
                 if task_directory(&self.api.state_directory, &self.run).exists() {
-                    "its node did not record how the run ended, and may have lost output in a crash"
+                    "its node did not record how the run ended, and may have lost output in a crash or on a full disk"
                         .clone_into(&mut end.incomplete);
                 }
                 end

@@ -105,6 +105,6 @@ fn note(ended: &Ended) -> String {
 pub(super) fn note_kept_tmp(end: &mut core::RunEnd, tmp: &Path) {
     if tmp.exists() {
         let separator = if end.note.is_empty() { "" } else { "; " };
-        end.note += &format!("{separator}its /tmp is kept in {}", tmp.display());
+        end.note += &format!("{separator}its /tmp was moved to {}", tmp.display());
     }
 }

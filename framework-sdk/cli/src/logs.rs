@@ -138,9 +138,7 @@ pub async fn copy(cluster: &Cluster, source: Source, options: CopyOptions) -> Ou
         copied = Box::pin(copy_to_end(cluster, source, &options, &receipts)) => copied,
         never = receipts.keep_sending(), if options.is_attached => match never {},
     };
-    if options.is_attached
-        && (reader_is_gone() || copied.as_ref().is_err_and(|it| it.is(Code::File)))
-    {
+    if options.is_attached && copied.as_ref().is_err_and(|it| it.is(Code::File)) {
         receipts.detach().await;
     }
     copied
@@ -157,7 +155,7 @@ async fn copy_to_end(
         .reading
         .since
         .map(|since| display::now().0.saturating_sub(since.0));
-    let mut unreachable_since = None;
+    let (mut unreachable_since, mut held) = (None, LongLine::default());
     let mut progress = Progress::new(options.progress, &source.label, "Ctrl-C to detach");
     loop {
         let mut logs = open(&source, options, since_ms, position.clone());
@@ -170,6 +168,10 @@ async fn copy_to_end(
                 Ok(Some(LogChunk::Lines(lines))) => {
                     progress.clear();
                     unreachable_since = None;
+                    let lines = match options.reading.prefix {
+                        true => held.pass(lines),
+                        false => lines,
+                    };
                     // A reader that pauses blocks the write, and must not block the receipts.
                     let (from, how) = (source.clone(), options.clone());
                     let writing = tokio::task::spawn_blocking(move || write(&from, &how, &lines));
@@ -186,6 +188,7 @@ async fn copy_to_end(
                     }
                 }
                 Ok(Some(LogChunk::End(end))) => {
+                    write(&source, options, &held.0)?;
                     return logs.incomplete().map_or(Ok(end), |why| {
                         let message = format!("the log of {} is incomplete: {why}", source.label);
                         Err(CliError::new(Code::LogIncomplete, message))
@@ -336,6 +339,28 @@ fn write(source: &Source, options: &CopyOptions, lines: &[LogLine]) -> Outcome {
         }
     }
     flush(&bytes, to_stderr)
+}
+
+/// Holds back the parts into which a node has split a long line, so that no other log's output comes
+/// between them.
+#[derive(Default)]
+struct LongLine(Vec<LogLine>);
+
+impl LongLine {
+    const PART_BYTES: usize = 16 << 10;
+    const MAX_PARTS: usize = 256;
+
+    /// Returns the lines that can be written.
+    fn pass(&mut self, lines: Vec<LogLine>) -> Vec<LogLine> {
+        let mut all = std::mem::take(&mut self.0);
+        all.extend(lines);
+        let is_split = |it: &&LogLine| it.partial && it.text.len() >= Self::PART_BYTES;
+        let parts = all.iter().rev().take_while(is_split).count();
+        if parts < Self::MAX_PARTS {
+            self.0 = all.split_off(all.len() - parts);
+        }
+        all
+    }
 }
 
 /// Prefixes the lines of one output stream. It holds the source whose line is unfinished.

@@ -14,7 +14,7 @@ use mete_cli::jobs::watch::JobWatch;
 use mete_cli::jobs::{self, label, source, state_name, unreachable};
 use mete_cli::logs::{self, CopyOptions, Reading, Source, Target};
 use mete_cli::output::progress::Progress;
-use mete_cli::output::{View, note};
+use mete_cli::output::{View, note, reader_is_gone};
 use mete_jobs::submit::flags::JobFlags;
 use mete_model::Code;
 use mete_proto::batch::v1::{Element, JobRow, JobSpec, JobState, WatchResponse};
@@ -111,6 +111,7 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let mut follower = JobFollower::new(&client, &answer.job, how, false);
     follower.forwards_stdin = has_input;
     follower.runs_once = runs_once;
+    follower.ends_with_reader = is_attached;
     let watching = follower.watch(flags.kill_on_interrupt);
     let watched = match limit {
         Some(limit) => tokio::time::timeout(limit, watching).await,
@@ -207,6 +208,8 @@ struct JobFollower<'a> {
     forwards_stdin: bool,
     /// Output of a second attempt would spoil that of the first.
     runs_once: bool,
+    /// Cancel the job when stdout is closed.
+    ends_with_reader: bool,
 }
 
 impl<'a> JobFollower<'a> {
@@ -224,6 +227,7 @@ impl<'a> JobFollower<'a> {
             only: None,
             forwards_stdin: false,
             runs_once: false,
+            ends_with_reader: false,
         }
     }
 
@@ -242,7 +246,13 @@ impl<'a> JobFollower<'a> {
                     Some(change) => self.take(change)?,
                     None => break,
                 },
-                Some(copied) = self.copies.step() => self.record(copied),
+                Some(copied) = self.copies.step() => {
+                    self.record(copied);
+                    // A local command would have died of SIGPIPE, and this one might never end.
+                    if reader_is_gone() && std::mem::take(&mut self.ends_with_reader) {
+                        self.cancel().await;
+                    }
+                }
                 _ = why.tick() => self.show_waiting_reason().await,
                 _ = ticks.tick() => {
                     if self.row.as_ref().is_none_or(|row| row.started_ms == 0) {

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
 use mete_test_support::wait::{holds, until};
@@ -132,15 +132,56 @@ fn slow_reader_gets_every_byte() {
 }
 
 #[test]
-fn node_keeps_all_output_of_a_closed_pipe() {
+fn attached_job_outlasts_a_full_disk() {
+    let mut site = Site::with_master();
+    let Some(disk) = SmallDisk::mount(&site.path("n1"), 100 << 10) else {
+        return;
+    };
+    site.start_agent("n1", &["--containers=off"]);
+    site.start_batch();
+    let script = "echo 0; until [ -e go ]; do sleep 0.1; done; seq 5000; echo $$ >pid";
+    let client = run_into_pipe(&site, script);
+    wait_for_output(&site, 0);
+    let filler = disk.path().join("filler");
+    std::fs::write(&filler, vec![0; 101 << 20]).expect_err("less room than that");
+    std::fs::write(site.path("work/go"), "").expect("writable");
+    until("the command to end", || {
+        let pid = std::fs::read_to_string(site.path("work/pid")).unwrap_or_default();
+        let is_gone = !Path::new("/proc").join(pid.trim()).exists();
+        holds(pid.ends_with('\n') && is_gone, || pid)
+    });
+
+    std::fs::remove_file(filler).expect("there");
+
+    let output = client.wait_with_output().expect("it ends");
+    assert!(output.status.success());
+    assert_eq!(output.stdout.lines().count(), 5001);
+}
+
+#[test]
+fn node_keeps_all_output() {
     let site = Site::cluster();
-    let mut client = run_into_pipe(&site, "seq -f %09999.0f 8000");
-    drop(client.stdout.take());
-
-    site.wait_for_job("sh-1", "state", "COMPLETED");
-
-    assert!(client.wait().expect("it ends").success());
+    site.sh("submit --cpus=0.1 --wait", "seq -f %09999.0f 8000")
+        .done();
     assert_eq!(site.mete(&["logs", "1"]).done().len(), 80_000_000 - 1);
+}
+
+#[test]
+fn closed_pipe_cancels_the_job() {
+    let site = Site::cluster();
+    let mut client = run_into_pipe(&site, "while echo y; do sleep 0.1; done");
+    drop(client.stdout.take());
+    site.wait_for_job("sh-1", "state", "CANCELLED");
+    assert_eq!(client.wait().expect("it ends").code(), Some(143));
+}
+
+#[test]
+fn long_lines_of_elements_stay_whole() {
+    let site = Site::cluster();
+    let output = site
+        .sh("run --cpus=0.1 --array=0-1", "seq -f %0299999.0f 3")
+        .done();
+    assert_eq!(output.lines().count(), 6);
 }
 
 /// Prints its attempt, and ends only in a later one.
@@ -218,7 +259,7 @@ fn private_tmp_is_kept() {
     for (job, script, is_kept) in [("1", "true", false), ("2", "echo 42 >/tmp/result", true)] {
         site.sh("run --cpus=0.1", script).done();
         let shown = site.mete(&["show", job]).done();
-        assert_eq!(shown.contains("its /tmp is kept in"), is_kept, "{shown}");
+        assert_eq!(shown.contains("its /tmp was moved to"), is_kept, "{shown}");
     }
     let [result] = &find(site.root().to_owned(), "result")[..] else {
         panic!("one result");

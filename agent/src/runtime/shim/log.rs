@@ -157,7 +157,12 @@ impl LogWriter {
         self.size >= self.allowed || self.content > 0
     }
 
-    /// Lets a task that is ending write without waiting, so that it can use its grace period.
+    /// Lets what is left of an ended task write as much as the disk takes.
+    pub(crate) fn lift_window(&mut self) {
+        self.allowed = u64::MAX;
+    }
+
+    /// Lets a task that is being stopped write without waiting, so that it can use its grace period.
     pub(crate) fn stop_waiting(&mut self) {
         self.client = None;
     }

@@ -206,7 +206,7 @@ impl Supervisor {
         }
         loop {
             self.step();
-            if self.stage == Stage::Clearing && self.is_over() {
+            if self.stage == Stage::Clearing && self.is_over() && self.write_last_output() {
                 let Some(until) = self.awaits_shutdown() else {
                     break;
                 };
@@ -280,6 +280,7 @@ impl Supervisor {
     }
 
     fn stop(&mut self, stop: &ShimStop) {
+        self.log.iter_mut().for_each(LogWriter::stop_waiting);
         let stays_frozen = !self.thaw_for_stop();
         let grace = match self.stage {
             _ if stays_frozen => Duration::ZERO,
@@ -446,8 +447,8 @@ impl Supervisor {
     /// Reads each stream at most `max_reads` times, so that a flood in one cannot starve the other.
     fn read_output(&mut self, max_reads: u32) {
         let Some(log) = &mut self.log else { return };
-        if self.ending.stop_asked || self.stage == Stage::Clearing {
-            log.stop_waiting();
+        if self.stage == Stage::Clearing {
+            log.lift_window();
         }
         self.is_held = log.is_behind();
         if self.is_held {
@@ -477,6 +478,21 @@ impl Supervisor {
                 }
             }
         }
+    }
+
+    /// Returns false while the disk has no room for output that a client waits for.
+    fn write_last_output(&mut self) -> bool {
+        // The pipes have no writers left, so the bound is only a safeguard.
+        self.read_output(1 << 20);
+        if let Some(log) = self.log.as_mut().filter(|_| !self.is_held) {
+            log.finish(now_ns());
+            self.is_held = log.is_behind();
+        }
+        if self.is_held {
+            // No process is left to kill, and these timers would end every wait at once.
+            (self.force_at, self.tick_at) = (None, None);
+        }
+        !self.is_held
     }
 
     fn reap(&mut self) {
@@ -665,13 +681,7 @@ impl Supervisor {
 
     /// Writes the exit record and sends the final event, once no process is left.
     fn finish(mut self) -> io::Result<()> {
-        // The pipes have no writers left, so the bound is only a safeguard.
-        self.read_output(1 << 20);
-        let mut dropped = 0;
-        if let Some(log) = &mut self.log {
-            log.finish(now_ns());
-            dropped = log.dropped_total();
-        }
+        let dropped = self.log.as_ref().map_or(0, LogWriter::dropped_total);
         self.sessions.end(self.ending.main);
         // A script can succeed although a step or a user of its huge pages has failed.
         let may_have_failed = self.ending.main != Some(MainEnd::Code(0))
