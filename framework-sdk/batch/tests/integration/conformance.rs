@@ -274,7 +274,7 @@ async fn gang_restarts_after_node_timeout() {
     let slow = node(NodeBuilder::default()).start_delay(Duration::from_secs(10));
     broker.add_node("n3", slow).await;
     broker.lose_node("n2").await;
-    broker.advance(Duration::from_secs(55)).await;
+    broker.advance(Duration::from_secs(295)).await;
     assert_eq!(broker.tasks().running(), 4, "it may come back");
     until_count(&broker, "all to be launched again", Tasks::launched, 8).await;
     broker.advance(Duration::from_secs(5)).await;
