@@ -425,7 +425,8 @@ impl Cluster {
             }
             // A restarted framework is back within moments.
             let pause = (start.elapsed() / 4).clamp(RETRY_INTERVAL / 10, RETRY_INTERVAL);
-            tokio::time::sleep(pause).await;
+            // Beyond the limit, a caller's own timeout would hide the cause.
+            tokio::time::sleep(pause.min(limit.saturating_sub(start.elapsed()))).await;
         }
     }
 
