@@ -492,6 +492,29 @@ mod tests {
         launches.map(|launch| launch.base.environment).collect()
     }
 
+    #[test]
+    fn elements_append_to_a_shared_file() {
+        for (array, output, appends) in [
+            ("0-3", "%x-%A.out", true),
+            ("0-3", "%N.out", true),
+            ("0-3", "%x-%3a.out", false),
+            ("0-3", "%j.out", false),
+            ("0-3", "%t.out", false),
+            ("7", "result", false),
+        ] {
+            let files = OutputFiles {
+                output: output.to_owned(),
+                ..OutputFiles::default()
+            };
+            let launches = launched(JobSpec {
+                array: array.to_owned(),
+                files: Some(files),
+                ..JobSpec::default()
+            });
+            assert_eq!(launches[0].contains_key(APPEND), appends, "{output}");
+        }
+    }
+
     fn files(output: &str) -> Option<OutputFiles> {
         Some(OutputFiles {
             output: output.to_owned(),

@@ -65,7 +65,7 @@ fn attempts_are_bounded() {
     for (nodes, idle, cause, expected, end) in [
         ("a", "a", Setup, "a", Failed),
         ("abcde", "abcde", Setup, "abc", Failed),
-        ("a", "a", UnknownUser, "aaaaaaa", Pending),
+        ("a", "a", UnknownUser, "aaaaaaaaaaaaaaa", Pending),
         ("ab", "a", NotFound, "aa", Failed),
         ("ab", "a", Setup, "aa", Pending),
     ] {

@@ -1,7 +1,5 @@
 //! Tests of building a job from flags.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use mete_common::values::DeviceCount;
 use mete_jobs::submit::flags::{JobFlags, Needs};
 use mete_jobs::submit::job::*;
@@ -19,29 +17,6 @@ fn missing_command_suggests_syntax() {
     let error = spec(&JobFlags::default(), None, Vec::new(), SUBMITTER).expect_err("no command");
     assert_eq!(error.code, Code::Usage);
     assert_eq!(error.next[0].0, "mete run echo hello");
-}
-
-#[test]
-fn warns_if_elements_share_a_file() {
-    static WARNINGS: AtomicUsize = AtomicUsize::new(0);
-    let mut submitter = SUBMITTER;
-    submitter.warn = |_| _ = WARNINGS.fetch_add(1, Ordering::Relaxed);
-    for (array, out, append, expected) in [
-        ("0-3", "%x-%A.out", false, 1),
-        ("0-3", "%x-%A.out", true, 0),
-        ("0-3", "%x-%3a.out", false, 0),
-        ("0-3", "%j.out", false, 0),
-        ("0-3", "/dev/null", false, 0),
-        ("7", "result", false, 0),
-    ] {
-        let mut flags = JobFlags {
-            array: Some(array.to_owned()),
-            ..JobFlags::default()
-        };
-        (flags.files.out, flags.files.append) = (Some(out.to_owned()), append);
-        spec(&flags, None, words("work"), submitter).expect("a job");
-        assert_eq!(WARNINGS.swap(0, Ordering::Relaxed), expected, "{out}");
-    }
 }
 
 #[test]
