@@ -293,7 +293,9 @@ pub async fn refresh_source(cluster: &Cluster, source: &mut Source) -> Option<St
 fn outcome(task: &Task) -> Option<String> {
     let (node, phase) = (&task.node, display::phase(task.phase()));
     if task.ended_ms == 0 {
-        let is_given_up = task.replaceable_since_ms != 0;
+        // A framework may go on waiting for a replaceable task, as batch does while its host answers.
+        let is_given_up =
+            task.replaceable_since_ms != 0 && (task.kill_owed || task.replaced_by.is_some());
         return is_given_up.then(|| format!("node {node} has been unreachable for too long"));
     }
     Some(match task.reason.as_str() {
@@ -484,6 +486,8 @@ mod tests {
         };
         assert_eq!(outcome(&task), None);
         task.replaceable_since_ms = 1;
+        assert_eq!(outcome(&task), None);
+        task.kill_owed = true;
         assert!(outcome(&task).is_some());
         task.set_phase(types::TaskPhase::Lost);
         (task.ended_ms, task.reason) = (2, "AGENT_GONE".to_owned());
