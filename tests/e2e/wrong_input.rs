@@ -375,7 +375,7 @@ fn stdout_failure_reports_outcome() {
         .stderr_has("job kept-1 was submitted anyway");
     site.mete(&["batch", "wait", "kept-1"]).done();
     full(&["run", "--cpus", "0.1", "--", "echo", "hi"])
-        .refused(1, "FILE")
+        .refused(125, "FILE")
         .stderr_has("is COMPLETED");
     let failed = full(&["run", "--cpus", "0.1", "--", "sh", "-c", "echo hi; exit 9"]);
     assert_eq!(failed.code, 9, "{failed}");
