@@ -146,8 +146,8 @@ pub struct Launch {
     pub cores: Vec<u32>,
     /// What comes with its devices. Their nodes need not be named in `limits`.
     pub edits: Edits,
-    /// The directory that is mounted as the run's private `/tmp` and removed with its records.
-    /// `None` uses the host's.
+    /// The directory that is mounted as the run's private `/tmp`; `None` uses the host's. Unless the
+    /// run leaves it empty, it then moves up one level, out of the directory that only the agent can enter.
     pub tmp: Option<PathBuf>,
     /// The directory for the containers' disk volumes, removed when the run ends.
     pub volumes: PathBuf,

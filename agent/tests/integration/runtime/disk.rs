@@ -15,7 +15,6 @@ fn writer(node: &Node, task: &str, mib: u64) -> Launch {
     let mut launch = node.launch(task, "dd if=/dev/zero of=big bs=64k count=128 2>&1");
     let own = node.directory.join("tasks").join(task);
     launch.working_directory = own.join("work");
-    launch.tmp = Some(own.join("tmp"));
     launch.limits.disk = Some(DiskLimit {
         directory: own,
         bytes: mib * MIB,

@@ -110,7 +110,7 @@ impl Node {
                 cpu_milli: 100,
                 ..Limits::default()
             },
-            tmp: Some(self.directory.join("tmp").join(task)),
+            tmp: Some(self.directory.join("tasks").join(task).join("private/tmp")),
             ..Launch::with_defaults(named(&self.directory, task), command, &self.directory)
         }
     }

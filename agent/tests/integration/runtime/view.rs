@@ -59,13 +59,9 @@ fn processes_dev_and_tmp_are_private() {
         let name = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("procfs");
         assert_eq!(*host, name.trim());
         assert!(!Path::new("/tmp/mine").exists());
-        let tmp = directory.join("tmp/look");
-        assert!(
-            tmp.join("mine").exists(),
-            "it is on the disk until the run is forgotten"
-        );
         node.runtime.forget(&named(&directory, "look"));
-        wait_for("its /tmp is removed", || !tmp.exists()).await;
+        let kept = std::fs::read_to_string(directory.join("tasks/look/tmp/mine"));
+        assert_eq!(kept.expect("its /tmp is kept"), "mine\n");
     });
 }
 
