@@ -140,13 +140,13 @@ async fn of_element(client: &Client, name: &str, row: &JobRow) -> Option<Explain
     let own = jobs::as_job(&row, &elements);
     let failure = jobs::has_failed(element).then(|| failure_cause(element));
     let summary = summary::of(&own, None, failure.as_deref());
-    let state = if own.ended_ms == 0 {
-        "running"
+    let (state, shown) = if own.ended_ms == 0 {
+        ("running", jobs::shown_state(&own).to_lowercase())
     } else {
-        "ended"
+        ("ended", "ended".to_owned())
     };
     Some(ExplainResponse {
-        title: format!("{}  {state}", own.job),
+        title: format!("{}  {shown}", own.job),
         state: state.to_owned(),
         reasons: vec![reason(
             Code::NothingWaits.as_str(),
@@ -190,7 +190,7 @@ fn is_nothing(reason: &Reason) -> bool {
 /// The header of a job that has not ended.
 fn title(row: &JobRow) -> String {
     let progress = match row.pending {
-        0 => "running".to_owned(),
+        0 => jobs::shown_state(row).to_lowercase(),
         pending => format!("{pending} of {} waiting", row.elements),
     };
     let age = display::ago(row.submitted_ms);

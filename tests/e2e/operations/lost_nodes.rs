@@ -30,6 +30,7 @@ fn commands_report_unknown_outcome() {
         let text = site.mete(&command).done();
         assert!(text.contains(&unknown), "{text}");
         assert!(text.contains("time limit has passed"), "{text}");
+        assert!(!text.contains("  running  "), "{text}");
     }
     for line in ["ps", "show 1"] {
         let text = site.cli(line).done();
