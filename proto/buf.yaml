@@ -32,7 +32,7 @@ lint:
       - mete/internal
     COMMENT_SERVICE:
       - mete/internal
-# Checked against the image of each release; see docs/internals/compatibility.md.
+# Checked against the last release; see docs/internals/compatibility.md.
 breaking:
   # Everything that a program in another language can notice. It holds for what only masters and
   # agents read too: a log that was written must be read for ever.

@@ -42,8 +42,6 @@ pub mod bench;
 pub mod bundle;
 pub mod calendar;
 mod clock;
-#[cfg(test)]
-mod compatibility;
 pub mod config;
 pub mod context;
 pub mod events;

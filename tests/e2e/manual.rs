@@ -2,9 +2,11 @@
 //!
 //! A block with a title, as in ```` ```sh title="job.sh" ````, is saved for them as a file. A line
 //! `<!-- varies: ada 2.7s -->` names the words of the next block's output that differ on each run.
+//! Where the last release's page had other commands or files, those must work too.
 
 use std::path::Path;
 
+use crate::compatibility::released;
 use crate::support::command::{Answer, run_command};
 use crate::support::{METE, Site, daemon, holds, until};
 
@@ -128,37 +130,30 @@ fn shell(site: &Site, line: &str) -> Answer {
 
 #[test]
 fn quick_start() {
-    follow("docs/quick-start.md", &Site::dev(&["--nodes", "1"]));
+    follow("docs/quick-start.md", || Site::dev(&["--nodes", "1"]));
 }
 
 #[test]
 fn guides_on_one_node() {
     let pages = "jobs gangs short-tasks slurm services troubleshooting";
     for page in pages.split(' ') {
-        follow(&format!("docs/{page}.md"), &Site::dev(&["--nodes", "1"]));
+        follow(&format!("docs/{page}.md"), || Site::dev(&["--nodes", "1"]));
     }
 }
 
 #[test]
 fn backfill_example() {
     let node = "cpu=8,mem=32GiB";
-    let site = Site::dev(&["--nodes", "0", "--fake", "1", "--fake-size", node]);
-    follow("docs/queue.md", &site);
+    let flags = ["--nodes", "0", "--fake", "1", "--fake-size", node];
+    follow("docs/queue.md", || Site::dev(&flags));
 }
 
 #[test]
 fn quota_example() {
-    let site = Site::dev(&[
-        "--nodes",
-        "0",
-        "--fake",
-        "2",
-        "--role",
-        "physics",
-        "--role",
-        "chemistry",
-    ]);
-    follow("docs/quota.md", &site);
+    let flags = "--nodes 0 --fake 2 --role physics --role chemistry";
+    follow("docs/quota.md", || {
+        Site::dev(&Vec::from_iter(flags.split(' ')))
+    });
 }
 
 #[test]
@@ -182,31 +177,53 @@ fn administrator_guides() {
             .into_iter()
             .chain(flags.split(' '))
             .collect();
-        follow(&format!("docs/{page}.md"), &Site::dev(&flags));
+        follow(&format!("docs/{page}.md"), || Site::dev(&flags));
     }
 }
 
 #[test]
 fn accounting_example() {
-    let site = Site::dev(&["--nodes", "0", "--fake", "2"]);
-    for role in ["chemistry", "physics"] {
-        site.cli(&format!("quota set {role} --weight 1")).done();
-        let submit = format!("submit --role {role} --cpus 16 -- sleep 100000");
-        site.cli(&submit).done();
-    }
-    follow("docs/operate/accounting.md", &site);
+    follow("docs/operate/accounting.md", || {
+        let site = Site::dev(&["--nodes", "0", "--fake", "2"]);
+        for role in ["chemistry", "physics"] {
+            site.cli(&format!("quota set {role} --weight 1")).done();
+            let submit = format!("submit --role {role} --cpus 16 -- sleep 100000");
+            site.cli(&submit).done();
+        }
+        site
+    });
 }
 
-fn follow(page: &str, site: &Site) {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
+/// Follows a page, and its released edition if that differs, each on a new cluster.
+fn follow(path: &str, start: impl Fn() -> Site) {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     let page = std::fs::read_to_string(page).expect("the page");
-    for (name, text) in files(&page) {
-        std::fs::write(site.path("work").join(name), text).expect("writable");
-    }
     let all = examples(&page);
     let prompts = page.lines().filter(|line| line.starts_with("$ ")).count();
     assert!(prompts > 0, "the page has no commands");
     assert_eq!(all.len(), prompts, "a command is outside a console block");
+    run(&page, &all, &start());
+
+    let Some(old_page) = released(path) else {
+        return;
+    };
+    let mut old = examples(&old_page);
+    let commands = [&old, &all].map(|it| it.iter().map(|example| &example.command));
+    let [old_commands, commands] = commands;
+    if old_commands.eq(commands) && files(&old_page).eq(files(&page)) {
+        return;
+    }
+    // Wording and layout may change, so only the lines that the page still shows are expected.
+    let is_shown = |line: &String| all.iter().any(|it| it.expected.contains(line));
+    old.iter_mut().for_each(|it| it.expected.retain(is_shown));
+    eprintln!("following the released {path}");
+    run(&old_page, &old, &start());
+}
+
+fn run(page: &str, all: &[Example], site: &Site) {
+    for (name, text) in files(page) {
+        std::fs::write(site.path("work").join(name), text).expect("writable");
+    }
     let mut plan = String::new();
     for Example { command, expected } in all {
         let words = command.split(' ');
@@ -215,11 +232,11 @@ fn follow(page: &str, site: &Site) {
         let output = until(&format!("what the page shows of {command:?}"), || {
             let answer = shell(site, &line);
             let is_done = answer.code == 0;
-            assert!(is_done || is_read_only(&command), "{answer}");
+            assert!(is_done || is_read_only(command), "{answer}");
             let printed = answer.stdout.clone();
-            let missing = missing(&expected, &printed);
+            let missing = missing(expected, &printed);
             assert!(
-                missing.is_none() || is_read_only(&command),
+                missing.is_none() || is_read_only(command),
                 "{missing:?}: {answer}"
             );
             holds(is_done && missing.is_none(), || {

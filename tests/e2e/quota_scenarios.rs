@@ -13,6 +13,16 @@ fn examples_meet_expectations() {
     simulate_all("docs/operate/scenarios", 35);
 }
 
+#[test]
+fn every_key_is_accepted() {
+    let file = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/e2e/scenarios/every_key.toml"
+    );
+    let answer = Site::new().mete(&["quota", "simulate", file]);
+    assert_eq!(answer.code, 0, "{answer}");
+}
+
 /// Trees and workloads in which an owner could miss its guarantee.
 #[test]
 fn guarantees_hold_in_every_tree() {

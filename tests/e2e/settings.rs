@@ -79,6 +79,29 @@ fn environment_overrides_files() {
 }
 
 #[test]
+fn client_config_selects_cluster() {
+    let site = Site::new();
+    let text = r#"current = "prod"
+contexts.prod = { masters = ["m1:7443", "m2:7443"], protected = true }
+contexts.test = { masters = ["t1:7443"] }
+slurm_roles.physics = "research/vision""#;
+    std::fs::write(site.path("client.toml"), text).expect("written");
+    let file = site.arg("client.toml");
+    site.mete(&["config", "validate", &file]).done();
+    for (variable, masters) in [
+        (("METE_CONFIG", file.as_str()), "m1:7443,m2:7443"),
+        (("METE_CONTEXT", "test"), "t1:7443"),
+        (("METE_MASTER", "a:7443,b:7443"), "a:7443,b:7443"),
+    ] {
+        let variables = [("METE_CONFIG", file.as_str()), variable];
+        let answer = command::run(&site, &["config", "show", "-ojson"], &variables);
+        let shown = command::Envelope::read(&answer);
+        let row = shown.find("name", "masters").expect("a row");
+        assert_eq!(row["value"], masters, "with {variable:?}");
+    }
+}
+
+#[test]
 fn agent_check_reports_masters_and_clock() {
     let mut site = Site::new();
     site.start_master();

@@ -1,6 +1,7 @@
 """Reads the code blocks of the manual, so that tests run what a reader would copy."""
 
 import re
+import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,9 +17,19 @@ class Block:
     text: str
 
 
-def blocks(page, language=None):
+def current(page):
+    return (ROOT / page).read_text()
+
+
+def released(page):
+    """The text that `page` had in the last release."""
+    commit = current("tests/releases.txt").split()[-1]
+    return subprocess.check_output(["git", "show", f"{commit}:{page}"], cwd=ROOT, text=True)
+
+
+def blocks(page, language=None, edition=current):
     """The blocks of `page`, a path from the top of the repository, in order."""
-    found = [Block(*match) for match in FENCE.findall((ROOT / page).read_text())]
+    found = [Block(*match) for match in FENCE.findall(edition(page))]
     found = [block for block in found if language in (None, block.language)]
     assert found, f"{page} has no {language or 'code'} blocks"
     return found

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from pages import ROOT, assert_shown, blocks, commands
+from pages import ROOT, assert_shown, blocks, commands, current, released
 
 from mete.testing import wait_until
 
@@ -21,9 +21,22 @@ def is_rust(block):
     return block.language == "rust" or "cargo " in block.text
 
 
-# A block of plain text is an input for both programs.
-PYTHON = [block for block in blocks(PAGE) if not is_rust(block)]
-RUST = [block for block in blocks(PAGE) if is_rust(block) or block.language == "text"]
+def python_steps(edition):
+    return [block for block in blocks(PAGE, edition=edition) if not is_rust(block)]
+
+
+def rust_steps(edition):
+    # A block of plain text is an input for both programs.
+    return [block for block in blocks(PAGE, edition=edition) if is_rust(block) or block.language == "text"]
+
+
+def editions(steps):
+    """Runs a test with today's steps, and with the last release's if they differ."""
+    distinct = {tuple(steps(it)): it.__name__ for it in (released, current)}
+    return pytest.mark.parametrize("steps", list(distinct), ids=list(distinct.values()))
+
+
+PYTHON, RUST = python_steps(current), rust_steps(current)
 
 
 def source(steps, name):
@@ -85,8 +98,9 @@ def assert_survives_a_kill(cluster, directory, *program):
     assert_shown([f"line-2 gets …:{runs[-1][1]}"], first.communicate()[0])
 
 
-def test_python_tutorial(terminal, cluster, tmp_path):
-    terminal.follow(PYTHON, fault_script="process-and-leader-die")
+@editions(python_steps)
+def test_python_tutorial(terminal, cluster, tmp_path, steps):
+    terminal.follow(steps, fault_script="process-and-leader-die")
     assert_survives_a_kill(cluster, tmp_path, sys.executable, tmp_path / "worklist.py")
 
 
@@ -116,7 +130,8 @@ def test_rust_tutorial_shows_the_code_that_the_workspace_builds(path):
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_rust_tutorial_from_a_git_url(terminal, cluster, tmp_path):
+@editions(rust_steps)
+def test_rust_tutorial_from_a_git_url(terminal, cluster, tmp_path, steps):
     """Builds without the workspace's lock file, profiles, toolchain file and Cargo settings."""
     target = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "mete/tutorial-target")
     target.mkdir(parents=True, exist_ok=True)
@@ -125,6 +140,6 @@ def test_rust_tutorial_from_a_git_url(terminal, cluster, tmp_path):
         fcntl.flock(lock, fcntl.LOCK_EX)
         # Only third-party crates can be reused: each commit builds ours under new names.
         terminal.run('rm -rf "$CARGO_TARGET_DIR"/debug/build/{mete,mete-*,hello*,worklist*}')
-        terminal.run(RUST[0].text)
-        terminal.follow(RUST)
+        terminal.run(steps[0].text)
+        terminal.follow(steps)
         assert_survives_a_kill(cluster, tmp_path, target / "debug/worklist")

@@ -7,14 +7,25 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{arg, read, releases};
+use super::{arg, read};
 use crate::support::reap::entries;
 use crate::support::{CLIENT, Site, free_port, holds, until};
 
 /// The recorded clusters of all releases, open and secure.
 pub(super) fn archives() -> Vec<PathBuf> {
-    let files = releases().into_iter().flat_map(|it| entries(&it));
-    files.filter(|it| arg(it).ends_with(".tar.gz")).collect()
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/compatibility");
+    let files = entries(&root).into_iter().flat_map(|it| entries(&it));
+    let archives = Vec::from_iter(files.filter(|it| arg(it).ends_with(".tar.gz")));
+    assert!(!archives.is_empty(), "no archives in {}", root.display());
+    archives
+}
+
+/// The open clusters of the releases that have a site policy, a calendar and a history database.
+pub(super) fn site_archives() -> Vec<PathBuf> {
+    let mut archives = archives();
+    archives.retain(|it| it.ends_with("state.tar.gz") && it.with_file_name("policy.toml").exists());
+    assert!(!archives.is_empty(), "no release has a site policy");
+    archives
 }
 
 fn free_address() -> String {
@@ -68,16 +79,9 @@ pub(super) fn use_credentials(site: &mut Site, process: &str, member: &str) {
     site.set_prefix(process, vec!["env".to_owned(), variable]);
 }
 
-fn metrics_flag() -> String {
-    format!("--metrics={}", free_address())
-}
-
 pub(super) fn spawn(site: &mut Site, daemon: &str, flags: &[&str]) {
-    let (config, metrics) = (format!("--config={daemon}.toml"), metrics_flag());
-    site.spawn(
-        daemon,
-        &[&[daemon, "start", &config, &metrics], flags].concat(),
-    );
+    let config = format!("--config={daemon}.toml");
+    site.spawn(daemon, &[&[daemon, "start", &config], flags].concat());
 }
 
 pub(super) fn start_master(site: &mut Site, directory: &str) {
@@ -118,7 +122,7 @@ pub(super) fn start_new_agent(site: &mut Site, flags: &[&str]) {
         ])
         .done();
     }
-    site.start_agent("new", &[flags, &[metrics_flag().as_str()]].concat());
+    site.start_agent("new", flags);
 }
 
 /// Starts a master and the batch framework on a recorded master directory.

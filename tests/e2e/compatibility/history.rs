@@ -2,23 +2,11 @@
 //!
 //! The oldest jobs of a recorded cluster have left its queue, so only the database has them.
 
-use std::path::PathBuf;
-
-use super::cluster::{archives, start_batch, start_master, unpack};
+use super::cluster::{site_archives, start_batch, start_master, unpack};
 use super::read;
 use super::stored::{DERIVED, assert_answers};
 use crate::support::postgres::Postgres;
 use crate::support::{Site, holds, until};
-
-/// The open clusters of the releases that have a history database.
-fn archives_with_history() -> Vec<PathBuf> {
-    let mut archives = archives();
-    archives.retain(|it| {
-        it.ends_with("state.tar.gz") && it.with_file_name("probes/state/history.sh").exists()
-    });
-    assert!(!archives.is_empty(), "no release has a history");
-    archives
-}
 
 /// Checks that a batch framework with these variables reads the old jobs and can add another.
 fn check(mut site: Site, variables: &[&str]) {
@@ -28,6 +16,16 @@ fn check(mut site: Site, variables: &[&str]) {
     start_master(&mut site, "master");
     start_batch(&mut site);
     assert_answers(&site, "batch.json", DERIVED);
+    let sacct = "slurm sacct -anP -S 2089-01-01 -E 2091-01-01 --name=archived";
+    let fields = "JobName,State,ExitCode,Account,Partition,QOS,Timelimit,NodeList,Comment";
+    let rows = site.cli(&format!("{sacct} --format={fields}")).done();
+    let expected = [
+        "archived|COMPLETED|0:0|physics|short|debug|00:10:00|n3|note",
+        "batch|COMPLETED|0:0|physics||||n3|",
+        "first|COMPLETED|0:0|physics||||n3|",
+        "second|FAILED|1:0|physics||||n3|",
+    ];
+    assert_eq!(Vec::from_iter(rows.lines()), expected);
 
     site.daemon("batch").stop();
     prefix.push("METE_HISTORY__RECENT_JOBS=0".to_owned());
@@ -46,14 +44,14 @@ fn check(mut site: Site, variables: &[&str]) {
 
 #[test]
 fn sqlite_opens_and_grows() {
-    for archive in archives_with_history() {
+    for archive in site_archives() {
         check(unpack(&archive), &[]);
     }
 }
 
 #[test]
 fn postgres_opens_and_grows() {
-    for archive in archives_with_history() {
+    for archive in site_archives() {
         let Some(server) = Postgres::new() else {
             return;
         };

@@ -1,26 +1,33 @@
-//! Checks a release's settings, scenario keys, reason codes and JSON keys. Additions pass.
+//! Checks the settings and the JSON schema that the last release documents. Additions pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::{arg, read, read_json, releases};
-use crate::support::Site;
+use super::released;
 use crate::support::command::{self, Envelope};
+use crate::support::{CLIENT, Site};
 
-/// Asserts that `config show` reports every expected value as set by a file or a variable. It
-/// ignores the keys, because an old key may be an alias of a new one.
-fn assert_settings(shown: &Envelope, expected: &BTreeMap<String, String>) {
-    let is_set = |row: &&Value| {
-        let origin = row["origin"].as_str().unwrap_or_default();
-        origin.contains(".toml") || origin.contains("METE_")
-    };
-    let rows = shown.items().iter().filter(is_set);
-    let mut values: Vec<&Value> = rows.map(|row| &row["value"]).collect();
-    for (key, value) in expected {
-        let index = values.iter().position(|shown| *shown == value);
-        values.remove(index.unwrap_or_else(|| panic!("{key} is not {value} in {}", shown.0)));
-    }
+/// The settings whose examples contradict those of others.
+const CONFLICTING: [&str; 2] = ["share = \"0.5", "draws = "];
+
+/// Turns a commented file from the settings reference into one that sets every key.
+fn uncommented(block: &str) -> String {
+    let lines = block.lines().map(|it| it.trim_start_matches("# "));
+    let is_toml = |line: &&str| line.parse::<toml::Table>().is_ok();
+    let fits = |line: &&str| !CONFLICTING.iter().any(|it| line.starts_with(it));
+    let text = Vec::from_iter(lines.filter(is_toml).filter(fits)).join("\n");
+    // Only this mode has a use for all keys.
+    text.replace("mode = \"virtual\"", "mode = \"kubelet\"")
+}
+
+/// The values that a file or a variable has set, by name.
+fn set_values(shown: &Envelope) -> BTreeMap<&str, &str> {
+    let (names, values) = (shown.texts("name"), shown.texts("value"));
+    let rows = std::iter::zip(names, values).zip(shown.texts("origin"));
+    let is_set = |origin: &str| origin.starts_with("file") || origin.starts_with("environment");
+    rows.filter_map(|(row, origin)| is_set(origin).then_some(row))
+        .collect()
 }
 
 /// The environment variables that are equivalent to a settings file.
@@ -40,62 +47,28 @@ fn variables(prefix: &str, table: &toml::Table) -> Vec<(String, String)> {
 }
 
 #[test]
-fn settings_keys_are_accepted() {
-    let site = Site::new();
-    for release in releases() {
-        let files: BTreeMap<String, _> = read_json(&release.join("settings.json"));
-        for (name, expected) in files {
-            let file = release.join("settings").join(&name);
-            let (daemon, _) = name.split_once('.').expect("DAEMON.toml");
-            let shown = site.json(&["config", "show", daemon, "--config", arg(&file)]);
-            assert_settings(&shown, &expected);
+fn settings_work_in_files_and_variables() {
+    let mut site = Site::new();
+    let page = released("docs/reference/settings.md").expect("a reference");
+    let sections = page.split("\n## ");
+    let files = Vec::from_iter(sections.filter_map(|it| it.split_once(".toml\n\n```toml\n")));
+    assert!(!files.is_empty());
+    for (daemon, block) in files {
+        let text = uncommented(block);
+        std::fs::write(site.path("all.toml"), &text).expect("written");
+        // Every test's commands get this variable.
+        let unset = ["env", "-u", "METE_LIVENESS__FLAP_LOSSES"];
+        site.set_prefix(CLIENT, unset.map(str::to_owned).into());
+        let from_file = site.json(&["config", "show", daemon, "--config", &site.arg("all.toml")]);
+        site.set_prefix(CLIENT, Vec::new());
 
-            let variables = variables("METE_", &toml::from_str(&read(&file)).expect("TOML"));
-            let variables: Vec<_> = variables.iter().map(|(k, v)| (&**k, &**v)).collect();
-            let args = ["config", "show", daemon, "--config=/dev/null", "-ojson"];
-            let answer = command::run(&site, &args, &variables);
-            assert_settings(&Envelope::read(&answer), &expected);
-        }
-    }
-}
+        let variables = variables("METE_", &toml::from_str(&text).expect("TOML"));
+        let variables: Vec<_> = variables.iter().map(|(k, v)| (&**k, &**v)).collect();
+        let args = ["config", "show", daemon, "--config=/dev/null", "-ojson"];
+        let from_variables = Envelope::read(&command::run(&site, &args, &variables));
 
-#[test]
-fn client_config_selects_cluster() {
-    let site = Site::new();
-    for release in releases() {
-        let file = release.join("client.toml");
-        site.mete(&["config", "validate", arg(&file)]).done();
-        for (variable, masters) in [
-            (("METE_CONFIG", arg(&file)), "m1:7443,m2:7443"),
-            (("METE_CONTEXT", "test"), "t1:7443"),
-            (("METE_MASTER", "a:7443,b:7443"), "a:7443,b:7443"),
-        ] {
-            let variables = [("METE_CONFIG", arg(&file)), variable];
-            let answer = command::run(&site, &["config", "show", "-ojson"], &variables);
-            let shown = Envelope::read(&answer);
-            let row = shown.find("name", "masters").expect("a row");
-            assert_eq!(row["value"], masters, "with {variable:?}");
-        }
-    }
-}
-
-#[test]
-fn scenario_keys_are_accepted() {
-    let site = Site::new();
-    for release in releases() {
-        let answer = site.mete(&["quota", "simulate", arg(&release.join("scenario.toml"))]);
-        assert_eq!(answer.code, 0, "{answer}");
-    }
-}
-
-#[test]
-fn reason_codes_still_exist() {
-    let current = Site::new().json(&["help", "codes"]);
-    let current = current.texts("name");
-    for release in releases() {
-        for code in read(&release.join("codes.txt")).lines() {
-            assert!(current.contains(&code), "{code} is gone");
-        }
+        assert_eq!(set_values(&from_file).len(), variables.len(), "{daemon}");
+        assert_eq!(set_values(&from_file), set_values(&from_variables));
     }
 }
 
@@ -142,23 +115,22 @@ fn flatten(root: &Value, schema: &Value, path: &str, fields: &mut BTreeMap<Strin
 fn json_keeps_keys_and_types() {
     let current = Site::new().mete(&["help", "schema"]).done();
     let current: Value = serde_json::from_str(&current).expect("JSON");
-    for release in releases() {
-        let released: Value = read_json(&release.join("schema.json"));
-        let [old, new] = [&released, &current].map(|root| {
-            let mut fields = BTreeMap::new();
-            for kind in released["oneOf"].as_array().expect("output kinds") {
-                let reference = kind["$ref"].as_str().expect("a reference");
-                flatten(root, kind, reference, &mut fields);
-            }
-            fields
-        });
-        for (path, old) in old {
-            let new = new.get(&path).unwrap_or_else(|| panic!("{path} is gone"));
-            let has_old_type = !new.types.is_empty() && new.types.is_subset(&old.types);
-            assert!(
-                has_old_type && (old.optional || !new.optional),
-                "{path} was {old:?} and is {new:?}"
-            );
+    let released = released("docs/schema/mete.cli.v1.json").expect("a schema");
+    let released: Value = serde_json::from_str(&released).expect("JSON");
+    let [old, new] = [&released, &current].map(|root| {
+        let mut fields = BTreeMap::new();
+        for kind in released["oneOf"].as_array().expect("output kinds") {
+            let reference = kind["$ref"].as_str().expect("a reference");
+            flatten(root, kind, reference, &mut fields);
         }
+        fields
+    });
+    for (path, old) in old {
+        let new = new.get(&path).unwrap_or_else(|| panic!("{path} is gone"));
+        let has_old_type = !new.types.is_empty() && new.types.is_subset(&old.types);
+        assert!(
+            has_old_type && (old.optional || !new.optional),
+            "{path} was {old:?} and is {new:?}"
+        );
     }
 }

@@ -1,28 +1,32 @@
-//! Checks that the current binary works for the users of every earlier release.
+//! Checks that the current binary opens what every release stored, and follows the last one's manual.
 //!
-//! Each `v*` directory holds what one release stored and accepted; see
-//! `docs/internals/compatibility.md`. Never edit a release's files to make a test pass.
+//! Each `v*` directory holds the archives of one release; see `docs/internals/compatibility.md`. Never
+//! edit them to make a test pass.
 
 mod cluster;
 mod history;
 mod interface;
-mod probes;
 mod stored;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use serde::de::DeserializeOwned;
 
-use crate::support::reap::entries;
-
-/// The fixture directories, one for each release.
-fn releases() -> Vec<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/compatibility");
-    let mut releases = entries(&root);
-    releases.retain(|path| path.join("commands.json").exists());
-    assert!(!releases.is_empty(), "no fixtures in {}", root.display());
-    releases
+/// A file of the last release, if it had that.
+pub(crate) fn released(path: &str) -> Option<String> {
+    let commit = include_str!("../../releases.txt").lines().next_back();
+    let commit = commit.expect("a release");
+    let git = |args: &[&str]| {
+        let mut git = Command::new("git");
+        git.current_dir(env!("CARGO_MANIFEST_DIR")).args(args);
+        let output = git.output().expect("git starts");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "the clone lacks {commit}: {error}");
+        String::from_utf8(output.stdout).expect("UTF-8")
+    };
+    let exists = !git(&["ls-tree", commit, path]).is_empty();
+    exists.then(|| git(&["show", &format!("{commit}:{path}")]))
 }
 
 /// Whether `METE_EARLIER` is the first release. The second has the same version, but added Slurm's

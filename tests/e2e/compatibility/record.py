@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Records the compatibility fixtures of a release.
+"""Records the archives of a release.
 
     record.py BINARY DIRECTORY
 
-DIRECTORY holds the input files and receives the fixtures; see docs/internals/compatibility.md.
+DIRECTORY holds the input files and receives the archives; see docs/internals/compatibility.md.
 
-Needs unshare, ip, curl, tar, libfaketime and PostgreSQL. Everything runs in private namespaces, so the
-fixtures hold neither the host's name nor its boot ID, and no process outlives the script. The clock is
+Needs unshare, ip, tar, libfaketime and PostgreSQL. Everything runs in private namespaces, so the
+archives hold neither the host's name nor its boot ID, and no process outlives the script. The clock is
 set to 2090: only an operator sets a clock back, so no retention period or failover timeout in the
-fixtures expires before then.
+archives expires before then.
 """
 
 import json
@@ -33,67 +33,6 @@ POSTGRES = "postgresql://mete@127.0.0.1:1230/postgres"
 
 # Runs a program as nobody. This namespace has no user but root.
 AS_NOBODY = ["unshare", "--map-user=65534", "--map-group=65534"]
-
-METRICS = {"master": "127.0.0.1:1220", "agent": "127.0.0.1:1221", "batch": "127.0.0.1:1222"}
-
-# Help does not show these.
-ALIASES = {"--licence": "--license", "batch set --dependency": "--after"}
-
-# Help shows these on every command, but only some commands accept them.
-RESTRICTED = ("--check", "--watch", "--local", "--dry-run")
-
-# Sample values by value name. The first one that the binary accepts is recorded.
-SAMPLES = {
-    r"N|NUMBER|SEED|SECS|DEPTH|PORTS?|LIST|CPUS": ["2", "3", "1", "100"],
-    r"SPAN|TIME|DURATION|REV\|SPAN": ["90s"],
-    r"ADDR|HOST:PORT.*": [MASTER],
-    r"SIZE": ["1GiB"],
-    r"SIZE=N": ["2MiB=4"],
-    r"SET": ["0-1"],
-    r"CPUS,MEMORY": ["0.5,1GiB"],
-    r"KIND": ["cpu"],
-    r"KIND=AMOUNT": ["cpu=8"],
-    r"FILE\.html": ["absent.html"],
-    r"WHAT=AMOUNT": ["cpus=0-1"],
-    r"NAME=SOFT:HARD": ["core=0:unlimited"],
-    r"CLASS=BAND": ["urgent=production"],
-    r"N\[:MODEL\]": ["2:a100"],
-    r".*=.*": ["gpu=2"],
-    r"DIR.*|FILE.*|PATH|SOCKET": ["/absent"],
-    r"ID": ["11111111-2222-4333-8444-555555555555"],
-    r"KIND:NAME": ["agent:n1"],
-    r"MASTER": ["m2"],
-    r"PLAN": ["p-1-1"],
-    r"OFFER": ["o-1-1"],
-    r"TICKET": ["t-1"],
-    r"PHASE|STATE": ["running"],
-    r"SPEC": ["afterok:x-1"],
-    r"COUNT\[@SPAN\]": ["1@30m"],
-    r"SIGNAL": ["USR1"],
-    r"SIGNAL@SPAN": ["USR1@60s"],
-    r"WHEN": ["now+2h"],
-    r"URL": [f"http://{MASTER}"],
-    r"\[LOCAL:\]REMOTE": ["9000:8080"],
-    r".*": ["x"],
-}
-SPECIAL_SAMPLES = {"--array": "0-9:2", "node list --state": "ready"}
-
-# The accepted spellings of each flag that has been tried.
-KNOWN_FORMS: dict[tuple[str, str, str], list[str]] = {}
-
-# Possible values that help mentions only in prose.
-CHOICES = {
-    "BAND": ["spill", "batch", "production", "system"],
-    "POLICY": ["never", "guarantee", "fair"],
-    "LEVEL": ["core", "cache", "numa", "socket"],
-    "LEVEL[?]": ["core", "cache", "numa", "socket", "numa?"],
-    "WHICH": ["newest", "oldest", "auto", "all", "off", "0,1"],
-    "auto|on|off": ["auto", "on", "off"],
-    "ACTION": ["requeue", "fail"],
-    "ORDER": ["start-first", "stop-first"],
-    "MODE": ["kubelet", "virtual"],
-    "own|host": ["own", "host"],
-}
 
 # The daemons' settings, here and in the tests. Nodes stay in their stored state for an hour.
 CONFIGS = {
@@ -186,160 +125,29 @@ def write_json(path: Path, value: object) -> None:
     path.write_text(json.dumps(value, indent=1) + "\n")
 
 
-def samples(name: str, help_text: str) -> list[str]:
-    """Returns all possible values of an argument, or else candidates for one sample."""
-    if listed := re.search(r"\[possible\s+values:([^]]*)", help_text):
-        return listed[1].replace(",", " ").split()
-    return (
-        re.findall(r"^ +- ([\w-]+)", help_text, re.MULTILINE)
-        or CHOICES.get(name)
-        or next(values for pattern, values in SAMPLES.items() if re.fullmatch(pattern, name))
-    )
-
-
-def parses(line: str) -> bool:
-    return run(f"{line} --help").returncode == 0
-
-
-def flag_forms(path: str, heading: str, help_text: str) -> list[str]:
-    """Returns the spellings of one flag that the binary accepts."""
-    flags = re.findall(r"(?<!\S)--?[\w-]+", heading)
-    long = flags[-1]
-    flags += [ALIASES[key] for key in (long, f"{path} {long}") if key in ALIASES]
-    names = re.findall(r"<([^>]+)>", heading)
-    if special := SPECIAL_SAMPLES.get(f"{path} {long}", SPECIAL_SAMPLES.get(long)):
-        values = [f"={special}"]
-    elif len(names) > 1:
-        values = ["".join(f" {samples(name, '')[0]}" for name in names)]
-    else:
-        values = [f"={value}" for name in names for value in samples(name, help_text)]
-        values = [value for value in values if parses(f"{path} {long}{value}")]
-        if names and not values:
-            # Help may omit possible values that the error lists.
-            error = run(f"{path} {long}=x --help").stderr
-            values = [f"={value}" for value in samples("", error) if value != "x"]
-        if values and values[0][1:].isdigit():
-            del values[1:]
-    if not names or re.search(r"\[=?<", heading):
-        values.append("")
-    if not values:
-        sys.exit(f"add a value for {path} {heading} to SAMPLES")
-    forms = [re.sub(r"^(-\w)=", r"\1 ", flag + value) for flag in flags for value in values]
-    repeated = f"{forms[0]} {forms[0]}"
-    return [*forms, repeated] if parses(f"{path} {repeated}") else forms
-
-
-def known_flag_forms(path: str, heading: str, help_text: str) -> list[str]:
-    """Tries a flag that several commands share only once, which saves thousands of processes."""
-    is_special = any(key.startswith(f"{path} --") for key in [*ALIASES, *SPECIAL_SAMPLES])
-    key = (path if is_special else "", heading, " ".join(help_text.split()))
-    if key not in KNOWN_FORMS:
-        KNOWN_FORMS[key] = flag_forms(path, heading, help_text)
-    return KNOWN_FORMS[key]
-
-
-def describe(path: str) -> dict[str, dict[str, list[str]]]:
-    """Lists the operands and flags of every command at or below `path`."""
-    if path.startswith("slurm s"):
-        # These parse their own options, which a probe lists.
-        return {path: {"operands": [""], "flags": []}}
-    text = mete(f"{path} --help")
-    if groups := re.findall(r"^(?:\S+ c|C)ommands:\n(.*?)\n\n", text, re.MULTILINE | re.DOTALL):
-        children = re.findall(r"^  (\S+)", "\n".join(groups), re.MULTILINE)
-        nested = [describe(f"{path} {child}".strip()) for child in children]
-        return {name: command for group in nested for name, command in group.items()}
-    entry = r"^ {2,6}([-<[].*?)(?: {2}|$)(.*(?:\n(?: {8}.*)?$)*)"
-    entries = dict(re.findall(entry, text.split("\nExample")[0], re.MULTILINE))
-    usage = text.split(f"Usage: mete {path}")[1].splitlines()[0].replace("[OPTIONS]", "")
-    # Of a required choice between flags, take the first.
-    usage = re.sub(r"<(--\S+ <\w+>)\|.*?>(?= |$)", r"\1", usage)
-    required, complete = "", [""]
-    for word in re.findall(r"\[-- <\w+>\]?\S*|<[^>]+>\S*|\S+", usage):
-        name = re.sub(r"^[<[](?:-- <)?|(?:>?\.\.\.\]|[]>](?:\.\.\.)?)$", "", word)
-        values = [word] if word.startswith("-") else samples(name, entries.get(word, ""))
-        if word.startswith("[--"):
-            values = ["-- x"]
-        if not word.startswith("["):
-            required += f" {values[0]}"
-        if "..." in word:
-            values = [f"{value} x" if value.endswith("x") else value for value in values]
-        complete = [f"{before} {value}" for before in complete for value in values]
-    flags = []
-    for heading, help_text in entries.items():
-        if heading.startswith("-") and "--help" not in heading:
-            flags += known_flag_forms(path, heading, help_text)
-
-    def is_accepted(form: str) -> bool:
-        # The unknown context stops the command before it contacts a cluster.
-        return not form.startswith(RESTRICTED) or (
-            "does nothing here" not in run(f"{path} --context=absent {form} {complete[0]}").stderr
-        )
-
-    if path in ("task kill", "batch cancel", "join"):
-        required = "x"
-    elif path == "quota plan":
-        required = "--remove x"
-    elif path == "quota apply":
-        required, complete = "--plan p-1-1", ["-f /absent"]
-    elif path == "replay":
-        required, complete = "--history 30d", ["--nodes 2 x"]
-    elif path == "agent clear-gpu":
-        required, complete = "0", ["0"]
-    if path == "join":
-        complete = ["--start x -- x"]
-    operands = sorted({line.strip() for line in [required, *complete]})
-    return {path: {"operands": operands, "flags": list(filter(is_accepted, flags))}}
-
-
-def record_interface(out: Path) -> None:
-    commands = describe("")
-    lists = [command["flags"] for command in commands.values()]
-    common = [flag for flag in lists[0] if all(flag in flags for flags in lists)]
-    for flags in lists:
-        flags[:] = [flag for flag in flags if flag not in common]
-    write_json(out / "commands.json", {"global": common, "commands": commands})
-    (out / "schema.json").write_text(mete("help schema"))
-    (out / "codes.txt").write_text(mete("help codes -o name"))
-
-    settings: dict[str, dict[str, str]] = {}
-    unset, covered = set(), set()
-    for file in sorted(out.glob("settings/*.toml")):
-        daemon = file.name.split(".")[0]
-        settings[file.name] = {}
-        for row in items(f"config show {daemon} --config {file}"):
-            if file.name in row["origin"]:
-                settings[file.name][row["name"]] = row["value"]
-                covered.add((daemon, row["name"]))
-            elif row["origin"] in ("default", "not set"):
-                unset.add((daemon, row["name"]))
-    if unset - covered:
-        sys.exit(f"add these keys to settings/: {sorted(unset - covered)}")
-    write_json(out / "settings.json", settings)
-
-
-def start_daemon(kind: str, member: str, flags: str) -> subprocess.Popen[bytes]:
-    return start(member, f"{kind} start --config {kind}.toml --metrics {METRICS[kind]} {flags}")
+def start_daemon(kind: str, flags: str) -> subprocess.Popen[bytes]:
+    return start(kind, f"{kind} start --config {kind}.toml {flags}")
 
 
 def start_master() -> subprocess.Popen[bytes]:
-    master = start_daemon("master", "master", f"--state-dir master --listen {MASTER}")
+    master = start_daemon("master", f"--state-dir master --listen {MASTER}")
     until_output("status")
     return master
 
 
 def start_batch(flags: str = "") -> subprocess.Popen[bytes]:
-    batch = start_daemon("batch", "batch", f"--listen 127.0.0.1:1201 {flags}")
+    batch = start_daemon("batch", f"--listen 127.0.0.1:1201 {flags}")
     until_output("batch list")
     return batch
 
 
-def start_agent(number: int, flags: str = "", config: str = "agent.toml") -> subprocess.Popen[bytes]:
+def start_agent(number: int, flags: str = "") -> subprocess.Popen[bytes]:
     name = f"n{number}"
     if is_secure() and not Path(name).exists():
         mete(f"join --token-file agent.token --name {name} --state-dir {name}")
     return start(
         name,
-        f"agent start --config {config} --name {name} --state-dir {name}"
+        f"agent start --config agent.toml --name {name} --state-dir {name}"
         f" --run-dir {Path.cwd()}/run{number} --listen 127.0.0.1:{1210 + number}"
         f" --label rack=r{number} {flags}",
     )
@@ -522,21 +330,13 @@ def populate(out: Path) -> None:
     stop(agent)
 
 
-def record_probes(directory: Path) -> None:
-    agent = start_agent(5, f"--metrics {METRICS['agent']}", str(directory.parent / "agent.toml"))
-    until_output("node show n5 --check")
-    env = environment("nobody") | {"METRICS": " ".join(METRICS.values())}
-    for script in sorted(directory.glob("*.sh")):
-        output = subprocess.check_output(["sh", "-e", script], env=env, input="", text=True)
-        script.with_suffix(".txt").write_text("".join(sorted(set(output.splitlines(True)))))
-    stop(agent)
-
-
 def record_state(out: Path, archive: str, init_flags: str) -> None:
     (ROOT / archive).mkdir()
     os.chdir(ROOT / archive)
     ENV["METE_SOCKET_DIR"] = str(ROOT / "sockets")
     ENV["METE_MASTER"] = MASTER
+    # Otherwise the jobs of a secure cluster would get the variables of the fake clock.
+    ENV["METE_EXPORT_ALL"] = "false"
     ENV["XDG_STATE_HOME"] = str(ROOT / archive / "state")
     ENV["LD_PRELOAD"] = str(next(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1")))
     ENV["FAKETIME"] = f"+{FAKE_NOW - int(time.time())}"
@@ -581,7 +381,6 @@ def record_state(out: Path, archive: str, init_flags: str) -> None:
             for user in USERS
         }
         write_json(Path("rights.json"), rights)
-    record_probes(out / "probes" / archive)
     stop(batch, master)
     subprocess.run([*tar, *sorted(Path().glob("*.json"))], check=True)
     subprocess.run(["gzip", "-9n", "state.tar"], check=True)
@@ -609,7 +408,6 @@ def main() -> None:
     """
     subprocess.run(["sh", "-ec", setup], check=True)
     os.chdir(ROOT)
-    record_interface(out)
     record_state(out, "state", "")
     record_state(out, "secure", f"--secure --advertise {MASTER}")
 

@@ -6,12 +6,12 @@ use mete_test_support::reserve::Lock;
 use serde_json::Value;
 
 use super::cluster::{
-    archives, is_secure, reopen, spawn, start_batch, start_master, start_new_agent, unpack,
-    use_credentials,
+    archives, is_secure, reopen, site_archives, spawn, start_batch, start_master, start_new_agent,
+    unpack, use_credentials,
 };
 use super::{arg, read_json};
 use crate::support::reap::entries;
-use crate::support::{CLIENT, Site, holds, until};
+use crate::support::{CLIENT, Site, command, holds, until};
 
 /// Path suffixes of values that are not stored: generated prose, the allocator's decisions, and
 /// means over time.
@@ -180,7 +180,8 @@ fn job_files_produce_the_same_jobs() {
         let files = entries(&archive.with_file_name("jobs"));
         assert!(!files.is_empty());
         for file in files {
-            let job = site.mete(&["submit", arg(&file)]).done();
+            let as_recorded = [("METE_EXPORT_ALL", "false")];
+            let job = command::run(&site, &["submit", arg(&file)], &as_recorded).done();
             let name = |id: &str| id.trim_end_matches(char::is_numeric).to_owned();
             let query = name(&format!("batch show {job}"));
             let old = answers.iter().find(|(old, _)| name(old) == query);
@@ -188,6 +189,26 @@ fn job_files_produce_the_same_jobs() {
             let new = site.json(&["batch", "show", &job]);
             let found = differences(&job, old, new.0.get("items"), PER_SUBMISSION);
             assert!(found.is_empty(), "{found:#?}");
+        }
+    }
+}
+
+#[test]
+fn policy_and_calendar_still_apply() {
+    for archive in site_archives() {
+        let site = reopen(&archive);
+        for (noun, file) in [("policy", "policy.toml"), ("quota", "roles.toml")] {
+            let file = archive.with_file_name(file);
+            site.mete(&[noun, "plan", "--check", "-f", arg(&file)])
+                .done();
+        }
+        let too_long = site.cli("submit --dry-run --partition=short --time=2h -- true");
+        too_long.stderr_has("error[POLICY]");
+        for (job, code) in [("capped", "CAPPED"), ("reserved", "BOOKING")] {
+            until(&format!("{job} to wait with {code}"), || {
+                let why = site.mete(&["why", "job", job]);
+                holds(why.stdout.contains(code), || why.to_string())
+            });
         }
     }
 }

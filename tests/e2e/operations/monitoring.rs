@@ -75,6 +75,69 @@ fn wait_for_check(site: &Site, code: i32, text: &str) {
     });
 }
 
+/// The metrics in the reference's table, with their labels.
+fn documented_metrics() -> Vec<(String, Vec<&'static str>)> {
+    let page = include_str!("../../../docs/reference/metrics.md");
+    let (_, table) = page.split_once("| Source | Metrics |").expect("a table");
+    let rows = table.lines().skip(2).take_while(|it| it.starts_with('|'));
+    let cells = rows.filter_map(|row| row.split('|').nth(2));
+    let spans = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
+    let metric = |span: &'static str| {
+        let mut words = span.trim_end_matches('}').split(['{', ',']);
+        let name = words.next().unwrap_or_default().replace('R', "cpu_cores");
+        (format!("mete_{name}"), words.collect())
+    };
+    spans
+        .filter(|it| *it != "metrics_holders")
+        .map(metric)
+        .collect()
+}
+
+#[test]
+fn documented_metrics_are_served() {
+    // These need huge pages, a GPU's driver, several masters or a secure cluster.
+    let absent = [
+        "hugepages",
+        "gpu_busy",
+        "gpu_idle",
+        "gpu_memory",
+        "clock_offset",
+        "replication_lag",
+        "certificate",
+    ];
+    let mut site = Site::new();
+    let addresses = ["master", "n1", "batch"].map(|it| monitor(&mut site, it));
+    site.start_master();
+    site.start_agent("n1", &[super::SHARE, &["--device", "gpu=g0"]].concat());
+    site.start_batch();
+    site.cli("quota set batch --guarantee cpu=0.1 --limit cpu=100")
+        .done();
+    site.cli("policy set role batch budget=100h").done();
+    // A histogram appears with its first observation, so make a claim wait.
+    site.cli("run --array=0-1 --cpus=0.1 --gpus=1 --time=1m -- sleep 0.2")
+        .done();
+    site.cli("submit --array=0-1 --cpus=0.1 --gpus=1 --time=1h -- sleep 600")
+        .done();
+    let mut documented = documented_metrics();
+    documented.retain(|(name, _)| !absent.iter().any(|it| name.contains(it)));
+    assert!(documented.len() > 40);
+    until("every metric to have a sample", || {
+        let mut served = String::new();
+        for address in &addresses {
+            served += &get(address, "/metrics")?.1;
+        }
+        let is_served = |(name, labels): &&(String, Vec<&str>)| {
+            served.lines().any(|line| {
+                let series = line.split(['{', ' ']).next().unwrap_or_default();
+                series.trim_end_matches("_count") == name
+                    && labels.iter().all(|it| line.contains(&format!("{it}=")))
+            })
+        };
+        let missing = Vec::from_iter(documented.iter().filter(|it| !is_served(it)));
+        holds(missing.is_empty(), || format!("{missing:?}"))
+    });
+}
+
 #[test]
 fn check_finds_unreachable_daemons() {
     let mut site = Site::with_agents(&["n1"], super::SHARE);

@@ -33,9 +33,14 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Parser;
 
-/// The commits of the earlier releases, oldest first. The compatibility checks cover each.
-const RELEASES: [&str; 3] = ["5cf23984", "3408d75b", "f57b9b56"];
-const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1];
+/// The commits of the earlier releases, oldest first.
+fn releases() -> impl DoubleEndedIterator<Item = &'static str> {
+    include_str!("../../releases.txt").lines()
+}
+
+fn last_release() -> &'static str {
+    releases().next_back().unwrap_or_default()
+}
 
 /// Installs what the tests need and runs the project's checks.
 #[derive(Debug, Parser)]

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::process::{self, command, root, workspace};
 use crate::setup::{Tool, released_binary};
 use crate::tally::Tally;
-use crate::{LAST_RELEASE, junit, leaks, test_index};
+use crate::{junit, last_release, leaks, test_index};
 
 pub(crate) const E2E: &str = "binary_id(mete::e2e)";
 
@@ -58,7 +58,7 @@ pub(crate) fn run_long(part: &str) -> Result<Tally> {
     nextest.arg(format!(
         "--filterset=not ({gate}) & not {FORECASTS} & ({part})"
     ));
-    nextest.env("METE_EARLIER", released_binary(LAST_RELEASE)?);
+    nextest.env("METE_EARLIER", released_binary(last_release())?);
     run(nextest, "default")
 }
 

@@ -13,7 +13,7 @@ use anyhow::Result;
 use crate::process::{self, command, root};
 use crate::setup::{Tool, released_binary};
 use crate::tally::Tally;
-use crate::{LAST_RELEASE, build, junit, leaks, nextest};
+use crate::{build, junit, last_release, leaks, nextest};
 
 pub(crate) const PACKAGE: &str = "framework-sdk/python";
 const ENVIRONMENT: &str = "target/python";
@@ -108,7 +108,7 @@ fn long_part(part: &[&str]) -> Result<Command> {
         // Otherwise pytest would look for its settings beside the paths in `part`.
         .arg("--config-file=pyproject.toml")
         .args(part)
-        .env("METE_EARLIER", released_binary(LAST_RELEASE)?);
+        .env("METE_EARLIER", released_binary(last_release())?);
     Ok(pytest)
 }
 

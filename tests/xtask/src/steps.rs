@@ -9,13 +9,13 @@ use std::time::Instant;
 use anyhow::Result;
 
 use crate::checks::{
-    clippy_config, demo_build, dependencies, edges, links, protobuf, scripts, semver, shared_build,
+    clippy_config, demo_build, dependencies, edges, links, protobuf, scripts, shared_build,
     test_names,
 };
 use crate::nextest::E2E;
 use crate::process::{self, cargo, workspace};
 use crate::tally::Tally;
-use crate::{RELEASES, book, conformance, nextest, package, python, setup, vm};
+use crate::{book, conformance, nextest, package, python, releases, setup, vm};
 
 pub(crate) type Step = (&'static str, fn() -> Result<Tally>);
 
@@ -49,7 +49,6 @@ pub(crate) const LONG: &[Step] = &[
     ("rustdoc", rustdoc),
     ("fresh-seeds", nextest::run_gate_with_fresh_seed),
     ("oracle", nextest::run_oracle),
-    ("semver", semver::run),
 ];
 
 /// Its other steps, which need all that `cargo xtask setup --long` installs.
@@ -156,7 +155,7 @@ pub(crate) fn doctests(packages: &[String]) -> Result<Tally> {
 /// The upgrade tests from each release but the last, which the other long steps start from.
 fn upgrades() -> Result<Tally> {
     let mut tally = Tally::default();
-    for commit in &RELEASES[..RELEASES.len() - 1] {
+    for commit in releases().rev().skip(1) {
         let earlier = setup::released_binary(commit)?;
         tally.add(nextest::run_upgrades(&earlier)?);
         tally.add(python::run_upgrades(&earlier)?);

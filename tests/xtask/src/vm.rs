@@ -11,7 +11,7 @@ use crate::nextest::{parse_skip, test_binary};
 use crate::process::{command, is_installed, is_root, root};
 use crate::setup::released_binary;
 use crate::tally::Tally;
-use crate::{RELEASES, build, package};
+use crate::{build, package, releases};
 
 /// The tests whose result depends on the kernel's cgroup, NUMA and quota support. Emulation is too
 /// slow for all of the agent's tests.
@@ -46,8 +46,9 @@ pub(crate) fn run() -> Result<Tally> {
         let path = package::build_test_deb(&mete, revision, packages.path())?;
         guest.env(variable, path);
     }
+    let oldest = releases().next().context("no releases")?;
     let mut guest = guest
-        .env("METE_EARLIER", released_binary(RELEASES[0])?)
+        .env("METE_EARLIER", released_binary(oldest)?)
         .args(["sh", "-c", SCRIPT])
         .arg(&e2e)
         .arg(test_binary("mete-agent::integration")?)

@@ -61,7 +61,7 @@ fn a_crate_affects_the_suites_that_run_it() {
 #[test]
 fn depth_chooses_among_affected_steps() {
     let suites = suites();
-    assert_plan(&suites, BATCH, All, "slurm matrix e2e demo-build -semver");
+    assert_plan(&suites, BATCH, All, "slurm matrix e2e demo-build -api");
     assert_plan(
         &suites,
         "broker/allocator/src/lib.rs",
@@ -69,7 +69,7 @@ fn depth_chooses_among_affected_steps() {
         "mete-allocator -oracle",
     );
     let deferred = Plan::new(&suites, &[BATCH.to_owned()], Subjects).deferred_steps();
-    assert!(deferred.contains(&"slurm") && !deferred.contains(&"semver"));
+    assert!(deferred.contains(&"slurm") && !deferred.contains(&"api"));
 }
 
 #[test]

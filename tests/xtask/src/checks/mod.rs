@@ -8,6 +8,5 @@ pub(crate) mod links;
 mod module_cycles;
 pub(crate) mod protobuf;
 pub(crate) mod scripts;
-pub(crate) mod semver;
 pub(crate) mod shared_build;
 pub(crate) mod test_names;

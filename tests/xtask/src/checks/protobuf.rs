@@ -1,16 +1,13 @@
-//! Lints the protobuf API with buf and checks it for breaking changes since each release.
+//! Lints the protobuf API with buf and checks it for breaking changes since the last release.
 
 use std::path::Path;
 
 use anyhow::Result;
 
-use crate::RELEASES;
+use crate::last_release;
 use crate::process::{command, is_installed, output, root};
 use crate::setup::Tool;
 use crate::tally::Tally;
-
-/// Holds an image of each release's API, named after its commit.
-const IMAGES: &str = "proto/tests/corpus/api";
 
 const BUF: &str = "node_modules/.bin/buf";
 
@@ -24,11 +21,9 @@ pub(crate) fn run() -> Result<Tally> {
 
 fn check(buf: &Path, folder: &Path) -> Vec<String> {
     let run = |args: &[&str]| output(command(buf).args(args).arg(folder)).err();
-    let breaking = RELEASES.map(|release| {
-        let image = format!("{IMAGES}/{release}.binpb.gz");
-        run(&["breaking", "--against", &image])
-    });
-    let errors = breaking.into_iter().chain([run(&["lint"])]).flatten();
+    let released = format!(".#format=git,ref={},subdir=proto", last_release());
+    let errors = [run(&["breaking", "--against", &released]), run(&["lint"])];
+    let errors = errors.into_iter().flatten();
     errors.map(|error| format!("{error:#}")).collect()
 }
 
@@ -73,8 +68,7 @@ mod tests {
         let silent = found_with("// Something that happened, once.\n", "");
 
         assert_eq!(unchanged, "");
-        let reports = removed.matches("field \"5\"").count();
-        assert!(reports >= RELEASES.len(), "{removed}");
+        assert!(removed.contains("field \"5\""), "{removed}");
         assert!(renumbered.contains("field \"5\""), "{renumbered}");
         assert_eq!(added, "", "more may always come");
         assert!(silent.contains("\"Event\" should have a"), "{silent}");

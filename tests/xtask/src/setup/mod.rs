@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::RELEASES;
+use crate::releases;
 use crate::tally::Tally;
 
 pub(crate) use tools::{Tool, Unavailable};
@@ -21,7 +21,7 @@ pub(crate) fn run(long: bool) -> Result<Tally> {
     let mut tools = Tool::GATE.to_vec();
     if long {
         tools.extend(Tool::LONG);
-        tools.extend(RELEASES.map(Tool::Release));
+        tools.extend(releases().map(Tool::Release));
     }
     for tool in tools {
         tally.add(outcome("setup", tool.install().map(|_| Tally::passed())));

@@ -12,7 +12,6 @@ use crate::process::{cargo, command, is_installed, output, read, root, run};
 
 const NEXTEST: &str = "0.9.132";
 const DENY: &str = "0.19.0";
-const SEMVER_CHECKS: &str = "0.52.0";
 const BUF: &str = "@bufbuild/buf@1.76.0";
 const WEB: &str = "axe-core@4.14.2 eslint@10.17.0 @eslint/js@10.0.1 typescript@7.1.2";
 const OLDEST_KUBERNETES: &str =
@@ -38,7 +37,6 @@ impl fmt::Display for Unavailable {
 pub(crate) enum Tool {
     Nextest,
     Deny,
-    SemverChecks,
     Buf,
     /// The web page's linter, type checker and accessibility checker.
     Web,
@@ -58,9 +56,7 @@ pub(crate) enum Tool {
     Go(&'static str),
     /// A name, and packages of conda-forge. Their programs are in `bin`.
     Conda(&'static str, &'static str),
-    /// A checkout of the release with this commit.
-    ReleaseSource(&'static str),
-    /// That release's binary, as `bin/mete`.
+    /// The binary of the release with this commit, as `bin/mete`.
     Release(&'static str),
 }
 
@@ -107,14 +103,12 @@ impl Tool {
         // The newest that this Nextflow runs on.
         Self::Conda("java", "openjdk=21.0.10"),
         Self::Slurm,
-        Self::SemverChecks,
     ];
 
     fn name(self) -> String {
         let name = match self {
             Self::Nextest => "cargo-nextest",
             Self::Deny => "cargo-deny",
-            Self::SemverChecks => "cargo-semver-checks",
             Self::Buf => "buf",
             Self::Web => "web",
             Self::Python => "python",
@@ -124,7 +118,6 @@ impl Tool {
             Self::Nextflow => "nextflow",
             Self::Slurm => "slurm",
             Self::Go(name) | Self::Conda(name, _) => name,
-            Self::ReleaseSource(commit) => return format!("source-{commit}"),
             Self::Release(commit) => return format!("release-{commit}"),
         };
         name.to_owned()
@@ -133,14 +126,14 @@ impl Tool {
     /// The program that installs it.
     pub(crate) fn installer(self) -> &'static str {
         match self {
-            Self::Nextest | Self::SemverChecks => "cargo",
+            Self::Nextest => "cargo",
             Self::Buf | Self::Web => "npm",
             Self::Python | Self::Clients | Self::ColdFront => "python3",
             Self::Nextflow => "mvn",
             Self::Slurm => "apt-get",
             Self::Go(_) => "go",
             Self::Deny | Self::Workflows | Self::Conda(..) => "micromamba",
-            Self::ReleaseSource(_) | Self::Release(_) => "git",
+            Self::Release(_) => "git",
         }
     }
 
@@ -150,7 +143,6 @@ impl Tool {
         let entry = cache::entry(&cache::directory()?, name, &inputs, |to| match self {
             Self::Nextest => conda_or_cargo_install(name, &inputs, to),
             Self::Deny => conda_install(&format!("{name}={inputs}"), to),
-            Self::SemverChecks => cargo_install(name, &inputs, to),
             Self::Buf | Self::Web => npm_install(&inputs, to),
             Self::Python => pip_install("python3", PYTHON_REQUIREMENTS, to),
             Self::Workflows => {
@@ -163,7 +155,6 @@ impl Tool {
             Self::Slurm => run(command(root().join(UNPACK_SLURM)).arg(to)),
             Self::Go(module) => go_build(&root().join("tests").join(module), to),
             Self::Conda(_, packages) => conda_install(packages, to),
-            Self::ReleaseSource(commit) => check_out(commit, to),
             Self::Release(commit) => build_release(commit, to),
         });
         let entry = entry.map_err(|error| match self.may_be_missing() {
@@ -189,7 +180,6 @@ impl Tool {
         Ok(match self {
             Self::Nextest => NEXTEST.to_owned(),
             Self::Deny => DENY.to_owned(),
-            Self::SemverChecks => SEMVER_CHECKS.to_owned(),
             Self::Buf => BUF.to_owned(),
             Self::Web => WEB.to_owned(),
             Self::Python => read(&root().join(PYTHON_REQUIREMENTS))?,
@@ -199,7 +189,7 @@ impl Tool {
             Self::Nextflow => read(&root().join(NEXTFLOW_POM))?,
             Self::Slurm => read(&root().join(UNPACK_SLURM))?,
             Self::Conda(_, packages) => packages.to_owned(),
-            Self::ReleaseSource(commit) | Self::Release(commit) => commit.to_owned(),
+            Self::Release(commit) => commit.to_owned(),
             Self::Go(module) => {
                 let module = root().join("tests").join(module);
                 let build = read(&module.join("build"))?;
@@ -312,13 +302,14 @@ fn check_out(commit: &str, to: &Path) -> Result<()> {
 }
 
 fn build_release(commit: &'static str, to: &Path) -> Result<()> {
-    let target = to.join("target");
+    let source = to.join("source");
+    check_out(commit, &source)?;
     run(cargo("install --locked --debug --path . --root")
         .arg(to)
         .arg(r#"--config=profile.dev.package."*".opt-level=0"#)
-        .env("CARGO_TARGET_DIR", &target)
+        .env("CARGO_TARGET_DIR", source.join("target"))
         .env("CARGO_INCREMENTAL", "0")
         .env("CARGO_PROFILE_DEV_DEBUG", "none")
-        .current_dir(Tool::ReleaseSource(commit).install()?))?;
-    Ok(fs::remove_dir_all(target)?)
+        .current_dir(&source))?;
+    Ok(fs::remove_dir_all(source)?)
 }
