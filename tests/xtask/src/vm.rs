@@ -15,7 +15,7 @@ use crate::{build, package, releases};
 
 /// The tests whose result depends on the kernel's cgroup, NUMA and quota support. Emulation is too
 /// slow for all of the agent's tests.
-const AGENT_TESTS: [&str; 10] = [
+const AGENT_TESTS: [&str; 11] = [
     "containers::limits::",
     "containers::parts::",
     "runtime::adoption::",
@@ -25,6 +25,7 @@ const AGENT_TESTS: [&str; 10] = [
     "runtime::head_start::",
     "runtime::io::",
     "runtime::limits::",
+    "runtime::memory::",
     "runtime::view::",
 ];
 

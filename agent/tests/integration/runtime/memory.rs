@@ -65,9 +65,9 @@ fn full_cache_does_not_make_a_kill_the_tasks_fault() {
 fn memory_limit_holds_with_or_without_controller() {
     both(async |groups, directory| {
         let mut node = Node::open(&directory, groups);
-        // No process alone is over the limit.
-        let dd = "dd if=/dev/zero bs=40M count=1 | sleep 3";
-        let mut launch = node.launch("over", &format!("{dd} & {dd} & {dd}; wait"));
+        // No process alone is over the limit, and the script ends when one is killed.
+        let dd = "{ dd if=/dev/zero bs=40M count=1; kill $$; } | sleep 1000";
+        let mut launch = node.launch("over", &format!("{dd} & {dd} & {dd} & wait"));
         launch.limits.memory_bytes = Some(64 << 20);
         let ended = node.finish(launch).await;
         let cause = ended.stats.out_of_memory();
@@ -84,8 +84,7 @@ os.mkfifo('fifo')
 for _ in range(4):
     if os.fork() == 0:
         time.sleep(2)
-        os.open('fifo', os.O_RDWR)
-        time.sleep(1)
+        os.open('fifo', os.O_WRONLY)
         os._exit(0)
 with open('file', 'w+b') as file:
     file.truncate(200 << 20)
