@@ -27,6 +27,7 @@ use crate::private_dir::inherited_mode;
 
 mod entry;
 mod format;
+mod migrate;
 pub mod records;
 #[cfg(test)]
 mod tests;

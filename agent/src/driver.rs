@@ -65,7 +65,7 @@ pub trait Host: Send {
     fn release(&mut self, key: &RunKey);
 
     /// The terminal status of a released run, if the machine still has it.
-    fn final_status(&self, _key: &RunKey) -> Option<mete_model::ExtendedStatus> {
+    fn final_status(&self, _key: &RunKey) -> Option<mete_model::Status> {
         None
     }
 

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mete_model::task::FakeTask;
-use mete_model::{ExtendedSpec, Inventory, NodeKey, Span, Timestamp, Usage};
+use mete_model::{TaskSpec, Inventory, NodeKey, Span, Timestamp, Usage};
 use mete_proto::dial::{Dial, Dialing, SharedDial};
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::Instant;
@@ -261,7 +261,7 @@ fn sleep_behaviour(command: &[String]) -> Option<FakeTask> {
 }
 
 /// When and how the task ends unless it is stopped: at its simulated duration or its time limit.
-fn own_end(spec: &ExtendedSpec, default_task: FakeTask) -> Option<(Duration, RunEnd)> {
+fn own_end(spec: &TaskSpec, default_task: FakeTask) -> Option<(Duration, RunEnd)> {
     let has_own_behaviour = spec.fake != FakeTask::default();
     let has_default = default_task != FakeTask::default();
     let fake = match sleep_behaviour(&spec.command).filter(|_| has_default) {

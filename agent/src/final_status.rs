@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use mete_model::{Code, ExtendedStatus, FrameworkId, Status, StatusSource, TaskPhase, Timestamp};
-use mete_proto::convert::{At, read_extended_status, whole, write_extended_status};
+use mete_model::{Code, Status, FrameworkId, StatusSource, TaskPhase, Timestamp};
+use mete_proto::convert::{At, read_status, whole, write_status};
 use mete_proto::internal::v1::EndTrailer;
 use prost::Message as _;
 
@@ -27,7 +27,7 @@ pub(crate) fn note_warning(home: &Path, key: &RunKey, notice_ms: u64) -> io::Res
 }
 
 /// Whether a run has exited on a preemption warning. It is unfinished then, whatever its exit code.
-fn has_yielded(end_file: &Path, status: &ExtendedStatus) -> bool {
+fn has_yielded(end_file: &Path, status: &Status) -> bool {
     let until = || {
         fs::read_to_string(end_file.with_file_name(WARNED_FILE))
             .ok()?
@@ -40,8 +40,8 @@ fn has_yielded(end_file: &Path, status: &ExtendedStatus) -> bool {
 }
 
 /// A status with only a phase.
-pub(crate) fn bare(key: &RunKey, phase: TaskPhase) -> ExtendedStatus {
-    ExtendedStatus::from(Status {
+pub(crate) fn bare(key: &RunKey, phase: TaskPhase) -> Status {
+    Status {
         run: key.run.clone(),
         sequence: 1,
         phase,
@@ -53,27 +53,27 @@ pub(crate) fn bare(key: &RunKey, phase: TaskPhase) -> ExtendedStatus {
         usage: None,
         coalesced: true,
         resized: 0,
-    })
+    }
 }
 
 /// Makes [`list`] report a discarded run as lost. Such a run gets no terminal status.
 pub(crate) fn keep_discarded(home: &Path, key: &RunKey) -> io::Result<()> {
     let status = bare(key, TaskPhase::Lost);
-    let statuses = vec![write_extended_status(key.framework, &status, String::new())];
+    let statuses = vec![write_status(key.framework, &status, String::new())];
     let path = task_directory(home, &run_name(key)).join(DISCARDED_FILE);
     File::create_new(path)?.write_all(&EndTrailer { statuses }.encode_to_vec())
 }
 
 /// Fails for a run without an end file.
-pub(crate) fn keep(home: &Path, framework: FrameworkId, status: &ExtendedStatus) -> io::Result<()> {
+pub(crate) fn keep(home: &Path, framework: FrameworkId, status: &Status) -> io::Result<()> {
     let run = status.run.clone();
     let task = task_directory(home, &run_name(&RunKey { framework, run }));
-    let statuses = vec![write_extended_status(framework, status, String::new())];
+    let statuses = vec![write_status(framework, status, String::new())];
     let mut file = File::options().append(true).open(task.join(END_FILE))?;
     file.write_all(&EndTrailer { statuses }.encode_to_vec())
 }
 
-pub(crate) fn find(home: &Path, key: &RunKey) -> Option<ExtendedStatus> {
+pub(crate) fn find(home: &Path, key: &RunKey) -> Option<Status> {
     // Run names are not collision-resistant.
     read(
         &task_directory(home, &run_name(key)).join(END_FILE),
@@ -82,7 +82,7 @@ pub(crate) fn find(home: &Path, key: &RunKey) -> Option<ExtendedStatus> {
     .filter(|it| it.run == key.run)
 }
 
-pub(crate) fn list(home: &Path, framework: FrameworkId) -> impl Iterator<Item = ExtendedStatus> {
+pub(crate) fn list(home: &Path, framework: FrameworkId) -> impl Iterator<Item = Status> {
     let tasks = fs::read_dir(home.join("tasks")).into_iter().flatten();
     tasks.filter_map(move |task| {
         let task = task.ok()?.path();
@@ -92,11 +92,11 @@ pub(crate) fn list(home: &Path, framework: FrameworkId) -> impl Iterator<Item = 
     })
 }
 
-fn read(file: &Path, framework: FrameworkId) -> Option<ExtendedStatus> {
+fn read(file: &Path, framework: FrameworkId) -> Option<Status> {
     let bytes = fs::read(file).ok()?;
     let stored = EndTrailer::decode(bytes.as_slice()).ok()?.statuses.pop()?;
     let (owner, mut status) =
-        whole(|faults| read_extended_status(stored, At::root("status"), faults)).ok()?;
+        whole(|faults| read_status(stored, At::root("status"), faults)).ok()?;
     // The reader may have missed any of the earlier statuses.
     (status.coalesced, status.resized) = (true, 0);
     // The framework judged this itself, but a restore has made it forget the warning.

@@ -47,7 +47,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::container::RUNTIME;
-use mete_model::details::ExecFailure;
+use mete_model::task::ExecFailure;
 use mete_model::{Code, Exit, Span, Timestamp};
 use mete_proto::node::v1::LogEnd;
 use prost::Message;
@@ -526,8 +526,7 @@ impl Host for NodeHost {
         if start.spec.containers.is_none() && !self.keys.contains_key(&run) {
             let own = task_directory(&self.state_directory, &run);
             let limits = launch::limits(start, &self.defaults, &own);
-            let (request, _) = mete_model::legacy::argv::read(&start.spec.command);
-            self.runtime.processes.expect(run, limits, request.slurm);
+            self.runtime.processes.expect(run, limits, start.spec.exec.slurm);
         }
     }
 
@@ -645,7 +644,7 @@ impl Host for NodeHost {
         self.runtime.forget(&run);
     }
 
-    fn final_status(&self, key: &RunKey) -> Option<mete_model::ExtendedStatus> {
+    fn final_status(&self, key: &RunKey) -> Option<mete_model::Status> {
         final_status::find(&self.state_directory, key)
     }
 

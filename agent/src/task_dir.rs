@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use mete_model::details::Trust;
-use mete_model::{ExtendedSpec, legacy};
+use mete_model::task::Trust;
+use mete_model::{TaskSpec};
 use mete_proto::internal::v1::RunOwner;
 use prost::Message;
 
@@ -36,9 +36,8 @@ pub(crate) fn log_directory(state_directory: &Path, run: &RunName) -> PathBuf {
 
 /// The user who may read and enter a run. Privileged containers have none, because they may run as
 /// root whatever their spec's user is.
-pub(crate) fn owner_name<'a>(spec: &'a ExtendedSpec, labels: &BTreeMap<String, String>) -> &'a str {
-    let is_privileged = legacy::task::trust(spec, labels) == Some(Trust::Privileged);
-    if is_privileged && spec.containers.is_some() {
+pub(crate) fn owner_name(spec: &TaskSpec) -> &str {
+    if spec.trust == Some(Trust::Privileged) && spec.containers.is_some() {
         ""
     } else {
         &spec.user

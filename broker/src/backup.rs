@@ -279,22 +279,13 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
     if (snapshot.cluster(), at.index, at.term) != (&head.cluster, head.index, head.term) {
         return Err(damaged("its header does not match its snapshot".to_owned()));
     }
-    let state = read_state(&mut snapshot, path)?;
+    let (state, found) = read_state(&mut snapshot, path)?;
     let mut trailing = [0_u8; 1];
     if snapshot.read(&mut trailing).map_err(failed("read"))? != 0 {
         return Err(damaged("it has trailing data after its records".to_owned()));
     }
-    let (written, found) = (
-        snapshot.digest().unwrap_or_default(),
-        format::digest(state.to_parts()),
-    );
-    if !format::knows_digest_version(written) {
-        // A later release wrote it. The checksums passed, and unknown records were rejected.
-        tracing::warn!(
-            written,
-            "the backup's digest has an unknown version and is not checked"
-        );
-    } else if written != found {
+    let written = snapshot.digest().unwrap_or_default();
+    if !format::verifies(written, found) {
         let detail = format!(
             "its records have digest {found:016x}, but it was written with digest {written:016x}"
         );
@@ -313,7 +304,7 @@ pub fn read(path: &Path) -> Result<Backup, BackupError> {
     Ok(Backup {
         head,
         membership: at.membership,
-        digest: found,
+        digest: written,
         bytes: input.bytes,
         checksum: input.checksum,
         state,
@@ -414,16 +405,17 @@ fn read_head(input: &mut impl Read, path: &Path) -> Result<Head, BackupError> {
     Ok(head)
 }
 
-fn read_state(source: impl Read, path: &Path) -> Result<State, BackupError> {
-    let mut failed = None;
-    let parts = PartsReader::new(source).map_while(|part| match part {
+/// The state, and the digest of its stored messages.
+fn read_state(source: impl Read, path: &Path) -> Result<(State, u64), BackupError> {
+    let (mut reader, mut failed) = (PartsReader::new(source), None);
+    let parts = reader.by_ref().map_while(|part| match part {
         Ok(part) => Some(part),
         Err(error) => {
             failed = Some(error);
             None
         }
     });
-    let state = State::from_parts(parts);
+    let state = State::from_parts(parts).map(|state| (state, reader.digest()));
     let path = || path.to_owned();
     match failed {
         None => state.map_err(|bad: BadParts| BackupError::Damaged {

@@ -7,7 +7,7 @@ use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 
-use mete_model::{ExtendedStatus, FrameworkId, Inventory, Timestamp};
+use mete_model::{Status, FrameworkId, Inventory, Timestamp};
 use mete_state::command::{AdmitAgent, FrameworkSettings};
 use tokio::sync::oneshot;
 
@@ -87,7 +87,7 @@ pub enum Event {
         /// The stream.
         link: LinkId,
         /// In order per run.
-        statuses: Vec<(FrameworkId, ExtendedStatus)>,
+        statuses: Vec<(FrameworkId, Status)>,
     },
     /// An agent's heartbeat.
     AgentBeacon {

@@ -143,20 +143,11 @@ impl Machine for StateMachine {
         StateImage(state.clone())
     }
 
-    fn restore(&mut self, source: &mut dyn Read) -> Result<(), RestoreError> {
-        let restored = restore(source, self.max_level)?;
+    fn restore(&mut self, source: &mut dyn Read, digest: u64) -> Result<(), RestoreError> {
+        let restored = restore(source, digest, self.max_level)?;
         let mut state = self.state.write();
         *state = restored;
         Ok(())
-    }
-
-    fn digest(&self) -> u64 {
-        let state = self.state.read();
-        format::digest(state.to_parts())
-    }
-
-    fn knows_digest_version(&self, digest: u64) -> bool {
-        format::knows_digest_version(digest)
     }
 }
 
@@ -184,9 +175,10 @@ fn check_level(level: u32, max_level: u32) -> Result<(), TooNew> {
     Ok(())
 }
 
-fn restore(source: &mut dyn Read, max_level: u32) -> Result<State, RestoreError> {
+fn restore(source: &mut dyn Read, written: u64, max_level: u32) -> Result<State, RestoreError> {
     let mut failed: Option<RestoreError> = None;
-    let parts = format::PartsReader::new(source).map_while(|part| {
+    let mut reader = format::PartsReader::new(source);
+    let parts = reader.by_ref().map_while(|part| {
         let read = part.map_err(|error| RestoreError::Content(error.to_string()));
         // The meta record comes first, so the level is checked before any newer record is read.
         let checked = read.and_then(|part| {
@@ -201,7 +193,12 @@ fn restore(source: &mut dyn Read, max_level: u32) -> Result<State, RestoreError>
     if let Some(failed) = failed {
         return Err(failed);
     }
-    restored.map_err(|error| RestoreError::Content(error.to_string()))
+    let restored = restored.map_err(|error| RestoreError::Content(error.to_string()))?;
+    let found = reader.digest();
+    if !format::verifies(written, found) {
+        return Err(RestoreError::Digest { written, found });
+    }
+    Ok(restored)
 }
 
 #[cfg(test)]

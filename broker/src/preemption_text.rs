@@ -5,9 +5,9 @@
 
 use std::borrow::Cow;
 
-use mete_model::legacy::status::KILLED_ON_REQUEST;
-use mete_model::{Code, ExtendedStatus};
-use mete_proto::convert::write_extended_status;
+use mete_model::task::KILLED_ON_REQUEST;
+use mete_model::{Code, Status};
+use mete_proto::convert::write_status;
 use mete_proto::types::v1 as types;
 use mete_state::limits::STATUS_BYTES;
 use mete_state::{Run, State, Ticket};
@@ -47,7 +47,7 @@ pub(crate) fn of_run(state: &State, run: &Run) -> Option<String> {
 }
 
 /// The message of a status. The last status of a preempted run names the ticket.
-pub(crate) fn message<'a>(state: &State, run: &Run, status: &'a ExtendedStatus) -> Cow<'a, str> {
+pub(crate) fn message<'a>(state: &State, run: &Run, status: &'a Status) -> Cow<'a, str> {
     let kill = run.kill.as_ref().filter(|kill| {
         status.phase.is_terminal() && (kill.by == Code::Evicted || status.reason == Some(kill.by))
     });
@@ -69,8 +69,8 @@ pub(crate) fn message<'a>(state: &State, run: &Run, status: &'a ExtendedStatus) 
 }
 
 /// A status as the run's framework receives it.
-pub(crate) fn status(state: &State, run: &Run, status: &ExtendedStatus) -> types::Status {
-    let mut written = write_extended_status(run.framework, status, run.agent.to_string());
+pub(crate) fn status(state: &State, run: &Run, status: &Status) -> types::Status {
+    let mut written = write_status(run.framework, status, run.agent.to_string());
     if let Cow::Owned(message) = message(state, run, status) {
         written.message = message;
     }

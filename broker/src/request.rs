@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mete_model::cause::ErrorCause;
 use mete_model::quota::TicketId;
 use mete_model::{
-    AgentId, Claim, ClaimId, Code, ExtendedSpec, OfferId, PreemptionCost, Resources, RolePath,
+    AgentId, Claim, ClaimId, Code, TaskSpec, OfferId, PreemptionCost, Resources, RolePath,
     RunId, Size, Span,
 };
 use mete_state::command::{FrameworkSettings, StoreDelete, StorePut};
@@ -189,7 +189,7 @@ pub struct AcceptLaunch {
     /// What it holds. If this is empty and there is a claim, the leader picks it.
     pub resources: Resources,
     /// How it runs.
-    pub spec: Arc<ExtendedSpec>,
+    pub spec: Arc<TaskSpec>,
     /// Overrides the spec's environment.
     pub environment: BTreeMap<String, String>,
     /// Overrides the spec's labels.

@@ -4,20 +4,15 @@
 //! Each distinct spec is sent once, and launches refer to it. A launch counts as live from the
 //! moment it is sent, unless it is refused.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use mete_model::{
-    AgentId, ClaimId, Code, ExtendedSpec, GrantId, OfferId, Resources, RolePath, RunId,
-    TaskDetails, TaskSpec, legacy,
-};
-use mete_proto::convert::{
-    write_extended_spec, write_offer_id, write_resources, write_run, write_spec,
-};
+use mete_model::{AgentId, ClaimId, Code, GrantId, OfferId, Resources, RolePath, RunId, TaskSpec};
+use mete_proto::convert::{write_offer_id, write_resources, write_run, write_spec};
 use mete_proto::framework::v1 as fw;
 use tokio::sync::oneshot;
 
@@ -26,9 +21,6 @@ use crate::core::Core;
 use crate::error::{Error, Reason, Result};
 use crate::task::{Launch, RunInfo};
 use crate::wire;
-
-/// The details of the launches that have some. [`Placed`] cannot hold them.
-pub(crate) type DetailsByRun = HashMap<RunId, Arc<TaskDetails>>;
 
 /// Whether the launches of an accept are atomic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -192,14 +184,13 @@ pub(crate) async fn begin<C: Launching>(
     core: &Arc<Core>,
     call: C,
     launches: &[Placed],
-    details: &DetailsByRun,
     location: &Place,
 ) -> Result<Accepting> {
     let runs = launches.iter().map(|placed| placed.launch.run.clone());
     let runs: Vec<RunId> = runs.collect();
     let permit = acquire_permit(core).await?;
     // No await follows, so a cancelled caller cannot leave a launch half recorded.
-    record_launching(core, launches, details, location);
+    record_launching(core, launches, location);
     let pending = start(core, permit, call);
     let (sender, answer) = oneshot::channel();
     let accepting = Accepting {
@@ -219,26 +210,23 @@ pub(crate) async fn begin<C: Launching>(
     Ok(accepting)
 }
 
-fn record_launching(core: &Core, launches: &[Placed], details: &DetailsByRun, location: &Place) {
+fn record_launching(core: &Core, launches: &[Placed], location: &Place) {
     let mut view = core.view();
-    view.launching(run_infos(launches, details, location));
-    for run in launches.iter().map(|placed| &placed.launch.run) {
-        if let Some(details) = details.get(run) {
-            view.set_launch_cost(run, details.preemption_cost.as_ref());
+    view.launching(run_infos(launches, location));
+    for Placed { launch, .. } in launches {
+        if let Some(cost) = &launch.spec.preemption_cost {
+            view.set_launch_cost(&launch.run, Some(cost));
         }
     }
 }
 
 fn run_infos(
     launches: &[Placed],
-    details: &DetailsByRun,
     location: &Place,
 ) -> impl Iterator<Item = RunInfo> {
     launches.iter().map(move |placed| {
         let mut labels = placed.launch.spec.labels.clone();
-        let details = details.get(&placed.launch.run);
-        labels.extend(details.iter().flat_map(|it| legacy::task::spec_labels(it)));
-        labels.extend(launch_labels(&placed.launch, details));
+        labels.extend(placed.launch.labels.clone());
         let location = placed.place.as_ref().unwrap_or(location);
         RunInfo {
             role: location.role.clone(),
@@ -306,7 +294,6 @@ fn record_refused(core: &Core, runs: &[RunId]) {
 /// Launches with the distinct specs that they refer to.
 pub(crate) fn launches_to_wire(
     launches: &[Placed],
-    details: &DetailsByRun,
 ) -> (Vec<fw::Launch>, Vec<mete_proto::types::v1::TaskSpec>) {
     let mut specs = Specs::default();
     let launches = launches
@@ -319,9 +306,9 @@ pub(crate) fn launches_to_wire(
                 .map(ToString::to_string)
                 .unwrap_or_default(),
             resources: Some(write_resources(&placed.resources)),
-            spec: specs.position(&placed.launch.spec, details.get(&placed.launch.run)),
+            spec: specs.position(&placed.launch.spec),
             environment: placed.launch.environment.clone(),
-            labels: launch_labels(&placed.launch, details.get(&placed.launch.run)),
+            labels: placed.launch.labels.clone(),
             replaces: placed.launch.replaces.as_ref().map(write_run),
             agent_id: placed
                 .place
@@ -334,18 +321,8 @@ pub(crate) fn launches_to_wire(
     (launches, specs.list)
 }
 
-fn launch_labels(launch: &Launch, details: Option<&Arc<TaskDetails>>) -> BTreeMap<String, String> {
-    let mut labels = launch.labels.clone();
-    labels.extend(
-        details
-            .iter()
-            .flat_map(|it| legacy::task::launch_labels(it)),
-    );
-    labels
-}
-
-pub(crate) fn to_wire(accept: &Accept, details: &DetailsByRun) -> fw::AcceptRequest {
-    let (launches, specs) = launches_to_wire(&accept.launches, details);
+pub(crate) fn to_wire(accept: &Accept) -> fw::AcceptRequest {
+    let (launches, specs) = launches_to_wire(&accept.launches);
     fw::AcceptRequest {
         header: None,
         offers: accept.offers.iter().copied().map(write_offer_id).collect(),
@@ -361,30 +338,22 @@ pub(crate) fn to_wire(accept: &Accept, details: &DetailsByRun) -> fw::AcceptRequ
 #[derive(Default)]
 struct Specs {
     list: Vec<mete_proto::types::v1::TaskSpec>,
-    by_pointer: HashMap<(*const TaskSpec, Option<*const TaskDetails>), u32>,
-    by_value: HashMap<(Arc<TaskSpec>, Option<Arc<TaskDetails>>), u32>,
+    by_pointer: HashMap<*const TaskSpec, u32>,
+    by_value: HashMap<Arc<TaskSpec>, u32>,
 }
 
 impl Specs {
-    fn position(&mut self, spec: &Arc<TaskSpec>, details: Option<&Arc<TaskDetails>>) -> u32 {
+    fn position(&mut self, spec: &Arc<TaskSpec>) -> u32 {
         // The launches hold their specs, so an address means one spec throughout.
-        let pointers = (Arc::as_ptr(spec), details.map(Arc::as_ptr));
-        if let Some(at) = self.by_pointer.get(&pointers) {
+        if let Some(at) = self.by_pointer.get(&Arc::as_ptr(spec)) {
             return *at;
         }
         let next = u32::try_from(self.list.len()).unwrap_or(u32::MAX);
-        let value = (Arc::clone(spec), details.cloned());
-        let at = *self.by_value.entry(value).or_insert(next);
+        let at = *self.by_value.entry(Arc::clone(spec)).or_insert(next);
         if at == next {
-            self.list.push(match details {
-                Some(details) => write_extended_spec(&ExtendedSpec {
-                    base: TaskSpec::clone(spec),
-                    details: TaskDetails::clone(details),
-                }),
-                None => write_spec(spec),
-            });
+            self.list.push(write_spec(spec));
         }
-        self.by_pointer.insert(pointers, at);
+        self.by_pointer.insert(Arc::as_ptr(spec), at);
         at
     }
 }
@@ -415,7 +384,7 @@ mod tests {
         let mut specs = Specs::default();
         let positions: Vec<u32> = [&one, &one, &same, &other, &one]
             .into_iter()
-            .map(|spec| specs.position(spec, None))
+            .map(|spec| specs.position(spec))
             .collect();
         assert_eq!(positions, [0, 0, 0, 1, 0]);
         assert_eq!(specs.list.len(), 2);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use mete_model::constraints::DevicePredicate;
 use mete_model::device::WHOLE;
 use mete_model::quota::{Band, CountedName};
-use mete_model::terms::ExtendedTerms;
+use mete_model::ClaimTerms;
 use mete_model::{
     Align, Bytes, ClaimId, ClassPath, DeviceWant, Layout, Level, MilliCpu, RolePath, Sets, Shape,
     Span, Terms,
@@ -34,7 +34,7 @@ pub struct Claim {
     priority: i32,
     labels: BTreeMap<String, String>,
     expected_runtime: Option<Duration>,
-    terms: ExtendedTerms,
+    terms: ClaimTerms,
     /// Unparsed constraints. They are parsed when the claim is declared.
     raw_constraints: Vec<(Kind, String)>,
 }
@@ -70,7 +70,7 @@ impl Claim {
             priority: 0,
             labels: BTreeMap::new(),
             expected_runtime: None,
-            terms: ExtendedTerms::default(),
+            terms: ClaimTerms::default(),
             raw_constraints: Vec::new(),
         }
     }
@@ -341,14 +341,14 @@ impl Claim {
     /// topology level.
     #[must_use]
     pub fn switches(mut self, max: u32, wait: Duration) -> Self {
-        self.terms.details.switches = mete_model::Switches::new(max, crate::util::span(wait));
+        self.terms.switches = mete_model::Switches::new(max, crate::util::span(wait));
         self
     }
 
     /// Names the tasks' container image. Between equal nodes, they go to one that has it.
     #[must_use]
     pub fn image(mut self, image: impl Into<String>) -> Self {
-        self.terms.details.image = Some(image.into()).filter(|it| !it.is_empty());
+        self.terms.image = Some(image.into()).filter(|it| !it.is_empty());
         self
     }
 
@@ -399,20 +399,20 @@ impl Claim {
     /// apply a partition to a person's own framework in a secure cluster.
     #[must_use]
     pub fn partition(mut self, name: impl Into<String>) -> Self {
-        self.terms.details.job.get_or_insert_default().partition = name.into();
+        self.terms.job.get_or_insert_default().partition = name.into();
         self
     }
 
     /// The same for a QOS.
     #[must_use]
     pub fn qos(mut self, name: impl Into<String>) -> Self {
-        self.terms.details.job.get_or_insert_default().qos = name.into();
+        self.terms.job.get_or_insert_default().qos = name.into();
         self
     }
 
     pub(crate) fn terms(&self) -> Result<Terms> {
         let mut terms = self.terms.clone();
-        let constraints = &mut terms.base.constraints;
+        let constraints = &mut terms.constraints;
         for (kind, text) in &self.raw_constraints {
             match kind {
                 Kind::Where => constraints.add(text)?,
@@ -424,7 +424,7 @@ impl Claim {
                     constraints.devices.push(DevicePredicate::gpu_memory(*min)?)
                 }
                 Kind::Set => {
-                    if let Some(sets) = &mut terms.base.sets {
+                    if let Some(sets) = &mut terms.sets {
                         sets.claims.insert(ClaimId::new(text)?);
                     }
                 }
@@ -517,7 +517,7 @@ impl From<&mete_model::Claim> for Claim {
             expected_runtime: claim
                 .expected_runtime
                 .map(|Span(ms)| Duration::from_millis(ms)),
-            terms: claim.terms.extended().clone(),
+            terms: (*claim.terms).clone(),
             raw_constraints: Vec::new(),
         }
     }

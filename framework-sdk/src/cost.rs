@@ -14,7 +14,7 @@ const RUNS_PER_CALL: usize = 4096;
 
 impl Session {
     /// Replaces the preemption cost of those of `runs` that are live; `None` withdraws it. A launch
-    /// states its cost in its [details](crate::ExtendedLaunch).
+    /// states its cost in its [spec](mete_model::TaskSpec::preemption_cost).
     ///
     /// # Errors
     /// `UNSUPPORTED` until every master has a release that knows costs. [`Error::Invalid`] for an

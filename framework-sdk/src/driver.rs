@@ -19,7 +19,7 @@ use crate::client::{Advice, advise, framework_client};
 use crate::core::{Connection, Core, Identity, Link, LinkState};
 use crate::error::{Error, Result};
 use crate::event::{Connected, Event, Rescinded, Snapshot};
-use crate::task::ExtendedUpdate;
+use crate::task::TaskUpdate;
 use crate::view::{Receipt, ReceivedSnapshot};
 use crate::wire;
 
@@ -405,10 +405,10 @@ impl Driver {
         self.core.events.push(Event::Rescinded(rescinded));
     }
 
-    fn status(&self, mut update: ExtendedUpdate) {
+    fn status(&self, mut update: TaskUpdate) {
         let receipt = self.core.view().receive(&mut update);
         match receipt {
-            Receipt::New => self.core.events.push(Event::Update(update.base)),
+            Receipt::New => self.core.events.push(Event::Update(update)),
             Receipt::Duplicate => {}
             Receipt::Handled => {
                 acknowledge(&self.core, [(update.run(), update.sequence)]);

@@ -30,12 +30,12 @@ use mete_model::{
 };
 use mete_proto::framework::v1 as fw;
 
-use crate::accept::{Accepting, DetailsByRun, LaunchVerdict, Mode, Place, Placed};
+use crate::accept::{Accepting, LaunchVerdict, Mode, Place, Placed};
 use crate::calls::invoke;
 use crate::claims::Claim;
 use crate::error::{Error, Result};
 use crate::session::Session;
-use crate::task::{ExtendedLaunch, Launch};
+use crate::task::{Launch};
 use crate::wire;
 
 /// An agent on which tasks may be started.
@@ -181,7 +181,6 @@ pub struct Grant {
     role: RolePath,
     mode: Mode,
     launches: Vec<Placed>,
-    details: DetailsByRun,
     epochs: BTreeMap<AgentId, u64>,
 }
 
@@ -195,7 +194,6 @@ impl Grant {
             role: RolePath::new(role)?,
             mode: Mode::All,
             launches: Vec::new(),
-            details: DetailsByRun::new(),
             epochs: BTreeMap::new(),
         })
     }
@@ -224,18 +222,6 @@ impl Grant {
             resources: spot.resources,
         });
         self
-    }
-
-    /// Like [`Self::launch`], with details such as a script.
-    #[must_use]
-    pub fn launch_extended(
-        mut self,
-        spot: Spot,
-        claim: Option<ClaimId>,
-        launch: ExtendedLaunch,
-    ) -> Self {
-        self.details.insert(launch.base.run.clone(), launch.details);
-        self.launch(spot, claim, launch.base)
     }
 
     /// The runs to launch, in order.
@@ -302,7 +288,7 @@ impl Session {
     /// As [`Session::accept`].
     pub async fn begin_grant(&self, grant: Grant) -> Result<Accepting> {
         let epochs = grant.epochs.into_iter();
-        let (launches, specs) = crate::accept::launches_to_wire(&grant.launches, &grant.details);
+        let (launches, specs) = crate::accept::launches_to_wire(&grant.launches);
         let request = fw::GrantRequest {
             header: None,
             role: grant.role.to_string(),
@@ -317,7 +303,6 @@ impl Session {
             &self.core,
             request,
             &grant.launches,
-            &grant.details,
             &Place::default(),
         )
         .await

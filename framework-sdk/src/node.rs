@@ -124,7 +124,7 @@ impl NodeClient {
     ///
     /// # Errors
     /// The node is unreachable, or its agent is too old.
-    pub async fn ends(&self, framework_id: &str) -> Result<Vec<crate::ExtendedUpdate>> {
+    pub async fn ends(&self, framework_id: &str) -> Result<Vec<crate::TaskUpdate>> {
         let unreachable = |why: String| Error::Unavailable(Reason::new(Code::Unreachable, why));
         let channel = self.dial.dial_node(&self.address).await;
         let channel = channel.map_err(|error| unreachable(error.to_string()))?;

@@ -14,13 +14,13 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::accept::{
-    Accept, Accepting, DetailsByRun, LaunchVerdict, Mode, Place, Placed, Refuse, not_sent,
+    Accept, Accepting, LaunchVerdict, Mode, Place, Placed, Refuse, not_sent,
 };
 use crate::claims::Claim;
 use crate::error::Result;
 use crate::offer::{CalendarWindow, Offer};
 use crate::session::Session;
-use crate::task::{ExtendedLaunch, Launch, TaskSpec};
+use crate::task::{Launch, TaskSpec};
 
 /// The master's limit on launches per accept.
 const MAX_LAUNCHES: usize = 10_000;
@@ -121,7 +121,6 @@ pub struct Offers {
     /// `None` for the default.
     refuse: Option<Refuse>,
     unsent: Vec<LaunchVerdict>,
-    details: DetailsByRun,
     submitted: bool,
 }
 
@@ -145,7 +144,6 @@ impl Offers {
             reason: String::new(),
             refuse: None,
             unsent: Vec::new(),
-            details: DetailsByRun::new(),
             submitted: false,
         }
     }
@@ -344,12 +342,6 @@ impl Offers {
         }
     }
 
-    /// Like [`Self::launch_as`], with details such as a script.
-    pub fn launch_extended(&mut self, slot: Slot, launch: ExtendedLaunch) {
-        self.details.insert(launch.base.run.clone(), launch.details);
-        self.launch_as(slot, launch.base);
-    }
-
     /// Sets the reason for declining the unused offers, which `mete why` shows, and how long their
     /// resources are withheld from this framework. The default is 1 s, or 5 s with plain offers. It
     /// grows to at most a minute while more than 20 batches a second go unused.
@@ -405,7 +397,7 @@ impl Offers {
         let plan = self.plan();
         let mut accepting = Vec::with_capacity(plan.accepts.len());
         for accept in plan.accepts {
-            accepting.push(session.begin_accept_with(&accept, &self.details).await?);
+            accepting.push(session.begin_accept(accept).await?);
         }
         session
             .begin_decline(&plan.declined, &plan.reason, plan.refuse)

@@ -13,7 +13,7 @@ use mete_proto::convert::{write_offer_id, write_run};
 use mete_proto::framework::v1::{self as fw, answer_reclaim_request::Answer};
 use tokio::sync::{mpsc, watch};
 
-use crate::accept::{Accept, Accepting, DetailsByRun, LaunchVerdict, Refuse};
+use crate::accept::{Accept, Accepting, LaunchVerdict, Refuse};
 use crate::calls::invoke;
 use crate::claims::Claim;
 use crate::config::{SessionConfig, parse_roles};
@@ -26,7 +26,7 @@ use crate::event_stream::Events;
 use crate::node::{LogOptions, Logs, NodeClient};
 use crate::outbox::Change;
 use crate::store::Store;
-use crate::task::{ClaimInfo, ExtendedUpdate, RunInfo, TaskUpdate};
+use crate::task::{ClaimInfo, TaskUpdate, RunInfo};
 use crate::wire;
 
 /// The master's limit on a claim's count, which includes launched tasks.
@@ -174,7 +174,7 @@ impl Session {
     /// Whether and for how long a run has been suspended; `None` if it never was. Only a run whose
     /// [`PreemptionCost`](crate::PreemptionCost) is `suspendable` can be.
     #[must_use]
-    pub fn suspension(&self, run: &RunId) -> Option<mete_model::details::Suspension> {
+    pub fn suspension(&self, run: &RunId) -> Option<mete_model::task::Suspension> {
         self.core.view().suspension(run)
     }
 
@@ -301,34 +301,8 @@ impl Session {
     /// # Errors
     /// As [`Session::accept`].
     pub async fn begin_accept(&self, accept: Accept) -> Result<Accepting> {
-        self.begin_accept_with(&accept, &DetailsByRun::new()).await
-    }
-
-    pub(crate) async fn begin_accept_with(
-        &self,
-        accept: &Accept,
-        details: &DetailsByRun,
-    ) -> Result<Accepting> {
-        let request = crate::accept::to_wire(accept, details);
-        crate::accept::begin(
-            &self.core,
-            request,
-            &accept.launches,
-            details,
-            &accept.place,
-        )
-        .await
-    }
-
-    /// Adds its details to an update, such as the run's GPU usage. The session keeps them until the
-    /// update is acknowledged.
-    #[must_use]
-    pub fn extend(&self, update: TaskUpdate) -> ExtendedUpdate {
-        let details = self.core.view().details(&update).unwrap_or_default();
-        ExtendedUpdate {
-            base: update,
-            details,
-        }
+        let request = crate::accept::to_wire(&accept);
+ crate::accept::begin(&self.core, request, &accept.launches, &accept.place).await
     }
 
     /// Declines offers. `refuse` sets how long their resources are withheld from this framework, by

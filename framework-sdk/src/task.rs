@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mete_model::task::FakeTask;
 use mete_model::{
-    AgentId, Bytes, ClaimId, Code, Exit, Extended, Resources, RolePath, RunId, StatusDetails,
-    StatusSource, TaskDetails, TaskId, TaskPhase, Timestamp, Usage,
+    AgentId, Bytes, ClaimId, Code, Exit, Resources, RolePath, RunId, StatusDetails,
+    StatusSource, TaskId, TaskPhase, Timestamp, Usage,
 };
 
 /// A task's specification and the prefix of its task ids.
@@ -191,12 +191,6 @@ pub struct Launch {
     pub replaces: Option<RunId>,
 }
 
-/// A launch with its details, which launches can share like a spec.
-pub type ExtendedLaunch = Extended<Launch, Arc<TaskDetails>>;
-
-/// A status update with its details. See [`Session::extend`](crate::Session::extend).
-pub type ExtendedUpdate = Extended<TaskUpdate, StatusDetails>;
-
 impl Launch {
     /// Creates a launch that uses the spec unchanged.
     #[must_use]
@@ -247,6 +241,8 @@ pub struct TaskUpdate {
     pub agent: Option<AgentId>,
     /// The claim that the run was launched for, if known.
     pub claim: Option<ClaimId>,
+    /// What else the agent reports, such as the run's GPU usage.
+    pub details: StatusDetails,
 }
 
 impl TaskUpdate {

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
-use mete_model::details::Suspension;
+use mete_model::task::Suspension;
 use mete_model::quota::Ownership;
 use mete_model::{
     ClaimId, Code, PreemptionCost, RunId, Shape, StatusDetails, StatusSource, TaskPhase, Timestamp,
@@ -15,7 +15,7 @@ use mete_model::{
 
 use crate::cluster_clock::ClusterClock;
 use crate::event::{AgentChanged, Replaceable, Snapshot};
-use crate::task::{AgentCondition, ClaimInfo, ExtendedUpdate, RunInfo, TaskUpdate};
+use crate::task::{AgentCondition, ClaimInfo, TaskUpdate, RunInfo};
 use crate::wire::SnapshotRun;
 
 /// How many ended runs are remembered in order to detect late duplicates.
@@ -44,8 +44,6 @@ struct Run {
     received: u64,
     /// Highest sequence whose handler returned.
     handled: u64,
-    /// The details of unhandled statuses, by sequence number.
-    details: BTreeMap<u64, StatusDetails>,
     /// Sent, and not known to be committed yet.
     launching: bool,
     /// A terminal update was received, but may not be delivered yet.
@@ -346,7 +344,7 @@ impl View {
     }
 
     /// Records and classifies a received status, and fills in its claim and agent.
-    pub(crate) fn receive(&mut self, update: &mut ExtendedUpdate) -> Receipt {
+    pub(crate) fn receive(&mut self, update: &mut TaskUpdate) -> Receipt {
         let run = update.run();
         if let Some(last) = self.ended.get(&run) {
             // The run's end was handled, so no further status is delivered.
@@ -378,11 +376,6 @@ impl View {
             known.started.get_or_insert(update.at);
             known.suspension.clone_from(&update.details.suspension);
         }
-        if update.details != StatusDetails::default() {
-            known
-                .details
-                .insert(update.sequence, update.details.clone());
-        }
         known.ending = update.phase.is_terminal();
         Receipt::New
     }
@@ -398,11 +391,6 @@ impl View {
         }
     }
 
-    pub(crate) fn details(&self, update: &TaskUpdate) -> Option<StatusDetails> {
-        let run = self.runs.get(&update.run())?;
-        run.details.get(&update.sequence).cloned()
-    }
-
     pub(crate) fn is_handled(&self, run: &RunId, sequence: u64) -> bool {
         match self.runs.get(run) {
             Some(known) => sequence > 0 && sequence <= known.handled,
@@ -413,7 +401,6 @@ impl View {
     pub(crate) fn handled(&mut self, run: &RunId, sequence: u64) {
         if let Some(known) = self.runs.get_mut(run) {
             known.handled = known.handled.max(sequence);
-            known.details.retain(|number, _| *number > sequence);
         }
     }
 
@@ -522,7 +509,7 @@ impl View {
         let mut unhandled = Vec::new();
         for mut update in snapshot.unacknowledged {
             if self.receive(&mut update) == Receipt::New {
-                unhandled.push(update.base);
+                unhandled.push(update);
             }
         }
         unhandled
@@ -562,7 +549,6 @@ impl Run {
             ownership: None,
             received: 0,
             handled: 0,
-            details: BTreeMap::new(),
             launching,
             ending: false,
             ended: false,

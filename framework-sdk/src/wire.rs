@@ -13,7 +13,7 @@ use mete_model::{
     Timestamp, Topology,
 };
 use mete_proto::convert::{
-    At, Faults, complete_status_details, read_agent, read_claim, read_device, read_enforcement,
+    At, Faults, read_status_details, read_agent, read_claim, read_device, read_enforcement,
     read_exit, read_offer_id, read_phase, read_resources, read_run, read_source, read_topology,
     read_usage, whole,
 };
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::error::{Error, Reason, Result};
 use crate::event::{AgentChanged, Reclaim, Replaceable};
 use crate::offer::Offer;
-use crate::task::{AgentCondition, ClaimInfo, ExtendedUpdate, RunInfo, TaskUpdate};
+use crate::task::{AgentCondition, ClaimInfo, TaskUpdate, RunInfo};
 
 fn malformed(what: &str, why: impl std::fmt::Display) -> Error {
     Error::Protocol(format!("{what}: {why}"))
@@ -83,12 +83,11 @@ pub(crate) fn exit_from(exit: Option<pb::Exit>) -> Option<Exit> {
     read_lenient(|at, faults| read_exit(exit, at, faults)).flatten()
 }
 
-pub(crate) fn status_from(wire: pb::Status) -> Result<ExtendedUpdate> {
+pub(crate) fn status_from(wire: pb::Status) -> Result<TaskUpdate> {
     let run = run_from(wire.run.and_then(|reference| reference.run))?;
     let phase = phase_from(wire.phase)
         .ok_or_else(|| malformed("status", format!("{run} is in an unknown phase")))?;
-    let details = complete_status_details(wire.details.as_deref(), &wire.reason, &wire.message);
-    let base = TaskUpdate {
+    Ok(TaskUpdate {
         task: run.task,
         attempt: run.attempt,
         sequence: wire.sequence,
@@ -102,8 +101,8 @@ pub(crate) fn status_from(wire: pb::Status) -> Result<ExtendedUpdate> {
         coalesced: wire.coalesced,
         agent: agent_from(&wire.agent_id),
         claim: None,
-    };
-    Ok(ExtendedUpdate { base, details })
+details: read_status_details(wire.details.as_deref()),
+    })
 }
 
 pub(crate) fn agent_from(text: &str) -> Option<AgentId> {
@@ -126,9 +125,9 @@ pub(crate) fn condition_from(wire: i32) -> AgentCondition {
 pub(crate) struct SnapshotRun {
     pub info: RunInfo,
     pub started: Option<Timestamp>,
-    pub suspension: Option<mete_model::details::Suspension>,
+    pub suspension: Option<mete_model::task::Suspension>,
     pub acknowledged: u64,
-    pub unacknowledged: Vec<ExtendedUpdate>,
+    pub unacknowledged: Vec<TaskUpdate>,
 }
 
 /// Reads a run leniently, needing only its name. An omitted run would be considered lost.

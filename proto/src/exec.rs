@@ -6,13 +6,13 @@ use std::io;
 use std::time::Duration;
 
 #[cfg(doc)]
-use mete_model::details::Exec;
-use mete_model::details::Redirect;
+use mete_model::task::Exec;
+use mete_model::task::Redirect;
 
 /// The node label of agents that understand [`Exec`].
 pub const LABEL: &str = "exec-protocol";
 
-/// The value of [`LABEL`] from which agents also understand a [`mete_model::details::NodeGroup`].
+/// The value of [`LABEL`] from which agents also understand a [`mete_model::task::NodeGroup`].
 pub const NODE_GROUPS: u32 = 2;
 
 /// The variable with the path for stdout.
@@ -26,6 +26,9 @@ pub const APPEND: &str = "METE_APPEND";
 
 /// The variable that makes a task wait for the client that reads its output. The task does not see it.
 pub const ATTACHED: &str = "METE_ATTACHED";
+
+/// The reason with which an agent ends the read of a live run's log.
+pub const LOG_CONTINUES: &str = "end of log so far";
 
 /// A task no longer waits for a client that has not reported for this long.
 pub const DETACH_AFTER: Duration = Duration::from_secs(60);

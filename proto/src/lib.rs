@@ -31,7 +31,6 @@ pub mod dial;
 pub mod exec;
 pub mod freshness;
 pub mod gathered;
-pub mod gpu_usage;
 #[doc(hidden)]
 pub mod kubelet;
 pub mod masters;

@@ -150,15 +150,6 @@ async fn list_roles(client: &Client) -> Outcome<(u64, BTreeMap<String, types::Ro
     Ok((revision, roles.collect()))
 }
 
-/// `None` if the setting is inherited.
-fn insist_of(insist: types::Insist) -> Option<bool> {
-    match insist {
-        types::Insist::Unspecified | types::Insist::Inherit => None,
-        types::Insist::On => Some(true),
-        types::Insist::Off => Some(false),
-    }
-}
-
 /// `8 cpu`, or `25% (8 cpu)` if it is set as a percentage.
 fn with_percent(amount: String, percent: Option<u64>) -> String {
     match percent {
@@ -212,7 +203,7 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
     let call = |channel| async { admin(channel).change_roles(request.clone()).await };
     let response = client.cluster.call(call).await?;
     let (patch, sets_nodes) = (
-        &flags.setting_flags.0.settings.patch,
+        &flags.setting_flags.0.settings,
         flags.sharing_flags.sets_nodes(),
     );
     let lacks_grace = patch.grace.is_none() && patch.guarantee.keys().any(warnings::is_gpu);
@@ -227,7 +218,7 @@ async fn set(client: &Client, change: QuotaSet) -> Outcome {
     }
     text += client.word(" ", " would be ");
     text += if response.created { "created" } else { "set" };
-    let weight = flags.setting_flags.0.settings.patch.weight_milli;
+    let weight = flags.setting_flags.0.settings.weight_milli;
     if let Some(weight) = weight {
         text += &format!(", weight {}", MilliCpu(u64::from(weight)));
     }

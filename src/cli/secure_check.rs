@@ -13,7 +13,7 @@ use mete_cli::{objects, tasks};
 use mete_client::admin::SERVES_LABEL;
 use mete_client::security::Credentials;
 use mete_common::shell::quote;
-use mete_model::{Code, Span, legacy};
+use mete_model::{Code, Span};
 use mete_proto::admin::v1::{Filter, Framework, Kind, SetFrameworkRequest, Task};
 use mete_state::ACCESS_LEVEL;
 
@@ -152,20 +152,22 @@ fn plaintext_jobs(frameworks: &[&Framework], tasks: &[Task]) -> Vec<String> {
         let owner = frameworks.iter().find(|it| it.id == task.framework_id)?;
         // A secure agent would refuse a task that has no user and has not started.
         let kind =
-            plaintext_kind(&task.command).or((task.running_ms == 0).then_some("starting task"))?;
+            plaintext_kind(task).or((task.running_ms == 0).then_some("starting task"))?;
         let job = task.run.as_ref()?.task.split('/').next()?;
         Some(format!("{job} ({kind} of {})", owner.name))
     });
     jobs.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Older releases start executors from a shell script, and every launcher has one as remote shell.
-fn plaintext_kind(command: &[String]) -> Option<&'static str> {
-    let mentions = |text: &str| command.iter().any(|word| word.contains(text));
-    if !legacy::argv::read(command).0.mete.is_empty() || mentions("batch executor") {
+/// Executors and a launcher's remote shell call the cluster from inside their task.
+fn plaintext_kind(task: &Task) -> Option<&'static str> {
+    let command = task.command.join(" ");
+    if command.contains("batch executor") {
         return Some("executors");
     }
-    mentions("batch remote").then_some("MPI launcher")
+    // Release 0.1.0 started a launcher from a shell script.
+    let has_remote = task.files.iter().any(|it| it == "remote") || command.contains("batch remote");
+    has_remote.then_some("MPI launcher")
 }
 
 /// The timeouts that limit how long the switch may take.
@@ -212,20 +214,18 @@ mod tests {
 
     #[test]
     fn recognizes_executors_and_launchers() {
-        for (command, kind) in [
-            (
-                "mete:exec|--mete|batch|--mete|executor|--|a",
-                Some("executors"),
-            ),
-            ("/bin/sh|-c|exec mete batch executor", Some("executors")),
-            (
-                "mete:exec|--file|remote|mete batch remote|--|a",
-                Some("MPI launcher"),
-            ),
-            ("mete:exec|--stdout|--|a", None),
+        for (command, file, kind) in [
+            ("mete|batch|executor|--|a", "", Some("executors")),
+            ("/bin/sh|-c|exec mete batch executor", "", Some("executors")),
+            ("a", "remote", Some("MPI launcher")),
+            ("a", "hosts", None),
         ] {
-            let words: Vec<String> = command.split('|').map(str::to_owned).collect();
-            assert_eq!(plaintext_kind(&words), kind, "{command}");
+            let task = Task {
+                command: command.split('|').map(str::to_owned).collect(),
+                files: vec![file.to_owned()],
+                ..Task::default()
+            };
+            assert_eq!(plaintext_kind(&task), kind, "{command}");
         }
     }
 }

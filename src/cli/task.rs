@@ -16,10 +16,10 @@ use mete_cli::output::view::Time;
 use mete_cli::output::{Listing, Table, View, display, note, view};
 use mete_cli::tasks::{self, LIVE, find, of, reference, run_name};
 use mete_common::shell::quote;
-use mete_model::details::GpuUsage;
+use mete_model::task::GpuUsage;
 use mete_model::{Bytes, Code, MilliCpu, Span};
 use mete_proto::admin::v1::{Filter, KillTasksRequest, Kind, Object, Task};
-use mete_proto::convert::complete_status_details;
+use mete_proto::convert::read_status_details;
 use mete_proto::node::v1::LoadRequest;
 use mete_proto::types::v1 as types;
 
@@ -241,7 +241,7 @@ view! {
         replaced_by: Option<String> = task.replaced_by.as_ref().map(display::run),
         usage: UsageView,
         stalls: Option<StallsView> = stalls(task).as_ref().map(StallsView::new),
-        gpu_usage: Option<GpuUsageView> = complete_status_details(task.details.as_deref(), &task.reason, &task.message)
+        gpu_usage: Option<GpuUsageView> = read_status_details(task.details.as_deref())
             .gpu_usage.as_deref().map(GpuUsageView::new),
         preemption_cost: Option<PreemptionCostView> = task.preemption_cost.as_deref().map(PreemptionCostView::new),
         borrowed: Option<bool> = task.ownership.as_ref().map(|it| it.owner.is_empty()),

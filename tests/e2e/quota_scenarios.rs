@@ -111,13 +111,12 @@ fn simulate(text: &str, flags: &[&str]) -> Answer {
 }
 
 #[test]
-fn percentages_insist_and_kind_aliases() {
+fn percentages_and_kind_aliases() {
     let answer = simulate(
         r#"
-        root = { insist = true }
         nodes.n = { cpus = 16 }
-        roles.a = { limit = { cpus = 4 }, insist = "inherit" }
-        roles.b = { limit = { CPU = "25%", cpuz = 1 }, insist = false }
+        roles.a = { limit = { cpus = 4 } }
+        roles.b = { limit = { CPU = "25%", cpuz = 1 } }
         claims.a = { role = "a", count = 10, cpus = 1 }
         claims.b = { role = "b", count = 10, cpus = 1 }
         expect = { running = { a = 4, b = 4 } }

@@ -33,24 +33,18 @@ fn assert_prints(site: &Site, args: &str, text: &str) {
 }
 
 #[test]
-fn insist_and_percentages_are_reported() {
+fn percentages_are_reported() {
     let site = cluster();
-    quota(&site, "set / --insist").done();
     quota(&site, "set team --guarantee cpu=50%").done();
     quota(&site, "set team/a --guarantee cpu=25%").done();
     assert_prints(&site, "show team/a", "25% (4 cpu)");
-    assert_prints(&site, "show team/a", "true (inherited from /)");
-    assert_prints(&site, "history /", "insist inherit -> true");
 
-    let change = "team --guarantee cpu=8 --insist=false";
-    let planned = "guarantee 50% (16 cpu) -> 8 cpu, insist inherit -> false";
+    let change = "team --guarantee cpu=8";
+    let planned = "guarantee 50% (16 cpu) -> 8 cpu";
     assert_prints(&site, &format!("plan {change}"), planned);
     quota(&site, &format!("set {change}")).done();
     assert_prints(&site, "history team", planned);
     assert_prints(&site, "show team/a", "25% (2 cpu)");
-    assert_prints(&site, "show team/a", "false (inherited from team)");
-    quota(&site, "set team --insist=inherit").done();
-    assert_prints(&site, "show team/a", "true (inherited from /)");
 
     quota(&site, "set team --limit cpu=101%").refused(2, "USAGE");
     let refused = quota(&site, "set team/b --guarantee cpu=80%");
@@ -61,9 +55,9 @@ fn insist_and_percentages_are_reported() {
 fn export_round_trips() {
     let site = cluster();
     for args in [
-        "set / --insist --count mat.lab=20",
+        "set / --count mat.lab=20",
         "set team --guarantee cpu=50%,count/mat.lab=3 --limit mem=1234567891,dev/cpus=1,gpu/a100=0.5",
-        "set team/a --guarantee cpu=12.5% --reserve cpu=50% --limit disk=3GiB --insist=false",
+        "set team/a --guarantee cpu=12.5% --reserve cpu=50% --limit disk=3GiB",
         "set team/b.c --guarantee cpu=1.001 --weight 0.125 --tier -2 --grace 1h1m1s --movable",
         "set other --starve-after 20d --limit-delay 0 --reclaim never --max-band system",
         "set / --grace 1m --protect-for 1d1s --usage-half-life 0 --usage-weights gpu=2.5,mem=0.1",
@@ -92,7 +86,6 @@ fn export_round_trips() {
     for line in [
         "grace = \"30s\"",
         "cpu = \"12.5%\"",
-        "insist = false",
         "keep_per_gpu = { cpu = 1.5, mem = \"3GiB\" }",
         "\"dev/cpus\" = 1",
     ] {

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_client::Caller;
-use mete_model::legacy::errors::LOG_CONTINUES;
+use mete_proto::exec::LOG_CONTINUES;
 use mete_model::{Code, FrameworkId, TaskPhase};
 use mete_proto::convert::{
-    write_extended_status, write_inventory, write_phase, write_resources, write_run_ref,
+    write_status, write_inventory, write_phase, write_resources, write_run_ref,
 };
 use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
 use mete_proto::node::v1::{
@@ -118,7 +118,7 @@ impl NodeApi {
         if !directory.exists() {
             let rows = self.query_ledger().await?.rows;
             if let Some(row) = rows.iter().find(|row| row.key == *key) {
-                return access::require_owner(caller, key, owner_name(&row.spec, &row.labels));
+                return access::require_owner(caller, key, owner_name(&row.spec));
             }
             if !directory.exists() {
                 let detail = format!(
@@ -159,7 +159,7 @@ impl NodeApi {
             let detail = format!("run {} {what} (node {})", key.run, self.node_name);
             return Err(refuse(code, &detail));
         };
-        access::require_owner(caller, &key, owner_name(&row.spec, &row.labels))?;
+        access::require_owner(caller, &key, owner_name(&row.spec))?;
         match row.phase {
             TaskPhase::Running | TaskPhase::Finishing => Ok(row),
             TaskPhase::Staging | TaskPhase::Starting => {
@@ -292,7 +292,7 @@ impl NodeService for NodeApi {
         let listing = tokio::task::spawn_blocking(move || {
             crate::final_status::list(&home, framework)
                 .chain(live)
-                .map(|status| write_extended_status(framework, &status, String::new()))
+                .map(|status| write_status(framework, &status, String::new()))
                 .collect()
         });
         let statuses = listing.await.map_err(|_cancelled| stopping())?;
@@ -398,7 +398,7 @@ impl NodeService for NodeApi {
         for row in &mut answer.rows {
             // The reason names the run's processes.
             if row.quarantined.is_some()
-                && !caller.acts_for(owner_name(&row.spec, &row.labels))
+                && !caller.acts_for(owner_name(&row.spec))
                 && !access::controls(&caller, row.key.framework)
             {
                 row.quarantined = Some("the reason is private".to_owned());

@@ -102,7 +102,7 @@ impl Links {
 
     fn logs_of(&self, entry: &Entry) -> Option<Vec<Log>> {
         let start = read_description(CheckpointRun::decode(&*entry.reference).ok()?).ok()?;
-        let (namespace, pod) = pod_of(&start.labels, &start.spec)?;
+        let (namespace, pod) = pod_of(&start.spec)?;
         let uid = start.key.run.task.as_str();
         let directory = log_directory(&self.home, &run_name(&start.key)).join(CONTAINERS);
         let logs = entry.state.containers.iter().filter_map(|container| {

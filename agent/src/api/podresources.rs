@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mete_model::{CpuSet, Device, DeviceId, DeviceShare, ExtendedSpec, Inventory, legacy};
+use mete_model::{CpuSet, Device, DeviceId, DeviceShare, TaskSpec, Inventory};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
@@ -125,14 +125,10 @@ impl PodResourcesLister for PodResourcesApi {
     }
 }
 
-/// Namespace and name, if a task with these labels of its own is a pod.
-pub(super) fn pod_of(
-    labels: &BTreeMap<String, String>,
-    spec: &ExtendedSpec,
-) -> Option<(String, String)> {
-    let pod = legacy::task::pod(spec, labels);
-    pod.namespace
-        .zip(pod.name)
+/// Namespace and name, if a task is a pod.
+pub(super) fn pod_of(spec: &TaskSpec) -> Option<(String, String)> {
+    (spec.pod.namespace.clone())
+        .zip(spec.pod.name.clone())
         .filter(|_| spec.containers.is_some())
 }
 
@@ -148,7 +144,7 @@ fn pods(
         .filter(|row| !row.waits && !row.phase.is_terminal());
     for row in live {
         let as_task = || (row.framework_name.clone(), row.key.run.task.to_string());
-        let pod = pod_of(&row.labels, &row.spec);
+        let pod = pod_of(&row.spec);
         pods.entry(pod.unwrap_or_else(as_task))
             .or_default()
             .extend(containers(row, inventory, runtime));

@@ -8,7 +8,7 @@
 
 use std::path::{Path, PathBuf};
 
-use mete_model::details::DiskIo;
+use mete_model::task::DiskIo;
 
 use super::files::{self, CgroupFiles};
 use super::{

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use mete_model::details::DiskIo;
+use mete_model::task::DiskIo;
 
 use super::devices::DeviceRule;
 use super::files::{CgroupFiles, ControlFile};

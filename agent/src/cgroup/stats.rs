@@ -1,6 +1,6 @@
 //! The usage and limit counters of a run's cgroup.
 
-use mete_model::details::Stalls;
+use mete_model::task::Stalls;
 
 use super::{Controller, Isolation, TaskCgroup, files};
 

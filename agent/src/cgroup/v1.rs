@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use mete_model::details::DiskIo;
+use mete_model::task::DiskIo;
 use parking_lot::Mutex;
 
 use super::files::{self, CgroupFiles, path_down};

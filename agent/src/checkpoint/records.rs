@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use mete_model::{Code, GrantId, Local, RolePath, Span};
 use mete_proto::convert::{
-    At, Faults, read_extended_spec, read_extended_status, read_phase, read_resources, read_run_ref,
-    read_suspension, whole, write_extended_spec, write_extended_status, write_phase,
+    At, Faults, read_spec, read_status, read_phase, read_resources, read_run_ref,
+    read_suspension, whole, write_spec, write_status, write_phase,
     write_resources, write_run_ref, write_suspension,
 };
 use mete_proto::internal::v1 as stored;
@@ -30,7 +30,7 @@ pub fn to_entry(record: &Record) -> Entry {
             Entry::Run(Box::new(run))
         }
         Record::Update { framework, status } => Entry::Update(Box::new(stored::CheckpointUpdate {
-            status: Some(write_extended_status(*framework, status, String::new())),
+            status: Some(write_status(*framework, status, String::new())),
         })),
         Record::Confirmed { key, sequence } => {
             Entry::Acknowledged(stored::CheckpointAcknowledged {
@@ -77,7 +77,7 @@ pub fn describe(start: &StartTask) -> stored::CheckpointRun {
         run: write_key(&start.key),
         grant_id: start.grant.0.to_string(),
         resources: Some(write_resources(&start.resources)),
-        spec: Some(write_extended_spec(&start.spec)),
+        spec: Some(write_spec(&start.spec)),
         environment: start.environment.clone().into_iter().collect(),
         labels: start.labels.clone().into_iter().collect(),
         role: start
@@ -105,9 +105,9 @@ pub fn read_description(run: stored::CheckpointRun) -> Result<StartTask, Faults>
             faults.add(At::root("spec"), "must be given");
             return None;
         };
-        read_extended_spec(spec, At::root("spec"), faults)
+        read_spec(spec, At::root("spec"), faults)
     })?;
-    Ok(StartTask {
+    Ok(super::migrate::start(StartTask {
         key,
         // The grant id is only informational here, so tolerate a missing one.
         grant: GrantId(run.grant_id.parse().unwrap_or_default()),
@@ -122,7 +122,7 @@ pub fn read_description(run: stored::CheckpointRun) -> Result<StartTask, Faults>
             times: read_suspension(&run.suspension.unwrap_or_default()),
             is_changing: run.is_changing,
         },
-    })
+    }))
 }
 
 fn write_key(key: &RunKey) -> Option<RunRef> {
@@ -220,7 +220,7 @@ impl Folded {
                 faults.add(At::root("status"), "must be given");
                 return None;
             };
-            read_extended_status(status, At::root("status"), faults)
+            read_status(status, At::root("status"), faults)
         })?;
         let key = RunKey {
             framework,

@@ -1,6 +1,6 @@
 //! The outputs of the agent's state machine.
 
-use mete_model::{Code, ExtendedStatus, FrameworkId, Inventory, Span, TaskPhase};
+use mete_model::{Code, Status, FrameworkId, Inventory, Span, TaskPhase};
 
 use super::RunKey;
 use super::event::{ReclaimNotice, StartTask};
@@ -38,7 +38,7 @@ pub enum Action {
     /// Delete the runtime's records of an ended run.
     Release(RunKey),
     /// Send statuses to the leader, in order per run.
-    Send(Vec<(FrameworkId, ExtendedStatus)>),
+    Send(Vec<(FrameworkId, Status)>),
     /// Send the changed inventory to the leader.
     SendInventory(Box<Inventory>),
 }
@@ -60,7 +60,7 @@ pub enum Record {
         /// The framework.
         framework: FrameworkId,
         /// The status.
-        status: Box<ExtendedStatus>,
+        status: Box<Status>,
     },
     /// The masters have acknowledged a run's statuses up to `sequence`.
     Confirmed {

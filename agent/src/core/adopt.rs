@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::{ExtendedStatus, TaskPhase, Timestamp};
+use mete_model::{Status, TaskPhase, Timestamp};
 
 use super::action::{Action, Record};
 use super::ending::{Ending, RunEnd};
@@ -24,7 +24,7 @@ pub struct RecordedRun {
     /// The number its next status gets.
     pub next_sequence: u64,
     /// The statuses that the masters have not acknowledged, in order.
-    pub unconfirmed: Vec<ExtendedStatus>,
+    pub unconfirmed: Vec<Status>,
     /// The record of a pending kill.
     pub kill: Option<Record>,
 }

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use mete_model::container::GroupEnd;
-use mete_model::details::{ExecFailure, GpuUsage, Stalls, Steps};
-use mete_model::{Bytes, Code, Exit, Span, StatusDetails, TaskPhase, Timestamp, Usage, legacy};
+use mete_model::task::{ExecFailure, GpuUsage, Stalls, Steps};
+use mete_model::{Bytes, Code, Exit, Span, StatusDetails, TaskPhase, Timestamp, Usage};
 
 use super::event::StartTask;
 
@@ -171,7 +171,7 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
             (
                 TaskPhase::Killed,
                 Some(reason),
-                legacy::status::KILLED_ON_REQUEST.to_owned(),
+                mete_model::task::KILLED_ON_REQUEST.to_owned(),
             )
         }
     } else if end.node_stopped {
@@ -189,7 +189,7 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
     let gpu_usage = end
         .gpu_usage
         .as_deref()
-        .map(legacy::status::write_gpu_usage);
+        .map(GpuUsage::to_string);
     let mut clauses = vec![message, end.note.clone(), gpu_usage.unwrap_or_default()];
     clauses.retain(|clause| !clause.is_empty());
     let message = clauses.join("; ");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::{
-    AgentId, Code, DeviceId, ExtendedSpec, GrantId, Inventory, Resources, RolePath, Span, Timestamp,
+    AgentId, Code, DeviceId, TaskSpec, GrantId, Inventory, Resources, RolePath, Span, Timestamp,
 };
 
 use super::RunKey;
@@ -27,7 +27,7 @@ pub enum Event {
         /// The last sequence number that the master has.
         sequence: u64,
         /// Its terminal status, which the driver adds if the host still has it.
-        status: Option<Box<mete_model::ExtendedStatus>>,
+        status: Option<Box<mete_model::Status>>,
     },
     /// The stream to the leader is gone.
     LinkLost,
@@ -140,7 +140,7 @@ pub struct StartTask {
     /// What it holds.
     pub resources: Resources,
     /// Its spec.
-    pub spec: Arc<ExtendedSpec>,
+    pub spec: Arc<TaskSpec>,
     /// Overrides of the spec's environment.
     pub environment: BTreeMap<String, String>,
     /// Overrides of the spec's labels.

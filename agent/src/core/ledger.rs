@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::resources::Shortage;
-use mete_model::{CpuSet, ExtendedSpec, Resources, TaskPhase};
+use mete_model::{CpuSet, TaskSpec, Resources, TaskPhase};
 
 use super::{AgentCore, RunKey};
 
@@ -18,7 +18,7 @@ pub struct LedgerRow {
     /// What it holds.
     pub resources: Resources,
     /// Its spec.
-    pub spec: Arc<ExtendedSpec>,
+    pub spec: Arc<TaskSpec>,
     /// Overrides of the spec's labels.
     pub labels: BTreeMap<String, String>,
     /// The name of its framework.

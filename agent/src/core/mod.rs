@@ -23,7 +23,7 @@ mod updates;
 use std::collections::BTreeMap;
 
 use mete_common::clock::Step;
-use mete_model::{AgentId, ExtendedStatus, FrameworkId, Inventory, RunId, Span, Timestamp};
+use mete_model::{AgentId, Status, FrameworkId, Inventory, RunId, Span, Timestamp};
 
 pub use self::action::{Action, HeldRun, Record};
 pub use self::adopt::{Found, FoundState, RecordedRun};
@@ -222,7 +222,7 @@ impl AgentCore {
     /// Sends what the broker has not confirmed, in order per run.
     fn resend(
         &mut self,
-        wanted: impl Fn(&ExtendedStatus) -> bool,
+        wanted: impl Fn(&Status) -> bool,
         now: Timestamp,
         actions: &mut Vec<Action>,
     ) {

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use mete_model::details::Suspension;
+use mete_model::task::Suspension;
 use mete_model::{Code, Resources, Span, TaskPhase, Timestamp};
 
 use super::action::Action;

@@ -1,9 +1,7 @@
 //! The lifecycle of one run, from its start to the acknowledgement of its final status.
 
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
-use mete_model::{
-    Code, ExtendedStatus, Span, Status, StatusDetails, StatusSource, TaskPhase, Timestamp, Usage,
-};
+use mete_model::{Code, Status, Span, StatusDetails, StatusSource, TaskPhase, Timestamp, Usage};
 use mete_proto::kubelet::is_pod;
 
 use super::action::{Action, Record};
@@ -257,13 +255,13 @@ impl AgentCore {
         &mut self,
         key: &RunKey,
         sequence: u64,
-        status: Option<ExtendedStatus>,
+        status: Option<Status>,
         now: Timestamp,
         actions: &mut Vec<Action>,
     ) {
         let next_sequence = sequence.saturating_add(1);
         let status = status.unwrap_or_else(|| {
-            ExtendedStatus::from(Status {
+            Status {
                 run: key.run.clone(),
                 sequence: 0,
                 phase: TaskPhase::Lost,
@@ -275,7 +273,7 @@ impl AgentCore {
                 usage: None,
                 coalesced: false,
                 resized: 0,
-            })
+            }
         });
         let mut task = Task::new(StartTask::bare(key.clone()), now);
         (task.phase, task.released) = (status.phase, true);
@@ -516,7 +514,7 @@ impl AgentCore {
             return;
         };
         task.phase = draft.phase;
-        let base = Status {
+        let status = task.updates.number(Status {
             run: key.run.clone(),
             sequence: 0,
             phase: draft.phase,
@@ -528,9 +526,6 @@ impl AgentCore {
             usage: draft.usage,
             coalesced: false,
             resized: draft.resized,
-        };
-        let status = task.updates.number(ExtendedStatus {
-            base,
             details: draft.details,
         });
         actions.push(Action::Record(Record::Update {

@@ -3,11 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::details::ExecFailure;
-use mete_model::{
-    AgentId, Code, CpuSet, Exit, ExtendedSpec, ExtendedStatus, FrameworkId, Inventory, MilliCpu,
-    Resources, RunId, Span, TaskId, TaskPhase, TaskSpec, Timestamp,
-};
+use mete_model::task::ExecFailure;
+use mete_model::{AgentId, Code, CpuSet, Exit, TaskSpec, Status, FrameworkId, Inventory, MilliCpu, Resources, RunId, Span, TaskId, TaskPhase, Timestamp};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -36,10 +33,10 @@ fn start_on(task: &str, cores: &str) -> StartTask {
             cores,
             ..Resources::default()
         },
-        spec: Arc::new(ExtendedSpec::from(TaskSpec {
+        spec: Arc::new(TaskSpec {
             command: vec!["true".to_owned()],
             ..TaskSpec::default()
-        })),
+        }),
         ..StartTask::bare(key(task))
     }
 }
@@ -114,7 +111,7 @@ fn kill(task: &str, grace: Option<u64>) -> Event {
     })
 }
 
-fn sent(actions: &[Action]) -> Vec<ExtendedStatus> {
+fn sent(actions: &[Action]) -> Vec<Status> {
     let mut statuses = Vec::new();
     for action in actions {
         if let Action::Send(list) = action {
@@ -577,7 +574,7 @@ fn task_and_node_faults_differ() {
         let event = Event::Ended { key: key("a"), end };
         let status = sent(&core.step(event, NOW)).remove(0);
         assert_eq!(status.phase, TaskPhase::Failed);
-        (status.reason, status.base.message)
+        (status.reason, status.message)
     };
     let text = "what happened".to_owned();
     let status_for = |ending: Ending| status_of(RunEnd::bare(ending));

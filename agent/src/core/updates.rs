@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 
-use mete_model::ExtendedStatus;
+use mete_model::Status;
 
 /// Statuses of one run that the broker has not confirmed, and the next number.
 #[derive(Debug)]
 pub(super) struct Updates {
     next_sequence: u64,
-    unconfirmed: VecDeque<ExtendedStatus>,
+    unconfirmed: VecDeque<Status>,
 }
 
 impl Default for Updates {
@@ -21,7 +21,7 @@ impl Default for Updates {
 }
 
 impl Updates {
-    pub(super) fn restored(next_sequence: u64, unconfirmed: Vec<ExtendedStatus>) -> Self {
+    pub(super) fn restored(next_sequence: u64, unconfirmed: Vec<Status>) -> Self {
         let last = unconfirmed.last().map_or(0, |status| status.sequence);
         Self {
             next_sequence: next_sequence.max(last.saturating_add(1)).max(1),
@@ -34,14 +34,14 @@ impl Updates {
         self.next_sequence.saturating_sub(1)
     }
 
-    pub(super) fn number(&mut self, mut status: ExtendedStatus) -> ExtendedStatus {
+    pub(super) fn number(&mut self, mut status: Status) -> Status {
         status.sequence = self.next_sequence;
         self.next_sequence = self.next_sequence.saturating_add(1);
         self.unconfirmed.push_back(status.clone());
         status
     }
 
-    pub(super) fn unconfirmed(&self) -> impl Iterator<Item = &ExtendedStatus> {
+    pub(super) fn unconfirmed(&self) -> impl Iterator<Item = &Status> {
         self.unconfirmed.iter()
     }
 
@@ -54,7 +54,7 @@ impl Updates {
     /// If `sequence` exceeds every number used, the agent has lost its checkpoint and the masters
     /// have seen more. The latest unacknowledged status is then renumbered above `sequence` and
     /// returned for resending.
-    pub(super) fn confirm(&mut self, sequence: u64) -> Option<ExtendedStatus> {
+    pub(super) fn confirm(&mut self, sequence: u64) -> Option<Status> {
         if sequence <= self.last_sequence() {
             while self
                 .unconfirmed

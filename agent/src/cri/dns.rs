@@ -9,7 +9,7 @@ use std::path::Path;
 
 use mete_model::ContainerGroup;
 use mete_model::container::{GroupNetwork, Resolver};
-use mete_model::details::DnsPolicy;
+use mete_model::task::DnsPolicy;
 
 use super::api::DnsConfig;
 

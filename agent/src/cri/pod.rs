@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::details::DnsPolicy;
-use mete_model::legacy;
+use mete_model::task::DnsPolicy;
 use mete_proto::internal::v1::CheckpointRun;
 use prost::Message as _;
 
@@ -34,7 +33,7 @@ impl Pod {
         let start = read_description(CheckpointRun::decode(&*launch.reference).ok()?).ok()?;
         let (run, pod) = (
             &start.key.run,
-            legacy::task::pod(&start.spec, &start.labels),
+            start.spec.pod.clone(),
         );
         Some(Self {
             metadata: PodSandboxMetadata {

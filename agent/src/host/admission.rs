@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use mete_client::security::local::is_system_user;
 use mete_client::security::{CREDENTIALS_VARIABLE, RUN_VARIABLE};
-use mete_model::details::Trust;
-use mete_model::legacy;
+use mete_model::task::Trust;
 use mete_proto::internal::v1::Confinement;
 
 use super::container_socket;
@@ -49,7 +48,7 @@ pub(super) struct Admitted {
 impl Policy {
     /// Admits a run, or says why not. It may block on the name service.
     pub(super) fn admit(&self, start: &StartTask) -> Result<RunAs, UserError> {
-        let trust = legacy::task::trust(&start.spec, &start.labels);
+        let trust = start.spec.trust;
         let requested = start.spec.user.as_str();
         // Nothing is executed for a kubelet's pod, but its run decides the pod's CPUs.
         if mete_proto::kubelet::is_pod(&start.spec) {
@@ -217,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn launch_label_decides_trust() {
+    fn root_needs_trust() {
         let policy = Policy {
             allow_privileged: true,
             ..Policy::default()
@@ -225,12 +224,8 @@ mod tests {
         let mut start = StartTask::bare(test_key());
         let spec = Arc::make_mut(&mut start.spec);
         spec.user = "0".to_owned();
-        spec.labels
-            .insert(legacy::task::TRUST.to_owned(), "privileged".to_owned());
-        policy.admit(&start).expect_err("a spec's label");
-        start
-            .labels
-            .insert(legacy::task::TRUST.to_owned(), "privileged".to_owned());
+        policy.admit(&start).expect_err("not trusted");
+        Arc::make_mut(&mut start.spec).trust = Some(Trust::Privileged);
         let admitted = policy
             .admit(&start)
             .expect("trusted")

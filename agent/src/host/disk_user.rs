@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mete_model::{Bytes, legacy};
+use mete_model::{Bytes};
 use tokio::sync::mpsc;
 
 use crate::core::LedgerRow;
@@ -66,10 +66,7 @@ impl Usage {
         let row = ledger.iter().find(|it| name == run_name(&it.key).as_str());
         let task = row.map_or_else(|| name.display().to_string(), |it| it.key.run.to_string());
         let user = match row {
-            Some(row) if row.spec.user.is_empty() => {
-                legacy::task::accounting_user(&row.spec).cloned()
-            }
-            Some(row) => Some(row.spec.user.clone()),
+            Some(row) => row.spec.submitter().map(str::to_owned),
             None => read_owner(&self.directory).map(|it| it.user),
         };
         let user = user.map_or_else(String::new, |it| format!(" of user {it}"));

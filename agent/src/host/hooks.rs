@@ -10,8 +10,7 @@ mod variables;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::details::ExecFailure;
-use mete_model::legacy;
+use mete_model::task::ExecFailure;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -105,9 +104,7 @@ impl RunHooks {
         }
         let (run, variables) = (run_name(&start.key), variables::of_task(start, devices));
         let (runner, mut late) = (Arc::clone(&self.runner), self.late_epilogs.subscribe());
-        let claimed =
-            legacy::task::accounting_user(&start.spec).filter(|_| start.spec.user.is_empty());
-        let owner = claimed.unwrap_or(&start.spec.user).to_owned();
+        let owner = start.spec.submitter().unwrap_or_default().to_owned();
         self.stages.insert(run.clone(), Stage::Prolog);
         self.running.spawn(async move {
             late.wait_for(|count| *count == 0).await.ok()?;

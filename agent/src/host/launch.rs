@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
-use mete_model::{Resources, Span, legacy};
+use mete_model::{Resources, Span};
 use mete_proto::exec::START_NOTICE;
 use prost::Message;
 use serde_json::json;
@@ -85,12 +85,13 @@ pub(super) fn launch(
     Launch {
         reference: records::describe(start).encode_to_vec(),
         command: spec.command.clone(),
+ exec: spec.exec.clone(),
         environment,
         edits,
         working_directory,
         make_working_directory: spec.working_directory.is_empty(),
         runs_as_submitter: user.is_some()
-            || submitter(start).is_some_and(|it| Some(it) == defaults.agent_user.as_deref()),
+            || start.spec.submitter().is_some_and(|it| Some(it) == defaults.agent_user.as_deref()),
         pid_offset: pids::preferred(&start.key.to_string()),
         user,
         log_directory: own.join("log"),
@@ -137,13 +138,6 @@ fn switch_group(user: &mut TaskUser, environment: &mut BTreeMap<String, String>)
     *notice = format!("{notice}\n{line}").trim_start().to_owned();
 }
 
-fn submitter(start: &StartTask) -> Option<&str> {
-    match start.spec.user.as_str() {
-        "" => legacy::task::accounting_user(&start.spec).map(String::as_str),
-        user => Some(user),
-    }
-}
-
 /// The limits that the kernel enforces; `own` is the task's directory.
 pub(super) fn limits(start: &StartTask, defaults: &LaunchDefaults, own: &Path) -> Limits {
     let (spec, memory) = (&start.spec, start.resources.memory);
@@ -165,7 +159,7 @@ pub(super) fn limits(start: &StartTask, defaults: &LaunchDefaults, own: &Path) -
         cores: if defaults.cpusets { cores } else { Vec::new() },
         also_shares: false,
         has_steps: false,
-        io: spec.details.io,
+        io: spec.io,
         mems: memory_nodes(&start.resources),
         pages: pages(&start.resources),
         devices: Vec::new(),

@@ -67,7 +67,7 @@ impl NodeGroups {
 
     /// Adds a run to the group that it names, if any.
     pub(super) fn join(&mut self, start: &StartTask) -> Option<Membership> {
-        let wanted = start.spec.details.node_group.as_ref()?;
+        let wanted = start.spec.node_group.as_ref()?;
         let key = (
             start.key.framework,
             start.spec.user.clone(),

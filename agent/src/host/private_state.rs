@@ -103,7 +103,7 @@ pub(super) fn create_task(home: &Path, start: &StartTask, uid: u32) -> io::Resul
 fn write_owner(directory: &Path, start: &StartTask, uid: u32) -> io::Result<()> {
     let owner = RunOwner {
         run: start.key.to_string(),
-        user: owner_name(&start.spec, &start.labels).to_owned(),
+        user: owner_name(&start.spec).to_owned(),
         uid,
     };
     replace(

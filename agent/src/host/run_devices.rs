@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_model::details::{ExecFailure, GpuUsage};
+use mete_model::task::{ExecFailure, GpuUsage};
 use mete_model::task::LAUNCH_TIMEOUT;
 use mete_model::{Code, DeviceId, DeviceShare, GrantId, Span};
 use mete_proto::internal::v1::CheckpointDevices;
@@ -187,7 +187,7 @@ impl RunDevices {
         if mete_proto::kubelet::is_pod(&start.spec) {
             self.devices.want_sharing();
             self.devices
-                .set_kubelet_gpus(&start.key, &start.spec.details.pod.gpus);
+                .set_kubelet_gpus(&start.key, &start.spec.pod.gpus);
         }
     }
 
@@ -688,9 +688,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use mete_model::device::WHOLE;
-    use mete_model::{
-        ClassPath, ExtendedSpec, FrameworkId, Resources, RunId, Span, TaskId, TaskSpec,
-    };
+    use mete_model::{ClassPath, TaskSpec, FrameworkId, Resources, RunId, Span, TaskId};
     use mete_proto::internal::v1::KnownDevice;
     use tempfile::TempDir;
     use uuid::Uuid;
@@ -727,10 +725,10 @@ mod tests {
                 devices: vec![share],
                 ..Resources::default()
             },
-            spec: Arc::new(ExtendedSpec::from(TaskSpec {
+            spec: Arc::new(TaskSpec {
                 launch_timeout: Some(launch_timeout),
                 ..TaskSpec::default()
-            })),
+            }),
             ..StartTask::bare(RunKey {
                 framework: FrameworkId(Uuid::from_u128(3)),
                 run: RunId::new(TaskId::new("t").expect("a name"), 1),

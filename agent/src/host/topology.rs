@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::topology::{Core, Node};
+use mete_model::topology::{Link, Core, Node};
 use mete_model::{Bytes, CpuSet, DeviceId, Local, NodeMemory, Topology};
 
 use crate::cpu_list::parse_list;
@@ -114,7 +114,7 @@ fn device_nodes(machine: &Inventory, devices: &[Listed]) -> BTreeMap<DeviceId, V
 }
 
 /// Pairs up devices with the same top-level class, resource and link group.
-fn links(devices: &[Listed]) -> Vec<[DeviceId; 2]> {
+fn links(devices: &[Listed]) -> Vec<Link> {
     let mut groups: BTreeMap<_, Vec<DeviceId>> = BTreeMap::new();
     for Listed { device, .. } in devices {
         if let Some(link) = device.attributes.get(LINK) {
@@ -132,6 +132,7 @@ fn links(devices: &[Listed]) -> Vec<[DeviceId; 2]> {
         .values()
         .flat_map(|ids| ids.as_chunks().0)
         .cloned()
+.map(|pair| Link { pair, weight: 1 })
         .collect()
 }
 

@@ -1,11 +1,11 @@
 //! Converts between the stream's protobuf messages and the core's types.
 
-use mete_model::{AgentId, Code, ExtendedSpec, GrantId, RolePath, Span};
+use mete_model::{AgentId, Code, TaskSpec, GrantId, RolePath, Span};
 use mete_proto::agent::v1 as wire;
 use mete_proto::agent::v1::{agent_message, master_message};
 use mete_proto::convert::{
-    At, Faults, read_extended_spec, read_resources, read_run_ref, read_size, whole,
-    write_extended_status, write_inventory, write_phase, write_run_ref,
+    At, Faults, read_spec, read_resources, read_run_ref, read_size, whole,
+    write_status, write_inventory, write_phase, write_run_ref,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,7 +81,7 @@ pub(super) fn outgoing(message: ToLink) -> wire::AgentMessage {
         ToLink::Statuses(list) => agent_message::Message::Statuses(wire::Statuses {
             statuses: list
                 .iter()
-                .map(|(framework, status)| write_extended_status(*framework, status, String::new()))
+                .map(|(framework, status)| write_status(*framework, status, String::new()))
                 .collect(),
         }),
         ToLink::Inventory(inventory) => {
@@ -249,11 +249,11 @@ fn read_resize(resize: wire::ResizeTask) -> Result<Event, Faults> {
 }
 
 fn read_starts(start: wire::StartTasks) -> Vec<Event> {
-    let specs: Vec<Result<Arc<ExtendedSpec>, Faults>> = start
+    let specs: Vec<Result<Arc<TaskSpec>, Faults>> = start
         .specs
         .into_iter()
         .map(|spec| {
-            whole(|faults| read_extended_spec(spec, At::root("spec"), faults)).map(Arc::new)
+            whole(|faults| read_spec(spec, At::root("spec"), faults)).map(Arc::new)
         })
         .collect();
     start
@@ -281,7 +281,7 @@ fn read_starts(start: wire::StartTasks) -> Vec<Event> {
         .collect()
 }
 
-fn read_start(task: wire::StartTask, spec: Arc<ExtendedSpec>) -> Result<StartTask, Faults> {
+fn read_start(task: wire::StartTask, spec: Arc<TaskSpec>) -> Result<StartTask, Faults> {
     let key = read_key(task.run, "run")?;
     let resources = whole(|faults| read_resources(task.resources, At::root("resources"), faults))?;
     Ok(StartTask {

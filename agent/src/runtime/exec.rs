@@ -1,11 +1,11 @@
-//! Turns an [`Exec`] into files and a plain argv.
+//! Turns an [`Exec`](mete_model::task::Exec) into files and a plain argv.
 
 use std::fs::{DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown, symlink};
 use std::path::Path;
 
-use mete_model::details::{Exec, TaskFile};
+use mete_model::task::TaskFile;
 use mete_proto::exec::{OOM_COUNTER, SLURM_COMMANDS, SMALL_HEAP, STEP_HELPER, STEPS};
 
 use super::{Launch, login_environment};
@@ -14,14 +14,13 @@ use crate::cgroup::{Controller, TaskCgroup};
 /// The default `PATH` of a task.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Writes the files of `exec` beside the task's log, and returns the launch that uses them.
+/// Writes the files of the launch beside the task's log, and returns the launch that uses them.
 pub(super) fn prepare(
     launch: &Launch,
-    exec: Exec,
-    arguments: &[String],
     cgroup: &TaskCgroup,
 ) -> io::Result<Launch> {
     let mut prepared = launch.clone();
+    let exec = std::mem::take(&mut prepared.exec);
     let files = launch.log_directory.with_file_name("files");
     for file in &exec.files {
         write(launch, &files, file)?;
@@ -30,7 +29,7 @@ pub(super) fn prepare(
         let path = files.join(name).display().to_string();
         prepared.environment.insert(variable, path);
     }
-    if has_steps(launch, exec.slurm) {
+    if has_steps(launch) {
         add_step_commands(&mut prepared, exec.slurm)?;
     }
     let mut command = Vec::new();
@@ -49,18 +48,18 @@ pub(super) fn prepare(
     }
     if let Some(script) = &exec.script {
         let directory = launch.log_directory.with_file_name("script");
-        command.extend(interpreter(&script.text));
+        command.extend(interpreter(&String::from_utf8_lossy(&script.content)));
         command.push(write(launch, &directory, script)?);
     }
-    command.extend_from_slice(arguments);
+    command.append(&mut prepared.command);
     prepared.command = command;
     Ok(prepared)
 }
 
 /// Whether the run can have job steps.
-pub(super) fn has_steps(launch: &Launch, is_slurm: bool) -> bool {
+pub(super) fn has_steps(launch: &Launch) -> bool {
     let is_requested = launch.environment.get(STEPS).is_some_and(String::is_empty);
-    (is_slurm || is_requested) && launch.environment.contains_key("METE_PROGRAM")
+    (launch.exec.slurm || is_requested) && launch.environment.contains_key("METE_PROGRAM")
 }
 
 /// Links the step helper and Slurm's commands into a directory on the task's `PATH`, and creates the
@@ -106,7 +105,7 @@ fn write(launch: &Launch, directory: &Path, file: &TaskFile) -> io::Result<Strin
     let mut options = OpenOptions::new();
     let options = options.write(true).create(true).truncate(true).mode(0o700);
     let mut written = options.open(&path)?;
-    written.write_all(file.text.as_bytes())?;
+    written.write_all(&file.content)?;
     if let Some(user) = &launch.user {
         fchown(&written, Some(user.uid), Some(user.gid))?;
     }

@@ -9,8 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use mete_model::details::Redirect;
-use mete_model::legacy;
+use mete_model::task::Redirect;
 use mete_proto::exec::{CONTAINERS, STEPS};
 use mete_proto::internal::v1::{ShimCgroupV1, ShimLimit, ShimSpec, ShimUser, ShimView};
 
@@ -165,10 +164,9 @@ fn in_directory(
     directory: &RunDirectory,
     cgroup: &mut TaskCgroup,
 ) -> Result<StartedShim, LaunchError> {
-    let (request, arguments) = legacy::argv::read(&launch.command);
-    let (redirect, is_slurm) = (request.redirect, request.slurm);
+    let (redirect, is_slurm) = (launch.exec.redirect, launch.exec.slurm);
     let mut held = held(launch).map_err(at("find a granted device"))?;
-    held.has_steps = exec::has_steps(launch, is_slurm);
+    held.has_steps = exec::has_steps(launch);
     if isolation.is_some() {
         let name = CgroupName {
             group: launch.run.as_str(),
@@ -188,8 +186,8 @@ fn in_directory(
     if let Some(grant) = &launch.grant {
         write_grant(grant).map_err(at("write the grant file"))?;
     }
-    let prepared = (!request.is_empty() || held.has_steps)
-        .then(|| exec::prepare(launch, request, arguments, cgroup));
+    let prepared = (!launch.exec.is_empty() || held.has_steps)
+        .then(|| exec::prepare(launch, cgroup));
     let prepared = prepared
         .transpose()
         .map_err(at("write the task's script"))?;

@@ -119,8 +119,10 @@ pub struct Launch {
     pub run: RunName,
     /// Opaque bytes that are returned with a found run, so that the caller can identify it.
     pub reference: Vec<u8>,
-    /// argv, never empty; the first is looked up in the task's `PATH` unless it holds a slash.
+    /// argv; the first is looked up in the task's `PATH` unless it holds a slash.
     pub command: Vec<String>,
+    /// What is prepared for the command, and executed before it.
+    pub exec: mete_model::task::Exec,
     /// The task's own variables; `PATH`, `HOME` and `METE_RUN` are added where absent.
     pub environment: BTreeMap<String, String>,
     /// The command's working directory.
@@ -188,6 +190,7 @@ impl Launch {
             volumes: own.join("volumes").join(run.as_str()),
             run,
             command,
+ exec: mete_model::task::Exec::default(),
             environment: BTreeMap::new(),
             working_directory: own.join("work"),
             make_working_directory: true,
@@ -300,7 +303,7 @@ pub struct Ended {
     /// The loss of a job step caused the stop.
     pub step_lost: bool,
     /// Its job steps, if it had any.
-    pub steps: Option<Box<mete_model::details::Steps>>,
+    pub steps: Option<Box<mete_model::task::Steps>>,
     /// SIGKILL was needed.
     pub forced: bool,
     /// Output lost because the disk was full, bytes.

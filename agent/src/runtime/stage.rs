@@ -1,7 +1,6 @@
 //! The step of a launch that is in progress or has failed.
 
-use mete_model::details::ExecFailure;
-use mete_model::legacy;
+use mete_model::task::ExecFailure;
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
@@ -63,7 +62,7 @@ impl Stage {
             (CHDIR | OPEN_OUTPUT, _) => ExecFailure::Setup,
             (_, libc::ENOENT) => ExecFailure::NotFound,
             (stage, 0) => {
-                let failure = legacy::status::read_exec_failure(text);
+                let failure = ExecFailure::from_message(text);
                 if stage == CHECK_CONTAINERS && failure == ExecFailure::NotFound {
                     ExecFailure::MissingMount
                 } else {

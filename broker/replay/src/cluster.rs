@@ -70,7 +70,7 @@ impl Cluster {
         cluster.setup.retain(|it| {
             matches!(
                 it,
-                ScenarioAction::Join { .. } | ScenarioAction::RolesWithExtras { .. }
+                ScenarioAction::Join { .. } | ScenarioAction::Roles { .. }
             )
         });
         if cluster.nodes().next().is_none() {

@@ -131,7 +131,7 @@ pub struct Job {
     /// A preemption ends it for good.
     pub no_requeue: bool,
     /// When it saves its state, from which a later attempt goes on.
-    pub checkpoint: Option<mete_model::details::Checkpoint>,
+    pub checkpoint: Option<mete_model::task::Checkpoint>,
     /// A policy that chooses suspension applies to it.
     pub is_suspendable: bool,
     /// `None` unless it is an element of an array.

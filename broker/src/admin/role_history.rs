@@ -1,9 +1,9 @@
 //! Renders changes of the role tree, both past (the role history) and planned.
 
 use mete_model::RolePath;
-use mete_model::quota::{RoleExtras, RoleQuota, RootQuota};
+use mete_model::quota::{RoleQuota, RootQuota};
 use mete_proto::admin::v1 as wire;
-use mete_proto::convert::{write_role_settings, write_root_settings};
+use mete_proto::convert::{write_role_quota, write_root_quota};
 use mete_state::{Edited, RoleEdit, State};
 
 use super::{ReadError, list};
@@ -22,32 +22,31 @@ pub(super) const ROOT: &str = "/";
 /// A role before and after.
 pub(super) fn of_role(
     path: &RolePath,
-    before: Option<(&RoleQuota, &RoleExtras)>,
-    after: Option<(&RoleQuota, &RoleExtras)>,
+    before: Option<&RoleQuota>,
+    after: Option<&RoleQuota>,
 ) -> wire::RoleEdit {
     wire::RoleEdit {
         path: path.as_str().to_owned(),
-        before: before.map(|(quota, extras)| write_role_settings(quota, extras)),
-        after: after.map(|(quota, extras)| write_role_settings(quota, extras)),
+        before: before.map(write_role_quota),
+        after: after.map(write_role_quota),
         ..wire::RoleEdit::default()
     }
 }
 
 /// The root before and after.
 pub(super) fn of_root(
-    before: (&RootQuota, &RoleExtras),
-    after: (&RootQuota, &RoleExtras),
+    before: &RootQuota,
+    after: &RootQuota,
 ) -> wire::RoleEdit {
     wire::RoleEdit {
         path: ROOT.to_owned(),
-        root_before: Some(write_root_settings(before.0, before.1)),
-        root_after: Some(write_root_settings(after.0, after.1)),
+        root_before: Some(write_root_quota(before)),
+        root_after: Some(write_root_quota(after)),
         ..wire::RoleEdit::default()
     }
 }
 
 fn row(edit: &RoleEdit) -> wire::RoleChanged {
-    let (old, new) = &edit.extras;
     let changed = match &edit.what {
         Edited::Role {
             path,
@@ -55,10 +54,10 @@ fn row(edit: &RoleEdit) -> wire::RoleChanged {
             after,
         } => of_role(
             path,
-            before.as_ref().zip(Some(old)),
-            after.as_ref().zip(Some(new)),
+            before.as_ref(),
+            after.as_ref(),
         ),
-        Edited::Root { before, after } => of_root((before, old), (after, new)),
+        Edited::Root { before, after } => of_root(before, after),
     };
     wire::RoleChanged {
         revision: edit.revision,

@@ -11,7 +11,7 @@ use mete_model::Code;
 use mete_model::quota::{Charge, Kind};
 use mete_proto::admin::v1 as wire;
 use mete_proto::admin::v1::object::Object as Row;
-use mete_proto::convert::write_root_settings;
+use mete_proto::convert::write_root_quota;
 use mete_state::State;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -162,7 +162,7 @@ pub async fn root(handle: &Handle) -> Result<wire::Role, ReadError> {
                 path: ROOT.to_owned(),
                 used: Some(amounts(state.used_in_all())),
                 offered: Some(amounts(&offered)),
-                root: Some(write_root_settings(state.root_quota(), state.root_extras())),
+                root: Some(write_root_quota(state.root_quota())),
                 numbers: rows(&kinds),
                 ..wire::Role::default()
             }

@@ -220,9 +220,8 @@ pub fn role(state: &State, role: &Role, sums: &RoleSums<'_>) -> wire::Role {
     wire::Role {
         path: role.path.as_str().to_owned(),
         weight_milli: role.quota.weight_milli,
-        quota: Some(mete_proto::convert::write_role_settings(
+        quota: Some(mete_proto::convert::write_role_quota(
             &role.quota,
-            &role.extras,
         )),
         used: Some(amounts(&state.used_by_role(&role.path))),
         offered: None,
@@ -318,7 +317,8 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
             .unwrap_or_default(),
         agent_state_since_ms: unready_agent.map_or(0, |agent| agent.since.0),
         user: run.spec.user.clone(),
-        command: run.spec.command.clone(),
+        command: command(&run.spec),
+ files: run.spec.exec.files.iter().map(|it| it.name.clone()).collect(),
         replace_after_ms: partition.replace_after.map_or(0, |after| after.0),
         keep: partition.keep.word().to_owned(),
         stop_if_silent_ms: partition.stop_if_silent.map_or(0, |silence| silence.0),
@@ -329,6 +329,14 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
         replaces: replacements.replaces.as_ref().map(write_run),
         replaced_by: replacements.replaced_by.as_ref().map(write_run),
     }
+}
+
+/// What the node executes, with a script's name in place of its interpreter and path.
+fn command(spec: &mete_model::TaskSpec) -> Vec<String> {
+    let exec = &spec.exec;
+    let mete = exec.mete.first().map(|_| "mete".to_owned());
+    let words = exec.mete.iter().chain(exec.script.as_ref().map(|it| &it.name));
+    mete.into_iter().chain(words.chain(&spec.command).cloned()).collect()
 }
 
 /// `namespace/name`, if the run is a Kubernetes pod.

@@ -1,12 +1,12 @@
 //! Encodes commands as log entries and decodes them.
 
 use mete_model::quota::TicketId;
-use mete_model::{AgentId, ExtendedStatus, FrameworkId, RunId, Span, Timestamp};
+use mete_model::{AgentId, Status, FrameworkId, RunId, Span, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_claim, read_cost, read_extras_change, read_inventory, read_phase, read_role,
-    read_role_change, read_root_patch, read_root_sharing, read_run, read_size, write_claim,
-    write_cost, write_inventory, write_phase, write_run, write_sharing_patch, write_size,
-    write_tree_change,
+    At, Faults, read_claim, read_cost, read_inventory, read_phase, read_role,
+    read_role_change, read_root_patch, read_run, read_size, write_claim,
+    write_cost, write_inventory, write_phase, write_run, write_root_patch, write_size,
+    write_role_change,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::stored_command::Command as Stored;
@@ -407,7 +407,7 @@ pub(super) fn put_run_ref((framework, run): &(FrameworkId, RunId)) -> stored::St
 
 fn put_statuses(
     agent: AgentId,
-    statuses: &[(FrameworkId, ExtendedStatus)],
+    statuses: &[(FrameworkId, Status)],
 ) -> stored::StoredRecordStatuses {
     let mut message = stored::StoredRecordStatuses {
         agent: put_uuid(agent.0),
@@ -661,10 +661,10 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
 }
 
 fn put_change_roles(change: &ChangeRoles) -> stored::StoredChangeRoles {
-    let (roles, mut root) = write_tree_change(&change.roles, &change.root, &change.extras);
-    root.sharing = write_sharing_patch(&change.root_sharing);
+    let roles = change.roles.iter().map(|(path, patch)| write_role_change(path, patch.as_ref()));
+    let root = write_root_patch(&change.root);
     stored::StoredChangeRoles {
-        roles,
+        roles: roles.collect(),
         calendar: mete_proto::convert::calendar::write_patch(&change.calendar),
         root: (root != wire::RootQuota::default()).then_some(root),
         basis: change.basis,
@@ -676,8 +676,6 @@ fn read_change_roles(
     change: stored::StoredChangeRoles,
     faults: &mut Faults,
 ) -> Option<ChangeRoles> {
-    let extras = read_extras_change(&change.roles, change.root.as_ref(), faults)?;
-    let root_sharing = read_root_sharing(change.root.as_ref(), faults)?;
     let list = At::root("roles");
     let roles = each(change.roles, list, faults, |role, at, faults| {
         let role = read_role_change(role, at, faults)?;
@@ -687,8 +685,6 @@ fn read_change_roles(
     Some(ChangeRoles {
         roles: roles.into_iter().collect(),
         root: read_root_patch(root, At::root("root"), faults)?,
-        extras,
-        root_sharing,
         calendar: mete_proto::convert::calendar::read_patch(change.calendar, faults)?,
         basis: change.basis,
         actor: change.actor,

@@ -1,18 +1,17 @@
 //! The state digest: a hash that is equal on replicas that hold the same records.
 //!
-//! The digest is stored and sent with each snapshot, so it is a stable format. It is computed from
-//! the records' stored messages, never from their memory layout. Its top byte is the algorithm's
-//! version, so a later release can change the algorithm and still verify old digests.
+//! It covers the records' stored messages, never their memory layout, so a snapshot is verified as
+//! it is read, before any record is converted.
 //!
-//! Version 1 is 64-bit FNV-1a over all records in snapshot order, folded into the lower 56 bits.
-//! Each record contributes its length (4 bytes, little endian) and its stored message with the spec
-//! position set to 0. A run is followed by the FNV-1a of its spec's message (8 bytes). Piece
-//! boundaries do not affect the digest.
+//! The lower 56 bits are 64-bit FNV-1a over all records in snapshot order, folded. Each record
+//! contributes its length (4 bytes, little endian) and its stored message with the spec position set
+//! to 0. A run is followed by the FNV-1a of its spec's message (8 bytes). Piece boundaries do not
+//! affect the digest. The top byte is [`DIGEST_VERSION`].
 
 use std::sync::Arc;
 
-use mete_model::ExtendedSpec;
-use mete_proto::internal::v1::SnapshotPart;
+use mete_model::TaskSpec;
+use mete_proto::internal::v1::{SnapshotPart, SnapshotPiece};
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
 use mete_proto::types::v1 as wire;
 use mete_state::Part;
@@ -21,8 +20,9 @@ use prost::Message;
 use super::read::Positions;
 use super::snapshot_write::put_part;
 
-/// The digest version that this release writes, and the only one that it can verify.
-pub const DIGEST_VERSION: u8 = 1;
+/// Rises when a release stores the same state in other messages than the release before it, because
+/// their masters then cannot compare digests.
+pub const DIGEST_VERSION: u8 = 2;
 
 /// Size at which the cache of spec hashes is cleared.
 const MAX_CACHED_SPECS: usize = 4_096;
@@ -32,62 +32,86 @@ const HASH: u64 = u64::MAX >> 8;
 
 /// The digest of a state's records, in the form that this release writes.
 pub fn digest(parts: impl Iterator<Item = Part>) -> u64 {
-    let mut specs = Specs::default();
-    let (mut hash, mut message) = (Fnv::default(), Vec::new());
+    let mut digest = Digest::default();
+    let (mut positions, mut specs) = (Positions::<Arc<TaskSpec>>::default(), Vec::new());
     for part in parts {
-        let (stored, spec) = specs.take(&part);
-        message.clear();
-        // Writing to a vector cannot fail.
-        stored
-            .encode(&mut message)
-            .expect("memory takes any message");
-        let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
-        hash.write(&length.to_le_bytes());
-        hash.write(&message);
-        if let Some(spec) = spec {
-            hash.write(&spec.to_le_bytes());
+        if digest.specs.len() >= MAX_CACHED_SPECS {
+            positions = Positions::default();
+            digest.specs.clear();
         }
+        let mut stored = put_part(&part, &mut positions, &mut specs);
+        digest.specs.extend(specs.drain(..).map(|it| hash_of(&it)));
+        digest.add(&mut stored);
     }
-    let Fnv(hash) = hash;
-    (u64::from(DIGEST_VERSION) << 56) | ((hash ^ (hash >> 56)) & HASH)
+    digest.finish()
 }
 
-/// Whether this release can compute a digest of this version.
+/// Whether a master with this digest stores its state as this release does.
 #[must_use]
-pub fn knows_digest_version(digest: u64) -> bool {
+pub fn is_comparable(digest: u64) -> bool {
     digest >> 56 == u64::from(DIGEST_VERSION)
 }
 
-/// The specs seen so far, each encoded and hashed once.
-#[derive(Default)]
-struct Specs {
-    positions: Positions<Arc<ExtendedSpec>>,
-    list: Vec<wire::TaskSpec>,
-    hashes: Vec<u64>,
+/// Whether a snapshot that was `written` with one digest can have the records that were `read`. A
+/// later release may have fields that this one skips, so only the checksums cover its snapshots.
+#[must_use]
+pub fn verifies(written: u64, read: u64) -> bool {
+    written >> 56 > u64::from(DIGEST_VERSION) || written & HASH == read & HASH
 }
 
-impl Specs {
-    /// A record's message with the spec position zeroed, and the spec's hash.
-    fn take(&mut self, part: &Part) -> (SnapshotPart, Option<u64>) {
-        if self.list.len() >= MAX_CACHED_SPECS {
-            *self = Self::default();
+/// The digest of the stored messages so far.
+#[derive(Debug, Default)]
+pub(super) struct Digest {
+    hash: Fnv,
+    /// The hash of the spec at each position.
+    specs: Vec<u64>,
+    message: Vec<u8>,
+}
+
+impl Digest {
+    /// Adds the records of a piece, and leaves it as it was.
+    pub(super) fn add_piece(&mut self, piece: &mut SnapshotPiece) {
+        self.specs = piece.specs.iter().map(hash_of).collect();
+        piece.parts.iter_mut().for_each(|part| self.add(part));
+    }
+
+    fn add(&mut self, part: &mut SnapshotPart) {
+        let position = spec_position(part).map(std::mem::take);
+        self.message.clear();
+        part.encode(&mut self.message)
+            .expect("memory takes any message");
+        let length = u32::try_from(self.message.len()).unwrap_or(u32::MAX);
+        self.hash.write(&length.to_le_bytes());
+        self.hash.write(&self.message);
+        if let (Some(field), Some(position)) = (spec_position(part), position) {
+            *field = position;
+            if let Some(spec) = self.specs.get(position as usize) {
+                self.hash.write(&spec.to_le_bytes());
+            }
         }
-        let mut stored = put_part(part, &mut self.positions, &mut self.list);
-        for spec in self.list.iter().skip(self.hashes.len()) {
-            let mut hash = Fnv::default();
-            hash.write(&spec.encode_to_vec());
-            self.hashes.push(hash.0);
-        }
-        let position = match &mut stored.part {
-            Some(Stored::Run(run) | Stored::History(run)) => std::mem::take(&mut run.spec),
-            _ => return (stored, None),
-        };
-        let index = usize::try_from(position).unwrap_or(usize::MAX);
-        (stored, self.hashes.get(index).copied())
+    }
+
+    pub(super) fn finish(&self) -> u64 {
+        let Fnv(hash) = self.hash;
+        (u64::from(DIGEST_VERSION) << 56) | ((hash ^ (hash >> 56)) & HASH)
     }
 }
 
+fn spec_position(part: &mut SnapshotPart) -> Option<&mut u32> {
+    match &mut part.part {
+        Some(Stored::Run(run) | Stored::History(run)) => Some(&mut run.spec),
+        _ => None,
+    }
+}
+
+fn hash_of(spec: &wire::TaskSpec) -> u64 {
+    let mut hash = Fnv::default();
+    hash.write(&spec.encode_to_vec());
+    hash.0
+}
+
 /// FNV-1a, 64 bits.
+#[derive(Debug)]
 struct Fnv(u64);
 
 impl Default for Fnv {

@@ -1,18 +1,13 @@
 //! The stored form of role history entries.
 
 use mete_model::Timestamp;
-use mete_model::quota::{RoleQuota, RootQuota};
-use mete_proto::convert::{
-    At, Faults, read_role, read_role_extras, read_role_patch, read_root_extras, read_root_patch,
-    write_role_settings, write_root_settings,
-};
+use mete_proto::convert::{At, Faults, read_role, read_role_quota, read_root_quota, write_role_quota, write_root_quota};
 use mete_proto::internal::v1 as stored;
 use mete_proto::types::v1 as wire;
 use mete_state::{Edited, RoleEdit};
 
 pub(super) fn put_edit(edit: &RoleEdit) -> stored::SnapshotRoleEdit {
     let (revision, at_ms, actor) = (edit.revision, edit.at.0, edit.actor.clone());
-    let (old, new) = &edit.extras;
     match &edit.what {
         Edited::Role {
             path,
@@ -23,16 +18,16 @@ pub(super) fn put_edit(edit: &RoleEdit) -> stored::SnapshotRoleEdit {
             at_ms,
             actor,
             path: path.as_str().to_owned(),
-            before: before.as_ref().map(|it| write_role_settings(it, old)),
-            after: after.as_ref().map(|it| write_role_settings(it, new)),
+            before: before.as_ref().map(write_role_quota),
+            after: after.as_ref().map(write_role_quota),
             ..stored::SnapshotRoleEdit::default()
         },
         Edited::Root { before, after } => stored::SnapshotRoleEdit {
             revision,
             at_ms,
             actor,
-            root_before: Some(write_root_settings(before, old)),
-            root_after: Some(write_root_settings(after, new)),
+            root_before: Some(write_root_quota(before)),
+            root_after: Some(write_root_quota(after)),
             ..stored::SnapshotRoleEdit::default()
         },
     }
@@ -43,33 +38,14 @@ pub(super) fn read_edit(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<RoleEdit> {
-    let mut extras = |role: &Option<wire::RoleQuota>, root: &Option<wire::RootQuota>| {
-        if edit.path.is_empty() {
-            read_root_extras(root.as_ref(), at.field("root"), faults)
-        } else {
-            read_role_extras(role.as_ref(), at.field("quota"), faults)
-        }
-    };
-    let extras = (
-        extras(&edit.before, &edit.root_before)?,
-        extras(&edit.after, &edit.root_after)?,
-    );
     let edited = if edit.path.is_empty() {
-        let root = |root: Option<wire::RootQuota>, faults: &mut Faults| {
-            let root = root.unwrap_or_default();
-            let patch = read_root_patch(root, at.field("root"), faults)?;
-            Some(patch.applied_to(&RootQuota::default()))
-        };
         Edited::Root {
-            before: root(edit.root_before, faults)?,
-            after: root(edit.root_after, faults)?,
+            before: read_root_quota(edit.root_before, at.field("root"), faults)?,
+            after: read_root_quota(edit.root_after, at.field("root"), faults)?,
         }
     } else {
         let role = |quota: Option<wire::RoleQuota>, faults: &mut Faults| match quota {
-            Some(quota) => {
-                let patch = read_role_patch(quota, at.field("quota"), faults)?;
-                Some(Some(patch.applied_to(&RoleQuota::default())))
-            }
+            Some(quota) => read_role_quota(quota, at.field("quota"), faults).map(Some),
             None => Some(None),
         };
         Edited::Role {
@@ -83,6 +59,5 @@ pub(super) fn read_edit(
         at: Timestamp(edit.at_ms),
         actor: edit.actor,
         what: edited,
-        extras,
     })
 }

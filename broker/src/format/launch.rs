@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mete_model::{Resources, RunId, TaskId};
 use mete_proto::convert::{
-    At, Faults, read_extended_spec, read_resources, read_role, write_extended_spec,
+    At, Faults, read_spec, read_resources, read_role, write_spec,
     write_resources, write_run,
 };
 use mete_proto::internal::v1 as stored;
@@ -87,7 +87,7 @@ fn put_tasks<'a>(
         if unseen {
             let (position, new) = specs.of(&*task.spec);
             if new {
-                message.specs.push(write_extended_spec(&task.spec));
+                message.specs.push(write_spec(&task.spec));
             }
             positions.push(position);
         }
@@ -126,7 +126,7 @@ pub(super) fn read_launch(launch: stored::StoredLaunch, faults: &mut Faults) -> 
         launch.specs,
         At::root("specs"),
         faults,
-        |spec, at, faults| read_extended_spec(spec, at, faults).map(Arc::new),
+        |spec, at, faults| read_spec(spec, at, faults).map(Arc::new),
     )?;
     let claims = claims(launch.claims, At::root("claims"), faults)?;
     let list = At::root("resources");
@@ -147,14 +147,16 @@ pub(super) fn read_launch(launch: stored::StoredLaunch, faults: &mut Faults) -> 
             let task_id = TaskId::new(&task.task)
                 .map_err(|error| faults.add(at.field("task"), error))
                 .ok()?;
+            let spec = at_position(&specs, task.spec, at.field("spec"), faults)?;
+ let (spec, labels) = super::migrate::launch(spec, task.labels);
             Some(LaunchTask {
                 run: RunId::new(task_id, task.attempt),
                 claim,
                 resources: at_position(&resources, task.resources, at.field("resources"), faults)?
                     .clone(),
-                spec: Arc::clone(at_position(&specs, task.spec, at.field("spec"), faults)?),
+                spec,
                 environment: task.environment,
-                labels: task.labels,
+                labels,
                 replaces: maybe_run(task.replaces, at.field("replaces"), faults)?,
             })
         },

@@ -13,6 +13,7 @@ mod digest;
 mod edit;
 mod launch;
 mod marks;
+mod migrate;
 pub(crate) mod policy;
 mod read;
 mod recent_usage;
@@ -28,7 +29,7 @@ mod verdict;
 use mete_proto::convert::Faults;
 
 pub use command::{decode_command, encode_command};
-pub use digest::{DIGEST_VERSION, digest, knows_digest_version};
+pub use digest::{DIGEST_VERSION, digest, is_comparable, verifies};
 pub use snapshot::{PartsReader, SnapshotError, write_parts};
 
 /// The format of commands that this release writes, and the highest it reads.

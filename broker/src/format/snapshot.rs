@@ -7,11 +7,12 @@ use std::collections::HashSet;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use mete_model::ExtendedSpec;
+use mete_model::TaskSpec;
 use mete_proto::internal::v1 as stored;
 use mete_state::Part;
 use prost::Message;
 
+use super::digest::Digest;
 use super::read::Positions;
 use super::snapshot_write::put_part;
 use super::{FormatError, SNAPSHOT_FORMAT, check_format};
@@ -83,7 +84,7 @@ pub fn write_parts(parts: impl Iterator<Item = Part>, out: &mut dyn Write) -> io
 struct Piece {
     parts: Vec<u8>,
     specs: Vec<u8>,
-    positions: Positions<Arc<ExtendedSpec>>,
+    positions: Positions<Arc<TaskSpec>>,
 }
 
 impl Piece {
@@ -114,7 +115,8 @@ impl Piece {
 pub struct PartsReader<R> {
     source: R,
     ready: std::vec::IntoIter<Part>,
-    specs: HashSet<Arc<ExtendedSpec>>,
+    specs: HashSet<Arc<TaskSpec>>,
+    digest: Digest,
     piece: u64,
     found: u64,
     ended: bool,
@@ -127,16 +129,23 @@ impl<R: Read> PartsReader<R> {
             source,
             ready: Vec::new().into_iter(),
             specs: HashSet::new(),
+            digest: Digest::default(),
             piece: 0,
             found: 0,
             ended: false,
         }
     }
 
+    /// The digest of the stored messages that were read so far.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        self.digest.finish()
+    }
+
     fn next_piece(&mut self) -> Result<(), SnapshotError> {
         let piece = self.piece;
         let bytes = self.read_bytes()?;
-        let (parts, total) = decode_piece(&bytes, &mut self.specs)
+        let (parts, total) = decode_piece(&bytes, &mut self.specs, &mut self.digest)
             .map_err(|source| SnapshotError::Format { piece, source })?;
         self.piece = piece.saturating_add(1);
         let count = u64::try_from(parts.len()).unwrap_or(u64::MAX);
@@ -190,14 +199,16 @@ impl<R: Read> Iterator for PartsReader<R> {
 
 fn decode_piece(
     bytes: &[u8],
-    interned: &mut HashSet<Arc<ExtendedSpec>>,
+    interned: &mut HashSet<Arc<TaskSpec>>,
+    digest: &mut Digest,
 ) -> Result<(Vec<Part>, Option<u64>), FormatError> {
-    let piece = stored::SnapshotPiece::decode(bytes).map_err(|source| FormatError::Damaged {
+    let mut piece = stored::SnapshotPiece::decode(bytes).map_err(|source| FormatError::Damaged {
         what: WHAT,
         size: bytes.len(),
         source,
     })?;
     check_format(WHAT, piece.format, SNAPSHOT_FORMAT)?;
+    digest.add_piece(&mut piece);
     let total = piece.total;
     mete_proto::convert::whole(|faults| super::snapshot_read::read_piece(piece, interned, faults))
         .map(|parts| (parts, total))

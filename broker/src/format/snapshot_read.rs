@@ -3,12 +3,11 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use mete_model::quota::{RoleQuota, RootQuota, TicketId};
-use mete_model::{ExtendedSpec, GrantId, RunId, Span, TaskId, Timestamp};
+use mete_model::quota::{RoleQuota, TicketId};
+use mete_model::{TaskSpec, GrantId, RunId, Span, TaskId, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_claim, read_claim_id, read_extended_spec, read_inventory, read_phase,
-    read_resources, read_role, read_role_extras, read_role_patch, read_root_extras,
-    read_root_patch, read_run, read_size, read_terms,
+    At, Faults, read_claim, read_claim_id, read_spec, read_inventory, read_phase,
+    read_resources, read_role, read_role_quota, read_root_quota, read_run, read_size, read_terms,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
@@ -35,12 +34,12 @@ use super::verdict::read_verdict;
 /// Reads all records of a piece, and deduplicates their specs through `interned`.
 pub(super) fn read_piece(
     piece: stored::SnapshotPiece,
-    interned: &mut HashSet<Arc<ExtendedSpec>>,
+    interned: &mut HashSet<Arc<TaskSpec>>,
     faults: &mut Faults,
 ) -> Option<Vec<Part>> {
     let list = At::root("specs");
     let specs = each(piece.specs, list, faults, |spec, at, faults| {
-        Some(shared(read_extended_spec(spec, at, faults)?, interned))
+        Some(shared(read_spec(spec, at, faults)?, interned))
     })?;
     let list = At::root("parts");
     each(piece.parts, list, faults, |part, at, faults| {
@@ -48,7 +47,7 @@ pub(super) fn read_piece(
     })
 }
 
-fn shared(spec: ExtendedSpec, interned: &mut HashSet<Arc<ExtendedSpec>>) -> Arc<ExtendedSpec> {
+fn shared(spec: TaskSpec, interned: &mut HashSet<Arc<TaskSpec>>) -> Arc<TaskSpec> {
     if let Some(same) = interned.get(&spec) {
         return Arc::clone(same);
     }
@@ -68,14 +67,14 @@ fn read_quota(
         ..RoleQuota::default()
     };
     match quota {
-        Some(quota) => Some(read_role_patch(quota, at, faults)?.applied_to(&weight_only)),
+        Some(quota) => read_role_quota(quota, at, faults),
         None => Some(weight_only),
     }
 }
 
 fn read_part(
     part: stored::SnapshotPart,
-    specs: &[Arc<ExtendedSpec>],
+    specs: &[Arc<TaskSpec>],
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Part> {
@@ -93,12 +92,7 @@ fn read_part(
                 Some(restored) => Some(read_restored(&restored, at.field("restored"), faults)?),
                 None => None,
             },
-            root_extras: read_root_extras(meta.root.as_ref(), at.field("root"), faults)?,
-            root: match meta.root {
-                Some(root) => read_root_patch(root, at.field("root"), faults)?
-                    .applied_to(&RootQuota::default()),
-                None => RootQuota::default(),
-            },
+            root: read_root_quota(meta.root, at.field("root"), faults)?,
         }),
         Stored::Master(master) => Part::Master(Master {
             node: master.node,
@@ -111,7 +105,6 @@ fn read_part(
         }),
         Stored::Role(role) => Part::Role(Role {
             path: read_role(&role.path, at.field("path"), faults)?,
-            extras: read_role_extras(role.quota.as_ref(), at.field("quota"), faults)?,
             quota: read_quota(role.weight_milli, role.quota, at.field("quota"), faults)?,
             created: Timestamp(role.created_ms),
             revision: role.revision,
@@ -274,7 +267,7 @@ fn read_claim_record(
 
 fn read_one_run(
     record: stored::SnapshotRun,
-    specs: &[Arc<ExtendedSpec>],
+    specs: &[Arc<TaskSpec>],
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Run> {
@@ -295,6 +288,8 @@ fn read_one_run(
         None => None,
         Some(kill) => Some(Box::new(read_kill(kill, at.field("kill"), faults)?)),
     };
+    let spec = at_position(specs, record.spec, at.field("spec"), faults)?;
+ let (spec, labels) = super::migrate::launch(spec, record.labels);
     Some(Run {
         framework: framework(&record.framework, at.field("framework"), faults)?,
         agent: agent(&record.agent, at.field("agent"), faults)?,
@@ -303,9 +298,9 @@ fn read_one_run(
         grant: GrantId(record.grant),
         resources: read_resources(record.resources, at.field("resources"), faults)?,
         terms: read_terms(record.terms, at.field("terms"), faults)?,
-        spec: Arc::clone(at_position(specs, record.spec, at.field("spec"), faults)?),
+        spec,
         environment: Texts::from(&record.environment),
-        labels: Texts::from(&record.labels),
+        labels: Texts::from(&labels),
         phase: read_phase(record.phase, at.field("phase"), faults)?,
         launched: Timestamp(record.launched_ms),
         launched_at: record.launched_at,

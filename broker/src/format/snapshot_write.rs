@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use mete_model::ExtendedSpec;
-use mete_model::quota::{RoleExtras, RoleQuota, RootQuota};
+use mete_model::TaskSpec;
+use mete_model::quota::{RoleQuota, RootQuota};
 use mete_proto::convert::{
-    write_claim, write_extended_spec, write_inventory, write_phase, write_resources,
-    write_role_settings, write_root_settings, write_run, write_size, write_terms,
+    write_claim, write_spec, write_inventory, write_phase, write_resources,
+    write_role_quota, write_root_quota, write_run, write_size, write_terms,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
@@ -29,7 +29,7 @@ use super::verdict::put_verdict;
 /// Stores a record; a spec that is new goes to the end of `list`.
 pub(super) fn put_part(
     part: &Part,
-    specs: &mut Positions<Arc<ExtendedSpec>>,
+    specs: &mut Positions<Arc<TaskSpec>>,
     list: &mut Vec<wire::TaskSpec>,
 ) -> stored::SnapshotPart {
     let part = match part {
@@ -41,7 +41,7 @@ pub(super) fn put_part(
             tree_changed: meta.tree_changed,
             last_ticket: meta.last_ticket.0,
             hides_holders: meta.hides_holders,
-            root: put_root(&meta.root, &meta.root_extras),
+            root: put_root(&meta.root),
             level: meta.level,
             restored: meta.restored.as_ref().map(put_restored),
         }),
@@ -59,7 +59,7 @@ pub(super) fn put_part(
             weight_milli: role.quota.weight_milli,
             created_ms: role.created.0,
             revision: role.revision,
-            quota: put_quota(&role.quota, &role.extras),
+            quota: put_quota(&role.quota),
         }),
         Part::Agent(agent) => Stored::Agent(put_agent(agent)),
         Part::Framework(framework) => Stored::Framework(put_framework(framework)),
@@ -108,19 +108,19 @@ pub(super) fn put_part(
     stored::SnapshotPart { part: Some(part) }
 }
 
-/// Nothing for a role that has a weight only: it is stored as in the first releases.
-fn put_quota(quota: &RoleQuota, extras: &RoleExtras) -> Option<wire::RoleQuota> {
+/// Nothing for a role that has a weight only.
+fn put_quota(quota: &RoleQuota) -> Option<wire::RoleQuota> {
     let weight_only = RoleQuota {
         weight_milli: quota.weight_milli,
         ..RoleQuota::default()
     };
-    let is_set = *quota != weight_only || *extras != RoleExtras::default();
-    is_set.then(|| write_role_settings(quota, extras))
+    let is_set = *quota != weight_only;
+    is_set.then(|| write_role_quota(quota))
 }
 
-fn put_root(root: &RootQuota, extras: &RoleExtras) -> Option<wire::RootQuota> {
-    let is_set = *root != RootQuota::default() || *extras != RoleExtras::default();
-    is_set.then(|| write_root_settings(root, extras))
+fn put_root(root: &RootQuota) -> Option<wire::RootQuota> {
+    let is_set = *root != RootQuota::default();
+    is_set.then(|| write_root_quota(root))
 }
 
 fn put_restored(restored: &Restored) -> stored::SnapshotRestored {
@@ -202,12 +202,12 @@ fn put_claim(record: &ClaimRecord) -> stored::SnapshotClaim {
 
 fn put_run(
     run: &Run,
-    specs: &mut Positions<Arc<ExtendedSpec>>,
+    specs: &mut Positions<Arc<TaskSpec>>,
     list: &mut Vec<wire::TaskSpec>,
 ) -> stored::SnapshotRun {
     let (spec, new) = specs.of(Arc::clone(&run.spec));
     if new {
-        list.push(write_extended_spec(&run.spec));
+        list.push(write_spec(&run.spec));
     }
     stored::SnapshotRun {
         framework: put_uuid(run.framework.0),

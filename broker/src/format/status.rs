@@ -1,8 +1,8 @@
 //! The stored form of task statuses. It leaves out the ids that the enclosing message holds.
 
-use mete_model::{ExtendedStatus, RunId, Status, StatusSource, Timestamp};
+use mete_model::{Status, RunId, StatusSource, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_exit, read_phase, read_run, read_status_details, read_usage, write_exit,
+    At, Faults, read_exit, read_phase, read_run, read_usage, write_exit,
     write_phase, write_run, write_status_details, write_usage,
 };
 use mete_proto::internal::v1 as stored;
@@ -12,7 +12,7 @@ use super::read::code;
 
 /// Stores a status. `framework` is an index into the enclosing message's list.
 pub(super) fn put_status(
-    status: &ExtendedStatus,
+    status: &Status,
     framework: u32,
     with_run: bool,
 ) -> stored::StoredStatus {
@@ -42,7 +42,7 @@ pub(super) fn read_status(
     outer_run: Option<&RunId>,
     at: At<'_>,
     faults: &mut Faults,
-) -> Option<ExtendedStatus> {
+) -> Option<Status> {
     let run = match outer_run {
         Some(run) => run.clone(),
         None => read_run(status.run, at.field("run"), faults)?,
@@ -52,8 +52,8 @@ pub(super) fn read_status(
     } else {
         Some(code(&status.reason, at.field("reason"), faults)?)
     };
-    let details = read_status_details(status.details.as_deref());
-    let base = Status {
+    let details = super::migrate::status_details(status.details.as_deref(), &status.reason, &status.message);
+    Some(Status {
         run,
         sequence: status.sequence,
         phase: read_phase(status.phase, at.field("phase"), faults)?,
@@ -65,8 +65,8 @@ pub(super) fn read_status(
         usage: read_usage(status.usage, at.field("usage"), faults)?,
         coalesced: status.coalesced,
         resized: status.resized,
-    };
-    Some(ExtendedStatus { base, details })
+details,
+    })
 }
 
 fn put_source(source: StatusSource) -> i32 {

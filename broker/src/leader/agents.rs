@@ -18,7 +18,7 @@ pub mod replacements;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use mete_model::{AgentId, Code, ExtendedStatus, FrameworkId, Inventory, RunId, Span, Timestamp};
+use mete_model::{AgentId, Code, Status, FrameworkId, Inventory, RunId, Span, Timestamp};
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::agent::v1::{MasterBeacon, Redirect, Welcome};
 use mete_proto::convert::write_run_ref;
@@ -71,7 +71,7 @@ struct Link {
     /// The last contact before this link, if the agent was unreachable.
     last_contact: Option<Timestamp>,
     /// Statuses received but not proposed yet.
-    statuses: Vec<(FrameworkId, ExtendedStatus)>,
+    statuses: Vec<(FrameworkId, Status)>,
     /// Other processes that tried to register with this agent's identity.
     rivals: Rivals,
     unhealthy: Option<health::Unhealthy>,
@@ -360,7 +360,7 @@ impl Agents {
     pub(crate) fn buffer_statuses(
         &mut self,
         link: LinkId,
-        mut statuses: Vec<(FrameworkId, ExtendedStatus)>,
+        mut statuses: Vec<(FrameworkId, Status)>,
         now: Now,
     ) {
         let received = statuses.len();

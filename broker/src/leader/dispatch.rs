@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::quota::TicketId;
-use mete_model::{AgentId, ExtendedStatus, FrameworkId, RunId};
+use mete_model::{AgentId, Status, FrameworkId, RunId};
 use mete_proto::agent::v1 as agent_wire;
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::convert::{
-    write_extended_spec, write_resources, write_run, write_run_ref, write_size,
+    write_spec, write_resources, write_run, write_run_ref, write_size,
 };
 use mete_proto::framework::v1 as framework_wire;
 use mete_proto::types::v1::RunRef;
@@ -74,7 +74,7 @@ impl ToAgent {
             Some(spec) => *spec,
             None => {
                 let at = u32::try_from(message.specs.len()).unwrap_or(u32::MAX);
-                let written = write_extended_spec(&run.spec);
+                let written = write_spec(&run.spec);
                 self.bytes = self
                     .bytes
                     .saturating_add(prost::Message::encoded_len(&written));
@@ -288,7 +288,7 @@ impl Dispatched {
         let Some(record) = state.run(framework, run) else {
             return;
         };
-        let matches = |status: &&ExtendedStatus| status.sequence == sequence;
+        let matches = |status: &&Status| status.sequence == sequence;
         if let Some(status) = record.unacknowledged().find(matches) {
             let mergeable = (!status.phase.is_terminal()).then(|| run.clone());
             let event = framework_wire::Event {

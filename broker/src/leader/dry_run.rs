@@ -18,11 +18,7 @@ use std::sync::Arc;
 use mete_model::calendar::{CalendarPatch, MAINTENANCE_NOTICE};
 use mete_model::device::WHOLE;
 use mete_model::quota::Cause;
-use mete_model::{
-    AgentId, Claim, ClaimId, Code, DeviceWant, ExtendedSpec, ExtendedStatus, FrameworkId, MilliCpu,
-    Offer, OfferId, Resources, RolePath, RunId, Shape, Span, Status, StatusSource, TaskId,
-    TaskPhase, TaskSpec, Timestamp, fit_on,
-};
+use mete_model::{AgentId, Claim, ClaimId, Code, DeviceWant, TaskSpec, Status, FrameworkId, MilliCpu, Offer, OfferId, Resources, RolePath, RunId, Shape, Span, StatusSource, TaskId, TaskPhase, Timestamp, fit_on};
 use mete_state::limits::ITEMS_OF_A_CALL;
 use mete_state::{
     Caller, ChangeRoles, Command, Part, Preview, Rejection, Run, Stamped, State, TicketPhase,
@@ -400,7 +396,7 @@ impl DryRun {
         &mut self,
         offer: &Offer,
         resources: Resources,
-        spec: &Arc<ExtendedSpec>,
+        spec: &Arc<TaskSpec>,
     ) -> Option<AcceptLaunch> {
         self.launched = self.launched.saturating_add(1);
         // Ids break ties between victims, so they sort like those of the job's real tasks.
@@ -453,7 +449,7 @@ impl DryRun {
 
     /// Ends the runs that are being killed.
     fn report_ends(&mut self) -> Preempted {
-        let mut ended: BTreeMap<AgentId, Vec<(FrameworkId, ExtendedStatus)>> = BTreeMap::new();
+        let mut ended: BTreeMap<AgentId, Vec<(FrameworkId, Status)>> = BTreeMap::new();
         let mut preempted = Preempted::new();
         for (framework, id) in std::mem::take(&mut self.stopping) {
             let run = self.state.run(framework, &id);
@@ -512,13 +508,13 @@ impl DryRun {
 }
 
 /// A task as the batch framework would launch it.
-fn spec_of(claim: &Claim) -> Arc<ExtendedSpec> {
-    let mut spec = ExtendedSpec::from(TaskSpec {
+fn spec_of(claim: &Claim) -> Arc<TaskSpec> {
+    let mut spec = TaskSpec {
         command: vec!["rehearsed".to_owned()],
         time_limit: claim.expected_runtime,
         ..TaskSpec::default()
-    });
-    spec.details.preemption_cost = claim
+    };
+    spec.preemption_cost = claim
         .terms
         .job()
         .map(|_| mete_model::PreemptionCost::default().priority(claim.priority));
@@ -526,8 +522,8 @@ fn spec_of(claim: &Claim) -> Arc<ExtendedSpec> {
     Arc::new(spec)
 }
 
-fn status(run: &Run, phase: TaskPhase, at: Timestamp) -> ExtendedStatus {
-    ExtendedStatus::from(Status {
+fn status(run: &Run, phase: TaskPhase, at: Timestamp) -> Status {
+    Status {
         run: run.id.clone(),
         sequence: run.sequence.saturating_add(1),
         phase,
@@ -539,7 +535,7 @@ fn status(run: &Run, phase: TaskPhase, at: Timestamp) -> ExtendedStatus {
         usage: None,
         coalesced: false,
         resized: 0,
-    })
+    }
 }
 
 /// The shape that would request these resources.

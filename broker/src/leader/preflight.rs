@@ -122,24 +122,6 @@ pub(crate) fn dry_run_verdict(state: &State, command: &Command) -> Verdict {
     }
 }
 
-/// The role and its weight, if the change sets nothing else.
-fn weight_only(change: &mete_state::ChangeRoles) -> Option<(RolePath, Option<u32>)> {
-    let (path, patch) = change.roles.first_key_value()?;
-    let patch = patch.as_ref()?;
-    let weight = RolePatch {
-        weight_milli: patch.weight_milli,
-        ..RolePatch::default()
-    };
-    let is_weight_only = change.roles.len() == 1
-        && *patch == weight
-        && change.root == RootPatch::default()
-        && change.extras.is_empty()
-        && change.root_sharing.is_empty()
-        && change.calendar.is_empty()
-        && change.basis.is_none();
-    is_weight_only.then(|| (path.clone(), patch.weight_milli))
-}
-
 /// A cordon needs a paired agent, and masters that all know to leave its pods running.
 fn check_cordon(state: &State, agent: mete_model::AgentId) -> Result<(), Refusal> {
     if state.level() < mete_state::KUBELET_LEVEL {
@@ -154,7 +136,7 @@ fn check_cordon(state: &State, agent: mete_model::AgentId) -> Result<(), Refusal
     Ok(())
 }
 
-/// Adapts an operator's command to the cluster's feature level.
+/// Checks what the state cannot know about an operator's command.
 ///
 /// # Errors
 /// `NOT_FOUND` for an unknown master, which `SetMaster` would otherwise register, or why a cordon
@@ -174,17 +156,6 @@ pub(crate) fn operator_command(state: &State, command: Command) -> Result<Comman
         && actor == mete_state::Drain::CORDON
     {
         check_cordon(state, *agent)?;
-    }
-    // At level 0, masters of an earlier release may be members, and they know only `SetRole`.
-    if let Command::ChangeRoles(change) = &command
-        && state.level() == 0
-        && let Some((path, weight_milli)) = weight_only(change)
-    {
-        return Ok(Command::SetRole {
-            path,
-            weight_milli,
-            actor: change.actor.clone(),
-        });
     }
     Ok(command)
 }

@@ -127,8 +127,7 @@ impl Master {
             let Some(local) = self.health.checks.digest_at(index) else {
                 continue;
             };
-            // Another release may compute digests differently.
-            if !format::knows_digest_version(remote.digest) {
+            if !format::is_comparable(remote.digest) {
                 continue;
             }
             let same = local == remote.digest;

@@ -32,21 +32,14 @@ pub trait Machine {
     /// Replaces the whole machine by what a snapshot holds. `source` ends where the snapshot ends.
     ///
     /// # Errors
-    /// [`RestoreError`] if the bytes cannot be read as a snapshot; the machine may then be half
-    /// changed and the caller must not go on with it.
-    fn restore(&mut self, source: &mut dyn Read) -> Result<(), RestoreError>;
-
-    /// A stable hash of the content, equal on all replicas that applied the same commands. It scans
-    /// the whole state, so do not call it on every step.
-    fn digest(&self) -> u64;
-
-    /// Whether `digest` has the version that [`Machine::digest`] computes.
-    fn knows_digest_version(&self, digest: u64) -> bool;
+    /// [`RestoreError`] if the bytes cannot be read as a snapshot with this `digest`; the machine may
+    /// then be half changed and the caller must not go on with it.
+    fn restore(&mut self, source: &mut dyn Read, digest: u64) -> Result<(), RestoreError>;
 }
 
 /// A copy of the machine that can be encoded on another thread.
 pub trait Image: Send + 'static {
-    /// The machine's digest at the moment of the copy.
+    /// A stable hash of the content, equal on all replicas that applied the same commands.
     fn digest(&self) -> u64;
 
     /// Writes the copy in the form that [`Machine::restore`] reads.

@@ -180,26 +180,13 @@ pub(super) fn restore<M: Machine>(
     let mut source = store
         .open_snapshot(manifest)
         .map_err(std::io::Error::other)?;
-    machine.restore(&mut source)?;
+    machine.restore(&mut source, manifest.digest)?;
     // The footer is checked only at the end, so the end must be reached.
     let mut trailing = [0_u8; 1];
     if source.read(&mut trailing)? != 0 {
         return Err(RestoreError::Content(
             "the snapshot has trailing data".to_owned(),
         ));
-    }
-    let written = manifest.digest;
-    if !machine.knows_digest_version(written) {
-        // A later release wrote it. The checksums passed, and unknown records were rejected.
-        tracing::warn!(
-            written,
-            "the snapshot's digest has an unknown version and is not checked"
-        );
-        return Ok(());
-    }
-    let found = machine.digest();
-    if written != found {
-        return Err(RestoreError::Digest { written, found });
     }
     Ok(())
 }

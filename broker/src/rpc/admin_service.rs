@@ -10,8 +10,8 @@ use mete_model::{Code, OfferId, Span};
 use mete_proto::admin::v1 as wire;
 use mete_proto::admin::v1::admin_service_server::AdminService;
 use mete_proto::convert::{
-    At, Faults, read_amount, read_extras_change, read_role, read_role_change, read_roles,
-    read_root_patch, read_root_sharing, read_run_ref, read_text,
+    At, Faults, read_amount, read_role, read_role_change, read_roles,
+    read_root_patch, read_run_ref, read_text,
 };
 use mete_proto::types::v1::{CalendarChange, RoleChange, RootQuota};
 use mete_state::DesiredMembership::{Learner, Leaving, Voter};
@@ -107,8 +107,6 @@ fn read_change(
     basis: Option<u64>,
 ) -> Result<ChangeRoles, Status> {
     validate(|faults| {
-        let extras = read_extras_change(&roles, root.as_ref(), faults);
-        let root_sharing = read_root_sharing(root.as_ref(), faults);
         let mut read = BTreeMap::new();
         for (index, change) in roles.into_iter().enumerate() {
             let list = At::root("roles");
@@ -125,8 +123,6 @@ fn read_change(
         Some(ChangeRoles {
             roles: read,
             root,
-            extras: extras?,
-            root_sharing: root_sharing?,
             calendar: calendar::read_change(entries, faults)?,
             basis,
             actor: String::new(),

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use mete_allocator::view::ImageId;
 use mete_client::Caller;
-use mete_model::{AgentId, Code, ExtendedStatus as RunStatus, FrameworkId, NodeKey};
+use mete_model::{AgentId, Code, Status as RunStatus, FrameworkId, NodeKey};
 use mete_proto::agent::v1 as wire;
 use mete_proto::agent::v1::agent_service_server::AgentService;
 use mete_proto::convert::{
-    At, Faults, read_extended_status, read_inventory, read_phase, read_run_ref, read_text, whole,
+    At, Faults, read_status, read_inventory, read_phase, read_run_ref, read_text, whole,
 };
 use mete_state::command::{AdmitAgent, HeldRun};
 use tokio::sync::SemaphorePermit;
@@ -274,7 +274,7 @@ fn read_statuses(statuses: wire::Statuses) -> Result<Vec<(FrameworkId, RunStatus
         }
         let mut read = Vec::with_capacity(count);
         for (index, status) in statuses.statuses.into_iter().enumerate() {
-            read.extend(read_extended_status(status, list.index(index), faults));
+            read.extend(read_status(status, list.index(index), faults));
         }
         Some(read)
     })

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_model::quota::TicketId;
-use mete_model::{Counters, Resources, RunId, Span, legacy};
+use mete_model::task::NODE_OVERHEAD;
+use mete_proto::convert::migrate::RESERVED_LABELS;
+use mete_model::{Counters, Resources, RunId, Span};
 use mete_proto::convert::{
     At, Faults, check_framework_name, read_agent, read_claim_id, read_claims, read_cost,
-    read_extended_spec, read_framework, read_labels, read_offer_id, read_resources, read_role,
+    read_submitted_spec, read_framework, read_labels, read_offer_id, read_resources, read_role,
     read_roles, read_run, read_size, read_span, read_text, whole,
 };
 use mete_proto::framework::v1 as wire;
@@ -248,14 +250,18 @@ fn launches(
         return None;
     }
     let list = At::root("specs");
-    let specs: Vec<Option<Arc<mete_model::ExtendedSpec>>> = specs
+    let overhead = Vec::from_iter(specs.iter().map(|it| it.details.as_ref()?.node_overhead.clone()));
+    let specs: Vec<Option<Arc<mete_model::TaskSpec>>> = specs
         .into_iter()
         .enumerate()
-        .map(|(index, spec)| read_extended_spec(spec, list.index(index), faults).map(Arc::new))
+        .map(|(index, spec)| read_submitted_spec(spec, list.index(index), faults).map(Arc::new))
         .collect();
     let list = At::root("launches");
     let mut read = Vec::with_capacity(launches.len());
-    for (index, one) in launches.into_iter().enumerate() {
+    for (index, mut one) in launches.into_iter().enumerate() {
+        if let Some(Some(kind)) = overhead.get(one.spec as usize) {
+            one.labels.insert(NODE_OVERHEAD.to_owned(), kind.clone());
+        }
         read.extend(launch(one, &specs, list.index(index), faults));
     }
     Some(read)
@@ -264,7 +270,7 @@ fn launches(
 /// Reads one launch; `specs` are those of the accept, as far as they can be read.
 fn launch(
     launch: wire::Launch,
-    specs: &[Option<Arc<mete_model::ExtendedSpec>>],
+    specs: &[Option<Arc<mete_model::TaskSpec>>],
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<AcceptLaunch> {
@@ -292,9 +298,7 @@ fn launch(
     }
     let environment = read_labels(launch.environment, at.field("environment"), faults);
     let mut labels = launch.labels;
-    if let Some(Some(spec)) = spec {
-        labels.extend(legacy::task::launch_labels(&spec.details));
-    }
+    labels.retain(|name, _| !RESERVED_LABELS.contains(&name.as_str()));
     let labels = read_labels(labels, at.field("labels"), faults);
     let replaces = match launch.replaces {
         None => Some(None),
@@ -386,6 +390,11 @@ pub(super) fn record_time_limit(
 ) -> Option<FrameworkAction> {
     let runs = runs(request.runs, faults);
     let limit = read_span(request.time_limit_ms, At::root("time_limit_ms"), faults);
+    let mut grants_rights = RESERVED_LABELS.into_iter().chain([NODE_OVERHEAD]);
+    if let Some(name) = grants_rights.find(|it| request.labels.contains_key(*it)) {
+        faults.add(At::root("labels").key(name), "cannot be changed");
+        return None;
+    }
     let labels = read_labels(request.labels, At::root("labels"), faults);
     Some(FrameworkAction::RecordTimeLimit {
         runs: runs?,

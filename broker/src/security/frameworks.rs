@@ -6,8 +6,8 @@ use mete_client::Caller;
 use mete_client::security::CLUSTER_PRINCIPAL;
 use mete_client::security::rights::{RightsExt as _, is_within};
 use mete_client::security::wire::{MemberKind, Profile, Rank, Rights};
-use mete_model::details::Trust;
-use mete_model::{ExtendedSpec, FrameworkId, RolePath, legacy};
+use mete_model::task::{NODE_OVERHEAD, Trust};
+use mete_model::{TaskSpec, FrameworkId, RolePath};
 use mete_state::State;
 use tonic::Status;
 
@@ -102,7 +102,7 @@ pub(crate) fn check_subscription(
     Err(caller.deny(&format!("subscribe as '{name}'"), why))
 }
 
-/// Checks a call, and completes its launches with their user and their trust label.
+/// Checks a call, and completes its launches with their user and their trust.
 pub(crate) fn check_action(
     caller: &Caller,
     rights: &Rights,
@@ -128,10 +128,6 @@ pub(crate) fn check_action(
                 "use a priority above 0",
             )?;
         }
-    } else if let FrameworkAction::RecordTimeLimit { labels, .. } = action
-        && labels.contains_key(legacy::task::TRUST)
-    {
-        return Err(caller.deny("change the label mete/trust", "only masters set it"));
     }
     Ok(())
 }
@@ -141,22 +137,18 @@ pub(crate) fn check_action(
 fn check_launch(
     rights: &Rights,
     launch: &mut AcceptLaunch,
-    last: &mut Option<[Arc<ExtendedSpec>; 2]>,
+    last: &mut Option<[Arc<TaskSpec>; 2]>,
 ) -> Result<(), String> {
     let (user, trust) = user_and_trust(rights, launch)?;
-    if user != launch.spec.user || trust != launch.spec.details.trust {
+    if user != launch.spec.user || trust != launch.spec.trust {
         last.take_if(|[old, _]| !Arc::ptr_eq(old, &launch.spec));
         let [_, checked] = last.get_or_insert_with(|| {
             let mut spec = (*launch.spec).clone();
-            (spec.base.user, spec.details.trust) = (user.to_owned(), trust);
+            (spec.user, spec.trust) = (user.to_owned(), trust);
             [Arc::clone(&launch.spec), Arc::new(spec)]
         });
         launch.spec = Arc::clone(checked);
     }
-    launch.labels.remove(legacy::task::TRUST);
-    launch
-        .labels
-        .extend(legacy::task::launch_labels(&launch.spec.details));
     Ok(())
 }
 
@@ -168,12 +160,12 @@ fn user_and_trust<'a>(
     if daemon.is_some_and(|it| it.privileged) {
         return Ok((&launch.spec.user, Some(Trust::Privileged)));
     }
-    if legacy::task::is_node_overhead(&launch.spec, |label| launch.labels.contains_key(label)) {
+    if launch.labels.contains_key(NODE_OVERHEAD) {
         return Err(format!(
             "it is labelled as node overhead; {NEEDS_PRIVILEGE}"
         ));
     }
-    if mete_proto::kubelet::is_pod(&launch.spec) {
+    if launch.spec.adopted || mete_proto::kubelet::is_pod(&launch.spec) {
         return Err(format!("it stands for a kubelet's pod; {NEEDS_PRIVILEGE}"));
     }
     let users = daemon.map_or(std::slice::from_ref(&rights.user), |it| &it.run_as);

@@ -4,7 +4,6 @@ use mete_client::Caller;
 use mete_client::security::rights::RightsExt as _;
 use mete_client::security::wire::{MemberKind, Rank};
 use mete_model::quota::RootPatch;
-use mete_model::quota::settings::SettingsPatch;
 use mete_model::{AgentId, FrameworkId, RolePath};
 use mete_proto::admin::v1::{Object, object};
 use mete_state::command::AdmitAgent;
@@ -111,25 +110,13 @@ fn check_role(caller: &Caller, path: &RolePath) -> Result<(), Status> {
 }
 
 pub(crate) fn check_role_change(caller: &Caller, change: &ChangeRoles) -> Result<(), Status> {
-    let ChangeRoles {
-        roles,
-        root,
-        extras,
-        ..
-    } = change;
     if !change.calendar.is_empty() {
         caller.require(Rank::Operator, "", "change the calendar")?;
     }
-    let mut only_delegated = *root == RootPatch::default()
-        && extras.root_insist.is_none()
-        && change.root_sharing.is_empty();
-    for path in roles.keys().chain(extras.roles.keys()) {
+    let mut only_delegated = change.root == RootPatch::default();
+    for (path, patch) in &change.roles {
         check_role(caller, path)?;
-        let settings = SettingsPatch {
-            patch: roles.get(path).cloned().flatten().unwrap_or_default(),
-            extras: extras.roles.get(path).cloned().unwrap_or_default(),
-        };
-        only_delegated &= settings.only_delegated();
+        only_delegated &= patch.clone().unwrap_or_default().only_delegated();
     }
     if only_delegated {
         return Ok(());
@@ -206,6 +193,7 @@ pub(crate) fn redact<'a>(caller: &Caller, rows: impl IntoIterator<Item = &'a mut
             && !caller.acts_for(&task.user)
         {
             task.command.clear();
+ task.files.clear();
             task.message.clear();
             task.details = None;
         }

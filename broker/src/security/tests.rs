@@ -11,9 +11,8 @@ use mete_client::security::wire::{
     Grant, JoinRequest, MemberKind, Profile, Rank, Rights, Subject, Token,
 };
 use mete_model::container::{ContainerGroup, KUBELET_HANDLER};
-use mete_model::legacy::task::{TRUST, launch_labels};
 use mete_model::quota::{Band, RolePatch};
-use mete_model::{AgentId, ExtendedSpec, Resources, RolePath, TaskSpec, Timestamp};
+use mete_model::{AgentId, TaskSpec, Resources, RolePath, Timestamp};
 use mete_state::{ChangeRoles, Command, Drain, Stamped, State};
 
 use super::{edits, frameworks, objects, records, review};
@@ -165,8 +164,8 @@ fn host_vouches_within_its_kind() {
 }
 
 /// A direct grant of one task that declares itself as privileged.
-fn grant_of(mut spec: ExtendedSpec) -> FrameworkAction {
-    spec.details.trust = Some(mete_model::details::Trust::Privileged);
+fn grant_of(mut spec: TaskSpec) -> FrameworkAction {
+    spec.trust = Some(mete_model::task::Trust::Privileged);
     FrameworkAction::Grant(request::Grant {
         role: RolePath::new("r").expect("a role"),
         launches: vec![AcceptLaunch {
@@ -176,7 +175,7 @@ fn grant_of(mut spec: ExtendedSpec) -> FrameworkAction {
             resources: Resources::default(),
             spec: Arc::new(spec),
             environment: BTreeMap::new(),
-            labels: [(TRUST.to_owned(), "privileged".to_owned())].into(),
+            labels: BTreeMap::new(),
             replaces: None,
         }],
         each_alone: false,
@@ -197,25 +196,20 @@ fn framework_limits_launch_user_and_trust() {
             daemon,
             ..Rights::default()
         };
-        let mut action = grant_of(ExtendedSpec::from(TaskSpec {
+        let mut action = grant_of(TaskSpec {
             user: user.to_owned(),
             ..TaskSpec::default()
-        }));
+        });
         frameworks::check_action(&Caller::default(), &rights, &mut action).ok()?;
         let FrameworkAction::Grant(grant) = action else {
             return None;
         };
-        let AcceptLaunch { spec, labels, .. } = &grant.launches[0];
-        assert_eq!(*labels, launch_labels(&spec.details));
-        Some(format!(
-            "{} {}",
-            spec.user,
-            labels.get(TRUST).map_or("-", |it| it)
-        ))
+        let spec = &grant.launches[0].spec;
+        Some(format!("{} {:?}", spec.user, spec.trust))
     };
-    assert_eq!(launch(&["*"], "u1").as_deref(), Some("u1 -"));
-    assert_eq!(launch(&["www"], "").as_deref(), Some("www named-user"));
-    assert_eq!(launch(&[], "").as_deref(), Some("person -"));
+    assert_eq!(launch(&["*"], "u1").as_deref(), Some("u1 None"));
+    assert_eq!(launch(&["www"], "").as_deref(), Some("www Some(NamedUser)"));
+    assert_eq!(launch(&[], "").as_deref(), Some("person None"));
     for (run_as, user) in [
         (&["*"][..], "root"),
         (&["*"], "00"),
@@ -250,10 +244,10 @@ fn pods_and_cordons_need_privilege() {
             handler: KUBELET_HANDLER.to_owned(),
             ..ContainerGroup::default()
         };
-        let mut action = grant_of(ExtendedSpec::from(TaskSpec {
+        let mut action = grant_of(TaskSpec {
             containers: Some(pod.into()),
             ..TaskSpec::default()
-        }));
+        });
         let checked = frameworks::check_action(&caller, &rights, &mut action);
         assert_eq!(checked.is_ok(), privileged);
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use mete_model::policy::Scope;
-use mete_model::{Code, ExtendedStatus, Span, TaskPhase, Timestamp, legacy};
+use mete_model::{Code, Status, Span, TaskPhase, Timestamp};
 
 pub use crate::account::{Account, Amounts};
 use crate::bill::{Bill, BudgetMeter};
@@ -40,10 +40,7 @@ impl Account {
 
     /// The same without the partition and QOS.
     pub(crate) fn of_user(run: &Run) -> Self {
-        let user = match legacy::task::accounting_user(&run.spec) {
-            Some(user) if run.spec.user.is_empty() => user,
-            Some(_) | None => &run.spec.user,
-        };
+        let user = run.spec.submitter().unwrap_or_default();
         let ends = 0..=user.len().min(MAX_NAME_LEN);
         let user = ends.rev().find_map(|end| user.get(..end));
         Self::new(user.unwrap_or_default().into(), run.role.clone())
@@ -144,7 +141,7 @@ impl Accounting {
     pub(crate) fn charged_until(
         &self,
         run: &Run,
-        status: &ExtendedStatus,
+        status: &Status,
         restored: Option<Restored>,
         now: Timestamp,
     ) -> Timestamp {
@@ -160,7 +157,7 @@ impl Accounting {
     pub(crate) fn recalled_end(
         &self,
         run: &Run,
-        status: &ExtendedStatus,
+        status: &Status,
         restored: Option<Restored>,
     ) -> Option<Timestamp> {
         let (backup, restored) = (self.window?.backup?, restored?);

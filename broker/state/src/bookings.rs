@@ -119,7 +119,7 @@ impl<'a> Booked<'a> {
         // For nodes that are not its own, it gives up as much of its guarantee as they hold.
         let nodes = self
             .state
-            .capacity_of_nodes(entry.nodes.difference(&donor.extras.sharing.nodes));
+            .capacity_of_nodes(entry.nodes.difference(&donor.quota.sharing.nodes));
         let stated = &donor.quota.guarantee;
         for kind in stated
             .keys()

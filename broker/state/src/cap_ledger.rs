@@ -61,7 +61,7 @@ impl CapCharge {
     }
 
     fn of_run(run: &Run) -> Self {
-        let (claim, is_pod) = (run.claim.as_ref(), run.spec.details.pod.name.is_some());
+        let (claim, is_pod) = (run.claim.as_ref(), run.spec.pod.name.is_some());
         let task = Charge::of(&run.resources);
         Self::new((run.framework, claim), &run.terms, &task, is_pod).on(run.agent)
     }

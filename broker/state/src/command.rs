@@ -4,10 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::quota::sharing::SharingPatch;
-use mete_model::quota::{Cause, ExtrasChange, RolePatch, RootPatch, TicketId};
+use mete_model::quota::{Cause, RolePatch, RootPatch, TicketId};
 use mete_model::{
-    AgentId, Claim, ClaimId, ExtendedSpec, ExtendedStatus, FrameworkId, Inventory, NodeKey,
+    AgentId, Claim, ClaimId, TaskSpec, Status, FrameworkId, Inventory, NodeKey,
     PreemptionCost, Resources, RolePath, RunId, Size, Span, TaskPhase, Timestamp,
 };
 
@@ -146,7 +145,7 @@ pub enum Command {
         /// The agent that sent them.
         agent: AgentId,
         /// In order per run.
-        statuses: Vec<(FrameworkId, ExtendedStatus)>,
+        statuses: Vec<(FrameworkId, Status)>,
     },
     /// Statuses that a framework has handled.
     Acknowledge {
@@ -408,10 +407,6 @@ pub struct ChangeRoles {
     pub roles: BTreeMap<RolePath, Option<RolePatch>>,
     /// What changes at the root.
     pub root: RootPatch,
-    /// Changes of `insist` and percentages.
-    pub extras: ExtrasChange,
-    /// The root's defaults and fair-share settings.
-    pub root_sharing: Box<SharingPatch>,
     /// The calendar entries that change with it.
     pub calendar: mete_model::calendar::CalendarPatch,
     /// If set, the change is refused with `CONFLICT` when the tree changed after this log index.
@@ -685,7 +680,7 @@ pub struct LaunchTask {
     /// The resources to grant.
     pub resources: Resources,
     /// How it runs; shared among tasks.
-    pub spec: Arc<ExtendedSpec>,
+    pub spec: Arc<TaskSpec>,
     /// Overrides the spec's environment.
     pub environment: BTreeMap<String, String>,
     /// Overrides the spec's labels.

@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mete_model::quota::{RoleExtras, RoleQuota, RootQuota};
+use mete_model::quota::sharing::Sharing;
+use mete_model::quota::{RoleQuota, RootQuota};
 use mete_model::{RolePath, Timestamp};
 
 use crate::limits::{KINDS_IN_EDITS, ROLE_EDITS};
@@ -19,8 +20,6 @@ pub struct RoleEdit {
     pub actor: String,
     /// What was changed.
     pub what: Edited,
-    /// The extras of the role or root, before and after.
-    pub extras: (RoleExtras, RoleExtras),
 }
 
 /// The settings before and after a change.
@@ -48,21 +47,17 @@ impl RoleEdit {
     /// The number of list entries in the edit, which counts against the history's size limit.
     #[must_use]
     pub fn kinds(&self) -> usize {
-        let of = |quota: &Option<RoleQuota>| {
-            let amounts = quota
-                .iter()
-                .flat_map(|it| [&it.guarantee, &it.reserve, &it.limit]);
-            amounts.fold(0, |sum: usize, it| sum.saturating_add(it.len()))
+        let lists = |it: &Sharing| [it.nodes.len(), it.pool.len(), it.usage_weights.len()];
+        let lengths: Vec<usize> = match &self.what {
+            Edited::Role { before, after, .. } => (before.iter().chain(after))
+                .flat_map(|it| [[it.guarantee.len(), it.reserve.len(), it.limit.len()], lists(&it.sharing)])
+                .flatten()
+                .collect(),
+            Edited::Root { before, after } => ([before, after].into_iter())
+                .flat_map(|it| lists(&it.sharing).into_iter().chain([it.counted.len()]))
+                .collect(),
         };
-        let amounts = match &self.what {
-            Edited::Role { before, after, .. } => of(before).saturating_add(of(after)),
-            Edited::Root { before, after } => {
-                before.counted.len().saturating_add(after.counted.len())
-            }
-        };
-        let sharing = [&self.extras.0.sharing, &self.extras.1.sharing].into_iter();
-        let lists = sharing.flat_map(|it| [it.nodes.len(), it.pool.len(), it.usage_weights.len()]);
-        lists.fold(amounts, usize::saturating_add)
+        lengths.into_iter().fold(0, usize::saturating_add)
     }
 }
 

@@ -3,10 +3,9 @@
 //! A kubelet starts and resizes pods without asking mete. The ledger records them even if they do
 //! not fit, so that what they use is not granted again.
 
-use std::collections::BTreeMap;
 
 use mete_model::container::KUBELET_HANDLER;
-use mete_model::{AgentId, ExtendedSpec, Resources, legacy};
+use mete_model::{AgentId, TaskSpec, Resources};
 
 use crate::KUBELET_LEVEL;
 use crate::record::Run;
@@ -15,15 +14,15 @@ use crate::state::State;
 impl State {
     /// Whether a spec stands for a kubelet's pod. Below [`KUBELET_LEVEL`], none does.
     #[must_use]
-    pub fn is_pod(&self, spec: &ExtendedSpec) -> bool {
+    pub fn is_pod(&self, spec: &TaskSpec) -> bool {
         let group = spec.containers.as_deref();
         self.level() >= KUBELET_LEVEL && group.is_some_and(|it| it.handler == KUBELET_HANDLER)
     }
 
-    /// Whether a launch with this spec and these labels is [adopted](mete_model::task::ADOPTED).
+    /// Whether a launch with this spec is [adopted](TaskSpec::adopted).
     #[must_use]
-    pub fn adopts(&self, spec: &ExtendedSpec, labels: &BTreeMap<String, String>) -> bool {
-        self.is_pod(spec) && legacy::task::is_adopted(spec, labels)
+    pub fn adopts(&self, spec: &TaskSpec) -> bool {
+        self.is_pod(spec) && spec.adopted
     }
 
     /// Whether a run's growth is granted like an adopted launch. Exclusive cores are assigned by

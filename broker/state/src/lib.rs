@@ -124,10 +124,6 @@ pub const SHARING_LEVEL: u32 = 7;
 /// The level of the rules for faulty nodes, wrong clocks, restarts and restores.
 pub const RECOVERY_LEVEL: u32 = 7;
 
-/// The level from which the [details](mete_model::details) of tasks and statuses are kept. Below it,
-/// some master cannot read them, so all keep only their older forms.
-pub const DETAILS_LEVEL: u32 = 6;
-
 /// The feature level from which agents offer network ports and claims request them.
 pub const PORTS_LEVEL: u32 = 5;
 
@@ -142,6 +138,9 @@ pub const ACCESS_LEVEL: u32 = 3;
 
 /// The level from which usage is recorded.
 pub const ACCOUNTING_LEVEL: u32 = 3;
+
+/// Ends the stored verdict of a launch that lost its resources.
+pub const AWAIT_OFFER: &str = "wait for the next offer";
 
 pub use command::{
     AgentCondition, Caller, ChangeRoles, Command, DesiredMembership, OpenTicket, PlacePlan, Stamped,

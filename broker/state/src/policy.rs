@@ -8,7 +8,7 @@ use std::sync::Arc;
 use mete_model::constraints::{NODE, Predicate, TAINT, Test, Toleration};
 use mete_model::policy::{JobRules, JobSize, Key, Policy, Scope, ScopeKind, Submission, Violation};
 use mete_model::quota::{Band, Charge, Kind};
-use mete_model::{Claim, FrameworkId, RolePath, Span, Terms};
+use mete_model::{ClaimTerms, Claim, FrameworkId, RolePath, Span, Terms};
 
 use crate::POLICY_LEVEL;
 use crate::cap_ledger::rules_of;
@@ -79,7 +79,7 @@ impl State {
         if terms.band <= highest {
             return terms;
         }
-        let mut terms = terms.extended().clone();
+        let mut terms = ClaimTerms::clone(&terms);
         terms.band = highest;
         Terms::new(terms)
     }
@@ -104,7 +104,7 @@ impl State {
             return terms;
         }
         names.sort();
-        let mut terms = terms.extended().clone();
+        let mut terms = ClaimTerms::clone(&terms);
         terms.constraints.nodes.push(Predicate {
             label: NODE.to_owned(),
             test: Test::NotIn(names),
@@ -122,8 +122,8 @@ impl State {
             partition: &named.partition,
             qos: &named.qos,
         });
-        let mut terms = terms.extended().clone();
-        let job = terms.details.job.insert(Default::default());
+        let mut terms = ClaimTerms::clone(&terms);
+        let job = terms.job.insert(Default::default());
         (job.user, job.partition, job.qos) =
             (user.into(), rules.partition.into(), rules.qos.into());
         job.reservation.clone_from(&named.reservation);

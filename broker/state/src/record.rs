@@ -5,13 +5,9 @@
 
 use std::sync::Arc;
 
-use mete_model::quota::{RoleExtras, RoleQuota, RootQuota, TicketId};
+use mete_model::quota::{RoleQuota, RootQuota, TicketId};
 use mete_model::task::KILL_GRACE;
-use mete_model::{
-    AgentId, Claim, ClaimId, Code, ExtendedSpec, ExtendedStatus, FrameworkId, GrantId, Inventory,
-    NodeKey, PreemptionCost, Resources, RolePath, RunId, Size, Span, TaskPhase, Terms, Timestamp,
-    legacy,
-};
+use mete_model::{AgentId, Claim, ClaimId, Code, TaskSpec, Status, FrameworkId, GrantId, Inventory, NodeKey, PreemptionCost, Resources, RolePath, RunId, Size, Span, TaskPhase, Terms, Timestamp};
 
 use crate::command::{AgentCondition, DesiredMembership, FrameworkSettings};
 use crate::deactivation::{Activity, Deactivation};
@@ -39,8 +35,6 @@ pub struct Meta {
     pub last_ticket: TicketId,
     /// The settings at the root of the role tree.
     pub root: RootQuota,
-    /// The root's `insist`, defaults and fair-share settings.
-    pub root_extras: RoleExtras,
     /// Log index of the last change of the role tree; 0 = none since quotas were enabled.
     pub tree_changed: u64,
     /// The cluster is new enough that nobody relies on the names of users and jobs in its metrics.
@@ -189,8 +183,6 @@ pub struct Role {
     pub path: RolePath,
     /// Its quota, with percentages resolved to amounts and defaults applied.
     pub quota: RoleQuota,
-    /// Its `insist`, percentages, defaults and node settings.
-    pub extras: RoleExtras,
     /// When it was created.
     pub created: Timestamp,
     /// The log index of the last change.
@@ -253,7 +245,7 @@ pub struct Run {
     /// Its claim's terms at launch.
     pub terms: Terms,
     /// How it runs; one copy for all runs that are the same.
-    pub spec: Arc<ExtendedSpec>,
+    pub spec: Arc<TaskSpec>,
     /// Overrides the spec's environment.
     pub environment: Texts,
     /// Overrides the spec's labels.
@@ -276,7 +268,7 @@ pub struct Run {
     pub acknowledged: u64,
     /// In order: all that are not acknowledged, and of the others those with a reason and the
     /// one that ended it.
-    pub statuses: Vec<ExtendedStatus>,
+    pub statuses: Vec<Status>,
     /// The pending kill request.
     pub kill: Option<Box<Kill>>,
     /// Its links to the run that it replaced and the run that replaced it.
@@ -297,13 +289,13 @@ impl Run {
     /// Whether its framework launched it as [overhead of its node](mete_model::task::NODE_OVERHEAD).
     #[must_use]
     pub fn is_overhead(&self) -> bool {
-        legacy::task::is_node_overhead(&self.spec, |label| self.labels.get(label).is_some())
+        self.labels.get(mete_model::task::NODE_OVERHEAD).is_some()
     }
 
     /// What preempting it would cost, if its framework has stated that.
     #[must_use]
     pub fn preemption_cost(&self) -> Option<&PreemptionCost> {
-        self.spec.details.preemption_cost.as_ref()
+        self.spec.preemption_cost.as_ref()
     }
 
     /// When it was warned of idle GPUs, if that warning stands.
@@ -314,7 +306,7 @@ impl Run {
     }
 
     /// Statuses that the framework has not acknowledged, in order.
-    pub fn unacknowledged(&self) -> impl Iterator<Item = &ExtendedStatus> {
+    pub fn unacknowledged(&self) -> impl Iterator<Item = &Status> {
         self.statuses
             .iter()
             .filter(|status| status.sequence > self.acknowledged)
@@ -327,7 +319,7 @@ impl Run {
 
     /// The status that ended it.
     #[must_use]
-    pub fn end(&self) -> Option<&ExtendedStatus> {
+    pub fn end(&self) -> Option<&Status> {
         self.statuses
             .last()
             .filter(|status| status.phase.is_terminal())
@@ -410,7 +402,7 @@ impl Resizing {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RunSuspension {
     /// They follow the requests, and not the agent's confirmations.
-    pub times: mete_model::details::Suspension,
+    pub times: mete_model::task::Suspension,
     /// The agent has carried out the latest request. Until then the run holds its whole grant.
     pub is_confirmed: bool,
     /// What it gives up while it is suspended.

@@ -24,7 +24,7 @@ impl State {
     /// The root's settings, as they are stored.
     #[must_use]
     pub fn root_sharing(&self) -> &Sharing {
-        &self.meta.root_extras.sharing
+        &self.meta.root.sharing
     }
 
     /// The idle time after which the holder of GPUs is warned; `None` = never.
@@ -37,13 +37,13 @@ impl State {
     /// The age up to which fair share spares protected tasks; `None` = always.
     #[must_use]
     pub fn protect_for(&self) -> Option<Span> {
-        self.meta.root_extras.sharing.protect_for
+        self.meta.root.sharing.protect_for
     }
 
     /// The half-life of usage; `None` if roles are not ranked by usage.
     #[must_use]
     pub fn usage_half_life(&self) -> Option<Span> {
-        let set = self.meta.root_extras.sharing.usage_half_life;
+        let set = self.meta.root.sharing.usage_half_life;
         let half_life = set.unwrap_or(DEFAULT_USAGE_HALF_LIFE);
         (half_life > Span::ZERO && self.meta.level >= crate::SHARING_LEVEL).then_some(half_life)
     }
@@ -51,7 +51,7 @@ impl State {
     /// The weights for [`MeanUsage::measure`].
     #[must_use]
     pub fn usage_weights(&self) -> &Amounts {
-        &self.meta.root_extras.sharing.usage_weights
+        &self.meta.root.sharing.usage_weights
     }
 
     /// The decayed mean of what the role and its descendants held until `now`.
@@ -106,7 +106,7 @@ impl State {
     /// The nodes that are assigned to exactly this role.
     #[must_use]
     pub fn nodes_of(&self, role: &Role) -> Vec<&Agent> {
-        if !role.extras.sharing.wants_nodes() && self.calendar.in_effect.is_empty() {
+        if !role.quota.sharing.wants_nodes() && self.calendar.in_effect.is_empty() {
             return Vec::new();
         }
         let own = self.owners.values().filter(|it| it.role == role.path);
@@ -117,7 +117,7 @@ impl State {
     #[must_use]
     pub fn missing_nodes(&self, role: &Role) -> u32 {
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let sharing = &role.extras.sharing;
+        let sharing = &role.quota.sharing;
         let wanted = sharing
             .pool_nodes
             .saturating_add(count(sharing.nodes.len()));

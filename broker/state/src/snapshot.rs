@@ -226,7 +226,7 @@ impl State {
                 require_unique(before.is_none(), "a master")
             }
             Part::Role(role) => {
-                self.has_node_requests |= role.extras.sharing.wants_nodes();
+                self.has_node_requests |= role.quota.sharing.wants_nodes();
                 let key = role.path.clone();
                 require_unique(self.roles.insert(key, role).is_none(), "a role")
             }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use mete_model::ExtendedSpec;
+use mete_model::TaskSpec;
 
 use crate::fnv::Fnv;
 
 /// Distinct specs by their hash; a second spec of one hash is simply not shared.
 #[derive(Debug, Default)]
 pub(crate) struct Specs {
-    known: BTreeMap<u64, Arc<ExtendedSpec>>,
+    known: BTreeMap<u64, Arc<TaskSpec>>,
     sweep_at: usize,
 }
 
@@ -24,7 +24,7 @@ impl Clone for Specs {
 
 impl Specs {
     /// Returns an equal interned spec, or interns this one.
-    pub(crate) fn share(&mut self, spec: &Arc<ExtendedSpec>) -> Arc<ExtendedSpec> {
+    pub(crate) fn share(&mut self, spec: &Arc<TaskSpec>) -> Arc<TaskSpec> {
         let mut hash = Fnv::new();
         spec.hash(&mut hash);
         let interned = self

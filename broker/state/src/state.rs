@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
-use mete_model::quota::{Band, Charge, RoleExtras, RootQuota};
+use mete_model::quota::{Band, Charge, RootQuota};
 use mete_model::{
-    AgentId, ClaimId, ExtendedStatus, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId,
+    AgentId, ClaimId, Status, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId,
     Timestamp,
 };
 
@@ -358,12 +358,6 @@ impl State {
         &self.meta.root
     }
 
-    /// The root's `insist`, defaults and fair-share settings.
-    #[must_use]
-    pub fn root_extras(&self) -> &RoleExtras {
-        &self.meta.root_extras
-    }
-
     /// The usage of a role and its descendants.
     #[must_use]
     pub fn used_by_role(&self, path: &RolePath) -> Charge {
@@ -475,7 +469,7 @@ impl State {
         framework: FrameworkId,
         run: &RunId,
         sequence: u64,
-    ) -> Option<&ExtendedStatus> {
+    ) -> Option<&Status> {
         let statuses = &self.run(framework, run)?.statuses;
         statuses.iter().find(|status| status.sequence == sequence)
     }

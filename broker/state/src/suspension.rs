@@ -1,6 +1,6 @@
 //! Suspended runs: victims that lend their CPUs and devices instead of ending, and their run time.
 
-use mete_model::details::Suspension;
+use mete_model::task::Suspension;
 use mete_model::{AgentId, Resources, Span, TaskPhase, Timestamp};
 
 use crate::record::{Run, RunSuspension};

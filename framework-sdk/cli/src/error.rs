@@ -9,7 +9,6 @@ use mete_client::security::Credentials;
 use mete_client::security::join::Error as JoinError;
 use mete_model::Code;
 use mete_model::cause::ErrorCause;
-use mete_model::legacy::errors::read_cause;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -140,7 +139,7 @@ impl CliError {
         use mete_sdk::Error::{Denied, Refused, Unavailable};
         if let Denied(reason) | Refused(reason) | Unavailable(reason) = error {
             let name = reason.facts.get(ErrorCause::KEY).map(String::as_str);
-            self.cause = read_cause(name, &reason.code, &reason.detail);
+            self.cause = name.and_then(ErrorCause::from_name);
         }
         self
     }

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::legacy::errors::read_space_low;
 use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master, Node};
 
 use crate::command::Client;
@@ -40,7 +39,7 @@ pub async fn gather(
     for (master, status) in local_statuses(&raft).await {
         if status
             .as_ref()
-            .is_ok_and(|it| read_space_low(it.space_low, &it.warnings))
+            .is_ok_and(|it| it.space_low())
         {
             health.low_on_space.insert(master.id);
         }

@@ -2,7 +2,7 @@
 
 use mete_proto::batch::v1::{Ends, JobSpec};
 use mete_sdk::model::Span;
-use mete_sdk::model::details::Checkpoint;
+use mete_sdk::model::task::Checkpoint;
 
 /// What would keep a job from losing work.
 pub const ADVICE: &str = "save its state more often and say so with --checkpoint, or submit it with \

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use mete_sdk::{ExtendedLaunch, FreeAgent, RunId, Shape};
+use mete_sdk::{Launch, FreeAgent, RunId, Shape};
 use serde::Serialize;
 
 use crate::error::Refusal;
@@ -109,7 +109,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         pod: &'a Pod,
         run: &'a RunId,
         node: &'a str,
-    ) -> BoxFuture<'a, Result<ExtendedLaunch, Refusal>>;
+    ) -> BoxFuture<'a, Result<Launch, Refusal>>;
 
     /// The pod's resources are reserved in the capacity view, and its grant is sent next.
     fn on_reserved(&self, _uid: &str) {}

@@ -259,7 +259,7 @@ async fn start_grant(
         .lock()
         .take(claim.as_ref(), run, node, chosen)?;
     backend.on_reserved(uid_of(pod));
-    send(shared, run, grant.launch_extended(spot, claim, launch));
+    send(shared, run, grant.launch(spot, claim, launch));
     Ok(())
 }
 

@@ -40,7 +40,7 @@ fn node() -> NodeInfo {
 
 fn group(pod: &Pod) -> ContainerGroup {
     let task = task_of(pod, &node()).expect("nothing is in its way");
-    let group = *task.base.run.containers.expect("containers");
+    let group = *task.run.containers.expect("containers");
     assert_eq!(group.faults(), [], "an agent takes it");
     group
 }

@@ -31,8 +31,6 @@ FIRST_LEVEL = {
     "reserve_depth": 3,
 }
 LATER = [
-    ("insist", True),
-    ("insist", False),
     ("guarantee", {"cpu": "5%"}),
     ("reserve", {"cpu": "50%"}),
     ("limit", {"cpu": "12.5%"}),
@@ -152,10 +150,10 @@ def test_sets_placement(admin):
 
 def test_sets_and_resets_the_root(admin):
     before = admin.role("/").root
-    admin.set_quota("/", overcommit=True, insist=True, count={"matlab": 20})
+    admin.set_quota("/", overcommit=True, count={"matlab": 20})
     counted = [{"kind": "count/matlab", "amount": 20}]
-    assert admin.role("/").root == types_pb2.RootQuota(overcommit=True, insist="INSIST_ON", counted=counted)
-    admin.set_quota("/", overcommit=False, insist="inherit", count={"matlab": None})
+    assert admin.role("/").root == types_pb2.RootQuota(overcommit=True, counted=counted)
+    admin.set_quota("/", overcommit=False, count={"matlab": None})
     assert admin.role("/").root == before
 
 
@@ -165,7 +163,6 @@ def test_sets_and_resets_the_root(admin):
         ("/", "weight", 0),
         ("a", "overcommit", False),
         ("a", "count", {"matlab": 1}),
-        ("a", "insist", "yes"),
         ("a", "movable", "false"),
         ("a", "reserve_depth", -1),
     ],
@@ -173,21 +170,3 @@ def test_sets_and_resets_the_root(admin):
 def test_invalid_argument_is_named(admin, role, name, value):
     with pytest.raises(mete.InvalidError, match=name):
         admin.set_quota(role, **{name: value})
-
-
-def test_older_leader_gets_no_later_setting(admin, monkeypatch):
-    changes = []
-
-    def older_leader(request, response):
-        if isinstance(request, admin_pb2.GetRaftRequest):
-            return response(level=1)
-        changes.append(request)
-        return response()
-
-    monkeypatch.setattr(admin, "call", older_leader)
-    for role, name, value in [("/", "insist", "inherit"), *(("a", *it) for it in LATER)]:
-        with pytest.raises(mete.MeteError, match="UNSUPPORTED"):
-            admin.set_quota(role, **{name: value})
-    assert not changes
-    admin.set_quota("a", **FIRST_LEVEL)
-    assert len(changes) == 1

@@ -281,7 +281,7 @@ impl NodeClient {
         &self,
         framework_id: &str,
         run: &RunId,
-    ) -> Result<mete_model::details::Steps> {
+    ) -> Result<mete_model::task::Steps> {
         let run = Some(reference(framework_id, run));
         let answer = self.client().await?.steps(pb::StepsRequest { run }).await;
         let steps = answer

@@ -29,7 +29,7 @@ fn launch(id: &str, claim: &str) -> RunInfo {
     }
 }
 
-fn status(id: &str, sequence: u64, phase: TaskPhase) -> ExtendedUpdate {
+fn status(id: &str, sequence: u64, phase: TaskPhase) -> TaskUpdate {
     TaskUpdate {
         sequence,
         phase,

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 
 use mete_model::Code;
 use mete_model::cause::ErrorCause;
-use mete_model::legacy::errors::read_cause;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt as _};
 
@@ -29,10 +28,9 @@ pub fn with_cause(status: Status, cause: Option<ErrorCause>) -> Status {
     Status::with_error_details_and_metadata(status.code(), status.message(), details, headers)
 }
 
-/// The cause of a status, also of one from an older release.
+/// The cause of a status.
 #[must_use]
 pub fn cause_of(status: &Status) -> Option<ErrorCause> {
     let info = status.get_details_error_info()?;
-    let name = info.metadata.get(ErrorCause::KEY).map(String::as_str);
-    read_cause(name, &info.reason, status.message())
+    ErrorCause::from_name(info.metadata.get(ErrorCause::KEY)?)
 }

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use mete_model::constraints::DevicePredicate;
-use mete_model::details::DiskIo;
+use mete_model::task::DiskIo;
 use mete_model::quantity::LARGEST;
-use mete_model::quota::{Band, CountedName, HUNDRED_PERCENT, Insist, Kind, ReclaimPolicy};
+use mete_model::quota::{Band, CountedName, HUNDRED_PERCENT, Kind, ReclaimPolicy};
 use mete_model::text::BadText;
 use mete_model::{Bytes, MilliCpu, Span};
 
@@ -423,16 +423,6 @@ pub fn quota_entry(text: &str) -> Result<QuotaEntry, String> {
         literal,
         value,
     })
-}
-
-/// `true`, `false` or `inherit`.
-pub fn insist(text: &str) -> Result<Insist, String> {
-    match text {
-        "true" => Ok(Insist::On),
-        "false" => Ok(Insist::Off),
-        "inherit" | "none" => Ok(Insist::Inherit),
-        _ => Err("expected true, false or inherit".to_owned()),
-    }
 }
 
 /// An amount of a kind, or `none` to unset it: `cpu=8`, `mem=16GiB`, `gpu/a100=2`, `xcpu=4`.

@@ -3,7 +3,7 @@
 //! Released clients match on the codes, so a code cannot be split. A cause refines it, and travels
 //! in the metadata of the error's `ErrorInfo`.
 
-use crate::details::ExecFailure;
+use crate::task::ExecFailure;
 
 /// Why a call failed, where callers need more than its [`Code`](crate::Code).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -178,9 +178,8 @@ fn hash_of_claim(claim: &Claim) -> u64 {
     }
     let runtime = claim.expected_runtime.map_or(u64::MAX, |span| span.0);
     bytes(&runtime.to_le_bytes());
-    // Default terms are skipped, for compatibility with releases that have no terms. Details never
-    // count, because an older master drops them.
-    if *claim.terms != *Terms::default() {
+    // Default terms are skipped.
+    if claim.terms.numbers().ne(Terms::default().numbers()) || !claim.terms.constraints.is_empty() {
         for part in claim.terms.numbers() {
             bytes(&part.to_le_bytes());
         }

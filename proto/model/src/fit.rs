@@ -20,12 +20,12 @@ pub use self::rules::Rules;
 use crate::counters::Drawing;
 use crate::cpu_set::CpuSet;
 use crate::demand::{DeviceWant, Shape};
-use crate::device::{ClassPath, DeviceId, DeviceShare, WHOLE};
+use crate::device::{ClassPath, DeviceShare, WHOLE};
 use crate::ports::{PortSet, PortWant};
 use crate::quantity::{Bytes, MilliCpu};
 use crate::reason::Code;
 use crate::resources::Resources;
-use crate::topology::{Level, Local, Topology};
+use crate::topology::{Link, Level, Local, Topology};
 
 /// Why a shape does not fit: the first thing that is short.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -346,7 +346,7 @@ fn task(
 fn pick_devices(
     shape: &Shape,
     free: &Resources,
-    links: &[[DeviceId; 2]],
+    links: &[Link],
     is_near: impl Fn(&DeviceShare) -> bool,
 ) -> Result<Vec<DeviceShare>, Miss> {
     let mut picked = Vec::new();
@@ -376,23 +376,23 @@ fn narrowest_first(wants: &[DeviceWant]) -> Vec<&DeviceWant> {
     wants
 }
 
-fn links(topology: Option<&Topology>) -> &[[DeviceId; 2]] {
+fn links(topology: Option<&Topology>) -> &[Link] {
     topology.map_or(&[], |topology| &topology.links)
 }
 
 /// Orders devices: as many linked pairs as needed, then unpaired devices, then the remaining pairs.
 fn by_links<'a>(
     mut single: Vec<&'a DeviceShare>,
-    links: &[[DeviceId; 2]],
+    links: &[Link],
     needed: usize,
 ) -> Vec<&'a DeviceShare> {
-    if crate::legacy::links::is_weighted(links) {
+    if Link::are_weighted(links) {
         // For lack of links, they would otherwise be the first choice of a task with one GPU.
         let (instances, whole) = single.into_iter().partition(|it| it.is_mig_instance());
         return [connected::best_first(whole, links, needed), instances].concat();
     }
     let mut paired = Vec::new();
-    for pair in links {
+    for Link { pair, .. } in links {
         if pair
             .iter()
             .all(|id| single.iter().any(|device| device.id == *id))
@@ -412,7 +412,7 @@ fn depth(want: &DeviceWant) -> usize {
 /// Appends the devices for `want` to `picked`, skipping those already in it.
 fn pick_of_class(
     want: &DeviceWant,
-    (free, links): (&[DeviceShare], &[[DeviceId; 2]]),
+    (free, links): (&[DeviceShare], &[Link]),
     (is_near, drawing): (impl Fn(&DeviceShare) -> bool, &mut Drawing<'_>),
     picked: &mut Vec<DeviceShare>,
 ) -> Result<(), Miss> {

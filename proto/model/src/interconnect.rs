@@ -7,10 +7,9 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use crate::device::{Device, DeviceId};
-use crate::legacy::links::{self, Link};
+use crate::device::Device;
 use crate::resources::Inventory;
-use crate::topology::{Node, Topology};
+use crate::topology::{Link, Node, Topology};
 
 /// Maximum GPUs that are scored from their `links`, and from other attributes.
 const MAX_DESCRIBED: usize = 64;
@@ -103,15 +102,15 @@ impl Inventory {
             ..Topology::default()
         };
         let mut topology = reported.cloned().unwrap_or_else(flat);
-        let is_scored = |pair: &[DeviceId; 2]| gpus.iter().any(|gpu| pair.contains(&gpu.device.id));
-        links.extend(topology.links.into_iter().filter(|pair| !is_scored(pair)));
+        let is_scored = |link: &Link| gpus.iter().any(|gpu| link.pair.contains(&gpu.device.id));
+        links.extend(topology.links.into_iter().filter(|link| !is_scored(link)));
         topology.links = links;
         Some(Arc::new(topology))
     }
 }
 
 /// Lists the pairs in the form of [`Topology::links`]. The worst pair gets `min_weight`.
-fn weighted(gpus: &[Gpu<'_>], min_weight: usize) -> Vec<[DeviceId; 2]> {
+fn weighted(gpus: &[Gpu<'_>], min_weight: usize) -> Vec<Link> {
     let mut pairs = Vec::new();
     for (index, gpu) in gpus.iter().enumerate() {
         for earlier in gpus.iter().take(index) {
@@ -124,11 +123,12 @@ fn weighted(gpus: &[Gpu<'_>], min_weight: usize) -> Vec<[DeviceId; 2]> {
     let weight = |score: usize| score.saturating_sub(worst).saturating_add(min_weight);
     let total: usize = pairs.iter().map(|(score, _)| weight(*score)).sum();
     let scaled = |score| weight(score).div_ceil(total.div_ceil(MAX_TOTAL_WEIGHT).max(1));
-    // A repeated first pair marks the list as weighted.
+    // A first weight above 1 marks the list as weighted.
     let is_flat = pairs.first().is_some_and(|(score, _)| scaled(*score) == 1);
     let times = |score| scaled(score).saturating_mul(if is_flat { 2 } else { 1 });
-    links::write(pairs.iter().map(|(score, pair)| Link {
+    let links = pairs.into_iter().map(|(score, pair)| Link {
         pair,
-        weight: times(*score),
-    }))
+        weight: times(score),
+    });
+    links.filter(|link| link.weight > 0).collect()
 }

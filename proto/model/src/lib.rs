@@ -18,15 +18,11 @@ pub mod counters;
 pub mod counts;
 pub mod cpu_set;
 pub mod demand;
-pub mod details;
 pub mod device;
-mod extended;
 pub mod fit;
 pub mod fraction;
 pub mod ids;
 mod interconnect;
-#[doc(hidden)]
-pub mod legacy;
 pub mod offer;
 pub mod partition;
 // Shared among mete's own crates; not a stable API, because its enums gain variants.
@@ -51,10 +47,6 @@ pub use counters::Counters;
 pub use counts::{Amounts, Counts};
 pub use cpu_set::CpuSet;
 pub use demand::{Claim, Demand, DeviceWant, Shape};
-pub use details::{
-    ClaimDetails, Extended, ExtendedSpec, ExtendedStatus, PreemptionCost, StatusDetails,
-    TaskDetails,
-};
 pub use device::{ClassPath, Device, DeviceId, DeviceShare};
 pub use fit::{Miss, fit, fit_on};
 pub use ids::{
@@ -67,7 +59,7 @@ pub use quantity::{Bytes, DeviceMilli, MilliCpu};
 pub use reason::Code;
 pub use resources::{Enforcement, Inventory, Resources};
 pub use size::{ContainerSize, GroupSize, Size};
-pub use task::{Exit, Status, StatusSource, TaskPhase, TaskSpec, Usage};
+pub use task::{Exit, PreemptionCost, Status, StatusDetails, StatusSource, TaskPhase, TaskSpec, Usage};
 pub use terms::{ClaimTerms, JobTerms, Sets, Switches, Terms};
 pub use time::{Span, Timestamp};
 pub use topology::{Align, Layout, Level, Local, NodeMemory, Pages, Topology};

@@ -9,7 +9,6 @@ use std::sync::{Arc, LazyLock};
 use serde::{Deserialize, Serialize};
 
 use crate::constraints::Constraints;
-use crate::extended::Extended;
 use crate::ids::ClaimId;
 use crate::time::Span;
 
@@ -76,6 +75,15 @@ pub struct ClaimTerms {
     /// Slurm's `--time-min`. The offer states the actual limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shortest: Option<Span>,
+    /// The job behind the claim. Without it, only the caps of the claim's role apply.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobTerms>,
+    /// The bound on the network domains of a gang.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switches: Option<Switches>,
+    /// The tasks' container image. Between equal nodes, they go to one that has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
 }
 
 /// A super-gang: claims of one framework and role, each with its own shape and `min`, which start
@@ -115,6 +123,9 @@ impl Default for ClaimTerms {
             barrier: false,
             sets: None,
             shortest: None,
+            job: None,
+            switches: None,
+            image: None,
         }
     }
 }
@@ -132,7 +143,8 @@ impl ClaimTerms {
         self.is_gang() || self.constraints.mind_others()
     }
 
-    /// The terms except the constraints, as numbers in struct order, for the demand hash.
+    /// The terms for the demand hash, except the constraints. The job, the switches and the image do
+    /// not count, since the masters may rewrite them.
     pub fn numbers(&self) -> impl Iterator<Item = u64> {
         let span = |span: Option<Span>| span.map_or(u64::MAX, |span| span.0);
         let band = Band::ALL.iter().position(|band| *band == self.band);
@@ -145,7 +157,6 @@ impl ClaimTerms {
             u64::from(self.no_reclaim) | u64::from(self.reserve_in_role) << 1,
         ]
         .into_iter()
-        // Skipped when unset, for compatibility with releases that have no barriers.
         .chain(self.barrier.then_some(1))
         .chain(
             self.sets
@@ -154,22 +165,6 @@ impl ClaimTerms {
         )
         .chain(self.shortest.iter().flat_map(|span| [3, span.0]))
     }
-}
-
-/// The terms that [`ClaimTerms`] cannot hold; see [`details`](crate::details).
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct ClaimDetails {
-    /// The job behind the claim. Without it, only the caps of the claim's role apply.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub job: Option<JobTerms>,
-    /// The bound on the network domains of a gang.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub switches: Option<Switches>,
-    /// The tasks' container image. Between equal nodes, they go to one that has it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image: Option<String>,
 }
 
 /// Lets a gang wait for a placement in few domains of the narrowest topology level.
@@ -219,47 +214,38 @@ pub struct JobTerms {
     pub waiting_since: Option<crate::Timestamp>,
 }
 
-/// The terms of a claim with their details.
-pub type ExtendedTerms = Extended<ClaimTerms, ClaimDetails>;
-
-static DEFAULT_TERMS: LazyLock<ExtendedTerms> = LazyLock::new(ExtendedTerms::default);
+static DEFAULT_TERMS: LazyLock<ClaimTerms> = LazyLock::new(ClaimTerms::default);
 
 /// Terms that are shared by a claim and all that runs for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Terms(Option<Arc<ExtendedTerms>>);
+pub struct Terms(Option<Arc<ClaimTerms>>);
 
 impl Deref for Terms {
     type Target = ClaimTerms;
 
     fn deref(&self) -> &ClaimTerms {
-        &self.extended().base
+        self.0.as_deref().unwrap_or(&DEFAULT_TERMS)
     }
 }
 
 impl From<ClaimTerms> for Terms {
     fn from(terms: ClaimTerms) -> Self {
-        Self::new(terms.into())
+        Self::new(terms)
     }
 }
 
 impl Terms {
-    /// Shares these terms and details.
+    /// Shares these terms.
     #[must_use]
-    pub fn new(terms: ExtendedTerms) -> Self {
+    pub fn new(terms: ClaimTerms) -> Self {
         Self((terms != *DEFAULT_TERMS).then(|| Arc::new(terms)))
-    }
-
-    /// The terms with their details.
-    #[must_use]
-    pub fn extended(&self) -> &ExtendedTerms {
-        self.0.as_deref().unwrap_or(&DEFAULT_TERMS)
     }
 
     /// The job behind the claim.
     #[must_use]
     pub fn job(&self) -> Option<&JobTerms> {
-        self.0.as_ref()?.details.job.as_ref()
+        self.0.as_ref()?.job.as_ref()
     }
 
     /// The same terms for another job, or for none.
@@ -268,15 +254,15 @@ impl Terms {
         if self.job() == job.as_ref() {
             return self.clone();
         }
-        let mut terms = self.extended().clone();
-        terms.details.job = job;
+        let mut terms = (**self).clone();
+        terms.job = job;
         Self::new(terms)
     }
 
     /// The bound on the network domains of a gang.
     #[must_use]
     pub fn switches(&self) -> Option<Switches> {
-        self.0.as_ref()?.details.switches
+        self.0.as_ref()?.switches
     }
 
     /// The same terms with another bound, or with none.
@@ -285,15 +271,15 @@ impl Terms {
         if self.switches() == switches {
             return self.clone();
         }
-        let mut terms = self.extended().clone();
-        terms.details.switches = switches;
+        let mut terms = (**self).clone();
+        terms.switches = switches;
         Self::new(terms)
     }
 
     /// The tasks' container image.
     #[must_use]
     pub fn image(&self) -> Option<&str> {
-        self.0.as_ref()?.details.image.as_deref()
+        self.0.as_ref()?.image.as_deref()
     }
 
     /// The same terms with another image, or with none.
@@ -302,8 +288,8 @@ impl Terms {
         if self.image() == image {
             return self.clone();
         }
-        let mut terms = self.extended().clone();
-        terms.details.image = image.map(str::to_owned);
+        let mut terms = (**self).clone();
+        terms.image = image.map(str::to_owned);
         Self::new(terms)
     }
 

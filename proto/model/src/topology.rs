@@ -151,14 +151,30 @@ pub struct Topology {
     pub reserved: CpuSet,
     /// Offline CPUs.
     pub offline: CpuSet,
-    /// Pairs of devices that work best together. An agent reports disjoint pairs. In a
-    /// [linked topology](crate::Inventory::linked_topology), each pair is repeated as often as its
-    /// weight, and the heaviest comes first, at least twice.
+    /// Pairs of devices that work best together, the heaviest first. An agent reports disjoint pairs
+    /// of weight 1; a [linked topology](crate::Inventory::linked_topology) has weights.
     #[serde(default)]
-    pub links: Vec<[DeviceId; 2]>,
+    pub links: Vec<Link>,
     /// Its disks, by name.
     #[serde(default)]
     pub disks: Vec<BlockDevice>,
+}
+
+/// Two devices, and how well they are connected.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Link {
+    /// The devices.
+    pub pair: [DeviceId; 2],
+    /// At least 1; greater is better.
+    pub weight: usize,
+}
+
+impl Link {
+    /// Whether the links have weights. Otherwise only their order ranks them.
+    #[must_use]
+    pub fn are_weighted(links: &[Self]) -> bool {
+        links.first().is_some_and(|heaviest| heaviest.weight > 1)
+    }
 }
 
 /// A disk of a machine.

@@ -1,6 +1,6 @@
 //! Converts a task's preemption cost and its suspensions.
 
-use mete_model::details::Suspension;
+use mete_model::task::Suspension;
 use mete_model::{PreemptionCost, Span, Timestamp};
 
 use super::faults::{At, Faults};

@@ -1,6 +1,6 @@
 //! Converts I/O weights and limits, and stall times.
 
-use mete_model::details::{DiskIo, Stalls};
+use mete_model::task::{DiskIo, Stalls};
 
 use crate::types::v1 as wire;
 

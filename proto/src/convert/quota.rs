@@ -1,8 +1,9 @@
 //! Converts role quota. The same message serves as a patch, with most fields unset, and as a full
 //! description.
 
+use mete_model::quota::sharing::SharingPatch;
 use mete_model::quota::{
-    Amounts, AmountsPatch, Band, CountedName, Kind, ReclaimPolicy, RolePatch, RoleQuota, RootPatch,
+    Amounts, AmountsPatch, Band, CountedName, Kind, Percentages, ReclaimPolicy, RolePatch, RoleQuota, RootPatch,
     RootQuota,
 };
 use mete_model::{Counts, RolePath, Span};
@@ -10,6 +11,7 @@ use mete_model::{Counts, RolePath, Span};
 use super::faults::{At, Faults};
 use super::ids::read_role;
 use super::quantity::read_amount;
+use super::sharing::{read_sharing, read_sharing_patch, write_sharing_patch};
 use crate::types::v1 as wire;
 
 /// Maximum kinds in one list of amounts.
@@ -65,7 +67,21 @@ pub fn read_role_patch(
     let starve_after = read_time(quota.starve_after_ms, at.field("starve_after_ms"), faults);
     let reclaim = read_reclaim(quota.reclaim, at.field("reclaim"), faults);
     let max_band = read_band(quota.max_band, at.field("max_band"), faults);
+    let mut percentages = |list, field| {
+        let amounts = read_amounts(list, at.field(field), faults)?.into_iter();
+        let amounts: Option<Amounts> = amounts.map(|(kind, it)| Some((kind, it?))).collect();
+        if amounts.is_none() {
+            faults.add(at.field(field), "every entry must set 'amount'");
+        }
+        amounts
+    };
     Some(RolePatch {
+        percent: Percentages {
+            guarantee: percentages(quota.guarantee_percent, "guarantee_percent")?,
+            reserve: percentages(quota.reserve_percent, "reserve_percent")?,
+            limit: percentages(quota.limit_percent, "limit_percent")?,
+        },
+        sharing: read_sharing_patch(quota.sharing.as_deref(), at, faults)?,
         guarantee: guarantee?,
         reserve: reserve?,
         limit: limit?,
@@ -104,8 +120,39 @@ pub fn write_role_patch(patch: &RolePatch) -> wire::RoleQuota {
         limit_delay_ms: span(patch.limit_delay),
         starve_after_ms: span(patch.starve_after),
         reserve_depth: patch.reserve_depth,
+        guarantee_percent: write_amounts(&set(&patch.percent.guarantee)),
+        reserve_percent: write_amounts(&set(&patch.percent.reserve)),
+        limit_percent: write_amounts(&set(&patch.percent.limit)),
+        sharing: write_sharing_patch(&patch.sharing),
         ..wire::RoleQuota::default()
     }
+}
+
+/// Reads a role's full quota.
+pub fn read_role_quota(quota: wire::RoleQuota, at: At<'_>, faults: &mut Faults) -> Option<RoleQuota> {
+    // A patch cannot carry the marks of inherited settings.
+    let sharing = read_sharing(quota.sharing.as_deref(), at, faults)?.into();
+    let read = read_role_patch(quota, at, faults)?.applied_to(&RoleQuota::default());
+    Some(RoleQuota { sharing, ..read })
+}
+
+/// Reads a role's single values, for display. An enum value of a later release reads as unset.
+#[doc(hidden)]
+#[must_use]
+pub fn read_scalar_settings(quota: &wire::RoleQuota) -> RolePatch {
+    let scalars = wire::RoleQuota {
+        guarantee: Vec::new(),
+        reserve: Vec::new(),
+        limit: Vec::new(),
+        guarantee_percent: Vec::new(),
+        reserve_percent: Vec::new(),
+        limit_percent: Vec::new(),
+        reclaim: quota.reclaim().into(),
+        max_band: quota.max_band().into(),
+        sharing: None,
+        ..*quota
+    };
+    read_role_patch(scalars, At::root("quota"), &mut Faults::default()).unwrap_or_default()
 }
 
 /// Writes a role's full quota.
@@ -123,6 +170,7 @@ pub fn read_root_patch(
     Some(RootPatch {
         overcommit: root.overcommit,
         counted: read_amounts(root.counted, at.field("counted"), faults)?,
+ sharing: read_sharing_patch(root.sharing.as_deref(), at, faults)?,
     })
 }
 
@@ -132,8 +180,15 @@ pub fn write_root_patch(patch: &RootPatch) -> wire::RootQuota {
     wire::RootQuota {
         overcommit: patch.overcommit,
         counted: write_amounts(&patch.counted),
+ sharing: write_sharing_patch(&patch.sharing),
         ..wire::RootQuota::default()
     }
+}
+
+/// Reads the root's full quota.
+pub fn read_root_quota(root: Option<wire::RootQuota>, at: At<'_>, faults: &mut Faults) -> Option<RootQuota> {
+    let patch = read_root_patch(root.unwrap_or_default(), at, faults)?;
+    Some(patch.applied_to(&RootQuota::default()))
 }
 
 /// Writes the root's full quota.
@@ -142,6 +197,7 @@ pub fn write_root_quota(root: &RootQuota) -> wire::RootQuota {
     write_root_patch(&RootPatch {
         overcommit: Some(root.overcommit),
         counted: set(&root.counted),
+ sharing: SharingPatch::to(&root.sharing),
     })
 }
 

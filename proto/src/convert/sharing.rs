@@ -81,15 +81,6 @@ pub(super) fn read_sharing_patch(
     Some(patch)
 }
 
-/// Reads a change of the root's settings.
-pub fn read_root_sharing(
-    root: Option<&wire::RootQuota>,
-    faults: &mut Faults,
-) -> Option<Box<SharingPatch>> {
-    let sharing = root.and_then(|root| root.sharing.as_deref());
-    read_sharing_patch(sharing, At::root("root"), faults)
-}
-
 fn read_list<T, List: FromIterator<T>>(
     texts: &[String],
     parse: impl Fn(&str) -> Option<T>,
@@ -106,13 +97,8 @@ fn read_list<T, List: FromIterator<T>>(
     items.collect()
 }
 
-pub(super) fn write_sharing(sharing: &Sharing) -> Option<Box<wire::SharingSettings>> {
-    (*sharing != Sharing::default()).then(|| Box::new(message(sharing)))
-}
-
 /// Writes a change; `None` if it is empty.
-#[must_use]
-pub fn write_sharing_patch(patch: &SharingPatch) -> Option<Box<wire::SharingSettings>> {
+pub(super) fn write_sharing_patch(patch: &SharingPatch) -> Option<Box<wire::SharingSettings>> {
     (!patch.is_empty()).then(|| {
         Box::new(wire::SharingSettings {
             unset: patch.unset.iter().map(|it| (*it).to_owned()).collect(),

@@ -7,6 +7,7 @@ use mete_model::{
 use super::faults::{At, Faults};
 use super::ids::{read_run_ref, write_run_ref};
 use super::quantity::read_amount;
+use super::status_details::{read_status_details, write_status_details};
 use super::text::read_text;
 use crate::types::v1 as wire;
 
@@ -156,6 +157,7 @@ pub fn read_status(
         usage: usage?,
         coalesced: status.coalesced,
         resized: status.resized,
+        details: read_status_details(status.details.as_deref()),
     };
     (read.sequence > 0).then_some((framework, read))
 }
@@ -207,6 +209,6 @@ pub fn write_status(framework: FrameworkId, status: &Status, agent: String) -> w
         coalesced: status.coalesced,
         resized: status.resized,
         agent_id: agent,
-        details: None,
+        details: write_status_details(&status.details),
     }
 }

@@ -1,8 +1,8 @@
 //! Converts the records of job steps. They only inform, so invalid values read as unset.
 
-use mete_model::details::{StepRecord, StepState, Steps};
+use mete_model::task::{StepRecord, StepState, Steps};
 
-use super::details::{number_in, value_in};
+use super::status_details::{number_in, value_in};
 use super::faults::{At, whole};
 use super::status::{read_exit, write_exit};
 use crate::types::v1 as wire;

@@ -2,13 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::task::FakeTask;
+use mete_model::task::{FakeTask, NodeGroup, PodDetails, Trust, UMASK, USER_LABEL};
 use mete_model::{Bytes, Keep, Partition, Span, TaskSpec};
 use prost::Message;
 
 use super::container::{read_group, write_group};
+use super::cost::{read_cost, write_cost};
+use super::disk_io::{read_disk_io, write_disk_io};
+use super::exec::{read_exec, write_exec};
 use super::faults::{At, Faults};
+use super::migrate;
+use super::pod::{read_pod, write_pod};
 use super::quantity::{read_amount, read_count, read_cpu, read_span, write_span};
+use super::status_details::{number_in, value_in};
 use super::text::read_labels;
 use crate::types::v1 as wire;
 
@@ -18,9 +24,13 @@ pub const LONGEST_SPEC: usize = 1 << 20;
 /// Maximum retained log files per task.
 pub const MOST_LOG_FILES: u32 = 1000;
 
-/// Reads a spec of at most [`LONGEST_SPEC`] bytes. The command must be empty for containers, and
-/// may be for simulated tasks. Commands, variables and paths must not contain NUL bytes.
-pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Option<TaskSpec> {
+const TRUSTS: [(Trust, i32); 2] = [
+    (Trust::NamedUser, wire::Trust::NamedUser as i32),
+    (Trust::Privileged, wire::Trust::Privileged as i32),
+];
+
+/// Reads a spec from a framework, which may have at most [`LONGEST_SPEC`] bytes.
+pub fn read_submitted_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Option<TaskSpec> {
     let size = spec.encoded_len();
     if size > LONGEST_SPEC {
         faults.add(
@@ -29,9 +39,28 @@ pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Optio
         );
         return None;
     }
+    read_spec(spec, at, faults)
+}
+
+/// Reads a spec. The command must be empty for containers, and may be for scripts and simulated
+/// tasks. Commands, variables and paths must not contain NUL bytes.
+pub fn read_spec(mut spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Option<TaskSpec> {
+    let (details_at, mut details) = (at.field("details"), *spec.details.take().unwrap_or_default());
+    if let Some((exec, command)) = migrate::argv(&spec.command).filter(|_| details.exec.is_none()) {
+        (details.exec, spec.command) = (write_exec(&exec), command.to_vec());
+    }
+    if let Some(umask) = details.umask {
+        if umask > 0o777 {
+            faults.add(details_at.field("umask"), "must be at most 0777");
+            return None;
+        }
+        spec.environment.insert(UMASK.to_owned(), format!("{umask:04o}"));
+    }
+    spec.labels.extend(details.accounting_user.map(|user| (USER_LABEL.to_owned(), user)));
+    let exec = read_exec(details.exec.unwrap_or_default(), details_at.field("exec"), faults)?;
     let command_at = at.field("command");
     let (command, containers) = match spec.containers {
-        Some(group) if spec.command.is_empty() => {
+        Some(group) if spec.command.is_empty() && exec.is_empty() => {
             let group = read_group(group, at.field("containers"), faults);
             (Some(Vec::new()), group.map(|group| Some(Box::new(group))))
         }
@@ -43,7 +72,9 @@ pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Optio
             (None, None)
         }
         None => {
-            let command = read_command(spec.command, spec.fake.is_some(), command_at, faults);
+            let is_argument_list = exec.script.is_some() || !exec.mete.is_empty();
+let needs_program = !is_argument_list && (spec.fake.is_none() || !spec.command.is_empty());
+let command = read_command(spec.command, needs_program, command_at, faults);
             (command, Some(None))
         }
     };
@@ -62,6 +93,11 @@ pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Optio
     let fake = read_fake(spec.fake.unwrap_or_default(), at.field("fake"), faults);
     let partition = read_partition(spec.on_unreachable, spec.stop_if_silent_ms, at, faults);
     let cpu_limit = read_cpu(spec.cpu_limit_milli, at.field("cpu_limit_milli"), faults);
+    let io = read_disk_io(details.io.as_ref());
+    let io = io.check().map(|()| io).map_err(|fault| faults.add(details_at.field("io"), fault));
+    let cost = read_cost(details.preemption_cost, details_at.field("preemption_cost"), faults);
+    let node_group = read_node_group(details.node_group, details_at.field("node_group"), faults);
+    let pod = read_pod(details.pod.unwrap_or_default(), details_at.field("pod"), faults);
     Some(TaskSpec {
         command: command?,
         environment: environment?,
@@ -81,16 +117,32 @@ pub fn read_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Optio
         stdin: spec.stdin,
         terminal: spec.terminal,
         end_with_device: spec.end_with_device,
+        exec,
+        io: io.ok()?,
+        preemption_cost: cost?,
+        node_group: node_group?,
+        pod: pod?,
+        adopted: details.adopted,
+        trust: value_in(&TRUSTS, details.trust),
     })
+}
+
+fn read_node_group(group: Option<wire::NodeGroup>, at: At<'_>, faults: &mut Faults) -> Option<Option<NodeGroup>> {
+    let is_invalid = |it: &wire::NodeGroup| !mete_model::text::is_word(&it.name, 63) || it.size == 0;
+    if group.as_ref().is_some_and(is_invalid) {
+        faults.add(at, "needs a size, and a name that is a word of at most 63 bytes");
+        return None;
+    }
+    Some(group.map(|it| NodeGroup::new(it.name, it.size)))
 }
 
 fn read_command(
     command: Vec<String>,
-    is_simulated: bool,
+    needs_program: bool,
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<Vec<String>> {
-    if command.first().is_none_or(String::is_empty) && !(is_simulated && command.is_empty()) {
+    if needs_program && command.first().is_none_or(String::is_empty) {
         faults.add(
             at,
             "must name a program: the first word is empty or missing",
@@ -209,8 +261,21 @@ fn write_unreachable(partition: &Partition) -> Option<wire::OnUnreachable> {
 /// Writes a spec.
 #[must_use]
 pub fn write_spec(spec: &TaskSpec) -> wire::TaskSpec {
-    let has_no_command = spec.command.is_empty() && spec.containers.is_none();
+    let has_no_command = spec.command.is_empty() && spec.containers.is_none() && spec.exec.script.is_none() && spec.exec.mete.is_empty();
     let is_simulated = spec.fake != FakeTask::default() || has_no_command;
+    let details = wire::TaskDetails {
+        exec: write_exec(&spec.exec),
+        io: write_disk_io(&spec.io),
+        preemption_cost: spec.preemption_cost.as_ref().map(write_cost),
+        node_group: spec.node_group.clone().map(|it| wire::NodeGroup {
+            name: it.name,
+            size: it.size,
+        }),
+        pod: (spec.pod != PodDetails::default()).then(|| write_pod(spec.pod.clone())),
+        adopted: spec.adopted,
+        trust: number_in(&TRUSTS, spec.trust),
+        ..wire::TaskDetails::default()
+    };
     wire::TaskSpec {
         command: spec.command.clone(),
         environment: spec.environment.clone(),
@@ -234,6 +299,6 @@ pub fn write_spec(spec: &TaskSpec) -> wire::TaskSpec {
         stdin: spec.stdin,
         terminal: spec.terminal,
         end_with_device: spec.end_with_device,
-        details: None,
+        details: (details != wire::TaskDetails::default()).then(|| Box::new(details)),
     }
 }

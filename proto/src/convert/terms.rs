@@ -6,7 +6,7 @@ use std::str::FromStr;
 use mete_model::constraints::{MOST_CONSTRAINTS, Predicate};
 use mete_model::text::BadText;
 use mete_model::{
-    ClaimDetails, ClaimTerms, Constraints, Extended, JobTerms, Sets, Span, Switches, Terms,
+    ClaimTerms, Constraints, JobTerms, Sets, Span, Switches, Terms,
 };
 
 use super::faults::{At, Faults};
@@ -46,7 +46,12 @@ pub fn read_terms(
     } else {
         Some(read_sets(&terms.sets, terms.sets_needed, at, faults)?)
     };
-    let base = ClaimTerms {
+    let image = super::read_text(terms.image, MAX_IMAGE_BYTES, at.field("image"), faults)?;
+    let job = match terms.job {
+        Some(job) => Some(read_job(*job, at.field("job"), faults)?),
+        None => None,
+    };
+    Some(Terms::new(ClaimTerms {
         min: terms.min.max(1),
         band: band?.unwrap_or(default.band),
         reserve_after: terms.reserve_after_ms.map(Span),
@@ -57,15 +62,10 @@ pub fn read_terms(
         sets,
         shortest: terms.shortest_ms.map(Span),
         barrier: terms.barrier,
-    };
-    let mut details = ClaimDetails::default();
-    details.switches = Switches::new(terms.max_switches, Span(terms.switch_wait_ms));
-    let image = super::read_text(terms.image, MAX_IMAGE_BYTES, at.field("image"), faults)?;
-    details.image = Some(image).filter(|it| !it.is_empty());
-    if let Some(job) = terms.job {
-        details.job = Some(read_job(*job, at.field("job"), faults)?);
-    }
-    Some(Terms::new(Extended { base, details }))
+        job,
+        switches: Switches::new(terms.max_switches, Span(terms.switch_wait_ms)),
+        image: Some(image).filter(|it| !it.is_empty()),
+    }))
 }
 
 /// Writes terms, or `None` for the defaults.

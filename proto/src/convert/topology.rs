@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::legacy::links::{self, Link};
 use mete_model::text::BadText;
-use mete_model::topology::{BlockDevice, Core, CoreKind, Node};
+use mete_model::topology::{Link, BlockDevice, Core, CoreKind, Node};
 use mete_model::{Bytes, CpuSet, DeviceId, Layout, Local, NodeMemory, Pages, Topology};
 
 use super::device::MOST_DEVICES;
@@ -189,15 +188,15 @@ pub fn read_topology(
     let mut id = |id: &str| parsed(DeviceId::new(id), at.field("links"), faults);
     let links = topology.links.iter();
     let links: Option<Vec<_>> = links
-        .map(|it| Some(([id(&it.one)?, id(&it.other)?], weight(it))))
+        .map(|it| {
+let (pair, weight) = ([id(&it.one)?, id(&it.other)?], weight(it));
+Some(Link { pair, weight })
+})
         .collect();
     let disk = |disk| read_disk(disk, at.field("disks"), faults);
     let disks: Option<_> = topology.disks.into_iter().map(disk).collect();
     Some(Some(Arc::new(Topology {
-        links: links::write(links?.iter().map(|(pair, weight)| Link {
-            pair,
-            weight: *weight,
-        })),
+        links: links?,
         disks: disks?,
         cores: cores?,
         nodes: nodes?,
@@ -282,7 +281,7 @@ pub fn write_topology(topology: &Topology) -> wire::Topology {
         id: id.as_str().to_owned(),
         nodes: nodes.clone(),
     };
-    let link = |link: Link<'_>| wire::DeviceLink {
+    let link = |link: &Link| wire::DeviceLink {
         one: link.pair[0].to_string(),
         other: link.pair[1].to_string(),
         weight: u32::try_from(link.weight)
@@ -297,7 +296,7 @@ pub fn write_topology(topology: &Topology) -> wire::Topology {
         node: disk.node,
     };
     wire::Topology {
-        links: links::read_exact(&topology.links).map(link).collect(),
+        links: topology.links.iter().map(link).collect(),
         disks: topology.disks.iter().map(disk).collect(),
         cores: topology.cores.iter().map(core).collect(),
         nodes: topology.nodes.iter().map(node).collect(),

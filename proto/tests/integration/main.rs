@@ -6,7 +6,6 @@ mod corpus;
 mod details;
 mod faults;
 mod gathered;
-mod gpu_usage;
 mod masters;
 mod pod_only;
 mod round_trip;

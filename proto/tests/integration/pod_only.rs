@@ -1,9 +1,9 @@
 //! The GPUs that a kubelet gives out: their description on the wire, and who may have them.
 
 use mete_model::constraints::{Constraints, POD_ONLY};
-use mete_model::details::KubeletGpus;
-use mete_model::{DeviceShare, ExtendedSpec, GroupSize, MilliCpu, Resources, Size};
-use mete_proto::convert::{At, read_extended_spec, whole, write_extended_spec};
+use mete_model::task::KubeletGpus;
+use mete_model::{DeviceShare, TaskSpec, GroupSize, MilliCpu, Resources, Size};
+use mete_proto::convert::{At, read_spec, whole, write_spec};
 
 fn holding(ids: &[&str]) -> Resources {
     let share = |id: &&str| DeviceShare {
@@ -26,10 +26,10 @@ fn description_is_kept_and_bounded() {
     gpus.shared = [("gpu-0".into(), "GPU-a".into())].into();
     gpus.admin_claims = vec!["uid".into()];
     let read = |count| {
-        let mut spec = ExtendedSpec::default();
-        spec.details.pod.gpus = vec![gpus.clone(); count];
+        let mut spec = TaskSpec::default();
+        spec.pod.gpus = vec![gpus.clone(); count];
         let read = whole(|faults| {
-            read_extended_spec(write_extended_spec(&spec), At::root("spec"), faults)
+            read_spec(write_spec(&spec), At::root("spec"), faults)
         });
         read.ok().map(|it| it.details.pod.gpus)
     };

@@ -10,9 +10,9 @@ use mete_cli::jobs::{self, state_name};
 use mete_cli::output::shared::{exit_code, exit_signal};
 use mete_cli::output::view;
 use mete_model::Code;
-use mete_model::details::ExecFailure;
+use mete_model::task::ExecFailure;
 use mete_proto::batch::v1::{Element, JobRow, JobState};
-use mete_proto::convert::complete_status_details;
+use mete_proto::convert::read_status_details;
 
 /// The exit code after Ctrl-C: 128 + SIGINT.
 pub(super) const INTERRUPTED: u8 = exit::SIGNAL_BASE + 2;
@@ -110,11 +110,7 @@ pub fn of_element(element: &Element) -> JobExit {
         code: exit_code(&element.exit),
         signal: exit_signal(&element.exit),
         reason: &element.reason,
-        exec_failure: complete_status_details(
-            element.details.as_deref(),
-            &element.reason,
-            &element.message,
-        )
+        exec_failure: read_status_details(element.details.as_deref())
         .exec_failure,
     })
 }
@@ -213,7 +209,7 @@ mod tests {
             ("PREPARE_FAILED", "cgroup: busy", 125),
         ] {
             let failed = end(Failed, None, None, reason);
-            let exec_failure = complete_status_details(None, reason, message).exec_failure;
+            let exec_failure = mete_proto::convert::migrate::status_details(None, reason, message).exec_failure;
             check(
                 Termination {
                     exec_failure,

@@ -14,7 +14,7 @@ pub use mete_model::quota::settings::AmountSetting;
 use mete_model::quota::settings::{Feature, Scope, required_feature};
 use mete_model::{Code, RolePath};
 use mete_proto::admin::v1::GetRaftRequest;
-use mete_proto::convert::{write_sharing_patch, write_tree_change};
+use mete_proto::convert::{write_root_patch, write_role_change};
 use mete_proto::types::v1 as types;
 
 use super::settings::SettingFlags;
@@ -65,33 +65,31 @@ pub fn add_flags(change: &mut Change, path: &str, flags: &RoleFlags) -> Outcome 
         }
         flags
             .sharing_flags
-            .add_to(&mut role.settings.extras.sharing)?;
+            .add_to(&mut role.settings.sharing)?;
         return add(change, path, Some(role));
     }
-    let insist = role.settings.extras.insist.take();
-    flags.sharing_flags.add_to(&mut change.root_sharing)?;
-    let (patch, root) = (&mut role.settings.patch, &mut change.root_sharing.set);
+    flags.sharing_flags.add_to(&mut change.root.sharing)?;
+    let (patch, root) = (&mut role.settings, &mut change.root.sharing.set);
     root.default_reclaim = patch.reclaim.take().or(root.default_reclaim);
     root.default_grace = patch.grace.take().or(root.default_grace);
     root.default_max_band = patch.max_band.take().or(root.default_max_band);
     if role != RoleChange::default() {
         let flags = mete_client::quota::sharing::keys(Scope::Root).join(", --");
         let message = format!(
-            "the root accepts only --overcommit, --count, --insist, --{}; other flags need a role",
+            "the root accepts only --overcommit, --count, --{}; other flags need a role",
             flags.replace('_', "-")
         );
         return Err(CliError::new(Code::Usage, message));
     }
     change.root.overcommit = flags.overcommit.or(change.root.overcommit);
     change.root.counted.extend(flags.count.iter().cloned());
-    change.root_insist = insist.or(change.root_insist);
     Ok(())
 }
 
 /// The fields of a request. Prints a warning for each amount that looks like a mistake.
 ///
 /// # Errors
-/// `UNSUPPORTED` if a master is too old for it; a read fails.
+/// A read fails.
 pub async fn request(
     change: Change,
     client: &Client,
@@ -101,14 +99,10 @@ pub async fn request(
     } else {
         BTreeMap::new()
     };
-    let (roles, root, extras, root_sharing) = change.into_parts(&stored);
-    if let Some(feature) = required_feature(&extras, &root_sharing) {
-        require_feature(client, feature).await?;
-    }
-    let (changes, mut written_root) = write_tree_change(&roles, &root, &extras);
-    written_root.sharing = write_sharing_patch(&root_sharing);
+    let (roles, root) = change.into_parts(&stored);
+    let changes = Vec::from_iter(roles.iter().map(|(path, patch)| write_role_change(path, patch.as_ref())));
     // Ask for the cluster's kinds only if some kind may be unknown.
-    let weights = &root_sharing.set.usage_weights;
+    let weights = &root.sharing.set.usage_weights;
     if !weights.is_empty() || !warnings::of_changes(&changes, Some(&[].into())).is_empty() {
         let mut known = root_row(client).await.ok().map(|it| warnings::kinds(&it));
         let counted = root.counted.keys().map(Kind::to_string);
@@ -121,19 +115,6 @@ pub async fn request(
         let text = |kind: String| format!("the usage weights name {kind}, which the cluster lacks");
         warnings::print(unknown.map(text).collect());
     }
-    warnings::print(Box::pin(super::sharing::warnings(client, &root_sharing.set)).await?);
-    Ok((changes, Some(written_root)))
-}
-
-/// A leader of an earlier release would ignore the new fields and report success.
-async fn require_feature(client: &Client, feature: Feature) -> Outcome {
-    let call = |channel| async move { admin(channel).get_raft(GetRaftRequest {}).await };
-    if client.cluster.call(call).await?.level >= feature.level {
-        return Ok(());
-    }
-    let message = format!(
-        "{} need a newer release on every master; upgrade them first",
-        feature.name
-    );
-    Err(CliError::new(Code::Unsupported, message))
+    warnings::print(Box::pin(super::sharing::warnings(client, &root.sharing.set)).await?);
+    Ok((changes, Some(write_root_patch(&root))))
 }

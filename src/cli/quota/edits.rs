@@ -10,8 +10,8 @@ use mete_proto::convert::{read_scalar_settings, write_role_quota};
 use mete_proto::types::v1 as types;
 
 use super::change::{amount_of, amounts_of};
-use super::settings::{insist_text, value_text};
-use super::{insist_of, sharing, with_percent};
+use super::settings::value_text;
+use super::{sharing, with_percent};
 
 /// One entry per changed setting: `guarantee 16 gpu -> 24 gpu`.
 #[must_use]
@@ -41,7 +41,7 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
         } else {
             let [old, new] = scalars.each_ref().map(|it| value_text(it, setting));
             if let Some(setting) = Inheritable::named(setting.key).filter(|_| old == new) {
-                let quota = scalars[0].patch.applied_to(&RoleQuota::default());
+                let quota = scalars[0].applied_to(&RoleQuota::default());
                 let [old, new] = sharing.each_ref().map(|it| {
                     let is_own = it.is_own(setting, &quota);
                     String::from(if is_own { "own" } else { "inherited" })
@@ -83,8 +83,6 @@ fn root_changes(edit: &RoleEdit) -> Vec<String> {
     ));
     let sharing = [&before, &after].map(|it| sharing::read(it.sharing.as_deref()));
     changes.extend(sharing_changes(&sharing));
-    let [old, new] = [before, after].map(|it| insist_text(insist_of(it.insist())));
-    changes.extend(transition("insist", old, new));
     changes
 }
 

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use super::change::{AmountSetting, amount_of, amounts_of};
 use super::settings::{RoleQuotaView, value_json};
-use super::{insist_of, list_roles, sharing, warnings};
+use super::{list_roles, sharing, warnings};
 use crate::values::quota_kind;
 
 const SIZE_UNITS: [(&str, u64); 5] = [
@@ -71,9 +71,6 @@ fn root_table(root: &types::RootQuota) -> String {
         "[root]\ncomplete = true\novercommit = {}\n",
         root.overcommit()
     );
-    if let Some(insist) = insist_of(root.insist()) {
-        text += &format!("insist = {insist}\n");
-    }
     text += &sharing_lines(&sharing::read(root.sharing.as_deref()));
     let counts = root.counted.iter().filter_map(|count| {
         let name = count.kind.strip_prefix("count/")?;

@@ -11,7 +11,7 @@ use mete_client::quota::{RoleChange, amounts_of};
 use mete_common::values::{self, QuotaEntry};
 use mete_model::MilliCpu;
 use mete_model::quota::settings::{
-    AmountSetting, RoleSetting, SettingValue, SettingsPatch, ValueType, required,
+    AmountSetting, RoleSetting, SettingValue, ValueType, required,
 };
 use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1::{Amount, RoleQuota};
@@ -65,7 +65,7 @@ pub(super) fn value_name(value_type: ValueType) -> &'static str {
         ValueType::Amounts(_) | ValueType::PerGpu => "KIND=AMOUNT",
         ValueType::Weight | ValueType::Integer | ValueType::Count => "NUMBER",
         ValueType::Time | ValueType::Delay => "TIME",
-        ValueType::Switch | ValueType::Insist => "YES",
+        ValueType::Switch => "YES",
         ValueType::Reclaim => "POLICY",
         ValueType::Band => "BAND",
         ValueType::Nodes => "NAMES",
@@ -92,7 +92,7 @@ fn flag(setting: &RoleSetting) -> Arg {
         .action(ArgAction::Set);
     if let ValueType::Amounts(_) = setting.value_type {
         arg.action(ArgAction::Append).value_delimiter(',')
-    } else if matches!(setting.value_type, ValueType::Switch | ValueType::Insist) {
+    } else if setting.value_type == ValueType::Switch {
         arg.num_args(0..=1).default_missing_value("true")
     } else {
         arg.allow_negative_numbers(setting.value_type == ValueType::Integer)
@@ -100,7 +100,7 @@ fn flag(setting: &RoleSetting) -> Arg {
 }
 
 /// A single value for display; empty if it is unset.
-pub(super) fn value_text(values: &SettingsPatch, setting: &RoleSetting) -> String {
+pub(super) fn value_text(values: &mete_model::quota::RolePatch, setting: &RoleSetting) -> String {
     match values.get(setting) {
         Some(SettingValue::Time(span)) => display::span(span.0),
         value => value.map(|it| items(&it).join(",")).unwrap_or_default(),
@@ -117,7 +117,6 @@ pub(super) fn items(value: &SettingValue) -> Vec<String> {
         SettingValue::Switch(is_on) => is_on.to_string(),
         SettingValue::Reclaim(policy) => policy.as_str().to_owned(),
         SettingValue::Band(band) => band.as_str().to_owned(),
-        SettingValue::Insist(insist) => insist_text(insist.own()),
         SettingValue::Nodes(names) => return names.iter().cloned().collect(),
         SettingValue::Labels(labels) => return labels.clone(),
         SettingValue::Conditions(all) => return all.iter().map(ToString::to_string).collect(),
@@ -139,10 +138,6 @@ pub(super) fn items(value: &SettingValue) -> Vec<String> {
     vec![text]
 }
 
-pub(super) fn insist_text(insist: Option<bool>) -> String {
-    insist.map_or_else(|| "inherit".to_owned(), |it| it.to_string())
-}
-
 pub(super) fn value_json(value: SettingValue) -> Value {
     match value {
         SettingValue::Weight(number) | SettingValue::Count(number) => number.into(),
@@ -151,7 +146,6 @@ pub(super) fn value_json(value: SettingValue) -> Value {
         SettingValue::Switch(is_on) => is_on.into(),
         SettingValue::Reclaim(policy) => policy.as_str().into(),
         SettingValue::Band(band) => band.as_str().into(),
-        SettingValue::Insist(insist) => insist.own().into(),
         SettingValue::Nodes(_) | SettingValue::Labels(_) | SettingValue::Conditions(_) => {
             items(&value).into()
         }
@@ -182,7 +176,7 @@ pub(super) fn schema(value_type: ValueType, generator: &mut SchemaGenerator) -> 
         ValueType::Weight | ValueType::Count => generator.subschema_for::<Option<u32>>(),
         ValueType::Integer => generator.subschema_for::<Option<i32>>(),
         ValueType::Time | ValueType::Delay => generator.subschema_for::<Option<u64>>(),
-        ValueType::Switch | ValueType::Insist => generator.subschema_for::<Option<bool>>(),
+        ValueType::Switch => generator.subschema_for::<Option<bool>>(),
         ValueType::Reclaim | ValueType::Band => generator.subschema_for::<Option<String>>(),
         ValueType::Nodes | ValueType::Labels | ValueType::Conditions => {
             generator.subschema_for::<Vec<String>>()

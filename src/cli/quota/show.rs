@@ -17,7 +17,7 @@ use super::history::last_change;
 use super::settings::{set_amounts, value_text};
 use super::tree::{by_kind, problem};
 use super::views::RoleView;
-use super::{amounts_text, insist_of, sharing, warnings};
+use super::{amounts_text, sharing, warnings};
 use crate::cli::framework;
 
 view! {
@@ -65,7 +65,7 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
     } else {
         client.cluster.list(Kind::Role, Filter::default()).await?
     };
-    let mut role = find_role(objects.clone(), path)?;
+    let mut role = find_role(objects, path)?;
     // Lists omit the recent usage, and only the leader serves single objects.
     if path != ROOT && !client.globals.local {
         let (_, object) = client.cluster.get(Kind::Role, &role.path).await?;
@@ -85,7 +85,7 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
         };
         let known = root.as_ref().map(warnings::kinds);
         warnings::print(warnings::of_role(&role.path, &quota, known.as_ref()));
-        sheet(&role, &quota, insist(&role.path, objects, root))
+        sheet(&role, &quota)
     };
     text.extend(last_change(client, &role.path).await);
     text = format!("{text}\n{}", kinds(&role).text(&client.style.as_table())?);
@@ -105,34 +105,18 @@ pub(super) async fn show(client: &Client, path: &str) -> Outcome {
     view.print_checked(&client.style, revision, &text, &problem(&role))
 }
 
-/// The effective `insist` and where it comes from; empty if nothing sets it.
-fn insist(path: &str, roles: Vec<Object>, root: Option<Role>) -> String {
-    let set = roles.into_iter().filter_map(role_of).filter_map(|role| {
-        let rest = path.strip_prefix(&role.path)?;
-        let insist = insist_of(role.quota?.insist())?;
-        (rest.is_empty() || rest.starts_with('/')).then_some((role.path, insist))
-    });
-    let root_value = || Some((ROOT.to_owned(), insist_of(root?.root?.insist())?));
-    match set.max_by_key(|(from, _)| from.len()).or_else(root_value) {
-        Some((from, insist)) if from == path => insist.to_string(),
-        Some((from, insist)) => format!("{insist} (inherited from {from})"),
-        None => String::new(),
-    }
-}
-
 /// Formats a role's settings and status.
-fn sheet(role: &Role, quota: &types::RoleQuota, insist: String) -> String {
+fn sheet(role: &Role, quota: &types::RoleQuota) -> String {
     let mut scalars = read_scalar_settings(quota);
     // A row without a quota still shows these.
-    scalars.patch.weight_milli = Some(role.weight_milli);
-    scalars.patch.tier.get_or_insert(0);
-    scalars.patch.grace.get_or_insert(Span::ZERO);
+    scalars.weight_milli = Some(role.weight_milli);
+    scalars.tier.get_or_insert(0);
+    scalars.grace.get_or_insert(Span::ZERO);
     let sharing = sharing::read(quota.sharing.as_deref());
     let mut lines = vec![("role", role.path.clone())];
     lines.extend(required().filter_map(|setting| {
         let text = match (setting.value_type, scalars.get(setting)) {
             (ValueType::Amounts(amounts), _) => amounts_text(amounts_of(amounts, quota)),
-            (ValueType::Insist, _) => insist.clone(),
             (_, Some(SettingValue::Switch(is_on))) => is_on.then_some(setting.on_text)?.to_owned(),
             _ if sharing.inherited.iter().any(|it| it.name() == setting.key) => {
                 format!("{} (inherited)", value_text(&scalars, setting))
@@ -168,11 +152,9 @@ fn root(role: &Role) -> String {
     } else {
         "guarantees must fit the cluster's capacity"
     };
-    let insist = insist_of(root.insist()).map(|it| it.to_string());
     let mut lines = vec![
         ("root", overcommit.to_owned()),
         ("counted", amounts_text((&root.counted, &[]))),
-        ("insist", insist.unwrap_or_default()),
         ("offered", display::amounts(&role.offered)),
     ];
     lines.extend(sharing::lines(&sharing::read(root.sharing.as_deref())));

@@ -7,7 +7,7 @@ use mete_proto::admin::v1::{Role, RoleEdit, RoleNumbers, RoleTicket};
 
 use super::settings::{RoleQuotaView, set_amounts};
 use super::sharing::{self, SharingView};
-use super::{edits, insist_of};
+use super::edits;
 
 view! {
     struct RoleView(role: &Role) as "RoleList"
@@ -24,7 +24,6 @@ view! {
         tickets: Vec<RoleTicketView> = role.tickets.iter().map(RoleTicketView::new).collect(),
         overcommit: Option<bool> = root.overcommit,
         counted: Counts = set_amounts(&root.counted),
-        root_insist: Option<bool> = insist_of(root.insist()),
         root_sharing: SharingView = SharingView::new(&sharing::read(root.sharing.as_deref())),
         owned_nodes: Vec<String>,
         missing_nodes: u32,

@@ -14,10 +14,7 @@ use mete_broker::machine::StateImage;
 use mete_broker::store::Applied;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::figures::{Figures, decimal};
-use mete_model::{
-    AgentId, Bytes, Code, ExtendedSpec, ExtendedStatus, FrameworkId, MilliCpu, NodeKey, Resources,
-    RolePath, RunId, Status, StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
-};
+use mete_model::{AgentId, Bytes, Code, TaskSpec, Status, FrameworkId, MilliCpu, NodeKey, Resources, RolePath, RunId, StatusSource, TaskId, TaskPhase, Timestamp};
 use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask, Subscribe};
 use mete_state::{Caller, Command, Stamped, State};
 use uuid::Uuid;
@@ -201,10 +198,10 @@ impl Fixture {
                 ..FrameworkSettings::default()
             },
         }))?;
-        let spec = Arc::new(ExtendedSpec::from(TaskSpec {
+        let spec = Arc::new(TaskSpec {
             command: vec!["render".to_owned(), "x".repeat(200)],
             ..TaskSpec::default()
-        }));
+        });
         for agent in 0..agents {
             fixture.apply(Command::AdmitAgent(AdmitAgent {
                 agent: agent_id(agent),
@@ -231,7 +228,7 @@ impl Fixture {
         Ok(began.elapsed())
     }
 
-    fn launch(&mut self, agent: u32, role: &RolePath, spec: &Arc<ExtendedSpec>) -> Outcome {
+    fn launch(&mut self, agent: u32, role: &RolePath, spec: &Arc<TaskSpec>) -> Outcome {
         let resources = Resources {
             cpu: MilliCpu(50),
             memory: Bytes(10 << 20),
@@ -260,7 +257,7 @@ impl Fixture {
     fn report(&mut self, agent: u32, sequence: u64, phase: TaskPhase) -> Outcome<Duration> {
         let framework = self.caller.framework;
         let status = |run| {
-            ExtendedStatus::from(Status {
+            Status {
                 run,
                 sequence,
                 phase,
@@ -272,7 +269,7 @@ impl Fixture {
                 usage: None,
                 coalesced: false,
                 resized: 0,
-            })
+            }
         };
         let statuses = runs(agent)?.into_iter().map(|run| (framework, status(run)));
         self.apply(Command::RecordStatuses {

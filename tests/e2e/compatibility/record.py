@@ -225,7 +225,7 @@ def populate(out: Path) -> None:
         " --grace 45s --min-runtime 2m --reclaim fair --strict-owner --movable"
         " --limit-delay 3m --starve-after 4m --reserve-depth 2"
     )
-    mete("quota set shares --guarantee mem=10% --reserve mem=1% --limit cpu=50%,mem=90% --insist")
+    mete("quota set shares --guarantee mem=10% --reserve mem=1% --limit cpu=50%,mem=90%")
     mete("quota set lab --guarantee gpu=1,count/matlab=1 --limit count/matlab=2,disk=1TiB,xcpu=4")
     mete("usage retention 730d --yes")
     if is_secure():

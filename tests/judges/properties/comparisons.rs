@@ -127,6 +127,7 @@ fn with_idle_owner(scenario: &Scenario, history: &History) -> Option<(Span, Scen
         ScenarioAction::Roles {
             roles,
             root: RootPatch::default(),
+calendar: Default::default(),
         },
     );
     let has_owners = site.roles.values().any(|role| !role.guarantee.is_zero());
@@ -182,11 +183,8 @@ fn renamed(scenario: &Scenario, names: &BTreeMap<RolePath, RolePath>) -> Scenari
     for action in other.moments.iter_mut().flat_map(|step| &mut step.actions) {
         if let ScenarioAction::Claim(work) = action {
             work.claim.role = rename(&work.claim.role);
-        } else if let ScenarioAction::Roles { roles, .. } = action {
-            rekey(roles, rename);
-        } else if let ScenarioAction::RolesWithExtras {
+        } else if let ScenarioAction::Roles {
             roles,
-            extras,
             calendar,
             ..
         } = action
@@ -199,7 +197,6 @@ fn renamed(scenario: &Scenario, names: &BTreeMap<RolePath, RolePath>) -> Scenari
                 *role = rename(role);
             }
             rekey(roles, rename);
-            rekey(&mut extras.roles, rename);
         }
     }
     other

@@ -193,7 +193,7 @@ impl Generator {
                 &mut keys,
                 &[
                     (120, &limit),
-                    (100, "insist = true"),
+                    (100, "movable = false"),
                     (80, "strict_owner = true"),
                     (150, "weight = 3"),
                 ],

@@ -41,11 +41,9 @@ pub(super) fn record(scenario: &Scenario) -> Result<History, Stuck> {
 /// The victims that `quota plan` names for a step that changes only roles.
 fn planned_victims(cluster: &Cluster, actions: &[ScenarioAction]) -> Option<BTreeSet<RunId>> {
     let [
-        ScenarioAction::RolesWithExtras {
+        ScenarioAction::Roles {
             roles,
             root,
-            extras,
-            root_sharing,
             calendar,
         },
     ] = actions
@@ -55,8 +53,6 @@ fn planned_victims(cluster: &Cluster, actions: &[ScenarioAction]) -> Option<BTre
     let change = ChangeRoles {
         roles: roles.clone(),
         root: root.clone(),
-        extras: extras.clone(),
-        root_sharing: root_sharing.clone(),
         calendar: calendar.clone(),
         basis: None,
         actor: "oracle".to_owned(),

@@ -21,7 +21,7 @@ fn online(cpus: &str) -> Event {
 }
 
 /// The only status that an event causes.
-fn status_after(core: &mut AgentCore, event: Event) -> ExtendedStatus {
+fn status_after(core: &mut AgentCore, event: Event) -> Status {
     let mut statuses = sent(&core.step(event, NOW));
     assert_eq!(statuses.len(), 1, "{statuses:?}");
     statuses.remove(0)

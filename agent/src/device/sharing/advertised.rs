@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::details::KubeletGpus;
+use mete_model::task::KubeletGpus;
 use mete_model::device::POD_ONLY_PREFIX;
 use mete_model::{ClassPath, Device, DeviceId};
 use mete_proto::kubelet::devices::{

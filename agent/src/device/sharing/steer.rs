@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mete_model::details::ClaimedDevice;
-use mete_model::{ClassPath, DeviceId, legacy};
+use mete_model::task::ClaimedDevice;
+use mete_model::{ClassPath, DeviceId};
 use mete_proto::kubelet::devices::resource_of;
 use mete_proto::kubelet::is_pod;
 use tokio::time::Instant;
@@ -48,7 +48,7 @@ impl PodRun {
             .containers
             .as_ref()
             .filter(|_| is_pod(&start.spec))?;
-        let pod = legacy::task::pod(&start.spec, &start.labels);
+        let pod = start.spec.pod.clone();
         Some(Self {
             uid: pod.uid.unwrap_or_else(|| start.key.run.task.to_string()),
             namespace: pod.namespace.unwrap_or_default(),

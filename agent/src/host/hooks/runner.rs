@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::Exit;
-use mete_model::details::ExecFailure;
+use mete_model::task::ExecFailure;
 use tokio::process::Command;
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use mete_common::fs;
 use mete_model::container::Restart;
-use mete_model::legacy;
 use mete_proto::internal::v1::{CheckpointRun, ShimHeld};
 use mete_proto::types::v1::Stalls;
 use prost::Message;
@@ -55,7 +54,7 @@ pub(super) struct Record {
 /// The kubelet's UID of a launch's pod; `None` if it cannot be part of a cgroup's name.
 pub(super) fn pod_uid(launch: &Launch) -> Option<String> {
     let start = read_description(CheckpointRun::decode(&*launch.reference).ok()?).ok()?;
-    let pod = legacy::task::pod(&start.spec, &start.labels);
+    let pod = &start.spec.pod;
     let uid = pod.uid.as_deref().unwrap_or(start.key.run.task.as_str());
     crate::cgroup::check_name(uid)
         .is_ok()

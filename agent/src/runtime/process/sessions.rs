@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_model::cause::ErrorCause;
-use mete_model::details::ExecFailure;
+use mete_model::task::ExecFailure;
 use mete_model::{Code, Exit};
 use mete_proto::internal::v1::{
     ShimAttach, ShimExec, ShimRequest, ShimSession, ShimSessionEnd, ShimSessionEvent,

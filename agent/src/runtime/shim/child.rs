@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
 use mete_common::tmpdir;
-use mete_model::details::Redirect;
+use mete_model::task::Redirect;
 use mete_proto::exec::{ERROR, OUTPUT, START_NOTICE, open_output};
 use mete_proto::internal::v1::{
     LaunchFailure, ShimGo, ShimSessionEvent, ShimSpec, ShimWindow, shim_session_event,

@@ -3,7 +3,7 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use mete_model::details::Steps;
+use mete_model::task::Steps;
 use mete_proto::convert::write_steps;
 use mete_proto::internal::v1::{ExitRecord, LaunchFailure, ShimSpec, exit_record};
 

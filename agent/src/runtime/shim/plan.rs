@@ -7,7 +7,6 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use mete_common::tmpdir;
-use mete_model::legacy;
 use mete_proto::internal::v1::ShimSpec;
 use rustix::fs::Mode;
 use rustix::process::Gid;
@@ -65,7 +64,8 @@ impl Plan {
         let file = |group: &Path, name| c_path("enter cgroup", group.join(name));
         let resctrl =
             (!spec.cache_group.is_empty()).then(|| file(spec.cache_group.as_ref(), "tasks"));
-        let umask = legacy::task::umask(&spec.environment);
+        let umask = spec.environment.get(mete_model::task::UMASK);
+ let umask = umask.and_then(|it| u32::from_str_radix(it, 8).ok());
         let groups = spec.user.iter().flat_map(|user| &user.groups);
         Ok(Self {
             shim_pid: std::process::id(),

@@ -13,7 +13,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::time::{Duration, Instant};
 
-use mete_model::details::{StepRecord, StepState, Steps as Records};
+use mete_model::task::{StepRecord, StepState, Steps as Records};
 use mete_proto::convert::read_step;
 use mete_proto::exec::STEP_SOCKET;
 use mete_proto::internal::v1::{ShimSpec, StepReply, StepRequest, step_request::What};

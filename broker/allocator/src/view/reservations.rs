@@ -450,7 +450,7 @@ impl View {
     ) -> Option<Span> {
         let (id, claim) = requester.claim?;
         let shortest = claim.terms.shortest?;
-        let mut terms = claim.terms.extended().clone();
+        let mut terms = (*claim.terms).clone();
         terms.shortest = None;
         let whole = ClaimView {
             terms: Terms::new(terms),

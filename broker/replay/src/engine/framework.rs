@@ -6,7 +6,7 @@ use mete_batch::queue::simulated::{SimulatedQueue, job_of};
 use mete_broker::request::{Accept, AcceptLaunch, FrameworkAction, Refuse, Reply};
 use mete_cli::error::Outcome;
 use mete_model::{
-    Claim, ClaimId, Code, ExtendedSpec, OfferId, Resources, RunId, Span, TaskPhase, Timestamp,
+    Claim, ClaimId, Code, TaskSpec, OfferId, Resources, RunId, Span, TaskPhase, Timestamp,
 };
 use mete_proto::batch::v1::{JobSpec, JobState};
 use mete_proto::convert::{At, read_status, whole};
@@ -233,29 +233,26 @@ impl Framework {
                 })
                 .map(drop);
         };
-        let mut details = (*first.details).clone();
-        if let Some(cost) = &mut details.preemption_cost {
+        let mut spec = (*first.spec).clone();
+        if let Some(cost) = &mut spec.preemption_cost {
             cost.suspendable &= self.recorder.is_suspendable(&first.run);
         }
-        let spec = Arc::new(ExtendedSpec {
-            base: (*first.spec).clone(),
-            details,
-        });
+        let spec = Arc::new(spec);
         let runs: Vec<RunId> = launches.iter().map(|launch| launch.run.clone()).collect();
         let launches = launches
             .into_iter()
             .zip(slots)
             .map(|(launch, offer)| AcceptLaunch {
                 spec: resumed(&spec, self.recorder.saved(&launch.run)),
-                run: launch.base.run,
+                run: launch.run,
                 claim: ClaimId::new(id).ok(),
                 agent: offer.bundle.and_then(|_| offer.agent_id.parse().ok()),
                 // The master picks them from the offer.
                 resources: Resources::default(),
 
-                environment: launch.base.environment,
-                labels: launch.base.labels,
-                replaces: launch.base.replaces,
+                environment: launch.environment,
+                labels: launch.labels,
+                replaces: launch.replaces,
             });
         let accept = Accept {
             offers,
@@ -291,7 +288,7 @@ impl Framework {
 }
 
 /// The spec of an attempt that goes on from a checkpoint.
-fn resumed(spec: &Arc<ExtendedSpec>, saved: Span) -> Arc<ExtendedSpec> {
+fn resumed(spec: &Arc<TaskSpec>, saved: Span) -> Arc<TaskSpec> {
     let mut spec = Arc::clone(spec);
     if saved > Span::ZERO {
         // A run time of zero would never end.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use mete_model::details::Checkpoint;
+use mete_model::task::Checkpoint;
 use mete_model::{Code, PreemptionCost, RunId, Span, Status, TaskPhase};
 
 use crate::schedule::{Attempt, End, History};

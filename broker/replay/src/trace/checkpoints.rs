@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use mete_model::details::Checkpoint;
+use mete_model::task::Checkpoint;
 use mete_simulator::random::Rng;
 
 use super::{Job, Trace};

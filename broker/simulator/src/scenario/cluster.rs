@@ -16,7 +16,6 @@ use mete_broker::replica::{self, Encoding};
 use mete_broker::request::{Refusal, Reply, Request};
 use mete_broker::store::{MemoryDisk, MemoryStore};
 use mete_model::policy::{Key, Scope, ScopeKind, Value};
-use mete_model::quota::ExtrasChange;
 use mete_model::{ClaimId, RolePath, RunId, Span, Timestamp};
 use mete_state::{ChangeRoles, Command};
 use tokio::sync::oneshot;
@@ -400,31 +399,14 @@ impl Cluster {
                     });
                 }
             }
-            ScenarioAction::Roles { roles, root } => {
-                let roles = roles.iter();
-                let roles = roles.map(|(path, patch)| (path.clone(), patch.as_deref().cloned()));
-                self.operate(Command::ChangeRoles(ChangeRoles {
-                    roles: roles.collect(),
-                    root: root.clone(),
-                    extras: ExtrasChange::default(),
-                    root_sharing: Box::default(),
-                    calendar: Default::default(),
-                    basis: None,
-                    actor: actor(),
-                }));
-            }
-            ScenarioAction::RolesWithExtras {
+            ScenarioAction::Roles {
                 roles,
                 root,
-                extras,
-                root_sharing,
                 calendar,
             } => {
                 self.operate(Command::ChangeRoles(ChangeRoles {
                     roles: roles.clone(),
                     root: root.clone(),
-                    extras: extras.clone(),
-                    root_sharing: root_sharing.clone(),
                     calendar: calendar.clone(),
                     basis: None,
                     actor: actor(),

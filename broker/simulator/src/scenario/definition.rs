@@ -6,8 +6,7 @@ use mete_client::calendar::{Clock, resolve_all};
 use mete_client::quota::Change;
 use mete_model::Timestamp;
 use mete_model::calendar::CalendarPatch;
-use mete_model::quota::sharing::SharingPatch;
-use mete_model::quota::{ExtrasChange, RolePatch, RootPatch};
+use mete_model::quota::{RolePatch, RootPatch};
 use mete_model::{
     Claim, ClaimId, ClaimTerms, Inventory, MilliCpu, PreemptionCost, Resources, RolePath, Shape,
     Span,
@@ -52,20 +51,9 @@ pub enum ScenarioAction {
     /// The role tree is changed, in one step.
     Roles {
         /// `None` = removed.
-        roles: BTreeMap<RolePath, Option<Box<RolePatch>>>,
-        /// The cluster-wide settings.
-        root: RootPatch,
-    },
-    /// Like `Roles`, and also changes `insist` and percentages.
-    RolesWithExtras {
-        /// `None` = removed.
         roles: BTreeMap<RolePath, Option<RolePatch>>,
         /// The cluster-wide settings.
         root: RootPatch,
-        /// The extras of the root and of roles that `roles` names.
-        extras: ExtrasChange,
-        /// The root's defaults and fair-share settings.
-        root_sharing: Box<SharingPatch>,
         /// Bookings and maintenance windows.
         calendar: CalendarPatch,
     },
@@ -86,12 +74,10 @@ impl ScenarioAction {
     /// A calendar entry is invalid at that time.
     pub fn change(change: Change, clock: &Clock) -> Result<Self, String> {
         let calendar = resolve_all(&change.calendar, clock)?;
-        let (roles, root, extras, root_sharing) = change.into_parts(&BTreeMap::new());
-        Ok(Self::RolesWithExtras {
+        let (roles, root) = change.into_parts(&BTreeMap::new());
+        Ok(Self::Roles {
             roles,
             root,
-            extras,
-            root_sharing,
             calendar,
         })
     }

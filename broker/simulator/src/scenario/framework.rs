@@ -12,10 +12,7 @@ use mete_broker::session::OUTBOX_BYTES;
 use mete_broker::session::framework::{FrameworkOutbox, FrameworkQueue};
 use mete_broker::session::outbox::{Outbox, Popped, Queue};
 use mete_model::task::FakeTask;
-use mete_model::{
-    Claim, ClaimId, Code, ExtendedSpec, FrameworkId, OfferId, RolePath, RunId, Span, Status,
-    TaskId, TaskPhase, TaskSpec, Timestamp,
-};
+use mete_model::{Claim, ClaimId, Code, TaskSpec, FrameworkId, OfferId, RolePath, RunId, Span, Status, TaskId, TaskPhase, Timestamp};
 use mete_proto::convert::{At, read_resources, read_status, whole};
 use mete_proto::framework::v1::{self as wire, event};
 use mete_proto::types::v1 as types;
@@ -491,8 +488,8 @@ fn read_id(id: types::OfferId) -> OfferId {
     }
 }
 
-fn spec(work: &Work) -> ExtendedSpec {
-    let mut spec = ExtendedSpec::from(TaskSpec {
+fn spec(work: &Work) -> TaskSpec {
+    let mut spec = TaskSpec {
         command: vec!["simulated".to_owned()],
         time_limit: work.time_limit,
         fake: FakeTask {
@@ -500,7 +497,7 @@ fn spec(work: &Work) -> ExtendedSpec {
             exit_code: 0,
         },
         ..TaskSpec::default()
-    });
-    spec.details.preemption_cost.clone_from(&work.cost);
+    };
+    spec.preemption_cost.clone_from(&work.cost);
     spec
 }

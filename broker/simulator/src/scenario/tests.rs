@@ -27,6 +27,7 @@ fn roles(names: &[&str]) -> ScenarioAction {
     ScenarioAction::Roles {
         roles: roles.collect(),
         root: RootPatch::default(),
+calendar: Default::default(),
     }
 }
 

@@ -8,10 +8,7 @@ use mete_broker::request::{Accept, AcceptLaunch, FrameworkAction, Refuse};
 use mete_model::device::ClassPath;
 use mete_model::quota::CountedName;
 use mete_model::task::FakeTask;
-use mete_model::{
-    Bytes, Claim, ClaimId, Code, Counts, DeviceWant, ExtendedSpec, FrameworkId, MilliCpu, OfferId,
-    Resources, RunId, Shape, Span, TaskId, TaskPhase, TaskSpec,
-};
+use mete_model::{Bytes, Claim, ClaimId, Code, Counts, DeviceWant, TaskSpec, FrameworkId, MilliCpu, OfferId, Resources, RunId, Shape, Span, TaskId, TaskPhase};
 use mete_proto::convert::{At, read_phase, read_resources, read_shape, read_status, whole};
 use mete_proto::framework::v1::{self as wire, event};
 use mete_state::LaunchVerdict;
@@ -419,14 +416,14 @@ impl World {
             _ => process.rng.between(500, 6_000),
         };
         let duration = if process.closing { 0 } else { duration };
-        let spec = ExtendedSpec::from(TaskSpec {
+        let spec = TaskSpec {
             command: vec!["true".to_owned()],
             fake: FakeTask {
                 run: Span(duration),
                 exit_code: 0,
             },
             ..TaskSpec::default()
-        });
+        };
         Some(AcceptLaunch {
             run,
             claim: Some(claim),

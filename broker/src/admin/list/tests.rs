@@ -59,7 +59,6 @@ fn state() -> State {
         Part::Role(Role {
             path: role(),
             quota: mete_model::quota::RoleQuota::default(),
-            extras: Default::default(),
             created: Timestamp(0),
             revision: 1,
         }),

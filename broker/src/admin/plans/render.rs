@@ -52,12 +52,9 @@ pub(super) fn plan(state: &State, forecast: &QuotaForecast) -> wire::RolePlan {
 
 fn edits(forecast: &QuotaForecast) -> Vec<wire::RoleEdit> {
     let root = forecast.root.as_ref();
-    let root = root.map(|(before, after)| of_root((&before.0, &before.1), (&after.0, &after.1)));
+    let root = root.map(|(before, after)| of_root(before, after));
     let roles = forecast.edits.iter();
-    let roles = roles.map(|(path, (before, after))| {
-        let [before, after] = [before, after].map(|it| it.as_ref().map(|it| (&it.0, &it.1)));
-        of_role(path, before, after)
-    });
+    let roles = roles.map(|(path, (before, after))| of_role(path, before.as_ref(), after.as_ref()));
     root.into_iter().chain(roles).collect()
 }
 

@@ -160,8 +160,6 @@ fn set_by(state: &State, role: &RolePath, kind: &Kind) -> Option<wire::Reason> {
 fn is_accepted<const N: usize>(state: &State, roles: [(&RolePath, RolePatch); N]) -> bool {
     let roles = roles.map(|(path, patch)| (path.clone(), Some(patch)));
     let command = Command::ChangeRoles(ChangeRoles {
-        extras: mete_model::quota::ExtrasChange::default(),
-        root_sharing: Box::default(),
         calendar: Default::default(),
         roles: roles.into(),
         root: RootPatch::default(),

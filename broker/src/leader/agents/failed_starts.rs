@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use mete_model::{AgentId, Code, Span, TaskPhase, legacy};
+use mete_model::{AgentId, Code, Span, TaskPhase};
 use mete_state::{Agent, AgentCondition, Command, Run, State};
 
 use super::replacements::is_mass_outage;
@@ -47,15 +47,14 @@ fn hash(value: impl Hash) -> u64 {
 
 impl Key {
     fn context(run: &Run) -> (u64, u64) {
-        let user = legacy::task::accounting_user(&run.spec).filter(|_| run.spec.user.is_empty());
         (
-            hash(user.unwrap_or(&run.spec.user)),
+ hash(run.spec.submitter()),
             hash(&run.spec.working_directory),
         )
     }
 
     fn of(run: &Run) -> Self {
-        let (spec, exec) = (&run.spec, &run.spec.details.exec);
+        let (spec, exec) = (&run.spec, &run.spec.exec);
         let path = (spec.environment.get("PATH"), run.environment.get("PATH"));
         let program = (
             &spec.command,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{Cause, RoleExtras, RoleQuota, RootQuota};
+use mete_model::quota::{Cause, RoleQuota, RootQuota};
 use mete_model::{AgentId, ClaimId, FrameworkId, Resources, RolePath, RunId, Span};
 use mete_state::{Claimant, Run};
 
@@ -13,14 +13,8 @@ use crate::leader::offers::reasons::Record;
 
 type ClaimKey = (FrameworkId, ClaimId);
 
-/// All settings of a role.
-type RoleSettings = (RoleQuota, RoleExtras);
-
-/// All settings of the root.
-type RootSettings = (RootQuota, RoleExtras);
-
 /// A role's settings before and after a change; `None` if the role does not exist.
-pub type Edit = (Option<RoleSettings>, Option<RoleSettings>);
+pub type Edit = (Option<RoleQuota>, Option<RoleQuota>);
 
 /// The forecast effect of a quota change.
 #[derive(Clone, Debug, Default)]
@@ -30,7 +24,7 @@ pub struct QuotaForecast {
     /// The roles that change.
     pub edits: BTreeMap<RolePath, Edit>,
     /// The root's settings before and after, if they change.
-    pub root: Option<(RootSettings, RootSettings)>,
+    pub root: Option<(RootQuota, RootQuota)>,
     /// Tasks that start because of the change, by claim and agent.
     pub starts: BTreeMap<ClaimKey, BTreeMap<AgentId, u32>>,
     /// Runs that are preempted because of the change.
@@ -76,8 +70,8 @@ pub struct ForecastVictim {
 #[derive(Debug)]
 pub(super) struct Baseline {
     index: u64,
-    roles: BTreeMap<RolePath, RoleSettings>,
-    root: RootSettings,
+    roles: BTreeMap<RolePath, RoleQuota>,
+    root: RootQuota,
     waiting: BTreeMap<ClaimKey, u32>,
     numbers: ByRole,
 }
@@ -89,29 +83,22 @@ impl DryRun {
         Baseline {
             index: self.index,
             roles: self.quotas(),
-            root: self.root_settings(),
+            root: self.state.root_quota().clone(),
             waiting: waiting.collect(),
             numbers: numbers(&self.state, self.term.view()),
         }
     }
 
-    fn quotas(&self) -> BTreeMap<RolePath, RoleSettings> {
+    fn quotas(&self) -> BTreeMap<RolePath, RoleQuota> {
         let roles = self.state.roles();
         let roles =
-            roles.map(|role| (role.path.clone(), (role.quota.clone(), role.extras.clone())));
+            roles.map(|role| (role.path.clone(), role.quota.clone()));
         roles.collect()
-    }
-
-    fn root_settings(&self) -> RootSettings {
-        (
-            self.state.root_quota().clone(),
-            self.state.root_extras().clone(),
-        )
     }
 
     /// Compares the current state with the baseline.
     pub(super) fn since(&self, baseline: Baseline, is_complete: bool) -> QuotaForecast {
-        let root = self.root_settings();
+        let root = self.state.root_quota().clone();
         let root = (root != baseline.root).then_some((baseline.root, root));
         let mut forecast = QuotaForecast {
             revision: self.start_index,
@@ -163,8 +150,8 @@ impl DryRun {
 
 /// The roles whose settings differ.
 fn edits(
-    before: BTreeMap<RolePath, RoleSettings>,
-    mut after: BTreeMap<RolePath, RoleSettings>,
+    before: BTreeMap<RolePath, RoleQuota>,
+    mut after: BTreeMap<RolePath, RoleQuota>,
 ) -> BTreeMap<RolePath, Edit> {
     let mut edits: BTreeMap<RolePath, Edit> = BTreeMap::new();
     for (path, before) in before {

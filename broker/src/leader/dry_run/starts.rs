@@ -315,7 +315,7 @@ fn after_launch(state: &State, framework: FrameworkId, launched: &Claim, tasks: 
         .take_while(|it| it.claim.id.as_str().starts_with(job_of(launched)));
     let own = own.filter(|it| it.remaining() > 0 && job_of(&it.claim) == job_of(launched));
     let changed = own.filter_map(|record| {
-        let (mut claim, mut terms) = (record.claim.clone(), record.claim.terms.extended().clone());
+        let (mut claim, mut terms) = (record.claim.clone(), (*record.claim.terms).clone());
         if claim
             .terms
             .job()

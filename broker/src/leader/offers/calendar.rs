@@ -12,7 +12,7 @@ use mete_allocator::Site;
 use mete_model::calendar::{Entry, GUESTS_ONLY, Window, read_label};
 use mete_model::constraints::{Predicate, Test};
 use mete_model::quota::Charge;
-use mete_model::{AgentId, Claim, ClaimId, FrameworkId, Offer, Span, Terms, Timestamp};
+use mete_model::{ClaimTerms, AgentId, Claim, ClaimId, FrameworkId, Offer, Span, Terms, Timestamp};
 use mete_proto::convert::calendar::write_window;
 use mete_proto::framework::v1 as wire;
 use mete_state::{Agent, ClaimRecord, State};
@@ -62,7 +62,7 @@ impl Restriction {
         if self.nodes.is_empty() {
             return terms;
         }
-        let mut terms = terms.extended().clone();
+        let mut terms = ClaimTerms::clone(&terms);
         terms.constraints.nodes.extend_from_slice(&self.nodes);
         Terms::new(terms)
     }
@@ -256,7 +256,7 @@ impl<'a> Upcoming<'a> {
             .and_then(|it| state.claim(offer.framework, it))
             .map(|it| &it.claim);
         if let Some(claim) = claim {
-            let mut terms = state.terms_of(offer.framework, claim).extended().clone();
+            let mut terms = (*state.terms_of(offer.framework, claim)).clone();
             let Some(shortest) = terms.shortest.take() else {
                 return;
             };

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use mete_model::{Claim, ClaimId, FrameworkId, OfferId, Shape, Terms};
+use mete_model::{ClaimTerms, Claim, ClaimId, FrameworkId, OfferId, Shape, Terms};
 use mete_state::{Caller, Command};
 
 use super::book::RescindReason;
@@ -117,11 +117,11 @@ fn sorted(shape: &Shape) -> Shape {
 /// The terms without those that only decide how a claim waits, which of equal nodes it prefers, or
 /// how its tasks start and stop.
 fn binding(terms: &Terms) -> Terms {
-    let mut terms = terms.extended().clone();
-    (terms.base.reserve_after, terms.base.reserve_in_role) = (None, false);
-    (terms.base.barrier, terms.base.stop_time) = (false, None);
-    terms.details.image = None;
-    if let Some(job) = &mut terms.details.job {
+    let mut terms = ClaimTerms::clone(&terms);
+    (terms.reserve_after, terms.reserve_in_role) = (None, false);
+    (terms.barrier, terms.stop_time) = (false, None);
+    terms.image = None;
+    if let Some(job) = &mut terms.job {
         (job.alternative, job.waiting_since) = (false, None);
         job.waited = mete_model::Span::ZERO;
     }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_allocator::{Bound, Direct, DirectRequest, Short, Withheld};
-use mete_model::legacy::errors::AWAIT_OFFER;
+use mete_state::AWAIT_OFFER;
 use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath};
 use mete_state::{Caller, Command, LaunchVerdict, State};
@@ -125,7 +125,7 @@ fn agent_of(launch: &AcceptLaunch) -> AgentId {
 }
 
 fn is_adopted(launch: &AcceptLaunch, state: &State) -> bool {
-    state.adopts(&launch.spec, &launch.labels)
+    state.adopts(&launch.spec)
 }
 
 /// Refuses a launch that names a device which its claim's constraints exclude.
@@ -205,7 +205,7 @@ impl Offers {
             return Err(offers_stopped_refusal());
         }
         let mut spec = run.spec.clone();
-        Arc::make_mut(&mut spec).details.adopted = cx.state.adopts_growth(run, &resources);
+        Arc::make_mut(&mut spec).adopted = cx.state.adopts_growth(run, &resources);
         let launch = AcceptLaunch {
             run: run.id.clone(),
             claim: None,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mete_allocator::ClaimView;
 use mete_common::image_name::ImageName;
 use mete_model::policy::CapExcess;
-use mete_model::{Claim, ClaimId, FrameworkId, Span, Terms, Timestamp};
+use mete_model::{ClaimTerms, Claim, ClaimId, FrameworkId, Span, Terms, Timestamp};
 use mete_state::State;
 
 use super::book::OfferBook;
@@ -161,7 +161,7 @@ impl JobOrder {
         let request = Request::of(state, framework, (claim, &terms));
         let allowance =
             request.map(|it| Budget::new(&self.caps, state).allowance(&it, None, (0, claim.count)));
-        let mut confined = terms.with_job(None).extended().clone();
+        let mut confined = (*terms.with_job(None)).clone();
         confined
             .constraints
             .nodes
@@ -205,7 +205,10 @@ impl JobOrder {
         if !is_alternative && devices.is_empty() && allowance.is_none_or(|it| it.nodes.is_empty()) {
             return terms.with_job(None);
         }
-        let mut base = terms.extended().base.clone();
+        let mut base = ClaimTerms {
+ job: None,
+ ..ClaimTerms::clone(&terms)
+};
         base.constraints.devices.extend_from_slice(devices);
         base.constraints
             .nodes
@@ -213,8 +216,6 @@ impl JobOrder {
         if is_alternative {
             base.reserve_after = Some(Span::days(36_500));
         }
-        Terms::from(base)
-            .with_switches(terms.switches())
-            .with_image(terms.image())
+        Terms::new(base)
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::constraints::{NODE, Predicate, Test};
-use mete_model::{AgentId, ClaimId, FrameworkId, Span, Terms, Timestamp};
+use mete_model::{ClaimTerms, AgentId, ClaimId, FrameworkId, Span, Terms, Timestamp};
 use mete_state::{ClaimRecord, Run, State};
 
 use super::Offers;
@@ -71,7 +71,7 @@ impl Moves {
         let Some(agent) = to.and_then(|(_, it)| state.agent(it.agent)) else {
             return (terms, waiting);
         };
-        let mut terms = terms.extended().clone();
+        let mut terms = ClaimTerms::clone(&terms);
         terms.constraints.nodes.push(Predicate {
             label: NODE.to_owned(),
             test: Test::In(vec![agent.node_name.clone()]),

@@ -43,7 +43,7 @@ pub(super) fn unresolved(offers: &Offers, state: &State, now: Timestamp) -> Vec<
         let grace = role.map_or_else(|| RoleQuota::default().grace, |it| it.quota.grace);
         let runs = state.runs_on(agent);
         let recent = runs.filter(|run| now <= run.launched.after(RACE_WINDOW));
-        let adopted = recent.filter(|run| state.adopts(&run.spec, &run.labels.to_map()));
+        let adopted = recent.filter(|run| state.adopts(&run.spec));
         Some(Overcommit {
             agent,
             excess,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mete_model::container::{Container, ContainerGroup, KUBELET_HANDLER};
 use mete_model::quota::RolePatch;
-use mete_model::task::{ADOPTED, NODE_OVERHEAD};
+use mete_model::task::NODE_OVERHEAD;
 use mete_model::{Code, ContainerSize, Size, Span, TaskPhase};
 use mete_proto::convert::{write_run_ref, write_shape};
 use mete_proto::explain::v1 as wire;
@@ -20,6 +20,7 @@ use super::world::*;
 use crate::admin::reclaim_check;
 use crate::request::{AcceptLaunch, FrameworkAction};
 
+const ADOPTED: &str = "adopted";
 const OVERHEAD: &[&str] = &[ADOPTED, NODE_OVERHEAD];
 
 /// A paired node of 4 CPUs, and one framework. Role `owner` owns 2 CPUs.
@@ -75,6 +76,7 @@ impl Node {
         };
         let spec = Arc::make_mut(&mut launch.spec);
         spec.command.clear();
+        spec.adopted = labels.contains(&ADOPTED);
         spec.containers = Some(group.into());
         let labels = labels.iter().map(|it| ((*it).to_owned(), String::new()));
         launch.labels.extend(labels);

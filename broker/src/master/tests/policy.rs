@@ -303,7 +303,7 @@ fn role_cap_counts_pods() {
             claim: None,
             ..launch(name, "c", 1000)
         };
-        Arc::make_mut(&mut task.spec).details.pod.name = is_pod.then(|| name.to_owned());
+        Arc::make_mut(&mut task.spec).pod.name = is_pod.then(|| name.to_owned());
         launched(
             site.world
                 .call(&mut site.batch, grant("a", agent, vec![task])),

@@ -1,7 +1,7 @@
 //! What `why`, a dry run and task statuses report before, during and after a preemption.
 
 use mete_model::quota::{Band, RolePatch};
-use mete_model::{Claim, ClaimTerms, Code, ExtendedStatus, Status, TaskPhase};
+use mete_model::{Claim, ClaimTerms, Code, Status, TaskPhase};
 use mete_proto::convert::write_claim;
 use mete_proto::explain::v1::{self as wire, Subject};
 use mete_proto::framework::v1::event::Event;
@@ -168,11 +168,11 @@ async fn both_sides_name_ticket_and_rule() {
     cluster.seconds(30);
     let (reason, _) = cluster.why(Subject::Task, &task).await;
     assert!(reason.contains(ticket), "{reason}");
-    let end = ExtendedStatus::from(Status {
+    let end = Status {
         reason: Some(Code::Evicted),
         message: "ended as asked".to_owned(),
-        ..status(&task, 1, TaskPhase::Killed).base
-    });
+        ..status(&task, 1, TaskPhase::Killed)
+    };
     cluster
         .world
         .status(&cluster.agent, cluster.borrower.id, end);

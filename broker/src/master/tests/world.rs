@@ -4,11 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::quota::{RolePatch, RootPatch};
-use mete_model::{
-    AgentId, Bytes, Claim, ClaimId, ClaimTerms, Code, ExtendedSpec, ExtendedStatus, FrameworkId,
-    Inventory, MilliCpu, NodeKey, OfferId, Resources, RolePath, RunId, Shape, Span, Status,
-    StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
-};
+use mete_model::{AgentId, Bytes, Claim, ClaimId, ClaimTerms, Code, TaskSpec, Status, FrameworkId, Inventory, MilliCpu, NodeKey, OfferId, Resources, RolePath, RunId, Shape, Span, StatusSource, TaskId, TaskPhase, Timestamp};
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::framework::v1::{self as wire, event};
 use mete_state::command::{AdmitAgent, FrameworkSettings, HeldRun};
@@ -554,7 +550,7 @@ impl World {
         launched(self.call(framework, FrameworkAction::Accept(accept)))
     }
 
-    pub(super) fn status(&mut self, agent: &Agent, of: FrameworkId, status: ExtendedStatus) {
+    pub(super) fn status(&mut self, agent: &Agent, of: FrameworkId, status: Status) {
         self.step(vec![Event::AgentStatuses {
             link: agent.link,
             statuses: vec![(of, status)],
@@ -618,10 +614,10 @@ pub(super) fn launch(name: &str, of_claim: &str, milli: u64) -> AcceptLaunch {
         claim: Some(ClaimId::new(of_claim).unwrap()),
         agent: None,
         resources: cpu(milli),
-        spec: Arc::new(ExtendedSpec::from(TaskSpec {
+        spec: Arc::new(TaskSpec {
             command: vec!["true".to_owned()],
             ..TaskSpec::default()
-        })),
+        }),
         environment: BTreeMap::new(),
         labels: BTreeMap::new(),
         replaces: None,
@@ -650,8 +646,8 @@ pub(super) fn gang_claim(id: &str, in_role: &str, count: u32) -> Claim {
     }
 }
 
-pub(super) fn status(name: &str, sequence: u64, phase: TaskPhase) -> ExtendedStatus {
-    ExtendedStatus::from(Status {
+pub(super) fn status(name: &str, sequence: u64, phase: TaskPhase) -> Status {
+    Status {
         run: run(name),
         sequence,
         phase,
@@ -663,7 +659,7 @@ pub(super) fn status(name: &str, sequence: u64, phase: TaskPhase) -> ExtendedSta
         usage: None,
         coalesced: false,
         resized: 0,
-    })
+    }
 }
 
 fn open(

@@ -55,7 +55,7 @@ impl Machine for TestMachine {
         self.clone()
     }
 
-    fn restore(&mut self, source: &mut dyn Read) -> Result<(), RestoreError> {
+    fn restore(&mut self, source: &mut dyn Read, written: u64) -> Result<(), RestoreError> {
         self.lines.clear();
         let mut bytes = Vec::new();
         source.read_to_end(&mut bytes)?;
@@ -69,15 +69,11 @@ impl Machine for TestMachine {
             self.lines.push((u64::from_le_bytes(*index), line.to_vec()));
             rest = tail;
         }
+        let found = self.hash();
+        if found != written {
+            return Err(RestoreError::Digest { written, found });
+        }
         Ok(())
-    }
-
-    fn digest(&self) -> u64 {
-        self.hash()
-    }
-
-    fn knows_digest_version(&self, _digest: u64) -> bool {
-        true
     }
 }
 
@@ -433,7 +429,7 @@ impl Net {
     pub(super) fn digests(&self) -> BTreeSet<u64> {
         self.replicas
             .values()
-            .map(|replica| Machine::digest(replica.machine()))
+            .map(|replica| replica.machine().hash())
             .collect()
     }
 

@@ -8,9 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_model::text::check_node_name;
-use mete_model::{
-    AgentId, Code, ExtendedStatus, FrameworkId, Inventory, Resources, RunId, Status, StatusSource,
-};
+use mete_model::{AgentId, Code, Status, FrameworkId, Inventory, Resources, RunId, StatusSource};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of, replace, runs, unreachable};
@@ -35,7 +33,7 @@ pub(crate) struct Admission<'a> {
     ends: Vec<(FrameworkId, RunId, LossReason)>,
     discard: Vec<(FrameworkId, RunId)>,
     /// Statuses that bring a restored state up to date with the agent's runs.
-    missed_statuses: Vec<(FrameworkId, ExtendedStatus)>,
+    missed_statuses: Vec<(FrameworkId, Status)>,
     changes: bool,
 }
 
@@ -184,11 +182,11 @@ fn is_older_than_restore(state: &State, run: &Run) -> bool {
 
 /// Builds the status of a live run whose latest statuses were lost in a restore; the agent will not
 /// resend them. An ended run needs none, because the agent still holds its terminal status.
-fn missed_status(state: &State, run: &Run, held: &HeldRun) -> Option<ExtendedStatus> {
+fn missed_status(state: &State, run: &Run, held: &HeldRun) -> Option<Status> {
     let restored = state.restored()?;
     let untouched = run.revision <= restored.revision && held.last_sequence > run.sequence;
     (untouched && !held.phase.is_terminal()).then(|| {
-        ExtendedStatus::from(Status {
+        Status {
             run: run.id.clone(),
             sequence: held.last_sequence,
             phase: held.phase,
@@ -202,7 +200,8 @@ fn missed_status(state: &State, run: &Run, held: &HeldRun) -> Option<ExtendedSta
             usage: None,
             coalesced: true,
             resized: 0,
-        })
+details: Default::default(),
+}
     })
 }
 

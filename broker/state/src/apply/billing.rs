@@ -6,10 +6,7 @@ use std::sync::Arc;
 use mete_model::policy::{Policy, ScopeKind, cost};
 use mete_model::quota::Charge;
 use mete_model::task::KILL_GRACE;
-use mete_model::{
-    ClaimId, Code, ExtendedStatus, FrameworkId, RolePath, RunId, Span, TaskPhase, Terms, Timestamp,
-    legacy,
-};
+use mete_model::{ClaimId, Code, Status, FrameworkId, RolePath, RunId, Span, TaskPhase, Terms, Timestamp};
 
 use super::{ApplyContext, policy};
 use crate::SITE_LEVEL;
@@ -99,7 +96,7 @@ pub(super) fn quotes(state: &State, launches: &[&Launch]) -> Vec<Quote> {
         let gang = gang.map(|(claim, job)| (claim.clone(), job.partition.clone(), job.qos.clone()));
         let priced = gang.map_or(&mut alone, |it| gangs.entry(it).or_default());
         let is_overhead =
-            legacy::task::is_node_overhead(&task.spec, |it| task.labels.contains_key(it));
+            task.labels.contains_key(mete_model::task::NODE_OVERHEAD);
         let bill = if state.level() < SITE_LEVEL || (is_overhead && terms.job().is_none()) {
             Bill::default()
         } else {
@@ -265,7 +262,7 @@ pub(super) fn follow_grant(prices: Option<&Policy>, run: &mut Run, now: Timestam
 
 /// Whether a status says that a run has ended by its node's fault. A job can kill its own
 /// supervisor, and one that is missing after a restore may have finished.
-pub(super) fn is_node_fault(status: &ExtendedStatus) -> bool {
+pub(super) fn is_node_fault(status: &Status) -> bool {
     status.phase == TaskPhase::Lost
         && !matches!(status.reason, Some(Code::SupervisorLost | Code::NotOnNode))
 }

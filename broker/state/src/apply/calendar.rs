@@ -133,7 +133,7 @@ pub(super) fn admit(
 ) -> Result<(), LaunchVerdict> {
     if state.has_calendar()
         && state.level() >= crate::SCHEDULER_LEVEL
-        && !task.spec.details.adopted
+        && !task.spec.adopted
         && state
             .booked_start(&launch.role, &terms(), state.clock())
             .is_some()
@@ -158,7 +158,7 @@ pub(super) fn admit(
             is_preemptible: !state.is_pinned(&launch.role, &terms),
             is_owned: false,
         };
-        if entry.excludes(&work, state.clock()).is_some() && !task.spec.details.adopted {
+        if entry.excludes(&work, state.clock()).is_some() && !task.spec.adopted {
             return Err(refused(
                 Code::AgentUnavailable,
                 format!("node '{}' is kept for {}", agent.node_name, entry.title()),

@@ -269,7 +269,7 @@ impl<'a> Check<'a> {
             .filter(|it| ![booking.role.as_ref(), booking.from.as_ref()].contains(&Some(&it.path)));
         owners.find_map(|owner| {
             let node = owner
-                .extras
+                .quota
                 .sharing
                 .nodes
                 .intersection(&booking.nodes)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{ExtendedSpec, FrameworkId, PreemptionCost, RunId};
+use mete_model::{TaskSpec, FrameworkId, PreemptionCost, RunId};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, masters};
@@ -53,7 +53,7 @@ impl Plan for SetCost<'_> {
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         // The old and new spec, by the old one's address. Holding the old one keeps that unique.
-        let mut specs: BTreeMap<usize, [Arc<ExtendedSpec>; 2]> = BTreeMap::new();
+        let mut specs: BTreeMap<usize, [Arc<TaskSpec>; 2]> = BTreeMap::new();
         for id in self.runs {
             let runs = state.runs.get_mut(&self.framework);
             let Some(run) = runs.and_then(|runs| runs.get_mut(id)) else {
@@ -65,8 +65,8 @@ impl Plan for SetCost<'_> {
             let run = Arc::make_mut(run);
             let address = Arc::as_ptr(&run.spec).addr();
             let [_, new] = specs.entry(address).or_insert_with(|| {
-                let mut spec = ExtendedSpec::clone(&run.spec);
-                spec.details.preemption_cost.clone_from(&self.cost);
+                let mut spec = TaskSpec::clone(&run.spec);
+                spec.preemption_cost.clone_from(&self.cost);
                 [Arc::clone(&run.spec), state.specs.share(&Arc::new(spec))]
             });
             run.spec = Arc::clone(new);

@@ -2,11 +2,12 @@
 //!
 //! A role's `quota` always holds the effective values, and its `sharing` tells which are its own.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mete_model::RolePath;
 use mete_model::quota::sharing::{Inheritable, Sharing};
-use mete_model::quota::{RoleExtras, RoleQuota};
+use mete_model::quota::RoleQuota;
 
 use super::ApplyContext;
 use crate::effect::Change;
@@ -28,18 +29,13 @@ pub(super) fn inherited<'a>(
 /// Gives the settings that are not the role's own their inherited values, and marks both.
 pub(super) fn resolve(
     quota: &mut RoleQuota,
-    extras: &mut RoleExtras,
     inherited: &RoleQuota,
     is_own: impl Fn(Inheritable) -> bool,
 ) {
-    let sharing = Arc::make_mut(&mut extras.sharing);
-    sharing.explicit.clear();
-    sharing.inherited.clear();
+    let (mut explicit, mut marked) = (BTreeSet::new(), BTreeSet::new());
     for setting in Inheritable::ALL {
         if is_own(setting) {
-            sharing
-                .explicit
-                .extend(setting.is_built_in(quota).then_some(setting));
+            explicit                .extend(setting.is_built_in(quota).then_some(setting));
             continue;
         }
         match setting {
@@ -47,9 +43,11 @@ pub(super) fn resolve(
             Inheritable::Grace => quota.grace = inherited.grace,
             Inheritable::MaxBand => quota.max_band = inherited.max_band,
         }
-        sharing
-            .inherited
-            .extend((!setting.is_built_in(quota)).then_some(setting));
+        marked            .extend((!setting.is_built_in(quota)).then_some(setting));
+    }
+    if (&explicit, &marked) != (&quota.sharing.explicit, &quota.sharing.inherited) {
+        let sharing = Arc::make_mut(&mut quota.sharing);
+        (sharing.explicit, sharing.inherited) = (explicit, marked);
     }
 }
 
@@ -57,31 +55,28 @@ pub(super) fn resolve(
 pub(super) fn is_own(state: &State, path: &RolePath, setting: Inheritable) -> bool {
     state
         .role(path)
-        .is_some_and(|it| it.extras.sharing.is_own(setting, &it.quota))
+        .is_some_and(|it| it.quota.sharing.is_own(setting, &it.quota))
 }
 
 /// The settings of a stored or new role under the stored tables.
-pub(super) fn effective(state: &State, path: &RolePath) -> (RoleQuota, RoleExtras) {
-    let stored = state
-        .role(path)
-        .map(|it| (it.quota.clone(), it.extras.clone()));
-    let (mut quota, mut extras) = stored.unwrap_or_default();
-    let values = inherited(path, &state.meta.root_extras.sharing, |it| {
-        state.role(it).map(|role| &*role.extras.sharing)
+pub(super) fn effective(state: &State, path: &RolePath) -> RoleQuota {
+    let mut quota = state.role(path).map(|it| it.quota.clone()).unwrap_or_default();
+    let values = inherited(path, &state.meta.root.sharing, |it| {
+        state.role(it).map(|role| &*role.quota.sharing)
     });
-    resolve(&mut quota, &mut extras, &values, |it| {
+    resolve(&mut quota, &values, |it| {
         is_own(state, path, it)
     });
-    (quota, extras)
+    quota
 }
 
 /// Rewrites the roles whose inherited values are out of date.
 pub(super) fn refresh(state: &mut State, ctx: &mut ApplyContext) {
     let paths: Vec<RolePath> = state.roles.keys().cloned().collect();
     for path in paths {
-        let (quota, extras) = effective(state, &path);
+        let quota = effective(state, &path);
         if let Some(role) = state.roles.get_mut(&path).filter(|it| it.quota != quota) {
-            (role.quota, role.extras, role.revision) = (quota, extras, ctx.revision);
+            (role.quota, role.revision) = (quota, ctx.revision);
             ctx.changed(Change::Role(path));
         }
     }

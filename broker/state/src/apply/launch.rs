@@ -7,12 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mete_model::legacy::errors::AWAIT_OFFER;
+use crate::AWAIT_OFFER;
 use mete_model::quota::Charge;
 use mete_model::resources::Shortage;
 use mete_model::{
-    AgentId, ClaimId, Code, Counters, Counts, ExtendedSpec, FrameworkId, GrantId, Resources, RunId,
-    TaskDetails,
+    AgentId, ClaimId, Code, Counters, Counts, TaskSpec, FrameworkId, GrantId, Resources, RunId,
 };
 
 use super::billing::{self, Quote};
@@ -195,7 +194,7 @@ fn validate(launches: &[&Launch]) -> Result<(), Rejection> {
     let tasks = launches.iter().flat_map(|launch| &launch.tasks);
     faults.list("launches", tasks.clone().count(), TASKS_OF_A_LAUNCH);
     let mut runs: BTreeSet<&RunId> = BTreeSet::new();
-    let mut last: Option<&Arc<ExtendedSpec>> = None;
+    let mut last: Option<&Arc<TaskSpec>> = None;
     for (at, task) in tasks.enumerate() {
         let field = format!("launches[{at}]");
         if task.run.attempt == 0 {
@@ -314,7 +313,7 @@ impl<'a> Validator<'a> {
         if crate::broken::launches_are_unchecked() {
             return refused(Code::Ok, String::new());
         }
-        let is_adopted = self.state.adopts(&task.spec, &task.labels);
+        let is_adopted = self.state.adopts(&task.spec);
         if let Err(verdict) = self
             .available(is_adopted)
             .and_then(|()| self.check_replaces(task))
@@ -708,26 +707,23 @@ fn book(
 impl State {
     /// Stores a run, sharing its strings with other records, and books its resources.
     pub(crate) fn put_run(&mut self, mut run: Run) {
-        if self.level() < crate::DETAILS_LEVEL && run.spec.details != TaskDetails::default() {
-            run.spec = Arc::new(run.spec.base.clone().into());
-        }
         if self.level() < crate::SHARING_LEVEL && run.preemption_cost().is_some() {
-            Arc::make_mut(&mut run.spec).details.preemption_cost = None;
+            Arc::make_mut(&mut run.spec).preemption_cost = None;
         }
         if self.level() < crate::CHECKPOINT_LEVEL
             && let Some(cost) = run.preemption_cost().cloned()
         {
-            Arc::make_mut(&mut run.spec).details.preemption_cost =
+            Arc::make_mut(&mut run.spec).preemption_cost =
                 Some(super::cost::readable(self, cost));
         }
-        if self.level() < crate::GPU_LEVEL && run.spec.details.node_group.is_some() {
-            Arc::make_mut(&mut run.spec).details.node_group = None;
+        if self.level() < crate::GPU_LEVEL && run.spec.node_group.is_some() {
+            Arc::make_mut(&mut run.spec).node_group = None;
         }
-        if self.level() < crate::IO_LEVEL && run.spec.details.io != Default::default() {
-            Arc::make_mut(&mut run.spec).details.io = Default::default();
+        if self.level() < crate::IO_LEVEL && run.spec.io != Default::default() {
+            Arc::make_mut(&mut run.spec).io = Default::default();
         }
-        if self.level() < crate::KUBELET_GPUS_LEVEL && !run.spec.details.pod.gpus.is_empty() {
-            Arc::make_mut(&mut run.spec).details.pod.gpus.clear();
+        if self.level() < crate::KUBELET_GPUS_LEVEL && !run.spec.pod.gpus.is_empty() {
+            Arc::make_mut(&mut run.spec).pod.gpus.clear();
         }
         run.spec = self.specs.share(&run.spec);
         let framework = self.frameworks.get(&run.framework);

@@ -28,7 +28,7 @@ type Assignment = BTreeMap<AgentId, RolePath>;
 pub(super) fn requests(state: &State) -> Requests<'_> {
     let roles = state
         .roles()
-        .map(|role| (&role.path, &*role.extras.sharing));
+        .map(|role| (&role.path, &*role.quota.sharing));
     roles.filter(|(_, it)| it.wants_nodes()).collect()
 }
 

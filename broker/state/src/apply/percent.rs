@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quantity::LARGEST;
-use mete_model::quota::{HUNDRED_PERCENT, Kind, Percentages, RoleQuota, RootQuota};
+use mete_model::quota::{HUNDRED_PERCENT, Kind, RoleQuota, RootQuota};
 use mete_model::{Code, RolePath};
 
 use super::ApplyContext;
@@ -18,25 +18,22 @@ use crate::rejection::Rejection;
 use crate::state::State;
 
 /// Roles by path. Ancestors sort before their descendants.
-pub(super) type Tree<'a> = BTreeMap<&'a str, (Cow<'a, RoleQuota>, &'a Percentages)>;
+pub(super) type Tree<'a> = BTreeMap<&'a str, Cow<'a, RoleQuota>>;
 
 pub(super) fn tree(state: &State) -> Tree<'_> {
-    let roles = state.roles().map(|role| {
-        let quota = Cow::Borrowed(&role.quota);
-        (role.path.as_str(), (quota, &role.extras.percent))
-    });
+    let roles = state.roles().map(|role| (role.path.as_str(), Cow::Borrowed(&role.quota)));
     roles.collect()
 }
 
 /// Rewrites the amounts that no longer match their percentages.
 pub(super) fn refresh(state: &mut State, ctx: &mut ApplyContext) {
-    if state.roles().all(|role| role.extras.percent.is_empty()) {
+    if state.roles().all(|role| role.quota.percent.is_empty()) {
         return;
     }
     let mut tree = tree(state);
     resolve(&mut tree, state, &state.meta.root);
     let stale = state.roles().filter_map(|role| {
-        let (quota, _) = tree.remove(role.path.as_str())?;
+        let quota = tree.remove(role.path.as_str())?;
         (*quota != role.quota).then(|| (role.path.clone(), quota.into_owned()))
     });
     for (path, quota) in stale.collect::<Vec<_>>() {
@@ -58,9 +55,10 @@ pub(super) fn resolve(tree: &mut Tree<'_>, state: &State, root: &RootQuota) -> B
         of_nodes.insert(kind.clone());
         state.ledger.capacity(kind).min(LARGEST)
     };
-    let roles = tree.iter().filter(|(_, (_, percent))| !percent.is_empty());
-    let roles = roles.map(|(path, (quota, percent))| (*path, quota.clone().into_owned(), *percent));
-    for (path, mut quota, percent) in roles.collect::<Vec<_>>() {
+    let roles = tree.iter().filter(|(_, quota)| !quota.percent.is_empty());
+    let roles = roles.map(|(path, quota)| (*path, quota.clone().into_owned()));
+    for (path, mut quota) in roles.collect::<Vec<_>>() {
+        let percent = &quota.percent;
         for (kind, percent) in &percent.guarantee {
             let base = guarantor(tree, path, kind).map_or_else(|| capacity(kind), |(_, it)| it);
             quota.guarantee.insert(kind.clone(), part(base, *percent));
@@ -74,7 +72,7 @@ pub(super) fn resolve(tree: &mut Tree<'_>, state: &State, root: &RootQuota) -> B
             let base = limits.min().copied().unwrap_or_else(|| capacity(kind));
             quota.limit.insert(kind.clone(), part(base, *percent));
         }
-        tree.insert(path, (Cow::Owned(quota), percent));
+        tree.insert(path, Cow::Owned(quota));
     }
     of_nodes
 }
@@ -83,7 +81,8 @@ pub(super) fn resolve(tree: &mut Tree<'_>, state: &State, root: &RootQuota) -> B
 pub(super) fn check(tree: &Tree<'_>, root: &RootQuota) -> Result<(), Rejection> {
     let mut faults = Faults::default();
     let mut sums: BTreeMap<(Option<&str>, &Kind), u64> = BTreeMap::new();
-    for (path, (quota, percent)) in tree {
+    for (path, quota) in tree {
+ let percent = &quota.percent;
         for (kind, percent) in &percent.guarantee {
             let base = guarantor(tree, path, kind).map(|(above, _)| above);
             let sum = sums.entry((base, kind)).or_default();
@@ -111,8 +110,8 @@ pub(super) fn check(tree: &Tree<'_>, root: &RootQuota) -> Result<(), Rejection> 
 /// a larger base unchecked.
 pub(super) fn check_removal(state: &State, removed: &RolePath) -> Result<(), Rejection> {
     let tree = tree(state);
-    for (path, (_, percent)) in &tree {
-        let mut bases = percent
+    for (path, quota) in &tree {
+        let mut bases = quota.percent
             .guarantee
             .keys()
             .filter_map(|kind| guarantor(&tree, path, kind));
@@ -139,7 +138,7 @@ fn ancestors<'a>(
 ) -> impl Iterator<Item = (&'a str, &'a RoleQuota)> {
     path.rmatch_indices('/').filter_map(move |(end, _)| {
         let above = path.get(..end)?;
-        Some((above, &*tree.get(above)?.0))
+        Some((above, &**tree.get(above)?))
     })
 }
 

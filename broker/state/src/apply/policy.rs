@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mete_model::policy::{Cap, Key, Limits, Measure, Policy};
 use mete_model::quota::Charge;
-use mete_model::{Code, ExtendedSpec, FrameworkId, RolePath, Terms};
+use mete_model::{Code, TaskSpec, FrameworkId, RolePath, Terms};
 
 use super::billing::{Quote, cost_of_growth};
 use super::launch::refused;
@@ -134,8 +134,8 @@ pub(super) fn terms_of(state: &State, launch: &Launch, task: &LaunchTask) -> Ter
 pub(super) fn spec_of(
     state: &State,
     (framework, role, terms): (FrameworkId, &RolePath, &Terms),
-    spec: &Arc<ExtendedSpec>,
-) -> Arc<ExtendedSpec> {
+    spec: &Arc<TaskSpec>,
+) -> Arc<TaskSpec> {
     let mut spec = Arc::clone(spec);
     if spec.time_limit.is_none()
         && let Some(limit) = state.imposed_time(framework, role, terms)
@@ -156,7 +156,7 @@ pub(super) fn admit(
     earlier: &LaunchCaps,
 ) -> Result<Option<Admitted>, LaunchVerdict> {
     let is_overhead = || {
-        mete_model::legacy::task::is_node_overhead(&task.spec, |it| task.labels.contains_key(it))
+        task.labels.contains_key(mete_model::task::NODE_OVERHEAD)
     };
     if !state.calendar.in_effect.is_empty() && !is_overhead() {
         super::calendar::admit(state, (launch, task), || quote.terms.clone())?;
@@ -185,7 +185,7 @@ pub(super) fn admit(
     } else if is_overhead() {
         return Ok(None);
     }
-    let is_pod = task.spec.details.pod.name.is_some();
+    let is_pod = task.spec.pod.name.is_some();
     let mut charge = CapCharge::new((framework, task.claim.as_ref()), &terms, &resources, is_pod)
         .on(launch.agent);
     if state.has_budgets() {

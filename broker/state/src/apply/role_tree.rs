@@ -29,14 +29,14 @@ pub(super) fn check<'a>(
     percent::check(&tree, root)?;
     // Without nodes, a percentage of their capacity has no amount to compare yet.
     if !of_nodes.is_empty() && !has_nodes(state) {
-        for (quota, _) in tree.values_mut() {
+        for quota in tree.values_mut() {
             let quota = quota.to_mut();
             for amounts in [&mut quota.guarantee, &mut quota.reserve, &mut quota.limit] {
                 amounts.retain(|kind, _| !of_nodes.contains(kind));
             }
         }
     }
-    let quotas = tree.iter().map(|(path, (quota, _))| (*path, &**quota));
+    let quotas = tree.iter().map(|(path, quota)| (*path, &**quota));
     let mut faults = Faults::default();
     let top = guaranteed(&quotas.collect(), &mut faults);
     if !root.overcommit && !top.is_empty() {
@@ -283,7 +283,7 @@ pub(crate) fn counted_shortage(
     format!(
         "wants {}, {free} of {total} in the cluster are free; {}",
         kind.amount(want),
-        mete_model::legacy::errors::AWAIT_OFFER
+        crate::AWAIT_OFFER
     )
 }
 

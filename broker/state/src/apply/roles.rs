@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use mete_model::constraints::{MOST_CONSTRAINTS, NODE, Predicate};
 use mete_model::quota::settings::{
-    QUOTAS, Scope, SettingValue, SettingsPatch, required, required_feature,
+    QUOTAS, Scope, SettingValue, required, required_feature,
 };
 use mete_model::quota::sharing::{Inheritable, Sharing, SharingPatch};
 use mete_model::quota::{
-    HUNDRED_PERCENT, Kind, Percentages, RoleExtras, RolePatch, RoleQuota, RootQuota,
+    HUNDRED_PERCENT, Kind, Percentages, RolePatch, RoleQuota, RootQuota,
 };
 use mete_model::text::check_node_name;
 use mete_model::{Code, RolePath, Span, Timestamp};
@@ -44,14 +44,14 @@ const MAX_NAMED_FRAMEWORKS: usize = 3;
 #[derive(Clone, Debug)]
 pub(crate) struct Changing {
     calendar: Option<Entries>,
-    puts: Vec<(RolePath, RoleQuota, RoleExtras)>,
+    puts: Vec<(RolePath, RoleQuota)>,
     removes: Vec<RolePath>,
-    root: Option<(RootQuota, RoleExtras)>,
+    root: Option<RootQuota>,
     actor: String,
     verdict: Verdict,
 }
 
-/// One role's weight, as earlier releases have logged it.
+/// Creates a role, or sets its weight.
 pub(crate) fn set(
     state: &State,
     path: &RolePath,
@@ -68,10 +68,9 @@ pub(crate) fn set(
     faults.result()?;
     let current = state.roles.get(path).map(|role| &role.quota);
     check_role_count(state, usize::from(current.is_none()))?;
-    let (quota, extras) = defaults::effective(state, path);
-    let quota = patch.applied_to(&quota);
+    let quota = patch.applied_to(&defaults::effective(state, path));
     let differs = current != Some(&quota);
-    let put = || (path.clone(), quota, extras);
+    let put = || (path.clone(), quota);
     Ok(Changing {
         verdict: Verdict::RoleSet {
             created: current.is_none(),
@@ -82,11 +81,6 @@ pub(crate) fn set(
         calendar: None,
         actor: actor.to_owned(),
     })
-}
-
-fn extras_of(state: &State, path: &RolePath) -> RoleExtras {
-    let role = state.roles.get(path);
-    role.map(|role| role.extras.clone()).unwrap_or_default()
 }
 
 /// Refuses quotas and tickets until every master supports them.
@@ -100,9 +94,8 @@ pub(crate) fn change(
     change: &ChangeRoles,
 ) -> Result<Changing, Rejection> {
     require_quota_level(state)?;
-    if let Some(feature) = required_feature(&change.extras, &change.root_sharing) {
-        masters::require_level(state, feature.level, feature.name)?;
-    }
+    let feature = required_feature(change.roles.values().flatten(), &change.root.sharing);
+    masters::require_level(state, feature.level, feature.name)?;
     validate(change)?;
     if let Some(basis) = change.basis
         && state.meta.tree_changed > basis
@@ -128,44 +121,36 @@ pub(crate) fn change(
         };
         created = created.saturating_add(usize::from(current.is_none()));
         let quota = patch.applied_to(&current.cloned().unwrap_or_default());
-        let extras = change.extras.roles.get(path).cloned().unwrap_or_default();
-        named.push((
-            path,
-            quota,
-            extras.applied_to(&extras_of(state, path), patch),
-        ));
+        named.push((path, quota));
     }
     check_role_count(state, created)?;
     let root = change.root.applied_to(&state.meta.root);
-    let mut root_extras = state.meta.root_extras.clone();
-    root_extras.insist = change.extras.root_insist.unwrap_or(root_extras.insist);
-    root_extras.sharing = Arc::new(change.root_sharing.applied_to(&root_extras.sharing));
     if state.meta.level >= crate::SHARING_LEVEL {
-        apply_defaults(state, change, &root_extras.sharing, &mut named);
+        apply_defaults(state, change, &root.sharing, &mut named);
     }
     let mut requests = owned_nodes::requests(state);
     requests.retain(|path, _| !change.roles.contains_key(*path));
     let changed = named
         .iter()
-        .map(|(path, _, extras)| (*path, &*extras.sharing));
+        .map(|(path, quota)| (*path, &*quota.sharing));
     requests.extend(changed.filter(|(_, it)| it.wants_nodes()));
     let owned = owned_nodes::check(state, &requests)?;
     let mut tree = percent::tree(state);
     for path in &removes {
         tree.remove(path.as_str());
     }
-    for (path, quota, extras) in &named {
-        tree.insert(path.as_str(), (Cow::Borrowed(quota), &extras.percent));
+    for (path, quota) in &named {
+        tree.insert(path.as_str(), Cow::Borrowed(quota));
     }
     let of_nodes = percent::resolve(&mut tree, state, &root);
-    let puts = named.iter().filter_map(|(path, _, extras)| {
-        let quota = &*tree.get(path.as_str())?.0;
-        let current = state.roles.get(*path).map(|it| (&it.quota, &it.extras));
-        (current != Some((quota, extras))).then(|| ((*path).clone(), quota.clone(), extras.clone()))
+    let puts = named.iter().filter_map(|(path, _)| {
+        let quota = &**tree.get(path.as_str())?;
+        let current = state.roles.get(*path).map(|it| &it.quota);
+        (current != Some(quota)).then(|| ((*path).clone(), quota.clone()))
     });
     let puts: Vec<_> = puts.collect();
-    let changed = puts.iter().map(|(path, quota, _)| (path, quota));
-    let differs = root != state.meta.root || root_extras != state.meta.root_extras;
+    let changed = puts.iter().map(|(path, quota)| (path, quota));
+    let differs = root != state.meta.root;
     let has_new_roles = differs || !puts.is_empty() || !removes.is_empty();
     if has_new_roles || change.calendar.is_empty() {
         role_tree::check(state, (tree, of_nodes), changed, &root, &owned)?;
@@ -174,7 +159,7 @@ pub(crate) fn change(
         calendar: calendar_check::patched(state, &change.calendar, now)?,
         puts,
         removes,
-        root: differs.then_some((root, root_extras)),
+        root: differs.then_some(root),
         actor: change.actor.clone(),
         verdict: Verdict::RoleSet {
             created: created > 0,
@@ -195,28 +180,24 @@ fn apply_defaults(
     state: &State,
     change: &ChangeRoles,
     root: &Sharing,
-    named: &mut [(&RolePath, RoleQuota, RoleExtras)],
+    named: &mut [(&RolePath, RoleQuota)],
 ) {
     let tables = named
         .iter()
-        .map(|(path, _, extras)| ((*path).clone(), Arc::clone(&extras.sharing)));
+        .map(|(path, quota)| ((*path).clone(), Arc::clone(&quota.sharing)));
     let tables: BTreeMap<RolePath, Arc<Sharing>> = tables.collect();
-    for (path, quota, extras) in named {
+    for (path, quota) in named {
         let path: &RolePath = path;
         let inherited = defaults::inherited(path, root, |it| {
             if change.roles.contains_key(it) {
                 tables.get(it).map(|table| &**table)
             } else {
-                state.role(it).map(|role| &*role.extras.sharing)
+                state.role(it).map(|role| &*role.quota.sharing)
             }
         });
         let patch = change.roles.get(path).and_then(Option::as_ref);
-        let dropped = change
-            .extras
-            .roles
-            .get(path)
-            .map(|it| &it.sharing.set.inherited);
-        defaults::resolve(quota, extras, &inherited, |setting: Inheritable| {
+        let dropped = patch.map(|it| &it.sharing.set.inherited);
+        defaults::resolve(quota, &inherited, |setting: Inheritable| {
             let is_kept = dropped.is_none_or(|it| !it.contains(&setting));
             patch.is_some_and(|it| setting.is_set_by(it))
                 || (is_kept && defaults::is_own(state, path, setting))
@@ -297,8 +278,7 @@ fn check_value(value: &SettingValue, field: &str, faults: &mut Faults) {
         | SettingValue::Delay(_)
         | SettingValue::Switch(_)
         | SettingValue::Reclaim(_)
-        | SettingValue::Band(_)
-        | SettingValue::Insist(_) => {}
+        | SettingValue::Band(_) => {}
     }
 }
 
@@ -327,23 +307,12 @@ fn validate(change: &ChangeRoles) -> Result<(), Rejection> {
     for (path, patch) in &change.roles {
         if let Some(patch) = patch {
             check_ranges(&format!("{path}: "), patch, &mut faults);
-            let settings = SettingsPatch {
-                patch: patch.clone(),
-                extras: change.extras.roles.get(path).cloned().unwrap_or_default(),
-            };
-            check_durations(path, &settings, &mut faults);
-            check_sharing(
-                path.as_str(),
-                Some(patch),
-                &settings.extras.sharing,
-                &mut faults,
-            );
+            check_durations(path, patch, &mut faults);
+            check_sharing(path.as_str(), Some(patch), &patch.sharing, &mut faults);
+            percentages(path, &patch.percent, &mut faults);
         }
     }
-    for (path, extras) in &change.extras.roles {
-        percentages(path, &extras.percent, &mut faults);
-    }
-    check_sharing("root", None, &change.root_sharing, &mut faults);
+    check_sharing("root", None, &change.root.sharing, &mut faults);
     faults.list("root.counted", change.root.counted.len(), KINDS_OF_A_ROLE);
     for kind in change.root.counted.keys() {
         if !matches!(kind, mete_model::quota::Kind::Counted(_)) {
@@ -399,7 +368,7 @@ fn check_ranges(role: &str, patch: &RolePatch, faults: &mut Faults) {
     }
 }
 
-fn check_durations(role: &RolePath, settings: &SettingsPatch, faults: &mut Faults) {
+fn check_durations(role: &RolePath, settings: &RolePatch, faults: &mut Faults) {
     let Span(max) = MAX_QUOTA_SPAN;
     for setting in required() {
         if let Some(SettingValue::Time(Span(span))) = settings.get(setting)
@@ -434,15 +403,14 @@ impl Plan for Changing {
         }
         let has_removals = !self.removes.is_empty();
         let mut affects_defaults = has_removals || self.root.is_some();
-        for (path, quota, extras) in self.puts {
-            affects_defaults |=
-                extras.sharing.defaults() != extras_of(state, &path).sharing.defaults();
-            state.has_node_requests |= extras.sharing.wants_nodes();
+        for (path, quota) in self.puts {
             let current = state.roles.get(&path);
+            let defaults = current.map(|it| it.quota.sharing.defaults());
+            affects_defaults |= quota.sharing.defaults() != defaults.unwrap_or_default();
+            state.has_node_requests |= quota.sharing.wants_nodes();
             let role = Role {
                 path: path.clone(),
                 quota,
-                extras,
                 created: current.map_or(ctx.at, |role| role.created),
                 revision: ctx.revision,
             };
@@ -458,13 +426,13 @@ impl Plan for Changing {
             state.accounting.recent.retain(&paths.collect());
         }
         if let Some(root) = self.root {
-            if root.1.sharing != state.meta.root_extras.sharing {
+            if root.sharing != state.meta.root.sharing {
                 // These settings affect how every role is ranked.
                 for path in state.roles.keys() {
                     ctx.changed(Change::Role(path.clone()));
                 }
             }
-            (state.meta.root, state.meta.root_extras) = root;
+            state.meta.root = root;
             for ticket in state.tickets_with_counted().collect::<Vec<_>>() {
                 ctx.changed(Change::Ticket(ticket));
             }
@@ -491,32 +459,23 @@ impl Changing {
     /// Appends the change to the audit history.
     fn record_edits(&self, state: &mut State, ctx: &ApplyContext) {
         let quota = |path: &RolePath| state.roles.get(path).map(|role| role.quota.clone());
-        let puts = self.puts.iter();
-        let puts = puts.map(|(path, after, extras)| (path, Some(after.clone()), extras.clone()));
-        let removes = self.removes.iter();
-        let removes = removes.map(|path| (path, None, RoleExtras::default()));
-        let roles = puts.chain(removes).map(|(path, after, extras)| {
-            let what = Edited::Role {
-                path: path.clone(),
-                before: quota(path),
-                after,
-            };
-            (what, (extras_of(state, path), extras))
+        let puts = self.puts.iter().map(|(path, after)| (path, Some(after.clone())));
+        let removes = self.removes.iter().map(|path| (path, None));
+        let roles = puts.chain(removes).map(|(path, after)| Edited::Role {
+            path: path.clone(),
+            before: quota(path),
+            after,
         });
-        let root = self.root.iter().map(|(after, extras)| {
-            let what = Edited::Root {
-                before: state.meta.root.clone(),
-                after: after.clone(),
-            };
-            (what, (state.meta.root_extras.clone(), extras.clone()))
+        let root = self.root.iter().map(|after| Edited::Root {
+            before: state.meta.root.clone(),
+            after: after.clone(),
         });
-        for (what, extras) in root.chain(roles).collect::<Vec<_>>() {
+        for what in root.chain(roles).collect::<Vec<_>>() {
             state.edits.put(RoleEdit {
                 revision: ctx.revision,
                 at: ctx.at,
                 actor: self.actor.clone(),
                 what,
-                extras,
             });
         }
     }

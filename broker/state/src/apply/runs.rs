@@ -6,9 +6,7 @@
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use mete_model::{
-    Code, ExtendedStatus, FrameworkId, RunId, Status, StatusSource, TaskPhase, Timestamp,
-};
+use mete_model::{Code, Status, FrameworkId, RunId, StatusSource, TaskPhase, Timestamp};
 
 use super::{ApplyContext, billing, gates, replace, resize, suspend};
 use crate::effect::{Change, Effect};
@@ -24,7 +22,7 @@ pub(crate) fn record(
     state: &mut State,
     ctx: &mut ApplyContext,
     framework: FrameworkId,
-    status: ExtendedStatus,
+    status: Status,
 ) {
     suspend::follow(state, ctx, framework, &status);
     if billing::is_node_fault(&status) {
@@ -96,7 +94,7 @@ pub(crate) fn record(
 }
 
 /// Applies a status to the run. Returns whether it is terminal.
-fn apply_status(run: &mut Run, ctx: &ApplyContext, mut status: ExtendedStatus) -> bool {
+fn apply_status(run: &mut Run, ctx: &ApplyContext, mut status: Status) -> bool {
     // Phases only advance, even for a status that was in flight when a kill advanced the run.
     if !status.phase.is_terminal() {
         status.phase = status.phase.max(run.phase);
@@ -135,7 +133,7 @@ fn apply_status(run: &mut Run, ctx: &ApplyContext, mut status: ExtendedStatus) -
 }
 
 /// Whether the status proves that the run started.
-fn was_started(status: &ExtendedStatus) -> bool {
+fn was_started(status: &Status) -> bool {
     status.phase == TaskPhase::Running || status.exit.is_some()
 }
 
@@ -156,7 +154,7 @@ pub(crate) fn lose(
     } else {
         StatusSource::Master
     };
-    let status = ExtendedStatus::from(Status {
+    let status = Status {
         run: run.clone(),
         sequence: sequence.saturating_add(1),
         phase: TaskPhase::Lost,
@@ -168,7 +166,8 @@ pub(crate) fn lose(
         usage: None,
         coalesced: false,
         resized: 0,
-    });
+details: Default::default(),
+};
     record(state, ctx, framework, status);
 }
 

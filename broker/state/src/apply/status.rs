@@ -3,7 +3,7 @@
 //! No status is refused, because that would block the agent's stream. A duplicate is confirmed
 //! again, an unknown run is discarded, and a long message is truncated.
 
-use mete_model::{AgentId, Code, ExtendedStatus, FrameworkId, StatusDetails};
+use mete_model::{AgentId, Code, Status, FrameworkId};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of, runs};
@@ -15,13 +15,13 @@ use crate::state::{Preview, State};
 #[derive(Debug)]
 pub(crate) struct Record<'a> {
     agent: AgentId,
-    statuses: &'a [(FrameworkId, ExtendedStatus)],
+    statuses: &'a [(FrameworkId, Status)],
 }
 
 pub(crate) fn record<'a>(
     state: &State,
     agent: AgentId,
-    statuses: &'a [(FrameworkId, ExtendedStatus)],
+    statuses: &'a [(FrameworkId, Status)],
 ) -> Result<Record<'a>, Rejection> {
     let mut faults = Faults::default();
     faults.list("statuses", statuses.len(), ITEMS_OF_A_CALL);
@@ -51,7 +51,7 @@ fn classify(
     state: &State,
     agent: AgentId,
     framework: FrameworkId,
-    status: &ExtendedStatus,
+    status: &Status,
 ) -> StatusKind {
     let stray = if status.phase.is_terminal() {
         StatusKind::Old(status.sequence)
@@ -98,9 +98,6 @@ impl Plan for Record<'_> {
                         status.reason = None;
                     }
                     truncate(&mut status.message);
-                    if state.level() < crate::DETAILS_LEVEL {
-                        status.details = StatusDetails::default();
-                    }
                     if state.level() < crate::STEPS_LEVEL {
                         status.details.steps = None;
                     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_model::quota::{Cause, Charge};
-use mete_model::{Code, ExtendedStatus, FrameworkId, Resources, RunId, Span, TaskPhase};
+use mete_model::{Code, Status, FrameworkId, Resources, RunId, Span, TaskPhase};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, masters, resize, runs, settle};
@@ -134,7 +134,7 @@ pub(super) fn follow(
     state: &mut State,
     ctx: &mut ApplyContext,
     framework: FrameworkId,
-    status: &ExtendedStatus,
+    status: &Status,
 ) -> Option<()> {
     let key = (framework, &status.run);
     let run = state

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{Code, ExtendedSpec, FrameworkId, RunId, Span, TaskPhase};
+use mete_model::{Code, TaskSpec, FrameworkId, RunId, Span, TaskPhase};
 
 use super::{ApplyContext, Plan, masters};
 use crate::command::Caller;
@@ -62,7 +62,7 @@ impl Plan for RecordTimeLimit<'_> {
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         // The elements of an array share one spec, and go on sharing one.
-        let mut previous: Option<(Arc<ExtendedSpec>, Arc<ExtendedSpec>)> = None;
+        let mut previous: Option<(Arc<TaskSpec>, Arc<TaskSpec>)> = None;
         let times = super::billing::times_with_limit(state, self.framework, self.runs, self.limit);
         for (id, time) in self.runs.iter().zip(times) {
             let runs = state.runs.get_mut(&self.framework);
@@ -75,7 +75,7 @@ impl Plan for RecordTimeLimit<'_> {
             let spec = match previous.take() {
                 Some((old, new)) if old == run.spec => new,
                 Some(_) | None => {
-                    let mut spec = ExtendedSpec::clone(&run.spec);
+                    let mut spec = TaskSpec::clone(&run.spec);
                     spec.time_limit = self.limit;
                     Arc::new(spec)
                 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::constraints::MOST_CONSTRAINTS;
 use mete_model::quantity::LARGEST;
 use mete_model::{
-    Claim, Code, Container, ContainerGroup, Counts, ExtendedSpec, Inventory, Resources, Sets,
+    Claim, Code, Container, ContainerGroup, Counts, TaskSpec, Inventory, Resources, Sets,
     Shape, cpu_set, device,
 };
 
@@ -281,7 +281,7 @@ impl Faults {
         }
     }
 
-    pub(crate) fn spec(&mut self, field: &str, spec: &ExtendedSpec) {
+    pub(crate) fn spec(&mut self, field: &str, spec: &TaskSpec) {
         self.labels(&format!("{field}.labels"), &spec.labels);
         for bad in spec.partition.faults() {
             let part = match bad.part {

@@ -3,11 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{
-    AgentId, Claim, ClaimId, Code, ExtendedSpec, ExtendedStatus, FrameworkId, GrantId, Inventory,
-    MilliCpu, NodeKey, Resources, RolePath, RunId, Shape, Status, StatusSource, TaskPhase,
-    Timestamp,
-};
+use mete_model::{AgentId, Claim, ClaimId, Code, TaskSpec, Status, FrameworkId, GrantId, Inventory, MilliCpu, NodeKey, Resources, RolePath, RunId, Shape, StatusSource, TaskPhase, Timestamp};
 use uuid::Uuid;
 
 use super::check;
@@ -64,7 +60,7 @@ fn launch(run: &str, set: &str) -> Command {
             run: run_id(run),
             claim: Some(ClaimId::new("c").expect("a claim id")),
             resources: cores(set),
-            spec: Arc::new(ExtendedSpec::default()),
+            spec: Arc::new(TaskSpec::default()),
             environment: BTreeMap::new(),
             labels: BTreeMap::new(),
             replaces: None,
@@ -89,8 +85,8 @@ fn claim() -> Claim {
     }
 }
 
-fn failed(run: &str) -> ExtendedStatus {
-    ExtendedStatus::from(Status {
+fn failed(run: &str) -> Status {
+    Status {
         run: run_id(run),
         sequence: 1,
         phase: TaskPhase::Failed,
@@ -102,7 +98,8 @@ fn failed(run: &str) -> ExtendedStatus {
         usage: None,
         coalesced: false,
         resized: 0,
-    })
+details: Default::default(),
+}
 }
 
 /// An agent of four cores with two live runs and one in history.

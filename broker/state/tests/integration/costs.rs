@@ -22,7 +22,7 @@ fn cost(priority: Option<i32>) -> Option<PreemptionCost> {
 fn launched(level: u32, priority: Option<i32>) -> Cluster {
     let tasks = ["a#1", "b#1"].map(|name| {
         let mut task = task(run_id(name), None, resources(100, 0, "", vec![]));
-        Arc::make_mut(&mut task.spec).details.preemption_cost = cost(priority);
+        Arc::make_mut(&mut task.spec).preemption_cost = cost(priority);
         task
     });
     let mut cluster = Cluster::default();

@@ -1,24 +1,23 @@
-//! Masters of older releases drop details when they decode a command.
+//! An old log is replayed without the fields that its masters dropped.
 
 use std::sync::Arc;
 
-use mete_model::details::ExecFailure;
-use mete_model::{StatusDetails, TaskDetails, TaskPhase};
+use mete_model::{StatusDetails, TaskSpec, TaskPhase};
 use mete_state::command::Launch;
-use mete_state::{Command, DETAILS_LEVEL, IO_LEVEL};
+use mete_state::{Command, IO_LEVEL};
 
 use crate::support::{
     Cluster, admit, agent_id, framework_id, machine, new_framework, report, resources, role,
     run_id, set_role, status, task, unnumbered,
 };
 
-type Edit = fn(&mut TaskDetails, &mut StatusDetails);
+type Edit = fn(&mut TaskSpec, &mut StatusDetails);
 
 fn digest(level: u32, edit: Edit) -> u64 {
     let mut task = task(run_id("t#1"), None, resources(1000, 0, "", vec![]));
     let mut status = status(run_id("t#1"), 1, TaskPhase::Failed, None);
     edit(
-        &mut Arc::make_mut(&mut task.spec).details,
+        Arc::make_mut(&mut task.spec),
         &mut status.details,
     );
     let mut cluster = Cluster::default();
@@ -45,11 +44,7 @@ fn digest(level: u32, edit: Edit) -> u64 {
 
 #[test]
 fn kept_only_from_their_level() {
-    let edits: [(u32, Edit); 4] = [
-        (DETAILS_LEVEL, |task, _| task.umask = Some(0o77)),
-        (DETAILS_LEVEL, |_, status| {
-            status.exec_failure = Some(ExecFailure::Setup)
-        }),
+    let edits: [(u32, Edit); 2] = [
         (IO_LEVEL, |task, _| task.io.weight = 50),
         (IO_LEVEL, |_, status| status.stalls = Some(Box::default())),
     ];

@@ -36,21 +36,11 @@ fn cluster(level: u32) -> Cluster {
 }
 
 fn share(path: &str, edit: impl FnOnce(&mut Sharing)) -> Command {
-    let mut change = ChangeRoles::default();
-    if path == "/" {
-        edit(&mut change.root_sharing.set);
-    } else {
-        change.roles.insert(role(path), Some(RolePatch::default()));
-        edit(
-            &mut change
-                .extras
-                .roles
-                .entry(role(path))
-                .or_default()
-                .sharing
-                .set,
-        );
+    if path != "/" {
+        return patch(path, |it| edit(&mut it.sharing.set));
     }
+    let mut change = ChangeRoles::default();
+    edit(&mut change.root.sharing.set);
     Command::ChangeRoles(change)
 }
 

@@ -9,7 +9,7 @@ use crate::support::{
     admit, agent_id, framework_id, machine, new_framework, resources, role, run_id, set_role,
     status, task, unnumbered,
 };
-use mete_model::{Bytes, ExtendedSpec, TaskPhase, TaskSpec, Timestamp};
+use mete_model::{Bytes, TaskSpec, TaskPhase, Timestamp};
 use mete_state::command::{Launch, Subscribe};
 use mete_state::{Command, Stamped, State, Verdict};
 
@@ -57,10 +57,10 @@ fn launch(agent: u64) -> Command {
         one
     };
     let mut tasks: Vec<_> = (0..RUNS_OF_AN_AGENT).map(one).collect();
-    let spec = Arc::new(ExtendedSpec::from(TaskSpec {
+    let spec = Arc::new(TaskSpec {
         command: vec!["render".to_owned(), "x".repeat(200)],
         ..TaskSpec::default()
-    }));
+    });
     for task in &mut tasks {
         task.spec = Arc::clone(&spec);
     }

@@ -1,15 +1,15 @@
 //! The details of tasks and statuses in snapshots.
 
-use mete_model::details::{ExecFailure, GpuUsage, Trust};
+use mete_model::task::{ExecFailure, GpuUsage, Trust};
 
 use super::*;
 
 pub(super) fn records() -> Vec<Part> {
     let rng = &mut Generator::new(4);
-    let mut spec = ExtendedSpec::default();
-    (spec.details.trust, spec.details.adopted) = (Some(Trust::Privileged), true);
+    let mut spec = TaskSpec::default();
+    (spec.trust, spec.adopted) = (Some(Trust::Privileged), true);
     let mut run = run(rng, &Arc::new(spec));
-    let mut status = mete_model::ExtendedStatus::from(rng.status());
+    let mut status = rng.status();
     status.run = run.id.clone();
     status.details.exec_failure = Some(ExecFailure::Setup);
     status.details.gpu_usage = Some(Box::new(GpuUsage::new(Some((90, 0)), (7, 5), 80)));

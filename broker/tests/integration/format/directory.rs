@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::{corpus, parts, read, written};
 use crate::generator::Generator;
-use mete_broker::format::digest;
+use mete_broker::format::{digest, verifies};
 use mete_broker::store::{
     Applied, Entry, EntryKind, HardState, LogStore, Origin, Settings, SledStore,
 };
@@ -172,5 +172,5 @@ fn old_directory_opens_intact() {
     let mut source = store.open_snapshot(&manifest).unwrap();
     std::io::Read::read_to_end(&mut source, &mut content).unwrap();
     assert_eq!(content.len() as u64, manifest.bytes);
-    assert_eq!(digest(read(&content).unwrap().into_iter()), manifest.digest);
+    assert!(verifies(manifest.digest, super::digest_as_read(&content)));
 }

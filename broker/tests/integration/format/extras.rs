@@ -1,6 +1,6 @@
-//! Later role settings in the log and in snapshots.
+//! Percentages in the log and in snapshots.
 
-use mete_model::quota::{ExtrasChange, ExtrasPatch, Insist, Percentages, RoleExtras};
+use mete_model::quota::Percentages;
 
 use super::*;
 
@@ -14,14 +14,9 @@ fn percentages() -> Percentages {
 
 pub(super) fn command() -> Stamped {
     let path = Generator::new(3).role();
-    let mut patch = ExtrasPatch::default();
-    (patch.insist, patch.percent) = (Some(Insist::Inherit), percentages());
+    let patch = RolePatch { percent: percentages(), ..RolePatch::default() };
     let change = ChangeRoles {
-        roles: [(path.clone(), Some(RolePatch::default()))].into(),
-        extras: ExtrasChange {
-            roles: [(path, patch)].into(),
-            root_insist: Some(Insist::On),
-        },
+        roles: [(path, Some(patch))].into(),
         ..ChangeRoles::default()
     };
     Stamped {
@@ -32,28 +27,20 @@ pub(super) fn command() -> Stamped {
 
 pub(super) fn records() -> Vec<Part> {
     let rng = &mut Generator::new(3);
-    let (mut of_root, mut of_role) = (RoleExtras::default(), RoleExtras::default());
-    of_root.insist = Insist::On;
-    (of_role.insist, of_role.percent) = (Insist::Off, percentages());
+    let quota = RoleQuota { percent: percentages(), ..RoleQuota::default() };
     let mut parts = vec![
-        Part::Meta(Meta {
-            root_extras: of_root.clone(),
-            ..Meta::default()
-        }),
+        Part::Meta(Meta::default()),
         Part::Role(Role {
             path: rng.role(),
-            quota: RoleQuota::default(),
-            extras: of_role.clone(),
+            quota: quota.clone(),
             created: Timestamp(1),
             revision: 1,
         }),
     ];
     let edits = role_edits(rng).map(|mut edit| {
-        match &edit.what {
-            Edited::Root { .. } => edit.extras.1 = of_root.clone(),
-            Edited::Role { after: None, .. } => edit.extras.0 = of_role.clone(),
-            Edited::Role { .. } => edit.extras.1 = of_role.clone(),
-        }
+        if let Edited::Role { after: Some(after), .. } = &mut edit.what {
+ after.clone_from(&quota);
+}
         Part::RoleEdit(Box::new(edit))
     });
     parts.extend(edits);
@@ -61,7 +48,7 @@ pub(super) fn records() -> Vec<Part> {
 }
 
 #[test]
-fn extras_round_trip() {
+fn percentages_round_trip() {
     let bytes = encode_command(&command());
     assert_eq!(decode_command(&bytes).unwrap(), command());
     assert_eq!(read(&written(&records())).unwrap(), records());

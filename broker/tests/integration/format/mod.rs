@@ -19,15 +19,13 @@ use std::sync::Arc;
 
 use crate::generator::Generator;
 use mete_broker::format::{
-    DIGEST_VERSION, FormatError, PartsReader, SnapshotError, decode_command, digest,
-    encode_command, knows_digest_version, write_parts,
+    FormatError, PartsReader, SnapshotError, decode_command, digest,
+    encode_command, is_comparable, write_parts,
 };
 use mete_model::quota::{
     Band, Cause, Kind, ReclaimPolicy, RolePatch, RoleQuota, RootPatch, RootQuota, TicketId,
 };
-use mete_model::{
-    Code, ExtendedSpec, GrantId, MilliCpu, Resources, RunId, Span, TaskId, TaskSpec, Timestamp,
-};
+use mete_model::{Code, TaskSpec, GrantId, MilliCpu, Resources, RunId, Span, TaskId, Timestamp};
 use mete_state::command::{
     AddMaster, AdmitAgent, FrameworkSettings, HeldRun, Launch, LaunchTask, LaunchTogether,
     OpenTicket, PlacePlan, SetMaster, StoreDelete, StorePut, Subscribe,
@@ -412,9 +410,7 @@ fn change_roles(rng: &mut Generator) -> ChangeRoles {
             overcommit: rng.maybe(Generator::yes),
             counted: [("count/licence".parse().unwrap(), Some(rng.upto(99)))].into(),
         },
-        root_sharing: Box::default(),
         calendar: Default::default(),
-        extras: Default::default(),
         basis: rng.maybe(Generator::next_u64),
         actor: rng.text(),
     }
@@ -432,7 +428,7 @@ fn time(rng: &mut Generator) -> Timestamp {
     Timestamp(rng.upto(1 << 50))
 }
 
-fn run(rng: &mut Generator, spec: &Arc<ExtendedSpec>) -> Box<Run> {
+fn run(rng: &mut Generator, spec: &Arc<TaskSpec>) -> Box<Run> {
     let id = rng.run();
     let statuses = rng
         .list(3, Generator::status)
@@ -473,7 +469,7 @@ fn run(rng: &mut Generator, spec: &Arc<ExtendedSpec>) -> Box<Run> {
         bill: mete_state::bill::Bill::default(),
         ownership: None,
         suspension: rng.maybe(|rng| {
-            let mut times = mete_model::details::Suspension::default();
+            let mut times = mete_model::task::Suspension::default();
             (times.since, times.earlier, times.number) = (
                 rng.maybe(|rng| time(rng).after(Span(1))),
                 rng.long(),
@@ -569,7 +565,6 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
             level: rng.small(0, 90),
             restored: rng.maybe(restored),
             root: RootQuota::default(),
-            root_extras: Default::default(),
             tree_changed: 0,
             last_ticket: TicketId::default(),
             hides_holders: false,
@@ -589,7 +584,6 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
                 weight_milli: rng.small(0, 9000),
                 ..RoleQuota::default()
             },
-            extras: Default::default(),
             created: time(rng),
             revision: rng.next_u64(),
         }),
@@ -744,7 +738,6 @@ fn role_edits(rng: &mut Generator) -> impl Iterator<Item = RoleEdit> {
         at: time(rng),
         actor: rng.text(),
         what: edited,
-        extras: Default::default(),
     });
     edits.into_iter()
 }
@@ -784,7 +777,8 @@ proptest! {
     ) {
         let parts = parts(&mut Generator::new(seed));
         let original = digest(parts.iter().cloned());
-        prop_assert!(knows_digest_version(original));
+        prop_assert!(is_comparable(original));
+        prop_assert_eq!(digest_as_read(&written(&parts)), original);
         prop_assert_eq!(digest(read(&written(&parts)).unwrap().into_iter()), original);
         let index = at.index(parts.len());
         let mut less = parts.clone();
@@ -826,10 +820,10 @@ proptest! {
 #[test]
 fn large_launch_fits_one_message() {
     let rng = &mut Generator::new(7);
-    let spec = Arc::new(ExtendedSpec::from(TaskSpec {
+    let spec = Arc::new(TaskSpec {
         command: vec!["/bin/sh".to_owned(), "-c".to_owned(), "x".repeat(4000)],
         ..TaskSpec::default()
-    }));
+    });
     let claim = rng.claim_id();
     let tasks = (1..=10_000).map(|index| LaunchTask {
         run: RunId::new(TaskId::new(&format!("train-41[{index}]")).unwrap(), 1),
@@ -859,10 +853,10 @@ fn large_launch_fits_one_message() {
 #[test]
 fn restored_specs_are_shared() {
     let rng = &mut Generator::new(3);
-    let spec = Arc::new(ExtendedSpec::from(TaskSpec {
+    let spec = Arc::new(TaskSpec {
         command: vec!["x".repeat(100_000)],
         ..TaskSpec::default()
-    }));
+    });
     // Enough for several pieces, and each run with a spec of its own address.
     let runs: Vec<Part> = (0..4_000)
         .map(|_| Part::Run(run(rng, &Arc::new((*spec).clone()))))
@@ -942,13 +936,15 @@ fn dump_commands(bytes: &[u8]) -> String {
 
 fn dump_parts(bytes: &[u8]) -> String {
     let parts = read(bytes).unwrap();
-    format!("{:#?}\n{}\n", parts, digest_line(&parts))
+    // The corpus has digests of version 1.
+    let digest = 1 << 56 | digest_as_read(bytes) & (u64::MAX >> 8);
+    format!("{parts:#?}\ndigest in form 1: {digest:016x}\n")
 }
 
-/// The digest by which two releases must agree on what a snapshot means.
-fn digest_line(parts: &[Part]) -> String {
-    let digest = digest(parts.iter().cloned());
-    format!("digest in form {DIGEST_VERSION}: {digest:016x}")
+fn digest_as_read(bytes: &[u8]) -> u64 {
+    let mut reader = PartsReader::new(bytes);
+    assert!(reader.all(|part| part.is_ok()));
+    reader.digest()
 }
 
 /// The dumps never change, but the types in memory do.
@@ -957,10 +953,11 @@ fn with_current_names(line: &str) -> String {
         ("seat: ", "membership: "),
         ("birth: ", "store_id: "),
         ("said: ", "response: "),
-        ("spec: TaskSpec {", "base: TaskSpec {"),
-        ("Status {", "base: Status {"),
-        ("ClaimTerms {", "base: ClaimTerms {"),
-        ("details: ClaimDetails,", "details: ClaimDetails {"),
+        ("base: TaskSpec {", "spec: TaskSpec {"),
+        ("spec: Extended {", "spec: TaskSpec {"),
+        ("details: TaskDetails {", "spec: TaskSpec {"),
+        ("base: Status {", "Status {"),
+        ("base: ClaimTerms {", "ClaimTerms {"),
     ];
     let line = line.trim();
     let rename = |(old, new): &(&str, &str)| Some(format!("{new}{}", line.strip_prefix(old)?));

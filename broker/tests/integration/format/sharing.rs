@@ -36,8 +36,8 @@ pub(super) fn samples() -> [(&'static str, Stamped); 3] {
     let rng = &mut Generator::new(3);
     let mut roles = extras::command().command;
     if let Command::ChangeRoles(change) = &mut roles {
-        change.root_sharing.unset.insert("protect_for");
-        for patch in change.extras.roles.values_mut() {
+        change.root.sharing.unset.insert("protect_for");
+        for patch in change.roles.values_mut().flatten() {
             patch.sharing.set = sharing();
         }
     }
@@ -71,16 +71,16 @@ pub(super) fn records() -> Vec<Part> {
     let role = rng.role();
     let mut parts = extras::records();
     if let [Part::Meta(meta), Part::Role(record), ..] = &mut parts[..] {
-        meta.root_extras.sharing = sharing().into();
+        meta.root.sharing = sharing().into();
         let explicit = [Inheritable::Reclaim].into();
-        record.extras.sharing = Sharing {
+        record.quota.sharing = Sharing {
             explicit,
             ..sharing()
         }
         .into();
     }
-    let mut spec = ExtendedSpec::default();
-    spec.details.preemption_cost = Some(cost());
+    let mut spec = TaskSpec::default();
+    spec.preemption_cost = Some(cost());
     parts.push(Part::Run(run(rng, &Arc::new(spec))));
     let mut usage = Box::<RoleUsage>::default();
     usage.own.held.insert(Kind::Cpu, 1000);

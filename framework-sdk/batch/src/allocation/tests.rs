@@ -1,6 +1,6 @@
 use mete_proto::batch::v1::{JobState, SlurmRequest};
 use mete_sdk::model::{Bytes, MilliCpu, Resources, StatusSource, Timestamp};
-use mete_sdk::{Code, ExtendedUpdate, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, TaskUpdate, TaskPhase};
 
 use super::inventory::Node;
 use super::*;
@@ -82,7 +82,7 @@ fn attempt_ends_with_last_run() {
         for (at, (rank, (phase, reason))) in (1..).zip(ends) {
             assert_eq!(queue.find("1").expect("the job").state(), JobState::Running);
             let run = run_at(&first, rank).expect("a run");
-            let update = ExtendedUpdate::from(TaskUpdate {
+            let update = TaskUpdate {
                 task: run.task.clone(),
                 attempt: 1,
                 sequence: 1,
@@ -96,7 +96,7 @@ fn attempt_ends_with_last_run() {
                 coalesced: false,
                 agent: None,
                 claim: None,
-            });
+            };
             queue.update(&update, update.at);
             assert_eq!(queue.endings.awaits_companions(&run), at == 1);
         }

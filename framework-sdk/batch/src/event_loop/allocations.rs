@@ -385,7 +385,7 @@ impl EventLoop {
         let launches = plan.launch_allocation(&start, first, &nodes, self.shared.now());
         for (slot, mut launch) in slots.into_iter().zip(launches) {
             plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
-            offers.launch_extended(slot, launch);
+            offers.launch_as(slot, launch);
             *self.in_flight.entry(name.to_owned()).or_default() += 1;
         }
         self.shared.change(|queue| queue.touch_demand(name));

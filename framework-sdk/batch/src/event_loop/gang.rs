@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use mete_sdk::model::details::NodeGroup;
+use mete_sdk::model::task::NodeGroup;
 use mete_sdk::{Offers, RunId};
 
 use super::{EventLoop, attempt_in};
@@ -157,9 +157,9 @@ impl EventLoop {
             launch.environment.extend(variables);
             plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
             if let Some((name, size)) = map.node_group.clone().zip(on_node.get(&slot.node)) {
-                Arc::make_mut(&mut launch.details).node_group = Some(NodeGroup::new(name, *size));
+                Arc::make_mut(&mut launch.spec).node_group = Some(NodeGroup::new(name, *size));
             }
-            offers.launch_extended(slot, launch);
+            offers.launch_as(slot, launch);
         }
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();
         *in_flight = in_flight.saturating_add(launched);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mete_sdk::model::Timestamp;
 use mete_sdk::{
-    Code, Error, Event, Events, ExtendedUpdate, LaunchVerdict, Offer, Offers, Reason, Refuse,
+    Code, Error, Event, Events, TaskUpdate, LaunchVerdict, Offer, Offers, Reason, Refuse,
     Result, RunId, Session, Slot, TaskPhase,
 };
 use tokio::sync::mpsc;
@@ -317,11 +317,7 @@ impl EventLoop {
         Ok(())
     }
 
-    async fn updates(&mut self, updates: Vec<mete_sdk::TaskUpdate>, iteration: &mut Iteration) {
-        let mut updates: Vec<ExtendedUpdate> = updates
-            .into_iter()
-            .map(|it| self.session.extend(it))
-            .collect();
+    async fn updates(&mut self, mut updates: Vec<TaskUpdate>, iteration: &mut Iteration) {
         if updates.iter().any(|it| it.phase == TaskPhase::Failed) {
             self.list_nodes(node_list::MAX_AGE).await;
         }
@@ -438,7 +434,7 @@ impl EventLoop {
             launched = launched.saturating_add(1);
             let mut launch = plan.launch_in(&start, &slot, self.shared.now());
             plan.name_gpus(&mut launch, &slot, &self.shared.inventory);
-            offers.launch_extended(slot, launch);
+            offers.launch_as(slot, launch);
         }
         unused.into_iter().for_each(|slot| offers.put_back(slot));
         let in_flight = self.in_flight.entry(name.to_owned()).or_default();

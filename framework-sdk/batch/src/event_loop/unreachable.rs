@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_sdk::model::{AgentId, Timestamp};
-use mete_sdk::{AgentCondition, ExtendedUpdate, RunId};
+use mete_sdk::{AgentCondition, TaskUpdate, RunId};
 use tokio::time::Instant;
 
 use super::EventLoop;
@@ -78,7 +78,7 @@ impl EventLoop {
     }
 
     /// Forgets the nodes whose last runs have ended. The masters report no change of such a node.
-    pub(super) fn follow_ends(&mut self, updates: &[ExtendedUpdate]) {
+    pub(super) fn follow_ends(&mut self, updates: &[TaskUpdate]) {
         let agents = updates.iter().filter_map(|it| it.agent);
         for agent in BTreeSet::from_iter(agents.filter(|it| self.unreachable.contains_key(it))) {
             self.follow_nodes(Some(agent));

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mete_sdk::model::StatusSource;
-use mete_sdk::{Code, Exit, ExtendedUpdate, TaskPhase};
+use mete_sdk::{Code, Exit, TaskUpdate, TaskPhase};
 
 use crate::job::element::State;
 
@@ -43,7 +43,7 @@ pub(crate) struct AttemptHistory {
 }
 
 /// Whether a run was lost with its node. Such a status has the time of the node's last contact.
-pub(crate) fn is_node_loss(end: &ExtendedUpdate) -> bool {
+pub(crate) fn is_node_loss(end: &TaskUpdate) -> bool {
     let is_from_masters = matches!(end.source, StatusSource::Master | StatusSource::Operator);
     end.phase == TaskPhase::Lost && (is_from_masters || end.reason == Some(Code::NodeRebooted))
 }

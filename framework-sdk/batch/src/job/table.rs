@@ -12,7 +12,7 @@ use mete_common::clock::Step;
 use mete_jobs::array::read_indices;
 use mete_jobs::submit::job::name_of;
 use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Code, ExtendedUpdate, RunId};
+use mete_sdk::{Code, TaskUpdate, RunId};
 
 use crate::job::element::{Attempt, State};
 use crate::job::{Job, Ownership};
@@ -374,7 +374,7 @@ impl JobTable {
 
     /// The time of a status on the queue's clock. Its sender's time is used if it is plausible,
     /// because the status may have been under way for long.
-    pub(crate) fn local_time(&self, update: &ExtendedUpdate, now: Timestamp) -> Timestamp {
+    pub(crate) fn local_time(&self, update: &TaskUpdate, now: Timestamp) -> Timestamp {
         let mut earliest = Timestamp(0);
         if let Some((number, at)) = self.locate(&update.run())
             && let Some(job) = self.get(&number)

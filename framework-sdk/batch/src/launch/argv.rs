@@ -3,8 +3,7 @@
 
 use mete_jobs::step_helper::{ARGUMENT, TASK};
 use mete_proto::batch::v1::JobSpec;
-use mete_sdk::model::details::{Exec, Redirect, TaskFile};
-use mete_sdk::model::legacy;
+use mete_sdk::model::task::{Exec, Redirect, TaskFile};
 
 use crate::job::Job;
 use crate::launch::launcher;
@@ -48,9 +47,11 @@ pub(crate) fn command(job: &Job, spec: &JobSpec) -> (Exec, Vec<String>) {
         exec.mete.push("--".to_owned());
         if session.spawns {
             // Each element has its own files, so the executor opens them.
-            let mut each = Exec::default();
-            each.redirect = std::mem::take(&mut exec.redirect);
-            exec.mete.extend(legacy::argv::write(&each, &[]));
+            let files = std::mem::take(&mut exec.redirect);
+            let options = [(files.stdout, "--stdout"), (files.stderr, "--stderr"), (files.append, "--append")];
+            let options = options.into_iter().filter(|it| it.0).map(|it| it.1);
+            let words = ["mete:exec"].into_iter().chain(options).chain(["--"]);
+            exec.mete.extend(words.map(str::to_owned));
         }
     }
     (exec, command)
@@ -78,7 +79,7 @@ pub(crate) fn has_steps(spec: &JobSpec) -> bool {
 fn script(spec: &JobSpec) -> TaskFile {
     let name = spec.command.first().and_then(|it| it.rsplit('/').next());
     let name = name.filter(|name| TaskFile::is_valid_name(name));
-    TaskFile::new(name.unwrap_or("script"), &spec.script)
+    TaskFile::new(name.unwrap_or("script"), spec.script.as_str())
 }
 
 /// The argv for a script that 0.1.0 stored. It may rely on how it was run then: as `-c TEXT`,
@@ -104,6 +105,7 @@ fn inline(spec: &JobSpec) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use mete_proto::batch::v1::{OutputFiles, Session};
+    use mete_proto::convert::migrate;
     use mete_sdk::model::Timestamp;
 
     use super::*;
@@ -153,7 +155,9 @@ mod tests {
             change(&mut spec);
             let job = Job::new(1, spec, String::new(), Timestamp(0)).expect("a job");
             let (exec, command) = command(&job, &job.spec);
-            assert_eq!(legacy::argv::write(&exec, &command).join(" "), expected);
+            let expected = Vec::from_iter(expected.split(' ').map(str::to_owned));
+            let (wanted, words) = migrate::argv(&expected).unwrap_or((Exec::default(), &expected));
+            assert_eq!((&exec, command.join(" ")), (&wanted, words.join(" ")));
             assert_eq!(needs_exec(&job.spec), !exec.is_empty());
         }
     }

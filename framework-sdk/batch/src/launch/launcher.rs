@@ -4,7 +4,7 @@
 //! Each element appears as a separate host even if several share a node, so that every rank runs in
 //! its own element's cgroup.
 
-use mete_sdk::model::details::{Exec, TaskFile};
+use mete_sdk::model::task::{Exec, TaskFile};
 
 use crate::job::Job;
 

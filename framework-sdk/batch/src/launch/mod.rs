@@ -17,9 +17,9 @@ use mete_jobs::pattern::Names;
 use mete_jobs::step_helper::NODE_ADDRESS;
 use mete_proto::batch::v1::{AllocatedNode, Element, OutputFiles, SlurmAmounts, SlurmRequest};
 use mete_proto::exec::{APPEND, ERROR, OUTPUT};
-use mete_sdk::model::details::{Exec, ExtendedSpec, TaskDetails};
+use mete_sdk::model::task::Exec;
 use mete_sdk::model::{Span, TaskSpec, Timestamp};
-use mete_sdk::{ExtendedLaunch, Launch, RunId, Slot};
+use mete_sdk::{Launch, RunId, Slot};
 
 use self::task_spec::{TIME_LIMIT, WAIT_FOR_NODE, task_spec};
 use crate::allocation::inventory::Inventory;
@@ -129,9 +129,8 @@ pub(crate) fn output_paths(job: &Job, element: &Element) -> Option<OutputFiles> 
 #[derive(Debug)]
 pub(crate) struct LaunchTemplate {
     pub(crate) spec: Arc<TaskSpec>,
-    details: Arc<TaskDetails>,
     /// In a job with a launcher, the spec of every rank but the first.
-    idle: Option<(Arc<TaskSpec>, Arc<TaskDetails>)>,
+    idle: Option<Arc<TaskSpec>>,
     number: u64,
     id: String,
     name: String,
@@ -182,25 +181,17 @@ fn assign(
     }
 }
 
-/// The spec and details of a run that only holds its node.
-fn idle(
-    mut spec: TaskSpec,
-    details: &TaskDetails,
-    has_steps: bool,
-) -> (Arc<TaskSpec>, Arc<TaskDetails>) {
+/// The spec of a run that only holds its node.
+fn idle(mut spec: TaskSpec, has_steps: bool) -> Arc<TaskSpec> {
     spec.command = launcher::IDLE.map(str::to_owned).to_vec();
-    let mut details = details.clone();
-    details.exec = Exec::default();
-    details.exec.slurm = has_steps;
-    (Arc::new(spec), Arc::new(details))
+    spec.exec = Exec::default();
+    spec.exec.slurm = has_steps;
+    Arc::new(spec)
 }
 
 impl LaunchTemplate {
     pub(crate) fn of(job: &Job) -> Self {
-        let ExtendedSpec {
-            base: mut spec,
-            details,
-        } = task_spec(job);
+        let mut spec = task_spec(job);
         let (request, node) = (job.spec.slurm.clone(), job.fixed_node());
         let mut slurm = job.spec.slurm_names.then(|| variables::of_job(job));
         if let Some(own) = &mut slurm {
@@ -221,11 +212,10 @@ impl LaunchTemplate {
                 own.push(("SLURM_NTASKS", Some("1".to_owned())));
             }
         }
-        let idle = || idle(spec.clone(), &details, argv::has_steps(&job.spec));
+        let idle = || idle(spec.clone(), argv::has_steps(&job.spec));
         Self {
             idle: job.spec.launcher.then(idle),
             spec: Arc::new(spec),
-            details: Arc::new(details),
             number: job.number,
             id: job.name.clone(),
             name: job.full_name().to_owned(),
@@ -244,14 +234,10 @@ impl LaunchTemplate {
     }
 
     /// The launch of one element on a node.
-    pub(crate) fn launch(&self, start: &Start, node: &str, now: Timestamp) -> ExtendedLaunch {
+    pub(crate) fn launch(&self, start: &Start, node: &str, now: Timestamp) -> Launch {
         let idle = self.idle.clone().filter(|_| start.rank > 0);
-        let (spec, details) =
-            idle.unwrap_or_else(|| (Arc::clone(&self.spec), Arc::clone(&self.details)));
-        let mut launch = ExtendedLaunch {
-            base: Launch::new(start.run.clone(), spec),
-            details,
-        };
+        let spec = idle.unwrap_or_else(|| Arc::clone(&self.spec));
+        let mut launch = Launch::new(start.run.clone(), spec);
         let labels = &mut launch.labels;
         labels.insert("job".to_owned(), self.id.clone());
         labels.insert("element".to_owned(), start.index.to_string());
@@ -279,7 +265,7 @@ impl LaunchTemplate {
             set("METE_INDEX", start.index.to_string());
         }
         // Profiles export the login host's name. Slurm replaces it only for a batch script.
-        if self.request.is_some() && self.details.exec.script.is_some() {
+        if self.request.is_some() && self.spec.exec.script.is_some() {
             set("HOSTNAME", node.to_owned());
         }
         if start.appends && self.files != OutputFiles::default() {
@@ -375,10 +361,10 @@ impl LaunchTemplate {
         slot: &Slot,
         nodes: &[AllocatedNode],
         now: Timestamp,
-    ) -> Vec<ExtendedLaunch> {
+    ) -> Vec<Launch> {
         let mut first = self.launch_in(start, slot, now);
         if nodes.len() > 1
-            && let Some(cost) = &mut Arc::make_mut(&mut first.details).preemption_cost
+            && let Some(cost) = &mut Arc::make_mut(&mut first.spec).preemption_cost
         {
             cost.group = Some(start.run.to_string());
         }
@@ -405,12 +391,12 @@ impl LaunchTemplate {
             terminal: false,
             ..spec.clone()
         };
-        let companion = idle(companion, &first.details, true);
+        let companion = idle(companion, true);
         let launches = nodes.iter().enumerate().filter_map(|(rank, node)| {
             let mut launch = first.clone();
             if rank > 0 {
                 launch.run = allocation::run_at(&start.run, rank)?;
-                (launch.base.spec, launch.details) = companion.clone();
+                launch.spec = Arc::clone(&companion);
                 launch.environment.remove(STOP_NOTICE);
                 launch.environment.remove(mete_proto::exec::START_NOTICE);
             }
@@ -451,7 +437,7 @@ impl LaunchTemplate {
     }
 
     /// The launch of one element in a slot, which may shorten its time limit.
-    pub(crate) fn launch_in(&self, start: &Start, slot: &Slot, now: Timestamp) -> ExtendedLaunch {
+    pub(crate) fn launch_in(&self, start: &Start, slot: &Slot, now: Timestamp) -> Launch {
         let mut launch = self.launch(start, &slot.node, now);
         let limits = self
             .limit_in(&start.partition)
@@ -489,7 +475,7 @@ mod tests {
         let plan = LaunchTemplate::of(queue.find(&job.name).expect("it is there"));
         let starts = std::iter::from_fn(|| queue.start_next(&job.name, Attempt::default()));
         let launches = starts.map(|start| plan.launch(&start, "n7", Timestamp(5)));
-        launches.map(|launch| launch.base.environment).collect()
+        launches.map(|launch| launch.environment).collect()
     }
 
     #[test]

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use mete_jobs::submit::export::{DEFAULT_THREADS, EXPORT_ALL, THREADS};
 use mete_proto::batch::v1::JobSpec;
-use mete_proto::convert::{At, read_disk_io, read_group, read_spec, whole, write_extended_spec};
+use mete_proto::convert::{At, read_disk_io, read_group, read_submitted_spec, whole, write_spec};
 use mete_proto::types::v1::ContainerGroup;
 use mete_sdk::TaskSpec;
-use mete_sdk::model::ExtendedSpec;
+use mete_sdk::model::task::USER_LABEL;
 
 use crate::job::{Job, Ownership};
 use crate::launch::argv;
@@ -49,13 +49,13 @@ pub(crate) fn check_task(job: &Job) -> Result<(), String> {
         );
     }
     read_disk_io(job.spec.io.as_ref()).check()?;
-    let mut wire = write_extended_spec(&task_spec(job));
+    let mut wire = write_spec(&task_spec(job));
     // Use the containers as submitted, so that all their faults are reported.
     wire.containers = containers(job);
     if wire.containers.is_some() {
         wire.command.clear();
     }
-    whole(|faults| read_spec(wire, At::root("spec"), faults))
+    whole(|faults| read_submitted_spec(wire, At::root("spec"), faults))
         .map(drop)
         .map_err(|faults| faults.to_string())
 }
@@ -104,7 +104,7 @@ fn defaults(spec: &JobSpec) -> Vec<(&'static str, String)> {
     defaults
 }
 
-pub(crate) fn task_spec(job: &Job) -> ExtendedSpec {
+pub(crate) fn task_spec(job: &Job) -> mete_sdk::model::TaskSpec {
     let full = job.full_spec();
     let (exec, command) = argv::command(job, &full);
     let mut spec = TaskSpec::command(&job.spec.name, command)
@@ -141,13 +141,13 @@ pub(crate) fn task_spec(job: &Job) -> ExtendedSpec {
         let code = u8::try_from(fake.exit_code).unwrap_or(u8::MAX);
         spec = spec.fake(Duration::from_millis(fake.run_ms), code);
     }
-    let mut run = ExtendedSpec::from(spec.run);
-    run.details.preemption_cost = Some(job.preemption_cost());
-    run.details.io = read_disk_io(job.spec.io.as_ref());
+    let mut run = spec.run;
+    run.preemption_cost = Some(job.preemption_cost());
+    run.io = read_disk_io(job.spec.io.as_ref());
     if job.ownership == Ownership::Verified {
         run.user.clone_from(&job.spec.user);
     } else if !job.spec.user.is_empty() {
-        run.details.accounting_user = Some(job.spec.user.clone());
+        run.labels.insert(USER_LABEL.to_owned(), job.spec.user.clone());
     }
     if let Some(group) = containers(job) {
         // Invalid containers were rejected at submission.
@@ -155,7 +155,7 @@ pub(crate) fn task_spec(job: &Job) -> ExtendedSpec {
         run.containers = read.ok().map(Box::new);
         run.command.clear();
     } else {
-        run.details.exec = exec;
+        run.exec = exec;
     }
     run
 }

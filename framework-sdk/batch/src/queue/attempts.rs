@@ -2,7 +2,7 @@
 
 use mete_proto::batch::v1::MailEvent;
 use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, TaskUpdate, RunId, TaskPhase};
 
 use super::gang::running;
 use super::{Queue, Start, end_rules, gang_ends, unreachable};
@@ -109,7 +109,7 @@ impl Queue {
     }
 
     /// Applies a task status. Statuses of older attempts or unknown jobs are ignored.
-    pub(crate) fn update(&mut self, update: &ExtendedUpdate, now: Timestamp) {
+    pub(crate) fn update(&mut self, update: &TaskUpdate, now: Timestamp) {
         let update = &*unreachable::as_node_loss(update);
         self.reopen_for_late_result(update, now);
         self.update_mark(&update.run(), (update.reason, &update.message), now);
@@ -125,7 +125,7 @@ impl Queue {
     fn mark_running(
         &mut self,
         (number, at): (u64, usize),
-        update: &ExtendedUpdate,
+        update: &TaskUpdate,
         now: Timestamp,
     ) -> Option<()> {
         let job = self.jobs.get_mut(&number)?;
@@ -159,7 +159,7 @@ impl Queue {
     }
 
     /// Applies the status of an attempt.
-    pub(super) fn apply(&mut self, update: &ExtendedUpdate, now: Timestamp) {
+    pub(super) fn apply(&mut self, update: &TaskUpdate, now: Timestamp) {
         let Some((number, at)) = self.jobs.locate(&update.run()) else {
             return;
         };
@@ -345,7 +345,7 @@ impl Queue {
 }
 
 /// Records how a run ended. A requested kill gets no reason.
-fn note_end(current: &mut Attempt, update: &ExtendedUpdate, cancelling: bool) {
+fn note_end(current: &mut Attempt, update: &TaskUpdate, cancelling: bool) {
     let was_requested = |code: &Code| cancelling && *code == Code::KilledByFramework;
     let reason = update.reason.filter(|code| !was_requested(code));
     current.ended = update.at;

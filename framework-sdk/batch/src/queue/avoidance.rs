@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_common::clock::Step;
 use mete_proto::batch::v1::JobState;
-use mete_sdk::model::details::ExecFailure;
+use mete_sdk::model::task::ExecFailure;
 use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, TaskUpdate, RunId, TaskPhase};
 
 use super::Queue;
 use super::failures::{Failures, MAX_ATTEMPTS, MAX_CAUSE_BYTES, Names};
@@ -39,7 +39,7 @@ struct FailedStart<'a> {
     owner: &'a Job,
     at: usize,
     node: &'a str,
-    update: &'a ExtendedUpdate,
+    update: &'a TaskUpdate,
 }
 
 /// An element's failed starts during outages.
@@ -147,7 +147,7 @@ impl Avoidance {
         jobs: &JobTable,
         outbox: &mut Outbox,
         (number, at): (u64, usize),
-        update: &ExtendedUpdate,
+        update: &TaskUpdate,
         now: Timestamp,
     ) -> Option<()> {
         let job = jobs.get(&number).filter(|_| !is_failed_start(update))?;
@@ -184,7 +184,7 @@ impl Avoidance {
         &mut self,
         jobs: &mut JobTable,
         (number, at): (u64, usize),
-        update: &ExtendedUpdate,
+        update: &TaskUpdate,
         usual: Next,
         now: Timestamp,
     ) -> Option<Remedy> {
@@ -345,7 +345,7 @@ fn failures_of<'a>(all: &'a mut BTreeMap<u64, Failures>, job: &Job) -> &'a mut F
 }
 
 /// Whether the status says that the command never ran.
-fn is_failed_start(update: &ExtendedUpdate) -> bool {
+fn is_failed_start(update: &TaskUpdate) -> bool {
     matches!(update.reason, Some(Code::ExecFailed | Code::PrepareFailed))
         || update.details.exec_failure.is_some()
 }
@@ -381,7 +381,7 @@ impl Queue {
     pub(super) fn note_failure(
         &mut self,
         (number, at): (u64, usize),
-        update: &ExtendedUpdate,
+        update: &TaskUpdate,
         usual: Next,
         now: Timestamp,
     ) -> Option<Next> {

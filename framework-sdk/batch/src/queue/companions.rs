@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_proto::batch::v1::AllocatedNode;
 use mete_sdk::model::Timestamp;
-use mete_sdk::model::details::{StepState, Steps};
-use mete_sdk::{Code, ExtendedUpdate, RunId, RunInfo, TaskPhase};
+use mete_sdk::model::task::{StepState, Steps};
+use mete_sdk::{Code, TaskUpdate, RunId, RunInfo, TaskPhase};
 
 use super::Queue;
 use crate::allocation::{LABEL, read_label, run_at, split_run};
@@ -21,7 +21,7 @@ use crate::sessions::framework_status;
 
 /// The terminal statuses of the allocations that are ending, by first run and rank.
 #[derive(Debug, Default)]
-pub(crate) struct Endings(BTreeMap<RunId, BTreeMap<usize, ExtendedUpdate>>);
+pub(crate) struct Endings(BTreeMap<RunId, BTreeMap<usize, TaskUpdate>>);
 
 impl Endings {
     /// Whether a run's statuses must stay unacknowledged.
@@ -39,8 +39,8 @@ impl Endings {
         &mut self,
         jobs: &JobTable,
         outbox: &mut Outbox,
-        update: &'a ExtendedUpdate,
-    ) -> Option<Cow<'a, ExtendedUpdate>> {
+        update: &'a TaskUpdate,
+    ) -> Option<Cow<'a, TaskUpdate>> {
         if !update.is_terminal() {
             return Some(Cow::Borrowed(update));
         }
@@ -72,9 +72,9 @@ pub(crate) fn companions(jobs: &JobTable, runs: &[RunId]) -> Vec<RunId> {
 
 /// The status of a whole attempt: the command's, unless a companion caused its end.
 fn combine(
-    mut ends: BTreeMap<usize, ExtendedUpdate>,
+    mut ends: BTreeMap<usize, TaskUpdate>,
     nodes: &[AllocatedNode],
-) -> Option<ExtendedUpdate> {
+) -> Option<TaskUpdate> {
     let steps = ends
         .iter_mut()
         .filter_map(|(rank, it)| Some((*rank, *it.details.steps.take()?)));
@@ -98,7 +98,7 @@ fn combine(
     let stalls = (ends.values().chain([&first])).filter_map(|it| it.details.stalls.as_deref());
     let stalls = stalls.copied().reduce(|a, b| a.zip_with(b, u64::max));
     first.details.stalls = stalls.map(Box::new);
-    let was_killed = |it: &ExtendedUpdate| it.reason == Some(Code::KilledByFramework);
+    let was_killed = |it: &TaskUpdate| it.reason == Some(Code::KilledByFramework);
     let has_failed = first.phase == TaskPhase::Failed && first.reason != Some(Code::TimeLimit);
     let causes = ends.into_iter().filter(|(_, it)| {
         let is_loss = it.phase == TaskPhase::Lost

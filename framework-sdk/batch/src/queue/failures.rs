@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_common::clock::Step;
 use mete_common::hostlist;
-use mete_sdk::model::details::ExecFailure;
+use mete_sdk::model::task::ExecFailure;
 use mete_sdk::model::{Span, Timestamp};
 
 use crate::allocation::inventory::Node;

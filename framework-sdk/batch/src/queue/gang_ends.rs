@@ -4,7 +4,7 @@
 //! failed. The failure is undone if one of the members being killed turns out to be lost.
 
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, ExtendedUpdate, TaskPhase};
+use mete_sdk::{Code, TaskUpdate, TaskPhase};
 
 use super::gang::running;
 use super::{Queue, end_rules};
@@ -75,7 +75,7 @@ impl Queue {
     pub(super) fn undo_gang_failure(
         &mut self,
         (number, at): (u64, usize),
-        update: &ExtendedUpdate,
+        update: &TaskUpdate,
         now: Timestamp,
     ) {
         if update.phase != TaskPhase::Lost && update.reason != Some(Code::SupervisorLost) {

@@ -6,8 +6,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 
 use mete_jobs::step_helper::INPUT;
-use mete_sdk::ExtendedUpdate;
-use mete_sdk::model::details::ExecFailure;
+use mete_sdk::TaskUpdate;
+use mete_sdk::model::task::ExecFailure;
 
 use crate::job::Job;
 
@@ -94,7 +94,7 @@ impl Need {
 
     /// The widest need that covers all that this failed start may have lacked. With a wider one,
     /// other jobs' starts would vouch for this job's own mistake.
-    pub(super) fn unmet(job: &Job, failure: &ExtendedUpdate) -> Self {
+    pub(super) fn unmet(job: &Job, failure: &TaskUpdate) -> Self {
         let spec = job.full_spec();
         let has_devices = spec.shape.iter().any(|it| !it.devices.is_empty());
         let is_plain = spec.containers.is_none() && !has_devices;

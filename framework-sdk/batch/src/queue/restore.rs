@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mete_proto::batch::v1::{AllocatedNode, NumbersRecord};
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, TaskUpdate, RunId, TaskPhase};
 use prost::Message as _;
 
 use super::Queue;
@@ -82,13 +82,13 @@ impl Restore {
 }
 
 /// Whether a recalled status can stand as its element's result.
-fn is_result(job: &Job, end: &ExtendedUpdate) -> bool {
+fn is_result(job: &Job, end: &TaskUpdate) -> bool {
     let has_failed = end.phase == TaskPhase::Failed && end.exit.is_some() && !job.spec.gang;
     end.phase == TaskPhase::Finished || has_failed
 }
 
 /// Whether a recalled status shows that a `--no-requeue` job may have run.
-fn forbids_rerun(job: &Job, end: &ExtendedUpdate) -> bool {
+fn forbids_rerun(job: &Job, end: &TaskUpdate) -> bool {
     let was_live = matches!(
         end.phase,
         TaskPhase::Running | TaskPhase::Finishing | TaskPhase::Lost
@@ -209,11 +209,11 @@ impl Queue {
 
     /// Applies the ends of attempts that began after the backup. A gang needs those of all ranks.
     /// A `--no-requeue` element that began and has no result is lost.
-    pub(crate) fn recall(&mut self, ends: Vec<(Attempt, ExtendedUpdate)>, now: Timestamp) {
-        let mut by_job: BTreeMap<u64, BTreeMap<usize, (Attempt, ExtendedUpdate)>> = BTreeMap::new();
+    pub(crate) fn recall(&mut self, ends: Vec<(Attempt, TaskUpdate)>, now: Timestamp) {
+        let mut by_job: BTreeMap<u64, BTreeMap<usize, (Attempt, TaskUpdate)>> = BTreeMap::new();
         let mut companions: BTreeMap<RunId, BTreeMap<usize, Attempt>> = BTreeMap::new();
         for (placement, mut end) in ends {
-            end.base.at = self.jobs.local_time(&end, now);
+            end.at = self.jobs.local_time(&end, now);
             let (first, rank) = split_run(&end.run());
             if rank > 0 {
                 companions.entry(first).or_default().insert(rank, placement);
@@ -237,7 +237,7 @@ impl Queue {
             }
             for (at, (placement, end)) in &mut ends {
                 if is_partial || !is_result(job, end) {
-                    let lost = &mut end.base;
+                    let lost = &mut end;
                     (lost.phase, lost.reason) = (TaskPhase::Lost, Some(Code::NotOnNode));
                     "it started after the restored backup, and must not run twice"
                         .clone_into(&mut lost.message);

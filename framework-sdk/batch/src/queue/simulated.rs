@@ -12,7 +12,7 @@ use mete_proto::framework::v1::Offer;
 use mete_sdk::model::constraints::NODE;
 use mete_sdk::model::policy::Policy;
 use mete_sdk::model::{Claim, ClaimId, Inventory, Status, Timestamp};
-use mete_sdk::{Code, ExtendedLaunch, ExtendedUpdate, RunId, TaskUpdate};
+use mete_sdk::{Code, Launch, TaskUpdate, RunId};
 
 use crate::admission::{Admission, Waived};
 use crate::allocation::inventory::Node;
@@ -183,7 +183,7 @@ impl SimulatedQueue {
     }
 
     /// The launches for the slots of one claim, each of which is given as its offer.
-    pub fn launch(&mut self, claim: &str, slots: &[&Offer], now: Timestamp) -> Vec<ExtendedLaunch> {
+    pub fn launch(&mut self, claim: &str, slots: &[&Offer], now: Timestamp) -> Vec<Launch> {
         let name = job_of(claim);
         let Ok(job) = self.queue.find(name) else {
             return Vec::new();
@@ -238,7 +238,7 @@ impl SimulatedQueue {
             agent: None,
             claim: None,
         };
-        self.queue.update(&ExtendedUpdate::from(base), now);
+        self.queue.update(&base, now);
     }
 }
 

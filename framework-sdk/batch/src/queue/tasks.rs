@@ -3,7 +3,7 @@
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
-use mete_sdk::model::details::ExecFailure;
+use mete_sdk::model::task::ExecFailure;
 use mete_sdk::{Code, RunId, TaskPhase};
 
 use super::Queue;

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 
 use mete_common::shell::quote;
 use mete_sdk::model::{Span, StatusSource, Timestamp};
-use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, TaskUpdate, RunId, TaskPhase};
 
 use super::Queue;
 use crate::allocation::split_run;
@@ -110,7 +110,7 @@ impl Queue {
     /// Makes an attempt that was given up current again, if `update` shows that it had ended by
     /// itself and no other attempt has begun. The end of a run with peers says little, since they
     /// were killed under it.
-    pub(super) fn reopen_for_late_result(&mut self, update: &ExtendedUpdate, now: Timestamp) {
+    pub(super) fn reopen_for_late_result(&mut self, update: &TaskUpdate, now: Timestamp) {
         let has_exited = matches!(update.phase, TaskPhase::Finished | TaskPhase::Failed);
         if !has_exited || update.exit.is_none() || self.lost_nodes.timeout.is_none() {
             return;
@@ -144,7 +144,7 @@ impl Queue {
 }
 
 /// A run that stopped itself for lack of contact counts as lost with its node, not as cancelled.
-pub(super) fn as_node_loss(update: &ExtendedUpdate) -> Cow<'_, ExtendedUpdate> {
+pub(super) fn as_node_loss(update: &TaskUpdate) -> Cow<'_, TaskUpdate> {
     let mut update = Cow::Borrowed(update);
     if update.reason == Some(Code::OutOfContact) {
         update.to_mut().phase = TaskPhase::Lost;

@@ -8,7 +8,7 @@ use mete_jobs::step_helper::Target;
 use mete_proto::batch::v1::{JobSpec, Warned};
 use mete_sdk::model::quota::TicketId;
 use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Code, ExtendedUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, TaskUpdate, RunId, TaskPhase};
 
 use crate::job::Job;
 use crate::job::element::{Attempt, State};
@@ -105,7 +105,7 @@ impl Warnings {
     pub(super) fn end_of(
         &mut self,
         (job, at): (u64, usize),
-        update: &ExtendedUpdate,
+        update: &TaskUpdate,
         current: &mut Attempt,
     ) -> End {
         let ticket = self.tickets.remove(&(job, at, update.attempt));

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_proto::batch::v1 as wire;
-use mete_proto::convert::{read_status_details, write_status_details};
+use mete_proto::convert::{migrate, write_status_details};
 use mete_sdk::model::{Bytes, Timestamp, Usage};
 use mete_sdk::store::Write;
 use prost::Message;
@@ -557,7 +557,7 @@ pub(crate) fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -
             ended: Timestamp(ended.ended_ms),
             reason: ended.reason.clone(),
             message: ended.message.clone(),
-            details: read_status_details(ended.details.as_deref()),
+            details: migrate::status_details(ended.details.as_deref(), &ended.reason, &ended.message),
             usage: ended.usage.map(|usage| Usage {
                 cpu_ms: usage.cpu_ms,
                 memory_peak: Bytes(usage.memory_peak_bytes),

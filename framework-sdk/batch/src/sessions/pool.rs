@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::{StatusSource, Timestamp};
-use mete_sdk::{Code, Exit, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, Exit, TaskUpdate, RunId, TaskPhase};
 
 use super::{Executor, MAX_ANSWER_BYTES, MAX_JOB_ANSWER_BYTES, Order, Sessions};
 use crate::job::Job;
@@ -235,9 +235,9 @@ impl Sessions {
         &mut self,
         jobs: &JobTable,
         (number, at): (u64, usize),
-        end: &ExtendedUpdate,
+        end: &TaskUpdate,
         is_requeued: bool,
-    ) -> Option<ExtendedUpdate> {
+    ) -> Option<TaskUpdate> {
         let session = self.open.get_mut(&number)?;
         let work = session.executors.remove(&at).and_then(|it| it.work);
         // A task that runs out of memory kills its executor, and the task is at fault.
@@ -315,8 +315,8 @@ pub(crate) fn framework_status(
     reason: Option<Code>,
     message: String,
     at: Timestamp,
-) -> ExtendedUpdate {
-    ExtendedUpdate::from(TaskUpdate {
+) -> TaskUpdate {
+    TaskUpdate {
         task: run.task.clone(),
         attempt: run.attempt,
         sequence: 0,
@@ -330,5 +330,5 @@ pub(crate) fn framework_status(
         coalesced: false,
         agent: None,
         claim: None,
-    })
+    }
 }

@@ -2,7 +2,7 @@
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, Exit, ExtendedUpdate, RunId, TaskPhase, TaskUpdate};
+use mete_sdk::{Code, Exit, TaskUpdate, RunId, TaskPhase};
 
 use super::framework_status;
 use super::reuse::configures_executor;
@@ -55,7 +55,7 @@ pub(crate) fn task_of(
     }
     let mut own = LaunchTemplate::of(job)
         .launch(start, node, Timestamp::default())
-        .base
+        
         .environment;
     own.insert("METE_JOB".to_owned(), job.name.clone());
     let limit = Some(job.spec.time_limit_ms).filter(|it| *it > 0);
@@ -85,7 +85,7 @@ pub(crate) fn running_attempt(placement: Attempt, attempt: u32, now: Timestamp) 
 }
 
 /// Converts a task's result to a status.
-pub(crate) fn ended(run: &RunId, result: &wire::TaskResult) -> ExtendedUpdate {
+pub(crate) fn ended(run: &RunId, result: &wire::TaskResult) -> TaskUpdate {
     use wire::Outcome;
     let number = u8::try_from(result.exit.unsigned_abs())
         .unwrap_or(u8::MAX)
@@ -118,8 +118,8 @@ pub(crate) fn ended(run: &RunId, result: &wire::TaskResult) -> ExtendedUpdate {
     } else {
         result.output.clone()
     };
-    ExtendedUpdate::from(TaskUpdate {
+    TaskUpdate {
         exit,
-        ..framework_status(run, phase, reason, message, Timestamp(result.ended_ms)).base
-    })
+        ..framework_status(run, phase, reason, message, Timestamp(result.ended_ms))
+    }
 }

@@ -38,12 +38,12 @@ fn details_survive_restart() {
             .start_next(&name, attempt_on(node))
             .expect("a start")
             .run;
-        let update = ExtendedUpdate::from(TaskUpdate {
+        let update = TaskUpdate {
             at: Timestamp(2_000),
-            ..began(&run).base
-        });
+            ..began(&run)
+        };
         queue.update(&update, NOW);
-        let update = ExtendedUpdate::from(TaskUpdate {
+        let update = TaskUpdate {
             message: message.to_owned(),
             at: Timestamp(61_000),
             usage: Some(Usage {
@@ -51,8 +51,8 @@ fn details_survive_restart() {
                 memory_peak: Bytes(1 << 30),
                 wall_ms: 59_000,
             }),
-            ..ended(&run, phase, reason, exit).base
-        });
+            ..ended(&run, phase, reason, exit)
+        };
         queue.update(&update, NOW);
     }
     let seen = ended_elements(&queue, &name);
@@ -77,11 +77,11 @@ fn start_is_derived_from_runtime() {
         wall_ms: 12_000,
         ..Usage::default()
     };
-    let update = ExtendedUpdate::from(TaskUpdate {
+    let update = TaskUpdate {
         at: Timestamp(61_000),
         usage: Some(usage),
-        ..finished(&run).base
-    });
+        ..finished(&run)
+    };
     queue.update(&update, NOW);
     let seen = ended_elements(&queue, &name);
     assert_eq!((seen[0].started_ms, seen[0].ended_ms), (49_000, 61_000));
@@ -93,10 +93,10 @@ fn end_time_ignores_delivery_delay() {
     let runs = [(); 2].map(|()| start(&mut queue, &name).expect("a run"));
     for (run, at) in runs.iter().zip([21_000, 20_000]) {
         queue.launched(run, NOW);
-        let update = ExtendedUpdate::from(TaskUpdate {
+        let update = TaskUpdate {
             at: Timestamp(at),
-            ..finished(run).base
-        });
+            ..finished(run)
+        };
         queue.update(&update, Timestamp(124_000));
     }
     let row = queue.find(&name).expect("the job").row();
@@ -155,10 +155,10 @@ fn budget_evicts_oldest_jobs_first() {
                 .start_next(&name, attempt_on("n1"))
                 .expect("a start")
                 .run;
-            let update = ExtendedUpdate::from(TaskUpdate {
+            let update = TaskUpdate {
                 message: "m".repeat(600),
-                ..exited(&run, 1).base
-            });
+                ..exited(&run, 1)
+            };
             queue.update(&update, NOW);
         }
         names.push(name);

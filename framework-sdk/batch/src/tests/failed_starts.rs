@@ -1,7 +1,7 @@
 //! Where and how often an element is tried after it has failed.
 
 use mete_sdk::model::MilliCpu;
-use mete_sdk::model::details::ExecFailure;
+use mete_sdk::model::task::ExecFailure;
 
 use super::*;
 use crate::allocation::inventory::Node;
@@ -29,7 +29,7 @@ fn cluster(names: &str, spec: wire::JobSpec) -> (Queue, String) {
     (queue, name)
 }
 
-pub(super) fn not_started(run: &RunId, cause: ExecFailure) -> ExtendedUpdate {
+pub(super) fn not_started(run: &RunId, cause: ExecFailure) -> TaskUpdate {
     let mut update = ended(run, TaskPhase::Failed, Some(Code::ExecFailed), None);
     update.details.exec_failure = Some(cause);
     update
@@ -39,7 +39,7 @@ pub(super) fn not_started(run: &RunId, cause: ExecFailure) -> ExtendedUpdate {
 fn attempts(
     (queue, name): &mut (Queue, String),
     idle: &str,
-    end: impl Fn(&RunId, char) -> ExtendedUpdate,
+    end: impl Fn(&RunId, char) -> TaskUpdate,
 ) -> String {
     let mut nodes = String::new();
     for now in (1..=100).map(|it| Timestamp(it * 1000)) {

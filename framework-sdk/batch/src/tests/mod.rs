@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use mete_proto::batch::v1 as wire;
 use mete_proto::types::v1 as types;
 use mete_sdk::model::{StatusSource, Timestamp};
-use mete_sdk::{
-    AgentCondition, Code, Exit, ExtendedUpdate, Resources, RunId, RunInfo, TaskPhase, TaskUpdate,
-};
+use mete_sdk::{AgentCondition, Code, Exit, TaskUpdate, Resources, RunId, RunInfo, TaskPhase};
 use proptest::prelude::*;
 
 use crate::job::Job;
@@ -86,8 +84,8 @@ fn ended(
     phase: TaskPhase,
     reason: Option<Code>,
     exit: Option<Exit>,
-) -> ExtendedUpdate {
-    ExtendedUpdate::from(TaskUpdate {
+) -> TaskUpdate {
+    TaskUpdate {
         task: run.task.clone(),
         attempt: run.attempt,
         sequence: 2,
@@ -101,14 +99,14 @@ fn ended(
         coalesced: false,
         agent: None,
         claim: None,
-    })
+    }
 }
 
-fn finished(run: &RunId) -> ExtendedUpdate {
+fn finished(run: &RunId) -> TaskUpdate {
     ended(run, TaskPhase::Finished, None, Some(Exit::Code(0)))
 }
 
-fn exited(run: &RunId, code: u8) -> ExtendedUpdate {
+fn exited(run: &RunId, code: u8) -> TaskUpdate {
     let exit = Some(Exit::Code(code));
     match code {
         0 => finished(run),
@@ -116,15 +114,15 @@ fn exited(run: &RunId, code: u8) -> ExtendedUpdate {
     }
 }
 
-fn began(run: &RunId) -> ExtendedUpdate {
+fn began(run: &RunId) -> TaskUpdate {
     ended(run, TaskPhase::Running, None, None)
 }
 
-fn killed(run: &RunId) -> ExtendedUpdate {
+fn killed(run: &RunId) -> TaskUpdate {
     ended(run, TaskPhase::Killed, Some(Code::KilledByFramework), None)
 }
 
-fn evicted(run: &RunId) -> ExtendedUpdate {
+fn evicted(run: &RunId) -> TaskUpdate {
     ended(run, TaskPhase::Killed, Some(Code::Evicted), None)
 }
 
@@ -306,7 +304,7 @@ fn submit_applies_launch_validation() {
     let words = spec.command.clone();
     let job = check_job(spec, String::new(), 1, NOW).expect("a job");
     crate::launch::task_spec::check_task(&job).expect("a task");
-    let task = crate::launch::task_spec::task_spec(&job).base;
+    let task = crate::launch::task_spec::task_spec(&job);
     let group = task.containers.expect("containers");
     assert!(task.command.is_empty(), "{:?}", task.command);
     assert_eq!(group.containers[0].arguments, words);

@@ -1,6 +1,6 @@
 //! Starts that used to work and fail everywhere cost no job, and a job's own mistake costs no other.
 
-use mete_sdk::model::details::ExecFailure;
+use mete_sdk::model::task::ExecFailure;
 
 use super::failed_starts::{nodes, not_started};
 use super::*;

@@ -1,7 +1,6 @@
 //! The sentence with which `why` begins for a job. It uses none of the scheduler's terms.
 
 use mete_model::Code;
-use mete_model::legacy::errors::read_never_met;
 use mete_proto::batch::v1::{JobRow, JobState};
 use mete_proto::explain::v1::Reason;
 
@@ -103,7 +102,7 @@ pub(super) fn of(row: &JobRow, reason: Option<&Reason>, failure: Option<&str>) -
 }
 
 fn cause(row: &JobRow, reason: &Reason) -> String {
-    if read_never_met(row.dependency_never_met, &row.waits_detail)
+    if row.dependency_never_met()
         && reason.code == Code::Dependency.as_str()
     {
         return "in vain, because a job that it depends on did not end as required".to_owned();

@@ -2,8 +2,7 @@
 
 use mete_client::security::Credentials;
 use mete_model::Code;
-use mete_model::legacy::errors::MISSING_SHAPE;
-use mete_model::legacy::task::UMASK;
+use mete_model::task::UMASK;
 use mete_model::policy::{Scope, ScopeKind};
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use mete_proto::explain::v1::{PreviewRequest, PreviewResponse};
@@ -203,10 +202,6 @@ async fn call(
                     CliError::new(Code::TimedOut, message)
                 }
             };
-        if is_slurm && error.is(Code::Invalid) && error.message == MISSING_SHAPE {
-            let message = "the batch framework is too old for Slurm jobs; upgrade it";
-            return Err(CliError::new(Code::Unsupported, message));
-        }
         if !error.is_transient() {
             return Err(error);
         }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use mete_proto::types::v1::Mount;
 use mete_sdk::model::constraints::DevicePredicate;
-use mete_sdk::model::details::DiskIo;
+use mete_sdk::model::task::DiskIo;
 use mete_sdk::model::quota::{Band, CountedName};
 use mete_sdk::model::{Align, Bytes, Level, MilliCpu, PortSet, Span};
 

@@ -5,7 +5,7 @@ use clap::Args;
 use mete_proto::batch::v1 as wire;
 use mete_proto::batch::v1::{Conditions, JobSpec, OutputFiles, Warning};
 use mete_proto::types::v1::Constraints;
-use mete_sdk::model::details::Checkpoint;
+use mete_sdk::model::task::Checkpoint;
 use mete_sdk::model::{Span, signal};
 use schemars::JsonSchema;
 use serde::Deserialize;

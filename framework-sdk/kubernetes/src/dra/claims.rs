@@ -11,11 +11,11 @@ use k8s_openapi::api::resource::v1::{
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, ResourceExt as _};
 use mete_proto::kubelet::devices::{HOLDER, is_gpu};
-use mete_sdk::model::details::ClaimedDevice;
+use mete_sdk::model::task::ClaimedDevice;
 use mete_sdk::model::device::WHOLE;
 use mete_sdk::model::{ClassPath, Device, DeviceShare, DeviceWant, MilliCpu};
 use mete_sdk::node::groups::{ClaimUse, DriverClaim};
-use mete_sdk::{Code, ExtendedLaunch, Shape};
+use mete_sdk::{Code, Launch, Shape};
 
 use super::slices::device_name;
 use super::{CLASS, DRIVER, gpus, results, selectors, users};
@@ -503,8 +503,8 @@ pub(crate) async fn add_claims(
     shared: &Shared,
     pod: &Pod,
     node: &str,
-    mut launch: ExtendedLaunch,
-) -> Result<ExtendedLaunch, Refusal> {
+    mut launch: Launch,
+) -> Result<Launch, Refusal> {
     for (claim, _) in read(shared, pod).await? {
         let agent = shared
             .capacity
@@ -538,7 +538,7 @@ pub(crate) async fn add_claims(
                 request,
                 result.device.clone(),
             );
-            Arc::make_mut(&mut launch.details)
+            Arc::make_mut(&mut launch.spec)
                 .pod
                 .devices
                 .insert(id, device);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use mete_proto::kubelet::NRI_LABEL;
-use mete_sdk::{Code, ExtendedLaunch, Grant, Resources, RunId, Shape, Spot};
+use mete_sdk::{Code, Launch, Grant, Resources, RunId, Shape, Spot};
 
 use super::KubeletBackend;
 use super::pods::launch_of;
@@ -108,14 +108,14 @@ pub(super) async fn commit_adopted(
     shared: &Arc<Shared>,
     role: &str,
     spot: Spot,
-    mut launch: ExtendedLaunch,
+    mut launch: Launch,
 ) -> Result<(), Refusal> {
-    Arc::make_mut(&mut launch.details).adopted = true;
+    Arc::make_mut(&mut launch.spec).adopted = true;
     loop {
         send(
             shared,
             &launch.run,
-            Grant::new(role)?.launch_extended(spot.clone(), None, launch.clone()),
+            Grant::new(role)?.launch(spot.clone(), None, launch.clone()),
         );
         match verdict(shared, &launch.run).await? {
             // The masters remember an attempt of an earlier process.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use mete_sdk::{Code, ExtendedLaunch, RunId, TaskPhase};
+use mete_sdk::{Code, Launch, RunId, TaskPhase};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::KubeletBackend;
@@ -54,7 +54,7 @@ pub(super) async fn build_launch(
     pod: &Pod,
     run: &RunId,
     node: &str,
-) -> Result<ExtendedLaunch, Refusal> {
+) -> Result<Launch, Refusal> {
     let launch = launch_of(shared, pod, run, node, may_pin(&shared.config, pod));
     add_claims(shared, pod, node, launch).await
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use mete_proto::kubelet::NODE_LABEL;
-use mete_sdk::model::{TaskDetails, legacy};
-use mete_sdk::{ExtendedLaunch, Launch, RunId};
+use mete_sdk::model::task::NODE_OVERHEAD;
+use mete_sdk::{Launch, RunId};
 
 use crate::bind::{NODE_CRITICAL, is_node_critical};
 use crate::config::Config;
@@ -47,7 +47,7 @@ pub(crate) fn launch_of(
     run: &RunId,
     node: &str,
     may_pin: bool,
-) -> ExtendedLaunch {
+) -> Launch {
     let mut task = Accounted::new(pod, may_pin).task();
     if let Some(group) = &mut task.containers {
         for container in group.init.iter_mut().chain(&mut group.containers) {
@@ -55,26 +55,20 @@ pub(crate) fn launch_of(
         }
     }
     let (namespace, name) = namespace_and_name(pod);
-    let mut details = TaskDetails::default();
-    details.pod.name = Some(name.to_owned());
-    details.pod.namespace = Some(namespace.to_owned());
-    details.pod.uid = static_uid(pod).map(str::to_owned);
-    details.preemption_cost = Some(shared.cost_of(pod, None));
+    crate::pod::set_name(&mut task, namespace, name);
+    task.pod.uid = static_uid(pod).map(str::to_owned);
+    task.preemption_cost = Some(shared.cost_of(pod, None));
     task.labels.insert(NODE_LABEL.to_owned(), node.to_owned());
     let mut launch = Launch::new(run.clone(), Arc::new(task));
     // A new session gets only the labels of the launch.
     launch.labels.clone_from(&launch.spec.labels);
-    launch.labels.extend(legacy::task::spec_labels(&details));
     if is_overhead(&shared.config, pod) {
         let kind = if is_node_critical(pod) {
             NODE_CRITICAL
         } else {
             "pod"
         };
-        details.node_overhead = Some(kind.to_owned());
+        launch.labels.insert(NODE_OVERHEAD.to_owned(), kind.to_owned());
     }
-    ExtendedLaunch {
-        base: launch,
-        details: Arc::new(details),
-    }
+    launch
 }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_proto::kubelet::{HANDLER, NODE_LABEL};
-use mete_sdk::model::details::KubeletGpus;
+use mete_sdk::model::task::{KubeletGpus, NODE_OVERHEAD};
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu};
-use mete_sdk::{ExtendedLaunch, Launch, Resources, TaskSpec};
+use mete_sdk::{Launch, Resources, TaskSpec};
 
 use super::KubeletBackend;
 use super::admission::{CPU, MEMORY, allocatable};
@@ -109,18 +109,17 @@ pub(super) async fn reserve(
         handler: HANDLER.to_owned(),
         ..ContainerGroup::default()
     };
-    let mut launch = Launch::new(run, Arc::new(TaskSpec::containers(RESERVATION, group).run));
-    let labels = [(NODE_LABEL, node), (PLACEHOLDER, RESERVATION)];
-    launch
-        .labels
-        .extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
-    let mut launch = ExtendedLaunch::from(launch);
-    let details = Arc::make_mut(&mut launch.details);
     let kind = if gpus.is_empty() {
         RESERVATION
     } else {
         super::gpus::TASK
     };
-    (details.node_overhead, details.pod.gpus) = (Some(kind.to_owned()), gpus);
+    let mut spec = TaskSpec::containers(RESERVATION, group).run;
+    spec.pod.gpus = gpus;
+    let mut launch = Launch::new(run, Arc::new(spec));
+    let labels = [(NODE_LABEL, node), (PLACEHOLDER, RESERVATION), (NODE_OVERHEAD, kind)];
+    launch
+        .labels
+        .extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
     commit_adopted(shared, shared.default_role(), spot, launch).await
 }

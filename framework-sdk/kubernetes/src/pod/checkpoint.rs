@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff;
 use mete_sdk::model::Timestamp;
-use mete_sdk::model::details::Checkpoint;
+use mete_sdk::model::task::Checkpoint;
 
 use super::annotation;
 

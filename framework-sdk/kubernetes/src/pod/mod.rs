@@ -54,6 +54,7 @@ pub(crate) use self::size::{ResizeState, TargetSize, target_size};
 pub(crate) use self::status::RESTARTS;
 pub use self::status::{StatusInputs, status_of};
 pub(crate) use self::sysctls::forbidden_sysctls;
+pub(crate) use self::task::set_name;
 pub use self::task::task_of;
 pub(crate) use self::task::{refusal, unsupported};
 

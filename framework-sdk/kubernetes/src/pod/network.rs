@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use mete_sdk::model::container::{HostPort, Resolver};
-use mete_sdk::model::details::DnsPolicy;
+use mete_sdk::model::task::DnsPolicy;
 
 use super::NodeInfo;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container as PodContainer, Pod, PodSpec};
 use mete_sdk::TaskSpec;
 use mete_sdk::model::container::{GroupEnd, GroupNetwork, LastWord, PullImage, Restart, Shared};
-use mete_sdk::model::details::{Extended, PodDetails, TaskDetails};
+use mete_sdk::model::task::{Extended, PodDetails, TaskDetails};
 use mete_sdk::model::task::LAUNCH_TIMEOUT;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
@@ -33,7 +33,7 @@ pub(super) type Obstacles = Vec<Obstacle>;
 pub fn task_of(
     pod: &Pod,
     node: &NodeInfo,
-) -> Result<Extended<TaskSpec, TaskDetails>, Vec<Obstacle>> {
+) -> Result<TaskSpec, Vec<Obstacle>> {
     let Some(spec) = &pod.spec else {
         return Err(vec![Obstacle::new("spec", "is missing")]);
     };
@@ -71,18 +71,22 @@ pub fn task_of(
     let limit = task.run.time_limit.unwrap_or(NO_TIMEOUT);
     task.run.launch_timeout = Some(limit.max(LAUNCH_TIMEOUT));
     task.run.cpu_limit = cpu_limit;
-    let mut details = TaskDetails::default();
-    (details.pod.name, details.pod.namespace) = (Some(name), Some(namespace));
-    details.pod.dns = network::dns_policy(spec, node);
+    set_name(&mut task.run, &namespace, &name);
+    task.run.pod.dns = network::dns_policy(spec, node);
     let copy = |key: &str| Some((key.to_owned(), annotation(pod, key)?.to_owned()));
-    details.pod.annotations = PodDetails::ANNOTATIONS
+    task.run.pod.annotations = PodDetails::ANNOTATIONS
         .into_iter()
         .filter_map(copy)
         .collect();
-    Ok(Extended {
-        base: task,
-        details,
-    })
+    Ok(task)
+}
+
+/// Names a task's pod for its agent, and in the labels by which it is searched for.
+pub(crate) fn set_name(task: &mut mete_sdk::model::TaskSpec, namespace: &str, name: &str) {
+    task.pod.namespace = Some(namespace.to_owned());
+    task.pod.name = Some(name.to_owned());
+    let labels = [(crate::bind::NAMESPACE, namespace), (crate::bind::POD, name)];
+    task.labels.extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
 }
 
 /// The pod-level CPU limit, with the pod's overhead.

@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, LocalBoxFuture};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use mete_sdk::model::ClassPath;
 use mete_sdk::model::container::RUNTIME;
-use mete_sdk::{ExtendedLaunch, FreeAgent, RunId, Shape};
+use mete_sdk::{Launch, FreeAgent, RunId, Shape};
 use parking_lot::Mutex;
 
 use super::{VirtualBackend, advertised, controller, nodes, schedule};
@@ -120,7 +120,7 @@ impl Backend for VirtualBackend {
         pod: &'a Pod,
         run: &'a RunId,
         node: &'a str,
-    ) -> BoxFuture<'a, Result<ExtendedLaunch, Refusal>> {
+    ) -> BoxFuture<'a, Result<Launch, Refusal>> {
         Box::pin(schedule::build_launch(self, pod, run, node))
     }
 

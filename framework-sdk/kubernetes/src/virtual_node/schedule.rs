@@ -6,7 +6,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Api;
-use mete_sdk::{Code, ExtendedLaunch, Launch, RunId};
+use mete_sdk::model::task::NODE_OVERHEAD;
+use mete_sdk::{Code, Launch, RunId};
 
 use super::{VirtualBackend, advertised};
 use crate::backend::{BindRequest, FilterResult};
@@ -78,7 +79,7 @@ pub(super) async fn build_launch(
     pod: &Pod,
     run: &RunId,
     node: &str,
-) -> Result<ExtendedLaunch, Refusal> {
+) -> Result<Launch, Refusal> {
     let shared = &backend.shared;
     let node_info = backend.node_info(node);
     let node_info = node_info.ok_or_else(|| {
@@ -92,12 +93,12 @@ pub(super) async fn build_launch(
     if let Some(group) = &mut task.run.containers {
         group.handler = handler_of(shared, pod).await?;
     }
-    task.details.node_overhead = is_node_critical(pod).then(|| NODE_CRITICAL.to_owned());
-    task.details.preemption_cost = Some(shared.cost_of(pod, None));
-    Ok(ExtendedLaunch {
-        base: Launch::new(run.clone(), Arc::new(task.base.run)),
-        details: Arc::new(task.details),
-    })
+    task.run.preemption_cost = Some(shared.cost_of(pod, None));
+    let mut launch = Launch::new(run.clone(), Arc::new(task.run));
+    if is_node_critical(pod) {
+        launch.labels.insert(NODE_OVERHEAD.to_owned(), NODE_CRITICAL.to_owned());
+    }
+    Ok(launch)
 }
 
 /// The runtime handler of the pod's RuntimeClass; empty for the default.

@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, stream};
 use mete_cli::error::CliError;
 use mete_cli::output::note;
 use mete_model::Code;
-use mete_model::details::Steps;
+use mete_model::task::Steps;
 use mete_proto::node::v1::LoadRequest;
 use mete_sdk::node::NodeClient;
 use mete_sdk::{RunId, TaskId};

@@ -10,7 +10,6 @@ use mete_common::hostlist;
 use mete_jobs::submit::export::{self, Environment};
 use mete_jobs::submit::mail;
 use mete_model::Code;
-use mete_model::legacy::errors::MISSING_SHAPE;
 use mete_model::policy::ScopeKind;
 use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse};
 use mete_proto::exec::SLURM_VERSION;
@@ -175,16 +174,6 @@ pub(super) fn print_notes(caller: &str, answer: &SubmitResponse) {
 /// Submits a job that has a Slurm request.
 pub(super) async fn submit(client: &Client, mut spec: JobSpec) -> Outcome<SubmitResponse> {
     add_identity(&mut spec);
-    // An older framework would run the script on the host.
-    if spec
-        .slurm
-        .as_ref()
-        .is_some_and(|it| !it.container.is_empty())
-        && query::partitions(client).await?.slurm_version.is_empty()
-    {
-        let message = "the batch framework is too old for sbatch --container-image; upgrade it";
-        return Err(CliError::new(Code::Unsupported, message));
-    }
     let has_licences = spec
         .slurm
         .iter()
@@ -208,13 +197,7 @@ async fn send(client: &Client, mut spec: JobSpec, dry_run: bool) -> Outcome<Subm
         spec.slurm = None;
     }
     let wants_mail = mail::is_wanted(&spec);
-    let mut answer = match Box::pin(submission::send(client, spec, dry_run)).await {
-        Err(error) if is_heterogeneous && error.message.ends_with(MISSING_SHAPE) => {
-            let message = "the batch framework is too old for heterogeneous jobs; upgrade it";
-            return Err(CliError::new(Code::Unsupported, message));
-        }
-        other => other?,
-    };
+    let mut answer = Box::pin(submission::send(client, spec, dry_run)).await?;
     if wants_mail && !answer.sends_mail {
         answer.notes.push(mail::NOT_SENT.to_owned());
     }

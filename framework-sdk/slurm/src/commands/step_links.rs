@@ -10,7 +10,7 @@ use mete_cli::jobs::step_patience;
 use mete_cli::logs::Source;
 use mete_cli::sessions;
 use mete_model::Code;
-use mete_model::details::StepState;
+use mete_model::task::StepState;
 
 use super::job_nodes::{JobNodes, start_helper};
 use super::usage;

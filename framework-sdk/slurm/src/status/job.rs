@@ -6,8 +6,7 @@ use std::sync::Arc;
 use mete_cli::jobs::reasons;
 use mete_jobs::amounts;
 use mete_jobs::slurm_version::SlurmVersion;
-use mete_model::details::Steps;
-use mete_model::legacy;
+use mete_model::task::Steps;
 use mete_model::policy::Policy;
 use mete_proto::batch::v1::{self as wire, JobState};
 use mete_proto::convert::read_steps;
@@ -120,10 +119,7 @@ impl Job {
 
     /// Whether it waits for a dependency that can never be met.
     pub(super) fn dependency_never_met(&self) -> bool {
-        legacy::errors::read_never_met(
-            self.summary.dependency_never_met,
-            &self.summary.waits_detail,
-        )
+        self.summary.dependency_never_met()
     }
 }
 

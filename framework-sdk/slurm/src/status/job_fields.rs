@@ -8,7 +8,6 @@ use mete_common::hostlist;
 use mete_jobs::dependency::{Condition, Dependency};
 use mete_jobs::pattern::Names;
 use mete_jobs::slurm_version::SlurmVersion::{V2205, V2511};
-use mete_model::legacy;
 use mete_proto::batch::v1::{Conditions, JobState, MailEvent};
 
 use super::format::Value::{self, Missing, Ranked, Span, Time, Unlimited};
@@ -404,12 +403,7 @@ pub(super) fn dependency(row: &Row) -> Value {
     let conditions = (0_u32..)
         .zip(given.conditions)
         .map(|(position, mut condition)| {
-            let original = condition.to_string();
-            let is_reported = legacy::errors::is_unmet(
-                summary.unmet_dependency.as_deref(),
-                &summary.waits_detail,
-                &original,
-            );
+            let is_reported = summary.unmet_dependency() == condition.to_string();
             let status = match (is_reported, row.job.dependency_never_met()) {
                 _ if summary.failed_dependencies.contains(&position) => "(failed)",
                 _ if summary.open_dependencies.contains(&position) => "(unfulfilled)",

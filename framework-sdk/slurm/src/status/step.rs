@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mete_model::Exit;
-use mete_model::details::{StepRecord, StepState};
+use mete_model::task::{StepRecord, StepState};
 use mete_proto::batch::v1::{self as wire, JobState};
 use mete_proto::types::v1::{self as types, exit::How};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mete_jobs::step_helper::{self, Sender};
 use mete_jobs::submit::export::environment;
-use mete_model::details::StepState;
+use mete_model::task::StepState;
 use mete_proto::exec::{SLURM_VERSION, STEPS, STOP_CAUSE};
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncReadExt, BufReader};

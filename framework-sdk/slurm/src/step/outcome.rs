@@ -4,7 +4,7 @@ use std::io;
 
 use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::step_helper::Sender;
-use mete_model::details::{StepRecord, StepState};
+use mete_model::task::{StepRecord, StepState};
 
 use super::shim::Shim;
 use super::wire::{Event, Exit, Launch, Reply};

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 
-use mete_model::details::StepRecord;
+use mete_model::task::StepRecord;
 use mete_proto::convert::write_step;
 use mete_proto::exec::STEP_SOCKET;
 use mete_proto::internal::v1::step_request::What;

@@ -14,7 +14,7 @@ use mete_common::tmpdir;
 use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::step_helper::Sender;
 use mete_jobs::submit::export::{Environment, environment};
-use mete_model::details::StepState;
+use mete_model::task::StepState;
 use mete_proto::exec::STEPS;
 use rustix::fs::{Access, Mode, access};
 use rustix::process::{self, Pid, Resource, Rlimit, Signal, WaitOptions};

@@ -4,11 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mete_sdk::model::ClaimId;
-use mete_sdk::{
-    Claim, Code, Connected, Event, ExtendedLaunch, Framework, FreeView, Grant, Launch, Offers,
-    PreemptionCost, Result, RunId, Session, SessionConfig, Shape, Spot, TaskId, TaskSpec,
-    TaskUpdate,
-};
+use mete_sdk::{Claim, Code, Connected, Event, Launch, Framework, FreeView, Grant, Offers, PreemptionCost, Result, RunId, Session, SessionConfig, Shape, Spot, TaskId, TaskSpec, TaskUpdate};
 use mete_testing::{Expect, TestBroker, broker, conformance};
 
 /// Places five tasks, each on the node with the most free CPU.
@@ -198,12 +194,12 @@ async fn cost_is_stated_and_updated() {
     let shape = Claim::cpus(1).shape().expect("a shape");
     let spot = take_from_emptiest(&mut view, &shape).expect("room");
     let cost = PreemptionCost::default().protected(true).group("g");
-    let mut launch = ExtendedLaunch::from(launch("t"));
+    let mut launch = launch("t");
     Arc::make_mut(&mut launch.details).preemption_cost = Some(cost.clone());
     let run = launch.run.clone();
     let grant = Grant::new("dev")
         .expect("a role")
-        .launch_extended(spot, None, launch);
+        .launch_as(spot, None, launch);
     session.grant(grant).await.expect("verdicts");
     assert_eq!(broker.preemption_cost(&run).await, Some(cost));
 

@@ -107,7 +107,7 @@ fn role(mistakes: &mut Mistakes<'_>, table: &DeTable<'_>) -> Option<RoleChange> 
         match required().find(|it| it.key == key) {
             Some(setting) => read_setting(value, setting, &mut role)?,
             None if sharing::keys(Scope::Role).contains(&key) => {
-                sharing::set(&mut role.settings.extras.sharing, key, &flag_text(value)?)?;
+                sharing::set(&mut role.settings.sharing, key, &flag_text(value)?)?;
             }
             None if key == "remove" => removed = boolean(value)?,
             None => return Ok(false),
@@ -140,7 +140,7 @@ fn read_setting(
 /// The first error in the table.
 pub fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
     let form = &format!(
-        "expected keys such as overcommit = true, insist = true, count = {{ licence = 10 }}, {}",
+        "expected keys such as overcommit = true, count = {{ licence = 10 }}, {}",
         sharing::keys(Scope::Root).join(", ")
     );
     let root = &mut change.root;
@@ -149,7 +149,6 @@ pub fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
         match key {
             "complete" => change.is_complete = boolean(value)?,
             "overcommit" => root.overcommit = Some(boolean(value)?),
-            "insist" => change.root_insist = Some(values::insist(&plain(value.get_ref())?)?),
             "count" => {
                 let counts = value.get_ref().as_table().ok_or(form)?;
                 for (name, value) in counts {
@@ -159,7 +158,7 @@ pub fn root(value: &Value<'_>, change: &mut Change) -> Result<(), String> {
                 }
             }
             _ if sharing::keys(Scope::Root).contains(&key) => {
-                sharing::set(&mut change.root_sharing, key, &flag_text(value)?)
+                sharing::set(&mut root.sharing, key, &flag_text(value)?)
                     .map_err(|error| format!("{key}: {error}"))?;
             }
             _ => return Err(format!("unknown key '{key:.80}'; {form}")),

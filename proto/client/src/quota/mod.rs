@@ -9,9 +9,8 @@ use std::collections::BTreeMap;
 
 use mete_common::values::{QuotaEntry, QuotaValue};
 use mete_model::RolePath;
-use mete_model::quota::settings::{AmountSetting, SettingsPatch};
-use mete_model::quota::sharing::SharingPatch;
-use mete_model::quota::{ExtrasChange, Insist, RolePatch, RootPatch};
+use mete_model::quota::settings::AmountSetting;
+use mete_model::quota::{RolePatch, RootPatch};
 use mete_proto::types::v1 as types;
 
 /// A setting's amounts and percentages in a message.
@@ -37,7 +36,7 @@ pub fn amount_of(amounts: &[types::Amount], kind: &str) -> Option<u64> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoleChange {
     /// The new values.
-    pub settings: SettingsPatch,
+    pub settings: RolePatch,
     /// Entries such as `cpus=none`, whose meaning depends on what the role has stored.
     aliased_unsets: Vec<(AmountSetting, QuotaEntry)>,
 }
@@ -80,12 +79,8 @@ impl RoleChange {
 pub struct Change {
     /// By role; `None` removes the role.
     pub roles: BTreeMap<RolePath, Option<RoleChange>>,
-    /// The root's `overcommit` and counts.
+    /// What changes at the root.
     pub root: RootPatch,
-    /// The root's `insist`.
-    pub root_insist: Option<Insist>,
-    /// The root's defaults and fair-share settings.
-    pub root_sharing: Box<SharingPatch>,
     /// Bookings and maintenance windows, which [`Change::into_parts`] leaves out.
     pub calendar: crate::calendar::Drafts,
     /// The file claims to list everything, as an export does.
@@ -93,12 +88,7 @@ pub struct Change {
 }
 
 /// A change in the form that the master takes.
-pub type Parts = (
-    BTreeMap<RolePath, Option<RolePatch>>,
-    RootPatch,
-    ExtrasChange,
-    Box<SharingPatch>,
-);
+pub type Parts = (BTreeMap<RolePath, Option<RolePatch>>, RootPatch);
 
 impl Change {
     /// Returns whether the result of [`Change::into_parts`] depends on the stored roles.
@@ -111,19 +101,14 @@ impl Change {
     /// The change as it applies to these stored roles.
     #[must_use]
     pub fn into_parts(self, stored: &BTreeMap<String, types::RoleQuota>) -> Parts {
-        let mut extras = ExtrasChange {
-            root_insist: self.root_insist,
-            ..ExtrasChange::default()
-        };
         let roles = self.roles.into_iter().map(|(path, role)| {
             let patch = role.map(|mut role| {
                 role.resolve_unsets(stored.get(path.as_str()));
-                extras.roles.insert(path.clone(), role.settings.extras);
-                role.settings.patch
+                role.settings
             });
             (path, patch)
         });
-        (roles.collect(), self.root, extras, self.root_sharing)
+        (roles.collect(), self.root)
     }
 }
 
@@ -146,7 +131,7 @@ mod tests {
             }],
             ..types::RoleQuota::default()
         }));
-        let limits = role.settings.patch.limit.into_iter();
+        let limits = role.settings.limit.into_iter();
         limits.map(|(kind, it)| (kind.to_string(), it)).collect()
     }
 

@@ -78,7 +78,6 @@ pub fn parse(value_type: ValueType, text: &str) -> Result<SettingValue, String> 
         ValueType::Switch => V::Switch(text.parse().map_err(|_| "expected true or false")?),
         ValueType::Reclaim => V::Reclaim(values::reclaim_policy(text)?),
         ValueType::Band => V::Band(values::band(text)?),
-        ValueType::Insist => V::Insist(values::insist(text)?),
         ValueType::Labels => V::Labels(items.map(|it| it.trim().to_owned()).collect()),
         ValueType::Nodes if text.parse::<u32>().is_ok() => {
             let fault = "expected node names; a number belongs in --pool-nodes or pool_nodes";

@@ -9,9 +9,8 @@ use std::cmp::Reverse;
 use super::{Miss, pick_devices};
 use crate::demand::Shape;
 use crate::device::{DeviceId, DeviceShare};
-use crate::legacy::links::{self, Link, is_weighted};
 use crate::resources::Resources;
-use crate::topology::Topology;
+use crate::topology::{Link, Topology};
 
 /// The number of ways to pick 8 of 16.
 const MAX_COMBINATIONS: usize = 12_870;
@@ -19,23 +18,21 @@ const MAX_COMBINATIONS: usize = 12_870;
 /// More candidates than this keep their order.
 const MAX_CANDIDATES: usize = 128;
 
-type Links = [[DeviceId; 2]];
-
 /// The weight within a set, and that of all links of its members. Greater is better.
 type Score = (usize, Reverse<usize>);
 
 const EMPTY: Score = (0, Reverse(0));
 
-fn weight_within(devices: &[DeviceShare], links: &Links) -> usize {
+fn weight_within(devices: &[DeviceShare], links: &[Link]) -> usize {
     let has = |id: &DeviceId| devices.iter().any(|device| device.id == *id);
-    let within = links::read(links).filter(|link| link.pair.iter().all(has));
+    let within = links.iter().filter(|link| link.pair.iter().all(has));
     within.map(|link| link.weight).sum()
 }
 
 /// Moves the best `needed` candidates to the front. They must be sorted by id.
 pub(super) fn best_first<'a>(
     mut candidates: Vec<&'a DeviceShare>,
-    links: &Links,
+    links: &[Link],
     needed: usize,
 ) -> Vec<&'a DeviceShare> {
     let size = candidates.len();
@@ -75,17 +72,17 @@ struct Graph {
 }
 
 impl Graph {
-    fn of(devices: &[&DeviceShare], links: &Links) -> Self {
+    fn of(devices: &[&DeviceShare], links: &[Link]) -> Self {
         let mut weights = vec![vec![0; devices.len()]; devices.len()];
         let index = |id: &DeviceId| devices.binary_search_by(|device| device.id.cmp(id));
         for Link {
             pair: [one, other],
             weight,
-        } in links::read(links)
+        } in links
         {
             if let (Ok(one), Ok(other)) = (index(one), index(other)) {
-                weights[one][other] = weight;
-                weights[other][one] = weight;
+                weights[one][other] = *weight;
+                weights[other][one] = *weight;
             }
         }
         let degrees = weights.iter().map(|row| row.iter().sum()).collect();
@@ -153,7 +150,7 @@ pub(super) fn place_by_links(
     pick: impl Fn(&Shape, &Resources) -> Result<Resources, Miss>,
 ) -> Result<Resources, Miss> {
     let (mut best, links) = (pick(shape, free)?, &topology.links);
-    if best.devices.len() < 2 || !is_weighted(links) {
+    if best.devices.len() < 2 || !Link::are_weighted(links) {
         return Ok(best);
     }
     let mut strict = shape.clone();

@@ -1,7 +1,6 @@
 //! Quota: the settings of roles, what grants are charged, and the rules of preemption.
 
 pub mod charge;
-pub mod extras;
 pub mod numbers;
 mod ownership;
 pub mod role;
@@ -13,9 +12,8 @@ pub mod sharing;
 pub mod ticket;
 
 pub use charge::{Charge, CountedName, Kind};
-pub use extras::{ExtrasChange, ExtrasPatch, HUNDRED_PERCENT, Insist, Percentages, RoleExtras};
 pub use ownership::Ownership;
 pub use role::{
-    Amounts, AmountsPatch, Band, ReclaimPolicy, RolePatch, RoleQuota, RootPatch, RootQuota,
+    Amounts, AmountsPatch, Band, HUNDRED_PERCENT, Percentages, ReclaimPolicy, RolePatch, RoleQuota, RootPatch, RootQuota,
 };
 pub use ticket::{Cause, TicketId};

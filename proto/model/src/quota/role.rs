@@ -5,10 +5,12 @@
 //! capacity left after all guarantees.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::Kind;
+use super::sharing::{Sharing, SharingPatch};
 pub use crate::terms::Band;
 use crate::time::Span;
 
@@ -26,7 +28,7 @@ pub enum ReclaimPolicy {
     Never,
     /// R0, R1 and R1L: it reclaims its guarantee.
     Guarantee,
-    /// Also R2 and R2L: it reclaims its fair share.
+    /// Also R2: it reclaims its fair share.
     #[default]
     Fair,
 }
@@ -49,8 +51,30 @@ impl ReclaimPolicy {
 /// The default weight of a role, in thousandths.
 pub const USUAL_WEIGHT_MILLI: u32 = 1_000;
 
+/// 100%, in thousandths of a percent.
+pub const HUNDRED_PERCENT: u64 = 100_000;
+
+/// Amounts that are set as percentages, in thousandths of a percent by kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Percentages {
+    /// Of the nearest ancestor's guarantee, or of the cluster's capacity if no ancestor sets one.
+    pub guarantee: Amounts,
+    /// Of the role's own guarantee.
+    pub reserve: Amounts,
+    /// Of the lowest limit among the ancestors, or of the cluster's capacity if none has one.
+    pub limit: Amounts,
+}
+
+impl Percentages {
+    /// Whether no percentage is set.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.guarantee.is_empty() && self.reserve.is_empty() && self.limit.is_empty()
+    }
+}
+
 /// The settings of a role. The default has no guarantee and no limit.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RoleQuota {
     /// The amount that the role owns and gets back within `grace`. If unset, it is the sum of the
     /// children's guarantees.
@@ -81,6 +105,10 @@ pub struct RoleQuota {
     pub starve_after: Span,
     /// How many of the role's claims may hold a backfill reservation at once.
     pub reserve_depth: u32,
+    /// `guarantee`, `reserve` and `limit` hold the amounts that these currently come to.
+    pub percent: Percentages,
+    /// The settings that can be unset.
+    pub sharing: Arc<Sharing>,
 }
 
 impl Default for RoleQuota {
@@ -100,6 +128,8 @@ impl Default for RoleQuota {
             limit_delay: Span::seconds(60),
             starve_after: Span::minutes(10),
             reserve_depth: 1,
+ percent: Percentages::default(),
+ sharing: Sharing::unset(),
         }
     }
 }
@@ -139,6 +169,11 @@ pub struct RolePatch {
     pub starve_after: Option<Span>,
     /// See [`RoleQuota::reserve_depth`].
     pub reserve_depth: Option<u32>,
+    /// Percentages to set. They override amounts of the same kind, and an amount alone replaces the
+    /// stored percentage of its kind.
+    pub percent: Percentages,
+    /// See [`RoleQuota::sharing`].
+    pub sharing: Box<SharingPatch>,
 }
 
 impl RolePatch {
@@ -166,12 +201,21 @@ impl RolePatch {
             limit_delay: Some(quota.limit_delay),
             starve_after: Some(quota.starve_after),
             reserve_depth: Some(quota.reserve_depth),
+ percent: quota.percent.clone(),
+ sharing: SharingPatch::to(&quota.sharing),
         }
     }
 
     /// The role as it is after the change.
     #[must_use]
     pub fn applied_to(&self, before: &RoleQuota) -> RoleQuota {
+        let merge = |old: &Amounts, amounts: &AmountsPatch, new: &Amounts| {
+            let mut merged = old.clone();
+            merged.retain(|kind, _| !amounts.contains_key(kind));
+            merged.extend(new.clone());
+            merged
+        };
+        let (old, new) = (&before.percent, &self.percent);
         RoleQuota {
             guarantee: changed(&before.guarantee, &self.guarantee),
             reserve: changed(&before.reserve, &self.reserve),
@@ -187,6 +231,12 @@ impl RolePatch {
             limit_delay: self.limit_delay.unwrap_or(before.limit_delay),
             starve_after: self.starve_after.unwrap_or(before.starve_after),
             reserve_depth: self.reserve_depth.unwrap_or(before.reserve_depth),
+            percent: Percentages {
+                guarantee: merge(&old.guarantee, &self.guarantee, &new.guarantee),
+                reserve: merge(&old.reserve, &self.reserve, &new.reserve),
+                limit: merge(&old.limit, &self.limit, &new.limit),
+            },
+            sharing: self.sharing.applied_to(&before.sharing),
         }
     }
 }
@@ -205,12 +255,14 @@ pub fn changed(before: &Amounts, patch: &AmountsPatch) -> Amounts {
 }
 
 /// Cluster-wide settings, at the root of the role tree.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RootQuota {
     /// Allows guarantees to exceed capacity. In a shortage they shrink proportionally.
     pub overcommit: bool,
     /// The totals of cluster-wide counted resources.
     pub counted: Amounts,
+    /// The settings that can be unset.
+    pub sharing: Arc<Sharing>,
 }
 
 /// A partial update of the root.
@@ -220,6 +272,8 @@ pub struct RootPatch {
     pub overcommit: Option<bool>,
     /// See [`RootQuota::counted`].
     pub counted: AmountsPatch,
+    /// See [`RootQuota::sharing`].
+    pub sharing: Box<SharingPatch>,
 }
 
 impl RootPatch {
@@ -229,6 +283,7 @@ impl RootPatch {
         RootQuota {
             overcommit: self.overcommit.unwrap_or(before.overcommit),
             counted: changed(&before.counted, &self.counted),
+ sharing: self.sharing.applied_to(&before.sharing),
         }
     }
 }

@@ -4,9 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::sharing::{Sharing, SharingPatch};
-use super::{
-    Amounts, AmountsPatch, Band, ExtrasChange, ExtrasPatch, Insist, ReclaimPolicy, RolePatch,
-};
+use super::{Amounts, AmountsPatch, Band, ReclaimPolicy, RolePatch};
 use crate::constraints::Predicate;
 use crate::time::Span;
 
@@ -20,15 +18,15 @@ pub struct Feature {
     pub name: &'static str,
 }
 
-/// The settings in [`RolePatch`].
+/// The first settings.
 pub const QUOTAS: Feature = Feature {
     level: 1,
     name: "quotas",
 };
 
-const INSIST_AND_PERCENTAGES: Feature = Feature {
+const PERCENTAGES: Feature = Feature {
     level: 2,
-    name: "insist and percentages",
+    name: "percentages",
 };
 
 const SHARING: Feature = Feature {
@@ -41,15 +39,15 @@ const PLACEMENT: Feature = Feature {
     name: "topology and GPU settings",
 };
 
-/// A row with a single value: key, [`ValueType`], field of [`SettingsPatch`] and feature.
+/// A row with a single value: key, [`ValueType`], field of [`RolePatch`] and feature.
 macro_rules! scalar {
-    ($key:literal, $type:ident, $part:ident.$field:ident, $feature:expr) => {
+    ($key:literal, $type:ident, $field:ident, $feature:expr) => {
         RoleSetting {
             field: Field::Patch {
-                get: |settings| settings.$part.$field.map(SettingValue::$type),
+                get: |settings| settings.$field.map(SettingValue::$type),
                 set: |settings, value| {
                     if let SettingValue::$type(value) = value {
-                        settings.$part.$field = Some(value);
+                        settings.$field = Some(value);
                     }
                 },
             },
@@ -91,40 +89,36 @@ pub const SETTINGS: &[RoleSetting] = &[
     RoleSetting::amounts(AmountSetting::Limit)
         .help("Maximum usage of the role and its descendants")
         .delegated(),
-    scalar!("weight", Weight, patch.weight_milli, QUOTAS)
+    scalar!("weight", Weight, weight_milli, QUOTAS)
         .help("Relative share of idle capacity; 0 gets only what no other role wants")
         .label("weight")
         .listed_on_creation()
         .delegated(),
-    scalar!("tier", Integer, patch.tier, QUOTAS)
+    scalar!("tier", Integer, tier, QUOTAS)
         .help("Roles in higher tiers receive idle capacity first")
         .label("tier"),
-    scalar!("grace", Time, patch.grace, QUOTAS)
+    scalar!("grace", Time, grace, QUOTAS)
         .help("Time that borrowers get to return this role's resources")
         .label("grace"),
-    scalar!("min_runtime", Time, patch.min_runtime, QUOTAS)
+    scalar!("min_runtime", Time, min_runtime, QUOTAS)
         .help("Exempt tasks younger than this from fair-share preemption"),
-    scalar!("reclaim", Reclaim, patch.reclaim, QUOTAS)
+    scalar!("reclaim", Reclaim, reclaim, QUOTAS)
         .help("What the role may preempt for: never, guarantee, or fair (also its fair share)")
         .label("reclaim"),
-    scalar!("max_band", Band, patch.max_band, QUOTAS)
+    scalar!("max_band", Band, max_band, QUOTAS)
         .help("The highest band its claims may use: spill, batch, production, system")
         .label("highest band"),
-    scalar!("strict_owner", Switch, patch.strict_owner, QUOTAS)
+    scalar!("strict_owner", Switch, strict_owner, QUOTAS)
         .help("Count a task or gang that only partly fits the guarantee as owned")
         .label("strict owner")
         .on_text("yes: a task or gang that only partly fits its guarantee is owned"),
-    scalar!("insist", Insist, extras.insist, INSIST_AND_PERCENTAGES)
-        .help("No effect: every owner preempts a task or gang that does not fit its own guarantee")
-        .label("insist")
-        .listed_on_creation(),
-    scalar!("movable", Switch, patch.movable, QUOTAS)
+    scalar!("movable", Switch, movable, QUOTAS)
         .help("Allow its tasks to be restarted elsewhere to make room for a larger task"),
-    scalar!("limit_delay", Time, patch.limit_delay, QUOTAS)
+    scalar!("limit_delay", Time, limit_delay, QUOTAS)
         .help("Delay before usage above a lowered limit is preempted"),
-    scalar!("starve_after", Time, patch.starve_after, QUOTAS)
+    scalar!("starve_after", Time, starve_after, QUOTAS)
         .help("Make a backfill reservation for a claim that has waited this long"),
-    scalar!("reserve_depth", Count, patch.reserve_depth, QUOTAS)
+    scalar!("reserve_depth", Count, reserve_depth, QUOTAS)
         .help("Maximum backfill reservations among its claims that compete for the same nodes"),
     optional!("defaults.reclaim", Reclaim, default_reclaim, SHARING, Any),
     optional!("defaults.grace", Time, default_grace, SHARING, Any),
@@ -177,8 +171,8 @@ pub enum Scope {
 enum Field {
     Amounts,
     Patch {
-        get: fn(&SettingsPatch) -> Option<SettingValue>,
-        set: fn(&mut SettingsPatch, SettingValue),
+        get: fn(&RolePatch) -> Option<SettingValue>,
+        set: fn(&mut RolePatch, SettingValue),
     },
     Sharing {
         get: fn(&Sharing) -> Option<SettingValue>,
@@ -336,8 +330,6 @@ value_types! {
     Reclaim(ReclaimPolicy),
     /// A band.
     Band(Band),
-    /// The value of `insist`.
-    Insist(Insist),
     /// A duration of at least a second.
     Delay(Span),
     /// Names of nodes.
@@ -352,22 +344,13 @@ value_types! {
     PerGpu(Amounts),
 }
 
-/// Both parts of a change to one role.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SettingsPatch {
-    /// The settings of [`QUOTAS`].
-    pub patch: RolePatch,
-    /// All later settings.
-    pub extras: ExtrasPatch,
-}
-
-impl SettingsPatch {
+impl RolePatch {
     /// Returns `None` if the setting is unchanged or has amounts.
     #[must_use]
     pub fn get(&self, setting: &RoleSetting) -> Option<SettingValue> {
         match setting.field {
             Field::Patch { get, .. } => get(self),
-            Field::Amounts | Field::Sharing { .. } => setting.value_in(&self.extras.sharing.set),
+            Field::Amounts | Field::Sharing { .. } => setting.value_in(&self.sharing.set),
         }
     }
 
@@ -375,17 +358,16 @@ impl SettingsPatch {
     pub fn set(&mut self, setting: &RoleSetting, value: SettingValue) {
         match setting.field {
             Field::Patch { set, .. } => set(self, value),
-            Field::Amounts | Field::Sharing { .. } => self.extras.sharing.put(setting, Some(value)),
+            Field::Amounts | Field::Sharing { .. } => self.sharing.put(setting, Some(value)),
         }
     }
 
     /// The amounts and the percentages of a setting.
     pub fn amounts_mut(&mut self, setting: AmountSetting) -> (&mut AmountsPatch, &mut Amounts) {
-        let (patch, percent) = (&mut self.patch, &mut self.extras.percent);
         match setting {
-            AmountSetting::Guarantee => (&mut patch.guarantee, &mut percent.guarantee),
-            AmountSetting::Reserve => (&mut patch.reserve, &mut percent.reserve),
-            AmountSetting::Limit => (&mut patch.limit, &mut percent.limit),
+            AmountSetting::Guarantee => (&mut self.guarantee, &mut self.percent.guarantee),
+            AmountSetting::Reserve => (&mut self.reserve, &mut self.percent.reserve),
+            AmountSetting::Limit => (&mut self.limit, &mut self.percent.limit),
         }
     }
 
@@ -406,28 +388,20 @@ impl SettingsPatch {
     }
 }
 
-/// The newest feature that a change needs beyond [`QUOTAS`].
+/// The newest feature that a change of these roles and of the root needs.
 #[must_use]
-pub fn required_feature(change: &ExtrasChange, root: &SharingPatch) -> Option<Feature> {
-    let patches = || change.roles.values().map(|it| &*it.sharing).chain([root]);
-    let has_sharing = patches().any(|it| !it.is_empty());
-    let features = change.roles.values().flat_map(|extras| {
-        let settings = SettingsPatch {
-            extras: extras.clone(),
-            ..SettingsPatch::default()
-        };
-        required().filter_map(move |it| settings.get(it).map(|_| it.feature))
-    });
-    // Percentages, `inherit` and the root's `insist` have no rows of their own.
-    features
-        .chain((!change.is_empty()).then_some(INSIST_AND_PERCENTAGES))
-        .chain(has_sharing.then_some(SHARING))
-        .chain(
-            patches()
-                .flat_map(SharingPatch::settings)
-                .map(|it| it.feature),
-        )
-        .max()
+pub fn required_feature<'a>(roles: impl Iterator<Item = &'a RolePatch>, root: &SharingPatch) -> Feature {
+    // Percentages and `inherit` have no rows of their own.
+    let of_sharing = |it: &SharingPatch| {
+        let rows = it.settings().map(|it| it.feature);
+        rows.chain((!it.is_empty()).then_some(SHARING)).max()
+    };
+    let of_role = |it: &RolePatch| {
+        let rows = required().filter_map(|row| it.get(row).map(|_| row.feature));
+        let percentages = (!it.percent.is_empty()).then_some(PERCENTAGES);
+        rows.chain(percentages).chain(of_sharing(&it.sharing)).max()
+    };
+    roles.filter_map(of_role).chain(of_sharing(root)).fold(QUOTAS, Feature::max)
 }
 
 /// The maximum of `level` and the levels of all settings.
@@ -450,28 +424,28 @@ mod tests {
 
     #[test]
     fn delegation_covers_amounts_and_weight() {
-        let mut settings = SettingsPatch::default();
-        settings.patch.weight_milli = Some(2000);
-        settings.patch.limit.insert(Kind::Cpu, None);
-        settings.extras.percent.reserve.insert(Kind::Cpu, 1);
+        let mut settings = RolePatch::default();
+        settings.weight_milli = Some(2000);
+        settings.limit.insert(Kind::Cpu, None);
+        settings.percent.reserve.insert(Kind::Cpu, 1);
         assert!(settings.clone().only_delegated());
         let mut with_nodes = settings.clone();
-        with_nodes.extras.sharing.set.pool_nodes = 1;
+        with_nodes.sharing.set.pool_nodes = 1;
         assert!(!with_nodes.only_delegated());
-        settings.extras.insist = Some(Insist::Inherit);
+        settings.tier = Some(1);
         assert!(!settings.only_delegated());
     }
 
     #[test]
-    fn extras_need_a_later_level() {
-        let released = SettingsPatch {
-            patch: RolePatch::to(&RoleQuota::default()),
-            ..SettingsPatch::default()
-        };
-        for setting in SETTINGS {
-            let has_amounts = matches!(setting.value_type, ValueType::Amounts(_));
-            let is_extra = !has_amounts && released.get(setting).is_none();
-            assert_eq!(setting.feature > QUOTAS, is_extra, "{}", setting.key);
-        }
+    fn change_needs_its_newest_feature() {
+        let (mut patch, mut root) = (RolePatch::to(&RoleQuota::default()), SharingPatch::default());
+        let needed = |patch: &RolePatch, root: &SharingPatch| required_feature([patch].into_iter(), root);
+        assert_eq!(needed(&patch, &root), QUOTAS);
+        patch.percent.limit.insert(Kind::Cpu, 1);
+        assert_eq!(needed(&patch, &root), PERCENTAGES);
+        patch.sharing.set.pool_nodes = 1;
+        assert_eq!(needed(&patch, &root), SHARING);
+        root.unset.insert("topology");
+        assert_eq!(needed(&patch, &root), PLACEMENT);
     }
 }

@@ -1,6 +1,7 @@
 //! Holds the [settings](super::settings) that can be unset, and the changes to them.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, LazyLock};
 
 use super::settings::{RoleSetting, SettingValue, optional};
 use super::{Amounts, Band, ReclaimPolicy, RolePatch, RoleQuota};
@@ -103,6 +104,12 @@ pub struct Sharing {
 }
 
 impl Sharing {
+    /// The default, which most roles share.
+    pub(super) fn unset() -> Arc<Self> {
+        static UNSET: LazyLock<Arc<Sharing>> = LazyLock::new(Arc::default);
+        Arc::clone(&UNSET)
+    }
+
     /// Whether the value in `quota` is the role's own. Only exceptions are marked, so a role from
     /// before there were defaults owns the values that differ from the built-in ones.
     #[must_use]
@@ -148,6 +155,13 @@ pub struct SharingPatch {
 }
 
 impl SharingPatch {
+    /// The patch that sets these values.
+    #[must_use]
+    pub fn to(sharing: &Sharing) -> Box<Self> {
+        let (set, unset) = (sharing.clone(), BTreeSet::new());
+        Box::new(Self { set, unset })
+    }
+
     /// Whether it changes nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -171,10 +185,10 @@ impl SharingPatch {
 
     /// The settings after the change. The marks stay, since they depend on the role's ancestors.
     #[must_use]
-    pub fn applied_to(&self, before: &Sharing) -> Sharing {
-        let mut after = before.clone();
+    pub fn applied_to(&self, before: &Arc<Sharing>) -> Arc<Sharing> {
+        let mut after = Arc::clone(before);
         for setting in self.settings() {
-            setting.store_in(&mut after, setting.value_in(&self.set));
+            setting.store_in(Arc::make_mut(&mut after), setting.value_in(&self.set));
         }
         after
     }

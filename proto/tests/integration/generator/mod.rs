@@ -628,8 +628,9 @@ impl Generator {
             nodes,
             devices: devices.into_iter().collect(),
             reserved: self.list(2, |rng| rng.small(0, 255)).into_iter().collect(),
-            links: self.fork().list(1, |_| {
-                ["a", "b"].map(|id| DeviceId::new(id).expect("an id"))
+            links: self.fork().list(1, |_| mete_model::topology::Link {
+                pair: ["a", "b"].map(|id| DeviceId::new(id).expect("an id")),
+weight: 1,
             }),
             disks: self
                 .fork()

@@ -124,7 +124,7 @@ impl Cluster {
             priority: 0,
             submitted: 0,
             lasts: None,
-            terms: Terms::new(terms.into()),
+            terms: Terms::new(terms),
         };
         let id = ClaimId::new("gang").expect("a claim id");
         self.view.patch(Change::Role(role.clone(), Some(owner)));

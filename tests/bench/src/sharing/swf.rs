@@ -114,7 +114,7 @@ impl Trace {
                 .patch
                 .guarantee
                 .insert(Kind::Cpu, Some(cpus * 1000));
-            role.settings.patch.grace = Some(GRACE);
+            role.settings.grace = Some(GRACE);
             change.roles.insert(path.clone(), Some(role));
         }
         cluster.change_roles(change);

@@ -85,8 +85,9 @@ fn add_children(world: &mut World, rng: &mut Rng, parent: Option<usize>, mut bud
             weight: rng.pick(&[1, 1, 1, 3, 0]).unwrap_or(1),
             grace: Span::seconds(rng.pick(&[5, 5, 5, 12]).unwrap_or(5)),
             strict_owner: rng.chance(80),
-            insist: rng.chance(150).then(|| rng.chance(800)),
         });
+        // The seeds of the known trees count on these draws.
+        let _unused = rng.chance(150) && rng.chance(800);
         if is_parent {
             let keeps_all = is_set && rng.chance(350);
             add_children(

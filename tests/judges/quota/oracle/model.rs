@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mete_model::constraints::{Spread, Together};
 use mete_model::quota::{
-    Band, ExtrasChange, ExtrasPatch, Insist, Kind, ReclaimPolicy, RolePatch, RootPatch,
+    Band, Kind, ReclaimPolicy, RolePatch, RootPatch,
 };
 use mete_model::{
     Bytes, Claim, ClaimId, ClaimTerms, Constraints, Device, DeviceShare, DeviceWant, Inventory,
@@ -44,7 +44,6 @@ pub(super) struct Role {
     pub(super) weight: u32,
     pub(super) grace: Span,
     pub(super) strict_owner: bool,
-    pub(super) insist: Option<bool>,
 }
 
 /// How the tasks of a job lie relative to each other.
@@ -156,17 +155,9 @@ impl World {
         let patches = roles
             .clone()
             .map(|it| (name(&it.path), Some(it.patch(self.reclaim))));
-        let mut extras = ExtrasChange::default();
-        for (role, insists) in roles.filter_map(|it| Some((it, it.insist?))) {
-            let mut patch = ExtrasPatch::default();
-            patch.insist = Some(if insists { Insist::On } else { Insist::Off });
-            extras.roles.insert(name(&role.path), patch);
-        }
-        actions.push(ScenarioAction::RolesWithExtras {
+        actions.push(ScenarioAction::Roles {
             roles: patches.collect(),
             root: RootPatch::default(),
-            extras,
-            root_sharing: Box::default(),
             calendar: Default::default(),
         });
         actions

@@ -1,7 +1,7 @@
 //! One running step on this node: its cgroup and its usage.
 
 use mete_model::Exit;
-use mete_model::details::{StepRecord, StepState};
+use mete_model::task::{StepRecord, StepState};
 use rustix::process::Signal;
 
 use super::super::processes::{descendants, signal_each};

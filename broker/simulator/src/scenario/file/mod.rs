@@ -16,7 +16,7 @@ use mete_common::text_file::{DeTable, Mistakes, Parser, Value, in_order, named, 
 use mete_common::values;
 use mete_model::quota::Charge;
 use mete_model::{ClaimId, RolePath, Span};
-use mete_proto::convert::write_tree_change;
+use mete_proto::convert::write_role_change;
 
 use super::expectation::Expectation;
 use super::{DEFAULT_START, Moment, Scenario, ScenarioAction};
@@ -66,15 +66,14 @@ pub fn suspect_amounts(scenario: &Scenario) -> Vec<String> {
         if let ScenarioAction::Join { inventory, .. } = action {
             let total = Charge::of(&inventory.total);
             known.extend(total.iter().map(|(kind, _)| kind.to_string()));
-        } else if let ScenarioAction::RolesWithExtras {
+        } else if let ScenarioAction::Roles {
             roles,
             root,
-            extras,
             ..
         } = action
         {
             known.extend(root.counted.keys().map(ToString::to_string));
-            changes.extend(write_tree_change(roles, root, extras).0);
+            changes.extend(roles.iter().map(|(path, patch)| write_role_change(path, patch.as_ref())));
         }
     }
     warnings::of_changes(&changes, Some(&known))

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{Bytes, ClaimId, ExtendedSpec, MilliCpu, RunId, Span, TaskId, Timestamp};
+use mete_model::{Bytes, ClaimId, TaskSpec, MilliCpu, RunId, Span, TaskId, Timestamp};
 
 use super::*;
 use crate::event::Monotonic;
@@ -42,7 +42,7 @@ fn launch(name: &str, milli: u64) -> AcceptLaunch {
         claim: Some(ClaimId::new("c").expect("a claim")),
         agent: None,
         resources: cpu(milli),
-        spec: Arc::new(ExtendedSpec::default()),
+        spec: Arc::new(TaskSpec::default()),
         environment: BTreeMap::new(),
         labels: BTreeMap::new(),
         replaces: None,

@@ -1,7 +1,7 @@
 //! Tests bills and budgets. Balances are in billed minutes.
 
 use mete_model::JobTerms;
-use mete_model::details::ExtendedSpec;
+use mete_model::task::TaskSpec;
 use mete_model::policy::{Key, Policy, Scope, ScopeKind, Value};
 use mete_state::{AgentCondition, SILENCE_LEVEL, SITE_LEVEL, Verdict};
 
@@ -67,7 +67,7 @@ fn start(cluster: &mut Cluster, runs: &[&str], minutes: Option<u64>) -> Vec<Code
     })
 }
 
-fn start_as(cluster: &mut Cluster, runs: &[&str], change: impl Fn(&mut ExtendedSpec)) -> Vec<Code> {
+fn start_as(cluster: &mut Cluster, runs: &[&str], change: impl Fn(&mut TaskSpec)) -> Vec<Code> {
     let tasks = runs.iter().map(|run| {
         let mut task = task(run_id(run), Some(claim_id("job")), cpu(1000));
         change(Arc::make_mut(&mut task.spec));

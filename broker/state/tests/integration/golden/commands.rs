@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{CountedName, ExtrasChange, ExtrasPatch, Insist, RolePatch, RootPatch};
+use mete_model::quota::{CountedName, RolePatch, RootPatch};
 use mete_model::{AgentId, Counters, RunId, Span, Timestamp};
 use mete_state::command::{AdmitAgent, HeldRun, OpenTicket, PlacePlan, Subscribe};
 use mete_state::{AnswerKind, ChangeRoles, Claimant, Command, DesiredMembership};
@@ -12,8 +12,7 @@ use crate::support::{agent_id, claim_id, framework_id, machine, node_key, role, 
 
 /// The words are roles, and `guarantee=cpu/5000`, `reserve=…`, `limit=…` (`/-` unsets), `weight`
 /// and `tier` are set for each of them; `remove=a` removes one, `counted` and `overcommit` are the
-/// root's. `guarantee_percent=cpu/25000` and so on set percentages; `insist` and `root_insist` are
-/// `on`, `off` or `inherit`.
+/// root's. `guarantee_percent=cpu/25000` and so on set percentages.
 pub(crate) fn change_roles(args: &Args) -> Command {
     let amounts = |key: &str| {
         let given = args.all(key).map(|text| {
@@ -22,7 +21,7 @@ pub(crate) fn change_roles(args: &Args) -> Command {
         });
         given.collect()
     };
-    let patch = RolePatch {
+    let mut patch = RolePatch {
         guarantee: amounts("guarantee"),
         reserve: amounts("reserve"),
         limit: amounts("limit"),
@@ -32,18 +31,9 @@ pub(crate) fn change_roles(args: &Args) -> Command {
         ..RolePatch::default()
     };
     let percent = |key: &str| mete_model::quota::role::changed(&BTreeMap::new(), &amounts(key));
-    let insist = |key: &str| {
-        args.get(key).map(|text| match text {
-            "on" => Insist::On,
-            "off" => Insist::Off,
-            _ => Insist::Inherit,
-        })
-    };
-    let mut extras = ExtrasPatch::default();
-    extras.insist = insist("insist");
-    extras.percent.guarantee = percent("guarantee_percent");
-    extras.percent.reserve = percent("reserve_percent");
-    extras.percent.limit = percent("limit_percent");
+    patch.percent.guarantee = percent("guarantee_percent");
+    patch.percent.reserve = percent("reserve_percent");
+    patch.percent.limit = percent("limit_percent");
     let puts = args
         .words
         .iter()
@@ -54,17 +44,9 @@ pub(crate) fn change_roles(args: &Args) -> Command {
         root: RootPatch {
             overcommit: args.get("overcommit").map(|text| text == "true"),
             counted: amounts("counted"),
+ sharing: Box::default(),
         },
-        root_sharing: Box::default(),
         calendar: Default::default(),
-        extras: ExtrasChange {
-            roles: args
-                .words
-                .iter()
-                .map(|path| (role(path), extras.clone()))
-                .collect(),
-            root_insist: insist("root_insist"),
-        },
         basis: args.get("basis").map(|text| text.parse().unwrap()),
         actor: "ops".to_owned(),
     })
@@ -215,10 +197,10 @@ pub(crate) fn record_statuses(args: &Args) -> Command {
         let phase = phase_of(parts[1]);
         (
             framework,
-            mete_model::ExtendedStatus::from(mete_model::Status {
+            mete_model::Status {
                 resized,
-                ..status(run, parts[0].parse().unwrap(), phase, reason).base
-            }),
+                ..status(run, parts[0].parse().unwrap(), phase, reason)
+            },
         )
     });
     Command::RecordStatuses {

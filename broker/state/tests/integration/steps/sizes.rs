@@ -1,6 +1,6 @@
 //! Random steps for resizes, which agents confirm promptly, late or never.
 
-use mete_model::{ExtendedStatus, Resources, Status, TaskPhase};
+use mete_model::{Status, Resources, TaskPhase};
 use mete_state::{Command, State};
 
 use super::Step;
@@ -18,10 +18,10 @@ pub(super) fn command(state: &State, step: &Step) -> Option<Command> {
     let run = live.iter().cycle().nth(task.run.into())?;
     let pending = run.resizing.get().filter(|_| task.policy < 4);
     if run.phase < TaskPhase::Running || pending.is_some() {
-        let update = ExtendedStatus::from(Status {
+        let update = Status {
             resized: pending.map_or(0, |(number, _)| number - u64::from(task.policy == 0)),
-            ..status(run.id.clone(), run.sequence + 1, TaskPhase::Running, None).base
-        });
+            ..status(run.id.clone(), run.sequence + 1, TaskPhase::Running, None)
+        };
         return Some(Command::RecordStatuses {
             agent: run.agent,
             statuses: vec![(run.framework, update)],

@@ -5,11 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use mete_model::quota::CountedName;
-use mete_model::{
-    AgentId, Bytes, Claim, ClaimId, ClassPath, Code, Counters, Counts, DeviceId, DeviceShare,
-    DeviceWant, ExtendedSpec, ExtendedStatus, FrameworkId, Inventory, MilliCpu, NodeKey, Resources,
-    RolePath, RunId, Shape, Status, StatusSource, TaskPhase, TaskSpec, Timestamp,
-};
+use mete_model::{AgentId, Bytes, Claim, ClaimId, ClassPath, Code, Counters, Counts, DeviceId, DeviceShare, DeviceWant, TaskSpec, Status, FrameworkId, Inventory, MilliCpu, NodeKey, Resources, RolePath, RunId, Shape, StatusSource, TaskPhase, Timestamp};
 use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask, Subscribe};
 use mete_state::{
     Caller, Change, Command, Outcome, Preview, Rejection, RestoreParams, Stamped, State, Ticket,
@@ -162,7 +158,7 @@ pub(crate) fn unnumbered(framework: FrameworkId, incarnation: u64) -> Caller {
 }
 
 /// Records one status from an agent.
-pub(crate) fn report(agent: AgentId, framework: FrameworkId, status: ExtendedStatus) -> Command {
+pub(crate) fn report(agent: AgentId, framework: FrameworkId, status: Status) -> Command {
     let statuses = vec![(framework, status)];
     Command::RecordStatuses { agent, statuses }
 }
@@ -196,10 +192,10 @@ pub(crate) fn task(run: RunId, claim: Option<ClaimId>, resources: Resources) -> 
         run,
         claim,
         resources,
-        spec: Arc::new(ExtendedSpec::from(TaskSpec {
+        spec: Arc::new(TaskSpec {
             command: vec!["true".to_owned()],
             ..TaskSpec::default()
-        })),
+        }),
         environment: BTreeMap::new(),
         labels: BTreeMap::new(),
         replaces: None,
@@ -235,8 +231,8 @@ pub(crate) fn status(
     sequence: u64,
     phase: TaskPhase,
     reason: Option<Code>,
-) -> ExtendedStatus {
-    ExtendedStatus::from(Status {
+) -> Status {
+    Status {
         run,
         sequence,
         phase,
@@ -248,7 +244,7 @@ pub(crate) fn status(
         usage: None,
         coalesced: false,
         resized: 0,
-    })
+    }
 }
 
 /// A replica pair and the log index; every step checks what must hold after any command.

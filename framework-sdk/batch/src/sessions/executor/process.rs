@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use mete_common::notice_file::{DEADLINE_VARIABLE, RECLAIM_VARIABLE};
 use mete_proto::batch::v1::RunTask;
 use mete_proto::exec::{SMALL_HEAP, open_output};
-use mete_sdk::model::legacy;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper, wait,
@@ -107,7 +106,7 @@ pub(super) async fn sweep() -> io::Result<()> {
 /// Runs the command to completion. The task's input is a JSON map of environment variables.
 pub(super) async fn run(command: &[String], task: &RunTask, deadline_file: &Path) -> Answer {
     let ran = async {
-        let (exec, command) = legacy::argv::read(command);
+        let (exec, command) = mete_proto::convert::migrate::argv(command).unwrap_or_else(|| (Default::default(), command));
         let (program, arguments) = command.split_first().ok_or(io::ErrorKind::NotFound)?;
         let mut variables: BTreeMap<String, String> = serde_json::from_str(&task.input)?;
         // A submitter that is a task itself may have exported its own.

@@ -99,7 +99,7 @@ fn overlapping_suspensions_count_once() {
     );
     let (queue, hour) = (&mut site.queue, |count| NOW.after(Span(count * HOUR)));
     // It is preempted for the second and third of four hours, which its agent does not count.
-    let mut times = mete_sdk::model::details::Suspension::default();
+    let mut times = mete_sdk::model::task::Suspension::default();
     for (is_suspended, at) in [(true, 1), (false, 3)] {
         times.set(is_suspended, hour(at));
         queue.note_preemptions(&run, times);

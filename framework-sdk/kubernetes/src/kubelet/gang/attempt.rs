@@ -227,7 +227,7 @@ async fn send_grant(
         run.attempt = run.attempt.saturating_add(ending.is_some().into());
         let chosen = chosen(shared, pod, node).await?;
         let mut launch = build_launch(shared, pod, &run, node).await?;
-        Arc::make_mut(&mut launch.details).preemption_cost =
+        Arc::make_mut(&mut launch.spec).preemption_cost =
             Some(shared.cost_of(pod, claim.as_ref()));
         let spot = shared
             .capacity
@@ -235,7 +235,7 @@ async fn send_grant(
             .take(claim.as_ref(), &run, node, &chosen)?;
         shared.runs.attempted(&run);
         reserved.push(run);
-        grant = grant.launch_extended(spot, claim.clone(), launch);
+        grant = grant.launch(spot, claim.clone(), launch);
     }
     let refusals = shared
         .session

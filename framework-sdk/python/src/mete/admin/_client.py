@@ -15,7 +15,7 @@ from mete._errors import MeteError, error, from_verdict, invalid
 from mete._units import Duration, enum_value, milli, milliseconds, optional_ms, strings, whole
 from mete.admin._calendar import EntryOptions, add_options
 from mete.admin._policy import Lists, Rule, Table, edits_of, scope_of
-from mete.admin._quota import Amounts, add_amounts, change_request, counted, insist_value, switch
+from mete.admin._quota import Amounts, add_amounts, change_request, counted, switch
 from mete.admin._resume import Subscription, deadline_after
 from mete.admin._sharing import sharing_settings
 from mete.admin._streams import Change, EventReader, Informer, key_of, names_of, pages, rows_of
@@ -31,10 +31,6 @@ READS = ("Get", "List", "Explain", "Preview", "Check", "Plan", "WhoAmI")
 """Prefixes of the requests that change nothing."""
 
 WATCHED = ("node", "framework", "role", "claim", "task", "ticket")
-
-QUOTA_LEVELS = {"insist": 2, "guarantee_percent": 2, "reserve_percent": 2, "limit_percent": 2, "sharing": 7}
-"""The feature level of each quota field that an older leader would silently ignore."""
-QUOTA_LEVELS |= dict.fromkeys(("topology", "keep_per_gpu", "idle_gpu_warn", "idle_gpu_preempt"), 11)
 
 
 class Filter(TypedDict, total=False):
@@ -290,7 +286,6 @@ class Admin:
         max_band: str | None = None,
         min_runtime: Duration | None = None,
         strict_owner: bool | None = None,
-        insist: bool | Literal["inherit"] | None = None,
         movable: bool | None = None,
         limit_delay: Duration | None = None,
         starve_after: Duration | None = None,
@@ -313,7 +308,7 @@ class Admin:
     ) -> pb.ChangeRolesResponse:
         """Creates a role or changes the given settings: `limit={"cpu": 8, "memory": "50%", "gpu": None}`.
 
-        The root, `"/"`, takes only `overcommit`, `count`, `insist`, `defaults`, and the settings from
+        The root, `"/"`, takes only `overcommit`, `count`, `defaults`, and the settings from
         `protect_for` on. `"none"` unsets those, a default, `nodes` or `pool`. Raises
         `UNSUPPORTED` if a master is too old for a setting.
         """
@@ -325,7 +320,6 @@ class Admin:
             max_band=enum_value(types_pb2.Band, max_band, "max_band"),
             min_runtime_ms=optional_ms(min_runtime, "min_runtime"),
             strict_owner=switch(strict_owner, "strict_owner"),
-            insist=insist_value(insist),
             movable=switch(movable, "movable"),
             limit_delay_ms=optional_ms(limit_delay, "limit_delay"),
             starve_after_ms=optional_ms(starve_after, "starve_after"),
@@ -353,13 +347,7 @@ class Admin:
         )
         if sharing is not None:
             (root.sharing if role == "/" else quota.sharing).CopyFrom(sharing)
-        request = change_request(role, quota, root, dry_run)
-        if gated := [it.name for it, _ in (*quota.ListFields(), *root.ListFields()) if it.name in QUOTA_LEVELS]:
-            gated += [name for name, value in placement.items() if value is not None]
-            level = self.call(pb.GetRaftRequest(), pb.GetRaftResponse).level
-            if names := ", ".join(it for it in gated if QUOTA_LEVELS[it] > level):
-                raise error("UNSUPPORTED", f"setting {names} needs a newer release on every master; upgrade them first")
-        return self.call(request, pb.ChangeRolesResponse)
+        return self.call(change_request(role, quota, root, dry_run), pb.ChangeRolesResponse)
 
     def remove_role(self, role: str, *, dry_run: bool = False) -> None:
         self.call(pb.RemoveRoleRequest(path=self.role(role).path, dry_run=dry_run), pb.RemoveRoleResponse)

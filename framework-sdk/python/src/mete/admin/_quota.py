@@ -61,14 +61,6 @@ def switch(value: object, field: str) -> bool | None:
     raise invalid(field, f"expected True or False, not {value!r}")
 
 
-def insist_value(value: object) -> str | None:
-    if isinstance(value, bool):
-        return "INSIST_ON" if value else "INSIST_OFF"
-    if value not in (None, "inherit"):
-        raise invalid("insist", f"expected True, False or 'inherit', not {value!r}")
-    return None if value is None else "INSIST_INHERIT"
-
-
 def change_request(
     role: str, quota: types_pb2.RoleQuota, root: types_pb2.RootQuota, dry_run: bool
 ) -> admin_pb2.ChangeRolesRequest:
@@ -78,12 +70,9 @@ def change_request(
             raise invalid("count" if root.counted else "overcommit", "applies only to the root, '/'")
         return admin_pb2.ChangeRolesRequest(roles=[types_pb2.RoleChange(path=role, quota=quota)], dry_run=dry_run)
     for field, _ in quota.ListFields():
-        if field.name != "insist":
-            argument = re.sub(r"_(ms|milli|percent)$", "", field.name)
-            raise invalid(argument, "needs a role; the root takes reclaim, grace and max_band in defaults")
-    request = admin_pb2.ChangeRolesRequest(root=root, dry_run=dry_run)
-    request.root.insist = quota.insist
-    return request
+        argument = re.sub(r"_(ms|milli|percent)$", "", field.name)
+        raise invalid(argument, "needs a role; the root takes reclaim, grace and max_band in defaults")
+    return admin_pb2.ChangeRolesRequest(root=root, dry_run=dry_run)
 
 
 def number(value: float | str, field: str) -> float:

@@ -1,6 +1,8 @@
 //! The details of a status.
 
-/// What a status reports beyond its [`Status`](crate::Status).
+use std::fmt;
+
+/// What an agent reports beyond a phase. Statuses, updates and a job's attempts all hold it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct StatusDetails {
@@ -95,6 +97,17 @@ impl GpuUsage {
     }
 }
 
+impl fmt::Display for GpuUsage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("GPU ")?;
+        if let Some((peak, mean)) = self.percent {
+            write!(f, "peak {peak}% (mean {mean}%), ")?;
+        }
+        let ((peak, mean), capacity) = (self.memory_mib, self.capacity_mib);
+        write!(f, "memory peak {peak} (mean {mean}) of {capacity} MiB")
+    }
+}
+
 /// Why a command could not be executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -113,4 +126,22 @@ pub enum ExecFailure {
     Prolog,
     /// The file system of the working directory is not mounted, or has failed.
     FileSystem,
+}
+
+impl ExecFailure {
+    /// Classifies a failure of which only the message is known, as from a container runtime.
+    #[must_use]
+    pub fn from_message(message: &str) -> Self {
+        let (setup, missing) = (
+            ["change directory", "open the output file"],
+            ["os error 2)", "No such file", "not found"],
+        );
+        if setup.iter().any(|stage| message.starts_with(stage)) {
+            Self::Setup
+        } else if missing.iter().any(|words| message.contains(words)) {
+            Self::NotFound
+        } else {
+            Self::NotExecutable
+        }
+    }
 }

@@ -1,10 +1,25 @@
 //! Task specs, phases and status updates.
 
+mod cost;
+mod disk_io;
+mod exec;
+mod pod;
+mod status_details;
+mod steps;
+mod suspension;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::cost::{Checkpoint, PreemptionCost};
+pub use self::disk_io::DiskIo;
+pub use self::exec::{Exec, Redirect, TaskFile};
+pub use self::pod::{ClaimedDevice, DnsPolicy, KubeletGpus, PodDetails};
+pub use self::status_details::{ExecFailure, GpuUsage, Stalls, StatusDetails};
+pub use self::steps::{StepRecord, StepState, Steps};
+pub use self::suspension::Suspension;
 use crate::container::ContainerGroup;
 use crate::ids::RunId;
 use crate::partition::Partition;
@@ -121,7 +136,7 @@ pub enum StatusSource {
 }
 
 /// One numbered status of one run.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Status {
     /// The run.
     pub run: RunId,
@@ -144,8 +159,9 @@ pub struct Status {
     /// Earlier non-terminal statuses were merged into this one.
     pub coalesced: bool,
     /// The number of the resize that took effect; 0 = the status is not about a resize.
-    #[serde(default)]
     pub resized: u64,
+    /// What else the agent has measured or found.
+    pub details: StatusDetails,
 }
 
 /// The behaviour of a task on a simulated agent.
@@ -158,7 +174,7 @@ pub struct FakeTask {
 }
 
 /// How a task runs; shared by all tasks that were launched with it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TaskSpec {
     /// argv; never passed through a shell. Empty with `containers`.
     pub command: Vec<String>,
@@ -183,26 +199,78 @@ pub struct TaskSpec {
     /// For simulated agents only.
     pub fake: FakeTask,
     /// What happens while its node is unreachable.
-    #[serde(default)]
     pub partition: Partition,
     /// Containers to run instead of a command.
-    #[serde(default)]
     pub containers: Option<Box<ContainerGroup>>,
     /// Keeps stdin open for attaching. Otherwise stdin is empty.
-    #[serde(default)]
     pub stdin: bool,
     /// Input and output are a terminal.
-    #[serde(default)]
     pub terminal: bool,
     /// A hard CPU limit. It does not apply to exclusive cores.
-    #[serde(default)]
     pub cpu_limit: Option<crate::MilliCpu>,
     /// Maximum processes and threads; `None` = the node's limit, which it cannot exceed.
-    #[serde(default)]
     pub pids_limit: Option<u32>,
     /// Stops the task when one of its devices fails. Otherwise the framework is only notified.
-    #[serde(default)]
     pub end_with_device: bool,
+    /// What the node prepares for the command.
+    pub exec: Exec,
+    /// Its weight and limits on local disks.
+    pub io: DiskIo,
+    /// What preempting the run would cost; `None` = not stated. Only the masters read it.
+    pub preemption_cost: Option<PreemptionCost>,
+    /// The runs with which it shares `/dev/shm`, IPC objects and GPUs.
+    pub node_group: Option<NodeGroup>,
+    /// The Kubernetes pod that the run stands for.
+    pub pod: PodDetails,
+    /// A [kubelet's pod](crate::container::KUBELET_HANDLER) that is already on its node. A direct
+    /// grant enters it whatever the quota, also on a draining node and beyond the free CPU, memory
+    /// and disk. Its named cores and devices must be free.
+    pub adopted: bool,
+    /// Only the masters of a secure cluster set this. Without it, a run there must belong to a
+    /// non-system user and have no privileges.
+    pub trust: Option<Trust>,
+}
+
+impl TaskSpec {
+    /// Whose task it is: its `user`, or else the one in [`USER_LABEL`].
+    #[must_use]
+    pub fn submitter(&self) -> Option<&str> {
+        match self.user.as_str() {
+            "" => self.labels.get(USER_LABEL).map(String::as_str),
+            user => Some(user),
+        }
+    }
+}
+
+/// Runs of one framework and user on one node that share `/dev/shm`, IPC objects and their GPUs.
+///
+/// None starts before all have arrived. If one fails, the agent kills the others, and it reports their
+/// ends together.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct NodeGroup {
+    /// A word of at most 63 bytes, which differs between attempts.
+    pub name: String,
+    /// The number of runs.
+    pub size: u32,
+}
+
+impl NodeGroup {
+    /// Sets the fields of these names.
+    #[must_use]
+    pub fn new(name: String, size: u32) -> Self {
+        Self { name, size }
+    }
+}
+
+/// What the masters allow a run to do on its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Trust {
+    /// An admin named the run's user, so it may be a system account other than root.
+    NamedUser,
+    /// The run's framework is privileged.
+    Privileged,
 }
 
 /// The default time from SIGTERM to SIGKILL.
@@ -216,13 +284,14 @@ pub const LAUNCH_TIMEOUT: Span = Span::minutes(10);
 /// has no effect in a [`TaskSpec`], which users may write.
 pub const NODE_OVERHEAD: &str = "mete/node-overhead";
 
-/// A launch label that marks a [kubelet's pod](crate::container::KUBELET_HANDLER) as already on its
-/// node. A direct grant enters it whatever the quota, also on a draining node and beyond the free
-/// CPU, memory and disk. Its named cores and devices must be free.
-pub const ADOPTED: &str = "mete/adopted";
-
 /// The label of a [`TaskSpec`] that names the user in usage reports if the spec has no `user`.
 pub const USER_LABEL: &str = "mete/user";
+
+/// The variable with the umask of a process task, in octal.
+pub const UMASK: &str = "METE_UMASK";
+
+/// An agent's message for a task that it killed on request. The masters replace it by the cause.
+pub const KILLED_ON_REQUEST: &str = "ended as asked";
 
 #[cfg(test)]
 mod tests {
