@@ -53,7 +53,8 @@ pub(crate) fn bare(key: &RunKey, phase: TaskPhase) -> Status {
         usage: None,
         coalesced: true,
         resized: 0,
-    }
+details: Default::default(),
+}
 }
 
 /// Makes [`list`] report a discarded run as lost. Such a run gets no terminal status.

@@ -1,6 +1,5 @@
 //! The paths of a run's files in the state directory, which the host writes and the API reads.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use mete_model::task::Trust;

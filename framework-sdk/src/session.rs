@@ -26,7 +26,7 @@ use crate::event_stream::Events;
 use crate::node::{LogOptions, Logs, NodeClient};
 use crate::outbox::Change;
 use crate::store::Store;
-use crate::task::{ClaimInfo, TaskUpdate, RunInfo};
+use crate::task::{ClaimInfo, RunInfo};
 use crate::wire;
 
 /// The master's limit on a claim's count, which includes launched tasks.

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use mete_model::task::Suspension;
 use mete_model::quota::Ownership;
 use mete_model::{
-    ClaimId, Code, PreemptionCost, RunId, Shape, StatusDetails, StatusSource, TaskPhase, Timestamp,
+    ClaimId, Code, PreemptionCost, RunId, Shape, StatusSource, TaskPhase, Timestamp,
 };
 
 use crate::cluster_clock::ClusterClock;
@@ -572,7 +572,8 @@ fn lost_update(info: &RunInfo) -> TaskUpdate {
         coalesced: false,
         agent: info.agent,
         claim: info.claim.clone(),
-    }
+details: Default::default(),
+}
 }
 
 #[cfg(test)]

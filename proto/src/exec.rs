@@ -59,7 +59,10 @@ pub const CONTAINERS: &str = "containers";
 /// cancelled. It holds the end of Slurm's line about that, such as ` DUE TO TIME LIMIT`.
 pub const STOP_CAUSE: &str = "stop-cause";
 
-/// The variable with the Slurm release that a job follows, unless that is 22.05.
+/// The Slurm release whose behaviour mete follows.
+pub const SLURM_SERIES: &str = "25.11";
+
+/// The variable with [`SLURM_SERIES`] in a Slurm job.
 pub const SLURM_VERSION: &str = "METE_SLURM_VERSION";
 
 /// The names under which `mete` acts as a Slurm command.

@@ -7,7 +7,6 @@ use mete_batch::queue::{Limits, LostNodes};
 use mete_batch::{Database, HookSettings, MailSettings, RoleSettings, SlurmSettings, is_address};
 use mete_client::security::wire::MemberKind;
 use mete_client::security::{Credentials, default_home};
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::partition::{LEAST_SILENCE, MOST_PATIENCE};
 
 use super::common::{FAILOVER_TIMEOUT_RANGE, faults_of};
@@ -27,11 +26,6 @@ const LOST_NODE_ACTION: Kind<bool> = Kind {
 const DATABASE: Kind<Database> = Kind {
     read: str::parse,
     show: ToString::to_string,
-};
-
-const SLURM_VERSION: Kind<SlurmVersion> = Kind {
-    read: str::parse,
-    show: |version| version.as_str().to_owned(),
 };
 
 const MAIL_DOMAIN: Kind<String> = Kind {
@@ -180,8 +174,8 @@ impl Daemon for Batch {
             .flag("role", "NAME"),
             Setting::switch(
                 "framework.all_roles",
-                "Let jobs use every role of the cluster, including those created later. A new cluster \
-                 does so unless this or framework.roles is set",
+                "Let jobs use every role of the cluster, including those created later. That is the \
+                 default unless this or framework.roles is set",
                 |batch| &mut batch.role_settings.all,
             )
             .flag("all-roles", ""),
@@ -304,15 +298,6 @@ impl Daemon for Batch {
                 |batch| &mut batch.slurm.kill_wait,
             )
             .flag("kill-wait", "TIME"),
-            Setting::maybe(
-                "slurm.version",
-                "Slurm release that the commands and new jobs follow: 25.11 or 22.05. By default \
-                 25.11, or 22.05 in a cluster that ran tasks under mete 0.2.0 or earlier",
-                SLURM_VERSION,
-                "25.11",
-                |batch| &mut batch.slurm.version,
-            )
-            .flag("slurm-version", "VERSION"),
             Setting::switch(
                 "slurm.interactive_step",
                 "Let salloc without a command open its shell on the job's first node",

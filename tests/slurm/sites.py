@@ -4,8 +4,7 @@ Both have the nodes n1 to n3, each with 4 CPUs, 8 GiB and two A100s, and the par
 default) and `gpu`. With root, each node has its own host name, which resolves on all nodes.
 With `users`, a site also knows the Unix users u1 to u4 and their groups; the machine does not.
 
-A site's `version` is 25.11, or 22.05 if `METE_TEST_SLURM` says so. For 22.05, Slurm is the host's. For 25.11,
-which no Debian suite has, it is the 26.05 that `unpack-slurm` fetches.
+mete follows Slurm 25.11, which no Debian suite has, so Slurm is the 26.05 that `unpack-slurm` fetches.
 
 `python sites.py slurm|mete FILE` keeps one running until it is terminated. Source FILE to use it.
 """
@@ -31,9 +30,7 @@ ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_F
 IS_ROOT = os.geteuid() == 0
 HOST_CPUS = len(os.sched_getaffinity(0))
 SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
-VERSION = os.environ.get("METE_TEST_SLURM", "25.11")
 UNPACKED = HERE.parents[1] / "target/tools/slurm"
-MANUALS = {"25.11": UNPACKED / "man", "22.05": Path("/usr/share/man")}
 USERS = {"u1": 61001, "u2": 61002, "u3": 61003, "u4": 61004}
 GROUPS = {"chem": (61101, "u1,u2"), "phys": (61102, "u2,u3")}
 
@@ -41,9 +38,8 @@ GROUPS = {"chem": (61101, "u1,u2"), "phys": (61102, "u2,u3")}
 class Site:
     """Runs Slurm's commands in `directory` with `env`. `cluster` is None under Slurm."""
 
-    def __init__(self, name, env, directory, cluster=None, version=VERSION):
+    def __init__(self, name, env, directory, cluster=None):
         self.name = name
-        self.version = version
         self.env = {key: it for key, it in env.items() if not key.startswith(("SLURM", "SBATCH_", "SRUN_"))}
         # Keeps Slurm's own commands away from any cluster that this machine belongs to.
         self.env["SLURM_CONF"] = str(directory.parent / "slurm.conf") if cluster is None else os.devnull
@@ -181,15 +177,13 @@ class NamedHostsCluster(BatchFlagsCluster):
 
 
 @contextmanager
-def start_mete(version=VERSION, **options):
+def start_mete(**options):
     """`options` are `users`, `batch_flags` and those of `Cluster`.
 
     A secure cluster's agents are not root, and may have fewer CPUs.
     """
     has_namespaces = IS_ROOT and not options.get("secure")
     kind = NamedHostsCluster if has_namespaces else BatchFlagsCluster
-    if version != "25.11":  # the default of a new cluster
-        options["batch_flags"] = [*options.get("batch_flags", ()), f"--slurm-version={version}"]
     with kind(**{"agents": 0, "batch": True, "roles": ["gpu"], **options}) as cluster:
         for node in NODES:
             gpus = ["--gpus=0,1"] if has_namespaces else [f"--device=gpu/a100={node}-{it}" for it in (0, 1)]
@@ -261,9 +255,9 @@ StorageUser=root
 """
 
 
-def can_start_slurm(version=VERSION):
-    own = {"25.11": ("patchelf", UNPACKED / "bin/slurmd"), "22.05": ("slurmdbd", "slurmctld", "slurmd", "sbatch")}
-    return IS_ROOT and all(shutil.which(it, path=SYSTEM_PATH) for it in ("munged", "mariadbd", *own[version]))
+def can_start_slurm():
+    programs = ("munged", "mariadbd", "patchelf", UNPACKED / "bin/slurmd")
+    return IS_ROOT and all(shutil.which(it, path=SYSTEM_PATH) for it in programs)
 
 
 def copy_unpacked_slurm(home):
@@ -290,16 +284,14 @@ def reserve_port(cleanup):
 
 
 @contextmanager
-def start_slurm(rules=RULES, accounts=ACCOUNTS, users=False, version=VERSION):
+def start_slurm(rules=RULES, accounts=ACCOUNTS, users=False):
     """`rules` are lines of slurm.conf, and `accounts` commands of sacctmgr."""
     with ExitStack() as cleanup:
         temporary = tempfile.TemporaryDirectory(prefix="slurm-test-", ignore_cleanup_errors=True)
         home = Path(cleanup.enter_context(temporary)).resolve()
         ports = [reserve_port(cleanup) for _ in range(5)]
-        plugins, path = "", SYSTEM_PATH
-        if version != "22.05":
-            plugins, path = f"PluginDir={copy_unpacked_slurm(home)}\n", f"{home}/bin:{SYSTEM_PATH}"
-            (home / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
+        plugins, path = f"PluginDir={copy_unpacked_slurm(home)}\n", f"{home}/bin:{SYSTEM_PATH}"
+        (home / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
         common = plugins + SLURM_CONF.format(home=home, ports=ports)
         (home / "slurm.conf").write_text(common + RULES)
         (home / "slurmdbd.conf").write_text(plugins + SLURMDBD_CONF.format(home=home, ports=ports))
@@ -308,7 +300,7 @@ def start_slurm(rules=RULES, accounts=ACCOUNTS, users=False, version=VERSION):
         for name, device in {"gpu0": "/dev/null", "gpu1": "/dev/zero"}.items():
             (home / name).symlink_to(device)
         (home / "work").mkdir()
-        site = Site("slurm", os.environ | {"PATH": f"{home}/bin:{os.environ['PATH']}"}, home / "work", version=version)
+        site = Site("slurm", os.environ | {"PATH": f"{home}/bin:{os.environ['PATH']}"}, home / "work")
         if users:
             home.chmod(0o755)
             site.prefix = with_users(home)

@@ -74,9 +74,7 @@ def test_sacctmgr_agrees_with_slurm():
         mete.run("sacctmgr -i modify account root set qos=normal")
         for site in (slurm, mete):
             site.write("loaded.cfg", LOADED)
-        # 22.05 takes a default QOS that the account may not use.
-        lines = [it for it in COMMANDS.splitlines() if sites.VERSION != "22.05" or "defaultqos" not in it]
-        outcomes = [(line, outcome(slurm, line), outcome(mete, line)) for line in lines]
+        outcomes = [(line, outcome(slurm, line), outcome(mete, line)) for line in COMMANDS.splitlines()]
     differences = [f"{line}\n  Slurm: {a}\n  mete:  {b}" for line, a, b in outcomes if a != b]
     assert not differences, "\n".join(differences)
 

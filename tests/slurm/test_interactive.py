@@ -32,7 +32,6 @@ def test_the_shell_is_on_the_first_node_and_leaves_room_for_steps(interactive):
     assert done.returncode == 3
 
 
-@pytest.mark.skipif(sites.VERSION == "22.05", reason="its mpirun waits for the shell's step")
 def test_mpirun_in_a_job_of_srun(site):
     script = "[ $SLURM_PROCID = 1 ] || mpirun.openmpi --allow-run-as-root --bind-to none hostname"
     assert sorted(site.out("srun", "-N2", "-wn1,n2", "sh", "-c", script).split()) == ["n1", "n2"]

@@ -33,12 +33,6 @@ MORE_LAYOUTS = {
     "-O -n9 -N2": "2 5,4 1(x2) 9 -",
     "--spread-job -n5": "3 2(x2),1 2(x2),1 5 -",
 }
-if sites.VERSION == "22.05":
-    MORE_LAYOUTS |= {
-        "--ntasks-per-node=2 -n5 --gres=gpu:2": "3 2(x3) 2(x3) 5 2",
-        "-O -n9 -N2 -c2": "2 5,4 2(x2) 9 -",  # the newer Slurm leaves this job pending
-        "--spread-job -n5": "3 3,1(x2) 3,1(x2) 5 -",
-    }
 
 
 @pytest.mark.parametrize("options", [*LAYOUTS, *(pytest.param(it, marks=pytest.mark.long) for it in MORE_LAYOUTS)])
@@ -77,8 +71,7 @@ def test_array_of_multi_node_jobs(mete):
     mete.write("go", "")
     assert mete.wait(after) == "COMPLETED"
     assert mete.read("log").splitlines() == [f"{job + 1} 2 -", f"{job + 2} 2 -", f"{job + 2} 2 1"]
-    cause = {"22.05": "", "25.11": " DUE to SIGNAL Terminated"}[mete.version]
-    assert re.search(rf"\*\*\* JOB {job + 1} ON n\d CANCELLED AT \S+{cause} \*\*\*", mete.read(f"{job + 1}.out"))
+    assert re.search(rf"JOB {job + 1} ON n\d CANCELLED AT \S+ DUE to SIGNAL Terminated \*", mete.read(f"{job + 1}.out"))
 
 
 def test_output_names_the_time_limit(mete):

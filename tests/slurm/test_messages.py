@@ -17,8 +17,7 @@ def test_out_of_memory_has_slurms_exit_code(mete):
     job = mete.submit("head -c 200M /dev/zero | tail", "--mem=30M")
     assert mete.wait(job) == "OUT_OF_MEMORY"
     assert mete.out(f"sacct -XnPj {job} -o exitcode") == "0:125"
-    event = {"22.05": "oom-kill event(s)", "25.11": "oom_kill event"}[mete.version]
-    assert f"Detected 1 {event} in StepId={job}.batch." in mete.read(f"slurm-{job}.out")
+    assert f"Detected 1 oom_kill event in StepId={job}.batch." in mete.read(f"slurm-{job}.out")
 
 
 @pytest.mark.parametrize("export", ["ALL", "NONE"])

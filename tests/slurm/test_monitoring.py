@@ -118,8 +118,6 @@ def test_sreport_agrees_with_sacct(used):
     ],
 )
 def test_sreport_lines(used, words, expected):
-    if (used.name, used.version) == ("slurm", "22.05") and words.endswith("=u1"):
-        pytest.skip("this Slurm does not sort a user's accounts by name")
     assert ";".join(map(":".join, report(used, f"{words} format=Account,Login"))) == expected
 
 
@@ -179,7 +177,7 @@ def test_only_viewers_see_reports():
 def test_refusals(mete, line, message):
     done, name = mete.run(line, check=False), line.split()[0]
     assert (done.returncode, done.stdout) == (1, "") and message in done.stderr
-    assert mete.out(name, "--help") and mete.out(name, "--version").startswith(f"slurm {mete.version}")
+    assert mete.out(name, "--help") and mete.out(name, "--version").startswith("slurm 25.11")
 
 
 def gpu_job(site, *options):
@@ -264,8 +262,6 @@ def test_dstack_command_lines(site):
     keys = ("NodeName", "CPUEfctv", "RealMemory", "Gres", "Partitions")
     found = [[node[it] for it in keys] for node in nodes("scontrol show -o node")]
     assert found == [[it, "4", "8192", "gpu:a100:2", "batch,gpu"] for it in sites.NODES]
-    if site.cluster is None and site.version == "22.05":
-        pytest.skip("this Slurm has no --only-job-state")
     job = submit_as_dstack(site, "srun --cpus-per-task=2 sleep 600", "gres=gpu:1")
     wait_until(lambda: state(job) == "RUNNING", "the job to run")
     assert site.out(f"squeue -j {job} -h -o %P") in ("batch", "gpu")

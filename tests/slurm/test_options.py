@@ -78,8 +78,7 @@ def attempt(site, command, name):
 @pytest.mark.parametrize("command", ["sbatch", "srun", "salloc"])
 def test_accepts_most_of_slurms_options(slurm, mete, command):
     names = sorted(set(re.findall(r"^ +(?:-\w,? +)?--([\w-]+)", slurm.out(command, "--help"), re.MULTILINE)))
-    if slurm.version == "25.11":
-        names = [it for it in names if not re.fullmatch(f"{SINCE_26_05}|{REMOVED}", f"{command} --{it}")]
+    names = [it for it in names if not re.fullmatch(f"{SINCE_26_05}|{REMOVED}", f"{command} --{it}")]
     for site in (slurm, mete):
         site.write("nodes", "n1\n")
         site.write("tasks", "0 true\n")
@@ -108,8 +107,7 @@ def test_runs_despite(site, options):
 
 def test_afterok_on_an_unknown_job(site):
     done = site.run("sbatch -W -d afterok:9999999 --wrap true", check=False, timeout=30)
-    expected = {"22.05": (0, False), "25.11": (1, True)}[site.version]
-    assert (done.returncode, "Job dependency problem" in done.stderr) == expected
+    assert (done.returncode, "Job dependency problem" in done.stderr) == (1, True)
 
 
 def test_names_the_cluster(site):

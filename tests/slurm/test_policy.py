@@ -143,7 +143,7 @@ def test_users_see_only_their_accounts(u1):
 
 @pytest.mark.long
 def test_holds_and_grants_bind_users():
-    with sites.start_mete(version="22.05", secure=True) as site:
+    with sites.start_mete(secure=True) as site:
         site.cluster.run("access", "grant", "user", "--user", "u1", "--role", "batch")
         token = site.cluster.run("token", "create", "-q", "user", "--name", "u1").stdout.strip()
         site.cluster.run("join", token, "--state-dir", site.directory / "u1")
@@ -159,9 +159,6 @@ def test_holds_and_grants_bind_users():
         site.run(f"scontrol update JobId={job} NumNodes=2 NumCPUs=4")
         expect(site, "squeue -ho %C", "4")
         assert "an operator has set the resources" in refusal(site, f"scontrol update JobId={job} NumNodes=3", env=u1)
-        # Without a policy, scripts get the list that earlier releases printed.
-        assert site.out("sshare -P", env=u1).split() == ["Account|User", "batch|u1", "gpu|u1"]
-        assert site.out("sshare -nP -o Account", env=u1).split() == ["batch", "gpu"]
         assert site.out("sshare -lnP -o Account", env=u1).split()[:3] == ["root", "batch", "batch"]
         site.write("policy.toml", "[qos.normal]")
         site.run("mete policy apply -f policy.toml --yes")

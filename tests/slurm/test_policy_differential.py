@@ -23,8 +23,7 @@ TRANSIENT = {"None", "Resources", "Priority"}
 FILES = ("slurm.conf", "accounts", "submissions")
 VIEWS = [
     "sinfo",
-    # 26.05, the reference for 25.11, no longer shows EXCLUSIVE under %h.
-    f"sinfo -a -o '%P %a %l %L %s %g {'%h' if sites.VERSION == '22.05' else ''} %B %N'",
+    "sinfo -a -o '%P %a %l %L %s %g %B %N'",
     "sinfo -aN",
     r"scontrol -ao show partition | grep -oP '\b(PartitionName|Deny\w+|AllowQos|M..(Time|Nodes)|State|JobDefaults=D)\S*'",
     r"scontrol -ao show partition | grep -oP '\b(PriorityTier|ReqResv)=\S*'",
@@ -57,8 +56,7 @@ def describe(site, job):
     record["TimeLimit"] = record["TimeLimit"].replace("365-00:00:00", "UNLIMITED")
     keys = ["JobState", "Reason", "Partition", "TimeLimit", "Requeue"]
     if record["JobState"] == "RUNNING":
-        tres = "TRES" if site.version == "22.05" else "AllocTRES"
-        keys += ["NumNodes", "NumCPUs", tres]
+        keys += ["NumNodes", "NumCPUs", "AllocTRES"]
     elif record["Reason"] in TRANSIENT:
         return None
     if site.has_accounts:
@@ -168,7 +166,6 @@ DOCUMENTS = [
 UNEQUAL = re.compile(r"(\d\.id|users.0.default.qos|latency|hostname|description|organization)$")
 
 
-@pytest.mark.skipif(sites.VERSION == "22.05", reason="Slurm 22.05 lacks these documents")
 def test_sacctmgr_documents_are_slurms():
     def read(site, line):
         found = document(site, f"sacctmgr {line}")

@@ -42,7 +42,7 @@ def test_precedence_with_a_script_on_stdin(site):
 )
 def test_export(site, option, expected):
     site.write("vars", "A=4,5\0")
-    if (site.name, site.version, option) == ("slurm", "25.11", "--export-file=vars"):
+    if (site.name, option) == ("slurm", "--export-file=vars"):
         option += " --export=ALL"  # without it, 26.05 ignores the file, contrary to its manual
     assert output(site, f"A=1 B=2 sbatch {option} --wrap 'echo $A/$B'") == expected
 
@@ -103,7 +103,7 @@ def test_link_keeps_foreign_files(mete):
         mete.out(
             "rm bin/srun; mete slurm link bin && mete slurm link bin && bin/sbatch -V"
         )
-        == {"22.05": "slurm 22.05.8", "25.11": "slurm 25.11.0"}[mete.version]
+        == "slurm 25.11.0"
     )
 
 

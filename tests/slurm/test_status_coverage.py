@@ -114,8 +114,8 @@ def test_options(both, command):
 
 
 def manual_fields(command):
-    """The letters of `-o` and the names of `-O`, which 22.05 lists only in the manual."""
-    path = sites.MANUALS[sites.VERSION] / f"man1/{command}.1.gz"
+    """The letters of `-o` and the names of `-O` in the manual."""
+    path = sites.UNPACKED / f"man/man1/{command}.1.gz"
     if not path.exists():
         pytest.skip(f"{path} is not installed")
     text = re.sub(r"\\f[BRIP]|\\", "", gzip.decompress(path.read_bytes()).decode())
@@ -183,20 +183,3 @@ def test_entities_of_scontrol(both):
         assert actual.returncode == expected.returncode and "invalid" not in actual.stderr, entity
         if expected.stdout.startswith("No "):
             assert actual.stdout == expected.stdout
-
-
-def paths(value, prefix=""):
-    """The keys of a document, except those of maps from socket numbers."""
-    if isinstance(value, list):
-        return {prefix}.union(*(paths(it, prefix) for it in value))
-    if not isinstance(value, dict) or prefix.endswith(".sockets"):
-        return {prefix}
-    return {prefix}.union(*(paths(it, f"{prefix}.{key}") for key, it in value.items()))
-
-
-@pytest.mark.skipif(sites.VERSION != "22.05", reason="test_status_json.py compares the later schema")
-@pytest.mark.parametrize("line", ["squeue --json", "sacct --json -j {job}", "sinfo --json"])
-def test_keys_of_json(both, line):
-    expected, actual = (json.loads(it.out(line.format(job=it.job))) for it in both)
-    assert actual["meta"] == expected["meta"]
-    assert paths(expected) <= paths(actual), paths(expected) - paths(actual)

@@ -1,4 +1,4 @@
-"""`--json` in the schema v0.0.44, and what a cluster that follows 22.05 keeps."""
+"""`--json` in the schema v0.0.44."""
 
 import json
 import re
@@ -84,24 +84,9 @@ def test_other_schemas_are_refused(mete):
     assert "not supported" in refusal(mete, "scontrol show config --json")
 
 
-def test_version_22_05_keeps_its_output():
-    with sites.start_mete(version="22.05") as site:
-        job = site.submit("true", "-H", "--gres=gpu:1")
-        assert json.loads(site.out("squeue --json"))["jobs"][0]["job_state"] == "PENDING"
-        assert document(site, "squeue")["jobs"][0]["job_state"] == ["PENDING"]
-        assert "nodes" in json.loads(site.out("sinfo --json"))
-        assert site.out("squeue -hO gres:'|',exit_code:'|',StdErr:") == f"gres:gpu:1|0|{site.directory}/slurm-{job}.out"
-        assert re.findall(r"\w*TRES=|Power=", site.out("scontrol show job")) == ["TRES=", "Power="]
-        assert "RESERVATION" not in site.out("sinfo -l; sinfo -o %all")
-        assert "Planned" not in site.out("sacct -o all") and "Planned" in site.out("sacct -o planned")
-        assert site.out("sshare -P").startswith("Account|User\n")
-
-
 @pytest.fixture(scope="module")
 def both(shared_slurm, shared_mete):
     """Slurm and mete, with the same `jobs` and a reservation. Its tests come last: the others empty the queue."""
-    if sites.VERSION == "22.05":
-        pytest.skip("Slurm 22.05 lacks this schema")
     pair = [it.in_new_directory() for it in (shared_slurm, shared_mete)]
     for site in pair:
         common = ["-t30", "--mem=1G", "-wn3", "--mail-type=END"]

@@ -92,7 +92,7 @@ def test_every_step_has_a_row(site):
     expect(site, f"sacct -nPj {job}.2 -o State | grep -o ^CANCELLED", "CANCELLED")
     expect(site, f"sacct -XnPj {job} -o DerivedExitCode", "1:0")
     errors = site.run(f"sstat -j {job}").stderr
-    assert f"No steps running for {'job ' if site.version == '22.05' else 'JobId='}{job}" in errors
+    assert f"No steps running for JobId={job}" in errors
 
 
 def test_steps_add_up_to_the_job(mete):
@@ -152,7 +152,7 @@ def test_heterogeneous_ids(site):
     )
     record = set(site.out(f"scontrol show job {job}+1").split())
     assert {f"JobId={second}", f"HetJobId={job}", "HetJobOffset=1", f"HetJobIdSet={ids}"} < record
-    if not site.cluster and site.version != "22.05":
+    if not site.cluster:
         return  # this Slurm's sacct does not find the components of a held job
     for words in (f"{job}+1", second):
         expect(site, f"sacct -nPj {words} -o JobID,JobIDRaw", f"{job}+1|{second}")
@@ -170,7 +170,6 @@ def test_suspended_state(site):
     expect(site, "squeue -h -o %T", "RUNNING")
 
 
-@pytest.mark.skipif(sites.VERSION == "22.05", reason="these came later")
 def test_options_and_spellings_of_25_11(site):
     job = site.submit("kill -SEGV $$", "-H", "-n1", "-c2", "--gpus-per-task=a100:1", "-o%j.log")
     expect(site, f"squeue --only-job-state -hj {job}", f"{job:>18} PD")

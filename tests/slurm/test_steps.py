@@ -68,8 +68,7 @@ def test_steps_inherit_cpus_per_task(site):
         SRUN_CPUS_PER_TASK=1 srun -n1 printenv SLURM_CPUS_ON_NODE
         srun -n4 true 2>/dev/null; echo $?
     """
-    expected = {"22.05": ["4", "1", "0"], "25.11": ["2", "2", "1"]}[site.version]
-    assert output(site, script, "-N1", "-n2", "-c2") == expected
+    assert output(site, script, "-N1", "-n2", "-c2") == ["2", "2", "1"]
 
 
 def test_steps_wait_for_cpus_and_get_their_own_gpus(mete):

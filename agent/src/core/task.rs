@@ -273,7 +273,8 @@ impl AgentCore {
                 usage: None,
                 coalesced: false,
                 resized: 0,
-            }
+details: Default::default(),
+}
         });
         let mut task = Task::new(StartTask::bare(key.clone()), now);
         (task.phase, task.released) = (status.phase, true);

@@ -75,11 +75,10 @@ pub(crate) fn main(mut arguments: impl Iterator<Item = OsString>) -> i32 {
     let (Some(replaced), Some(program)) = (arguments.next(), arguments.next()) else {
         return 2;
     };
-    let wording = batch_script::Wording::of_this_process();
     let mut login = initial();
     match run_profile(&login) {
         Ok(changed) => login = changed,
-        Err(error) => log_error(&wording.error(&format!(
+        Err(error) => log_error(&batch_script::wording::error(&format!(
             "Unable to get user's local environment: {error}; the job runs without it"
         ))),
     }
@@ -96,7 +95,7 @@ pub(crate) fn main(mut arguments: impl Iterator<Item = OsString>) -> i32 {
         *path = [commands.as_os_str(), path].join(OsStr::new(":"));
     }
     let error = Command::new(&program).args(arguments).envs(login).exec();
-    batch_script::report_exec_failure(wording, &program.to_string_lossy(), &error);
+    batch_script::report_exec_failure(&program.to_string_lossy(), &error);
     error.raw_os_error().unwrap_or(1)
 }
 

@@ -518,7 +518,8 @@ fn spec_of(claim: &Claim) -> Arc<TaskSpec> {
         .terms
         .job()
         .map(|_| mete_model::PreemptionCost::default().priority(claim.priority));
-    spec.details.accounting_user = claim.terms.job().map(|it| it.user.clone());
+    let user = claim.terms.job().map(|it| it.user.clone());
+ spec.labels.extend(user.map(|it| (mete_model::task::USER_LABEL.to_owned(), it)));
     Arc::new(spec)
 }
 
@@ -535,7 +536,8 @@ fn status(run: &Run, phase: TaskPhase, at: Timestamp) -> Status {
         usage: None,
         coalesced: false,
         resized: 0,
-    }
+details: Default::default(),
+}
 }
 
 /// The shape that would request these resources.

@@ -20,7 +20,7 @@ fn unknown_level_is_not_applied() {
     let mut machine = StateMachine::new().with_max_level(LEVEL + 1);
     let applied = machine.apply(2, 1, &raise(LEVEL + 1));
     assert!(applied.is_ok_and(|done| done.result.is_ok()));
-    let before = (level(&machine), machine.digest());
+    let before = (level(&machine), machine.image().digest());
 
     let (level_found, known) = (LEVEL + 2, LEVEL + 1);
     let applied = machine.apply(3, 1, &raise(level_found));
@@ -33,7 +33,7 @@ fn unknown_level_is_not_applied() {
             known
         }
     );
-    assert_eq!((level(&machine), machine.digest()), before);
+    assert_eq!((level(&machine), machine.image().digest()), before);
 }
 
 #[test]
@@ -46,8 +46,8 @@ fn unknown_level_is_not_restored() {
     written.extend_from_slice(&[0xff; 16]);
 
     let mut machine = StateMachine::new();
-    let before = (level(&machine), machine.digest());
-    let restored = machine.restore(&mut written.as_slice());
+    let before = (level(&machine), machine.image().digest());
+    let restored = machine.restore(&mut written.as_slice(), 0);
 
     let (level_found, known) = (LEVEL + 1, LEVEL);
     let expected = TooNew {
@@ -58,7 +58,7 @@ fn unknown_level_is_not_restored() {
         panic!("{restored:?}");
     };
     assert_eq!(found, expected);
-    assert_eq!((level(&machine), machine.digest()), before);
+    assert_eq!((level(&machine), machine.image().digest()), before);
 }
 
 #[test]

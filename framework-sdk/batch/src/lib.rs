@@ -151,7 +151,7 @@ async fn run_until(
         config.session.service_address = address.to_string();
     }
     let mut shutdown = std::pin::pin!(shutdown);
-    if config.roles.all || config.roles.all_if_new || config.slurm.version.is_none() {
+    if config.roles.all {
         tokio::select! {
             () = Box::pin(site::roles::recall(&mut config)) => {}
             () = &mut shutdown => return Ok(()),

@@ -68,7 +68,6 @@ async fn until_vacant(config: &mut Config) -> Result<(), Error> {
                 let roles = &config.session.roles;
                 if !is_known
                     && !config.roles.all
-                    && !config.roles.all_if_new
                     && let Some(role) = row.roles.iter().find(|it| !roles.contains(it))
                 {
                     tracing::warn!(

@@ -11,6 +11,6 @@ pub mod client;
 pub mod dependency;
 pub mod limits;
 pub mod pattern;
-pub mod slurm_version;
+pub mod slurm_variables;
 pub mod step_helper;
 pub mod submit;

@@ -1,6 +1,5 @@
 //! The environment variables that set options.
 
-use mete_jobs::slurm_version::SlurmVersion::{self, V2205, V2511};
 use mete_jobs::submit::export::Environment;
 
 use super::table::{ALL, Commands, SALLOC, SBATCH, SRUN};
@@ -8,7 +7,7 @@ use crate::table::Command;
 
 /// Each word is an option, followed by `=VARIABLE` unless that is its name in capitals. The
 /// command's prefix goes before a variable that has none. Later ones win.
-const INPUTS: [(Commands, &str); 8] = [
+const INPUTS: [(Commands, &str); 10] = [
     (
         SBATCH | SALLOC,
         "clusters=SLURM_CLUSTERS hint=SLURM_HINT container wait-all-nodes",
@@ -44,47 +43,18 @@ const INPUTS: [(Commands, &str); 8] = [
          ntasks-per-core ntasks-per-gpu ntasks-per-node output=STDOUTMODE overlap prolog \
          task-epilog task-prolog unbuffered=UNBUFFEREDIO wait x11=METE_X11",
     ),
-];
-
-/// Those that only one release reads. They win over the others.
-const OF_VERSION: [(SlurmVersion, Commands, &str); 3] = [
-    (V2205, SRUN, "cpus-per-task=SRUN_CPUS_PER_TASK"),
-    (V2511, SRUN | SALLOC, "tres-bind tres-per-task"),
-    (
-        V2511,
-        SRUN,
-        "cpus-per-task error=SRUN_ERROR gpu-bind gpus-per-task input=SRUN_INPUT output=SRUN_OUTPUT",
-    ),
+    (SRUN | SALLOC, "tres-bind tres-per-task"),
+    (SRUN, "cpus-per-task error=SRUN_ERROR gpu-bind gpus-per-task input=SRUN_INPUT output=SRUN_OUTPUT"),
 ];
 
 /// The options that `command` reads from the environment, with their variables.
-pub(super) fn of(
-    command: Command,
-    version: SlurmVersion,
-) -> impl Iterator<Item = (&'static str, String)> {
-    let own = OF_VERSION.into_iter().filter(move |it| it.0 == version);
-    expand(
-        command,
-        INPUTS.into_iter().chain(own.map(|it| (it.1, it.2))),
-    )
-}
-
-/// Whether the releases would read different options from this environment.
-pub(super) fn depend_on_version(command: Command, environment: &Environment) -> bool {
-    let lists = OF_VERSION.into_iter().map(|it| (it.1, it.2));
-    expand(command, lists).any(|(_, variable)| environment.contains_key(&variable))
-}
-
-fn expand(
-    command: Command,
-    lists: impl Iterator<Item = (Commands, &'static str)>,
-) -> impl Iterator<Item = (&'static str, String)> {
+pub(super) fn of(command: Command) -> impl Iterator<Item = (&'static str, String)> {
     let prefix = match command {
         Command::Sbatch => "SBATCH_",
         Command::Srun => "SLURM_",
         Command::Salloc => "SALLOC_",
     };
-    let lists = lists.filter(move |it| command.is_in(it.0));
+    let lists = INPUTS.into_iter().filter(move |it| command.is_in(it.0));
     lists.flat_map(|it| it.1.split(' ')).map(move |word| {
         let (option, name) = word.split_once('=').unwrap_or((word, word));
         let is_whole = ["SLURM_", "SRUN_", "PYXIS_", "METE_"]

@@ -3,7 +3,6 @@
 
 use std::fmt;
 
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::submit::directives::Directive;
 use mete_jobs::submit::export::Environment;
 
@@ -69,8 +68,6 @@ pub(crate) struct Given {
 #[derive(Clone, Debug)]
 pub struct Options {
     pub(super) command: Command,
-    /// The release that the environment names.
-    pub(crate) version: SlurmVersion,
     /// In ascending precedence; each name at most once, unless it is `repeatable`.
     pub(crate) given: Vec<Given>,
     /// The options whose values add up. Slurm has none.
@@ -82,7 +79,6 @@ impl Options {
         let given = Vec::new();
         Self {
             command,
-            version: SlurmVersion::default(),
             given,
             repeatable: &[],
         }
@@ -99,8 +95,7 @@ impl Options {
         environment: &Environment,
     ) -> Result<(Self, Vec<String>), String> {
         let mut options = Self::new(command);
-        options.version = SlurmVersion::of_job(environment);
-        for (name, variable) in inputs::of(command, options.version) {
+        for (name, variable) in inputs::of(command) {
             let (Some(value), Some((opt, _))) = (environment.get(&variable), command.row(name))
             else {
                 continue;
@@ -152,8 +147,7 @@ impl Options {
     }
 
     fn set(&mut self, name: &'static str, value: &str, source: Source) -> Result<(), String> {
-        if self.version >= SlurmVersion::V2511
-            && let Some(plain) = expand_tres(name, value)
+        if let Some(plain) = expand_tres(name, value)
         {
             let mut plain = plain.into_iter();
             return plain.try_for_each(|(name, value)| self.set(name, &value, source.clone()));

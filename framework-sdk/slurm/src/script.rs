@@ -60,11 +60,6 @@ impl Script {
         })
     }
 
-    /// Whether a directive may name this option.
-    pub(crate) fn mentions(&self, option: &str) -> bool {
-        self.text.contains(option)
-    }
-
     /// Adds the script's directives to the options of each component, and returns the job and notes for the user.
     ///
     /// # Errors

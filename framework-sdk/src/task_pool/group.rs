@@ -415,7 +415,8 @@ mod tests {
             coalesced: false,
             agent: None,
             claim: None,
-        }
+details: Default::default(),
+}
     }
 
     #[test]

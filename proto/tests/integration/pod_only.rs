@@ -31,7 +31,7 @@ fn description_is_kept_and_bounded() {
         let read = whole(|faults| {
             read_spec(write_spec(&spec), At::root("spec"), faults)
         });
-        read.ok().map(|it| it.details.pod.gpus)
+        read.ok().map(|it| it.pod.gpus)
     };
     assert_eq!(read(1), Some(vec![gpus.clone()]));
     assert_eq!(read(65), None);

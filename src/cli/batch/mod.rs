@@ -130,7 +130,7 @@ async fn dispatch(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Start(flags) => {
             let mut loaded = crate::config::sources::load(&flags, globals)?;
             let is_set = |key| loaded.origins.contains_key(key);
-            loaded.settings.role_settings.all_if_new =
+            loaded.settings.role_settings.all |=
                 !is_set("framework.roles") && !is_set("framework.all_roles");
             crate::daemon::start_log(globals.verbose, true)?;
             crate::daemon::supervised(

@@ -42,10 +42,6 @@ Path("go").touch()
 wait(app, AppState.SUCCEEDED)
 assert [it.id for it in runner.status(app).roles[0].replicas] == [0, 1]
 job = app.rsplit("/", 1)[1]
-# TorchX cannot read the JSON of later releases, in which a job's state is a list.
-if subprocess.check_output(["sacct", "--version"], text=True).startswith("slurm 22.05"):
-    assert {it.app_id: it.state for it in runner.list("slurm")}[job] == AppState.SUCCEEDED
-
 wait(run("exit $REPLICA"), AppState.FAILED)
 app = run("sleep 600")
 wait(app, AppState.RUNNING)

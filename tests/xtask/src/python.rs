@@ -90,17 +90,6 @@ pub(crate) fn run_long(part: &[&str]) -> Result<Tally> {
     run(&mut long_part(part)?)
 }
 
-/// The long tests of Slurm's commands, then the comparisons again for clusters that follow 22.05.
-pub(crate) fn run_slurm() -> Result<Tally> {
-    let tests = "../../tests/slurm";
-    let files = "differential or test_layout or test_options or test_status_coverage or test_steps";
-    let mut tally = run_long(&[tests])?;
-    // The empty marker adds these files' short tests, which the gate runs only with 25.11.
-    let mut old = long_part(&[tests, "-m", "", "-k", files])?;
-    tally.add(run(old.env("METE_TEST_SLURM", "22.05"))?);
-    Ok(tally)
-}
-
 fn long_part(part: &[&str]) -> Result<Command> {
     let mut pytest = long_pytest()?;
     pytest

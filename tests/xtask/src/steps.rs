@@ -64,7 +64,7 @@ pub(crate) const LONG_WITH_TOOLS: &[Step] = &[
     ("python-long", || {
         python::run_long(&["tests", "../../tests/ui"])
     }),
-    ("slurm", python::run_slurm),
+    ("slurm", || python::run_long(&["../../tests/slurm"])),
     ("matrix", || python::run_long(&["../../tests/matrix"])),
     ("upgrades", upgrades),
     ("packages", package::check),

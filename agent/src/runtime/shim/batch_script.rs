@@ -1,7 +1,7 @@
 //! Gives a script from `sbatch` its input file, and its submitter's umask and soft limits. This
 //! runs as the task's user and does nothing that the script could not do itself.
 
-mod wording;
+pub(crate) mod wording;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,7 +10,6 @@ use std::io;
 use rustix::fs::Mode;
 use rustix::process::{Rlimit, getrlimit, getuid, setrlimit, umask};
 
-pub(crate) use self::wording::Wording;
 
 /// The variable with the umask and limits. Every script from `sbatch` has it.
 pub(crate) const PROPAGATE: &str = "METE_PROPAGATE";
@@ -41,8 +40,8 @@ pub(super) fn prepare(environment: &BTreeMap<String, String>) -> io::Result<()> 
 }
 
 /// Tells the script's error file why its `#!` line failed.
-pub(crate) fn report_exec_failure(wording: Wording, interpreter: &str, error: &io::Error) {
+pub(crate) fn report_exec_failure(interpreter: &str, error: &io::Error) {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
-    super::log_error(&wording.error(&format!("execve(): bad interpreter({interpreter}): {text}")));
+    super::log_error(&wording::error(&format!("execve(): bad interpreter({interpreter}): {text}")));
 }

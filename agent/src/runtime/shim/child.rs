@@ -315,8 +315,7 @@ impl Child {
             Err(error) => error,
         };
         if let Some(interpreter) = spec.command.first().filter(|_| is_script) {
-            let wording = super::batch_script::Wording::of_job(&environment);
-            super::batch_script::report_exec_failure(wording, interpreter, &error);
+            super::batch_script::report_exec_failure(interpreter, &error);
         }
         error
     }

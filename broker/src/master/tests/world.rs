@@ -659,7 +659,8 @@ pub(super) fn status(name: &str, sequence: u64, phase: TaskPhase) -> Status {
         usage: None,
         coalesced: false,
         resized: 0,
-    }
+details: Default::default(),
+}
 }
 
 fn open(

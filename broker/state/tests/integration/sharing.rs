@@ -127,7 +127,7 @@ fn nearest_default_wins() {
         ["guarantee", "guarantee", "never", "never"]
     );
     let mut change = ChangeRoles::default();
-    change.root_sharing.unset.insert("defaults.reclaim");
+    change.root.sharing.unset.insert("defaults.reclaim");
     pass(cluster, Command::ChangeRoles(change));
     assert_eq!(
         policies(cluster),

@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 
 use mete_jobs::amounts;
 use mete_jobs::array::Array;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::batch::v1::{JobSpec, RequestedSize};
 use mete_proto::convert::{At, read_band, whole};
 use mete_sdk::model::policy::{
@@ -195,7 +194,7 @@ impl<'a> Admission<'a> {
             let mut draft = admitted.clone().unwrap_or_else(|| Draft::new(spec.clone()));
             match self.add_partition(&mut draft, spec, name, &role, extent) {
                 Ok(()) => admitted = Some(draft),
-                Err(refused) if needs_all || is_closed_to_user(spec, &refused) => {
+                Err(refused) if needs_all => {
                     return Err(refused);
                 }
                 Err(refused) => refusals.push((name, refused)),
@@ -446,17 +445,6 @@ impl Draft {
             notes: Vec::new(),
         }
     }
-}
-
-/// As in Slurm 22.05, a user may not even name a partition that belongs to others.
-fn is_closed_to_user(spec: &JobSpec, refused: &Refused) -> bool {
-    let version = spec.slurm.as_ref().map_or("", |it| &it.version);
-    if SlurmVersion::from_wire(version) > SlurmVersion::V2205 {
-        return false;
-    }
-    let keys = [Key::AllowUsers, Key::AllowGroups].map(Key::name);
-    let mut facts = refused.facts.iter();
-    facts.any(|(name, value)| *name == "rule" && keys.contains(&value.as_str()))
 }
 
 /// The queue reports an invalid toleration.

@@ -318,13 +318,12 @@ impl Layout {
             .iter()
             .all(|it| u64::from(it.node.total.cores.len()) * 1000 >= it.total.cpu_milli);
         let (chosen, spare) = candidates.split_at(count);
-        let is_new = request::follows_25_11(given);
         let tasks = tasks.distribute(
             chosen.iter().map(|it| it.tasks),
-            given.exclusive || given.overcommit || (given.spread && is_new),
+            given.exclusive || given.overcommit || given.spread,
         );
-        // Each node is sized for `--ntasks-per-node`, but 25.11 counts only the tasks that exist.
-        let counted = match total.filter(|_| is_new && given.tasks_per_node > 0) {
+        // Each node is sized for `--ntasks-per-node`, but Slurm counts only the tasks that exist.
+        let counted = match total.filter(|_| given.tasks_per_node > 0) {
             Some(total) => Divided::new(total, None).distribute(tasks.iter().copied(), true),
             None => tasks.clone(),
         };

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 use mete_proto::convert::{At, read_shape, read_terms, whole};
 use mete_proto::types::v1 as types;
@@ -75,10 +74,6 @@ pub(super) fn tasks(given: &SlurmRequest) -> Option<u32> {
 pub(super) fn tasks_per_node(given: &SlurmRequest) -> Option<u32> {
     let count = count_tasks(given, given.tasks_per_node, given.gpus_per_node)?;
     Some(count.min(tasks(given).unwrap_or(count)))
-}
-
-pub(crate) fn follows_25_11(given: &SlurmRequest) -> bool {
-    SlurmVersion::from_wire(&given.version) >= SlurmVersion::V2511
 }
 
 /// Whether the amounts depend on the size of the node.

@@ -3,7 +3,7 @@
 
 use mete_common::hostlist::compress;
 use mete_jobs::pattern::Names;
-use mete_jobs::slurm_version::variables::{configure_mpirun, tres_bind, tres_per_task};
+use mete_jobs::slurm_variables::{configure_mpirun, tres_bind, tres_per_task};
 use mete_jobs::submit::export::Environment;
 use mete_proto::batch::v1::{AllocatedNode, JobSpec, SlurmRequest};
 use mete_sdk::model::policy::{Key, Rules};
@@ -54,9 +54,7 @@ fn of_amounts(given: &SlurmRequest) -> Variables {
 /// What replaces the job's variables in a partition with other default CPUs or memory.
 pub(crate) fn of_partition(given: &SlurmRequest) -> Variables {
     let mut all = of_amounts(given);
-    if request::follows_25_11(given) {
-        all.push(("SLURM_TRES_PER_TASK", tres_per_task(given)));
-    }
+    all.push(("SLURM_TRES_PER_TASK", tres_per_task(given)));
     all
 }
 
@@ -106,11 +104,10 @@ pub(crate) fn of_job(job: &Job) -> Variables {
             ("SLURM_OVERCOMMIT", positive(given.overcommit)),
             (
                 mete_proto::exec::SLURM_VERSION,
-                text(&given.version).filter(|it| !it.is_empty()),
+                text(mete_proto::exec::SLURM_SERIES),
             ),
             ("SLURM_GTIDS", text(0)),
             ("SLURM_PRIO_PROCESS", text(0)),
-            ("SLURM_NODE_ALIASES", text("(null)")),
             ("SLURM_TOPOLOGY_ADDR_PATTERN", text("node")),
             ("SLURM_TASK_PID", None),
             ("SLURM_HET_SIZE", positive(job.spec.components.len() as u64)),
@@ -150,10 +147,9 @@ pub(crate) fn add_step_defaults(job: &Job, all: &mut Environment) {
     }
 }
 
-/// Turns the variables of 22.05 into those of the job's release. `sbatch` sends the former, because
-/// it does not know the site's setting.
-pub(crate) fn follow_version(spec: &JobSpec, all: &mut Environment) {
-    let Some(given) = spec.slurm.as_ref().filter(|it| request::follows_25_11(it)) else {
+/// Sets the variables that repeat what the job asked for, in place of those of an enclosing job.
+pub(crate) fn add_request(spec: &JobSpec, all: &mut Environment) {
+    let Some(given) = &spec.slurm else {
         return;
     };
     for name in [
@@ -194,7 +190,7 @@ pub(crate) fn of_period(
     start: Timestamp,
     limit: Option<Span>,
 ) -> Variables {
-    if !given.is_some_and(request::follows_25_11) {
+    if given.is_none() {
         return Vec::new();
     }
     let end = start.after(limit.unwrap_or(Span::seconds(365 * 86_400)));

@@ -27,8 +27,7 @@ use crate::allocation::variables::{self, Variables};
 use crate::allocation::{self, companion_limit};
 use crate::job::{Job, run_id};
 
-/// The start of the line that the agent writes to a task's stderr when it stops the task. It has
-/// the prefix of Slurm 22.05, which an older agent prints and a newer one replaces.
+/// The start of the line that the agent writes to a task's stderr when it stops the task.
 const STOP_NOTICE: &str = "METE_STOP_NOTICE";
 
 /// The run label that holds the launch time, in milliseconds since the Unix epoch.
@@ -207,7 +206,7 @@ impl LaunchTemplate {
                 own.extend(variables::of_allocation(request.as_ref(), &[sample]));
                 assign(&mut spec.environment, std::mem::take(own));
                 variables::add_step_defaults(job, &mut spec.environment);
-                variables::follow_version(&job.spec, &mut spec.environment);
+                variables::add_request(&job.spec, &mut spec.environment);
             } else if !job.spec.gang && !spec.environment.contains_key("SLURM_NTASKS") {
                 own.push(("SLURM_NTASKS", Some("1".to_owned())));
             }
@@ -299,7 +298,7 @@ impl LaunchTemplate {
             if names.node_id == 0 && self.files != OutputFiles::default() {
                 set(
                     STOP_NOTICE,
-                    format!("slurmstepd: error: *** JOB {} ON {node}", start.id),
+                    format!("*** JOB {} ON {node}", start.id),
                 );
             }
             let amounts = self.request.as_ref().map(|_| &self.node);

@@ -78,7 +78,6 @@ fn replaced(mut old: wire::SlurmRequest, new: &wire::SlurmRequest) -> wire::Slur
         comment: old.comment,
         recorded: old.recorded,
         wait_for_nodes: old.wait_for_nodes,
-        version: old.version,
         container: old.container,
         ..new.clone()
     }

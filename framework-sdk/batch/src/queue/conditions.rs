@@ -10,7 +10,6 @@ use mete_proto::batch::v1::JobSpec;
 use mete_sdk::Code;
 use mete_sdk::model::{Span, Timestamp};
 
-use crate::allocation::request::follows_25_11;
 use crate::job::element::{Element, State};
 use crate::job::table::JobTable;
 use crate::job::{Blocked, Job, Ownership};
@@ -277,7 +276,7 @@ pub(crate) fn drop_unknown(jobs: &JobTable, spec: &mut JobSpec) -> Result<Vec<St
             }
         )
     };
-    if spec.slurm.as_ref().is_some_and(follows_25_11)
+    if spec.slurm.is_some()
         && let Some(condition) = unknown.iter().find(needs_result)
     {
         let detail = format!("Job dependency problem: {condition} names an unknown job");

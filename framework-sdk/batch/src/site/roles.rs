@@ -14,7 +14,6 @@ use mete_client::admin::{self, Cluster, name_of};
 use mete_client::security::rights::is_within;
 use mete_client::security::wire::Profile;
 use mete_common::metrics;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::batch::v1::{JobSpec, Partition, PartitionsResponse};
 use mete_sdk::model::policy::{Key, Policy, Scope, ScopeKind};
@@ -37,8 +36,6 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct RoleSettings {
     /// Jobs may use every role of the cluster.
     pub all: bool,
-    /// Sets `all` if the cluster is new. An older one may rely on other roles being refused.
-    pub all_if_new: bool,
     /// The roles of partitions.
     pub partitions: BTreeMap<String, String>,
     /// The roles of accounts.
@@ -347,21 +344,13 @@ impl Roles {
     }
 }
 
-/// Applies the defaults of a new cluster. If the framework serves all roles, it reads those that the
-/// previous process was subscribed to, because subscribing without them would withdraw their claims.
+/// Reads the roles that the previous process was subscribed to, because
+/// subscribing without them would withdraw their claims.
 pub(crate) async fn recall(config: &mut Config) {
     let _readiness = metrics::readiness(|| Err("not connected to a master".to_owned()));
     let (mut cluster, mut outage) = (registration::client(config), Outage::default());
     loop {
-        let reading = async {
-            let found = registration::find(&mut cluster, config).await?;
-            if cluster.status().await?.is_new {
-                config.roles.all |= config.roles.all_if_new;
-                config.slurm.version.get_or_insert(SlurmVersion::V2511);
-            }
-            Ok::<_, admin::Error>(found.filter(|_| config.roles.all))
-        };
-        match reading.await {
+        match registration::find(&mut cluster, config).await {
             Ok(found) => {
                 config.previous_roles = found.map(|it| it.roles).unwrap_or_default();
                 return;

@@ -4,14 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mete_jobs::limits::KILL_WAIT;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::batch::v1::{JobSpec, PartitionsResponse};
 
 /// How Slurm's commands and their jobs behave.
 #[derive(Clone, Debug)]
 pub struct SlurmSettings {
-    /// The release to follow. [`crate::run`] fills it in, by whether the cluster is new.
-    pub version: Option<SlurmVersion>,
     /// The time between SIGTERM and SIGKILL for a job that states none.
     pub kill_wait: Duration,
     /// `salloc` without a command opens its shell on the job's first node.
@@ -23,7 +20,6 @@ pub struct SlurmSettings {
 impl Default for SlurmSettings {
     fn default() -> Self {
         Self {
-            version: None,
             kill_wait: KILL_WAIT,
             interactive_step: false,
             gpu_types: BTreeMap::new(),
@@ -41,18 +37,13 @@ impl SlurmSettings {
         if spec.slurm.is_some() && spec.kill_grace_ms == 0 {
             spec.kill_grace_ms = self.kill_wait_ms();
         }
-        let version = self.version.filter(|it| *it != SlurmVersion::default());
-        let components = spec.components.iter_mut().flat_map(|it| &mut it.request);
-        for request in components.chain(&mut spec.slurm) {
-            request.version = version.map_or("", SlurmVersion::as_str).to_owned();
-        }
     }
 
     /// Adds what the commands need to know.
     pub(crate) fn describe(&self, names: PartitionsResponse) -> PartitionsResponse {
         PartitionsResponse {
             kill_wait_ms: self.kill_wait_ms(),
-            slurm_version: self.version.unwrap_or_default().as_str().to_owned(),
+            slurm_version: mete_proto::exec::SLURM_SERIES.to_owned(),
             interactive_step: self.interactive_step,
             ..names
         }

@@ -9,7 +9,6 @@ use mete_client::admin::access;
 use mete_client::security::rights::RightsExt as _;
 use mete_client::security::wire::{Rank, Rights, WhoAmIRequest};
 use mete_client::security::{Credentials, local};
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::RolePath;
 use mete_model::policy::{Key, Policy, ScopeKind, Submission};
 use mete_proto::batch::v1::Partition;
@@ -71,7 +70,6 @@ pub(super) struct Accounts {
     pub all: Vec<Partition>,
     pub policy: Policy,
     pub caller: Caller,
-    pub version: SlurmVersion,
     /// The part of the policy that [`ACCESS`] names.
     access: Policy,
     names_groups: bool,
@@ -95,7 +93,6 @@ impl Accounts {
         let mut tables = access.tables.values();
         Ok(Self {
             names_groups: tables.any(|it| it.has(Key::AllowGroups) || it.has(Key::DenyGroups)),
-            version: SlurmVersion::from_wire(&names.slurm_version),
             caller: Caller::find(client).await?,
             all,
             policy,

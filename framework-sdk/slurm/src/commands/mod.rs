@@ -32,7 +32,6 @@ mod sstat;
 mod step_links;
 mod syntax;
 mod unsupported;
-mod version;
 mod watchdog;
 
 use std::ffi::{OsStr, OsString};

@@ -17,7 +17,6 @@ use mete_client::calendar::Calendar;
 use mete_client::policy::service;
 use mete_common::hostlist;
 use mete_jobs::client::BatchConnection;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Code;
 use mete_model::policy::{Cap, Key, Policy, ScopeKind};
 use mete_proto::admin::v1::{self as admin, Kind, Node};
@@ -224,10 +223,6 @@ impl Queue {
             names,
             policy,
         })
-    }
-
-    pub(super) fn version(&self) -> SlurmVersion {
-        SlurmVersion::from_wire(&self.names.slurm_version)
     }
 
     /// See [`jobs`].

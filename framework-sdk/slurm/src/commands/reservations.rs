@@ -5,12 +5,11 @@ use mete_cli::error::{Outcome, exit};
 use mete_cli::output::out;
 use mete_client::calendar::Calendar;
 use mete_common::hostlist;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Span;
 use mete_model::calendar::{Entry, NEVER, Running};
 use mete_model::quota::Kind;
 
-use super::{query, version};
+use super::{query};
 use crate::status::format::escape;
 use crate::status::json::{EMPTY, list, number, object, unset};
 use crate::time;
@@ -112,8 +111,6 @@ pub(super) async fn show(client: &Client, name: Option<&str>, form: Form) -> Out
             None => out("No reservations in the system\n").map(|()| 0),
         };
     };
-    let has_watts = !matches!(form, Form::Table { .. })
-        && Box::pin(version::of_cluster(client)).await? < SlurmVersion::V2511;
     let row = |[name, state, start, end, duration, nodes]: [&str; 6]| {
         format!("{name:<width$}  {state:>8}  {start:>19}  {end:>19}  {duration:>11}  {nodes}\n")
     };
@@ -149,8 +146,7 @@ pub(super) async fn show(client: &Client, name: Option<&str>, form: Form) -> Out
             ),
             format!("TRES=cpu={cpus}{tres}"),
             format!(
-                "Users={users} Groups={groups} Accounts={account} Licenses={licenses} State={state} BurstBuffer=(null){}",
-                if has_watts { " Watts=n/a" } else { "" }
+                "Users={users} Groups={groups} Accounts={account} Licenses={licenses} State={state} BurstBuffer=(null)"
             ),
             "MaxStartDelay=(null)".to_owned(),
         ];

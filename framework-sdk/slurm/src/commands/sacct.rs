@@ -9,20 +9,18 @@ use mete_cli::error::{Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::jobs::missing::MissingPeriods;
 use mete_cli::output::{display, note, out};
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::batch::v1::QueryRequest;
 
 use self::bounds::Bounds;
 use super::query::Queue;
 use super::syntax::{
     FEDERATION, JSON, Syntax, YAML, accounting_table, print, print_document, wants_document,
-    wants_v38,
-};
+    };
 use super::{live_steps, query, usage};
 use crate::getopt::{Parsed, flag, optional, value};
-use crate::status::accounting_fields::{ACCOUNTING, OLD_ACCOUNTING};
+use crate::status::accounting_fields::{ACCOUNTING};
 use crate::status::job::{REASONS, Row};
-use crate::status::json::{object, v38, v44};
+use crate::status::json::{object};
 use crate::status::select::{Filter, JobId, joined, state_help, was_in_state};
 use crate::status::{format, json};
 use crate::time::past_moment;
@@ -111,7 +109,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return out(&(REASONS.replace(' ', "\n") + "\n")).map(|()| 0);
     }
     let table = accounting_table(&options, &ACCOUNTING, &columns(&options));
-    let mut table = table.map_err(|it| it.detail("--helpformat lists the supported fields"))?;
+    let table = table.map_err(|it| it.detail("--helpformat lists the supported fields"))?;
     let (unit, (from, to)) = (unit(&options)?, period(&options)?);
     let wants_texts = options.has("batch-script") || options.has("env-vars");
     if wants_texts && !options.has("jobs") {
@@ -123,11 +121,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         query::default_to_own_jobs(&client, &mut filter).await?;
     }
     let queue = Queue::open(&client).await?;
-    let version = queue.version();
-    if version < SlurmVersion::V2511 {
-        // Later fields must not change what `all` or an abbreviation means.
-        table = accounting_table(&options, &OLD_ACCOUNTING, &columns(&options)).unwrap_or(table);
-    }
     let (mut jobs, missing) =
         Box::pin(select(&client, queue, &options, &mut filter, from, to)).await?;
     if options.has("verbose") {
@@ -171,12 +164,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
             }
             (job, steps)
         });
-        if is_document && wants_v38(&options, version) {
-            let jobs = jobs.map(|(job, steps)| v38::accounted(&job, &steps));
-            print_document(&options, &v38::document("jobs", jobs.collect(), true))?;
-        } else if is_document {
-            let jobs = Vec::from_iter(jobs.map(|(job, steps)| v44::accounted(&job, &steps)));
-            print_document(&options, &json::document(object! { "jobs": jobs }, version))?;
+        if is_document {
+            let jobs = Vec::from_iter(jobs.map(|(job, steps)| json::jobs::accounted(&job, &steps)));
+            print_document(&options, &json::document(object! { "jobs": jobs }))?;
         } else {
             let mut report = table.render(&[], !options.has("noheader"));
             for (job, steps) in jobs {
@@ -309,12 +299,7 @@ async fn print_texts(client: &Client, options: &Parsed, jobs: &[Row]) -> Outcome
             )
         };
         let text = if text.is_empty() { "NONE\n" } else { &text };
-        let end = if job.version < SlurmVersion::V2511 {
-            "\n"
-        } else {
-            ""
-        };
-        out(&format!("{title}\n{}\n{text}{end}", "-".repeat(80)))?;
+        out(&format!("{title}\n{}\n{text}", "-".repeat(80)))?;
     }
     Ok(())
 }

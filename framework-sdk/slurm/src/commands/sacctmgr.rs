@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::RolePath;
 use mete_model::policy::Measure::{Jobs, Nodes, Queued};
 use mete_model::policy::{Key, Measure, Policy, Rules, Scope, ScopeKind, Value as Rule};
@@ -62,7 +61,8 @@ const SYNTAX: Syntax = Syntax {
 /// Slurm's default columns. Those for limits that mete lacks stay empty.
 const QOS_COLUMNS: &str = "Name,Priority,GraceTime,Preempt,PreemptExemptTime,PreemptMode,Flags,\
     UsageThres,UsageFactor,GrpTRES,GrpTRESMins,GrpTRESRunMins,GrpJobs,GrpSubmit,GrpWall,MaxTRES,\
-    MaxTRESPerNode,MaxTRESMins,MaxWall,MaxTRESPU,MaxJobsPU,MaxSubmitPU,MaxTRESPA,MaxJobsPA,\
+    MaxTRESPerNode,MaxTRESMins,MaxWall,MaxTRESPU,MaxJobsPU,MaxSubmitPU,MaxTRESPA,MaxTRESRunMinsPA,MaxTRESRunMinsPU,\
+    MaxJobsPA,\
     MaxSubmitPA,MinTRES";
 const ASSOCIATION_COLUMNS: &str = "Cluster,Account,User,Partition,Share,Priority,GrpJobs,GrpTRES,\
     GrpSubmit,GrpWall,GrpTRESMins,MaxJobs,MaxTRES,MaxTRESPerNode,MaxSubmit,MaxWall,MaxTRESMins,\
@@ -89,8 +89,9 @@ struct Line {
     /// Those of an account, or the accounts that a user coordinates.
     coordinators: Vec<String>,
     rules: Rules,
-    version: SlurmVersion,
 }
+
+const RPC_VERSION: u32 = 11_264;
 
 #[rustfmt::skip]
 const FIELDS: &[Field<Line>] = &[
@@ -145,7 +146,7 @@ const FIELDS: &[Field<Line>] = &[
     absent("", "", "Classification%9 ClusterNodes%20 ControlHost%15 ControlPort%12 NodeCount%9", ""),
     absent("", "", "PluginIDSelect%14 TRES%20", ""),
     absent("", "", "MaxTRESRunMinsPA%16 MaxTRESRunMinsPU%16 Lineage%20", ""),
-    field("", "", "RPC%5", |it| text(rpc_version(it).to_string())),
+    field("", "", "RPC%5", |_| text(RPC_VERSION.to_string())),
     field("", "Coord Accounts", "Coordinators%20", |it| text(it.coordinators.join(","))),
     absent("", "Def WCKey", "DefaultWCKey%10", ""),
 ];
@@ -159,14 +160,6 @@ fn budget(rules: &Rules) -> Value {
 /// A QOS's priority in Slurm holds across accounts, like a tier.
 fn priority(rules: &Rules) -> Option<i32> {
     rules.number(Key::Tier).or(rules.number(Key::Priority))
-}
-
-fn rpc_version(line: &Line) -> u32 {
-    if line.version < SlurmVersion::V2511 {
-        9728
-    } else {
-        11264
-    }
 }
 
 fn preempt_mode(line: &Line) -> &'static str {
@@ -270,26 +263,15 @@ impl<'a> Listing<'a> {
         self.names.as_ref().is_none_or(|it| it.contains(name))
     }
 
-    /// Under 22.05, a site without a policy gets no columns for limits.
-    fn columns(&self, has_policy: bool, is_new: bool) -> String {
-        let columns = self
-            .format
-            .unwrap_or(match (self.entity, has_policy || is_new) {
-                ("qos", _) => QOS_COLUMNS,
-                ("cluster", _) => CLUSTER_COLUMNS,
-                ("account", true) if self.with_associations => ASSOCIATION_COLUMNS,
-                ("account", _) if is_new => "Account,Description,Organization",
-                ("account", _) => "Account",
-                ("user", false) => "User,Account",
-                ("user", true) if self.with_associations => USER_COLUMNS,
-                ("user", true) => "User,DefaultAccount,AdminLevel",
-                (_, false) => "Cluster,Account,User",
-                (_, true) => ASSOCIATION_COLUMNS,
-            });
-        if is_new && self.format.is_none() {
-            return columns.replace("MaxTRESPA,", "MaxTRESPA,MaxTRESRunMinsPA,MaxTRESRunMinsPU,");
-        }
-        columns.to_owned()
+    fn columns(&self) -> &str {
+        self.format.unwrap_or(match self.entity {
+            "qos" => QOS_COLUMNS,
+            "cluster" => CLUSTER_COLUMNS,
+            "account" if !self.with_associations => "Account,Description,Organization",
+            "user" if self.with_associations => USER_COLUMNS,
+            "user" => "User,DefaultAccount,AdminLevel",
+            _ => ASSOCIATION_COLUMNS,
+        })
     }
 
     fn qos_lines(&self, policy: &Policy) -> Vec<Line> {
@@ -429,10 +411,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if other::entities().any(|it| it == listing.entity) {
         return Box::pin(other::report(globals, &options, &listing)).await;
     }
-    accounting_table(&options, FIELDS, &listing.columns(true, true))?;
+    accounting_table(&options, FIELDS, listing.columns())?;
     let client = Client::new(globals)?;
     let accounts = Box::pin(Accounts::fetch(&client)).await?;
-    let has_policy = !accounts.policy.is_empty();
     let mut lines = if listing.matches_nothing {
         Vec::new()
     } else if listing.entity == "cluster" {
@@ -440,7 +421,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         rules.set(Key::Weight, Rule::Weight(1_000));
         vec![Line {
             name: cluster::name().to_owned(),
-            version: accounts.version,
             rules,
             ..Line::default()
         }]
@@ -452,15 +432,14 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         let weights = weights.map(|it| (it.role, it.weight_milli)).collect();
         listing.association_lines(&accounts, &weights)
     };
-    let is_new = accounts.version >= SlurmVersion::V2511;
-    let columns = &listing.columns(has_policy, is_new);
+    let columns = listing.columns();
     // A format that names accounts needs a line for each.
     let names_accounts = columns
         .split(',')
         .any(|it| it.to_lowercase().starts_with("acc"));
     match listing.entity {
         _ if wants_document(&options) => {}
-        _ if listing.with_associations || !(has_policy || is_new) => {}
+        _ if listing.with_associations => {}
         "account" => lines.dedup_by(|a, b| a.name == b.name),
         "user" if !names_accounts => lines.dedup_by(|a, b| a.user == b.user),
         _ => {}
@@ -484,7 +463,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     }
     if wants_document(&options) {
         let body = json::body(&listing, &lines);
-        return print_document(&options, &document(body, accounts.version));
+        return print_document(&options, &document(body));
     }
     let table = accounting_table(&options, FIELDS, columns)?;
     print(&table.render(&lines, !options.has("noheader")))

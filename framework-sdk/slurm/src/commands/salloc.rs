@@ -7,10 +7,10 @@ use mete_cli::command::Client;
 use mete_cli::error::{Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::output::note;
-use mete_jobs::slurm_version::{SlurmVersion, variables};
+use mete_jobs::slurm_variables;
 use mete_jobs::submit::export::{self, Environment};
 use mete_jobs::submit::rules::signal_number;
-use mete_proto::exec::{SLURM_VERSION, STEPS};
+use mete_proto::exec::{STEPS};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,7 +23,6 @@ use crate::table::Command;
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut environment = export::environment();
-    srun::follow_site(globals, Command::Salloc, words, &mut environment).await;
     let (components, mut command) =
         match srun::parse(globals, Command::Salloc, words, &environment).await? {
             Ok(parsed) => parsed,
@@ -64,14 +63,12 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     };
     info("Granted");
     enter(&mut environment, allocation.variables().await?);
-    if SlurmVersion::of_job(&environment) >= SlurmVersion::V2511 {
-        variables::configure_mpirun(&mut environment);
+        slurm_variables::configure_mpirun(&mut environment);
         if let Some(nodes) = environment.get("SLURM_JOB_NODELIST")
             && !options.has("quiet")
         {
             note(&format!("salloc: Nodes {nodes} are ready for job"));
         }
-    }
     if options.has("no-shell") {
         allocation.keep();
         return Ok(0);
@@ -100,7 +97,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
 /// Replaces the variables of the caller's job with those of the new one.
 fn enter(environment: &mut Environment, job: Environment) {
     // The command is not inside the new job's run, even if salloc is inside another's.
-    let of_run = [STEPS, SLURM_VERSION, "METE_CONTEXT"];
+    let of_run = [STEPS, "METE_CONTEXT"];
     environment.retain(|name, _| !name.starts_with("SLURM") && !of_run.contains(&name.as_str()));
     environment.extend(job);
     // Slurm sets these only on the nodes.

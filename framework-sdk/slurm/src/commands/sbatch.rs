@@ -15,7 +15,7 @@ use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse
 use mete_proto::exec::SLURM_VERSION;
 use mete_proto::explain::v1::{ClaimPreview, Outlook};
 
-use super::{clusters, query, refusal, usage, version};
+use super::{clusters, query, refusal, usage};
 use crate::options::{self, Options};
 use crate::script::Script;
 use crate::status::cluster;
@@ -27,25 +27,19 @@ use crate::time;
 const BAD_OPTION: u8 = 255;
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
-    let mut environment = export::environment();
-    environment.remove(SLURM_VERSION);
+    let environment = export::environment();
     let (mut components, operands) = match parse(words, &environment) {
         Ok(parsed) => parsed,
         Err(errors) => return Ok(bad_options(&errors)),
     };
     let options = merged(&components);
     if options.has("version") {
-        return version::print(globals).await;
+        return super::syntax::print_version();
     }
     if options.has("help") || options.has("usage") {
         return out(&options::help(Command::Sbatch)).map(|()| 0);
     }
     let script = Script::load(&options, &operands).map_err(usage)?;
-    // The framework applies the release to everything else, which saves a call.
-    if script.mentions("--tres-bind") || components.iter().any(|it| it.has("tres-bind")) {
-        ask_version(globals, &mut environment).await;
-        components = parse(words, &environment).map_err(usage)?.0;
-    }
     let (spec, mut notes) = match script.job(&mut components, &environment) {
         Ok(job) => job,
         Err(errors) => return Ok(bad_options(&errors)),
@@ -104,12 +98,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return wait(&client, &answer.job).await;
     }
     Ok(0)
-}
-
-/// Makes the options of a new job follow the site's release.
-pub(super) async fn ask_version(globals: &Globals, environment: &mut Environment) {
-    let version = version::or_default(globals).await;
-    environment.insert(SLURM_VERSION.to_owned(), version.as_str().to_owned());
 }
 
 /// The options of each component, which `:` separates, and the script with its arguments.

@@ -12,7 +12,7 @@ use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 
 use super::syntax::{FEDERATION, JSON, SIBLING, Syntax, YAML};
-use super::{outage, usage, version};
+use super::{outage, usage};
 use crate::getopt::{flag, value};
 
 #[rustfmt::skip]
@@ -88,7 +88,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let client = || Client::new(globals);
     let outcome = match (keyword(command, COMMANDS)?, rest) {
         ("help", []) => SYNTAX.read(&["--help".to_owned()]).map(|_| 0),
-        ("version", []) => version::print(globals).await,
+        ("version", []) => super::syntax::print_version(),
         ("ping", []) => Box::pin(show::ping(&client()?, &options)).await,
         ("completing", []) => Box::pin(job::completing(&client()?)).await,
         ("help" | "version" | "ping" | "completing", _) => {

@@ -6,12 +6,11 @@ use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::globals::Globals;
 use mete_cli::output::display;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Code;
 use mete_proto::batch::v1::{GetQueueStatusRequest, QueueActivity};
 
 use super::syntax::{Syntax, print};
-use super::{query, version};
+use super::{query};
 use crate::getopt::{flag, optional};
 use crate::status::select::Filter;
 
@@ -88,7 +87,6 @@ fn report(
     activity: QueueActivity,
     unarchived: u64,
     (pending, running): (u64, u64),
-    version: SlurmVersion,
 ) -> String {
     let QueueActivity {
         since_ms,
@@ -106,17 +104,14 @@ fn report(
     let (now, since) = (moment(now_ms), moment(since_ms));
     let mean_cycle_us = total_cycle_us / cycles.max(1);
     let per_minute = cycles / (now_ms.saturating_sub(since_ms) / 60_000).max(1);
-    let rpc_queue = match version {
-        SlurmVersion::V2205 => "",
-        SlurmVersion::V2511 => "RPC queue enabled:    0\n",
-    };
     format!(
         "{RULE}
 sdiag output at {now}
 Data since      {since}
 {RULE}
 Server thread count:  0
-{rpc_queue}Agent queue size:     0
+RPC queue enabled:    0
+Agent queue size:     0
 Agent count:          0
 Agent thread count:   0
 DBD Agent queue size: {unarchived}
@@ -157,6 +152,5 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return Err(CliError::new(Code::Unsupported, message));
     };
     let states = job_states(&client).await?;
-    let version = version::of_cluster(&client).await?;
-    print(&report(activity, status.unarchived, states, version))
+    print(&report(activity, status.unarchived, states))
 }

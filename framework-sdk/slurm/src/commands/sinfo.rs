@@ -7,19 +7,17 @@ use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::out;
 use mete_common::hostlist;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::admin::v1::Node;
 
 use super::reservations::{self, Form};
 use super::syntax::{
     FEDERATION, JSON, Syntax, YAML, print_document, print_settings, table, wants_document,
-    wants_v38,
-};
-use super::{query, usage, version};
+    };
+use super::{query, usage};
 use crate::getopt::{Parsed, flag, value};
 use crate::status::format::Table;
-use crate::status::json::{object, v38};
-use crate::status::node::{self, NODE, OLD_NODE, TOPOLOGY_FIELDS, lines, retain_states};
+use crate::status::json::{object};
+use crate::status::node::{self, NODE, TOPOLOGY_FIELDS, lines, retain_states};
 use crate::status::{format, json};
 
 #[rustfmt::skip]
@@ -88,16 +86,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
 
 async fn document(client: &Client, options: &Parsed) -> Outcome<serde_json::Value> {
     let selected = selected_nodes(client, options, true).await?;
-    let version = Box::pin(version::of_cluster(client)).await?;
-    if wants_v38(options, version) {
-        let mut groups = query::node_groups(client, selected).await?;
-        groups.retain(|it| it.partition.split(',').any(|name| is_wanted(options, name)));
-        return Ok(v38::document(
-            "nodes",
-            groups.iter().filter_map(node::json::v38).collect(),
-            false,
-        ));
-    }
     let table = Table::from_names(NODE, node::json::LINE_FIELDS).map_err(usage)?;
     let (all, mut items) = (query::nodes(client, None, false).await?, Vec::new());
     for mut group in selected_partitions(client, options, &all).await? {
@@ -110,21 +98,20 @@ async fn document(client: &Client, options: &Parsed) -> Outcome<serde_json::Valu
         let lines = lines(&[group], &table, options.has("exact"), options.has("Node"));
         items.extend(lines.iter().filter_map(|it| node::json::line(it, &whole)));
     }
-    Ok(json::document(object! { "sinfo": items }, version))
+    Ok(json::document(object! { "sinfo": items }))
 }
 
 /// `p` and `n` are the widths of partition and node names.
-fn default_format(options: &Parsed, p: usize, n: usize, is_new: bool) -> String {
+fn default_format(options: &Parsed, p: usize, n: usize) -> String {
     match ["summarize", "Node", "list-reasons", "long"].map(|it| options.has(it)) {
         [true, ..] => format!("%{p}P %.5a %.10l %.16F %N"),
         [_, true, _, true] => format!("%{n}N %.6D %.{p}P %.11T %4c %.8z %.6m %.8d %.6w %.8f %20E"),
         [_, true, ..] => format!("%{n}N %.6D %.{p}P %6t"),
         [.., true, true] => "%20E %12U %19H %6t %N".to_owned(),
         [.., true, false] => "%20E %9u %19H %N".to_owned(),
-        [.., true] if is_new => {
+        [.., true] => {
             format!("%{p}P %.5a %.10l %.10s %.4r %.8h %.10g %.6D %.11T %.11i %N")
         }
-        [.., true] => format!("%{p}P %.5a %.10l %.10s %.4r %.8h %.10g %.6D %.11T %N"),
         [.., false] => format!("%{p}P %.5a %.10l %.6D %.6t %N"),
     }
 }
@@ -174,16 +161,9 @@ async fn selected_partitions(
 
 async fn report(client: &Client, options: &Parsed) -> Outcome<String> {
     let with_topology =
-        table(options, NODE, &default_format(options, 0, 0, false))?.shows(TOPOLOGY_FIELDS);
+        table(options, NODE, &default_format(options, 0, 0))?.shows(TOPOLOGY_FIELDS);
     let nodes = selected_nodes(client, options, with_topology).await?;
     let partitions = selected_partitions(client, options, &nodes).await?;
-    // Only these sets of columns depend on the version, which takes another call.
-    let is_all = options.get("format") == Some("%all")
-        || options
-            .get("Format")
-            .is_some_and(|it| it.eq_ignore_ascii_case("all"));
-    let is_new = !(is_all || options.has("long"))
-        || Box::pin(version::of_cluster(client)).await? >= SlurmVersion::V2511;
     let partition_width = partitions
         .iter()
         .map(|it| it.partition.len() + usize::from(it.is_default))
@@ -191,8 +171,8 @@ async fn report(client: &Client, options: &Parsed) -> Outcome<String> {
     let node_width = nodes.iter().map(|it| it.name.len() + 1).fold(9, usize::max);
     let table = table(
         options,
-        if is_all && !is_new { OLD_NODE } else { NODE },
-        &default_format(options, partition_width, node_width, is_new),
+        NODE,
+        &default_format(options, partition_width, node_width),
     )?;
     let mut lines = lines(
         &partitions,

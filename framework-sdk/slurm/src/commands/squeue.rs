@@ -7,21 +7,19 @@ use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::jobs::starts::{LONG_WAIT, SHORT_WAIT};
 use mete_cli::output::{display, note, out};
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Code;
 use mete_proto::batch::v1::QueryRequest;
 
 use super::query::Queue;
 use super::syntax::{
     FEDERATION, JSON, SIBLING, Syntax, YAML, print_document, print_settings, table, wants_document,
-    wants_v38,
-};
+    };
 use super::{live_steps, query, usage};
 use crate::getopt::{Parsed, flag, optional, value};
 use crate::status::format::{Field, absent};
 use crate::status::job::{PENDING, Row};
 use crate::status::job_fields::JOB;
-use crate::status::json::{object, v38, v44};
+use crate::status::json::{object};
 use crate::status::select::{Filter, JobId, joined, state_help};
 use crate::status::step_fields::STEP;
 use crate::status::{MIN_JOB_AGE_SECONDS, format, json};
@@ -83,8 +81,8 @@ const SETTINGS: &str = "all? array? federation? format iterate jobs licenses loc
 /// The letters of the fields that a brief query has the data for.
 const BRIEF: &str = "iAFKjuPaqQpTtrRMlLVDCN";
 
-/// 25.11 has reused a letter. The first field with a name counts.
-static NEW_JOB: LazyLock<Vec<Field<Row>>> =
+/// For jobs, `%s` has another meaning than in `--sort`. The first field with a name counts.
+static WITH_SLUID: LazyLock<Vec<Field<Row>>> =
     LazyLock::new(|| [&[absent("%s", "SLUID", "", "N/A")], JOB].concat());
 
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
@@ -160,34 +158,24 @@ async fn document(
     filter: &Filter,
 ) -> Outcome<serde_json::Value> {
     let queue = Queue::open(client).await?;
-    let version = queue.version();
-    let is_v38 = wants_v38(options, version) && !options.has("only-job-state");
-    // 22.05 includes the jobs that have just ended.
-    let since = match is_v38 {
-        true if filter.id_count() > 0 => 0,
-        true => recently(),
-        false => ended_after(filter),
-    };
-    let mut rows = queue.jobs(filter, since).await?;
+    let mut rows = queue.jobs(filter, ended_after(filter)).await?;
     if options.has("only-job-state") {
         let jobs = rows
             .into_iter()
             .flat_map(Row::unfold)
-            .map(|it| v44::only_state(&it));
+            .map(|it| json::jobs::only_state(&it));
         return Ok(json::document(
             object! { "jobs": Vec::from_iter(jobs) },
-            version,
         ));
     }
-    if !is_v38 && options.has("steps") {
+    if options.has("steps") {
         let steps = live_steps::running(filter, rows).await;
         return Ok(json::snapshot(
             "steps",
-            steps.iter().map(v44::running_step).collect(),
-            version,
+            steps.iter().map(json::jobs::running_step).collect(),
         ));
     }
-    if !is_v38 && rows.is_empty() {
+    if rows.is_empty() {
         check_id(client, options).await?;
     }
     query::explain(client, &mut rows).await?;
@@ -196,11 +184,7 @@ async fn document(
     if options.has("array") {
         rows = rows.into_iter().flat_map(Row::unfold).collect();
     }
-    Ok(if is_v38 {
-        v38::document("jobs", rows.iter().map(v38::queued).collect(), false)
-    } else {
-        json::snapshot("jobs", rows.iter().map(v44::queued).collect(), version)
-    })
+    Ok(json::snapshot("jobs", rows.iter().map(json::jobs::queued).collect()))
 }
 
 async fn estimate(client: &Client, options: &Parsed, rows: &mut [Row]) {
@@ -230,11 +214,9 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
     } else {
         (JOB, "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R", "P,t,-p")
     };
-    // A mistake in the format is reported even if the cluster is down.
-    table(options, fields, default)?;
+    let shown = if options.has("steps") { fields } else { &WITH_SLUID };
+    let table = table(options, shown, default)?;
     let queue = Queue::open(client).await?;
-    let is_new = queue.version() >= SlurmVersion::V2511 && !options.has("steps");
-    let table = table(options, if is_new { &NEW_JOB } else { fields }, default)?;
     let order = options.get("sort").unwrap_or(order);
     let key = format::sort_key(fields, order).map_err(usage)?;
     let (lists_steps, unfolds) = (options.has("steps"), options.has("array"));

@@ -11,7 +11,7 @@ use mete_cli::globals::Globals;
 use mete_cli::logs::Source;
 use mete_cli::output::{note, out};
 use mete_cli::sessions::terminal::Raw;
-use mete_jobs::slurm_version::{SlurmVersion, variables};
+use mete_jobs::slurm_variables;
 use mete_jobs::submit::export::{self, Environment};
 use mete_proto::exec::SLURM_VERSION;
 use tokio::net::{UdpSocket, lookup_host};
@@ -20,7 +20,7 @@ use tokio::sync::OnceCell;
 use super::allocation::Allocation;
 use super::job_nodes::JobNodes;
 use super::step_links::{ABANDON, MAX_CONCURRENT_CONNECTS, StepLinks, abandon, is_lost_to_node};
-use super::{sbatch, usage, version};
+use super::{sbatch, usage};
 use crate::options::{self, Options};
 use crate::step::{self, End, Link, Part, Settings, Step, local_node};
 use crate::table::Command;
@@ -93,7 +93,7 @@ pub(super) async fn parse(
     };
     let options = &all[0];
     if options.has("version") {
-        return version::print(globals).await.map(Err);
+        return super::syntax::print_version().map(Err);
     }
     if options.has("help") || options.has("usage") {
         return out(&options::help(command)).map(|()| Err(0));
@@ -120,21 +120,6 @@ pub(super) async fn parse(
     Ok(Ok((all, operands)))
 }
 
-/// Forgets the release of the caller's job, and asks for the site's if the options depend on it.
-pub(super) async fn follow_site(
-    globals: &Globals,
-    command: Command,
-    words: &[String],
-    environment: &mut Environment,
-) {
-    environment.remove(SLURM_VERSION);
-    if inputs::depend_on_version(command, environment)
-        || words.iter().any(|it| it.starts_with("--tres-b"))
-    {
-        sbatch::ask_version(globals, environment).await;
-    }
-}
-
 pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if let Ok(value) = std::env::var(ABANDON) {
         return Box::pin(abandon(&Client::new(globals)?, &value)).await;
@@ -147,7 +132,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         .or(environment.get("SLURM_JOBID"))
         .cloned();
     if current.as_ref().is_none_or(String::is_empty) {
-        follow_site(globals, Command::Srun, words, &mut environment).await;
     }
     // This may start the command again, so nothing is printed before it.
     let turn = match components(Command::Srun, words, &environment) {
@@ -180,8 +164,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut first = job.connect(0).await?;
     if job.local.is_none() {
         let mut variables = first.job_variables().await.map_err(usage)?;
-        environment.remove(SLURM_VERSION);
-        environment.extend(variables.remove_entry(SLURM_VERSION));
         if is_current {
             // The user may have changed or removed the others on purpose.
             variables.retain(|name, _| name.starts_with("METE_") || name.starts_with("SLURM_JOB"));
@@ -209,15 +191,8 @@ async fn run_in_new_job(
     words: &[String],
     mut environment: Environment,
 ) -> Outcome<u8> {
-    environment.remove(SLURM_VERSION);
     environment.extend(allocation.variables().await?);
-    if SlurmVersion::of_job(&environment) < SlurmVersion::V2511 {
-        // It sets these only in the jobs of sbatch and salloc.
-        environment.remove("SLURM_MEM_PER_NODE");
-        environment.remove("SLURM_NODE_ALIASES");
-    } else {
-        variables::configure_mpirun(&mut environment);
-    }
+    slurm_variables::configure_mpirun(&mut environment);
     let id = allocation.nodes.id.clone();
     let job = Job::new(client, &id, None);
     let step = async {
@@ -264,10 +239,7 @@ pub async fn requeue_after_outage<T>(outcome: Outcome<T>) -> Outcome<T> {
 
 /// The caller's own job says nothing about a step in another.
 fn without_layout(environment: &Environment) -> Environment {
-    let mut prefixes = vec!["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_GPU"];
-    if SlurmVersion::of_job(environment) >= SlurmVersion::V2511 {
-        prefixes.extend(["SLURM_CPUS_PER_", "SLURM_TRES_"]);
-    }
+    let prefixes = ["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_GPU", "SLURM_CPUS_PER_", "SLURM_TRES_"];
     let mut rest = environment.clone();
     rest.retain(|name, _| !prefixes.iter().any(|it| name.starts_with(it)));
     rest

@@ -7,7 +7,6 @@ use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::{note, out};
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::policy::{Key, Scope, ScopeKind};
 use mete_model::quota::Kind;
 use mete_proto::admin::v1::{GetSharesResponse, Share};
@@ -45,7 +44,6 @@ const SYNTAX: Syntax = Syntax {
     variables: &[],
 };
 
-const BRIEF: &str = "Account,User";
 const DEFAULT: &str = "Account,User,RawShares,NormShares,RawUsage,EffectvUsage,FairShare";
 const LONG: &str = "Account,User,RawShares,NormShares,RawUsage,NormUsage,EffectvUsage,FairShare,\
     LevelFS,GrpTRESMins,TRESRunMins";
@@ -242,30 +240,13 @@ impl Branch {
     }
 }
 
-/// Earlier releases printed only the accounts' names. Under 22.05 scripts still get that list, unless
-/// the site has a policy or they use an option that those releases lacked.
-fn is_brief(options: &Parsed, accounts: &Accounts) -> bool {
-    let newer = [
-        "all",
-        "users",
-        "accounts",
-        "long",
-        "partition",
-        "json",
-        "yaml",
-    ];
-    accounts.version < SlurmVersion::V2511
-        && accounts.policy.is_empty()
-        && !newer.iter().any(|it| options.has(it))
-}
-
 fn lines(options: &Parsed, accounts: &Accounts, report: GetSharesResponse) -> Vec<Line> {
     let users = listed(options, "users").map(|it| it.into_iter().map(user_name).collect());
     let own = || (!options.has("all")).then(|| BTreeSet::from([accounts.caller.user.clone()]));
     let (users, wanted) = (users.or_else(own), listed(options, "accounts"));
     let mut known = accounts.known_users();
     known.extend(users.iter().flatten().cloned());
-    let is_tree = !options.has("Users") && !is_brief(options, accounts);
+    let is_tree = !options.has("Users");
     let mut lines = Vec::new();
     if is_tree && wanted.is_none() {
         lines.push(Line {
@@ -316,12 +297,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     } else {
         default.to_owned()
     };
-    let mut table = accounting_table(&options, FIELDS, options.get("format").unwrap_or(&default))?;
+    let table = accounting_table(&options, FIELDS, options.get("format").unwrap_or(&default))?;
     let client = Client::new(globals)?;
     let accounts = Box::pin(Accounts::fetch(&client)).await?;
-    if is_brief(&options, &accounts) && !options.has("format") {
-        table = accounting_table(&options, FIELDS, BRIEF)?;
-    }
     if options.has("verbose") {
         let own = if options.has("all") {
             "all"
@@ -338,7 +316,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if wants_document(&options) {
         let shares = Vec::from_iter(lines.iter().map(to_json));
         let body = object! { "shares.shares": shares, "shares.total_shares": 0 };
-        return print_document(&options, &json::document(body, accounts.version));
+        return print_document(&options, &json::document(body));
     }
     print(&table.render(&lines, !options.has("noheader")))
 }

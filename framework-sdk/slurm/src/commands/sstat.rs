@@ -4,12 +4,11 @@ use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::{note, out};
-use mete_jobs::slurm_version::SlurmVersion;
 
 use super::syntax::{Syntax, accounting_table, print};
-use super::{live_steps, query, sacct, usage, version};
+use super::{live_steps, query, sacct, usage};
 use crate::getopt::{Parsed, flag, value};
-use crate::status::accounting_fields::{OLD_STATISTICS, STATISTICS};
+use crate::status::accounting_fields::{STATISTICS};
 use crate::status::format;
 use crate::status::job::Row;
 use crate::status::select::{Filter, JobId, joined};
@@ -35,7 +34,8 @@ const SYNTAX: Syntax = Syntax {
     variables: &[],
 };
 
-const DEFAULT: &str = "JobID,MaxVMSize,MaxVMSizeNode,MaxVMSizeTask,AveVMSize,MaxRSS,MaxRSSNode,\
+const DEFAULT: &str = "JobID,AllocTRES,\
+    MaxVMSize,MaxVMSizeNode,MaxVMSizeTask,AveVMSize,MaxRSS,MaxRSSNode,\
     MaxRSSTask,AveRSS,MaxPages,MaxPagesNode,MaxPagesTask,AvePages,MinCPU,MinCPUNode,MinCPUTask,\
     AveCPU,NTasks,AveCPUFreq,ReqCPUFreqMin,ReqCPUFreqMax,ReqCPUFreqGov,ConsumedEnergy,MaxDiskRead,\
     MaxDiskReadNode,MaxDiskReadTask,AveDiskRead,MaxDiskWrite,MaxDiskWriteNode,MaxDiskWriteTask,\
@@ -58,20 +58,11 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return Err(usage("You didn't give me any jobs to stat."));
     }
     let (client, mut rows) = (Client::new(globals)?, Vec::new());
-    let is_new = Box::pin(version::of_cluster(&client)).await? >= SlurmVersion::V2511;
-    let columns = joined(&options, "format").unwrap_or_else(|| match is_new {
-        _ if options.has("pidformat") => PIDS.to_owned(),
-        true => DEFAULT.replacen(',', ",AllocTRES,", 1),
-        false => DEFAULT.to_owned(),
-    });
-    let table = accounting_table(
-        &options,
-        if is_new { &STATISTICS } else { &OLD_STATISTICS },
-        &columns,
-    );
-    let table = table.or_else(|_| accounting_table(&options, &STATISTICS, &columns))?;
+    let default = if options.has("pidformat") { PIDS } else { DEFAULT };
+    let columns = joined(&options, "format").unwrap_or_else(|| default.to_owned());
+    let table = accounting_table(&options, &STATISTICS, &columns)?;
     for id in JobId::list(&lists.join(",")).map_err(usage)? {
-        rows.extend(Box::pin(steps(&client, &options, id, is_new)).await?);
+        rows.extend(Box::pin(steps(&client, &options, id)).await?);
     }
     let unit = sacct::unit(&options)?;
     rows.iter_mut().for_each(|it| it.unit = unit);
@@ -79,7 +70,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
 }
 
 /// As in Slurm, an id without running steps gets an error but does not fail the command.
-async fn steps(client: &Client, options: &Parsed, id: JobId, is_new: bool) -> Outcome<Vec<Row>> {
+async fn steps(client: &Client, options: &Parsed, id: JobId) -> Outcome<Vec<Row>> {
     let filter = Filter::default().with_ids(std::slice::from_ref(&id));
     let jobs = query::jobs(client, &filter, 0).await?;
     let is_visible = !jobs.is_empty() && jobs.iter().all(|it| !it.job.summary.redacted);
@@ -96,12 +87,12 @@ async fn steps(client: &Client, options: &Parsed, id: JobId, is_new: bool) -> Ou
         }
         all.extend(steps);
     }
-    let (text, job) = (&id.text, if is_new { "JobId=" } else { "job " });
+    let text = &id.text;
     match id.step {
         _ if !all.is_empty() => {}
-        _ if !is_visible => note(&format!("sstat: error: couldn't get steps for {job}{text}")),
+        _ if !is_visible => note(&format!("sstat: error: couldn't get steps for JobId={text}")),
         Some(_) => note(&format!("sstat: error: StepId={text} not found running.")),
-        None => note(&format!("sstat: error: No steps running for {job}{text}")),
+        None => note(&format!("sstat: error: No steps running for JobId={text}")),
     }
     Ok(all)
 }

@@ -3,9 +3,8 @@
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::{note, out, out_bytes, yaml};
-use mete_jobs::slurm_version::SlurmVersion;
 
-use super::{clusters, usage, version};
+use super::{clusters, usage};
 use crate::getopt::{self, Opt, Parsed, Takes, flag, optional, value};
 use crate::status::format::{Field, Table, escape};
 use crate::status::json::DATA_PARSER;
@@ -52,7 +51,7 @@ impl Syntax {
         words: &[String],
     ) -> Outcome<Option<Parsed>> {
         match self.read(words)? {
-            Some(parsed) if parsed.has("version") => version::print(globals).await.map(|_| None),
+            Some(parsed) if parsed.has("version") => print_version().map(|_| None),
             Some(parsed) => {
                 clusters::check_all(globals, parsed.get("clusters").unwrap_or_default()).await?;
                 Ok(Some(parsed))
@@ -160,9 +159,9 @@ fn schema(options: &Parsed) -> &str {
     options.get("yaml").or(options.get("json")).unwrap_or("")
 }
 
-/// Whether a document that 22.05 also has is to be in its schema.
-pub(super) fn wants_v38(options: &Parsed, version: SlurmVersion) -> bool {
-    version < SlurmVersion::V2511 && schema(options).is_empty()
+/// Answers `--version`. Tools parse this line to choose their options.
+pub(super) fn print_version() -> Outcome<u8> {
+    out(&format!("slurm {}\n", crate::status::RELEASE)).map(|()| 0)
 }
 
 /// Prints JSON or, with `--yaml`, YAML.

@@ -5,7 +5,6 @@ use mete_cli::globals::Globals;
 use mete_cli::output::out;
 use mete_model::Code;
 
-use super::version;
 
 pub(super) const SATTACH: &str = "mete cannot attach to a step; use `mete task attach` for a task's \
     input and output, or `mete ssh JOB` for a shell in the job";
@@ -15,10 +14,10 @@ pub(super) const SCRONTAB: &str = "mete has no recurring jobs; run `sbatch` from
     timer, or let the job submit the next one with `sbatch --begin=TIME`";
 
 /// Answers `--help` and `--version`, and otherwise fails with `advice`.
-pub(super) async fn run(globals: &Globals, advice: &str, words: &[String]) -> Outcome<u8> {
+pub(super) fn run(advice: &str, words: &[String]) -> Outcome<u8> {
     match words.first().map(String::as_str) {
         Some("--help" | "--usage" | "-h") => out(&format!("{advice}\n")).map(|()| 0),
-        Some("--version" | "-V") => Box::pin(version::print(globals)).await,
+        Some("--version" | "-V") => super::syntax::print_version(),
         _ => Err(CliError::new(Code::Unsupported, advice)),
     }
 }

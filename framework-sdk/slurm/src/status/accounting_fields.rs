@@ -2,7 +2,6 @@
 
 use std::sync::LazyLock;
 
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_proto::batch::v1::JobState;
 
 use super::format::Value::{self, Missing, Span, Time};
@@ -13,16 +12,9 @@ use super::job_fields::{
 };
 use crate::time;
 
-/// The fields of `sacct` in 22.05.
-pub static OLD_ACCOUNTING: LazyLock<Vec<Field<Row>>> =
-    LazyLock::new(|| [JOB, RECORD, USAGE].concat());
-
 /// The fields of `sacct`.
 pub static ACCOUNTING: LazyLock<Vec<Field<Row>>> =
     LazyLock::new(|| [JOB, RECORD, USAGE, LATER].concat());
-
-/// The fields of `sstat` in 22.05.
-pub static OLD_STATISTICS: LazyLock<Vec<Field<Row>>> = LazyLock::new(|| [RUNNING, USAGE].concat());
 
 /// The fields of `sstat`.
 pub static STATISTICS: LazyLock<Vec<Field<Row>>> = LazyLock::new(|| {
@@ -66,7 +58,7 @@ const RECORD: &[Field<Row>] = &[
     field("", "", "ResvCPURAW%10", |it| waited(it, it.cpus(), number)),
     field("", "", "TotalCPU%10", cpu_used),
     field("", "", "NodeList%15", |it| if is_allocated(it) { nodes(it) } else { text("None assigned") }),
-    field("", "", "AllocCPUS%10 NCPUS%10", |it| number(if is_allocated(it) || it.version < SlurmVersion::V2511 { it.cpus() } else { 0 })),
+    field("", "", "AllocCPUS%10 NCPUS%10", |it| number(if is_allocated(it) { it.cpus() } else { 0 })),
     field("", "", "AllocNodes%10", |it| number(if is_allocated(it) { it.allocation.node_count } else { 0 })),
     field("", "", "ReqMem%10", |it| of_job(it, bytes(it, it.allocation.memory_bytes))),
     field("", "", "AllocTRES%10", |it| if is_allocated(it) { sorted_tres(it) } else { Missing }),

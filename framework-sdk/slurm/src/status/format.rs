@@ -7,7 +7,6 @@
 use std::cmp::Reverse;
 use std::sync::LazyLock;
 
-use mete_jobs::slurm_version::SlurmVersion;
 
 use crate::time;
 
@@ -268,15 +267,12 @@ pub fn sort<T>(fields: &[Field<T>], letters: &str, rows: &mut [T]) -> Result<(),
     Ok(())
 }
 
-/// Selects the words of a template. One that starts with `-` is only for 22.05, with `+` only for
-/// 25.11, and with `*` only for `--details`.
-pub fn template(all: &str, version: SlurmVersion, details: bool) -> String {
+/// Selects the words of a template. One that starts with `*` is only for `--details`.
+pub fn template(all: &str, details: bool) -> String {
     let words = |line: &str| {
         let words = line
             .split_whitespace()
             .filter_map(|word| match word.split_at(1) {
-                ("-", rest) => (version < SlurmVersion::V2511).then_some(rest),
-                ("+", rest) => (version >= SlurmVersion::V2511).then_some(rest),
                 ("*", rest) => details.then_some(rest),
                 _ => Some(word),
             });

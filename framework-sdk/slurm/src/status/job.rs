@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use mete_cli::jobs::reasons;
 use mete_jobs::amounts;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::task::Steps;
 use mete_model::policy::Policy;
 use mete_proto::batch::v1::{self as wire, JobState};
@@ -151,8 +150,6 @@ pub struct Row {
     pub expected: Option<Arc<ExpectedStart>>,
     /// The unit for sizes, if the user chose one.
     pub unit: Option<char>,
-    /// Whose spellings to use.
-    pub version: SlurmVersion,
     /// Whether the names of its output files are shown with their patterns filled in.
     pub expands_patterns: bool,
     /// What it holds on each node, if that was fetched.
@@ -168,7 +165,6 @@ pub fn rows(
     let mut rows: Vec<Row> = Vec::new();
     let mut unstarted = BTreeMap::new();
     let (accounts, partitions) = (by_role(&names.accounts), by_role(&names.partitions));
-    let version = SlurmVersion::from_wire(&names.slurm_version);
     for page in pages {
         for found in page.jobs {
             let spec = found.spec.unwrap_or_default();
@@ -186,7 +182,7 @@ pub fn rows(
                 request,
             });
             for allocation in found.allocations {
-                let mut row = Row::new(Arc::clone(&job), allocation, version);
+                let mut row = Row::new(Arc::clone(&job), allocation);
                 let all = &job.spec.partition_amounts;
                 if let Some(request) = amounts::request_in(Some(&job.request), all, row.partition())
                 {
@@ -233,7 +229,7 @@ pub(super) fn ranges(members: &[(u32, u64)]) -> String {
 }
 
 impl Row {
-    fn new(job: Arc<Job>, mut allocation: wire::JobAllocation, version: SlurmVersion) -> Self {
+    fn new(job: Arc<Job>, mut allocation: wire::JobAllocation) -> Self {
         let mut element = allocation.first.take().unwrap_or_default();
         let steps = element.details.as_mut().and_then(|it| it.steps.take());
         let indices =
@@ -258,8 +254,7 @@ impl Row {
             position: None,
             expected: None,
             unit: None,
-            version,
-            expands_patterns: version < SlurmVersion::V2511,
+            expands_patterns: false,
             placements: Vec::new(),
         }
     }
@@ -462,7 +457,7 @@ impl Row {
             JobState::Failed if self.element.exit.is_some() && self.exit().1 == 0 => {
                 "NonZeroExitCode"
             }
-            JobState::Failed if self.exit().1 > 0 && self.version >= SlurmVersion::V2511 => {
+            JobState::Failed if self.exit().1 > 0 => {
                 "RaisedSignal"
             }
             JobState::Failed => "JobLaunchFailure",

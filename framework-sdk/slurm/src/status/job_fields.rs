@@ -7,7 +7,6 @@ use std::path::Path;
 use mete_common::hostlist;
 use mete_jobs::dependency::{Condition, Dependency};
 use mete_jobs::pattern::Names;
-use mete_jobs::slurm_version::SlurmVersion::{V2205, V2511};
 use mete_proto::batch::v1::{Conditions, JobState, MailEvent};
 
 use super::format::Value::{self, Missing, Ranked, Span, Time, Unlimited};
@@ -47,8 +46,8 @@ pub const JOB: &[Field<Row>] = &[
     field("%r Reason", "REASON", "Reason%22", |it| of_job(it, text(full_reason(it)))),
     field("%R ReasonList", "NODELIST(REASON)", "", nodes_or_reason),
     field("%E Dependency", "DEPENDENCY", "", dependency),
-    field("exit_code", "EXIT_CODE", "", |it| if it.version >= V2511 { exit(it) } else { number(wait_status(it.exit())) }),
-    field("DerivedEC", "DERIVED_EC", "", |it| if it.version >= V2511 { derived_exit(it) } else { number(wait_status(it.derived_exit())) }),
+    field("exit_code", "EXIT_CODE", "", exit),
+    field("DerivedEC", "DERIVED_EC", "", derived_exit),
     field("Requeue", "REQUEUE", "", requeue),
     field("RestartCnt", "RESTART_COUNT", "Restarts%8", |it| number(it.restarts())),
     field("BatchFlag", "BATCH_FLAG", "", |it| private(it, number(!it.job.is_interactive()))),
@@ -199,18 +198,18 @@ pub const JOB_RECORD: &str = "
     BatchHost=?Host
     NumNodes=$NumNodes NumCPUs=$NumCPUs NumTasks=$NumTasks CPUs/Task=$cpus-per-task \
         ReqB:S:C:T=0:0:*:*
-    -TRES=$tres +ReqTRES=$tres
-    +AllocTRES=$Granted
+    ReqTRES=$tres
+    AllocTRES=$Granted
     Socks/Node=* NtasksPerN:B:S:C=$TaskLayout CoreSpec=*
     *JOB_GRES=?Devices
     *?Placements
     MinCPUsNode=$MinCPUs MinMemoryNode=?NodeMemory MinMemoryCPU=?CpuMemory MinTmpDiskNode=$%d
     Features=$Feature DelayBoot=00:00:00
     Reservation=?Reservation
-    OverSubscribe=$OverSubscribe Contiguous=0 Licenses=$Licenses +LicensesAlloc=$LicensesAlloc \
+    OverSubscribe=$OverSubscribe Contiguous=0 Licenses=$Licenses LicensesAlloc=$LicensesAlloc \
         Network=(null)
     Command=$Command
-    +SubmitLine=(null)
+    SubmitLine=(null)
     WorkDir=$WorkDir
     SystemComment=?SystemComment
     Comment=?Comment
@@ -218,7 +217,6 @@ pub const JOB_RECORD: &str = "
     StdIn=$StdIn
     StdOut=?OutputFile
     Switches=?Switches
-    -Power=
     CpusPerTres=?GpuCpus
     MemPerTres=?GpuMemory
     TresPerJob=?JobGpus
@@ -450,11 +448,6 @@ pub(super) fn derived_exit(row: &Row) -> Value {
     text(format!("{code}:{signal}"))
 }
 
-/// An exit code and a signal, as `wait` reports them.
-pub(super) fn wait_status((code, signal): (u32, u32)) -> u32 {
-    (code << 8) | signal
-}
-
 fn requeue(row: &Row) -> Value {
     private(
         row,
@@ -604,28 +597,23 @@ pub(super) fn allocated_licenses(row: &Row) -> Value {
     }
 }
 
-fn gpu(row: &Row) -> &'static str {
-    match row.version {
-        V2205 => "gres:gpu",
-        V2511 => "gres/gpu",
-    }
-}
+const GPU: &str = "gres/gpu";
 
 fn typed_gpu(row: &Row) -> String {
     match row.job.gpu_type() {
-        "" => gpu(row).to_owned(),
-        model => format!("{}:{model}", gpu(row)),
+        "" => GPU.to_owned(),
+        model => format!("{GPU}:{model}"),
     }
 }
 
 pub(super) fn cpus_per_gpu(row: &Row) -> Option<String> {
     let cpus = row.job.request.cpus_per_gpu;
-    (cpus > 0).then(|| format!("{}:{cpus}", gpu(row)))
+    (cpus > 0).then(|| format!("{}:{cpus}", GPU))
 }
 
 pub(super) fn memory_per_gpu(row: &Row) -> Option<String> {
     let mebibytes = row.job.request.memory_per_gpu_bytes >> 20;
-    (mebibytes > 0).then(|| format!("{}:{mebibytes}", gpu(row)))
+    (mebibytes > 0).then(|| format!("{}:{mebibytes}", GPU))
 }
 
 pub(super) fn gres(row: &Row, count: u64) -> Option<String> {
@@ -634,9 +622,6 @@ pub(super) fn gres(row: &Row, count: u64) -> Option<String> {
 
 pub(super) fn tres_per_task(row: &Row) -> Option<String> {
     let (cpus, gpus) = (row.job.request.cpus_per_task, row.job.request.gpus_per_task);
-    if row.version < V2511 {
-        return gres(row, gpus.into());
-    }
     let cpus = (cpus > 0).then(|| format!("cpu={cpus}"));
     let gpus = (gpus > 0).then(|| format!("{}={gpus}", typed_gpu(row)));
     cpus.into_iter().chain(gpus).reduce(|a, b| a + "," + &b)
@@ -710,11 +695,10 @@ pub(super) fn command(row: &Row) -> Value {
     )
 }
 
-/// 25.11 names no error file if errors go to the output file.
+/// Slurm names no error file if errors go to the output file.
 fn pattern(row: &Row, is_error: bool) -> Option<&String> {
     let files = row.job.spec.files.as_ref()?;
-    let is_own = is_error && (row.version >= V2511 || !files.error.is_empty());
-    Some(if is_own { &files.error } else { &files.output })
+    Some(if is_error { &files.error } else { &files.output })
         .filter(|it| !it.is_empty() && row.step.is_none())
 }
 

@@ -1,12 +1,10 @@
 //! Builds the documents of `--json` and `--yaml`.
 
-pub mod v38;
-pub mod v44;
+pub mod jobs;
 
-use mete_jobs::slurm_version::SlurmVersion;
 use serde_json::Value;
 
-use super::cluster;
+use super::{RELEASE, cluster};
 
 /// The name of Slurm 25.11's schema.
 pub const DATA_PARSER: &str = "data_parser/v0.0.44";
@@ -50,12 +48,6 @@ pub(crate) fn set(object: &mut Value, path: &str, value: Value) {
     *place(object, path) = value;
 }
 
-pub(super) fn remove(object: &mut Value, keys: &str) {
-    if let Value::Object(map) = object {
-        map.retain(|key, _| keys.split(' ').all(|it| it != key));
-    }
-}
-
 /// Applies [`number`] to the values at these paths.
 pub(super) fn wrap(object: &mut Value, paths: &str) {
     for path in paths.split(' ') {
@@ -93,8 +85,8 @@ pub(crate) fn list(text: impl Into<Value>) -> Value {
 }
 
 /// Completes an answer in the schema [`DATA_PARSER`].
-pub fn document(body: Value, version: SlurmVersion) -> Value {
-    let mut numbers = version.release().split('.');
+pub fn document(body: Value) -> Value {
+    let mut numbers = RELEASE.split('.');
     let text = |it: std::ffi::OsString| it.to_string_lossy().into_owned();
     object! {
         ..body,
@@ -105,19 +97,19 @@ pub fn document(body: Value, version: SlurmVersion) -> Value {
         "meta.command": std::env::args_os().map(text).collect::<Value>(),
         "meta.slurm.version.major": numbers.next(), "meta.slurm.version.minor": numbers.next(),
         "meta.slurm.version.micro": numbers.next(),
-        "meta.slurm.release": version.release(), "meta.slurm.cluster": cluster::name();
+        "meta.slurm.release": RELEASE, "meta.slurm.cluster": cluster::name();
         "" => "meta.plugin.type meta.plugin.name meta.client.source",
         EMPTY => "errors warnings",
     }
 }
 
 /// A [`document`] with the controller's present `items` under `key`.
-pub fn snapshot(key: &str, items: Vec<Value>, version: SlurmVersion) -> Value {
+pub fn snapshot(key: &str, items: Vec<Value>) -> Value {
     let mut body = Value::Null;
     body[key] = items.into();
     if key == "jobs" {
         body["last_backfill"] = number(0);
     }
     body["last_update"] = number(jiff::Timestamp::now().as_second());
-    document(body, version)
+    document(body)
 }

@@ -21,5 +21,8 @@ pub mod step_fields;
 /// How long `squeue --states` lists an ended job that is not asked for by id or name.
 pub const MIN_JOB_AGE_SECONDS: u64 = 300;
 
+/// The release that the commands report.
+pub const RELEASE: &str = "25.11.0";
+
 /// One more than the highest index of an array that starts at 0.
 pub const MAX_ARRAY_SIZE: usize = mete_jobs::array::MAX_ELEMENTS;

@@ -270,9 +270,6 @@ pub const NODE: &[Field<Group>] = &[
     field("MaxMemPerNode", "", "", |it| it.terms.max_memory()),
 ];
 
-/// The fields of 22.05, which lacks the first.
-pub const OLD_NODE: &[Field<Group>] = NODE.split_at(1).1;
-
 /// The template of `scontrol show node`.
 pub const NODE_RECORD: &str = "
     NodeName=$NodeList Arch=$Arch CoresPerSocket=$Cores
@@ -288,12 +285,10 @@ pub const NODE_RECORD: &str = "
     State=$Flags ThreadsPerCore=$Threads TmpDisk=$Disk Weight=1 Owner=N/A MCS_label=N/A
     Partitions=$PartitionName
     BootTime=None SlurmdStartTime=None
-    LastBusyTime=Unknown +ResumeAfterTime=None
+    LastBusyTime=Unknown ResumeAfterTime=None
     CfgTRES=$Total
     AllocTRES=$Granted
-    -CapWatts=n/a
     CurrentWatts=0 AveWatts=0
-    -ExtSensorsJoules=n/s -ExtSensorsWatts=0 -ExtSensorsTemp=n/s
     Reason=?Why";
 
 /// The template of `scontrol show partition`.
@@ -302,10 +297,10 @@ pub const PARTITION_RECORD: &str = "
     AllowGroups=?AllowGroups AllowUsers=?AllowUsers AllowAccounts=?AllowAccounts \
         DenyAccounts=?DenyAccounts AllowQos=?AllowQos DenyQos=?DenyQos
     AllocNodes=ALL Default=$Default QoS=N/A
-    DefaultTime=$UsualTime DisableRootJobs=NO ExclusiveUser=NO +ExclusiveTopo=NO \
+    DefaultTime=$UsualTime DisableRootJobs=NO ExclusiveUser=NO ExclusiveTopo=NO \
         GraceTime=0 Hidden=NO
     MaxNodes=$MaxNodes MaxTime=$MaxTime MinNodes=$MinNodes LLN=NO MaxCPUsPerNode=$MaxCPUsPerNode \
-        +MaxCPUsPerSocket=UNLIMITED
+        MaxCPUsPerSocket=UNLIMITED
     Nodes=$NodeList
     PriorityJobFactor=1 PriorityTier=$PriorityTier RootOnly=NO ReqResv=$ReqResv \
         OverSubscribe=$OverSubscribe

@@ -1,6 +1,5 @@
 //! Decides which of the options that arrive in a job's variables apply to a step.
 
-use mete_jobs::slurm_version::SlurmVersion;
 
 use crate::options::Options;
 
@@ -18,9 +17,6 @@ pub(super) fn prune(options: &mut Options, is_mpi_daemon: bool) {
     let per_task = GPUS_OF_TASK.split(' ').filter(|_| is_mpi_daemon);
     for name in OF_JOB.split(' ').chain(per_task) {
         options.remove_inherited(name);
-    }
-    if options.version < SlurmVersion::V2511 {
-        return options.remove_inherited("cpus-per-gpu");
     }
     if options.has("external-launcher") {
         NARROWING.split(' ').for_each(|it| options.remove(it));

@@ -3,8 +3,7 @@
 use std::io;
 
 use mete_common::hostlist;
-use mete_jobs::slurm_version::SlurmVersion;
-use mete_jobs::slurm_version::variables::{tres_bind, tres_per_task};
+use mete_jobs::slurm_variables::{tres_bind, tres_per_task};
 use mete_jobs::submit::export::{self, Environment};
 use rustix::fs::Mode;
 use rustix::process::{getrlimit, umask};
@@ -95,7 +94,7 @@ impl Step {
             ));
         };
         if has_waited {
-            settings.info(&wording::created(settings.options.version, &job, id));
+            settings.info(&format!("Step created for StepId={job}.{id}"));
         }
         Ok(Self {
             parts,
@@ -271,7 +270,7 @@ impl Step {
                 set(name, if value.is_empty() { "1" } else { value });
             }
         }
-        follow_version(&part.settings, &mut all);
+        add_request_variables(&part.settings, &mut all);
         Ok(all)
     }
 
@@ -370,12 +369,9 @@ impl Step {
     }
 }
 
-/// Turns a task's variables under 22.05 into those of the job's release.
-fn follow_version(settings: &Settings, all: &mut Environment) {
+/// The variables that repeat what the step asked for.
+fn add_request_variables(settings: &Settings, all: &mut Environment) {
     let (options, amounts) = (&settings.options, &settings.amounts);
-    if options.version < SlurmVersion::V2511 {
-        return;
-    }
     all.remove("SLURM_GPUS_PER_TASK");
     all.insert("SLURMD_DEBUG".to_owned(), "2".to_owned());
     let group = all.get("SLURM_JOB_GID");

@@ -2,7 +2,6 @@
 
 use std::io;
 
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::step_helper::Sender;
 use mete_model::task::{StepRecord, StepState};
 
@@ -15,7 +14,6 @@ pub(super) struct Outcome {
     shim: Option<Shim>,
     /// `JOB.STEP`.
     id: String,
-    version: SlurmVersion,
     /// The highest status of the tasks that have exited.
     pub exit: Option<Exit>,
     /// Why the step was stopped.
@@ -41,7 +39,6 @@ impl Outcome {
         Ok(Self {
             shim,
             id,
-            version: SlurmVersion::of_job(&launch.environment),
             exit: None,
             stop: None,
         })
@@ -68,7 +65,7 @@ impl Outcome {
             Exit::Signal(signal) => mete_model::Exit::Signal(byte(signal)),
         });
         if let kills @ 1.. = shim.end(&record) {
-            let line = wording::out_of_memory(self.version, &self.id, kills) + "\n";
+            let line = wording::out_of_memory(&self.id, kills) + "\n";
             replies.send_bytes(&Reply::Stderr, line.as_bytes(), None);
             replies.send(&Reply::Event(Event::OutOfMemory));
         }

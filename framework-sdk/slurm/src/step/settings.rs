@@ -5,7 +5,6 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::step_helper::IMPLICIT_GPUS;
 use mete_jobs::submit::export::Environment;
 use mete_proto::batch::v1::SlurmRequest;
@@ -235,7 +234,7 @@ impl Settings {
     ) -> Result<Demand, String> {
         let layout = self.layout(nodes, environment)?;
         let mut demand = self.demand_by_counts(nodes, layout.len())?;
-        if self.options.version >= SlurmVersion::V2511 && self.amounts.cpus_per_task > 0 {
+        if self.amounts.cpus_per_task > 0 {
             demand.exact = true;
             self.warn_about_cpus(environment);
         }
@@ -290,16 +289,15 @@ impl Settings {
             self.tasks(&first.collect::<Vec<_>>())
         };
         if tasks < min && listed == 0 {
-            self.info(&wording::too_few_tasks(self.options.version, tasks, min));
+            self.info(&format!("warning: can't run {tasks} processes on {min} nodes, setting nnodes to {tasks}"));
         }
         (min, max) = (min.min(tasks), max.min(tasks));
         let per_node = requested.tasks_per_node as usize;
         if self.options.on_command_line("ntasks-per-node") && tasks > per_node * max {
-            self.info(&wording::too_many_tasks(
-                self.options.version,
-                tasks,
-                max,
-                per_node,
+            self.info(&format!(
+                "warning: can't honor --ntasks-per-node set to {per_node} which doesn't match the \
+                 requested tasks {tasks} with the maximum number of requested nodes {max}. Ignoring \
+                 --ntasks-per-node."
             ));
         }
         if required.len() > max {
@@ -404,7 +402,6 @@ fn interactive(given: &Options) -> Result<Options, String> {
     let words = "--interactive --job-name=interactive --overlap --mpi=none -N1 -n1 -r0 -mblock";
     let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
     let (mut options, _) = Options::parse(Command::Srun, &words, &Environment::new())?;
-    options.version = given.version;
     options.inherit(&given.only(&["chdir", "pty", "quiet", "x11"]));
     Ok(options)
 }

@@ -432,9 +432,7 @@ impl Supervisor {
         let node = self
             .step
             .node_name(self.step.shares.first().map_or(0, |it| it.node));
-        if let Some(line) = wording::cancelled(settings.options.version, &id, node, cause) {
-            settings.print(&line);
-        }
+        settings.print(&wording::cancelled(&id, node, cause));
     }
 
     fn report(&mut self) {

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mete_common::tmpdir;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_jobs::step_helper::Sender;
 use mete_jobs::submit::export::{Environment, environment};
 use mete_model::task::StepState;
@@ -169,7 +168,7 @@ impl Tasks {
             }
             Err(error) => {
                 let text = format!("execve(): {program:.500}: {}\n", strerror(&error));
-                let line = wording::error(SlurmVersion::of_job(&launch.environment), &text);
+                let line = wording::error(&text);
                 drop(stderr.write_all(line.as_bytes()));
                 self.report(task.rank, Exit::Code(error.raw_os_error().unwrap_or(1)));
             }

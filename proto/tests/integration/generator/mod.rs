@@ -264,7 +264,8 @@ impl Generator {
                 needed: rng.small(1, 2),
             }),
             shortest: self.maybe(|rng| Span(rng.upto(LARGEST))),
-        })
+image: Default::default(),job: Default::default(),switches: Default::default(),
+})
     }
 
     /// A span above zero: on the wire zero means "not given".
@@ -307,7 +308,8 @@ impl Generator {
             cpu_limit: self.fork().maybe(|rng| MilliCpu(1 + rng.upto(LARGEST - 1))),
             pids_limit: self.fork().maybe(|rng| rng.small(1, 4096)),
             end_with_device: self.fork().yes(),
-        }
+..Default::default()
+}
     }
 
     /// A spec of containers.
@@ -530,7 +532,8 @@ impl Generator {
             }),
             coalesced: self.yes(),
             resized: if self.yes() { self.next_u64() } else { 0 },
-        }
+details: Default::default(),
+}
     }
 
     pub(crate) fn inventory(&mut self) -> Inventory {

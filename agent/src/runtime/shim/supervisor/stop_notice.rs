@@ -12,7 +12,7 @@ use std::time::Duration;
 use mete_proto::exec::{ERROR, OUTPUT};
 use mete_proto::internal::v1::ShimSpec;
 
-use super::super::batch_script::Wording;
+use super::super::batch_script::wording;
 use super::super::child::{Ends, Streams};
 use super::Supervisor;
 use crate::runtime::handle::ProcessHandle;
@@ -39,7 +39,7 @@ impl Supervisor {
             return Ok(());
         };
         let cause = own.map_or_else(|| stop_cause::read(&directory), |it| it.text().to_owned());
-        let (notice, cause) = Wording::of_job(&self.spec.environment).stop(notice, cause);
+        let (notice, cause) = wording::stop(notice, &cause);
         self.write_to_error_file(&[SCRIPT, &notice, &cause], MAX_WAIT.min(grace / 3))
     }
 
@@ -67,7 +67,7 @@ impl Supervisor {
         if kills == 0 {
             return Ok(());
         }
-        let line = Wording::of_job(variables).out_of_memory(job, kills);
+        let line = wording::out_of_memory(job, kills);
         self.write_to_error_file(&[PRINT_LINE, &line], MAX_WAIT)
     }
 

@@ -244,7 +244,8 @@ pub(crate) fn status(
         usage: None,
         coalesced: false,
         resized: 0,
-    }
+details: Default::default(),
+}
 }
 
 /// A replica pair and the log index; every step checks what must hold after any command.

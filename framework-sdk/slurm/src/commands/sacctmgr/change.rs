@@ -6,14 +6,13 @@ use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::{note, out};
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::policy::{Action, Key, Scope, ScopeKind, Value};
 
 use super::draft::{Draft, ROOT, Site};
 use super::file;
 use super::request::{Entity, Request, Verb};
 use super::settings::full_name;
-use crate::commands::{usage, version};
+use crate::commands::{usage};
 use crate::getopt::Parsed;
 use crate::status::cluster;
 use crate::status::format::escape;
@@ -32,13 +31,11 @@ pub(super) async fn run(globals: &Globals, options: &Parsed, verb: Verb) -> Outc
         Verb::Load => file::load(&mut draft, words),
         Verb::Add | Verb::Modify | Verb::Delete => {
             let request = &Request::read(verb, words).map_err(usage)?;
-            let is_new = version::or_default(globals).await >= SlurmVersion::V2511;
             let cluster = cluster::name().to_owned();
             Change {
                 draft: &mut draft,
                 request,
                 cluster,
-                is_new,
             }
             .make(verb)
         }
@@ -97,8 +94,6 @@ struct Change<'a> {
     draft: &'a mut Draft,
     request: &'a Request,
     cluster: String,
-    /// Whether to follow Slurm 25.11.
-    is_new: bool,
 }
 
 impl Change<'_> {
@@ -355,7 +350,7 @@ impl Change<'_> {
             .keys()
             .filter(|it| it.kind == ScopeKind::User);
         if let Some(user) = users.find(|it| {
-            self.is_new && default(new, it).is_some_and(|role| Some(role) != default(old, it))
+            default(new, it).is_some_and(|role| Some(role) != default(old, it))
         }) {
             return Err(format!(
                 "You can not remove the default account of a user; first give {} another",

@@ -7,12 +7,11 @@ use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::{display, out};
-use mete_jobs::slurm_version::SlurmVersion;
 use serde_json::Value;
 
 use super::Listing;
 use crate::commands::syntax::{accounting_table, print, print_document, wants_document};
-use crate::commands::{query, version};
+use crate::commands::{query};
 use crate::getopt::Parsed;
 use crate::status::format::{Field, absent, field, number, text};
 use crate::status::json::{TRES, document, object};
@@ -65,9 +64,9 @@ pub(super) async fn report(
         None if listing.entity == "tres" => ("Type,Name,ID", TRES.to_vec()),
         None if wants_document(options) => {
             let body = object! { "slurmdbd_conf.TrackWCKey": false };
-            return print_body(globals, options, body).await;
+            return print_document(options, &document(body));
         }
-        None => return print(&configuration(version::or_default(globals).await.release())),
+        None => return print(&configuration(crate::status::RELEASE)),
     };
     lines.retain(|it| listing.wants(it.2));
     // Slurm has no document for the other entities either, and prints their tables.
@@ -77,14 +76,10 @@ pub(super) async fn report(
             "tres" => object! { "TRES": items },
             _ => object! { "wckeys": items },
         };
-        return print_body(globals, options, body).await;
+        return print_document(options, &document(body));
     }
     let table = accounting_table(options, FIELDS, listing.format.unwrap_or(default))?;
     print(&table.render(&lines, !options.has("noheader")))
-}
-
-async fn print_body(globals: &Globals, options: &Parsed, body: Value) -> Outcome<u8> {
-    print_document(options, &document(body, version::or_default(globals).await))
 }
 
 /// The batch framework stands for the database daemon.
@@ -97,8 +92,7 @@ pub(super) async fn ping(globals: &Globals, options: &Parsed) -> Outcome<u8> {
             "hostname": hosts, "responding": answer.is_ok(), "primary": true,
             "latency": u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
         };
-        // Asking for the version would wait for the cluster again.
-        let document = document(object! { "pings": [ping] }, SlurmVersion::V2511);
+        let document = document(object! { "pings": [ping] });
         print_document(options, &document)?;
     } else {
         let state = if answer.is_ok() { "UP" } else { "DOWN" };

@@ -9,7 +9,6 @@ use mete_cli::globals::Globals;
 use mete_cli::output::{display, note, out};
 use mete_common::hostlist;
 use mete_jobs::limits::MAX_JOBS;
-use mete_jobs::slurm_version::SlurmVersion;
 use mete_model::Code;
 use mete_proto::batch::v1::{GetQueueStatusRequest, PartitionsRequest};
 
@@ -18,13 +17,13 @@ use crate::commands::query::Queue;
 use crate::commands::reservations::{self, Form, Reservation};
 use crate::commands::sacctmgr::assoc_mgr;
 use crate::commands::syntax::{print_document, wants_document};
-use crate::commands::{live_steps, outage, query, usage, version};
+use crate::commands::{live_steps, outage, query, usage};
 use crate::getopt::Parsed;
 use crate::status::MIN_JOB_AGE_SECONDS;
 use crate::status::config::{Site, settings};
 use crate::status::format::{Field, escape, records, template};
 use crate::status::job_fields::{JOB, JOB_RECORD};
-use crate::status::json::{self, object, v44};
+use crate::status::json::{self, object};
 use crate::status::node::{self, NODE, NODE_RECORD, PARTITION_RECORD};
 use crate::status::select::{Filter, JobId};
 use crate::status::step_fields::{STEP, STEP_RECORD};
@@ -45,12 +44,6 @@ const WITH_JSON: [&str; 6] = [
     "reservation",
     "licenses",
 ];
-
-/// The size of the queue in releases without `queue.max_jobs`.
-const OLD_MAX_JOBS: u64 = 10_000;
-
-/// The grace period in releases without a setting for it.
-const OLD_KILL_WAIT_MS: u64 = 10_000;
 
 /// `show config` also works without a cluster, so it does not wait long for one.
 const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -107,7 +100,7 @@ pub(super) async fn show(globals: &Globals, words: &[String], options: &Parsed) 
             "slurm_load_reservations error",
             Box::pin(reservations_document(&client()?, name, options)).await,
         ),
-        "topology" if version::or_default(globals).await >= SlurmVersion::V2511 => return Ok(0),
+        "topology" => return Ok(0),
         "reservations" | "reservationname" => {
             let form = if one_line {
                 Form::OneLine
@@ -132,11 +125,10 @@ pub(super) async fn show(globals: &Globals, words: &[String], options: &Parsed) 
 
 fn print_records<T>(
     options: &Parsed,
-    version: SlurmVersion,
     (fields, words): (&[Field<T>], &str),
     rows: &[T],
 ) -> Outcome<u8> {
-    let template = template(words, version, options.has("details"));
+    let template = template(words, options.has("details"));
     out(&records(fields, &template, rows, options.has("oneliner")).map_err(usage)?).map(|()| 0)
 }
 
@@ -146,9 +138,8 @@ async fn reservations_document(
     options: &Parsed,
 ) -> Outcome<u8> {
     let all = Box::pin(reservations::fetch(client, name)).await?;
-    let version = Box::pin(version::of_cluster(client)).await?;
     let all = all.iter().map(Reservation::json).collect();
-    print_document(options, &json::snapshot("reservations", all, version))
+    print_document(options, &json::snapshot("reservations", all))
 }
 
 /// Slurm prints this on stdout, and fails.
@@ -183,7 +174,7 @@ async fn jobs(client: &Client, id: Option<&str>, options: &Parsed) -> Outcome<u8
     let filter = Filter::default().with_ids(&ids.unwrap_or_default());
     let recently = display::now().0.saturating_sub(MIN_JOB_AGE_SECONDS * 1_000);
     let queue = Queue::open(client).await?;
-    let (version, is_document) = (queue.version(), wants_document(options));
+    let is_document = wants_document(options);
     let mut rows = queue.jobs(&filter, id.map_or(recently, |_| 0)).await?;
     if rows.is_empty() && id.is_some() && !is_document {
         note(&format!("{}: {}", outage::JOBS, query::INVALID_ID));
@@ -202,37 +193,31 @@ async fn jobs(client: &Client, id: Option<&str>, options: &Parsed) -> Outcome<u8
         Box::pin(placements::add(client, &mut rows)).await?;
     }
     if is_document {
-        let jobs = rows.iter().map(v44::queued).collect();
-        return print_document(options, &json::snapshot("jobs", jobs, version));
+        let jobs = rows.iter().map(json::jobs::queued).collect();
+        return print_document(options, &json::snapshot("jobs", jobs));
     }
-    print_records(options, version, (JOB, JOB_RECORD), &rows)
+    print_records(options, (JOB, JOB_RECORD), &rows)
 }
 
 async fn steps(client: &Client, id: Option<&str>, options: &Parsed) -> Outcome<u8> {
     let ids = id.map(JobId::list).transpose().map_err(usage)?;
     let filter = Filter::default().with_ids(&ids.unwrap_or_default());
     let queue = Queue::open(client).await?;
-    let version = queue.version();
     let jobs = queue.jobs(&filter, id.map_or(query::ACTIVE, |_| 0)).await?;
     if let Some(id) = id.filter(|_| jobs.is_empty() && !wants_document(options)) {
-        let call = match version {
-            SlurmVersion::V2205 => "slurm_get_job_steps error".to_owned(),
-            SlurmVersion::V2511 => {
-                format!("scontrol: error: scontrol_print_step: slurm_get_job_steps({id}) failed")
-            }
-        };
+        let call = format!("scontrol: error: scontrol_print_step: slurm_get_job_steps({id}) failed");
         note(&format!("{call}: {}", query::INVALID_ID));
         return Ok(exit::FAILED);
     }
     let steps = live_steps::running(&filter, jobs).await;
     if wants_document(options) {
-        let steps = steps.iter().map(v44::running_step).collect();
-        return print_document(options, &json::snapshot("steps", steps, version));
+        let steps = steps.iter().map(json::jobs::running_step).collect();
+        return print_document(options, &json::snapshot("steps", steps));
     }
     match (steps.is_empty(), id) {
         (true, Some(id)) => not_found(&format!("Job step {id}")),
         (true, None) => out("No job steps in the system\n").map(|()| 0),
-        (false, _) => print_records(options, version, (STEP, STEP_RECORD), &steps),
+        (false, _) => print_records(options, (STEP, STEP_RECORD), &steps),
     }
 }
 
@@ -242,12 +227,11 @@ async fn nodes(client: &Client, list: Option<&str>, options: &Parsed) -> Outcome
     let mut names = names.into_iter().flatten();
     let unknown = names.find(|name| nodes.iter().all(|it| it.name != *name));
     let groups = query::node_groups(client, nodes).await?;
-    let version = Box::pin(version::of_cluster(client)).await?;
     if wants_document(options) {
         let nodes = groups.iter().filter_map(node::json::node).collect();
-        return print_document(options, &json::snapshot("nodes", nodes, version));
+        return print_document(options, &json::snapshot("nodes", nodes));
     }
-    print_records(options, version, (NODE, NODE_RECORD), &groups)?;
+    print_records(options, (NODE, NODE_RECORD), &groups)?;
     match unknown {
         Some(name) => not_found(&format!("Node {name}")),
         None if groups.is_empty() => out("No nodes in the system\n").map(|()| 0),
@@ -259,14 +243,13 @@ async fn partitions(client: &Client, name: Option<&str>, options: &Parsed) -> Ou
     let nodes = query::nodes(client, None, false).await?;
     let mut groups = query::partition_groups(client, &nodes, true).await?;
     groups.retain(|it| name.is_none_or(|name| name == it.partition));
-    let version = Box::pin(version::of_cluster(client)).await?;
     if wants_document(options) {
         let all = groups.iter().map(node::json::partition).collect();
-        return print_document(options, &json::snapshot("partitions", all, version));
+        return print_document(options, &json::snapshot("partitions", all));
     }
     match name {
         Some(name) if groups.is_empty() => not_found(&format!("Partition {name}")),
-        _ => print_records(options, version, (NODE, PARTITION_RECORD), &groups),
+        _ => print_records(options, (NODE, PARTITION_RECORD), &groups),
     }
 }
 
@@ -291,8 +274,7 @@ async fn licenses(client: &Client, wanted: Option<&str>, options: &Parsed) -> Ou
         );
     }
     if wants_document(options) {
-        let version = Box::pin(version::of_cluster(client)).await?;
-        return print_document(options, &json::snapshot("licenses", items, version));
+        return print_document(options, &json::snapshot("licenses", items));
     }
     if text.is_empty() {
         text += "No licenses configured in Slurm.\n";
@@ -304,7 +286,7 @@ async fn licenses(client: &Client, wanted: Option<&str>, options: &Parsed) -> Ou
 async fn site(globals: &Globals) -> Site {
     let mut site = Site {
         max_jobs: MAX_JOBS as u64,
-        kill_wait_ms: OLD_KILL_WAIT_MS,
+        kill_wait_ms: 30_000,
         ..Site::default()
     };
     let read = async {
@@ -317,20 +299,14 @@ async fn site(globals: &Globals) -> Site {
             Ok(names.map(|it| (status.into_inner().max_jobs, it)))
         });
         let (max_jobs, names) = call.await?;
-        site.version = SlurmVersion::from_wire(&names.slurm_version);
         let mut policy = query::policy(&client).await?;
         site.rules = std::mem::take(policy.table(mete_model::policy::Scope::CLUSTER));
-        if site.version >= SlurmVersion::V2511 {
-            site.half_life_ms = query::shares(&client).await.ok().map(|it| it.half_life_ms);
-        }
+        site.half_life_ms = query::shares(&client).await.ok().map(|it| it.half_life_ms);
         Outcome::Ok((max_jobs, names.kill_wait_ms))
     };
     match read.await {
-        Ok((max_jobs, 0)) => site.max_jobs = max_jobs,
         Ok(both) => (site.max_jobs, site.kill_wait_ms) = both,
-        Err(error) if error.is(Code::Unsupported) => site.max_jobs = OLD_MAX_JOBS,
         Err(error) => {
-            site.version = version::or_default(globals).await;
             note(&format!(
                 "scontrol: warning: MaxJobCount is only the default: {}",
                 error.message
@@ -387,10 +363,9 @@ pub(super) async fn ping(client: &Client, options: &Parsed) -> Outcome<u8> {
             "responding": answer.is_ok(), "mode": "primary", "primary": true,
             "latency": u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
         };
-        let version = SlurmVersion::from_wire(answer.as_ref().map_or("", |it| &it.slurm_version));
         print_document(
             options,
-            &json::document(object! { "pings": [ping] }, version),
+            &json::document(object! { "pings": [ping] }),
         )?;
         return answer.map(|_| 0);
     }

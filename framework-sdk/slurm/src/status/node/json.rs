@@ -8,13 +8,11 @@ use super::{
     idle_cpus, is_available, load, names, other_cpus, port, reason, reservation, shape, state,
     tres, used_cpus,
 };
-use crate::status::json::{EMPTY, list, number, object, remove, set, unset, wrap};
-use crate::status::placement::Devices;
+use crate::status::json::{EMPTY, list, number, object, set, unset, wrap};
 
-/// A node as in 22.05's `sinfo`. The group's partition lists all that the node is in.
-pub fn v38(group: &Group) -> Option<Value> {
+/// A node as in `scontrol show node`. The group's partition lists all that the node is in.
+pub fn node(group: &Group) -> Option<Value> {
     let node = group.nodes.first()?;
-    let mut flags = state(node).2.split('+');
     let [sockets, cores, threads] = shape(node);
     let partitions: Vec<&str> = group.partition.split_terminator(',').collect();
     let deactivation = node.deactivation.as_ref();
@@ -22,55 +20,30 @@ pub fn v38(group: &Group) -> Option<Value> {
     Some(object! {
         "name": node.name.as_str(), "hostname": node.name.as_str(), "address": address(node),
         "port": port(node), "architecture": architecture(node), "operating_system": "Linux",
-        "slurmd_version": node.version.as_str(), "partitions": partitions,
-        "state": flags.next().map(str::to_lowercase), "state_flags": flags.collect::<Vec<_>>(),
-        "reason": reason(node).unwrap_or_default(),
-        "reason_changed_at": if is_available(node) { 0 } else { changed_ms / 1_000 },
-        "reason_set_by_user": deactivation.map(|it| it.actor.as_str()),
+        "version": node.version.as_str(), "partitions": partitions,
+        "state": state(node).2.split('+').collect::<Value>(),
+        "reason": reason(node).unwrap_or_default(), "reservation": reservation(node),
+        "reason_changed_at": number(if is_available(node) { 0 } else { changed_ms / 1_000 }),
+        "reason_set_by_user": deactivation.map_or("", |it| &it.actor),
         "boards": 1, "sockets": sockets, "cores": cores, "threads": threads,
-        "cpus": cpus(node), "alloc_cpus": used_cpus(node), "idle_cpus": idle_cpus(node),
+        "cpus": cpus(node), "alloc_cpus": used_cpus(node), "effective_cpus": cpus(node),
+        "alloc_idle_cpus": cpus(node) - used_cpus(node),
         "real_memory": amount(&node.total, |it| it.memory_bytes >> 20),
         "alloc_memory": amount(&node.granted, |it| it.memory_bytes >> 20),
         "temporary_disk": amount(&node.total, |it| it.disk_bytes >> 20),
-        "features": features(node), "active_features": features(node),
-        "gres": gres(node), "gres_used": Devices::of(node, node.granted.as_ref()).counts(),
+        "gres": gres(node), "gres_used": gres_used(node),
         "tres": tres(group, |it| &it.total, 0), "tres_used": tres(group, |it| &it.granted, 0),
-        "tres_weighted": used_cpus(node), "weight": 1,
-        "cpu_load": load(node).unwrap_or(0), "free_memory": free_memory(node).unwrap_or(0),
-        "gres_drained": "N/A", "next_state_after_reboot": "invalid";
-        "" => "burstbuffer_network_address comment extra mcs_label",
-        0 => "boot_time cpu_binding last_busy slurmd_start_time",
-        () => "owner",
-        EMPTY => "next_state_after_reboot_flags",
-    })
-}
-
-/// A node as in `scontrol show node`.
-pub fn node(group: &Group) -> Option<Value> {
-    let (node, mut old) = (group.nodes.first()?, v38(group)?);
-    remove(
-        &mut old,
-        "free_memory idle_cpus next_state_after_reboot_flags slurmd_version state_flags",
-    );
-    wrap(
-        &mut old,
-        "boot_time last_busy reason_changed_at slurmd_start_time",
-    );
-    Some(object! {
-        ..old,
-        "state": state(node).2.split('+').collect::<Value>(), "version": node.version.as_str(),
-        "reason_set_by_user": node.deactivation.as_ref().map_or("", |it| &it.actor),
-        "effective_cpus": cpus(node), "alloc_idle_cpus": cpus(node) - used_cpus(node),
-        "free_mem": number(free_memory(node)), "gres_used": gres_used(node),
-        "tres_weighted": used_cpus(node) as f64, "reservation": reservation(node),
+        "tres_weighted": used_cpus(node) as f64, "weight": 1, "gres_drained": "N/A",
+        "cpu_load": load(node).unwrap_or(0), "free_mem": number(free_memory(node)),
         "next_state_after_reboot": ["INVALID"], "cert_flags": EMPTY, "energy.current_watts": unset();
 
         list(features(node)) => "features active_features",
-        "" => "cluster_name gpu_spec instance_id instance_type owner specialized_cpus topology",
+        "" => "burstbuffer_network_address cluster_name comment extra gpu_spec instance_id \
+            instance_type mcs_label owner specialized_cpus topology",
         0 => "energy.average_watts energy.base_consumed_energy energy.consumed_energy \
             energy.last_collected energy.previous_consumed_energy res_cores_per_gpu \
-            specialized_cores specialized_memory",
-        number(0) => "resume_after tls_cert_last_renewal",
+            cpu_binding specialized_cores specialized_memory",
+        number(0) => "boot_time last_busy resume_after slurmd_start_time tls_cert_last_renewal",
         Map::new() => "external_sensors power",
     })
 }

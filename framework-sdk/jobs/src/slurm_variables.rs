@@ -1,4 +1,4 @@
-//! Variables of Slurm 25.11 that both the batch framework and the commands set.
+//! Slurm's variables that both the batch framework and the commands set.
 
 use mete_proto::batch::v1::SlurmRequest;
 

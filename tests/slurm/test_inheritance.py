@@ -1,9 +1,8 @@
-"""What `slurm.version` changes for jobs and their steps."""
+"""What steps and nested jobs inherit from their job."""
 
 import re
 
 import pytest
-import sites
 
 # Prints whether a second step starts while the first runs.
 TWO_STEPS = """
@@ -15,56 +14,29 @@ TWO_STEPS = """
     touch end; wait
 """
 
-only_25_11 = pytest.mark.skipif(sites.VERSION != "25.11", reason="22.05 lacks this")
-
-
-@pytest.fixture(scope="module", params=["22.05", "25.11"])
-def shared(request, shared_mete):
-    if request.param == shared_mete.version:
-        yield shared_mete
-    else:
-        with sites.start_mete(version=request.param) as site:
-            yield site
-
-
-@pytest.fixture
-def each(shared):
-    """mete under each version."""
-    yield shared.in_new_directory()
-    shared.cancel_all()
-
 
 def output(site, script, options):
     site.submit(script, "-W", "-oout", *options.split(), check=False)
     return site.read("out").strip()
 
 
-def test_two_steps(each):
-    assert output(each, TWO_STEPS, "-n2 -c1") == {"22.05": "apart", "25.11": "together"}[each.version]
+def test_two_steps(mete):
+    assert output(mete, TWO_STEPS, "-n2 -c1") == "together"
 
 
-def test_error_lines(each):
-    prefix = {"22.05": "slurmstepd:", "25.11": r"\[[\d-]{10}T[\d:]{8}\.\d{3}\]"}[each.version]
-    cause = {"22.05": "", "25.11": " DUE to SIGNAL Terminated"}[each.version]
-    text = output(each, "srun nope; scancel $SLURM_JOB_ID; sleep 600", "")
+def test_error_lines(mete):
+    prefix = r"\[[\d-]{10}T[\d:]{8}\.\d{3}\]"
+    cause = " DUE to SIGNAL Terminated"
+    text = output(mete, "srun nope; scancel $SLURM_JOB_ID; sleep 600", "")
     for line in (r"execve\(\): nope: .*", rf"\*\*\* JOB \d+ ON n\d CANCELLED AT \S+{cause} \*\*\*"):
         assert re.search(f"^{prefix} error: {line}$", text, re.MULTILINE), text
 
 
-def test_the_callers_version_does_not_count(each):
-    other = {"METE_SLURM_VERSION": {"22.05": "25.11", "25.11": "22.05"}[each.version]}
-    job = each.submit("touch started; sleep 600", "-a2")
-    each.wait_for_file("started")
-    for command in ("srun", "salloc srun", f"srun --jobid={job}_2"):
-        assert ("SLURMD_DEBUG=2" in each.out(f"{command} env", env=other)) == (each.version == "25.11"), command
+def test_srun_sizes_its_job_from_a_variable(mete):
+    cpus = mete.out("SRUN_CPUS_PER_TASK=2 SLURM_CPUS_PER_TASK=3 srun printenv SLURM_CPUS_ON_NODE")
+    assert cpus == "3"
 
 
-def test_srun_sizes_its_job_from_a_variable(each):
-    cpus = each.out("SRUN_CPUS_PER_TASK=2 SLURM_CPUS_PER_TASK=3 srun printenv SLURM_CPUS_ON_NODE")
-    assert cpus == {"22.05": "2", "25.11": "3"}[each.version]
-
-
-@only_25_11
 @pytest.mark.parametrize(
     ("job", "step", "expected"),
     [
@@ -82,12 +54,14 @@ def test_what_a_step_inherits(site, job, step, expected):
     assert output(site, script, job) == expected
 
 
-@only_25_11
 def test_a_nested_job_has_its_own_amounts(mete):
     mete.write("inner", "#!/bin/sh\nsrun sh -c 'echo $SLURM_CPUS_ON_NODE $SLURM_TRES_PER_TASK $SLURM_TRES_BIND'\n")
     assert output(mete, "sbatch -QW -o inner.out inner; cat inner.out", "-n1 -c2 --gpus-per-task=1") == "1"
 
 
-@only_25_11
 def test_start_and_end_time(site):
     assert output(site, "echo $((SLURM_JOB_END_TIME - SLURM_JOB_START_TIME))", "-t5") == "300"
+
+
+def test_version_needs_no_cluster(mete):
+    assert mete.out("sbatch --version", env={"METE_MASTER": "127.0.0.1:1"}) == "slurm 25.11.0"
