@@ -66,7 +66,7 @@ pub struct Config {
     /// Permits listeners that are not loopback in an open cluster.
     pub insecure: bool,
     /// Whether metrics name the users and jobs that hold GPUs; `None` leaves it to the cluster's age.
-    pub holder_labels: Option<bool>,
+    pub holder_labels: bool,
     /// For a secure master: the state directory with its CA.
     pub security: Option<PathBuf>,
     /// Times and rates.
@@ -194,7 +194,7 @@ impl Config {
             advertise: String::new(),
             interfaces: Vec::new(),
             insecure: false,
-            holder_labels: Some(false),
+            holder_labels: false,
             security: None,
             timing: Timing::default(),
             queue: 16_384,

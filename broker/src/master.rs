@@ -90,7 +90,7 @@ pub struct Master {
     replica: Replica<StateMachine>,
     state: SharedState,
     timing: Timing,
-    pub(crate) holder_labels: Option<bool>,
+    pub(crate) holder_labels: bool,
     mint: Box<dyn IdSource>,
     advertised: String,
     /// See [`Config::interfaces`].

@@ -33,7 +33,6 @@ impl Default for Master {
     fn default() -> Self {
         let mut broker = Config::single(Storage::Memory);
         broker.founders = Vec::new();
-        broker.holder_labels = None;
         Self {
             metrics: None,
             state_directory: "/var/lib/mete/master".into(),
@@ -54,10 +53,6 @@ impl Master {
                 found: false,
             },
             advertise: self.advertise.clone().unwrap_or_default(),
-            holder_labels: self
-                .metrics
-                .as_ref()
-                .map_or(Some(false), |_| self.broker.holder_labels),
             ..self.broker.clone()
         }
     }
@@ -130,11 +125,9 @@ fn process() -> Vec<Setting> {
         common::advertise("m1.example:7443", |master| &mut master.advertise),
         common::insecure(|master| &mut master.broker.insecure),
         common::metrics("0.0.0.0:7453", |master| &mut master.metrics),
-        Setting::maybe(
+        Setting::switch(
             "metrics_holders",
             "Name the job and the user that hold a GPU in the metrics, which anyone can read",
-            SWITCH,
-            "false",
             |master| &mut master.broker.holder_labels,
         ),
     ]

@@ -83,13 +83,18 @@ impl LoopStatus {
     }
 }
 
-fn public_holders(master: &Master) -> Option<String> {
-    let has_gpus =
-        |state: &mete_state::State| "dev/gpu".parse().is_ok_and(|it| state.capacity_of(&it) > 0);
-    let is_public = master.holder_labels.is_none()
-        && master.read_state(|it| !it.hides_holders() && has_gpus(it));
-    let text = "the metrics show anyone which users and jobs hold GPUs: set metrics_holders to false on each master, or to true to keep them";
-    is_public.then(|| text.to_owned())
+/// A limit on `gpu` does not hold for pods while Kubernetes' GPUs are only counted.
+fn unenforced_gpu_limit(state: &mete_state::State) -> Option<String> {
+    let counted = format!("dev/{}", mete_proto::kubelet::devices::UNENFORCED);
+    let is_gpu = |kind: &mete_model::quota::Kind| kind.to_string().split('/').take(2).eq(["dev", "gpu"]);
+    if !counted.parse().is_ok_and(|it| state.capacity_of(&it) > 0) {
+        return None;
+    }
+    let role = state.roles().find(|it| it.quota.limit.keys().any(is_gpu))?;
+    Some(format!(
+        "the GPU limit of role {} does not hold for pods; turn on gpu_quota in the Kubernetes framework",
+        role.path
+    ))
 }
 
 /// Warnings about this master and about the health that its peers report.
@@ -122,7 +127,7 @@ pub(crate) fn health_warnings(master: &Master) -> Vec<String> {
         .chain(slow_disk(master))
         .chain(master.overload_warning())
         .chain(master.clock_warnings())
-        .chain(public_holders(master))
+        .chain(master.read_state(unenforced_gpu_limit))
         .chain(others)
         .collect()
 }
@@ -331,7 +336,7 @@ pub async fn status(
     warnings.extend(now.freshness.sentence(revision).filter(|_| local));
     Ok(wire::GetStatusResponse {
         revision,
-        is_new: state.is_new(),
+        is_new: state.exports_all(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: now.cluster,
         leader_address: now.leader_address,

@@ -87,7 +87,7 @@ fn read_part(
             tree_changed: meta.tree_changed,
             last_ticket: TicketId(meta.last_ticket),
             level: meta.level,
-            hides_holders: meta.hides_holders,
+            began_at_level_14: meta.hides_holders,
             restored: match meta.restored {
                 Some(restored) => Some(read_restored(&restored, at.field("restored"), faults)?),
                 None => None,

@@ -40,7 +40,7 @@ pub(super) fn put_part(
             last_master: meta.last_master,
             tree_changed: meta.tree_changed,
             last_ticket: meta.last_ticket.0,
-            hides_holders: meta.hides_holders,
+            hides_holders: meta.began_at_level_14,
             root: put_root(&meta.root),
             level: meta.level,
             restored: meta.restored.as_ref().map(put_restored),

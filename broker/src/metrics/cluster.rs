@@ -121,9 +121,7 @@ impl LeaderView {
             not_ready: master.read_state(|state| not_ready(master, state.agents().map(|it| it.id))),
             failing: leader.failing_agents().keys().copied().collect(),
             gpu_loads: leader.gpu_loads().clone(),
-            names_holders: master
-                .holder_labels
-                .unwrap_or_else(|| !master.read_state(State::hides_holders)),
+            names_holders: master.holder_labels,
             late_returns: leader.late_returns().clone(),
             waiting: leader
                 .reasons()

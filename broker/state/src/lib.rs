@@ -76,6 +76,15 @@ pub const LEVEL: u32 = mete_model::quota::settings::max_level(SILENCE_LEVEL);
 /// The feature level from which a run on an unreachable node ends only with the node's return or removal.
 pub const SILENCE_LEVEL: u32 = 15;
 
+/// The feature level of the previous release. Masters below it would misread today's commands.
+pub const PREVIOUS_LEVEL: u32 = 14;
+
+/// The feature level of the root's setting `export_all`.
+pub const EXPORT_LEVEL: u32 = mete_model::quota::settings::EXPORT.level;
+
+/// The feature level from which a task's files may have any encoding.
+pub const BYTES_LEVEL: u32 = 15;
+
 /// The feature level of the policy key `first_job_id`.
 pub const FIRST_JOB_LEVEL: u32 = 15;
 

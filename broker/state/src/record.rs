@@ -37,8 +37,8 @@ pub struct Meta {
     pub root: RootQuota,
     /// Log index of the last change of the role tree; 0 = none since quotas were enabled.
     pub tree_changed: u64,
-    /// The cluster is new enough that nobody relies on the names of users and jobs in its metrics.
-    pub hides_holders: bool,
+    /// The cluster ran no task below feature level 14. Only the step to level 15 reads it.
+    pub began_at_level_14: bool,
 }
 
 /// The backup from which a cluster was restored.

@@ -9,16 +9,17 @@ use crate::record::{Agent, Role, Run};
 use crate::state::State;
 
 impl State {
-    /// Whether metrics omit the names of users and jobs by default.
+    /// Whether a user without a context passes all variables to jobs, if the cluster is secure.
     #[must_use]
-    pub fn hides_holders(&self) -> bool {
-        self.meta.hides_holders
+    pub fn exports_all(&self) -> bool {
+        let is_migrated = self.level() >= crate::EXPORT_LEVEL;
+        let default = is_migrated || !self.keeps_few_variables();
+        self.root_sharing().export_all.unwrap_or(default)
     }
 
-    /// Whether the cluster ran no task under an earlier release, whose defaults it would have to keep.
-    #[must_use]
-    pub fn is_new(&self) -> bool {
-        self.meta.hides_holders || self.meta.last_grant.0 == 0
+    /// Whether the cluster ran tasks below level 14, when jobs got only a few variables.
+    pub(crate) fn keeps_few_variables(&self) -> bool {
+        !self.meta.began_at_level_14 && self.meta.last_grant.0 > 0
     }
 
     /// The root's settings, as they are stored.

@@ -57,7 +57,7 @@ def setting_of(field):
 
 ROLE_SHARING = {"defaults", "inherit", "nodes", "pool_nodes", "pool"}
 ROOT_SHARING = {"defaults", "protect_for", "usage_half_life", "usage_weights"}
-ROOT_SHARING |= {"topology", "keep_per_gpu", "idle_gpu_warn", "idle_gpu_preempt"}
+ROOT_SHARING |= {"topology", "keep_per_gpu", "idle_gpu_warn", "idle_gpu_preempt", "export_all"}
 ROLE = ({setting_of(it) for it in types_pb2.RoleQuota.DESCRIPTOR.fields} - {"sharing"}) | ROLE_SHARING
 ROOT = ({setting_of(it) for it in types_pb2.RootQuota.DESCRIPTOR.fields} - {"sharing"}) | ROOT_SHARING
 
@@ -133,6 +133,14 @@ def test_sets_and_resets_sharing(admin):
     admin.remove_role("owner")
     admin.set_quota("/", defaults={"grace": None}, protect_for="none", usage_half_life="none", usage_weights={})
     assert admin.role("/").root == before
+
+
+def test_sets_export_all(admin):
+    admin.set_quota("/", export_all=False)
+    assert admin.role("/").root.sharing == types_pb2.SharingSettings(export_all=False)
+    assert "export_all = false" in output_of("quota", "export")
+    admin.set_quota("/", export_all="none")
+    assert not admin.role("/").root.HasField("sharing")
 
 
 def test_sets_placement(admin):

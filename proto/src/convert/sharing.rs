@@ -52,6 +52,7 @@ pub fn read_sharing(
             at.field("idle_gpu_preempt_ms"),
             faults,
         )?,
+        export_all: it.export_all,
         explicit: read_list(
             &it.explicit,
             Inheritable::named,
@@ -127,6 +128,7 @@ fn message(sharing: &Sharing) -> wire::SharingSettings {
         keep_per_gpu: write_amounts(&set(&sharing.keep_per_gpu)),
         idle_gpu_warn_ms: sharing.idle_gpu_warn.map(|span| span.0),
         idle_gpu_preempt_ms: sharing.idle_gpu_preempt.map(|span| span.0),
+        export_all: sharing.export_all,
         explicit: sharing.explicit.iter().map(name).collect(),
         inherit: sharing.inherited.iter().map(name).collect(),
         unset: Vec::new(),

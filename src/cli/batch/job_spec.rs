@@ -75,7 +75,7 @@ pub(super) async fn build(
 }
 
 /// Whether jobs get the whole environment by default. Users of a cluster that root has set up have no
-/// context, so a new cluster counts as a new context. An open one does not: anyone can read its jobs.
+/// context, so the cluster decides. An open one passes few: anyone can read its jobs.
 async fn exports_all(client: &Client) -> Outcome<Option<bool>> {
     let chosen = context::export_all(&client.chosen)?;
     if chosen.is_some() || client.chosen.context.is_some() || Credentials::of_process().is_none() {

@@ -268,12 +268,16 @@ impl Plan for RaiseLevel {
 
     fn write(self, state: &mut State, ctx: &mut ApplyContext) -> Verdict {
         if self.changes {
-            // A cluster that has run no task has never published a holder.
-            state.meta.hides_holders |=
+            state.meta.began_at_level_14 |=
                 self.level >= crate::SCHEDULER_LEVEL && state.meta.last_grant.0 == 0;
             let before = std::mem::replace(&mut state.meta.level, self.level);
             if before < crate::SITE_LEVEL && self.level >= crate::SITE_LEVEL {
                 state.begin_billing(ctx);
+            }
+            let is_crossed = before < crate::EXPORT_LEVEL && self.level >= crate::EXPORT_LEVEL;
+            if is_crossed && state.keeps_few_variables() && !state.access.is_empty() {
+                // The upgrade must not change what jobs see.
+                std::sync::Arc::make_mut(&mut state.meta.root.sharing).export_all = Some(false);
             }
             // Some timers exist only from a certain level.
             state.timers = state.rebuilt_timers();

@@ -567,7 +567,7 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
             root: RootQuota::default(),
             tree_changed: 0,
             last_ticket: TicketId::default(),
-            hides_holders: false,
+            began_at_level_14: false,
         }),
         Part::Master(Master {
             node: rng.next_u64(),
@@ -951,6 +951,7 @@ fn digest_as_read(bytes: &[u8]) -> u64 {
 fn with_current_names(line: &str) -> String {
     let renamed = [
         ("seat: ", "membership: "),
+        ("hides_holders: ", "began_at_level_14: "),
         ("birth: ", "store_id: "),
         ("said: ", "response: "),
         ("base: TaskSpec {", "spec: TaskSpec {"),

@@ -39,6 +39,12 @@ const PLACEMENT: Feature = Feature {
     name: "topology and GPU settings",
 };
 
+/// The setting `export_all`.
+pub const EXPORT: Feature = Feature {
+ level: 15,
+ name: "settings of the environment",
+};
+
 /// A row with a single value: key, [`ValueType`], field of [`RolePatch`] and feature.
 macro_rules! scalar {
     ($key:literal, $type:ident, $field:ident, $feature:expr) => {
@@ -144,6 +150,8 @@ pub const SETTINGS: &[RoleSetting] = &[
         .help("warn a task once all its GPUs have been idle for this long"),
     optional!("idle_gpu_preempt", Delay, idle_gpu_preempt, PLACEMENT, Root)
         .help("this long after the warning, any job that waits for GPUs may preempt the task"),
+    optional!("export_all", Switch, export_all, EXPORT, Root)
+        .help("in a secure cluster, whether jobs get all variables of a user without a context; by default true"),
 ];
 
 /// The rows that every role has a value for.

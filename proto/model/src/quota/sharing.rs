@@ -96,6 +96,8 @@ pub struct Sharing {
     pub idle_gpu_warn: Option<Span>,
     /// This long after the warning, any claim for GPUs may preempt the task.
     pub idle_gpu_preempt: Option<Span>,
+    /// Whether jobs get all variables of a user without a context; unset = in a secure cluster.
+    pub export_all: Option<bool>,
     /// Settings of the role's own that have the built-in value.
     pub explicit: BTreeSet<Inheritable>,
     /// Inherited settings that differ from the built-in value. In a patch, the settings

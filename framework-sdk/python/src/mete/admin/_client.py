@@ -304,6 +304,7 @@ class Admin:
         keep_per_gpu: Amounts | Literal["none"] | None = None,
         idle_gpu_warn: Duration | None = None,
         idle_gpu_preempt: Duration | None = None,
+        export_all: bool | Literal["none"] | None = None,
         dry_run: bool = False,
     ) -> pb.ChangeRolesResponse:
         """Creates a role or changes the given settings: `limit={"cpu": 8, "memory": "50%", "gpu": None}`.
@@ -328,12 +329,6 @@ class Admin:
         for setting, amounts in (("guarantee", guarantee), ("reserve", reserve), ("limit", limit)):
             add_amounts(quota, setting, amounts)
         root = types_pb2.RootQuota(overcommit=switch(overcommit, "overcommit"), counted=counted(count))
-        placement = {
-            "topology": topology,
-            "keep_per_gpu": keep_per_gpu,
-            "idle_gpu_warn": idle_gpu_warn,
-            "idle_gpu_preempt": idle_gpu_preempt,
-        }
         sharing = sharing_settings(
             defaults,
             inherit,
@@ -343,7 +338,11 @@ class Admin:
             protect_for=protect_for,
             usage_half_life=usage_half_life,
             usage_weights=usage_weights,
-            **placement,
+            topology=topology,
+            keep_per_gpu=keep_per_gpu,
+            idle_gpu_warn=idle_gpu_warn,
+            idle_gpu_preempt=idle_gpu_preempt,
+            export_all=export_all,
         )
         if sharing is not None:
             (root.sharing if role == "/" else quota.sharing).CopyFrom(sharing)

@@ -5,7 +5,7 @@ from typing import Any
 
 from mete._errors import invalid
 from mete._units import enum_value, milli, milliseconds, strings, whole
-from mete.admin._quota import add_amounts, kind_of
+from mete.admin._quota import add_amounts, kind_of, switch
 from mete.types.v1 import types_pb2
 
 INHERITABLE = ("reclaim", "grace", "max_band")
@@ -42,6 +42,8 @@ def fields_of(key: str, value: Any) -> dict[str, Any]:
         return {field: [item for text in strings(value) for item in text.split(",")]}
     if key == "pool_nodes":
         return {field: whole(value, key)}
+    if key == "export_all":
+        return {field: switch(value, key)}
     if key == "keep_per_gpu":
         quota = types_pb2.RoleQuota()
         add_amounts(quota, "reserve", value)
