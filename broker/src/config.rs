@@ -65,7 +65,7 @@ pub struct Config {
     pub interfaces: Vec<std::net::SocketAddr>,
     /// Permits listeners that are not loopback in an open cluster.
     pub insecure: bool,
-    /// Whether metrics name the users and jobs that hold GPUs; `None` leaves it to the cluster's age.
+    /// Whether metrics name the users and jobs that hold GPUs.
     pub holder_labels: bool,
     /// For a secure master: the state directory with its CA.
     pub security: Option<PathBuf>,

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::{Code, PreemptionCost, RunId};
+use mete_model::{ PreemptionCost, RunId};
 use mete_proto::convert::{write_cost, write_run};
 use mete_proto::framework::v1 as fw;
 
 use crate::calls::invoke;
-use crate::error::{Error, Reason, Result};
+use crate::error::{  Result};
 use crate::session::Session;
 
 const RUNS_PER_CALL: usize = 4096;
@@ -32,14 +32,8 @@ impl Session {
             };
             // The call takes effect even if this future is dropped.
             self.record_cost(runs, None);
-            match invoke(&self.core, request).await {
-                Err(Error::Refused(reason)) if reason.code == "GRPC_Unimplemented" => {
-                    let detail = "the masters do not know preemption costs; upgrade them first";
-                    return Err(Error::Refused(Reason::new(Code::Unsupported, detail)));
-                }
-                Err(error) => return Err(error),
-                Ok(_) => self.core.view().keeps_costs = true,
-            }
+            invoke(&self.core, request).await?;
+            self.core.view().keeps_costs = true;
             self.record_cost(runs, cost);
         }
         Ok(())

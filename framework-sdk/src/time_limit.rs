@@ -8,10 +8,9 @@ use mete_proto::convert::write_run;
 use mete_proto::framework::v1 as fw;
 
 use crate::calls::invoke_within;
-use crate::error::{Error, Result};
+use crate::error::{ Result};
 use crate::session::Session;
 use crate::util::span;
-use crate::{Code, Reason};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -38,12 +37,6 @@ impl Session {
             time_limit_ms: limit.map_or(0, |limit| span(limit).0),
             labels,
         };
-        match invoke_within(&self.core, request, TIMEOUT).await {
-            Err(Error::Refused(reason)) if reason.code == "GRPC_Unimplemented" => {
-                let detail = "the masters cannot change time limits; upgrade them first";
-                Err(Error::Refused(Reason::new(Code::Unsupported, detail)))
-            }
-            answer => answer.map(drop),
-        }
+        invoke_within(&self.core, request, TIMEOUT).await.map(drop)
     }
 }

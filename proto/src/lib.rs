@@ -35,6 +35,8 @@ pub mod gathered;
 pub mod kubelet;
 pub mod masters;
 #[cfg(feature = "serve")]
+#[doc(hidden)]
+pub mod release;
 pub mod standard;
 
 /// The public protobuf packages. A package's version changes only if old clients would break. A

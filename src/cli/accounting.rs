@@ -137,11 +137,6 @@ async fn report(client: &Client, flags: Report) -> Outcome {
         by_qos: flags.by.contains(&Group::Qos),
     };
     let report = fetch(client, &request).await?;
-    if (request.by_partition || request.by_qos) && !report.has_billing {
-        let message =
-            "usage by partition or QOS needs a newer release on every master; upgrade them first";
-        return Err(CliError::new(Code::Unsupported, message));
-    }
     let mut table = Table::new("UsageReport", &report.rows, |row| {
         UsageHoursView::new(row, &report)
     });

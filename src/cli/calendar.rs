@@ -193,7 +193,7 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
 
 /// Puts or removes an entry.
 async fn change(client: &Client, calendar: &Calendar, name: &str, draft: Option<Draft>) -> Outcome {
-    let clock = calendar.clock()?;
+    let clock = calendar.clock();
     let entry = draft
         .as_ref()
         .map(|it| it.resolve(name, &clock))
@@ -252,7 +252,6 @@ async fn change(client: &Client, calendar: &Calendar, name: &str, draft: Option<
     }
     confirm_protected(client, &[format!("{verb} {shown}")])?;
     let patch = CalendarPatch::from([(name.to_owned(), entry)]);
-    calendar.check(&patch)?;
     let revision = calendar::change(&client.cluster, &patch).await?;
     view.print(&client.style, revision, &format!("{done} {shown}"))
 }
@@ -278,7 +277,7 @@ fn interrupted(calendar: &Calendar, entry: &Entry) -> Vec<String> {
 }
 
 fn list(client: &Client, calendar: &Calendar) -> Outcome {
-    let (mut entries, now) = (calendar.entries.clone(), calendar.now.unwrap_or_default());
+    let (mut entries, now) = (calendar.entries.clone(), calendar.now);
     entries.sort_by_key(|it| it.schedule.next(now).map(|it| it.start));
     Table::new("CalendarList", &entries, |it| {
         CalendarEntryView::new(it, now)

@@ -400,11 +400,6 @@ async fn set(client: &Client, flags: FrameworkSet) -> Outcome {
             text += &format!("{name} {would}{word} in {}\n", roles.join(", "));
         }
     }
-    if !suppressed.is_empty() && !answer.persists {
-        mete_cli::output::note(
-            "warning: until all masters are upgraded, restarting the framework lifts this",
-        );
-    }
     let item = FrameworkSetView::new(name, suppressed, revived, request.dry_run);
     item.print(&client.style, answer.revision, &text)
 }
@@ -454,11 +449,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
     let call = |channel| async { admin(channel).remove_framework(request.clone()).await };
     let answer = client.cluster.call(call).await?;
     let killing: Vec<String> = answer.killing.iter().map(display::run).collect();
-    // Older masters send no total.
-    let (name, tasks) = (
-        &framework.name,
-        answer.killing_total.max(killing.len() as u64),
-    );
+    let (name, tasks) = (&framework.name, answer.killing_total);
     let word = client.word("is", "would be");
     let text = format!("framework {name} {word} torn down; {tasks} tasks to {action}");
     let item = FrameworkRemovedView::new(name, killing, tasks, request.dry_run);

@@ -15,7 +15,6 @@ use mete_client::security::Credentials;
 use mete_common::shell::quote;
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::{Filter, Framework, Kind, SetFrameworkRequest, Task};
-use mete_state::ACCESS_LEVEL;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -101,14 +100,6 @@ async fn check_cluster(client: &Client) -> Outcome {
             Code::Unsupported,
             "the cluster is already secure",
         ));
-    }
-    let level = mete_cli::masters::raft(client).await?.level;
-    if level < ACCESS_LEVEL {
-        let message = format!(
-            "the cluster's feature level is {level}, but securing it needs {ACCESS_LEVEL}; \
-             upgrade all masters first"
-        );
-        return Err(CliError::new(Code::Unsupported, message));
     }
     Ok(())
 }

@@ -2,14 +2,14 @@
 
 use clap::{Args, Subcommand};
 use mete_cli::command::Client;
-use mete_cli::error::{CliError, Outcome};
+use mete_cli::error::{ Outcome};
 use mete_cli::output::view::Time;
 use mete_cli::output::{Table, View, display, note, view};
 use mete_client::security::join::create_token;
 use mete_client::security::rights::{KINDS, kind_word, token_options};
 use mete_client::security::wire::change_access_request::Change;
 use mete_client::security::wire::{MemberKind, Profile, Token};
-use mete_model::{Code, Span};
+use mete_model::{ Span};
 
 use super::access::{ProfileView, change, fetch};
 use crate::values;
@@ -111,12 +111,6 @@ pub async fn run(client: &Client, command: Command) -> Outcome {
 }
 
 async fn create(client: &Client, flags: Create) -> Outcome {
-    // An older master would ignore the field.
-    if flags.replace_unreachable && client.cluster.raft().await?.level < mete_state::RECOVERY_LEVEL
-    {
-        let text = "--replace-unreachable needs all masters to run this release";
-        return Err(CliError::new(Code::Unsupported, text));
-    }
     let profile = Profile {
         kind: flags.kind.into(),
         name: flags.name.unwrap_or_default(),

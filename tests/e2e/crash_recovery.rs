@@ -427,8 +427,9 @@ fn reboot_keeps_id_and_ends_tasks() {
 /// Upgrades from `METE_EARLIER`, or else from a copy of this build.
 #[test]
 fn agent_upgrade_keeps_tasks_and_cores() {
-    let mut site = Site::with_master();
-    site.install_earlier(&["n1"]);
+    let mut site = Site::new();
+    site.install_earlier(&["master", "n1", "batch"]);
+    site.start_master();
     site.start_agent("n1", &[]);
     site.start_batch();
     let script = "echo $$ > pid.0; until [ -e end ]; do sleep 0.1; done; echo last; exit 7";
@@ -447,6 +448,7 @@ fn agent_upgrade_keeps_tasks_and_cores() {
         "1024",
         "it works on without its file"
     );
+    site.upgrade(&["master", "batch"]);
     site.kill("n1");
     // An agent with `--share` has no exclusive cores, but must adopt the pinned task.
     site.start_agent("n1", &["--share=1.5,1GiB", "--ulimit=nofile=200:300"]);

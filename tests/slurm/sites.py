@@ -192,7 +192,7 @@ def start_mete(**options):
         links.mkdir()
         cluster.run("slurm", "link", links)
         env = cluster.env | {"PATH": f"{links}:{cluster.env['PATH']}"}
-        site = Site("mete", env, cluster.directory, cluster, version)
+        site = Site("mete", env, cluster.directory, cluster)
         site.prefix = with_users(cluster.directory.parent) if options.get("users") else []
         yield site
 

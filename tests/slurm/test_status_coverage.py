@@ -1,7 +1,6 @@
 """Every option, field and key of the status commands of Debian's Slurm, under both."""
 
 import gzip
-import json
 import re
 
 import pytest

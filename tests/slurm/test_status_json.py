@@ -4,7 +4,6 @@ import json
 import re
 
 import pytest
-import sites
 from test_status import expect, refusal
 
 LINES = [

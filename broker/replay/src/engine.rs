@@ -194,7 +194,7 @@ fn add_missing_roles(
     }
     let roles = missing
         .iter()
-        .map(|role| ((*role).clone(), Some(Box::default())))
+        .map(|role| ((*role).clone(), Some(Default::default())))
         .collect();
     perform(
         testbed,

@@ -70,6 +70,16 @@ impl Peers {
         if self.handle.state().has_left(from) {
             return Err(removed(from));
         }
+        if hello.level < mete_state::PREVIOUS_LEVEL {
+            let version = &hello.version;
+            return Err(status::refuse(
+                Code::Denied,
+                format!(
+                    "master {from} runs release {version}, which is too old to work with this one; \
+                     stop all masters and upgrade them together"
+                ),
+            ));
+        }
         self.check_store_id(&hello)?;
         Ok(PeerIdentity {
             node: from,

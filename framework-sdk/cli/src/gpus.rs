@@ -1,10 +1,9 @@
 //! Reads the cluster's GPUs with their holders and their load.
 
-use mete_model::Code;
 use mete_proto::admin::v1::GpuRow;
 
 use crate::command::Client;
-use crate::error::{CliError, Outcome};
+use crate::error::{ Outcome};
 use crate::output::display;
 
 /// All GPUs, by node and number.
@@ -12,18 +11,7 @@ use crate::output::display;
 /// # Errors
 /// A call fails or is refused.
 pub async fn list(client: &Client) -> Outcome<Vec<GpuRow>> {
-    let mut all = client
-        .cluster
-        .gpus()
-        .await
-        .map_err(CliError::from)
-        .map_err(|error| match error.is(Code::Unsupported) {
-            true => CliError::new(
-                Code::Unsupported,
-                "the leader's release cannot list GPUs; upgrade the masters",
-            ),
-            false => error,
-        })?;
+    let mut all = client.cluster.gpus().await?;
     all.sort_by_cached_key(|it| (display::natural(&it.node), display::natural(number(it))));
     Ok(all)
 }

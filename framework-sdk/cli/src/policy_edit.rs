@@ -1,12 +1,11 @@
 //! Sends edits of the site policy, for `mete policy`, `sacctmgr` and `scontrol`.
 
 use mete_client::policy::{edit, service};
-use mete_model::Code;
 use mete_model::policy::Edit;
 use mete_proto::admin::v1::{EditPolicyRequest, EditPolicyResponse};
 
 use crate::command::Client;
-use crate::error::{CliError, Outcome};
+use crate::error::{ Outcome};
 use crate::people;
 
 /// Makes all the edits or none.
@@ -19,15 +18,7 @@ pub async fn send(client: &Client, edits: &[Edit], dry_run: bool) -> Outcome<Edi
         dry_run,
     };
     let call = |channel| async { service(channel).edit_policy(request.clone()).await };
-    let mut answer = Box::pin(client.cluster.call(call)).await.map_err(|error| {
-        if !error.is(Code::Unsupported) {
-            return error;
-        }
-        let message =
-            "this change of the policy needs a newer release on every master; upgrade them first";
-        CliError::new(Code::Unsupported, message)
-            .next("mete admin upgrade check", "list the versions")
-    })?;
+    let mut answer = Box::pin(client.cluster.call(call)).await?;
     answer.warnings.extend(people::unknown_in_edits(edits));
     Ok(answer)
 }

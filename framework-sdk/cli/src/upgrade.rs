@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mete_proto::release::{is_too_old, series};
 use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master, Node};
 
 use crate::command::Client;
@@ -176,12 +177,6 @@ fn lag(raft: &GetRaftResponse) -> Check {
     result("lag", lag > MAX_LAG, Found::Fail, detail, fix)
 }
 
-/// Parses the major and minor numbers of a version such as `0.4.1`.
-fn release(text: &str) -> Option<(u64, u64)> {
-    let mut parts = text.split(['.', '-', '+']);
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
-}
-
 /// Masters go first, and agents are at most one minor release behind them.
 fn releases(health: &ClusterHealth) -> Check {
     let of_masters: BTreeSet<&str> = health
@@ -205,18 +200,15 @@ fn releases(health: &ClusterHealth) -> Check {
         },
         health.raft.level,
     );
-    let masters: Vec<(u64, u64)> = of_masters.iter().filter_map(|it| release(it)).collect();
+    let masters: Vec<(u64, u64)> = of_masters.iter().filter_map(|it| series(it)).collect();
     let agents: Vec<(u64, u64)> = health
         .releases
         .keys()
-        .filter_map(|it| release(it))
+        .filter_map(|it| series(it))
         .collect();
     let (oldest, newest) = (masters.iter().min(), masters.iter().max());
     let is_ahead = agents.iter().max() > oldest && oldest.is_some();
-    let is_behind = newest.is_some_and(|(major, minor)| {
-        let before = (*major, minor.saturating_sub(1));
-        agents.iter().any(|agent| *agent < before)
-    });
+    let is_behind = newest.is_some_and(|it| agents.iter().any(|agent| is_too_old(*agent, *it)));
     if of_masters.len() > 2 {
         let fix = "upgrade all masters to the same release first";
         return Check::new("releases", Found::Fail, detail, fix);

@@ -110,12 +110,8 @@ def test_outage_then_restore():
 @pytest.mark.long
 def test_framework_with_earlier_release():
     binary = os.environ.get("METE_EARLIER") or pytest.skip("METE_EARLIER is not set")
-    with Cluster(agents=0, binary=binary) as cluster:
-        # The first two releases have the same version, but the first lacks Slurm's commands.
-        if cluster.run("slurm", "--help", check=False).returncode == 0:
-            with mete.start(Recorder(), name="new", role="dev", masters=cluster.masters):
-                assert cluster.json("framework", "show", "new")[0]["state"] == "connected"
-        else:
-            with pytest.raises(mete.MeteError, match="too old"):
-                mete.start(Recorder(), name="new", role="dev", masters=cluster.masters)
-            assert cluster.json("framework", "list") == []
+    with (
+        Cluster(agents=0, binary=binary) as cluster,
+        mete.start(Recorder(), name="new", role="dev", masters=cluster.masters),
+    ):
+        assert cluster.json("framework", "show", "new")[0]["state"] == "connected"

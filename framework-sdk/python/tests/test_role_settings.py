@@ -10,7 +10,6 @@ import pytest
 
 import mete
 from mete.admin import Admin
-from mete.admin.v1 import admin_pb2
 from mete.types.v1 import types_pb2
 
 # The settings of feature level 1. No sample is the default value.

@@ -4,10 +4,8 @@ import os
 import re
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import grpc
 import pytest
 from dask import config
 from distributed import Client
@@ -15,7 +13,6 @@ from distributed import Client
 import mete
 from mete.admin import Admin, ServerWarning
 from mete.batch import Batch, Executor
-from mete.batch.v1 import batch_pb2, batch_pb2_grpc
 from mete.dask import MeteCluster, WorkerError
 from mete.testing import Cluster, wait_until
 
@@ -140,34 +137,6 @@ def test_claim_needs_secure_cluster(cluster):
         mete.start(mete.Framework(), name="f", role="dev") as it,
     ):
         it.want("c", mete.Claim(cpus=1, partition="second"))
-
-
-class OlderFramework(batch_pb2_grpc.BatchServiceServicer):
-    """Accepts any job, and returns a claim without the terms of a policy."""
-
-    jobs = 0
-
-    def Submit(self, request, context):
-        self.jobs += not request.dry_run
-        return batch_pb2.SubmitResponse(claim={"id": "c", "role": "batch", "count": 1, "shape": request.spec.shape})
-
-
-def test_older_framework_gets_no_job():
-    older, server = OlderFramework(), grpc.server(ThreadPoolExecutor(1))
-    batch_pb2_grpc.add_BatchServiceServicer_to_server(older, server)
-    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-    server.start()
-    with (
-        Cluster(agents=0, roles=["science"]) as cluster,
-        mete.start(mete.Framework(), name="batch", role="batch", masters=cluster.address, service_address=address),
-        Batch(cluster.address) as batch,
-    ):
-        apply_policy(cluster)
-        with pytest.raises(mete.MeteError, match="too old"):
-            batch.submit(["true"], partition="first")
-        assert "too old" in cluster.run("submit", "--qos=low", "--", "true", check=False).stderr
-    server.stop(0)
-    assert older.jobs == 0
 
 
 def test_dask_runs_in_partition():

@@ -1,6 +1,5 @@
 //! The environment variables that set options.
 
-use mete_jobs::submit::export::Environment;
 
 use super::table::{ALL, Commands, SALLOC, SBATCH, SRUN};
 use crate::table::Command;

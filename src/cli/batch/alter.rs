@@ -5,12 +5,10 @@ use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::confirm::confirm_protected;
 use mete_cli::error::{CliError, Outcome};
-use mete_client::admin::Error as AdminError;
 use mete_jobs::submit::moments::Moment;
 use mete_jobs::submit::rules;
 use mete_model::{Code, Span};
 use mete_proto::batch::v1::{ChangeRequest, Changes, RecordCheckpointRequest, SignalRequest};
-use tonic_types::StatusExt as _;
 
 use crate::cli::support::verdicts;
 
@@ -109,37 +107,6 @@ pub struct Set {
     pub qos: Option<String>,
 }
 
-/// Fails if the framework would ignore a new partition or QOS, and apply the other changes.
-async fn check_support(client: &Client, jobs: &[String], changes: &Changes) -> Outcome {
-    let probe = Changes {
-        partition: changes.partition.clone(),
-        qos: changes.qos.clone(),
-        ..Changes::default()
-    };
-    if probe == Changes::default() {
-        return Ok(());
-    }
-    let request = ChangeRequest {
-        jobs: jobs.iter().take(1).cloned().collect(),
-        changes: Some(probe),
-        dry_run: true,
-    };
-    let answer =
-        (*client.cluster).ask_batch(|mut batch| async move { batch.change(request).await });
-    // To an older framework, the probe changes nothing.
-    let is_empty = |status: &tonic::Status| {
-        let faults = status.get_details_bad_request().into_iter();
-        (faults.flat_map(|it| it.field_violations)).any(|it| it.field == "changes")
-    };
-    match answer.await {
-        Err(AdminError::Status(status)) if is_empty(&status) => {
-            let message = "the batch framework is too old for --partition and --qos; upgrade it";
-            Err(CliError::new(Code::Unsupported, message))
-        }
-        answer => Ok(answer.map(drop)?),
-    }
-}
-
 async fn change(client: &Client, jobs: &[String], changes: Changes, done: &str) -> Outcome {
     let request = ChangeRequest {
         jobs: jobs.to_vec(),
@@ -223,7 +190,6 @@ pub async fn set(client: &Client, flags: Set) -> Outcome {
         let message = "no change given; pass a flag such as --priority 5";
         return Err(CliError::new(Code::Usage, message));
     }
-    check_support(client, &flags.jobs, &changes).await?;
     let done = client.word("is changed", "would be changed");
     change(client, &flags.jobs, changes, done).await
 }

@@ -10,7 +10,6 @@ use mete_model::Code;
 use mete_model::policy::billed_hours;
 use mete_proto::admin::v1::{Budget, GetSharesRequest};
 
-use super::explain_unsupported;
 use super::shares::PolicyShares;
 
 view! {
@@ -41,8 +40,7 @@ pub(super) async fn budgets(client: &Client, args: PolicyShares) -> Outcome {
     let report = client
         .cluster
         .read(call)
-        .await
-        .map_err(explain_unsupported)?;
+        .await?;
     if !request.only_budgets && report.shares.is_empty() {
         let error = CliError::new(Code::NotFound, format!("no role '{}'", request.role));
         return Err(error.next("mete quota tree", "list the roles"));

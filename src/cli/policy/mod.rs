@@ -18,13 +18,12 @@ use std::path::PathBuf;
 use clap::ValueHint::FilePath;
 use clap::{Args, Subcommand};
 use mete_cli::command::Client;
-use mete_cli::error::{CliError, Outcome};
+use mete_cli::error::{ Outcome};
 use mete_cli::globals::Globals;
 use mete_cli::jobs::own_user;
 use mete_cli::output::{View, view};
 
 use mete_client::policy::{fetch, render};
-use mete_model::Code;
 
 /// `policy …`.
 #[derive(Clone, Debug, Subcommand)]
@@ -131,13 +130,4 @@ async fn export(client: &Client) -> Outcome {
         "revision = {revision}  # `apply` refuses this file after another change\n\n{text}"
     );
     PolicyExportView::new("policy", &text).print(&client.style, revision, &file)
-}
-
-/// Masters of earlier releases answer with an empty message.
-fn explain_unsupported(error: CliError) -> CliError {
-    if !error.is(Code::Unsupported) {
-        return error;
-    }
-    let message = "site policies need a newer release on every master; upgrade them first";
-    CliError::new(Code::Unsupported, message).next("mete admin upgrade check", "list the versions")
 }

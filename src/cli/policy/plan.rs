@@ -18,7 +18,7 @@ use mete_proto::admin::v1::{RolePlan, SetPolicyRequest};
 use mete_proto::convert::policy::write_policy;
 
 use super::changes::{PolicyChangeView, diff};
-use super::{explain_unsupported, warnings};
+use super::{warnings};
 use crate::cli::quota::plan::{self as roles, QuotaPlanView};
 use crate::cli::quota::{self, change::Change};
 
@@ -161,7 +161,7 @@ impl Plan {
         } else {
             client.cluster.call(call).await
         };
-        Ok(response.map_err(explain_unsupported)?.revision)
+        Ok(response?.revision)
     }
 
     /// The roles go first, because the policy may name new ones.

@@ -11,7 +11,7 @@ use mete_proto::admin::v1::{GetQueueOrderRequest, GetQueueOrderResponse, QueueEn
 use mete_proto::convert::policy::read_cap_usage;
 
 use super::shares::CapUseView;
-use super::{Users, explain_unsupported};
+use super::{Users};
 
 view! {
     struct QueueEntryView(entry: &QueueEntry, why: &str) as "PolicyQueue" {
@@ -96,7 +96,7 @@ async fn fetch(client: &Client, user: Option<&String>) -> Outcome<GetQueueOrderR
         jobs: Vec::new(),
     };
     let call = |channel| async { service(channel).get_queue_order(request.clone()).await };
-    client.cluster.read(call).await.map_err(explain_unsupported)
+    client.cluster.read(call).await
 }
 
 /// The cap that holds a job back, or else what puts `head`, its role's next job, before it.

@@ -13,7 +13,7 @@ use mete_model::{Code, MilliCpu};
 use mete_proto::admin::v1::{GetSharesRequest, Share};
 use mete_proto::convert::policy::read_cap_usage;
 
-use super::{Users, explain_unsupported};
+use super::{Users};
 
 /// `policy shares` and `policy budgets`.
 #[derive(Clone, Debug, Args)]
@@ -69,8 +69,7 @@ pub(super) async fn shares(client: &Client, args: PolicyShares) -> Outcome {
     let response = client
         .cluster
         .read(call)
-        .await
-        .map_err(explain_unsupported)?;
+        .await?;
     let mut shares = response.shares;
     let members = shares.iter().filter(|it| !it.user.is_empty());
     let used: Vec<String> = members.map(|it| it.role.clone()).collect();

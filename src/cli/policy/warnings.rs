@@ -107,7 +107,6 @@ fn scope_names(policy: &Policy, kind: ScopeKind) -> impl Iterator<Item = &str> {
 
 fn max_band(quota: &RoleQuota) -> Band {
     read_scalar_settings(quota)
-        .patch
         .max_band
         .unwrap_or_default()
 }

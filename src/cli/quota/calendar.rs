@@ -81,9 +81,8 @@ pub(super) async fn request(client: &Client, drafts: &Drafts) -> Outcome<Option<
         return Ok(None);
     }
     let calendar = Box::pin(Calendar::fetch(&client.cluster)).await?;
-    let clock = calendar.clock()?;
+    let clock = calendar.clock();
     let patch = resolve_all(drafts, &clock).map_err(|fault| CliError::new(Code::Usage, fault))?;
-    calendar.check(&patch)?;
     let ended = drafts
         .iter()
         .zip(patch.values())

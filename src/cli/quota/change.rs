@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use mete_cli::client::admin;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::objects::{ROOT, root_row};
@@ -11,9 +10,8 @@ pub use mete_client::quota::{Change, RoleChange, amount_of, amounts_of};
 use mete_common::values;
 use mete_model::quota::Kind;
 pub use mete_model::quota::settings::AmountSetting;
-use mete_model::quota::settings::{Feature, Scope, required_feature};
+use mete_model::quota::settings::{ Scope, };
 use mete_model::{Code, RolePath};
-use mete_proto::admin::v1::GetRaftRequest;
 use mete_proto::convert::{write_root_patch, write_role_change};
 use mete_proto::types::v1 as types;
 

@@ -407,7 +407,7 @@ fn above_target(plan: &RolePlan, current: &[Role]) -> Vec<String> {
     let mut below = deepest(&roles, |it| it.waiting > 0 && it.used < it.target);
     below.retain(|(path, _)| {
         let quota = quotas.get(*path).copied().flatten();
-        let policy = quota.and_then(|it| read_scalar_settings(it).patch.reclaim);
+        let policy = quota.and_then(|it| read_scalar_settings(it).reclaim);
         policy.is_none_or(|it| it == ReclaimPolicy::Fair)
     });
     let above = deepest(&roles, |it| it.used > it.target);

@@ -82,20 +82,7 @@ async fn kubelets(
         &client, &cluster, &config, installed, timeout,
     ))
     .await;
-    let mut checks: Vec<Check> = findings.map_err(failed)?.into_iter().map(row).collect();
-    if cluster
-        .raft()
-        .await
-        .is_ok_and(|it| it.level < mete_state::KUBELET_LEVEL)
-    {
-        checks.push(Check::new(
-            "masters",
-            Found::Fail,
-            "too old for kubelet mode",
-            "upgrade all masters",
-        ));
-    }
-    Ok(checks)
+    Ok(findings.map_err(failed)?.into_iter().map(row).collect())
 }
 
 async fn virtual_nodes(settings: &Kube, globals: &Globals) -> Outcome<Vec<Check>> {

@@ -269,7 +269,8 @@ impl Fixture {
                 usage: None,
                 coalesced: false,
                 resized: 0,
-            }
+details: Default::default(),
+}
         };
         let statuses = runs(agent)?.into_iter().map(|run| (framework, status(run)));
         self.apply(Command::RecordStatuses {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::stage::{Stage, TIMEOUT, condition, first};
 use crate::kubernetes::{SETTINGS, deployment, done, is_running, name_of, pods, tasks};
-use crate::support::{METE, Site, holds, within};
+use crate::support::{Site, holds, within};
 
 const PODS: u32 = 50;
 
@@ -30,7 +30,7 @@ fn fingerprints(stage: &Stage, count: u32) -> BTreeMap<String, [Value; 3]> {
 /// Upgrades from `METE_EARLIER`, or else from a copy of this build.
 #[test]
 fn pods_are_unaffected() {
-    let (mut site, daemons) = (Site::new(), ["n1", "kube"]);
+    let (mut site, daemons) = (Site::new(), ["master", "n1", "kube"]);
     site.install_earlier(&daemons);
     let Some(mut stage) = Stage::at(site, &["--cpus=0-1", "--memory=4GiB"]) else {
         return;
@@ -45,13 +45,9 @@ fn pods_are_unaffected() {
     let containers = |stage: &Stage| stage.containerd().containers();
     let running = containers(&stage);
 
-    stage.site.install(METE);
-    for name in daemons {
-        stage.site.daemon(name).stop();
-        stage.site.restart(name);
-    }
+    stage.site.upgrade(&daemons);
 
-    // Starting one more pod proves that both daemons work again.
+    // Starting one more pod proves that the daemons work again.
     let one_more = format!("--replicas={}", PODS + 1);
     done(&stage.plane, &["scale", "deployment/web", &one_more]);
     let mut after = fingerprints(&stage, PODS + 1);

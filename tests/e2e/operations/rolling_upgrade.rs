@@ -83,6 +83,37 @@ fn running_victims(ticket: &serde_json::Value) -> usize {
     victims.filter(|it| it["end"] == "running").count()
 }
 
+/// The procedure for releases before the previous one, which also works for that.
+#[test]
+fn masters_upgrade_together() {
+    let Ok(earlier) = std::env::var("METE_EARLIER") else {
+        return mete_test_support::skip("METE_EARLIER names no earlier release");
+    };
+    let mut trio = earlier_cluster(&earlier, &["m1", "m2", "m3", "n1", "batch"]);
+    let site = &mut trio.site;
+    site.start_agent("n1", SHARE);
+    spawn(site, "batch", "batch start", &[]);
+    site.wait_for_batch();
+    let script = "#!/bin/sh\necho $METE_INDEX >> long; until [ -e end ]; do sleep 0.1; done\n";
+    std::fs::write(site.path("work/job.sh"), script).expect("a script");
+    let submit = "submit --cpus 0.1 --no-requeue --array 0-3%2 job.sh";
+    let job = run_on(site, "client", &Vec::from_iter(submit.split(' '))).done();
+    wait_for_lines(site, "long", 2);
+
+    let (stopped, upgraded) = (["batch", "m1", "m2", "m3"], ["m1", "m2", "m3", "n1", "batch"]);
+    for host in stopped {
+        site.daemon(host).stop();
+    }
+    for host in upgraded {
+        site.set_prefix(host, Vec::new());
+        site.restart(host);
+    }
+    site.wait_for_batch();
+    touch(site, "end");
+    site.mete(&["batch", "wait", &job]).done();
+    assert_each_once(site, "long", 4);
+}
+
 #[test]
 fn upgrade_under_load_preserves_tasks() {
     let Ok(earlier) = std::env::var("METE_EARLIER") else {

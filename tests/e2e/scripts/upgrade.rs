@@ -33,15 +33,8 @@ fn finishes_as_a_file(site: &Site, job: &str) {
     assert_eq!(output, "#!/bin/bash\n");
 }
 
-/// The first release cannot change the time limit of a running task.
 fn check_new_limit(site: &Site, job: &str) {
-    let answer = site.mete(&["batch", "set", job, "--time=2h"]);
-    if earlier_is_first_release() {
-        assert_ne!(answer.code, 0, "{answer}");
-        answer.stderr_has("UNSUPPORTED");
-    } else {
-        answer.done();
-    }
+    site.mete(&["batch", "set", job, "--time=2h"]).done();
 }
 
 #[test]
@@ -79,16 +72,11 @@ fn scripts_with_an_older_agent() {
     site.restart("batch");
     site.wait_for_batch();
     let waiting = site.mete(&["submit", "job.sh"]).done();
-    if earlier_is_first_release() {
-        site.wait_for_reason(&waiting, "a newer agent");
-    } else {
-        finishes_as_a_file(&site, &waiting);
-    }
+    finishes_as_a_file(&site, &waiting);
     check_new_limit(&site, &running);
 
     site.restart("n1");
     site.wait_for_agent("n1");
-    finishes_as_a_file(&site, &waiting);
     // Its shim is still the old one.
     check_new_limit(&site, &running);
     std::fs::write(site.path("work/go"), "").expect("a file");

@@ -225,6 +225,15 @@ impl Site {
         }
     }
 
+    /// Installs this build, and restarts these daemons in order.
+    pub(crate) fn upgrade(&mut self, names: &[&str]) {
+        self.install(METE);
+        for name in names {
+            self.daemon(name).stop();
+            self.restart(name);
+        }
+    }
+
     /// Replaces that binary, even while daemons run it.
     pub(crate) fn install(&self, from: &str) {
         // Copy in a child process: a file that is open for writing here cannot be executed.

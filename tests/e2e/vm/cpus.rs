@@ -6,7 +6,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use super::{AGENT, Cluster, Offline, kinds};
-use crate::support::{METE, holds, until};
+use crate::support::{ holds, until};
 
 #[test]
 #[ignore = "needs the virtual machine"]
@@ -87,8 +87,7 @@ impl Drop for Hidden {
 #[test]
 #[ignore = "needs the virtual machine"]
 fn jobs_survive_topology_change() {
-    let mut site = Cluster::site();
-    site.install_earlier(&[AGENT]);
+    let site = Cluster::site();
     let hidden = ["node", "cpu/cpu0/topology", "cpu/cpu1/topology"].map(Hidden::new);
     let mut cluster = Cluster::start(site, &["--containers", "off"], None);
     // CPU 1 turns out to be part of the reserved core, and node 0 to have only 32 pages.
@@ -106,7 +105,6 @@ fn jobs_survive_topology_change() {
 
     cluster.site.kill(AGENT);
     drop(hidden);
-    cluster.site.install(METE);
     cluster.site.restart(AGENT);
 
     cluster.site.mete(&["batch", "wait", &aligned]).done();

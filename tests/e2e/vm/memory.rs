@@ -52,11 +52,11 @@ fn aligned_and_unaligned_jobs_keep_memory() {
 #[ignore = "needs the virtual machine"]
 fn old_job_migrates_after_upgrade() {
     let mut site = Cluster::site();
-    site.install_earlier(&[AGENT]);
+    site.install_earlier(&["master", AGENT, "batch"]);
     let mut cluster = Cluster::start(site, &["--containers", "off"], None);
     let old = cluster.hold_memory(UNALIGNED, 520);
-    cluster.site.set_prefix(AGENT, Vec::new());
-    cluster.site.restart(AGENT);
+    cluster.site.upgrade(&["master", AGENT, "batch"]);
+    cluster.site.wait_for_batch();
     cluster.site.wait_for_agent(AGENT);
 
     let aligned = cluster.hold_memory(ALIGNED, 500);

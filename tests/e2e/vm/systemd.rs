@@ -99,6 +99,9 @@ impl Service {
     fn start(binary: &str, state: &str, units: &[(&str, &str)], settings: &str) -> Self {
         let mut site = Cluster::site();
         let guard = Units::new();
+        if binary != METE {
+            site.install_earlier(&["master", "batch"]);
+        }
         site.start_master();
         let (master, node) = (site.address(), site.node(AGENT));
         let flags = format!("--master {master} --name {node} --state-dir {state} --containers off");
@@ -201,18 +204,22 @@ fn rootless_agent_uses_delegated_cgroup() {
 fn upgraded_agent_migrates_cgroup() {
     let earlier = std::env::var("METE_EARLIER").expect("an earlier release");
     let unit = "[Service]\nExecStart=/usr/bin/mete agent start\nDelegate=yes\nKillMode=process\n";
-    let service = Service::start(&earlier, "/tmp/old-agent", &[("agent", unit)], "");
-    let cluster = &service.cluster;
-    let old = cluster.idle("--cpus 1 --memory 64MiB");
+    let mut service = Service::start(&earlier, "/tmp/old-agent", &[("agent", unit)], "");
+    let old = service.cluster.idle("--cpus 1 --memory 64MiB");
     // Later releases already put their tasks in the delegated unit.
     let must_move = crate::compatibility::earlier_is_first_release();
     let parent = if must_move { "/mete/" } else { TASKS };
     assert!(old.cgroup().starts_with(parent), "{}", old.cgroup());
     let top = Vec::from_iter(old.cgroup().split('/').take(3)).join("/");
 
+    // The old agent does not meet the new master, so it registers no more often.
+    systemctl("stop mete-agent");
+    service.cluster.site.upgrade(&["master", "batch"]);
+    let cluster = &service.cluster;
     install(METE);
-    systemctl("restart mete-agent");
+    systemctl("start mete-agent");
     service.wait_for_registrations(2);
+    cluster.site.wait_for_batch();
     let pinned = cluster.idle("--cores 2");
     assert!(old.cpus().is_disjoint(&pinned.cpus()));
     cluster.cancel(&[&old, &pinned]);

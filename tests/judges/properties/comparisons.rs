@@ -121,7 +121,7 @@ fn with_idle_owner(scenario: &Scenario, history: &History) -> Option<(Span, Scen
         .actions
         .iter()
         .position(|it| matches!(it, ScenarioAction::Claim(_)))?;
-    let roles = BTreeMap::from([("idle-owner".parse().ok()?, Some(Box::new(patch)))]);
+    let roles = BTreeMap::from([("idle-owner".parse().ok()?, Some(patch))]);
     step.actions.insert(
         claims,
         ScenarioAction::Roles {

@@ -118,7 +118,7 @@ fn owners(rng: &mut Rng, mut left: u64) -> BTreeMap<RolePath, Owner> {
 }
 
 impl Owner {
-    fn patch(self, broken: Option<Broken>) -> Box<RolePatch> {
+    fn patch(self, broken: Option<Broken>) -> RolePatch {
         let milli = self.guarantee.saturating_mul(1000);
         let is_known = broken != Some(Broken::GuaranteesForgotten);
         let grace = if broken == Some(Broken::GracesForgotten) {
@@ -126,13 +126,13 @@ impl Owner {
         } else {
             self.grace
         };
-        Box::new(RolePatch {
+        RolePatch {
             guarantee: BTreeMap::from([(Kind::Cpu, is_known.then_some(milli))]),
             grace: Some(grace),
             weight_milli: Some(self.weight_milli),
             strict_owner: Some(self.strict),
             ..RolePatch::default()
-        })
+        }
     }
 }
 

@@ -101,11 +101,6 @@ fn long_part(part: &[&str]) -> Result<Command> {
     Ok(pytest)
 }
 
-/// The tests that upgrade from the binary `earlier`.
-pub(crate) fn run_upgrades(earlier: &Path) -> Result<Tally> {
-    run(module("pytest --timeout=1200 -k earlier_release").env("METE_EARLIER", earlier))
-}
-
 /// `cargo xtask pytest`.
 pub(crate) fn run_selected(args: &[String]) -> Result<Tally> {
     run(long_pytest()?.args(args))

@@ -158,7 +158,6 @@ fn upgrades() -> Result<Tally> {
     for commit in releases().rev().skip(1) {
         let earlier = setup::released_binary(commit)?;
         tally.add(nextest::run_upgrades(&earlier)?);
-        tally.add(python::run_upgrades(&earlier)?);
     }
     Ok(tally)
 }

@@ -23,7 +23,7 @@ fn claim(name: &str) -> ClaimId {
 }
 
 fn roles(names: &[&str]) -> ScenarioAction {
-    let roles = names.iter().map(|name| (role(name), Some(Box::default())));
+    let roles = names.iter().map(|name| (role(name), Some(Default::default())));
     ScenarioAction::Roles {
         roles: roles.collect(),
         root: RootPatch::default(),

@@ -73,7 +73,7 @@ fn closed(seed: u64) -> Closed {
             guarantee: BTreeMap::from([(Kind::Cpu, Some(owned * 1000))]),
             ..RolePatch::default()
         };
-        (role(number), Some(Box::new(patch)))
+        (role(number), Some(patch))
     });
     let roles = roles.collect();
     let mut begin: Vec<ScenarioAction> = (0..)

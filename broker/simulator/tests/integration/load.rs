@@ -62,12 +62,12 @@ fn cluster(capacity: u64) -> Vec<ScenarioAction> {
     };
     let join = ScenarioAction::join("n".to_owned(), total);
     let owns = |cpu: u64| {
-        Some(Box::new(RolePatch {
+        Some(RolePatch {
             guarantee: BTreeMap::from([(Kind::Cpu, Some(cpu))]),
             limit: BTreeMap::from([(Kind::Cpu, Some(LIMIT))]),
             grace: Some(Span::seconds(2)),
             ..RolePatch::default()
-        }))
+        })
     };
     let parent = RolePath::new("p").expect("a path");
     let roles = (0..ROLES).map(|role| (path(role), owns(OWNED)));

@@ -7,7 +7,6 @@ use mete_model::constraints::{NODE, Predicate, Test};
 use mete_model::container::RUNTIME;
 use mete_model::policy::Submission;
 use mete_model::{Claim, Code, calendar};
-use mete_proto::exec;
 use mete_state::State;
 
 /// Constraints and taints that one message names.
@@ -48,7 +47,6 @@ pub(super) fn meaning(because: &str, claim: &Claim, state: &State) -> Option<Str
         (NODE, Test::In(names)) => format!("being bound to {}", list(names)),
         (NODE, Test::NotIn(names)) => format!("avoiding {}", list(names)),
         (RUNTIME, Test::Exists) => "its need for a container runtime".to_owned(),
-        (exec::LABEL, _) => "its need for a newer agent".to_owned(),
         _ => return None,
     })
 }

@@ -7,6 +7,8 @@
 use mete_model::{AgentId, Timestamp};
 use mete_proto::agent::v1::DeviceReport;
 
+use mete_proto::release::{is_too_old, series};
+
 use super::Agents;
 use crate::event::LinkId;
 use crate::leader::clock::Now;
@@ -18,6 +20,12 @@ pub struct Unhealthy {
     pub since: Timestamp,
     /// Never empty.
     pub problems: Vec<String>,
+}
+
+/// An old agent keeps its tasks, but would ignore parts of a new one, such as its script.
+fn outdated(version: &str) -> Option<String> {
+    let is_old = is_too_old(series(version)?, series(env!("CARGO_PKG_VERSION"))?);
+    is_old.then(|| format!("its agent runs release {version}, which is too old for new tasks; upgrade it"))
 }
 
 impl Agents {
@@ -58,10 +66,11 @@ impl Agents {
     pub(crate) fn set_problems(
         &mut self,
         link: LinkId,
-        problems: Vec<String>,
+        mut problems: Vec<String>,
         now: Now,
     ) -> Option<AgentId> {
         let entry = self.links.get_mut(&link)?;
+        problems.extend(outdated(&entry.hello.inventory.version));
         let since = entry.unhealthy.as_ref().map(|it| it.since);
         entry.unhealthy = (!problems.is_empty()).then(|| Unhealthy {
             since: since.unwrap_or(now.at),

@@ -77,6 +77,11 @@ fn check_tasks<'a>(state: &State, launches: Vec<&'a Launch>) -> Result<Launching
     if tasks.clone().any(|task| !task.resources.ports().is_empty()) {
         super::masters::require_level(state, crate::PORTS_LEVEL, "ports")?;
     }
+    let execs = tasks.clone().map(|task| &task.spec.exec);
+    let mut files = execs.flat_map(|it| it.script.iter().chain(&it.files));
+    if state.level() < crate::BYTES_LEVEL && files.any(|it| str::from_utf8(&it.content).is_err()) {
+        super::masters::require_level(state, crate::BYTES_LEVEL, "files that are not UTF-8")?;
+    }
     if held.saturating_add(tasks.clone().count()) > RUNS_OF_A_FRAMEWORK {
         return Err(Rejection::new(
             Code::Busy,

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{corpus, parts, read, written};
+use super::{corpus, parts, written};
 use crate::generator::Generator;
 use mete_broker::format::{digest, verifies};
 use mete_broker::store::{

@@ -403,13 +403,15 @@ fn change_roles(rng: &mut Generator) -> ChangeRoles {
         limit_delay: rng.maybe(Generator::long),
         starve_after: rng.maybe(Generator::long),
         reserve_depth: rng.maybe(|rng| rng.small(0, 9)),
-    };
+percent: Default::default(),sharing: Default::default(),
+};
     ChangeRoles {
         roles: [(rng.role(), Some(patch(rng))), (rng.role(), None)].into(),
         root: RootPatch {
             overcommit: rng.maybe(Generator::yes),
             counted: [("count/licence".parse().unwrap(), Some(rng.upto(99)))].into(),
-        },
+sharing: Default::default(),
+},
         calendar: Default::default(),
         basis: rng.maybe(Generator::next_u64),
         actor: rng.text(),

@@ -96,7 +96,8 @@ fn attempt_ends_with_last_run() {
                 coalesced: false,
                 agent: None,
                 claim: None,
-            };
+details: Default::default(),
+};
             queue.update(&update, update.at);
             assert_eq!(queue.endings.awaits_companions(&run), at == 1);
         }

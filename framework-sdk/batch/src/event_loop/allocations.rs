@@ -226,7 +226,7 @@ impl EventLoop {
             if let (Some(next), Some(job)) = (next, job) {
                 for mut claim in next.claims(job) {
                     claim.count += self.session.claim(&claim.id).map_or(0, |it| it.launched);
-                    claims.extend(demand::checked(job, claim, self.has_old_agents));
+                    claims.extend(demand::checked(claim));
                 }
             }
             // An element runs in only one of its partitions. Its launch may still be in flight.

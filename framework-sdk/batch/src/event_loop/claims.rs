@@ -188,7 +188,7 @@ impl EventLoop {
             let claim = demand::claim_in(job, target, count);
             changes
                 .upsert
-                .extend(demand::checked(job, claim, self.has_old_agents));
+                .extend(demand::checked(claim));
             changes.remove.extend(is_recreated.then_some(id));
         }
         true

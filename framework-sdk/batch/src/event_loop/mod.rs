@@ -34,7 +34,6 @@ mod host_probe;
 mod load;
 mod mail;
 mod node_list;
-mod old_agents;
 mod reclaim;
 mod rejections;
 mod requeue_notes;
@@ -97,8 +96,6 @@ pub(crate) struct EventLoop {
     demand_retry_at: Option<Timestamp>,
     /// The streams of connected executors.
     streams: sessions::ExecutorStreams,
-    /// An offer has come from an agent that cannot run every job.
-    has_old_agents: bool,
     suspects: rejections::Suspects,
     /// As it was last handed to the store.
     retained: retained::Retained,
@@ -171,7 +168,6 @@ impl EventLoop {
             outdated: BTreeSet::new(),
             demand_retry_at: None,
             streams: sessions::ExecutorStreams::default(),
-            has_old_agents: false,
             suspects: rejections::Suspects::default(),
             retained: retained::Retained::default(),
             queue_id: 0,
@@ -335,12 +331,11 @@ impl EventLoop {
     }
 
     async fn offers(&mut self, offers: Vec<Offer>) -> Result<()> {
-        let unusable = self.claims_on_old_agents(&offers);
         let mut offers = Offers::new(&self.session, offers);
         let claims = offers.claims();
         let jobs: BTreeSet<&str> = claims.iter().map(|it| job_of(it.as_str())).collect();
         let (mut is_outdated, mut is_avoiding, mut has_choice) = (false, false, false);
-        for name in jobs.into_iter().filter(|job| !unusable.contains(*job)) {
+        for name in jobs {
             let Some(plan) = self.plan(name) else {
                 continue;
             };
@@ -376,15 +371,13 @@ impl EventLoop {
                 "the job has failed on this node",
                 Refuse::For(RETRY_INTERVAL),
             );
-        } else if has_choice && unusable.is_empty() {
+        } else if has_choice {
             offers.decline(
                 "the job has started in another partition",
                 Refuse::For(SURPLUS_REFUSAL),
             );
-        } else if unusable.is_empty() {
-            offers.decline("the job has no pending element", refusal(&self.in_flight));
         } else {
-            offers.decline("the job needs a newer agent", Refuse::For(RETRY_INTERVAL));
+            offers.decline("the job has no pending element", refusal(&self.in_flight));
         }
         let submitted = offers.submit().await?;
         self.settle(&submitted.unsent);

@@ -19,7 +19,7 @@ use crate::launch::demand;
 /// What a planned layout leaves of the size limit of a claim's constraints.
 const MAX_NAME_BYTES: usize = 3 << 10;
 
-/// The constraints that a planned layout, old agents and the exclusion itself may add.
+/// The constraints that a planned layout and the exclusion itself may add.
 const ADDED_CONSTRAINTS: usize = 4;
 
 /// Whether `nodes`, less the excluded ones, can hold an element or a gang's minimum.
@@ -30,7 +30,7 @@ pub(crate) fn exist(job: &Job, nodes: &[Node], excluded: &BTreeSet<String>) -> b
 
 fn exist_in(job: &Job, target: &Target, nodes: &[Node], excluded: &BTreeSet<String>) -> bool {
     let size = u32::try_from(job.min_size()).unwrap_or(u32::MAX);
-    let claim = demand::checked(job, demand::unrestricted_claim(job, target, size), false);
+    let claim = demand::checked(demand::unrestricted_claim(job, target, size));
     let Ok(mut claim) = claim else { return false };
     let constraints = &claim.terms.constraints;
     if excluded.iter().map(|it| it.len() + 1).sum::<usize>() > MAX_NAME_BYTES

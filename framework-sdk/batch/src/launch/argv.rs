@@ -57,18 +57,6 @@ pub(crate) fn command(job: &Job, spec: &JobSpec) -> (Exec, Vec<String>) {
     (exec, command)
 }
 
-/// Whether [`command`] needs an agent with the label [`mete_proto::exec::LABEL`].
-pub(crate) fn needs_exec(spec: &JobSpec) -> bool {
-    let files = spec.files.as_ref();
-    let has_files = files.is_some_and(|it| !it.output.is_empty() || !it.error.is_empty());
-    has_files
-        || spec.share_node
-        || spec.script_is_file
-        || spec.launcher
-        || spec.session.is_some()
-        || has_steps(spec)
-}
-
 /// Whether the job gets Slurm's commands and can run steps.
 pub(crate) fn has_steps(spec: &JobSpec) -> bool {
     let is_slurm = spec.slurm.is_some() || (spec.slurm_names && spec.script_is_file);
@@ -158,7 +146,6 @@ mod tests {
             let expected = Vec::from_iter(expected.split(' ').map(str::to_owned));
             let (wanted, words) = migrate::argv(&expected).unwrap_or((Exec::default(), &expected));
             assert_eq!((&exec, command.join(" ")), (&wanted, words.join(" ")));
-            assert_eq!(needs_exec(&job.spec), !exec.is_empty());
         }
     }
 }

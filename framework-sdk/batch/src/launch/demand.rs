@@ -4,7 +4,6 @@ use mete_proto::batch::v1 as wire;
 use mete_proto::convert::{
     At, Faults, read_band, read_claim, read_shape, read_terms, whole, write_band,
 };
-use mete_proto::exec::{LABEL, NODE_GROUPS};
 use mete_proto::types::v1 as types;
 use mete_sdk::model::container::RUNTIME;
 use mete_sdk::model::policy::JobRules;
@@ -12,7 +11,6 @@ use mete_sdk::{Shape, model};
 
 use crate::job::Job;
 use crate::job::partitions::{Target, time_limit_in};
-use crate::launch::argv::needs_exec;
 use crate::refused::Refused;
 
 /// Validates the shape of a job's elements.
@@ -38,11 +36,8 @@ pub(crate) fn constraints(spec: &wire::JobSpec) -> Result<model::Constraints, Re
 }
 
 /// The claim of a job for `count` tasks in total, in the partition that it prefers.
-///
-/// Constraints have a cost (such tasks are never moved), so agents of older releases are excluded
-/// only once one has been seen.
-pub(crate) fn claim(job: &Job, count: u32, has_old_agents: bool) -> Result<model::Claim, Faults> {
-    checked(job, wire_claim(job, count), has_old_agents)
+pub(crate) fn claim(job: &Job, count: u32) -> Result<model::Claim, Faults> {
+    checked(wire_claim(job, count))
 }
 
 /// The constraint that limits a claim to these nodes, if any are named.
@@ -50,17 +45,8 @@ pub(crate) fn among(nodes: &[String]) -> Option<String> {
     (!nodes.is_empty()).then(|| format!("node={}", nodes.join("|")))
 }
 
-/// Validates one of a job's claims, and keeps it away from agents that cannot run the job.
-pub(crate) fn checked(
-    job: &Job,
-    mut claim: types::Claim,
-    has_old_agents: bool,
-) -> Result<model::Claim, Faults> {
-    if has_old_agents && needs_exec(&job.spec) {
-        let terms = claim.terms.get_or_insert_default();
-        let constraints = terms.constraints.get_or_insert_default();
-        constraints.nodes.push(LABEL.to_owned());
-    }
+/// Validates one of a job's claims.
+pub(crate) fn checked(claim: types::Claim) -> Result<model::Claim, Faults> {
     whole(|faults| read_claim(claim, At::root("claim"), faults))
 }
 
@@ -143,13 +129,6 @@ fn terms(job: &Job, target: &Target) -> types::ClaimTerms {
         terms.image = main.map(|it| it.image.clone()).unwrap_or_default();
         let constraints = terms.constraints.get_or_insert_default();
         constraints.nodes.push(RUNTIME.to_owned());
-    }
-    if job.spec.share_node {
-        let constraints = terms.constraints.get_or_insert_default();
-        // Simulated nodes have no label. Agents without one are excluded once they are seen.
-        constraints
-            .nodes
-            .push(format!("{LABEL}!={}", NODE_GROUPS - 1));
     }
     if let Some(rules) = job.claim_rules(target) {
         add_rules(&mut terms, &rules);

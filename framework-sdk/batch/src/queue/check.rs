@@ -81,6 +81,6 @@ pub(crate) fn check_launch(spec: &wire::JobSpec) -> Result<(), Refused> {
     demand::shape(spec)?;
     let job = check_job(spec.clone(), String::new(), 1, Timestamp(0))?;
     crate::launch::task_spec::check_task(&job).map_err(|detail| Refused::field("spec", detail))?;
-    demand::claim(&job, 1, false).map_err(|faults| Refused::field("spec", faults.to_string()))?;
+    demand::claim(&job, 1).map_err(|faults| Refused::field("spec", faults.to_string()))?;
     Ok(())
 }

@@ -194,10 +194,4 @@ impl Queue {
         }
     }
 
-    /// Has the claim of every unfinished job sent again.
-    pub(crate) fn resend_all_claims(&mut self) {
-        let open = self.jobs.values().filter(|job| !job.is_over());
-        open.for_each(|job| self.outbox.spec_changed(job));
-        self.touch_all_demand();
-    }
 }

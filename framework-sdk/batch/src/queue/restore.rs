@@ -237,7 +237,7 @@ impl Queue {
             }
             for (at, (placement, end)) in &mut ends {
                 if is_partial || !is_result(job, end) {
-                    let lost = &mut end;
+                    let lost = &mut *end;
                     (lost.phase, lost.reason) = (TaskPhase::Lost, Some(Code::NotOnNode));
                     "it started after the restored backup, and must not run twice"
                         .clone_into(&mut lost.message);

@@ -237,7 +237,8 @@ impl SimulatedQueue {
             coalesced: status.coalesced,
             agent: None,
             claim: None,
-        };
+details: Default::default(),
+};
         self.queue.update(&base, now);
     }
 }
@@ -251,7 +252,7 @@ fn update_claims(claims: &mut Claims, job: &Job, wanted: u32, changes: &mut Chan
         let count = launched.saturating_add(if target.is_open { wanted } else { 0 });
         if count == 0 {
             changes.remove.extend(declared.map(|claim| claim.id));
-        } else if let Ok(claim) = demand::checked(job, demand::claim_in(job, &target, count), false)
+        } else if let Ok(claim) = demand::checked(demand::claim_in(job, &target, count))
         {
             if declared.as_ref() != Some(&claim) {
                 changes.upsert.push(claim.clone());

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use mete_jobs::step_helper::Target;
 use mete_proto::batch::v1::Suspension;
-use mete_sdk::model::{Timestamp, details};
+use mete_sdk::model::{Timestamp, task};
 use mete_sdk::{Code, RunId};
 
 use super::decisions::{Authority, check_suspension};
@@ -45,7 +45,7 @@ impl Job {
     }
 
     /// The suspensions of an element's attempt for preemptions.
-    fn preemptions(&self, at: usize) -> Option<&details::Suspension> {
+    fn preemptions(&self, at: usize) -> Option<&task::Suspension> {
         self.elements
             .get(at)?
             .current
@@ -67,7 +67,7 @@ impl Job {
         self.is_live(at)
             && self
                 .preemptions(at)
-                .is_some_and(details::Suspension::is_suspended)
+                .is_some_and(task::Suspension::is_suspended)
     }
 
     pub(crate) fn is_suspended(&self, at: usize) -> bool {
@@ -289,7 +289,7 @@ impl Queue {
     pub(crate) fn note_preemptions(
         &mut self,
         run: &RunId,
-        times: details::Suspension,
+        times: task::Suspension,
     ) -> Option<()> {
         self.jobs.live_attempt(run)?;
         let (number, at) = self.jobs.locate(run)?;

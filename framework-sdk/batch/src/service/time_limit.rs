@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mete_client::Caller;
-use mete_client::admin::{self, explain};
+use mete_client::admin::{ explain};
 use mete_client::security::rights::RightsExt as _;
 use mete_client::security::wire::Rank;
 use mete_proto::convert::write_run;
@@ -105,15 +105,6 @@ async fn delays(
     let call = |channel| async { explain(channel).check_extension(request.clone()).await };
     match Box::pin(cluster.read(call)).await {
         Ok(answer) => Ok(answer.delays),
-        // Older masters cannot tell. Secure ones deny a call that they do not know.
-        Err(admin::Error::Status(it))
-            if matches!(
-                it.code(),
-                tonic::Code::Unimplemented | tonic::Code::PermissionDenied
-            ) =>
-        {
-            Ok(Vec::new())
-        }
         Err(error) => Err(failed(&error.to_string())),
     }
 }

@@ -330,5 +330,6 @@ pub(crate) fn framework_status(
         coalesced: false,
         agent: None,
         claim: None,
-    }
+details: Default::default(),
+}
 }

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use mete_client::Outage;
-use mete_client::admin::{self, Cluster, name_of};
+use mete_client::admin::{Cluster, name_of};
 use mete_client::security::rights::is_within;
 use mete_client::security::wire::Profile;
 use mete_common::metrics;

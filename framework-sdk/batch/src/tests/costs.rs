@@ -37,7 +37,7 @@ fn final_elastic_gang_is_a_group() {
     for (spec, is_final) in [(gang.clone(), false), (no_requeue(gang), true)] {
         let (queue, name) = queue_for(spec);
         let task = crate::launch::task_spec::task_spec(queue.find(&name).expect("the job"));
-        let cost = task.details.preemption_cost.expect("a cost");
+        let cost = task.preemption_cost.expect("a cost");
         assert_eq!(
             (cost.protected, cost.group),
             (is_final, is_final.then_some(name))

@@ -99,7 +99,8 @@ fn ended(
         coalesced: false,
         agent: None,
         claim: None,
-    }
+details: Default::default(),
+}
 }
 
 fn finished(run: &RunId) -> TaskUpdate {
@@ -308,7 +309,7 @@ fn submit_applies_launch_validation() {
     let group = task.containers.expect("containers");
     assert!(task.command.is_empty(), "{:?}", task.command);
     assert_eq!(group.containers[0].arguments, words);
-    let claim = crate::launch::demand::claim(&job, 1, false).expect("a claim");
+    let claim = crate::launch::demand::claim(&job, 1).expect("a claim");
     assert!(
         format!("{claim:?}").contains("container-runtime"),
         "{claim:?}"

@@ -76,7 +76,7 @@ fn backlog_moves_up_with_its_age() {
     site.queue.touch_demand("job-1");
     assert_eq!(site.queue.take_demand().len(), 2, "work follows changes");
     let job = site.queue.find("5").expect("a job");
-    let claim = crate::launch::demand::claim(job, 1, false).expect("a claim");
+    let claim = crate::launch::demand::claim(job, 1).expect("a claim");
     assert_eq!(
         claim.terms.job().map(|it| (it.waited, it.waiting_since)),
         Some((Span::minutes(1), Some(NOW)))

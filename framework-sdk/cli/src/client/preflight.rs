@@ -35,7 +35,7 @@ pub async fn check_claim(cluster: &Cluster, claim: &Claim) -> Outcome {
             let command = format!("mete quota set {} --max-band {band}", claim.role);
             Err(error.next(command, "permit the band, as an administrator"))
         }
-        // An older master lacks this call, and missing advice must not block a submission.
+        // Missing advice must not block a submission.
         Err(_) => Ok(()),
     }
 }

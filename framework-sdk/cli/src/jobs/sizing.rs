@@ -36,7 +36,27 @@ pub struct Stat {
 
 /// One row for each measured resource.
 pub fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
-    let usages = elements.iter().filter_map(|it| read_status_details(it.details.as_deref()).gpu_usage);
+    let usages = elements.iter().filter_map(|element| element.usage);
+    let usages: Vec<Usage> = usages.collect();
+    let shape = spec.shape.clone().unwrap_or_default();
+    // Slurm has several options for each resource, so its jobs' advice names none.
+    let is_slurm = spec.slurm.is_some();
+    let mut stats = vec![
+        cpu(&shape, &usages, is_slurm),
+        memory(&shape, &usages, is_slurm),
+        time(spec, &usages),
+    ];
+    stats.extend(gpu(elements));
+    stats.extend(stalls(elements));
+    stats
+}
+
+/// The rows for stall times, if any element's node measured them.
+fn stalls(elements: &[Element]) -> Vec<Stat> {
+    let stalls = Vec::from_iter(elements.iter().filter_map(|it| it.details.as_ref()?.stalls));
+    if stalls.is_empty() {
+        return Vec::new();
+    }
     let stat = |what, read| {
         let (peak, mean) = peak_and_mean(&stalls, read);
         Stat {
@@ -58,7 +78,7 @@ pub fn measure(spec: &JobSpec, elements: &[Element]) -> Vec<Stat> {
 /// The rows for GPU utilization and memory, as far as they were measured.
 fn gpu(elements: &[Element]) -> impl Iterator<Item = Stat> {
     let usages = elements.iter().filter_map(|it| {
-        read_status_details(it.details.as_deref(), &it.reason, &it.message).gpu_usage
+        read_status_details(it.details.as_deref()).gpu_usage
     });
     let stat = |what, requested, pairs: Vec<(u64, u64)>, show: fn(u64) -> String| {
         (!pairs.is_empty()).then(|| Stat {

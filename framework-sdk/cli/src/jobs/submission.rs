@@ -6,7 +6,6 @@ use mete_model::task::UMASK;
 use mete_model::policy::{Scope, ScopeKind};
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use mete_proto::explain::v1::{PreviewRequest, PreviewResponse};
-use mete_proto::types::v1::Claim;
 use tokio::time::Instant;
 
 use crate::client::explain;
@@ -108,24 +107,6 @@ async fn check_policy(client: &Client, spec: &JobSpec) -> Outcome {
     Ok(())
 }
 
-/// Fails if a dry run's claim shows that the framework ignores an option. One that knows the site
-/// policy may change the band.
-fn check_support(spec: &JobSpec, claim: &Claim) -> Outcome {
-    let terms = claim.terms.clone().unwrap_or_default();
-    let flag = match terms.job {
-        _ if !spec.reservation.is_empty()
-            && terms.job.iter().all(|it| it.reservation.is_empty()) =>
-        {
-            "--reservation"
-        }
-        None if names_policy(spec) => "--partition and --qos",
-        None if spec.band != 0 && terms.band == 0 => "--band",
-        Some(_) | None => return Ok(()),
-    };
-    let message = format!("the batch framework is too old for {flag}; upgrade it");
-    Err(CliError::new(Code::Unsupported, message))
-}
-
 /// Like [`send`], with the input of a session's tasks.
 pub async fn send_with(
     client: &Client,
@@ -141,7 +122,6 @@ pub async fn send_with(
     if dry_run || needs_trial(&spec) {
         let trial = Box::pin(call(client, (spec.clone(), input.clone()), true, deadline)).await?;
         if let Some(claim) = &trial.claim {
-            check_support(&spec, claim)?;
             before(deadline, client, check_claim(&client.cluster, claim)).await?;
         }
         if dry_run {

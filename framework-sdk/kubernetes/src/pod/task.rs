@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container as PodContainer, Pod, PodSpec};
 use mete_sdk::TaskSpec;
 use mete_sdk::model::container::{GroupEnd, GroupNetwork, LastWord, PullImage, Restart, Shared};
-use mete_sdk::model::task::{Extended, PodDetails, TaskDetails};
+use mete_sdk::model::task::PodDetails;
 use mete_sdk::model::task::LAUNCH_TIMEOUT;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 

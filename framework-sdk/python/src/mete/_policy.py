@@ -30,12 +30,7 @@ def default_role(connection: Connection, local_user: str, partition: str) -> str
 
 def require_in_policy(connection: Connection, partitions: list[str], qos: str) -> None:
     """Checks names that a cluster without them would ignore."""
-    try:
-        tables = connection.call(GetPolicyRequest(), GetPolicyResponse).policy.tables
-    except MeteError as refusal:
-        if refusal.code != "UNSUPPORTED":
-            raise
-        raise error("UNSUPPORTED", "the masters are too old for partition and qos; upgrade them") from None
+    tables = connection.call(GetPolicyRequest(), GetPolicyResponse).policy.tables
     for rule, kind, names in (
         ("partition", types_pb2.POLICY_SCOPE_KIND_PARTITION, partitions),
         ("qos", types_pb2.POLICY_SCOPE_KIND_QOS, [qos]),

@@ -112,18 +112,6 @@ class Subscription:
 
     def _identify(self, stream: EventStream, subscribed: pb.Subscribed) -> None:
         link = self._link
-        if not subscribed.divides_offers:
-            detail = "the leading master is too old to divide offers into slots; upgrade the masters"
-            if not link.framework_id:
-                if not subscribed.known:
-                    # Undoes the registration that this attempt has created.
-                    header = pb.CallHeader(framework_id=subscribed.framework_id, incarnation=subscribed.incarnation)
-                    stream.endpoint.call(pb.TeardownRequest(header=header), pb.TeardownResponse)
-                raise error("UNSUPPORTED", detail)
-            # An old master leads during a rolling upgrade.
-            failure = UnavailableError("UNSUPPORTED", detail)
-            failure.retry_after = HEARTBEAT_TIMEOUT / 2
-            raise failure
         identity = (subscribed.framework_id, subscribed.incarnation)
         with link.lock:
             if link.framework_id and identity != (link.framework_id, link.registration.incarnation):

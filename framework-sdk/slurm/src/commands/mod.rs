@@ -165,15 +165,15 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
         Command::Sreport(it) => ("sreport", Box::pin(sreport::run(globals, &it.words)).await),
         Command::Sattach(it) => (
             "sattach",
-            unsupported::run(globals, unsupported::SATTACH, &it.words).await,
+            unsupported::run(unsupported::SATTACH, &it.words),
         ),
         Command::Sbcast(it) => (
             "sbcast",
-            unsupported::run(globals, unsupported::SBCAST, &it.words).await,
+            unsupported::run(unsupported::SBCAST, &it.words),
         ),
         Command::Scrontab(it) => (
             "scrontab",
-            unsupported::run(globals, unsupported::SCRONTAB, &it.words).await,
+            unsupported::run(unsupported::SCRONTAB, &it.words),
         ),
     };
     let outcome = outage::announce_for(name, outcome);

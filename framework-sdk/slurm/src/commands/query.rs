@@ -12,7 +12,6 @@ use mete_cli::jobs::starts::Starts;
 use mete_cli::jobs::{own_user, waits};
 use mete_cli::nodes;
 use mete_cli::output::{display, out, reader_is_gone};
-use mete_client::admin::Error;
 use mete_client::calendar::Calendar;
 use mete_client::policy::service;
 use mete_common::hostlist;
@@ -73,19 +72,11 @@ pub(super) async fn default_to_own_jobs(client: &Client, filter: &mut Filter) ->
     Ok(())
 }
 
-fn explain_old_release(status: Status) -> Status {
-    if status.code() != tonic::Code::Unimplemented {
-        return status;
-    }
-    Status::unimplemented("the batch framework is too old for this command; upgrade it")
-}
-
 pub(super) async fn partitions(client: &Client) -> Outcome<PartitionsResponse> {
     let call = client.cluster.ask_batch(|mut batch| async move {
         batch
             .partitions(PartitionsRequest {})
             .await
-            .map_err(explain_old_release)
     });
     let names = Box::pin(call).await?;
     cluster::learn(&names.cluster_name);
@@ -98,17 +89,14 @@ pub(super) async fn policy(client: &Client) -> Outcome<Policy> {
     Ok(policy)
 }
 
-/// The shares of all roles and users. Older masters have none.
+/// The shares of all roles and users.
 pub(super) async fn shares(client: &Client) -> Outcome<admin::GetSharesResponse> {
     let call = |it| async {
         service(it)
             .get_shares(admin::GetSharesRequest::default())
             .await
     };
-    match Box::pin(client.cluster.read(call)).await {
-        Err(error) if error.is(Code::Unsupported) => Ok(admin::GetSharesResponse::default()),
-        answer => Ok(answer?),
-    }
+    Box::pin(client.cluster.read(call)).await
 }
 
 /// The minutes of a table's budget, and those that are spent.
@@ -158,13 +146,7 @@ pub(super) async fn queue_order(
         },
     };
     let call = |it| async { service(it).get_queue_order(request.clone()).await };
-    match Box::pin(client.cluster.read(call)).await {
-        Err(error) if error.is(Code::Unsupported) => {
-            let message = "the masters are too old to report the order of the queue; upgrade them";
-            Err(CliError::new(Code::Unsupported, message))
-        }
-        answer => Ok(answer?),
-    }
+    Box::pin(client.cluster.read(call)).await
 }
 
 /// Under a site policy, adds the positions that the priorities of waiting rows follow from.
@@ -215,7 +197,7 @@ impl Queue {
         let batch = Box::pin(BatchConnection::open(&client.cluster)).await?;
         let names = batch.ask(|mut batch| async move {
             let names = batch.partitions(PartitionsRequest {}).await;
-            names.map_err(explain_old_release)
+            names
         });
         let names = Box::pin(names).await?;
         Ok(Self {
@@ -266,33 +248,19 @@ impl Queue {
 
 async fn fetch_pages(
     batch: BatchConnection,
-    mut request: QueryRequest,
+    request: QueryRequest,
     pages: mpsc::Sender<QueryResponse>,
 ) -> Outcome<MissingPeriods> {
-    let (mut missing, query) = (MissingPeriods::default(), Some(request.clone()));
+    let (mut missing, query) = (MissingPeriods::default(), Some(request));
     let sent = QueryAllRequest { query };
-    let stream = batch.ask(|mut batch| async move { batch.query_all(sent).await });
-    // An older framework must be asked for each page.
-    let mut stream = match stream.await {
-        Err(Error::Status(it)) if it.code() == tonic::Code::Unimplemented => None,
-        stream => Some(stream?),
-    };
+    let mut stream = batch.ask(|mut batch| async move { batch.query_all(sent).await }).await?;
     loop {
-        let mut page = if let Some(stream) = &mut stream {
-            let cut = || Status::unavailable("the batch framework ended the list early");
-            let message = batch.in_time(stream.message()).await?;
-            message.and_then(|it| it.page).ok_or_else(cut)?
-        } else {
-            let sent = request.clone();
-            let call = batch.ask(|mut batch| async move {
-                batch.query(sent).await.map_err(explain_old_release)
-            });
-            call.await?
-        };
-        request.page_token = std::mem::take(&mut page.next_page_token);
+        let cut = || Status::unavailable("the batch framework ended the list early");
+        let message = batch.in_time(stream.message()).await?;
+        let mut page = message.and_then(|it| it.page).ok_or_else(cut)?;
+        let is_last = std::mem::take(&mut page.next_page_token).is_empty();
         missing.add(std::mem::take(&mut page.missing));
-        request.history &= !missing.is_temporary();
-        if pages.send(page).await.is_err() || request.page_token.is_empty() {
+        if pages.send(page).await.is_err() || is_last {
             return Ok(missing);
         }
     }

@@ -41,9 +41,9 @@ pub(super) async fn fetch(client: &Client, name: Option<&str>) -> Outcome<Vec<Re
         mut entries, now, ..
     } = Calendar::fetch(&client.cluster).await?;
     entries.retain(|it| name.is_none_or(|name| it.name == name));
-    let Some(now) = now.filter(|_| !entries.is_empty()) else {
+    if entries.is_empty() {
         return Ok(Vec::new());
-    };
+    }
     let (all, policy) = (
         query::nodes(client, None, false).await?,
         query::policy(client).await?,

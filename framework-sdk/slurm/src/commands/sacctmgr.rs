@@ -409,7 +409,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     let mut listing = Listing::read(&options.operands)?;
     listing.with_associations |= options.has("associations");
     if other::entities().any(|it| it == listing.entity) {
-        return Box::pin(other::report(globals, &options, &listing)).await;
+        return other::report(&options, &listing);
     }
     accounting_table(&options, FIELDS, listing.columns())?;
     let client = Client::new(globals)?;

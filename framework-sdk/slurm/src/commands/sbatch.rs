@@ -12,7 +12,6 @@ use mete_jobs::submit::mail;
 use mete_model::Code;
 use mete_model::policy::ScopeKind;
 use mete_proto::batch::v1::{JobSpec, JobState, PartitionsRequest, SubmitResponse};
-use mete_proto::exec::SLURM_VERSION;
 use mete_proto::explain::v1::{ClaimPreview, Outlook};
 
 use super::{clusters, query, refusal, usage};

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use mete_cli::command::Client;
-use mete_cli::error::{CliError, Outcome};
+use mete_cli::error::{ Outcome};
 use mete_cli::globals::Globals;
 use mete_cli::output::display;
-use mete_model::Code;
 use mete_proto::batch::v1::{GetQueueStatusRequest, QueueActivity};
 
 use super::syntax::{Syntax, print};
@@ -147,10 +146,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         batch.get_queue_status(GetQueueStatusRequest {}).await
     });
     let status = Box::pin(call).await?;
-    let Some(activity) = status.activity else {
-        let message = "the batch framework is too old for this command; upgrade it";
-        return Err(CliError::new(Code::Unsupported, message));
-    };
+    let activity = status.activity.unwrap_or_default();
     let states = job_states(&client).await?;
     print(&report(activity, status.unarchived, states))
 }

@@ -13,18 +13,17 @@ use mete_cli::output::{note, out};
 use mete_cli::sessions::terminal::Raw;
 use mete_jobs::slurm_variables;
 use mete_jobs::submit::export::{self, Environment};
-use mete_proto::exec::SLURM_VERSION;
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::sync::OnceCell;
 
 use super::allocation::Allocation;
 use super::job_nodes::JobNodes;
 use super::step_links::{ABANDON, MAX_CONCURRENT_CONNECTS, StepLinks, abandon, is_lost_to_node};
-use super::{sbatch, usage};
+use super::{ usage};
 use crate::options::{self, Options};
 use crate::step::{self, End, Link, Part, Settings, Step, local_node};
 use crate::table::Command;
-use crate::{inputs, mpi};
+use crate::{ mpi};
 
 /// Slurm's exit code for a mistake in an option.
 const BAD_OPTION: u8 = 255;

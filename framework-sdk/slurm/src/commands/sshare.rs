@@ -56,7 +56,7 @@ struct Line {
     user: String,
     /// The account above it.
     parent: String,
-    /// `None` for the root, and if the masters are too old to report shares.
+    /// `None` for the root.
     share: Option<Share>,
     /// The number of users who have a rank in the account.
     ranked: u32,

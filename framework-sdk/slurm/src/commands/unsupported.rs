@@ -1,7 +1,6 @@
 //! Slurm's commands that mete lacks. They are installed so that they can name mete's way.
 
 use mete_cli::error::{CliError, Outcome};
-use mete_cli::globals::Globals;
 use mete_cli::output::out;
 use mete_model::Code;
 

@@ -56,7 +56,7 @@ const STATES: [State; 9] = [
 
 /// Gives an idle node the kind of the entry that takes it now as its state.
 pub fn apply_calendar(node: &mut Node, calendar: &mete_client::calendar::Calendar) {
-    let now = calendar.now.unwrap_or_default();
+    let now = calendar.now;
     for entry in calendar
         .entries
         .iter()

@@ -13,7 +13,7 @@ use super::binding::{Binding, Rule};
 use super::placement::{Demand, NO_NODES, Node};
 use super::wrapper::{Wrapper, hook};
 use super::x11::Display;
-use super::{inheritance, print, wording};
+use super::{inheritance, print, };
 use crate::options::Options;
 use crate::table::Command;
 use crate::{mpi, spec, values};

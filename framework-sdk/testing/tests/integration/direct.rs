@@ -195,11 +195,11 @@ async fn cost_is_stated_and_updated() {
     let spot = take_from_emptiest(&mut view, &shape).expect("room");
     let cost = PreemptionCost::default().protected(true).group("g");
     let mut launch = launch("t");
-    Arc::make_mut(&mut launch.details).preemption_cost = Some(cost.clone());
+    Arc::make_mut(&mut launch.spec).preemption_cost = Some(cost.clone());
     let run = launch.run.clone();
     let grant = Grant::new("dev")
         .expect("a role")
-        .launch_as(spot, None, launch);
+        .launch(spot, None, launch);
     session.grant(grant).await.expect("verdicts");
     assert_eq!(broker.preemption_cost(&run).await, Some(cost));
 

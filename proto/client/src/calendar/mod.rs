@@ -22,12 +22,10 @@ use crate::admin::{Cluster, Error, admin};
 pub struct Calendar {
     /// Of the masters' state.
     pub revision: u64,
-    /// The cluster's time; `None` if the masters are too old to have a calendar.
-    pub now: Option<Timestamp>,
+    /// The cluster's time.
+    pub now: Timestamp,
     /// By name.
     pub entries: Vec<Entry>,
-    /// Whether the masters take entries with guests or groups.
-    pub supports_guests: bool,
 }
 
 impl Calendar {
@@ -37,12 +35,7 @@ impl Calendar {
     /// As [`Cluster::read`].
     pub async fn fetch(cluster: &Cluster) -> Result<Self, Error> {
         let call = |channel| async { admin(channel).get_calendar(GetCalendarRequest {}).await };
-        let response = match cluster.read(call).await {
-            Err(Error::Status(it)) if it.code() == tonic::Code::Unimplemented => {
-                return Ok(Self::default());
-            }
-            response => response?,
-        };
+        let response = cluster.read(call).await?;
         let entries = whole(|faults| {
             response
                 .entries
@@ -52,8 +45,7 @@ impl Calendar {
         });
         Ok(Self {
             revision: response.revision,
-            supports_guests: response.supports_guests,
-            now: Some(Timestamp(response.now_ms)),
+            now: Timestamp(response.now_ms),
             entries: entries.map_err(|it| {
                 unsupported(&format!("upgrade this program to read the calendar: {it}"))
             })?,
@@ -66,28 +58,10 @@ impl Calendar {
         self.entries.iter().find(|it| it.name == name)
     }
 
-    /// Checks that the masters would store all of a change.
-    ///
-    /// # Errors
-    /// `UNSUPPORTED` if they would not.
-    pub fn check(&self, patch: &CalendarPatch) -> Result<(), Error> {
-        if !self.supports_guests && patch.values().flatten().any(Entry::has_guests_or_groups) {
-            return Err(unsupported(
-                "groups, roles, and users without a role need a newer release on every master",
-            ));
-        }
-        Ok(())
-    }
-
     /// The cluster's time in the local time zone, for reading a change.
-    ///
-    /// # Errors
-    /// `UNSUPPORTED` if the leader would ignore that change.
-    pub fn clock(&self) -> Result<Clock, Error> {
-        let clock = self.now.map(Clock::local);
-        clock.ok_or_else(|| {
-            unsupported("the calendar needs a newer release on every master; upgrade them first")
-        })
+    #[must_use]
+    pub fn clock(&self) -> Clock {
+        Clock::local(self.now)
     }
 }
 

@@ -29,8 +29,7 @@ pub fn service(channel: Channel) -> PolicyServiceClient<Channel> {
     PolicyServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// The revision of the policy's last change, and the policy. Masters of earlier releases have an
-/// empty one.
+/// The revision of the policy's last change, and the policy.
 ///
 /// # Errors
 /// `UNIMPLEMENTED` if it has a rule of a later release; as [`Cluster::read`].
@@ -39,12 +38,7 @@ pub async fn fetch(cluster: &Cluster) -> Result<(u64, Policy), Error> {
         let request = GetPolicyRequest::default();
         service(channel).get_policy(request).await
     };
-    let response = match cluster.read(call).await {
-        Err(Error::Status(status)) if status.code() == tonic::Code::Unimplemented => {
-            return Ok((0, Policy::default()));
-        }
-        response => response?,
-    };
+    let response = cluster.read(call).await?;
     let mut faults = Faults::new();
     let policy = read_policy(response.policy.unwrap_or_default(), At::ROOT, &mut faults);
     let policy = faults.finish(policy).map_err(|faults| {

@@ -111,7 +111,7 @@ impl Trace {
         for (path, cpus) in self.roles.iter().zip(guarantees) {
             let mut role = RoleChange::default();
             role.settings
-                .patch
+                
                 .guarantee
                 .insert(Kind::Cpu, Some(cpus * 1000));
             role.settings.grace = Some(GRACE);

@@ -310,8 +310,7 @@ class Admin:
         """Creates a role or changes the given settings: `limit={"cpu": 8, "memory": "50%", "gpu": None}`.
 
         The root, `"/"`, takes only `overcommit`, `count`, `defaults`, and the settings from
-        `protect_for` on. `"none"` unsets those, a default, `nodes` or `pool`. Raises
-        `UNSUPPORTED` if a master is too old for a setting.
+        `protect_for` on. `"none"` unsets those, a default, `nodes` or `pool`.
         """
         quota = types_pb2.RoleQuota(
             weight_milli=None if weight is None else milli(weight, "weight"),
@@ -455,10 +454,6 @@ class Admin:
 
     def _put_entry(self, entry: calendar_pb2.CalendarEntry, options: EntryOptions) -> None:
         add_options(entry, options)
-        # This call fails at a leader without a calendar, which would ignore the change.
-        calendar = self.call(pb.GetCalendarRequest(), pb.GetCalendarResponse)
-        if (entry.groups or entry.roles) and not calendar.supports_guests:
-            raise error("UNSUPPORTED", "groups and roles need a newer release on every master")
         change = calendar_pb2.CalendarChange(put=[entry])
         self.call(pb.ChangeRolesRequest(calendar=change, dry_run=options.get("dry_run", False)), pb.ChangeRolesResponse)
 
@@ -515,8 +510,7 @@ class Admin:
         """Stops a framework's offers in these roles, by default in all, until `revive`."""
         found = self.framework(framework)
         request = pb.SetFrameworkRequest(framework=found.id, suppress=roles or found.roles)
-        if not self.call(request, pb.SetFrameworkResponse).persists:
-            warn([f"a master runs an older release, so a restart of {framework} lifts the suppression"])
+        self.call(request, pb.SetFrameworkResponse)
 
     def revive(self, framework: str, *roles: str) -> None:
         found = self.framework(framework)

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from mete._connection import Connection
 from mete._discovery import export_all
-from mete._errors import MeteError, error, invalid
+from mete._errors import error, invalid
 from mete._policy import require_in_policy
 from mete._units import Duration, enum_value, milliseconds, strings
 from mete.admin._client import not_named
@@ -117,21 +117,8 @@ class Batch:
         if spec.partition or spec.qos:
             require_in_policy(self._connection, spec.partition.split(","), spec.qos)
         claim = self.call(pb.SubmitRequest(spec=spec, dry_run=True), pb.SubmitResponse).claim
-        if spec.reservation and not claim.terms.job.reservation:
-            raise error("UNSUPPORTED", "the batch framework is too old for reservation; upgrade it")
-        if not claim.terms.HasField("job"):
-            if spec.partition or spec.qos:
-                raise error("UNSUPPORTED", "the batch framework is too old for partition and qos; upgrade it")
-            if spec.band and not claim.terms.band:
-                raise error("UNSUPPORTED", "the batch framework is too old for band; upgrade it")
-        try:
-            return self._connection.call(
-                explain_pb2.CheckClaimRequest(claim=claim), explain_pb2.CheckClaimResponse
-            ).warnings
-        except MeteError as refusal:
-            if refusal.code != "UNSUPPORTED":
-                raise
-            return ()
+        request = explain_pb2.CheckClaimRequest(claim=claim)
+        return self._connection.call(request, explain_pb2.CheckClaimResponse).warnings
 
     def job(self, name: str | int) -> Job:
         """Finds a job by its full id or its number."""

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Literal
 
 from mete._connection import Backoff, Stream
-from mete._errors import InvalidError, MeteError, NotFoundError, UnavailableError, error, from_verdict, invalid
+from mete._errors import MeteError, NotFoundError, UnavailableError, error, from_verdict, invalid
 from mete._logs import read_logs
 from mete._units import Duration, enum_value, policy_names
 from mete.admin._resume import Subscription, deadline_after
@@ -268,12 +268,7 @@ class Job:
             partition=None if partition is None else policy_names(partition, "partition"),
             qos=None if qos is None else policy_names(qos, "qos"),
         )
-        try:
-            self._change(changes)
-        except InvalidError as refusal:
-            if "changes" not in refusal.fields:
-                raise
-            raise error("UNSUPPORTED", "the batch framework is too old for partition and qos; upgrade it") from None
+        self._change(changes)
 
     def _change(self, changes: pb.Changes) -> None:
         check(self._service.call(pb.ChangeRequest(jobs=[self.id], changes=changes), pb.ChangeResponse).jobs)

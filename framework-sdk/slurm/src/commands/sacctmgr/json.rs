@@ -164,7 +164,7 @@ fn own_cluster(line: &Line) -> Value {
         ..Line::default()
     };
     object! {
-        "name": line.name.as_str(), "rpc_version": super::rpc_version(line),
+        "name": line.name.as_str(), "rpc_version": super::RPC_VERSION,
         "associations.root": short_association(&root), "controller.port": 0;
         "" => "controller.host nodes",
         EMPTY => "flags tres",

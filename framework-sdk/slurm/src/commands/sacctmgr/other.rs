@@ -54,8 +54,7 @@ pub(super) fn is_always_empty(entity: &str) -> bool {
     EMPTY.iter().any(|it| it.0 == entity)
 }
 
-pub(super) async fn report(
-    globals: &Globals,
+pub(super) fn report(
     options: &Parsed,
     listing: &Listing<'_>,
 ) -> Outcome<u8> {

@@ -226,7 +226,6 @@ pub(super) async fn run(client: &Client, command: &str, words: &[String]) -> Out
             note(&format!("scontrol: warning: {warning}"));
         }
         let patch = [(name.clone(), entry)].into();
-        calendar.check(&patch)?;
         Ok(calendar::change(&client.cluster, &patch).await?)
     };
     let (failure, success) = match command {
@@ -265,7 +264,7 @@ async fn build(
     name: &str,
     settings: &Settings<'_>,
 ) -> Outcome<Entry> {
-    let (old, clock, flags) = (calendar.get(name), calendar.clock()?, settings.flags()?);
+    let (old, clock, flags) = (calendar.get(name), calendar.clock(), settings.flags()?);
     let flag = |name| flags.iter().rfind(|it| it.0 == name).map(|it| it.1);
     let is_maintenance = flag("MAINTENANCE").unwrap_or(old.is_some_and(Entry::is_maintenance));
     let mut entry = old.cloned().unwrap_or_default();
@@ -305,11 +304,8 @@ async fn build(
     Box::pin(set_guests(client, settings, &mut entry)).await?;
     if !is_maintenance {
         let needs_holder =
-            !amounts.is_empty() || !entry.guarantee.is_empty() || !calendar.supports_guests;
+            !amounts.is_empty() || !entry.guarantee.is_empty();
         Box::pin(set_holder(client, settings, &mut entry, needs_holder)).await?;
-    } else if !calendar.supports_guests {
-        // Slurm wants guests for every window, and maintenance must be possible during an upgrade.
-        (entry.users, entry.groups, entry.roles) = Default::default();
     }
     entry.is_shared = !is_maintenance && entry.role.is_none();
     let mut changes = Vec::from_iter(old.is_none().then_some(("time_zone", "none")));

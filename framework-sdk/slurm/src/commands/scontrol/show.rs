@@ -9,7 +9,6 @@ use mete_cli::globals::Globals;
 use mete_cli::output::{display, note, out};
 use mete_common::hostlist;
 use mete_jobs::limits::MAX_JOBS;
-use mete_model::Code;
 use mete_proto::batch::v1::{GetQueueStatusRequest, PartitionsRequest};
 
 use super::placements;

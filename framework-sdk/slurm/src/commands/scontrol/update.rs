@@ -6,7 +6,6 @@ use mete_cli::client::admin;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::output::note;
-use mete_model::Code;
 use mete_proto::admin::v1::{DeactivateNodeRequest, DrainNodeRequest, ReactivateNodeRequest};
 use mete_proto::batch::v1::{ChangeRequest, Changes, RequeueRequest};
 use mete_proto::types::v1::Verdict;
@@ -68,9 +67,8 @@ impl Selection {
         })
     }
 
-    /// Drops the jobs that have started if the changes are for waiting ones, and checks that the
-    /// framework knows the changes.
-    async fn retain_changeable(&mut self, client: &Client, changes: &Changes) -> Outcome {
+    /// Drops the jobs that have started if the changes are for waiting ones.
+    fn retain_changeable(&mut self, changes: &Changes) {
         let memory = changes
             .memory_per_node_bytes
             .or(changes.memory_per_cpu_bytes);
@@ -85,35 +83,6 @@ impl Selection {
             }
             !has_started
         });
-        let Some(first) = self.targets.first() else {
-            return Ok(());
-        };
-        // An older framework would ignore these beside other changes, but refuses them alone.
-        let names = Changes {
-            partition: changes.partition.clone(),
-            qos: changes.qos.clone(),
-            ..Changes::default()
-        };
-        let memory = Changes {
-            memory_per_node_bytes: changes.memory_per_node_bytes,
-            memory_per_cpu_bytes: changes.memory_per_cpu_bytes,
-            ..Changes::default()
-        };
-        let request = Changes {
-            request: changes.request.clone(),
-            mail: changes.mail.clone(),
-            ..Changes::default()
-        };
-        let account = Changes {
-            account: changes.account.clone(),
-            ..Changes::default()
-        };
-        for changes in [names, memory, request, account] {
-            if changes != Changes::default() {
-                change(client, vec![first.selector.clone()], changes, true).await?;
-            }
-        }
-        Ok(())
     }
 
     /// Applies `changes`, or without any requeues the jobs. Returns the exit code.
@@ -183,14 +152,7 @@ async fn change(
         dry_run,
     };
     let call = (client.cluster).ask_batch(|mut batch| async move { batch.change(request).await });
-    match Box::pin(call).await {
-        Ok(answer) => Ok(answer.jobs),
-        // It sees no change in the request.
-        Err(error) if error.is(Code::Invalid) => {
-            Err(error.detail("older batch frameworks cannot make this change"))
-        }
-        Err(error) => Err(error),
-    }
+    Ok(Box::pin(call).await?.jobs)
 }
 
 fn report(why: &str, id: &JobId) {
@@ -296,7 +258,7 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
         ));
     }
     if !is_per_job {
-        jobs.retain_changeable(client, &changes).await?;
+        jobs.retain_changeable(&changes);
         return jobs.apply(client, Some(changes)).await;
     }
     let mut code = u8::from(jobs.has_failed);
@@ -308,7 +270,7 @@ pub(super) async fn update(client: &Client, words: &[String]) -> Outcome<u8> {
             own_limit_ms: None,
             has_failed: false,
         };
-        job.retain_changeable(client, &changes).await?;
+        job.retain_changeable(&changes);
         code |= job.apply(client, Some(changes)).await?;
     }
     Ok(code)
