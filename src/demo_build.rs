@@ -1,5 +1,5 @@
-//! The errors of the demo's build, which lacks the feature `full`: Kubernetes, the benchmarks, the
-//! replay, the fault scripts and the output schema.
+//! The errors of the demo's build, which lacks the feature `full`: Kubernetes, the replay, the
+//! fault scripts and the output schema.
 
 use mete_cli::error::{CliError, Outcome};
 use mete_model::Code;
@@ -16,7 +16,7 @@ pub fn lacks(what: &str) -> CliError {
 /// # Errors
 /// Only the full build has it.
 pub fn check_command(command: &str) -> Outcome {
-    let mut omitted = ["bench", "framework test", "kube", "replay"].into_iter();
+    let mut omitted = ["framework test", "kube", "replay"].into_iter();
     match omitted.find(|it| format!("{command} ").starts_with(&format!("{it} "))) {
         Some(command) => Err(lacks(&format!("`mete {command}`"))),
         None => Ok(()),

@@ -11,10 +11,6 @@
 
 use std::process::ExitCode;
 
-#[cfg(feature = "full")]
-use mete_bench::node::neighbour;
-#[cfg(feature = "full")]
-use mete_bench::readers::clients;
 use mete_cli::error;
 use mete_jobs::step_helper;
 use mete_slurm::step;
@@ -38,17 +34,6 @@ fn main() -> ExitCode {
         }
         Some(step_helper::ARGUMENT) => return step::main(arguments),
         Some(ssh_server::ARGUMENT) => return ssh_server::main(arguments),
-        // The same holds for the benchmarks' helper processes.
-        #[cfg(feature = "full")]
-        Some(neighbour::WORK) => {
-            allocator::use_large_heap();
-            return neighbour::work(arguments);
-        }
-        #[cfg(feature = "full")]
-        Some(clients::READ) => {
-            allocator::use_large_heap();
-            return clients::main(arguments);
-        }
         Some(_) | None => {}
     }
     cli::start()

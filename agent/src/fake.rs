@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mete_model::task::FakeTask;
-use mete_model::{TaskSpec, Inventory, NodeKey, Span, Timestamp, Usage};
+use mete_model::{Inventory, NodeKey, Span, TaskSpec, Timestamp, Usage};
 use mete_proto::dial::{Dial, Dialing, SharedDial};
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::Instant;

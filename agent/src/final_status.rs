@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use mete_model::{Code, Status, FrameworkId, StatusSource, TaskPhase, Timestamp};
+use mete_model::{Code, FrameworkId, Status, StatusSource, TaskPhase, Timestamp};
 use mete_proto::convert::{At, read_status, whole, write_status};
 use mete_proto::internal::v1::EndTrailer;
 use prost::Message as _;
@@ -53,8 +53,8 @@ pub(crate) fn bare(key: &RunKey, phase: TaskPhase) -> Status {
         usage: None,
         coalesced: true,
         resized: 0,
-details: Default::default(),
-}
+        details: Default::default(),
+    }
 }
 
 /// Makes [`list`] report a discarded run as lost. Such a run gets no terminal status.

@@ -526,7 +526,9 @@ impl Host for NodeHost {
         if start.spec.containers.is_none() && !self.keys.contains_key(&run) {
             let own = task_directory(&self.state_directory, &run);
             let limits = launch::limits(start, &self.defaults, &own);
-            self.runtime.processes.expect(run, limits, start.spec.exec.slurm);
+            self.runtime
+                .processes
+                .expect(run, limits, start.spec.exec.slurm);
         }
     }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use mete_client::security::Credentials;
 use mete_client::{AuthError, Connector, Failure, Outage, RetryHint, RetryPolicy};
-use mete_model::{Status, FrameworkId, Inventory, NodeKey};
+use mete_model::{FrameworkId, Inventory, NodeKey, Status};
 use mete_proto::agent::v1::agent_service_client::AgentServiceClient;
 use mete_proto::agent::v1::{AgentMessage, MasterMessage, master_message};
 use mete_proto::dial::{Dialing, SharedDial};

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use mete_model::TaskSpec;
 use mete_model::task::Trust;
-use mete_model::{TaskSpec};
 use mete_proto::internal::v1::RunOwner;
 use prost::Message;
 

@@ -7,7 +7,7 @@ use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 
-use mete_model::{Status, FrameworkId, Inventory, Timestamp};
+use mete_model::{FrameworkId, Inventory, Status, Timestamp};
 use mete_state::command::{AdmitAgent, FrameworkSettings};
 use tokio::sync::oneshot;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use mete_model::cause::ErrorCause;
 use mete_model::quota::TicketId;
 use mete_model::{
-    AgentId, Claim, ClaimId, Code, TaskSpec, OfferId, PreemptionCost, Resources, RolePath,
-    RunId, Size, Span,
+    AgentId, Claim, ClaimId, Code, OfferId, PreemptionCost, Resources, RolePath, RunId, Size, Span,
+    TaskSpec,
 };
 use mete_state::command::{FrameworkSettings, StoreDelete, StorePut};
 use mete_state::{AnswerKind, Caller, Command, FieldFault, ItemVerdict, Rejection, Verdict};

@@ -220,10 +220,7 @@ fn record_launching(core: &Core, launches: &[Placed], location: &Place) {
     }
 }
 
-fn run_infos(
-    launches: &[Placed],
-    location: &Place,
-) -> impl Iterator<Item = RunInfo> {
+fn run_infos(launches: &[Placed], location: &Place) -> impl Iterator<Item = RunInfo> {
     launches.iter().map(move |placed| {
         let mut labels = placed.launch.spec.labels.clone();
         labels.extend(placed.launch.labels.clone());

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mete_model::ClaimTerms;
 use mete_model::constraints::DevicePredicate;
 use mete_model::device::WHOLE;
 use mete_model::quota::{Band, CountedName};
-use mete_model::ClaimTerms;
 use mete_model::{
     Align, Bytes, ClaimId, ClassPath, DeviceWant, Layout, Level, MilliCpu, RolePath, Sets, Shape,
     Span, Terms,

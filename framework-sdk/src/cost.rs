@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::{ PreemptionCost, RunId};
+use mete_model::{PreemptionCost, RunId};
 use mete_proto::convert::{write_cost, write_run};
 use mete_proto::framework::v1 as fw;
 
 use crate::calls::invoke;
-use crate::error::{  Result};
+use crate::error::Result;
 use crate::session::Session;
 
 const RUNS_PER_CALL: usize = 4096;

@@ -35,7 +35,7 @@ use crate::calls::invoke;
 use crate::claims::Claim;
 use crate::error::{Error, Result};
 use crate::session::Session;
-use crate::task::{Launch};
+use crate::task::Launch;
 use crate::wire;
 
 /// An agent on which tasks may be started.
@@ -299,12 +299,6 @@ impl Session {
                 .map(|(agent, epoch)| (agent.to_string(), epoch))
                 .collect(),
         };
-        crate::accept::begin(
-            &self.core,
-            request,
-            &grant.launches,
-            &Place::default(),
-        )
-        .await
+        crate::accept::begin(&self.core, request, &grant.launches, &Place::default()).await
     }
 }

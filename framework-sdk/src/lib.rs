@@ -150,7 +150,7 @@ pub use offer::{CalendarWindow, Offer};
 pub use offers::{Miss, Offers, Slot, Strategy, Submitted};
 pub use runner::Runner;
 pub use session::Session;
-pub use task::{AgentCondition, ClaimInfo, Launch, TaskUpdate, RunInfo, TaskSpec};
+pub use task::{AgentCondition, ClaimInfo, Launch, RunInfo, TaskSpec, TaskUpdate};
 pub use task_pool::{GroupStatus, PoolHandle, TaskPool, Wanted};
 
 pub use mete_model as model;

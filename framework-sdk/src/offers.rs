@@ -13,9 +13,7 @@ use mete_model::{AgentId, ClaimId, Code, Constraints, OfferId, Resources, RolePa
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::accept::{
-    Accept, Accepting, LaunchVerdict, Mode, Place, Placed, Refuse, not_sent,
-};
+use crate::accept::{Accept, Accepting, LaunchVerdict, Mode, Place, Placed, Refuse, not_sent};
 use crate::claims::Claim;
 use crate::error::Result;
 use crate::offer::{CalendarWindow, Offer};

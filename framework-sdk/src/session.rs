@@ -302,7 +302,7 @@ impl Session {
     /// As [`Session::accept`].
     pub async fn begin_accept(&self, accept: Accept) -> Result<Accepting> {
         let request = crate::accept::to_wire(&accept);
- crate::accept::begin(&self.core, request, &accept.launches, &accept.place).await
+        crate::accept::begin(&self.core, request, &accept.launches, &accept.place).await
     }
 
     /// Declines offers. `refuse` sets how long their resources are withheld from this framework, by

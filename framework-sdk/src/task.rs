@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mete_model::task::FakeTask;
 use mete_model::{
-    AgentId, Bytes, ClaimId, Code, Exit, Resources, RolePath, RunId, StatusDetails,
-    StatusSource, TaskId, TaskPhase, Timestamp, Usage,
+    AgentId, Bytes, ClaimId, Code, Exit, Resources, RolePath, RunId, StatusDetails, StatusSource,
+    TaskId, TaskPhase, Timestamp, Usage,
 };
 
 /// A task's specification and the prefix of its task ids.

@@ -8,7 +8,7 @@ use mete_proto::convert::write_run;
 use mete_proto::framework::v1 as fw;
 
 use crate::calls::invoke_within;
-use crate::error::{ Result};
+use crate::error::Result;
 use crate::session::Session;
 use crate::util::span;
 

@@ -7,15 +7,13 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
-use mete_model::task::Suspension;
 use mete_model::quota::Ownership;
-use mete_model::{
-    ClaimId, Code, PreemptionCost, RunId, Shape, StatusSource, TaskPhase, Timestamp,
-};
+use mete_model::task::Suspension;
+use mete_model::{ClaimId, Code, PreemptionCost, RunId, Shape, StatusSource, TaskPhase, Timestamp};
 
 use crate::cluster_clock::ClusterClock;
 use crate::event::{AgentChanged, Replaceable, Snapshot};
-use crate::task::{AgentCondition, ClaimInfo, TaskUpdate, RunInfo};
+use crate::task::{AgentCondition, ClaimInfo, RunInfo, TaskUpdate};
 use crate::wire::SnapshotRun;
 
 /// How many ended runs are remembered in order to detect late duplicates.
@@ -572,8 +570,8 @@ fn lost_update(info: &RunInfo) -> TaskUpdate {
         coalesced: false,
         agent: info.agent,
         claim: info.claim.clone(),
-details: Default::default(),
-}
+        details: Default::default(),
+    }
 }
 
 #[cfg(test)]

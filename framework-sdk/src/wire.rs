@@ -13,8 +13,8 @@ use mete_model::{
     Timestamp, Topology,
 };
 use mete_proto::convert::{
-    At, Faults, read_status_details, read_agent, read_claim, read_device, read_enforcement,
-    read_exit, read_offer_id, read_phase, read_resources, read_run, read_source, read_topology,
+    At, Faults, read_agent, read_claim, read_device, read_enforcement, read_exit, read_offer_id,
+    read_phase, read_resources, read_run, read_source, read_status_details, read_topology,
     read_usage, whole,
 };
 use mete_proto::framework::v1 as fw;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::error::{Error, Reason, Result};
 use crate::event::{AgentChanged, Reclaim, Replaceable};
 use crate::offer::Offer;
-use crate::task::{AgentCondition, ClaimInfo, TaskUpdate, RunInfo};
+use crate::task::{AgentCondition, ClaimInfo, RunInfo, TaskUpdate};
 
 fn malformed(what: &str, why: impl std::fmt::Display) -> Error {
     Error::Protocol(format!("{what}: {why}"))
@@ -101,7 +101,7 @@ pub(crate) fn status_from(wire: pb::Status) -> Result<TaskUpdate> {
         coalesced: wire.coalesced,
         agent: agent_from(&wire.agent_id),
         claim: None,
-details: read_status_details(wire.details.as_deref()),
+        details: read_status_details(wire.details.as_deref()),
     })
 }
 

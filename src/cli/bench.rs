@@ -1,52 +1,38 @@
-//! `mete bench`: runs a benchmark of `mete-bench` and prints its report.
+//! `mete bench` and `mete simulate`, which run the development tool `mete-bench`.
 
-use mete_bench::sharing::queue::Comparison;
-use mete_bench::{Bench, Report};
-use mete_cli::error::Outcome;
-use mete_cli::output::figures::{print_figures, shown};
-use mete_cli::output::{Listing, Style, Table};
-use mete_cli::signals::stop_signal;
-use serde_json::Value;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 
-/// Runs the benchmark.
-///
-/// # Errors
-/// An argument is out of range, or a component failed.
-pub async fn run(bench: Bench, style: &Style) -> Outcome {
-    match mete_bench::run(bench, Box::pin(stop_signal())).await? {
-        Report::Figures(kind, figures) => print_figures(figures, kind, style),
-        Report::Policies(comparison) => policies(comparison).print(style),
-        Report::Builds((rows, outcome)) => builds(&rows).print(style).and(outcome),
-    }
+use clap::Args;
+use mete_cli::error::CliError;
+use mete_model::Code;
+
+const PROGRAM: &str = "mete-bench";
+
+/// Words that only `mete-bench` reads.
+#[derive(Clone, Debug, Args)]
+#[command(disable_help_flag = true)]
+pub struct Delegated {
+    /// Passed to mete-bench, a development tool that must be beside mete or on PATH
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    pub arguments: Vec<OsString>,
 }
 
-fn builds(rows: &[Value]) -> Listing {
-    let keys = [
-        "benchmark",
-        "figure",
-        "this",
-        "other",
-        "ratio",
-        "min",
-        "max",
-        "verdict",
-    ];
-    let table = Table::untyped("BenchCompare", rows, Value::clone);
-    keys.into_iter().fold(table, |table, key| table.column(key, move |row: &Value| shown(&row[key])))
-        .footer("Medians. The ratio is this build over the other, pair by pair; within 15% they are level.".to_owned())
-        .finish(None)
-}
-
-fn policies(comparison: Comparison) -> Listing {
-    let cell = |key: &'static str| move |row: &Value| shown(&row[key]);
-    Table::untyped("BenchSwf", &comparison.rows, Value::clone)
-        .column("policy", cell("policy"))
-        .column("wait_mean_s", cell("wait_mean_s"))
-        .column("wait_p95_s", cell("wait_p95_s"))
-        .column("bounded_slowdown", cell("bounded_slowdown"))
-        .column("utilisation", cell("utilisation"))
-        .wide()
-        .column("never_ran", cell("never_ran"))
-        .footer(comparison.footer)
-        .finish(None)
+/// Replaces this process by `mete-bench`, with the same command line. Returns only on failure.
+#[must_use]
+pub fn exec() -> CliError {
+    let own = std::env::current_exe().unwrap_or_default();
+    let beside = Some(own.with_file_name(PROGRAM)).filter(|it| it.is_file());
+    let error = Command::new(beside.unwrap_or_else(|| PROGRAM.into()))
+        .arg0("mete")
+        .args(std::env::args_os().skip(1))
+        .env("METE_BINARY", own)
+        .exec();
+    CliError::new(Code::Unsupported, format!("cannot run {PROGRAM}: {error}"))
+        .detail("it is a development tool, which must be beside mete or on PATH")
+        .next(
+            "cargo install --path tests/bench",
+            "build it from mete's source",
+        )
 }

@@ -174,27 +174,7 @@ mete admin upgrade check --check
 mete admin upgrade wait --timeout 10m --ignore n7
 mete admin debug bundle bundle.jsonl
 mete bench launches --agents 1000 --tasks 20000
-mete bench allocator --agents 50000 --roles 1000 --frameworks 1000
-mete bench batch --tasks 100000 --agents 100
-mete bench sessions --tasks 60
-mete bench policy --users 1000 --pairs 3
-mete bench queue --jobs 25000 --pairs 3
-mete bench history --records 1000000 --pairs 3
-mete bench reclaim --agents 1000 --gang 64
-mete bench commit --clients 64
-mete bench failover --rounds 5
-mete bench recover --agents 1000 --tasks 10000
-mete bench churn --writes 100000
-mete bench node --starts 200
-mete bench neighbour --rounds 5
-mete bench kubernetes --pods 50
-mete bench replay --nodes openb_nodes.csv --pods openb_pods.csv
-mete bench tenants --seconds 30
-mete bench swf hpc2n.swf --processors 128
-mete bench snapshot --tasks 100000
-mete bench overload --agents 1000 --seconds 60
 mete bench compare /usr/bin/mete
-mete bench compare /usr/bin/mete --pairs 3 -- launches --tasks 100000
 mete replay jobs.csv --cluster cluster.toml
 mete replay jobs.swf --processor gpu --nodes 48 --node-size cpu=64,gpu=8 --roles roles.toml
 mete simulate --seeds 1000

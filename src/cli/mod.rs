@@ -11,8 +11,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args as _, CommandFactory, FromArgMatches, Parser, Subcommand};
-#[cfg(feature = "full")]
-use mete_bench::Bench;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
@@ -37,7 +35,6 @@ pub mod accounting;
 pub mod admin;
 pub mod agent;
 pub mod batch;
-#[cfg(feature = "full")]
 pub mod bench;
 pub mod bundle;
 pub mod calendar;
@@ -66,7 +63,6 @@ pub mod schema;
 pub mod secure_check;
 pub mod sessions;
 pub mod shell;
-pub mod simulate;
 pub mod snapshot;
 pub mod status;
 #[cfg(test)]
@@ -269,11 +265,9 @@ pub enum Command {
     #[cfg(feature = "full")]
     Replay(Box<replay::Replay>),
     /// Run a benchmark
-    #[cfg(feature = "full")]
-    #[command(subcommand)]
-    Bench(Bench),
+    Bench(bench::Delegated),
     /// Test simulated clusters with deterministic fault injection
-    Simulate(simulate::Simulate),
+    Simulate(bench::Delegated),
     /// Manage the named clusters in your configuration file
     #[command(subcommand)]
     Context(context::Command),
@@ -381,6 +375,8 @@ fn is_light(command: &Command) -> bool {
     matches!(
         command,
         Command::Slurm(_)
+            | Command::Bench(_)
+            | Command::Simulate(_)
             | Command::Submit(_)
             | Command::Show(_)
             | Command::Wait(_)
@@ -428,8 +424,8 @@ fn in_runtime(cli: Cli) -> Outcome<u8> {
 }
 
 /// The number of tokio workers. A master leaves one core to its event loop, and the Kubernetes
-/// framework one to its reconciliation, because competing workers cost more than they gain. The
-/// commit benchmark uses one, to leave the rest to the servers, and so does a placeholder pod.
+/// framework one to its reconciliation, because competing workers cost more than they gain. A
+/// placeholder pod uses one.
 fn workers(command: &Command) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let all_but_one = cores.saturating_sub(1).max(1);
@@ -438,7 +434,7 @@ fn workers(command: &Command) -> usize {
         #[cfg(feature = "full")]
         Command::Kube(kube::Command::Start(_)) => all_but_one,
         #[cfg(feature = "full")]
-        Command::Bench(Bench::Commit(_)) | Command::Kube(kube::Command::Pause) => 1,
+        Command::Kube(kube::Command::Pause) => 1,
         _ if is_report(command) => 1,
         _ => cores,
     }
@@ -519,7 +515,7 @@ async fn run(cli: Cli) -> Outcome<u8> {
         Command::Version => version(&globals.style()).map(done),
         #[cfg(feature = "full")]
         Command::Replay(flags) => Box::pin(replay::run(&flags, globals)).await.map(done),
-        Command::Simulate(flags) => simulate::simulate(&flags, globals).map(done),
+        Command::Bench(_) | Command::Simulate(_) => Err(bench::exec()),
         Command::Agent(agent::Command::Show(flags)) => agent::show(globals, flags).await.map(done),
         Command::Dev(flags) => Box::pin(dev::run(flags, start_page)).await.map(done),
         Command::Demo(flags) => Box::pin(demo::run(flags, start_page)).await,
@@ -553,8 +549,6 @@ async fn run(cli: Cli) -> Outcome<u8> {
         }
         #[cfg(feature = "full")]
         Command::Kube(command) => kube::run(command, globals, &globals.style()).await,
-        #[cfg(feature = "full")]
-        Command::Bench(flags) => bench::run(flags, &globals.style()).await.map(done),
     }
 }
 
@@ -571,8 +565,6 @@ fn start_log(command: &Command, verbose: u8) -> Outcome {
         | Command::Agent(agent::Command::Start(_) | agent::Command::Check(_))
         | Command::Login(_)
         | Command::Service(_) => true,
-        #[cfg(feature = "full")]
-        Command::Bench(_) => false,
         #[cfg(feature = "full")]
         Command::Kube(_) => true,
         _ => return Ok(()),
@@ -719,7 +711,7 @@ mod tests {
         quota:tree,show,set,plan,apply,export,history,rm,simulate \
         policy:show,shares,queue,add,remove,set,unset,plan,apply,export,history,import \
         admin:raft,member,snapshot,upgrade,debug \
-        bench:launches,allocator,commit,failover,node,replay,snapshot \
+        bench simulate \
         context:list,use,set,show,rm config:default,show,validate completion man help version";
 
     #[test]

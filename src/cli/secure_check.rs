@@ -47,7 +47,7 @@ view! {
 /// # Errors
 /// `UNSUPPORTED` if the cluster is secure or needs an upgrade; `TIMED_OUT` after `--max-wait`.
 pub async fn run(client: &Client, flags: PrepareSecure) -> Outcome {
-    check_cluster(client).await?;
+    refuse_if_secure()?;
     let (dry_run, started) = (client.globals.dry_run, Instant::now());
     let mut reported = Vec::new();
     loop {
@@ -94,7 +94,7 @@ pub async fn run(client: &Client, flags: PrepareSecure) -> Outcome {
     }
 }
 
-async fn check_cluster(client: &Client) -> Outcome {
+fn refuse_if_secure() -> Outcome {
     if Credentials::of_process().is_some() {
         return Err(CliError::new(
             Code::Unsupported,
@@ -142,8 +142,7 @@ fn plaintext_jobs(frameworks: &[&Framework], tasks: &[Task]) -> Vec<String> {
     let jobs = tasks.iter().filter_map(|task| {
         let owner = frameworks.iter().find(|it| it.id == task.framework_id)?;
         // A secure agent would refuse a task that has no user and has not started.
-        let kind =
-            plaintext_kind(task).or((task.running_ms == 0).then_some("starting task"))?;
+        let kind = plaintext_kind(task).or((task.running_ms == 0).then_some("starting task"))?;
         let job = task.run.as_ref()?.task.split('/').next()?;
         Some(format!("{job} ({kind} of {})", owner.name))
     });

@@ -2,14 +2,14 @@
 
 use clap::{Args, Subcommand};
 use mete_cli::command::Client;
-use mete_cli::error::{ Outcome};
+use mete_cli::error::Outcome;
 use mete_cli::output::view::Time;
 use mete_cli::output::{Table, View, display, note, view};
 use mete_client::security::join::create_token;
 use mete_client::security::rights::{KINDS, kind_word, token_options};
 use mete_client::security::wire::change_access_request::Change;
 use mete_client::security::wire::{MemberKind, Profile, Token};
-use mete_model::{ Span};
+use mete_model::Span;
 
 use super::access::{ProfileView, change, fetch};
 use crate::values;

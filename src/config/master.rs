@@ -6,7 +6,7 @@ use mete_broker::config::{Config, Storage, permitted};
 use mete_client::security::Credentials;
 use mete_state::limits;
 
-use super::kinds::{COUNT, COUNT_USIZE, DIRECTORY, SIZE, SIZE_USIZE,  TIME};
+use super::kinds::{COUNT, COUNT_USIZE, DIRECTORY, SIZE, SIZE_USIZE, TIME};
 use super::{Daemon, common};
 
 type Setting = super::Setting<Master>;

@@ -805,7 +805,25 @@ fn node_benchmark_reports_figures() {
     }
 
     let refused = site.mete(&["bench", "node", "--starts", "0"]);
-    refused.refused(2, "USAGE").stderr_has("--starts");
+    assert_eq!(refused.code, 2, "{refused}");
+    refused.stderr_has("--starts");
+}
+
+#[test]
+fn bench_is_found_on_the_path() {
+    let site = Site::new();
+    let built = std::path::Path::new(env!("CARGO_BIN_EXE_mete"));
+    std::fs::copy(built, site.path("mete")).expect("a copy");
+    let run = |path: &std::path::Path| {
+        let mut command = std::process::Command::new(site.path("mete"));
+        command.args(["bench", "allocator", "--agents=10"]);
+        command.env("PATH", path).output().expect("it starts")
+    };
+
+    let missing = run(site.root());
+    let error = String::from_utf8_lossy(&missing.stderr);
+    assert!(!missing.status.success() && error.contains("cargo install"));
+    assert!(run(&built.with_file_name("")).status.success());
 }
 
 #[test]

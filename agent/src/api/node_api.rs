@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_client::Caller;
-use mete_proto::exec::LOG_CONTINUES;
 use mete_model::{Code, FrameworkId, TaskPhase};
 use mete_proto::convert::{
-    write_status, write_inventory, write_phase, write_resources, write_run_ref,
+    write_inventory, write_phase, write_resources, write_run_ref, write_status,
 };
+use mete_proto::exec::LOG_CONTINUES;
 use mete_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
 use mete_proto::node::v1::{
     AcknowledgeLogRequest, AcknowledgeLogResponse, AttachRequest, EndsRequest, EndsResponse,

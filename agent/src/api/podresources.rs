@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mete_model::{CpuSet, Device, DeviceId, DeviceShare, TaskSpec, Inventory};
+use mete_model::{CpuSet, Device, DeviceId, DeviceShare, Inventory, TaskSpec};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};

@@ -20,7 +20,13 @@ pub(super) fn start(mut start: StartTask) -> StartTask {
 }
 
 fn pod(start: &StartTask) -> PodDetails {
-    let label = |key: &str| start.labels.get(key).or_else(|| start.spec.labels.get(key)).cloned();
+    let label = |key: &str| {
+        start
+            .labels
+            .get(key)
+            .or_else(|| start.spec.labels.get(key))
+            .cloned()
+    };
     let annotation = |key: &str| Some((key.to_owned(), label(key)?));
     let mut pod = PodDetails::default();
     (pod.name, pod.namespace) = (label("pod"), label("namespace"));
@@ -30,8 +36,16 @@ fn pod(start: &StartTask) -> PodDetails {
         Some("node") => Some(DnsPolicy::Node),
         Some(_) | None => None,
     };
-    pod.annotations = PodDetails::ANNOTATIONS.into_iter().filter_map(annotation).collect();
-    pod.devices = start.spec.labels.iter().filter_map(claimed_device).collect();
+    pod.annotations = PodDetails::ANNOTATIONS
+        .into_iter()
+        .filter_map(annotation)
+        .collect();
+    pod.devices = start
+        .spec
+        .labels
+        .iter()
+        .filter_map(claimed_device)
+        .collect();
     pod
 }
 
@@ -54,7 +68,9 @@ mod tests {
     fn labels_become_fields() {
         let pairs = |text: &str| {
             let pairs = text.split(',').filter_map(|it| it.split_once('='));
-            pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+            pairs
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .collect()
         };
         let mut old = StartTask::bare(test_key());
         let spec = Arc::make_mut(&mut old.spec);
@@ -66,7 +82,10 @@ mod tests {
         assert_eq!(start(old.clone()).spec.trust, None, "users write a spec");
         old.labels = pairs("mete/adopted=,mete/trust=named-user");
         let new = start(old);
-        assert_eq!((new.spec.trust, new.spec.adopted), (Some(Trust::NamedUser), true));
+        assert_eq!(
+            (new.spec.trust, new.spec.adopted),
+            (Some(Trust::NamedUser), true)
+        );
         assert!(new.labels.is_empty());
         let pod = &new.spec.pod;
         let names = [&pod.namespace, &pod.name, &pod.uid].map(Option::as_deref);

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use mete_model::{Code, GrantId, Local, RolePath, Span};
 use mete_proto::convert::{
-    At, Faults, read_spec, read_status, read_phase, read_resources, read_run_ref,
-    read_suspension, whole, write_spec, write_status, write_phase,
-    write_resources, write_run_ref, write_suspension,
+    At, Faults, read_phase, read_resources, read_run_ref, read_spec, read_status, read_suspension,
+    whole, write_phase, write_resources, write_run_ref, write_spec, write_status, write_suspension,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::types::v1::RunRef;

@@ -1,6 +1,6 @@
 //! The outputs of the agent's state machine.
 
-use mete_model::{Code, Status, FrameworkId, Inventory, Span, TaskPhase};
+use mete_model::{Code, FrameworkId, Inventory, Span, Status, TaskPhase};
 
 use super::RunKey;
 use super::event::{ReclaimNotice, StartTask};

@@ -186,10 +186,7 @@ pub(super) fn final_status(end: &RunEnd, killed: Option<Code>, start: &StartTask
     } else {
         unrequested_end(end, start.resources.memory)
     };
-    let gpu_usage = end
-        .gpu_usage
-        .as_deref()
-        .map(GpuUsage::to_string);
+    let gpu_usage = end.gpu_usage.as_deref().map(GpuUsage::to_string);
     let mut clauses = vec![message, end.note.clone(), gpu_usage.unwrap_or_default()];
     clauses.retain(|clause| !clause.is_empty());
     let message = clauses.join("; ");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::{
-    AgentId, Code, DeviceId, TaskSpec, GrantId, Inventory, Resources, RolePath, Span, Timestamp,
+    AgentId, Code, DeviceId, GrantId, Inventory, Resources, RolePath, Span, TaskSpec, Timestamp,
 };
 
 use super::RunKey;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::resources::Shortage;
-use mete_model::{CpuSet, TaskSpec, Resources, TaskPhase};
+use mete_model::{CpuSet, Resources, TaskPhase, TaskSpec};
 
 use super::{AgentCore, RunKey};
 

@@ -23,7 +23,7 @@ mod updates;
 use std::collections::BTreeMap;
 
 use mete_common::clock::Step;
-use mete_model::{AgentId, Status, FrameworkId, Inventory, RunId, Span, Timestamp};
+use mete_model::{AgentId, FrameworkId, Inventory, RunId, Span, Status, Timestamp};
 
 pub use self::action::{Action, HeldRun, Record};
 pub use self::adopt::{Found, FoundState, RecordedRun};

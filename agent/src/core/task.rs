@@ -1,7 +1,7 @@
 //! The lifecycle of one run, from its start to the acknowledgement of its final status.
 
 use mete_model::task::{KILL_GRACE, LAUNCH_TIMEOUT};
-use mete_model::{Code, Status, Span, StatusDetails, StatusSource, TaskPhase, Timestamp, Usage};
+use mete_model::{Code, Span, Status, StatusDetails, StatusSource, TaskPhase, Timestamp, Usage};
 use mete_proto::kubelet::is_pod;
 
 use super::action::{Action, Record};
@@ -260,21 +260,19 @@ impl AgentCore {
         actions: &mut Vec<Action>,
     ) {
         let next_sequence = sequence.saturating_add(1);
-        let status = status.unwrap_or_else(|| {
-            Status {
-                run: key.run.clone(),
-                sequence: 0,
-                phase: TaskPhase::Lost,
-                reason: Some(Code::NotOnNode),
-                message: "its agent has no record of it".to_owned(),
-                source: StatusSource::Agent,
-                at: now,
-                exit: None,
-                usage: None,
-                coalesced: false,
-                resized: 0,
-details: Default::default(),
-}
+        let status = status.unwrap_or_else(|| Status {
+            run: key.run.clone(),
+            sequence: 0,
+            phase: TaskPhase::Lost,
+            reason: Some(Code::NotOnNode),
+            message: "its agent has no record of it".to_owned(),
+            source: StatusSource::Agent,
+            at: now,
+            exit: None,
+            usage: None,
+            coalesced: false,
+            resized: 0,
+            details: Default::default(),
         });
         let mut task = Task::new(StartTask::bare(key.clone()), now);
         (task.phase, task.released) = (status.phase, true);

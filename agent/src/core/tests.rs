@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::task::ExecFailure;
-use mete_model::{AgentId, Code, CpuSet, Exit, TaskSpec, Status, FrameworkId, Inventory, MilliCpu, Resources, RunId, Span, TaskId, TaskPhase, Timestamp};
+use mete_model::{
+    AgentId, Code, CpuSet, Exit, FrameworkId, Inventory, MilliCpu, Resources, RunId, Span, Status,
+    TaskId, TaskPhase, TaskSpec, Timestamp,
+};
 use proptest::prelude::*;
 use uuid::Uuid;
 

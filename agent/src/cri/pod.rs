@@ -31,10 +31,7 @@ impl Pod {
             return None;
         }
         let start = read_description(CheckpointRun::decode(&*launch.reference).ok()?).ok()?;
-        let (run, pod) = (
-            &start.key.run,
-            start.spec.pod.clone(),
-        );
+        let (run, pod) = (&start.key.run, start.spec.pod.clone());
         Some(Self {
             metadata: PodSandboxMetadata {
                 name: pod.name?,

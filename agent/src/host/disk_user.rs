@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mete_model::{Bytes};
+use mete_model::Bytes;
 use tokio::sync::mpsc;
 
 use crate::core::LedgerRow;

@@ -85,13 +85,16 @@ pub(super) fn launch(
     Launch {
         reference: records::describe(start).encode_to_vec(),
         command: spec.command.clone(),
- exec: spec.exec.clone(),
+        exec: spec.exec.clone(),
         environment,
         edits,
         working_directory,
         make_working_directory: spec.working_directory.is_empty(),
         runs_as_submitter: user.is_some()
-            || start.spec.submitter().is_some_and(|it| Some(it) == defaults.agent_user.as_deref()),
+            || start
+                .spec
+                .submitter()
+                .is_some_and(|it| Some(it) == defaults.agent_user.as_deref()),
         pid_offset: pids::preferred(&start.key.to_string()),
         user,
         log_directory: own.join("log"),

@@ -8,8 +8,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_model::task::{ExecFailure, GpuUsage};
 use mete_model::task::LAUNCH_TIMEOUT;
+use mete_model::task::{ExecFailure, GpuUsage};
 use mete_model::{Code, DeviceId, DeviceShare, GrantId, Span};
 use mete_proto::internal::v1::CheckpointDevices;
 use tokio::sync::{mpsc, watch};
@@ -688,7 +688,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use mete_model::device::WHOLE;
-    use mete_model::{ClassPath, TaskSpec, FrameworkId, Resources, RunId, Span, TaskId};
+    use mete_model::{ClassPath, FrameworkId, Resources, RunId, Span, TaskId, TaskSpec};
     use mete_proto::internal::v1::KnownDevice;
     use tempfile::TempDir;
     use uuid::Uuid;

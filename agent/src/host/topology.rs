@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::topology::{Link, Core, Node};
+use mete_model::topology::{Core, Link, Node};
 use mete_model::{Bytes, CpuSet, DeviceId, Local, NodeMemory, Topology};
 
 use crate::cpu_list::parse_list;
@@ -132,7 +132,7 @@ fn links(devices: &[Listed]) -> Vec<Link> {
         .values()
         .flat_map(|ids| ids.as_chunks().0)
         .cloned()
-.map(|pair| Link { pair, weight: 1 })
+        .map(|pair| Link { pair, weight: 1 })
         .collect()
 }
 

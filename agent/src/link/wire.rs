@@ -1,11 +1,11 @@
 //! Converts between the stream's protobuf messages and the core's types.
 
-use mete_model::{AgentId, Code, TaskSpec, GrantId, RolePath, Span};
+use mete_model::{AgentId, Code, GrantId, RolePath, Span, TaskSpec};
 use mete_proto::agent::v1 as wire;
 use mete_proto::agent::v1::{agent_message, master_message};
 use mete_proto::convert::{
-    At, Faults, read_spec, read_resources, read_run_ref, read_size, whole,
-    write_status, write_inventory, write_phase, write_run_ref,
+    At, Faults, read_resources, read_run_ref, read_size, read_spec, whole, write_inventory,
+    write_phase, write_run_ref, write_status,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -252,9 +252,7 @@ fn read_starts(start: wire::StartTasks) -> Vec<Event> {
     let specs: Vec<Result<Arc<TaskSpec>, Faults>> = start
         .specs
         .into_iter()
-        .map(|spec| {
-            whole(|faults| read_spec(spec, At::root("spec"), faults)).map(Arc::new)
-        })
+        .map(|spec| whole(|faults| read_spec(spec, At::root("spec"), faults)).map(Arc::new))
         .collect();
     start
         .tasks

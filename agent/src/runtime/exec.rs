@@ -15,10 +15,7 @@ use crate::cgroup::{Controller, TaskCgroup};
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Writes the files of the launch beside the task's log, and returns the launch that uses them.
-pub(super) fn prepare(
-    launch: &Launch,
-    cgroup: &TaskCgroup,
-) -> io::Result<Launch> {
+pub(super) fn prepare(launch: &Launch, cgroup: &TaskCgroup) -> io::Result<Launch> {
     let mut prepared = launch.clone();
     let exec = std::mem::take(&mut prepared.exec);
     let files = launch.log_directory.with_file_name("files");

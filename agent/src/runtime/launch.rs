@@ -186,8 +186,8 @@ fn in_directory(
     if let Some(grant) = &launch.grant {
         write_grant(grant).map_err(at("write the grant file"))?;
     }
-    let prepared = (!launch.exec.is_empty() || held.has_steps)
-        .then(|| exec::prepare(launch, cgroup));
+    let prepared =
+        (!launch.exec.is_empty() || held.has_steps).then(|| exec::prepare(launch, cgroup));
     let prepared = prepared
         .transpose()
         .map_err(at("write the task's script"))?;

@@ -190,7 +190,7 @@ impl Launch {
             volumes: own.join("volumes").join(run.as_str()),
             run,
             command,
- exec: mete_model::task::Exec::default(),
+            exec: mete_model::task::Exec::default(),
             environment: BTreeMap::new(),
             working_directory: own.join("work"),
             make_working_directory: true,

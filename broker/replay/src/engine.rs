@@ -201,7 +201,7 @@ fn add_missing_roles(
         &[ScenarioAction::Roles {
             roles,
             root: RootPatch::default(),
-calendar: Default::default(),
+            calendar: Default::default(),
         }],
     )?;
     let names: Vec<&str> = missing.iter().map(|role| role.as_str()).collect();

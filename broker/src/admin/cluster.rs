@@ -86,7 +86,8 @@ impl LoopStatus {
 /// A limit on `gpu` does not hold for pods while Kubernetes' GPUs are only counted.
 fn unenforced_gpu_limit(state: &mete_state::State) -> Option<String> {
     let counted = format!("dev/{}", mete_proto::kubelet::devices::UNENFORCED);
-    let is_gpu = |kind: &mete_model::quota::Kind| kind.to_string().split('/').take(2).eq(["dev", "gpu"]);
+    let is_gpu =
+        |kind: &mete_model::quota::Kind| kind.to_string().split('/').take(2).eq(["dev", "gpu"]);
     if !counted.parse().is_ok_and(|it| state.capacity_of(&it) > 0) {
         return None;
     }

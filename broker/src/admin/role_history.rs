@@ -34,10 +34,7 @@ pub(super) fn of_role(
 }
 
 /// The root before and after.
-pub(super) fn of_root(
-    before: &RootQuota,
-    after: &RootQuota,
-) -> wire::RoleEdit {
+pub(super) fn of_root(before: &RootQuota, after: &RootQuota) -> wire::RoleEdit {
     wire::RoleEdit {
         path: ROOT.to_owned(),
         root_before: Some(write_root_quota(before)),
@@ -52,11 +49,7 @@ fn row(edit: &RoleEdit) -> wire::RoleChanged {
             path,
             before,
             after,
-        } => of_role(
-            path,
-            before.as_ref(),
-            after.as_ref(),
-        ),
+        } => of_role(path, before.as_ref(), after.as_ref()),
         Edited::Root { before, after } => of_root(before, after),
     };
     wire::RoleChanged {

@@ -220,9 +220,7 @@ pub fn role(state: &State, role: &Role, sums: &RoleSums<'_>) -> wire::Role {
     wire::Role {
         path: role.path.as_str().to_owned(),
         weight_milli: role.quota.weight_milli,
-        quota: Some(mete_proto::convert::write_role_quota(
-            &role.quota,
-        )),
+        quota: Some(mete_proto::convert::write_role_quota(&role.quota)),
         used: Some(amounts(&state.used_by_role(&role.path))),
         offered: None,
         frameworks: names
@@ -318,7 +316,13 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
         agent_state_since_ms: unready_agent.map_or(0, |agent| agent.since.0),
         user: run.spec.user.clone(),
         command: command(&run.spec),
- files: run.spec.exec.files.iter().map(|it| it.name.clone()).collect(),
+        files: run
+            .spec
+            .exec
+            .files
+            .iter()
+            .map(|it| it.name.clone())
+            .collect(),
         replace_after_ms: partition.replace_after.map_or(0, |after| after.0),
         keep: partition.keep.word().to_owned(),
         stop_if_silent_ms: partition.stop_if_silent.map_or(0, |silence| silence.0),
@@ -335,8 +339,13 @@ pub fn task(state: &State, run: &Run) -> wire::Task {
 fn command(spec: &mete_model::TaskSpec) -> Vec<String> {
     let exec = &spec.exec;
     let mete = exec.mete.first().map(|_| "mete".to_owned());
-    let words = exec.mete.iter().chain(exec.script.as_ref().map(|it| &it.name));
-    mete.into_iter().chain(words.chain(&spec.command).cloned()).collect()
+    let words = exec
+        .mete
+        .iter()
+        .chain(exec.script.as_ref().map(|it| &it.name));
+    mete.into_iter()
+        .chain(words.chain(&spec.command).cloned())
+        .collect()
 }
 
 /// `namespace/name`, if the run is a Kubernetes pod.

@@ -1,12 +1,11 @@
 //! Encodes commands as log entries and decodes them.
 
 use mete_model::quota::TicketId;
-use mete_model::{AgentId, Status, FrameworkId, RunId, Span, Timestamp};
+use mete_model::{AgentId, FrameworkId, RunId, Span, Status, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_claim, read_cost, read_inventory, read_phase, read_role,
-    read_role_change, read_root_patch, read_run, read_size, write_claim,
-    write_cost, write_inventory, write_phase, write_run, write_root_patch, write_size,
-    write_role_change,
+    At, Faults, read_claim, read_cost, read_inventory, read_phase, read_role, read_role_change,
+    read_root_patch, read_run, read_size, write_claim, write_cost, write_inventory, write_phase,
+    write_role_change, write_root_patch, write_run, write_size,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::stored_command::Command as Stored;
@@ -661,7 +660,10 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
 }
 
 fn put_change_roles(change: &ChangeRoles) -> stored::StoredChangeRoles {
-    let roles = change.roles.iter().map(|(path, patch)| write_role_change(path, patch.as_ref()));
+    let roles = change
+        .roles
+        .iter()
+        .map(|(path, patch)| write_role_change(path, patch.as_ref()));
     let root = write_root_patch(&change.root);
     stored::StoredChangeRoles {
         roles: roles.collect(),

@@ -11,8 +11,8 @@
 use std::sync::Arc;
 
 use mete_model::TaskSpec;
-use mete_proto::internal::v1::{SnapshotPart, SnapshotPiece};
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
+use mete_proto::internal::v1::{SnapshotPart, SnapshotPiece};
 use mete_proto::types::v1 as wire;
 use mete_state::Part;
 use prost::Message;

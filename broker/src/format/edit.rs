@@ -1,7 +1,9 @@
 //! The stored form of role history entries.
 
 use mete_model::Timestamp;
-use mete_proto::convert::{At, Faults, read_role, read_role_quota, read_root_quota, write_role_quota, write_root_quota};
+use mete_proto::convert::{
+    At, Faults, read_role, read_role_quota, read_root_quota, write_role_quota, write_root_quota,
+};
 use mete_proto::internal::v1 as stored;
 use mete_proto::types::v1 as wire;
 use mete_state::{Edited, RoleEdit};

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use mete_model::{Resources, RunId, TaskId};
 use mete_proto::convert::{
-    At, Faults, read_spec, read_resources, read_role, write_spec,
-    write_resources, write_run,
+    At, Faults, read_resources, read_role, read_spec, write_resources, write_run, write_spec,
 };
 use mete_proto::internal::v1 as stored;
 use mete_state::command::{Launch, LaunchTask, LaunchTogether};
@@ -148,7 +147,7 @@ pub(super) fn read_launch(launch: stored::StoredLaunch, faults: &mut Faults) -> 
                 .map_err(|error| faults.add(at.field("task"), error))
                 .ok()?;
             let spec = at_position(&specs, task.spec, at.field("spec"), faults)?;
- let (spec, labels) = super::migrate::launch(spec, task.labels);
+            let (spec, labels) = super::migrate::launch(spec, task.labels);
             Some(LaunchTask {
                 run: RunId::new(task_id, task.attempt),
                 claim,

@@ -9,7 +9,10 @@ use mete_proto::convert::migrate;
 pub(super) use migrate::status_details;
 
 /// The spec and the labels of a launch or a run.
-pub(super) fn launch(spec: &Arc<TaskSpec>, mut labels: BTreeMap<String, String>) -> (Arc<TaskSpec>, BTreeMap<String, String>) {
+pub(super) fn launch(
+    spec: &Arc<TaskSpec>,
+    mut labels: BTreeMap<String, String>,
+) -> (Arc<TaskSpec>, BTreeMap<String, String>) {
     let mut spec = Arc::clone(spec);
     migrate::launch(&mut spec, &mut labels);
     (spec, labels)

@@ -202,11 +202,12 @@ fn decode_piece(
     interned: &mut HashSet<Arc<TaskSpec>>,
     digest: &mut Digest,
 ) -> Result<(Vec<Part>, Option<u64>), FormatError> {
-    let mut piece = stored::SnapshotPiece::decode(bytes).map_err(|source| FormatError::Damaged {
-        what: WHAT,
-        size: bytes.len(),
-        source,
-    })?;
+    let mut piece =
+        stored::SnapshotPiece::decode(bytes).map_err(|source| FormatError::Damaged {
+            what: WHAT,
+            size: bytes.len(),
+            source,
+        })?;
     check_format(WHAT, piece.format, SNAPSHOT_FORMAT)?;
     digest.add_piece(&mut piece);
     let total = piece.total;

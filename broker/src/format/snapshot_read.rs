@@ -4,10 +4,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use mete_model::quota::{RoleQuota, TicketId};
-use mete_model::{TaskSpec, GrantId, RunId, Span, TaskId, Timestamp};
+use mete_model::{GrantId, RunId, Span, TaskId, TaskSpec, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_claim, read_claim_id, read_spec, read_inventory, read_phase,
-    read_resources, read_role, read_role_quota, read_root_quota, read_run, read_size, read_terms,
+    At, Faults, read_claim, read_claim_id, read_inventory, read_phase, read_resources, read_role,
+    read_role_quota, read_root_quota, read_run, read_size, read_spec, read_terms,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;
@@ -289,7 +289,7 @@ fn read_one_run(
         Some(kill) => Some(Box::new(read_kill(kill, at.field("kill"), faults)?)),
     };
     let spec = at_position(specs, record.spec, at.field("spec"), faults)?;
- let (spec, labels) = super::migrate::launch(spec, record.labels);
+    let (spec, labels) = super::migrate::launch(spec, record.labels);
     Some(Run {
         framework: framework(&record.framework, at.field("framework"), faults)?,
         agent: agent(&record.agent, at.field("agent"), faults)?,

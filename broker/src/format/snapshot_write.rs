@@ -5,8 +5,8 @@ use std::sync::Arc;
 use mete_model::TaskSpec;
 use mete_model::quota::{RoleQuota, RootQuota};
 use mete_proto::convert::{
-    write_claim, write_spec, write_inventory, write_phase, write_resources,
-    write_role_quota, write_root_quota, write_run, write_size, write_terms,
+    write_claim, write_inventory, write_phase, write_resources, write_role_quota, write_root_quota,
+    write_run, write_size, write_spec, write_terms,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::internal::v1::snapshot_part::Part as Stored;

@@ -1,9 +1,9 @@
 //! The stored form of task statuses. It leaves out the ids that the enclosing message holds.
 
-use mete_model::{Status, RunId, StatusSource, Timestamp};
+use mete_model::{RunId, Status, StatusSource, Timestamp};
 use mete_proto::convert::{
-    At, Faults, read_exit, read_phase, read_run, read_usage, write_exit,
-    write_phase, write_run, write_status_details, write_usage,
+    At, Faults, read_exit, read_phase, read_run, read_usage, write_exit, write_phase, write_run,
+    write_status_details, write_usage,
 };
 use mete_proto::internal::v1 as stored;
 use mete_proto::types::v1 as wire;
@@ -11,11 +11,7 @@ use mete_proto::types::v1 as wire;
 use super::read::code;
 
 /// Stores a status. `framework` is an index into the enclosing message's list.
-pub(super) fn put_status(
-    status: &Status,
-    framework: u32,
-    with_run: bool,
-) -> stored::StoredStatus {
+pub(super) fn put_status(status: &Status, framework: u32, with_run: bool) -> stored::StoredStatus {
     stored::StoredStatus {
         framework,
         run: with_run.then(|| write_run(&status.run)),
@@ -52,7 +48,8 @@ pub(super) fn read_status(
     } else {
         Some(code(&status.reason, at.field("reason"), faults)?)
     };
-    let details = super::migrate::status_details(status.details.as_deref(), &status.reason, &status.message);
+    let details =
+        super::migrate::status_details(status.details.as_deref(), &status.reason, &status.message);
     Some(Status {
         run,
         sequence: status.sequence,
@@ -65,7 +62,7 @@ pub(super) fn read_status(
         usage: read_usage(status.usage, at.field("usage"), faults)?,
         coalesced: status.coalesced,
         resized: status.resized,
-details,
+        details,
     })
 }
 

@@ -18,7 +18,7 @@ pub mod replacements;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use mete_model::{AgentId, Code, Status, FrameworkId, Inventory, RunId, Span, Timestamp};
+use mete_model::{AgentId, Code, FrameworkId, Inventory, RunId, Span, Status, Timestamp};
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::agent::v1::{MasterBeacon, Redirect, Welcome};
 use mete_proto::convert::write_run_ref;

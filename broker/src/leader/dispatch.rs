@@ -8,12 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::quota::TicketId;
-use mete_model::{AgentId, Status, FrameworkId, RunId};
+use mete_model::{AgentId, FrameworkId, RunId, Status};
 use mete_proto::agent::v1 as agent_wire;
 use mete_proto::agent::v1::master_message::Message;
-use mete_proto::convert::{
-    write_spec, write_resources, write_run, write_run_ref, write_size,
-};
+use mete_proto::convert::{write_resources, write_run, write_run_ref, write_size, write_spec};
 use mete_proto::framework::v1 as framework_wire;
 use mete_proto::types::v1::RunRef;
 use mete_state::{AgentCondition, Effect, Run, State};

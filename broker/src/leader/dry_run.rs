@@ -18,7 +18,11 @@ use std::sync::Arc;
 use mete_model::calendar::{CalendarPatch, MAINTENANCE_NOTICE};
 use mete_model::device::WHOLE;
 use mete_model::quota::Cause;
-use mete_model::{AgentId, Claim, ClaimId, Code, DeviceWant, TaskSpec, Status, FrameworkId, MilliCpu, Offer, OfferId, Resources, RolePath, RunId, Shape, Span, StatusSource, TaskId, TaskPhase, Timestamp, fit_on};
+use mete_model::{
+    AgentId, Claim, ClaimId, Code, DeviceWant, FrameworkId, MilliCpu, Offer, OfferId, Resources,
+    RolePath, RunId, Shape, Span, Status, StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
+    fit_on,
+};
 use mete_state::limits::ITEMS_OF_A_CALL;
 use mete_state::{
     Caller, ChangeRoles, Command, Part, Preview, Rejection, Run, Stamped, State, TicketPhase,
@@ -519,7 +523,8 @@ fn spec_of(claim: &Claim) -> Arc<TaskSpec> {
         .job()
         .map(|_| mete_model::PreemptionCost::default().priority(claim.priority));
     let user = claim.terms.job().map(|it| it.user.clone());
- spec.labels.extend(user.map(|it| (mete_model::task::USER_LABEL.to_owned(), it)));
+    spec.labels
+        .extend(user.map(|it| (mete_model::task::USER_LABEL.to_owned(), it)));
     Arc::new(spec)
 }
 
@@ -536,8 +541,8 @@ fn status(run: &Run, phase: TaskPhase, at: Timestamp) -> Status {
         usage: None,
         coalesced: false,
         resized: 0,
-details: Default::default(),
-}
+        details: Default::default(),
+    }
 }
 
 /// The shape that would request these resources.

@@ -3,7 +3,7 @@
 //! The check runs `State::check` under a panic guard. A command that panics is refused and never
 //! logged, because a panic on apply would stop every master on every restart.
 
-use mete_model::{Code};
+use mete_model::Code;
 use mete_state::{Caller, Command, Preview, Stamped, State, Verdict};
 
 use crate::guard;

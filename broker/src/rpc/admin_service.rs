@@ -10,8 +10,8 @@ use mete_model::{Code, OfferId, Span};
 use mete_proto::admin::v1 as wire;
 use mete_proto::admin::v1::admin_service_server::AdminService;
 use mete_proto::convert::{
-    At, Faults, read_amount, read_role, read_role_change, read_roles,
-    read_root_patch, read_run_ref, read_text,
+    At, Faults, read_amount, read_role, read_role_change, read_roles, read_root_patch,
+    read_run_ref, read_text,
 };
 use mete_proto::types::v1::{CalendarChange, RoleChange, RootQuota};
 use mete_state::DesiredMembership::{Learner, Leaving, Voter};

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use mete_allocator::view::ImageId;
 use mete_client::Caller;
-use mete_model::{AgentId, Code, Status as RunStatus, FrameworkId, NodeKey};
+use mete_model::{AgentId, Code, FrameworkId, NodeKey, Status as RunStatus};
 use mete_proto::agent::v1 as wire;
 use mete_proto::agent::v1::agent_service_server::AgentService;
 use mete_proto::convert::{
-    At, Faults, read_status, read_inventory, read_phase, read_run_ref, read_text, whole,
+    At, Faults, read_inventory, read_phase, read_run_ref, read_status, read_text, whole,
 };
 use mete_state::command::{AdmitAgent, HeldRun};
 use tokio::sync::SemaphorePermit;

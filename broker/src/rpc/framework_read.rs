@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use mete_model::quota::TicketId;
 use mete_model::task::NODE_OVERHEAD;
-use mete_proto::convert::migrate::RESERVED_LABELS;
 use mete_model::{Counters, Resources, RunId, Span};
+use mete_proto::convert::migrate::RESERVED_LABELS;
 use mete_proto::convert::{
     At, Faults, check_framework_name, read_agent, read_claim_id, read_claims, read_cost,
-    read_submitted_spec, read_framework, read_labels, read_offer_id, read_resources, read_role,
-    read_roles, read_run, read_size, read_span, read_text, whole,
+    read_framework, read_labels, read_offer_id, read_resources, read_role, read_roles, read_run,
+    read_size, read_span, read_submitted_spec, read_text, whole,
 };
 use mete_proto::framework::v1 as wire;
 use mete_proto::types::v1 as types;
@@ -250,7 +250,11 @@ fn launches(
         return None;
     }
     let list = At::root("specs");
-    let overhead = Vec::from_iter(specs.iter().map(|it| it.details.as_ref()?.node_overhead.clone()));
+    let overhead = Vec::from_iter(
+        specs
+            .iter()
+            .map(|it| it.details.as_ref()?.node_overhead.clone()),
+    );
     let specs: Vec<Option<Arc<mete_model::TaskSpec>>> = specs
         .into_iter()
         .enumerate()

@@ -7,7 +7,7 @@ use mete_client::security::CLUSTER_PRINCIPAL;
 use mete_client::security::rights::{RightsExt as _, is_within};
 use mete_client::security::wire::{MemberKind, Profile, Rank, Rights};
 use mete_model::task::{NODE_OVERHEAD, Trust};
-use mete_model::{TaskSpec, FrameworkId, RolePath};
+use mete_model::{FrameworkId, RolePath, TaskSpec};
 use mete_state::State;
 use tonic::Status;
 

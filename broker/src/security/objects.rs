@@ -193,7 +193,7 @@ pub(crate) fn redact<'a>(caller: &Caller, rows: impl IntoIterator<Item = &'a mut
             && !caller.acts_for(&task.user)
         {
             task.command.clear();
- task.files.clear();
+            task.files.clear();
             task.message.clear();
             task.details = None;
         }

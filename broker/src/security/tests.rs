@@ -12,7 +12,7 @@ use mete_client::security::wire::{
 };
 use mete_model::container::{ContainerGroup, KUBELET_HANDLER};
 use mete_model::quota::{Band, RolePatch};
-use mete_model::{AgentId, TaskSpec, Resources, RolePath, Timestamp};
+use mete_model::{AgentId, Resources, RolePath, TaskSpec, Timestamp};
 use mete_state::{ChangeRoles, Command, Drain, Stamped, State};
 
 use super::{edits, frameworks, objects, records, review};

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use mete_model::policy::Scope;
-use mete_model::{Code, Status, Span, TaskPhase, Timestamp};
+use mete_model::{Code, Span, Status, TaskPhase, Timestamp};
 
 pub use crate::account::{Account, Amounts};
 use crate::bill::{Bill, BudgetMeter};

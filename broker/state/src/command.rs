@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use mete_model::quota::{Cause, RolePatch, RootPatch, TicketId};
 use mete_model::{
-    AgentId, Claim, ClaimId, TaskSpec, Status, FrameworkId, Inventory, NodeKey,
-    PreemptionCost, Resources, RolePath, RunId, Size, Span, TaskPhase, Timestamp,
+    AgentId, Claim, ClaimId, FrameworkId, Inventory, NodeKey, PreemptionCost, Resources, RolePath,
+    RunId, Size, Span, Status, TaskPhase, TaskSpec, Timestamp,
 };
 
 use crate::access::AccessWrite;

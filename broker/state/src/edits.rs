@@ -50,7 +50,12 @@ impl RoleEdit {
         let lists = |it: &Sharing| [it.nodes.len(), it.pool.len(), it.usage_weights.len()];
         let lengths: Vec<usize> = match &self.what {
             Edited::Role { before, after, .. } => (before.iter().chain(after))
-                .flat_map(|it| [[it.guarantee.len(), it.reserve.len(), it.limit.len()], lists(&it.sharing)])
+                .flat_map(|it| {
+                    [
+                        [it.guarantee.len(), it.reserve.len(), it.limit.len()],
+                        lists(&it.sharing),
+                    ]
+                })
                 .flatten()
                 .collect(),
             Edited::Root { before, after } => ([before, after].into_iter())

@@ -3,9 +3,8 @@
 //! A kubelet starts and resizes pods without asking mete. The ledger records them even if they do
 //! not fit, so that what they use is not granted again.
 
-
 use mete_model::container::KUBELET_HANDLER;
-use mete_model::{AgentId, TaskSpec, Resources};
+use mete_model::{AgentId, Resources, TaskSpec};
 
 use crate::KUBELET_LEVEL;
 use crate::record::Run;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use mete_model::constraints::{NODE, Predicate, TAINT, Test, Toleration};
 use mete_model::policy::{JobRules, JobSize, Key, Policy, Scope, ScopeKind, Submission, Violation};
 use mete_model::quota::{Band, Charge, Kind};
-use mete_model::{ClaimTerms, Claim, FrameworkId, RolePath, Span, Terms};
+use mete_model::{Claim, ClaimTerms, FrameworkId, RolePath, Span, Terms};
 
 use crate::POLICY_LEVEL;
 use crate::cap_ledger::rules_of;

@@ -7,7 +7,10 @@ use std::sync::Arc;
 
 use mete_model::quota::{RoleQuota, RootQuota, TicketId};
 use mete_model::task::KILL_GRACE;
-use mete_model::{AgentId, Claim, ClaimId, Code, TaskSpec, Status, FrameworkId, GrantId, Inventory, NodeKey, PreemptionCost, Resources, RolePath, RunId, Size, Span, TaskPhase, Terms, Timestamp};
+use mete_model::{
+    AgentId, Claim, ClaimId, Code, FrameworkId, GrantId, Inventory, NodeKey, PreemptionCost,
+    Resources, RolePath, RunId, Size, Span, Status, TaskPhase, TaskSpec, Terms, Timestamp,
+};
 
 use crate::command::{AgentCondition, DesiredMembership, FrameworkSettings};
 use crate::deactivation::{Activity, Deactivation};

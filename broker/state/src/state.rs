@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use mete_model::quota::{Band, Charge, RootQuota};
 use mete_model::{
-    AgentId, ClaimId, Status, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId,
+    AgentId, ClaimId, FrameworkId, Inventory, NodeKey, Resources, RolePath, RunId, Status,
     Timestamp,
 };
 
@@ -464,12 +464,7 @@ impl State {
 
     /// One status of a run, if it is still stored.
     #[must_use]
-    pub fn status(
-        &self,
-        framework: FrameworkId,
-        run: &RunId,
-        sequence: u64,
-    ) -> Option<&Status> {
+    pub fn status(&self, framework: FrameworkId, run: &RunId, sequence: u64) -> Option<&Status> {
         let statuses = &self.run(framework, run)?.statuses;
         statuses.iter().find(|status| status.sequence == sequence)
     }

@@ -3,7 +3,7 @@
 use mete_proto::admin::v1::GpuRow;
 
 use crate::command::Client;
-use crate::error::{ Outcome};
+use crate::error::Outcome;
 use crate::output::display;
 
 /// All GPUs, by node and number.

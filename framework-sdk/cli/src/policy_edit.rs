@@ -5,7 +5,7 @@ use mete_model::policy::Edit;
 use mete_proto::admin::v1::{EditPolicyRequest, EditPolicyResponse};
 
 use crate::command::Client;
-use crate::error::{ Outcome};
+use crate::error::Outcome;
 use crate::people;
 
 /// Makes all the edits or none.

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_proto::release::{is_too_old, series};
 use mete_proto::admin::v1::{Filter, GetRaftResponse, Kind, Master, Node};
+use mete_proto::release::{is_too_old, series};
 
 use crate::command::Client;
 use crate::error::{CliError, Outcome};
@@ -38,10 +38,7 @@ pub async fn gather(
     let raft = raft(client).await?;
     let mut health = ClusterHealth::default();
     for (master, status) in local_statuses(&raft).await {
-        if status
-            .as_ref()
-            .is_ok_and(|it| it.space_low())
-        {
+        if status.as_ref().is_ok_and(|it| it.space_low()) {
             health.low_on_space.insert(master.id);
         }
         if let Err(CliError { message, .. }) = status {
@@ -201,11 +198,7 @@ fn releases(health: &ClusterHealth) -> Check {
         health.raft.level,
     );
     let masters: Vec<(u64, u64)> = of_masters.iter().filter_map(|it| series(it)).collect();
-    let agents: Vec<(u64, u64)> = health
-        .releases
-        .keys()
-        .filter_map(|it| series(it))
-        .collect();
+    let agents: Vec<(u64, u64)> = health.releases.keys().filter_map(|it| series(it)).collect();
     let (oldest, newest) = (masters.iter().min(), masters.iter().max());
     let is_ahead = agents.iter().max() > oldest && oldest.is_some();
     let is_behind = newest.is_some_and(|it| agents.iter().any(|agent| is_too_old(*agent, *it)));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use mete_sdk::{Launch, FreeAgent, RunId, Shape};
+use mete_sdk::{FreeAgent, Launch, RunId, Shape};
 use serde::Serialize;
 
 use crate::error::Refusal;

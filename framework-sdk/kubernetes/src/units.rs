@@ -11,8 +11,8 @@ use mete_proto::kubelet::devices::{
     DOMAIN, DRA_NAME, RESOURCE, SLICES, UNENFORCED, is_gpu, resource_of,
 };
 use mete_sdk::model::constraints::POD_ONLY;
-use mete_sdk::model::task::KubeletGpus;
 use mete_sdk::model::device::WHOLE;
+use mete_sdk::model::task::KubeletGpus;
 use mete_sdk::model::{ClassPath, Device, DeviceWant};
 use mete_sdk::{Claim, Resources, Shape};
 

@@ -578,8 +578,8 @@ fn infers_exit_codes_without_the_agent() {
             coalesced: false,
             agent: None,
             claim: None,
-details: Default::default(),
-};
+            details: Default::default(),
+        };
         let inputs = StatusInputs {
             group: None,
             update: Some(&update),

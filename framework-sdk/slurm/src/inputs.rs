@@ -1,6 +1,5 @@
 //! The environment variables that set options.
 
-
 use super::table::{ALL, Commands, SALLOC, SBATCH, SRUN};
 use crate::table::Command;
 
@@ -43,7 +42,10 @@ const INPUTS: [(Commands, &str); 10] = [
          task-epilog task-prolog unbuffered=UNBUFFEREDIO wait x11=METE_X11",
     ),
     (SRUN | SALLOC, "tres-bind tres-per-task"),
-    (SRUN, "cpus-per-task error=SRUN_ERROR gpu-bind gpus-per-task input=SRUN_INPUT output=SRUN_OUTPUT"),
+    (
+        SRUN,
+        "cpus-per-task error=SRUN_ERROR gpu-bind gpus-per-task input=SRUN_INPUT output=SRUN_OUTPUT",
+    ),
 ];
 
 /// The options that `command` reads from the environment, with their variables.

@@ -147,8 +147,7 @@ impl Options {
     }
 
     fn set(&mut self, name: &'static str, value: &str, source: Source) -> Result<(), String> {
-        if let Some(plain) = expand_tres(name, value)
-        {
+        if let Some(plain) = expand_tres(name, value) {
             let mut plain = plain.into_iter();
             return plain.try_for_each(|(name, value)| self.set(name, &value, source.clone()));
         }

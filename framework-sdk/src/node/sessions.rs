@@ -277,11 +277,7 @@ impl NodeClient {
     /// # Errors
     /// [`Error::Refused`] with `ALREADY_TERMINAL` if the task has ended, or `UNSUPPORTED` if an
     /// older release started it.
-    pub async fn steps(
-        &self,
-        framework_id: &str,
-        run: &RunId,
-    ) -> Result<mete_model::task::Steps> {
+    pub async fn steps(&self, framework_id: &str, run: &RunId) -> Result<mete_model::task::Steps> {
         let run = Some(reference(framework_id, run));
         let answer = self.client().await?.steps(pb::StepsRequest { run }).await;
         let steps = answer

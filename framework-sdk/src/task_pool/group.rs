@@ -415,8 +415,8 @@ mod tests {
             coalesced: false,
             agent: None,
             claim: None,
-details: Default::default(),
-}
+            details: Default::default(),
+        }
     }
 
     #[test]

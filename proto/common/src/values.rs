@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use mete_model::constraints::DevicePredicate;
-use mete_model::task::DiskIo;
 use mete_model::quantity::LARGEST;
 use mete_model::quota::{Band, CountedName, HUNDRED_PERCENT, Kind, ReclaimPolicy};
+use mete_model::task::DiskIo;
 use mete_model::text::BadText;
 use mete_model::{Bytes, MilliCpu, Span};
 

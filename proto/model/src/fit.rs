@@ -25,7 +25,7 @@ use crate::ports::{PortSet, PortWant};
 use crate::quantity::{Bytes, MilliCpu};
 use crate::reason::Code;
 use crate::resources::Resources;
-use crate::topology::{Link, Level, Local, Topology};
+use crate::topology::{Level, Link, Local, Topology};
 
 /// Why a shape does not fit: the first thing that is short.
 #[derive(Clone, Debug, PartialEq, Eq)]

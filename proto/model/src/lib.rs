@@ -59,7 +59,9 @@ pub use quantity::{Bytes, DeviceMilli, MilliCpu};
 pub use reason::Code;
 pub use resources::{Enforcement, Inventory, Resources};
 pub use size::{ContainerSize, GroupSize, Size};
-pub use task::{Exit, PreemptionCost, Status, StatusDetails, StatusSource, TaskPhase, TaskSpec, Usage};
+pub use task::{
+    Exit, PreemptionCost, Status, StatusDetails, StatusSource, TaskPhase, TaskSpec, Usage,
+};
 pub use terms::{ClaimTerms, JobTerms, Sets, Switches, Terms};
 pub use time::{Span, Timestamp};
 pub use topology::{Align, Layout, Level, Local, NodeMemory, Pages, Topology};

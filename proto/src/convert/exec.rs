@@ -33,7 +33,11 @@ fn read_file(file: wire::TaskFile, at: At<'_>, faults: &mut Faults) -> Option<Ta
         faults.add(at, "must not set both 'text' and 'data'");
         return None;
     }
-    let content = if data.is_empty() { text.into() } else { Vec::from(data) };
+    let content = if data.is_empty() {
+        text.into()
+    } else {
+        Vec::from(data)
+    };
     if content.contains(&0) {
         faults.add(at, "must not contain NUL bytes");
         return None;

@@ -58,8 +58,9 @@ pub use ownership::{read_ownership, write_ownership};
 pub use ports::write_ports;
 pub use quantity::{read_amount, read_count, read_span};
 pub use quota::{
-    read_band, read_role_change, read_role_patch, read_role_quota, read_root_patch, read_root_quota, read_scalar_settings, write_band, write_role_change,
-    write_role_patch, write_role_quota, write_root_patch, write_root_quota,
+    read_band, read_role_change, read_role_patch, read_role_quota, read_root_patch,
+    read_root_quota, read_scalar_settings, write_band, write_role_change, write_role_patch,
+    write_role_quota, write_root_patch, write_root_quota,
 };
 pub use resources::{read_resources, write_resources};
 pub use shape::{read_shape, write_shape};
@@ -70,7 +71,9 @@ pub use status::{
     read_exit, read_phase, read_source, read_status, read_usage, write_exit, write_phase,
     write_status, write_usage,
 };
-pub use status_details::{read_exec_failure, read_status_details, write_exec_failure, write_status_details};
+pub use status_details::{
+    read_exec_failure, read_status_details, write_exec_failure, write_status_details,
+};
 pub use steps::{read_step, read_steps, write_step, write_steps};
 pub use task::{read_spec, read_submitted_spec, write_spec};
 pub use terms::{read_terms, write_terms};

@@ -11,7 +11,11 @@ const DNS_POLICIES: [(DnsPolicy, i32); 2] = [
     (DnsPolicy::Node, wire::DnsPolicy::Node as i32),
 ];
 
-pub(super) fn read_pod(pod: wire::PodDetails, at: At<'_>, faults: &mut Faults) -> Option<PodDetails> {
+pub(super) fn read_pod(
+    pod: wire::PodDetails,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<PodDetails> {
     let mut read = PodDetails::default();
     (read.name, read.namespace, read.uid) = (pod.name, pod.namespace, pod.uid);
     read.dns = value_in(&DNS_POLICIES, pod.dns);

@@ -3,8 +3,8 @@
 
 use mete_model::quota::sharing::SharingPatch;
 use mete_model::quota::{
-    Amounts, AmountsPatch, Band, CountedName, Kind, Percentages, ReclaimPolicy, RolePatch, RoleQuota, RootPatch,
-    RootQuota,
+    Amounts, AmountsPatch, Band, CountedName, Kind, Percentages, ReclaimPolicy, RolePatch,
+    RoleQuota, RootPatch, RootQuota,
 };
 use mete_model::{Counts, RolePath, Span};
 
@@ -129,7 +129,11 @@ pub fn write_role_patch(patch: &RolePatch) -> wire::RoleQuota {
 }
 
 /// Reads a role's full quota.
-pub fn read_role_quota(quota: wire::RoleQuota, at: At<'_>, faults: &mut Faults) -> Option<RoleQuota> {
+pub fn read_role_quota(
+    quota: wire::RoleQuota,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<RoleQuota> {
     // A patch cannot carry the marks of inherited settings.
     let sharing = read_sharing(quota.sharing.as_deref(), at, faults)?.into();
     let read = read_role_patch(quota, at, faults)?.applied_to(&RoleQuota::default());
@@ -170,7 +174,7 @@ pub fn read_root_patch(
     Some(RootPatch {
         overcommit: root.overcommit,
         counted: read_amounts(root.counted, at.field("counted"), faults)?,
- sharing: read_sharing_patch(root.sharing.as_deref(), at, faults)?,
+        sharing: read_sharing_patch(root.sharing.as_deref(), at, faults)?,
     })
 }
 
@@ -180,13 +184,17 @@ pub fn write_root_patch(patch: &RootPatch) -> wire::RootQuota {
     wire::RootQuota {
         overcommit: patch.overcommit,
         counted: write_amounts(&patch.counted),
- sharing: write_sharing_patch(&patch.sharing),
+        sharing: write_sharing_patch(&patch.sharing),
         ..wire::RootQuota::default()
     }
 }
 
 /// Reads the root's full quota.
-pub fn read_root_quota(root: Option<wire::RootQuota>, at: At<'_>, faults: &mut Faults) -> Option<RootQuota> {
+pub fn read_root_quota(
+    root: Option<wire::RootQuota>,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<RootQuota> {
     let patch = read_root_patch(root.unwrap_or_default(), at, faults)?;
     Some(patch.applied_to(&RootQuota::default()))
 }
@@ -197,7 +205,7 @@ pub fn write_root_quota(root: &RootQuota) -> wire::RootQuota {
     write_root_patch(&RootPatch {
         overcommit: Some(root.overcommit),
         counted: set(&root.counted),
- sharing: SharingPatch::to(&root.sharing),
+        sharing: SharingPatch::to(&root.sharing),
     })
 }
 

@@ -2,9 +2,9 @@
 
 use mete_model::task::{StepRecord, StepState, Steps};
 
-use super::status_details::{number_in, value_in};
 use super::faults::{At, whole};
 use super::status::{read_exit, write_exit};
+use super::status_details::{number_in, value_in};
 use crate::types::v1 as wire;
 
 const STATES: [(StepState, i32); 7] = [

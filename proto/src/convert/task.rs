@@ -30,7 +30,11 @@ const TRUSTS: [(Trust, i32); 2] = [
 ];
 
 /// Reads a spec from a framework, which may have at most [`LONGEST_SPEC`] bytes.
-pub fn read_submitted_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Option<TaskSpec> {
+pub fn read_submitted_spec(
+    spec: wire::TaskSpec,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<TaskSpec> {
     let size = spec.encoded_len();
     if size > LONGEST_SPEC {
         faults.add(
@@ -45,7 +49,10 @@ pub fn read_submitted_spec(spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults
 /// Reads a spec. The command must be empty for containers, and may be for scripts and simulated
 /// tasks. Commands, variables and paths must not contain NUL bytes.
 pub fn read_spec(mut spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> Option<TaskSpec> {
-    let (details_at, mut details) = (at.field("details"), *spec.details.take().unwrap_or_default());
+    let (details_at, mut details) = (
+        at.field("details"),
+        *spec.details.take().unwrap_or_default(),
+    );
     if let Some((exec, command)) = migrate::argv(&spec.command).filter(|_| details.exec.is_none()) {
         (details.exec, spec.command) = (write_exec(&exec), command.to_vec());
     }
@@ -54,10 +61,19 @@ pub fn read_spec(mut spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> O
             faults.add(details_at.field("umask"), "must be at most 0777");
             return None;
         }
-        spec.environment.insert(UMASK.to_owned(), format!("{umask:04o}"));
+        spec.environment
+            .insert(UMASK.to_owned(), format!("{umask:04o}"));
     }
-    spec.labels.extend(details.accounting_user.map(|user| (USER_LABEL.to_owned(), user)));
-    let exec = read_exec(details.exec.unwrap_or_default(), details_at.field("exec"), faults)?;
+    spec.labels.extend(
+        details
+            .accounting_user
+            .map(|user| (USER_LABEL.to_owned(), user)),
+    );
+    let exec = read_exec(
+        details.exec.unwrap_or_default(),
+        details_at.field("exec"),
+        faults,
+    )?;
     let command_at = at.field("command");
     let (command, containers) = match spec.containers {
         Some(group) if spec.command.is_empty() && exec.is_empty() => {
@@ -73,8 +89,9 @@ pub fn read_spec(mut spec: wire::TaskSpec, at: At<'_>, faults: &mut Faults) -> O
         }
         None => {
             let is_argument_list = exec.script.is_some() || !exec.mete.is_empty();
-let needs_program = !is_argument_list && (spec.fake.is_none() || !spec.command.is_empty());
-let command = read_command(spec.command, needs_program, command_at, faults);
+            let needs_program =
+                !is_argument_list && (spec.fake.is_none() || !spec.command.is_empty());
+            let command = read_command(spec.command, needs_program, command_at, faults);
             (command, Some(None))
         }
     };
@@ -94,10 +111,21 @@ let command = read_command(spec.command, needs_program, command_at, faults);
     let partition = read_partition(spec.on_unreachable, spec.stop_if_silent_ms, at, faults);
     let cpu_limit = read_cpu(spec.cpu_limit_milli, at.field("cpu_limit_milli"), faults);
     let io = read_disk_io(details.io.as_ref());
-    let io = io.check().map(|()| io).map_err(|fault| faults.add(details_at.field("io"), fault));
-    let cost = read_cost(details.preemption_cost, details_at.field("preemption_cost"), faults);
+    let io = io
+        .check()
+        .map(|()| io)
+        .map_err(|fault| faults.add(details_at.field("io"), fault));
+    let cost = read_cost(
+        details.preemption_cost,
+        details_at.field("preemption_cost"),
+        faults,
+    );
     let node_group = read_node_group(details.node_group, details_at.field("node_group"), faults);
-    let pod = read_pod(details.pod.unwrap_or_default(), details_at.field("pod"), faults);
+    let pod = read_pod(
+        details.pod.unwrap_or_default(),
+        details_at.field("pod"),
+        faults,
+    );
     Some(TaskSpec {
         command: command?,
         environment: environment?,
@@ -127,10 +155,18 @@ let command = read_command(spec.command, needs_program, command_at, faults);
     })
 }
 
-fn read_node_group(group: Option<wire::NodeGroup>, at: At<'_>, faults: &mut Faults) -> Option<Option<NodeGroup>> {
-    let is_invalid = |it: &wire::NodeGroup| !mete_model::text::is_word(&it.name, 63) || it.size == 0;
+fn read_node_group(
+    group: Option<wire::NodeGroup>,
+    at: At<'_>,
+    faults: &mut Faults,
+) -> Option<Option<NodeGroup>> {
+    let is_invalid =
+        |it: &wire::NodeGroup| !mete_model::text::is_word(&it.name, 63) || it.size == 0;
     if group.as_ref().is_some_and(is_invalid) {
-        faults.add(at, "needs a size, and a name that is a word of at most 63 bytes");
+        faults.add(
+            at,
+            "needs a size, and a name that is a word of at most 63 bytes",
+        );
         return None;
     }
     Some(group.map(|it| NodeGroup::new(it.name, it.size)))
@@ -261,7 +297,10 @@ fn write_unreachable(partition: &Partition) -> Option<wire::OnUnreachable> {
 /// Writes a spec.
 #[must_use]
 pub fn write_spec(spec: &TaskSpec) -> wire::TaskSpec {
-    let has_no_command = spec.command.is_empty() && spec.containers.is_none() && spec.exec.script.is_none() && spec.exec.mete.is_empty();
+    let has_no_command = spec.command.is_empty()
+        && spec.containers.is_none()
+        && spec.exec.script.is_none()
+        && spec.exec.mete.is_empty();
     let is_simulated = spec.fake != FakeTask::default() || has_no_command;
     let details = wire::TaskDetails {
         exec: write_exec(&spec.exec),

@@ -5,9 +5,7 @@ use std::str::FromStr;
 
 use mete_model::constraints::{MOST_CONSTRAINTS, Predicate};
 use mete_model::text::BadText;
-use mete_model::{
-    ClaimTerms, Constraints, JobTerms, Sets, Span, Switches, Terms,
-};
+use mete_model::{ClaimTerms, Constraints, JobTerms, Sets, Span, Switches, Terms};
 
 use super::faults::{At, Faults};
 use super::ids::read_claim_id;

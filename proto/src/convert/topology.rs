@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::text::BadText;
-use mete_model::topology::{Link, BlockDevice, Core, CoreKind, Node};
+use mete_model::topology::{BlockDevice, Core, CoreKind, Link, Node};
 use mete_model::{Bytes, CpuSet, DeviceId, Layout, Local, NodeMemory, Pages, Topology};
 
 use super::device::MOST_DEVICES;
@@ -189,9 +189,9 @@ pub fn read_topology(
     let links = topology.links.iter();
     let links: Option<Vec<_>> = links
         .map(|it| {
-let (pair, weight) = ([id(&it.one)?, id(&it.other)?], weight(it));
-Some(Link { pair, weight })
-})
+            let (pair, weight) = ([id(&it.one)?, id(&it.other)?], weight(it));
+            Some(Link { pair, weight })
+        })
         .collect();
     let disk = |disk| read_disk(disk, at.field("disks"), faults);
     let disks: Option<_> = topology.disks.into_iter().map(disk).collect();

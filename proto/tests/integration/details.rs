@@ -1,8 +1,12 @@
 //! The details of tasks and statuses on the wire, and the forms in which earlier releases stored them.
 
-use mete_model::task::{ClaimedDevice, DnsPolicy, ExecFailure, GpuUsage, Redirect, TaskFile, Trust};
+use mete_model::task::{
+    ClaimedDevice, DnsPolicy, ExecFailure, GpuUsage, Redirect, TaskFile, Trust,
+};
 use mete_model::{StatusDetails, TaskSpec};
-use mete_proto::convert::{At, migrate, read_submitted_spec, whole, write_spec, write_status_details};
+use mete_proto::convert::{
+    At, migrate, read_submitted_spec, whole, write_spec, write_status_details,
+};
 use mete_proto::types::v1 as wire;
 
 fn example() -> TaskSpec {
@@ -77,7 +81,11 @@ fn other_commands_are_unchanged() {
 
 #[test]
 fn only_the_stored_wording_is_read() {
-    let read = |message| migrate::status_details(None, "", message).gpu_usage.map(|it| *it);
+    let read = |message| {
+        migrate::status_details(None, "", message)
+            .gpu_usage
+            .map(|it| *it)
+    };
     assert_eq!(
         read("exit 3; GPU peak 90% (mean 0%), memory peak 7 (mean 5) of 80 MiB"),
         Some(GpuUsage::new(Some((90, 0)), (7, 5), 80))
@@ -95,7 +103,13 @@ fn fields_override_wording() {
         details.gpu_usage = Some(Box::new(GpuUsage::new(None, (peak, 5), 80)));
         details
     };
-    let read = |given| migrate::status_details(write_status_details(given).as_deref(), "EXEC_FAILED", message);
+    let read = |given| {
+        migrate::status_details(
+            write_status_details(given).as_deref(),
+            "EXEC_FAILED",
+            message,
+        )
+    };
     let (none, given) = (StatusDetails::default(), details(ExecFailure::Setup, 9));
     assert_eq!(read(&none), details(ExecFailure::NotFound, 7));
     assert_eq!(read(&given), given);
@@ -113,7 +127,7 @@ fn scripts_are_validated() {
         exec.script = Some(wire::TaskFile {
             name: name.into(),
             text: text.into(),
-..wire::TaskFile::default()
+            ..wire::TaskFile::default()
         });
         read(spec)
     };
@@ -135,10 +149,7 @@ fn io_is_kept_and_validated() {
     (io.weight, io.read_bps, io.write_bps) = (1000, 1 << 20, 2 << 20);
     (io.read_iops, io.write_iops) = (10, 20);
     let io = *io;
-    assert_eq!(
-        read(write_spec(&spec)).map(|it| it.io),
-        Ok(io)
-    );
+    assert_eq!(read(write_spec(&spec)).map(|it| it.io), Ok(io));
     spec.io.weight = 1001;
     let error = read(write_spec(&spec)).expect_err("too high");
     assert!(

@@ -2,7 +2,7 @@
 
 use mete_model::constraints::{Constraints, POD_ONLY};
 use mete_model::task::KubeletGpus;
-use mete_model::{DeviceShare, TaskSpec, GroupSize, MilliCpu, Resources, Size};
+use mete_model::{DeviceShare, GroupSize, MilliCpu, Resources, Size, TaskSpec};
 use mete_proto::convert::{At, read_spec, whole, write_spec};
 
 fn holding(ids: &[&str]) -> Resources {
@@ -28,9 +28,7 @@ fn description_is_kept_and_bounded() {
     let read = |count| {
         let mut spec = TaskSpec::default();
         spec.pod.gpus = vec![gpus.clone(); count];
-        let read = whole(|faults| {
-            read_spec(write_spec(&spec), At::root("spec"), faults)
-        });
+        let read = whole(|faults| read_spec(write_spec(&spec), At::root("spec"), faults));
         read.ok().map(|it| it.pod.gpus)
     };
     assert_eq!(read(1), Some(vec![gpus.clone()]));

@@ -110,8 +110,7 @@ pub fn of_element(element: &Element) -> JobExit {
         code: exit_code(&element.exit),
         signal: exit_signal(&element.exit),
         reason: &element.reason,
-        exec_failure: read_status_details(element.details.as_deref())
-        .exec_failure,
+        exec_failure: read_status_details(element.details.as_deref()).exec_failure,
     })
 }
 
@@ -209,7 +208,8 @@ mod tests {
             ("PREPARE_FAILED", "cgroup: busy", 125),
         ] {
             let failed = end(Failed, None, None, reason);
-            let exec_failure = mete_proto::convert::migrate::status_details(None, reason, message).exec_failure;
+            let exec_failure =
+                mete_proto::convert::migrate::status_details(None, reason, message).exec_failure;
             check(
                 Termination {
                     exec_failure,

@@ -37,10 +37,7 @@ pub(super) async fn budgets(client: &Client, args: PolicyShares) -> Outcome {
         role: args.role.unwrap_or_default(),
     };
     let call = |channel| async { service(channel).get_shares(request.clone()).await };
-    let report = client
-        .cluster
-        .read(call)
-        .await?;
+    let report = client.cluster.read(call).await?;
     if !request.only_budgets && report.shares.is_empty() {
         let error = CliError::new(Code::NotFound, format!("no role '{}'", request.role));
         return Err(error.next("mete quota tree", "list the roles"));

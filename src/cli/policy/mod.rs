@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use clap::ValueHint::FilePath;
 use clap::{Args, Subcommand};
 use mete_cli::command::Client;
-use mete_cli::error::{ Outcome};
+use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::jobs::own_user;
 use mete_cli::output::{View, view};

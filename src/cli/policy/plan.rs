@@ -18,7 +18,7 @@ use mete_proto::admin::v1::{RolePlan, SetPolicyRequest};
 use mete_proto::convert::policy::write_policy;
 
 use super::changes::{PolicyChangeView, diff};
-use super::{warnings};
+use super::warnings;
 use crate::cli::quota::plan::{self as roles, QuotaPlanView};
 use crate::cli::quota::{self, change::Change};
 

@@ -10,8 +10,8 @@ use mete_client::policy::service;
 use mete_proto::admin::v1::{GetQueueOrderRequest, GetQueueOrderResponse, QueueEntry};
 use mete_proto::convert::policy::read_cap_usage;
 
+use super::Users;
 use super::shares::CapUseView;
-use super::{Users};
 
 view! {
     struct QueueEntryView(entry: &QueueEntry, why: &str) as "PolicyQueue" {

@@ -13,7 +13,7 @@ use mete_model::{Code, MilliCpu};
 use mete_proto::admin::v1::{GetSharesRequest, Share};
 use mete_proto::convert::policy::read_cap_usage;
 
-use super::{Users};
+use super::Users;
 
 /// `policy shares` and `policy budgets`.
 #[derive(Clone, Debug, Args)]
@@ -66,10 +66,7 @@ pub(super) async fn shares(client: &Client, args: PolicyShares) -> Outcome {
         only_budgets: false,
     };
     let call = |channel| async { service(channel).get_shares(request.clone()).await };
-    let response = client
-        .cluster
-        .read(call)
-        .await?;
+    let response = client.cluster.read(call).await?;
     let mut shares = response.shares;
     let members = shares.iter().filter(|it| !it.user.is_empty());
     let used: Vec<String> = members.map(|it| it.role.clone()).collect();

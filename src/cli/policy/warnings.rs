@@ -106,9 +106,7 @@ fn scope_names(policy: &Policy, kind: ScopeKind) -> impl Iterator<Item = &str> {
 }
 
 fn max_band(quota: &RoleQuota) -> Band {
-    read_scalar_settings(quota)
-        .max_band
-        .unwrap_or_default()
+    read_scalar_settings(quota).max_band.unwrap_or_default()
 }
 
 impl Site {

@@ -10,9 +10,9 @@ pub use mete_client::quota::{Change, RoleChange, amount_of, amounts_of};
 use mete_common::values;
 use mete_model::quota::Kind;
 pub use mete_model::quota::settings::AmountSetting;
-use mete_model::quota::settings::{ Scope, };
+use mete_model::quota::settings::Scope;
 use mete_model::{Code, RolePath};
-use mete_proto::convert::{write_root_patch, write_role_change};
+use mete_proto::convert::{write_role_change, write_root_patch};
 use mete_proto::types::v1 as types;
 
 use super::settings::SettingFlags;
@@ -61,9 +61,7 @@ pub fn add_flags(change: &mut Change, path: &str, flags: &RoleFlags) -> Outcome 
             let message = "--overcommit and --count apply only to the root: mete quota set / …";
             return Err(CliError::new(Code::Usage, message));
         }
-        flags
-            .sharing_flags
-            .add_to(&mut role.settings.sharing)?;
+        flags.sharing_flags.add_to(&mut role.settings.sharing)?;
         return add(change, path, Some(role));
     }
     flags.sharing_flags.add_to(&mut change.root.sharing)?;
@@ -98,7 +96,11 @@ pub async fn request(
         BTreeMap::new()
     };
     let (roles, root) = change.into_parts(&stored);
-    let changes = Vec::from_iter(roles.iter().map(|(path, patch)| write_role_change(path, patch.as_ref())));
+    let changes = Vec::from_iter(
+        roles
+            .iter()
+            .map(|(path, patch)| write_role_change(path, patch.as_ref())),
+    );
     // Ask for the cluster's kinds only if some kind may be unknown.
     let weights = &root.sharing.set.usage_weights;
     if !weights.is_empty() || !warnings::of_changes(&changes, Some(&[].into())).is_empty() {

@@ -10,9 +10,7 @@ use mete_client::quota::sharing::parse;
 use mete_client::quota::{RoleChange, amounts_of};
 use mete_common::values::{self, QuotaEntry};
 use mete_model::MilliCpu;
-use mete_model::quota::settings::{
-    AmountSetting, RoleSetting, SettingValue, ValueType, required,
-};
+use mete_model::quota::settings::{AmountSetting, RoleSetting, SettingValue, ValueType, required};
 use mete_proto::convert::read_scalar_settings;
 use mete_proto::types::v1::{Amount, RoleQuota};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};

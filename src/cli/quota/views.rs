@@ -5,9 +5,9 @@ use mete_cli::output::view;
 use mete_cli::output::view::{Counts, Time};
 use mete_proto::admin::v1::{Role, RoleEdit, RoleNumbers, RoleTicket};
 
+use super::edits;
 use super::settings::{RoleQuotaView, set_amounts};
 use super::sharing::{self, SharingView};
-use super::edits;
 
 view! {
     struct RoleView(role: &Role) as "RoleList"

@@ -93,19 +93,17 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     ]),
     (CLIENT | OUTPUT | ROWS, &["kube check"]),
     (MASTER | CONTEXT | OUTPUT, &["kube manifests"]),
-    (OUTPUT, &["node capture", "admin snapshot restore", "bench", "master secure"]),
+    (OUTPUT, &["node capture", "admin snapshot restore", "master secure"]),
     (OUTPUT | YES, &["master init", "join"]),
     (OUTPUT | PROGRESS | ROWS, &["framework test"]),
-    (OUTPUT | PROGRESS, &["simulate"]),
+    (OUTPUT | PROGRESS, &["bench", "simulate"]),
     (READ_ONLY, &["config default", "completion"]),
     (0, &["dev", "demo", "master start", "login start", "kube pause", "man", "slurm link"]),
 ];
 
-/// Looks up a command such as `node list`. All benchmarks share one entry, as do Slurm's commands.
+/// Looks up a command such as `node list`. Slurm's commands share one entry.
 fn flags_of(path: &str) -> Option<FlagSet> {
-    let path = if path.starts_with("bench ") {
-        "bench"
-    } else if path.starts_with("slurm ") && path != "slurm link" {
+    let path = if path.starts_with("slurm ") && path != "slurm link" {
         "slurm"
     } else {
         path

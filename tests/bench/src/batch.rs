@@ -215,9 +215,7 @@ fn submission(flags: &Batch, reuse: u32) -> SubmitRequest {
 /// # Errors
 /// The path of this binary is unknown.
 pub(super) fn daemon(name: &str, masters: &Masters) -> Outcome<Command> {
-    let program = std::env::current_exe()
-        .map_err(|error| CliError::io("cannot find the mete binary", &error))?;
-    let mut command = Command::new(program);
+    let mut command = Command::new(crate::mete());
     command.envs(masters.environment());
     command.args([name, "start", "--listen", "127.0.0.1:0"]);
     if name == "batch" {

@@ -1,22 +1,21 @@
 //! The subcommands of `mete bench`, and the dispatch to each benchmark.
 
-use std::pin::Pin;
-
 use clap::Subcommand;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::figures::Figures;
+use mete_cli::signals::stop_signal;
 use mete_client::security::Credentials;
 use mete_model::Code;
 
 use super::node::{self, neighbour};
 use super::{
-    Stop, allocator, batch, churn, commit, compare, failover, history, kubernetes, launches,
-    overload, policy, queue, reclaim, recover, replay, sessions, sharing, snapshot,
+    allocator, batch, churn, commit, compare, failover, history, kubernetes, launches, overload,
+    policy, queue, reclaim, recover, replay, sessions, sharing, snapshot,
 };
 
 /// `bench …`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum Bench {
+pub(super) enum Bench {
     /// Measure committed task launches per second, with simulated agents
     Launches(launches::Launches),
     /// Time full and incremental allocation rounds
@@ -64,7 +63,7 @@ pub enum Bench {
 
 /// The result of a benchmark.
 #[derive(Debug)]
-pub enum Report {
+pub(super) enum Report {
     /// Named figures, and the `kind` of their JSON envelope.
     Figures(&'static str, Figures),
     /// The table of `bench swf`.
@@ -73,24 +72,15 @@ pub enum Report {
     Builds((Vec<serde_json::Value>, Outcome)),
 }
 
-/// Runs a benchmark. When `stop` completes, the benchmark is dropped, which ends its daemons.
-///
-/// Not async and not inlined, so that the benchmarks are compiled in this crate and not in the
-/// caller's.
-///
-/// # Errors
-/// An argument is out of range, a component failed, or `stop` completed.
-#[inline(never)]
-pub fn run(bench: Bench, stop: Stop) -> Pin<Box<dyn Future<Output = Outcome<Report>>>> {
-    Box::pin(async {
-        // Polling `stop` installs signal handlers. A benchmark that never yields would ignore them,
-        // so it goes first and keeps the default action.
-        tokio::select! {
-            biased;
-            report = Box::pin(dispatch(bench)) => report,
-            () = stop => Err(CliError::new(Code::Signal, "the benchmark was interrupted")),
-        }
-    })
+/// Runs a benchmark. A signal drops it, which ends its daemons.
+pub(super) async fn run(bench: Bench) -> Outcome<Report> {
+    // Polling `stop_signal` installs signal handlers. A benchmark that never yields would ignore
+    // them, so it goes first and keeps the default action.
+    tokio::select! {
+        biased;
+        report = Box::pin(dispatch(bench)) => report,
+        () = stop_signal() => Err(CliError::new(Code::Signal, "the benchmark was interrupted")),
+    }
 }
 
 async fn dispatch(bench: Bench) -> Outcome<Report> {

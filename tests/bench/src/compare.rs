@@ -62,8 +62,7 @@ pub async fn run(flags: &Compare) -> Outcome<(Vec<Value>, Outcome)> {
             SUITE.map(|it| name_of(it.0)).join(", ")
         )));
     }
-    let this = std::env::current_exe()
-        .map_err(|error| CliError::io("cannot find the mete binary", &error))?;
+    let this = crate::mete();
     let other = flags
         .other
         .canonicalize()
@@ -95,14 +94,14 @@ fn restricted_path() -> Outcome<ScratchDir> {
         ScratchDir::make()?,
         std::env::var_os("PATH").unwrap_or_default(),
     );
-    for name in PROGRAMS {
-        if let Some(program) = std::env::split_paths(&path)
-            .map(|it| it.join(name))
-            .find(|it| it.is_file())
-        {
-            std::os::unix::fs::symlink(program, directory.0.join(name))
-                .map_err(|error| CliError::io("cannot link a program", &error))?;
-        }
+    let find = |name| {
+        let mut places = std::env::split_paths(&path).map(|it| it.join(name));
+        Some((name, places.find(|it| it.is_file())?))
+    };
+    let own = ("mete-bench", crate::own_program());
+    for (name, program) in PROGRAMS.into_iter().filter_map(find).chain([own]) {
+        std::os::unix::fs::symlink(program, directory.0.join(name))
+            .map_err(|error| CliError::io("cannot link a program", &error))?;
     }
     Ok(directory)
 }

@@ -334,14 +334,13 @@ impl RealAgent {
         let failed = |error: std::io::Error| {
             CliError::new(Code::File, format!("cannot start the real agent: {error}"))
         };
-        let program = std::env::current_exe().map_err(failed)?;
         std::fs::create_dir_all(home).map_err(failed)?;
         let state = home.join("agent");
         let credentials =
             security::enrol(&testbed.masters.client(), MemberKind::Agent, "real", &state).await?;
         let log = home.join("agent.log");
         let log_file = std::fs::File::create(&log).map_err(failed)?;
-        let child = Command::new(program)
+        let child = Command::new(crate::mete())
             .args([
                 "agent",
                 "start",

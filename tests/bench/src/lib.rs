@@ -1,13 +1,11 @@
-//! The benchmarks of `mete bench`, each with a baseline where one exists.
+//! `mete-bench`: the benchmarks, each with a baseline where one exists, and the fault simulator.
 //!
-//! A benchmark returns its results and the conditions of the run, and the binary prints them. None
-//! passes or fails on its numbers. Masters and other daemons run as child processes of the current
-//! executable, so benchmarks work only inside the `mete` binary.
+//! A benchmark returns its results and the conditions of the run. None passes or fails on its
+//! numbers. Masters and other daemons run as child processes of the `mete` binary under test.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::io::Write;
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::time::Instant;
 
 use mete_cli::error::{CliError, Outcome};
@@ -20,6 +18,7 @@ use uuid::Uuid;
 pub mod allocator;
 pub mod batch;
 pub mod churn;
+mod cli;
 mod commands;
 pub mod commit;
 pub mod compare;
@@ -40,18 +39,27 @@ pub mod readers;
 pub mod reclaim;
 pub mod recover;
 pub mod replay;
+mod report;
 mod scraper;
 mod security;
 pub mod sessions;
 pub mod sharing;
+mod simulate;
 mod site;
 pub mod snapshot;
 mod tabs;
 
-pub use commands::{Bench, Report, run};
+pub use cli::main;
 
-/// Completes when the user interrupts the process.
-pub type Stop = Pin<Box<dyn Future<Output = ()>>>;
+/// The `mete` binary under test: the one that `METE_BINARY` names, or else the one beside this program.
+fn mete() -> PathBuf {
+    let beside = || own_program().with_file_name("mete");
+    std::env::var_os("METE_BINARY").map_or_else(beside, PathBuf::from)
+}
+
+fn own_program() -> PathBuf {
+    std::env::current_exe().unwrap_or_default()
+}
 
 /// A benchmark's temporary directory, removed when dropped.
 #[derive(Debug)]

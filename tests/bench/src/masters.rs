@@ -99,9 +99,7 @@ impl Masters {
     }
 
     fn command(&self, verb: &str, index: usize) -> Outcome<Command> {
-        let program = std::env::current_exe()
-            .map_err(|error| CliError::io("cannot find the mete binary", &error))?;
-        let mut command = Command::new(program);
+        let mut command = Command::new(crate::mete());
         command
             .args(["master", verb, "--state-dir"])
             .arg(self.state_directory(index))

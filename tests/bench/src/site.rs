@@ -68,9 +68,7 @@ impl Site {
 
     /// A command such as `sbatch`. It inherits no variables.
     pub(super) fn command(&self, name: &str) -> Outcome<Command> {
-        let program = std::env::current_exe()
-            .map_err(|error| CliError::io("cannot find the mete binary", &error))?;
-        let mut command = Command::new(program);
+        let mut command = Command::new(crate::mete());
         command.env_clear().envs(self.masters.environment());
         command.env("HOME", &self.masters.home);
         command.env("METE_MASTER", self.masters.addresses.join(","));

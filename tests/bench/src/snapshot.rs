@@ -14,7 +14,10 @@ use mete_broker::machine::StateImage;
 use mete_broker::store::Applied;
 use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::figures::{Figures, decimal};
-use mete_model::{AgentId, Bytes, Code, TaskSpec, Status, FrameworkId, MilliCpu, NodeKey, Resources, RolePath, RunId, StatusSource, TaskId, TaskPhase, Timestamp};
+use mete_model::{
+    AgentId, Bytes, Code, FrameworkId, MilliCpu, NodeKey, Resources, RolePath, RunId, Status,
+    StatusSource, TaskId, TaskPhase, TaskSpec, Timestamp,
+};
 use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask, Subscribe};
 use mete_state::{Caller, Command, Stamped, State};
 use uuid::Uuid;
@@ -256,21 +259,19 @@ impl Fixture {
 
     fn report(&mut self, agent: u32, sequence: u64, phase: TaskPhase) -> Outcome<Duration> {
         let framework = self.caller.framework;
-        let status = |run| {
-            Status {
-                run,
-                sequence,
-                phase,
-                reason: None,
-                message: String::new(),
-                source: StatusSource::Agent,
-                at: Timestamp(1),
-                exit: None,
-                usage: None,
-                coalesced: false,
-                resized: 0,
-details: Default::default(),
-}
+        let status = |run| Status {
+            run,
+            sequence,
+            phase,
+            reason: None,
+            message: String::new(),
+            source: StatusSource::Agent,
+            at: Timestamp(1),
+            exit: None,
+            usage: None,
+            coalesced: false,
+            resized: 0,
+            details: Default::default(),
         };
         let statuses = runs(agent)?.into_iter().map(|run| (framework, status(run)));
         self.apply(Command::RecordStatuses {

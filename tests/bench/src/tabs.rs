@@ -35,7 +35,7 @@ struct Page {
 impl Page {
     async fn start(masters: &Masters) -> io::Result<Self> {
         let no_link = || io::Error::other("mete ui printed no working link");
-        let mut server = Command::new(std::env::current_exe()?)
+        let mut server = Command::new(crate::mete())
             .args(["ui", "--master", &masters.addresses.join(",")])
             .envs(masters.environment())
             .stdout(Stdio::piped())

@@ -248,8 +248,17 @@ fn output_matches_schema() {
     let all = [invocations.clone(), standalone::invocations()].concat();
     let known: BTreeSet<String> = all
         .iter()
-        .map(|(command, ..)| command.replace('-', " "))
-        .chain(exempt.iter().map(|command| (*command).to_owned()))
+        .map(|(command, ..)| *command)
+        .chain(exempt.iter().copied())
+        // The benchmarks belong to another program, and have no man pages.
+        .map(|it| {
+            if it.starts_with("bench ") {
+                "bench"
+            } else {
+                it
+            }
+        })
+        .map(|command| command.replace('-', " "))
         .collect();
     assert_eq!(
         terminal_commands(&fixture.site),

@@ -100,7 +100,10 @@ fn masters_upgrade_together() {
     let job = run_on(site, "client", &Vec::from_iter(submit.split(' '))).done();
     wait_for_lines(site, "long", 2);
 
-    let (stopped, upgraded) = (["batch", "m1", "m2", "m3"], ["m1", "m2", "m3", "n1", "batch"]);
+    let (stopped, upgraded) = (
+        ["batch", "m1", "m2", "m3"],
+        ["m1", "m2", "m3", "n1", "batch"],
+    );
     for host in stopped {
         site.daemon(host).stop();
     }

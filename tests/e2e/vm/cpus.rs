@@ -6,7 +6,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use super::{AGENT, Cluster, Offline, kinds};
-use crate::support::{ holds, until};
+use crate::support::{holds, until};
 
 #[test]
 #[ignore = "needs the virtual machine"]

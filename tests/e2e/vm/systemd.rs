@@ -215,10 +215,10 @@ fn upgraded_agent_migrates_cgroup() {
     // The old agent does not meet the new master, so it registers no more often.
     systemctl("stop mete-agent");
     service.cluster.site.upgrade(&["master", "batch"]);
-    let cluster = &service.cluster;
     install(METE);
     systemctl("start mete-agent");
     service.wait_for_registrations(2);
+    let cluster = &service.cluster;
     cluster.site.wait_for_batch();
     let pinned = cluster.idle("--cores 2");
     assert!(old.cpus().is_disjoint(&pinned.cpus()));

@@ -127,7 +127,7 @@ fn with_idle_owner(scenario: &Scenario, history: &History) -> Option<(Span, Scen
         ScenarioAction::Roles {
             roles,
             root: RootPatch::default(),
-calendar: Default::default(),
+            calendar: Default::default(),
         },
     );
     let has_owners = site.roles.values().any(|role| !role.guarantee.is_zero());
@@ -184,9 +184,7 @@ fn renamed(scenario: &Scenario, names: &BTreeMap<RolePath, RolePath>) -> Scenari
         if let ScenarioAction::Claim(work) = action {
             work.claim.role = rename(&work.claim.role);
         } else if let ScenarioAction::Roles {
-            roles,
-            calendar,
-            ..
+            roles, calendar, ..
         } = action
         {
             for role in calendar

@@ -72,7 +72,7 @@ impl Plan {
         setup.push(ScenarioAction::Roles {
             roles: roles.collect(),
             root: RootPatch::default(),
-calendar: Default::default(),
+            calendar: Default::default(),
         });
         let setup = Moment {
             at: Span::ZERO,

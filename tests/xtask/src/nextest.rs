@@ -11,10 +11,10 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::process::{self, command, root, workspace};
+use crate::process::{self, cargo, command, root, workspace};
 use crate::setup::{Tool, released_binary};
 use crate::tally::Tally;
-use crate::{junit, last_release, leaks, test_index};
+use crate::{build, junit, last_release, leaks, test_index};
 
 pub(crate) const E2E: &str = "binary_id(mete::e2e)";
 
@@ -112,6 +112,10 @@ pub(crate) fn run_selected(args: &[String]) -> Result<Tally> {
             "no Rust test's name contains {}",
             names.join(" or ")
         );
+        if selection.contains("--test=e2e") {
+            // Cargo builds a package's programs only for that package's own tests.
+            build::artifacts(cargo("build --bins").env("METE_INCREMENTAL", "1"))?;
+        }
         // Cargo takes features from the selected packages. With the binary's package among them,
         // every dependency stays as it is already built.
         let mut nextest = nextest_for("run", &["--package=mete"])?;

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use mete_model::task::GpuUsage;
 use mete_model::device::WHOLE;
+use mete_model::task::GpuUsage;
 use mete_model::{DeviceId, DeviceShare, Span};
 use mete_proto::node::v1::DeviceLoad;
 use parking_lot::Mutex;

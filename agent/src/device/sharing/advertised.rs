@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::task::KubeletGpus;
 use mete_model::device::POD_ONLY_PREFIX;
+use mete_model::task::KubeletGpus;
 use mete_model::{ClassPath, Device, DeviceId};
 use mete_proto::kubelet::devices::{
     DRA_NAME, HOLDER, PRODUCT, RESOURCE, SLICES, UNENFORCED, resource_of,

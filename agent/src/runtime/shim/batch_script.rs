@@ -10,7 +10,6 @@ use std::io;
 use rustix::fs::Mode;
 use rustix::process::{Rlimit, getrlimit, getuid, setrlimit, umask};
 
-
 /// The variable with the umask and limits. Every script from `sbatch` has it.
 pub(crate) const PROPAGATE: &str = "METE_PROPAGATE";
 
@@ -43,5 +42,7 @@ pub(super) fn prepare(environment: &BTreeMap<String, String>) -> io::Result<()> 
 pub(crate) fn report_exec_failure(interpreter: &str, error: &io::Error) {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
-    super::log_error(&wording::error(&format!("execve(): bad interpreter({interpreter}): {text}")));
+    super::log_error(&wording::error(&format!(
+        "execve(): bad interpreter({interpreter}): {text}"
+    )));
 }

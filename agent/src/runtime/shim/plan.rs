@@ -65,7 +65,7 @@ impl Plan {
         let resctrl =
             (!spec.cache_group.is_empty()).then(|| file(spec.cache_group.as_ref(), "tasks"));
         let umask = spec.environment.get(mete_model::task::UMASK);
- let umask = umask.and_then(|it| u32::from_str_radix(it, 8).ok());
+        let umask = umask.and_then(|it| u32::from_str_radix(it, 8).ok());
         let groups = spec.user.iter().flat_map(|user| &user.groups);
         Ok(Self {
             shim_pid: std::process::id(),

@@ -6,7 +6,7 @@ use mete_batch::queue::simulated::{SimulatedQueue, job_of};
 use mete_broker::request::{Accept, AcceptLaunch, FrameworkAction, Refuse, Reply};
 use mete_cli::error::Outcome;
 use mete_model::{
-    Claim, ClaimId, Code, TaskSpec, OfferId, Resources, RunId, Span, TaskPhase, Timestamp,
+    Claim, ClaimId, Code, OfferId, Resources, RunId, Span, TaskPhase, TaskSpec, Timestamp,
 };
 use mete_proto::batch::v1::{JobSpec, JobState};
 use mete_proto::convert::{At, read_status, whole};

@@ -12,7 +12,10 @@ use mete_broker::session::OUTBOX_BYTES;
 use mete_broker::session::framework::{FrameworkOutbox, FrameworkQueue};
 use mete_broker::session::outbox::{Outbox, Popped, Queue};
 use mete_model::task::FakeTask;
-use mete_model::{Claim, ClaimId, Code, TaskSpec, FrameworkId, OfferId, RolePath, RunId, Span, Status, TaskId, TaskPhase, Timestamp};
+use mete_model::{
+    Claim, ClaimId, Code, FrameworkId, OfferId, RolePath, RunId, Span, Status, TaskId, TaskPhase,
+    TaskSpec, Timestamp,
+};
 use mete_proto::convert::{At, read_resources, read_status, whole};
 use mete_proto::framework::v1::{self as wire, event};
 use mete_proto::types::v1 as types;

@@ -23,11 +23,13 @@ fn claim(name: &str) -> ClaimId {
 }
 
 fn roles(names: &[&str]) -> ScenarioAction {
-    let roles = names.iter().map(|name| (role(name), Some(Default::default())));
+    let roles = names
+        .iter()
+        .map(|name| (role(name), Some(Default::default())));
     ScenarioAction::Roles {
         roles: roles.collect(),
         root: RootPatch::default(),
-calendar: Default::default(),
+        calendar: Default::default(),
     }
 }
 

@@ -11,7 +11,7 @@ use mete_agent::core::{
     StartTask,
 };
 use mete_agent::link::wire::incoming;
-use mete_model::{Status, Inventory, NodeKey, Resources, Span, Timestamp};
+use mete_model::{Inventory, NodeKey, Resources, Span, Status, Timestamp};
 use mete_proto::agent::v1::master_message::Message;
 use mete_state::command::{AdmitAgent, HeldRun};
 
@@ -443,11 +443,7 @@ impl World {
         }
     }
 
-    fn send_statuses(
-        &mut self,
-        agent: usize,
-        statuses: Vec<(mete_model::FrameworkId, Status)>,
-    ) {
+    fn send_statuses(&mut self, agent: usize, statuses: Vec<(mete_model::FrameworkId, Status)>) {
         let Some(process) = self.agents.get_mut(agent) else {
             return;
         };

@@ -206,8 +206,8 @@ impl World {
                     .iter()
                     .map(|(name, count)| (Kind::Counted(name.clone()), Some(count)))
                     .collect(),
-sharing: Default::default(),
-},
+                sharing: Default::default(),
+            },
             actor,
             ..ChangeRoles::default()
         })

@@ -9,7 +9,7 @@ use mete_broker::session::OUTBOX_BYTES;
 use mete_broker::session::agent::AgentQueue;
 use mete_broker::session::framework::FrameworkQueue;
 use mete_broker::session::outbox::{Listener, Outbox as Queued, Popped, Queue};
-use mete_model::{Status, FrameworkId, Inventory};
+use mete_model::{FrameworkId, Inventory, Status};
 use mete_proto::agent::v1::master_message;
 use mete_proto::framework::v1 as wire;
 use mete_state::command::AdmitAgent;

@@ -8,7 +8,10 @@ use mete_broker::request::{Accept, AcceptLaunch, FrameworkAction, Refuse};
 use mete_model::device::ClassPath;
 use mete_model::quota::CountedName;
 use mete_model::task::FakeTask;
-use mete_model::{Bytes, Claim, ClaimId, Code, Counts, DeviceWant, TaskSpec, FrameworkId, MilliCpu, OfferId, Resources, RunId, Shape, Span, TaskId, TaskPhase};
+use mete_model::{
+    Bytes, Claim, ClaimId, Code, Counts, DeviceWant, FrameworkId, MilliCpu, OfferId, Resources,
+    RunId, Shape, Span, TaskId, TaskPhase, TaskSpec,
+};
 use mete_proto::convert::{At, read_phase, read_resources, read_shape, read_status, whole};
 use mete_proto::framework::v1::{self as wire, event};
 use mete_state::LaunchVerdict;

@@ -83,7 +83,7 @@ fn closed(seed: u64) -> Closed {
     begin.push(ScenarioAction::Roles {
         roles,
         root: RootPatch::default(),
-calendar: Default::default(),
+        calendar: Default::default(),
     });
     let mut moments = vec![Moment {
         at: Span::ZERO,

@@ -73,7 +73,14 @@ fn cluster(capacity: u64) -> Vec<ScenarioAction> {
     let roles = (0..ROLES).map(|role| (path(role), owns(OWNED)));
     let roles = roles.chain([(parent, owns(LIMIT))]).collect();
     let root = RootPatch::default();
-    vec![join, ScenarioAction::Roles { roles, root, calendar: Default::default() }]
+    vec![
+        join,
+        ScenarioAction::Roles {
+            roles,
+            root,
+            calendar: Default::default(),
+        },
+    ]
 }
 
 fn work(size: &Size, role: u64, number: u64) -> Work {

@@ -48,7 +48,7 @@ fn hash(value: impl Hash) -> u64 {
 impl Key {
     fn context(run: &Run) -> (u64, u64) {
         (
- hash(run.spec.submitter()),
+            hash(run.spec.submitter()),
             hash(&run.spec.working_directory),
         )
     }

@@ -25,7 +25,9 @@ pub struct Unhealthy {
 /// An old agent keeps its tasks, but would ignore parts of a new one, such as its script.
 fn outdated(version: &str) -> Option<String> {
     let is_old = is_too_old(series(version)?, series(env!("CARGO_PKG_VERSION"))?);
-    is_old.then(|| format!("its agent runs release {version}, which is too old for new tasks; upgrade it"))
+    is_old.then(|| {
+        format!("its agent runs release {version}, which is too old for new tasks; upgrade it")
+    })
 }
 
 impl Agents {

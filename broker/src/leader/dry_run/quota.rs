@@ -91,8 +91,7 @@ impl DryRun {
 
     fn quotas(&self) -> BTreeMap<RolePath, RoleQuota> {
         let roles = self.state.roles();
-        let roles =
-            roles.map(|role| (role.path.clone(), role.quota.clone()));
+        let roles = roles.map(|role| (role.path.clone(), role.quota.clone()));
         roles.collect()
     }
 

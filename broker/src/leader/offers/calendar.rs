@@ -12,7 +12,7 @@ use mete_allocator::Site;
 use mete_model::calendar::{Entry, GUESTS_ONLY, Window, read_label};
 use mete_model::constraints::{Predicate, Test};
 use mete_model::quota::Charge;
-use mete_model::{ClaimTerms, AgentId, Claim, ClaimId, FrameworkId, Offer, Span, Terms, Timestamp};
+use mete_model::{AgentId, Claim, ClaimId, ClaimTerms, FrameworkId, Offer, Span, Terms, Timestamp};
 use mete_proto::convert::calendar::write_window;
 use mete_proto::framework::v1 as wire;
 use mete_state::{Agent, ClaimRecord, State};

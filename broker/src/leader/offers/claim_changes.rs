@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use mete_model::{ClaimTerms, Claim, ClaimId, FrameworkId, OfferId, Shape, Terms};
+use mete_model::{Claim, ClaimId, ClaimTerms, FrameworkId, OfferId, Shape, Terms};
 use mete_state::{Caller, Command};
 
 use super::book::RescindReason;

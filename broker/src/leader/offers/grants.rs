@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_allocator::{Bound, Direct, DirectRequest, Short, Withheld};
-use mete_state::AWAIT_OFFER;
 use mete_model::quota::Charge;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, OfferId, Resources, RolePath};
+use mete_state::AWAIT_OFFER;
 use mete_state::{Caller, Command, LaunchVerdict, State};
 
 use super::accept::{self, ValidLaunches, Validated, refusal};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mete_allocator::ClaimView;
 use mete_common::image_name::ImageName;
 use mete_model::policy::CapExcess;
-use mete_model::{ClaimTerms, Claim, ClaimId, FrameworkId, Span, Terms, Timestamp};
+use mete_model::{Claim, ClaimId, ClaimTerms, FrameworkId, Span, Terms, Timestamp};
 use mete_state::State;
 
 use super::book::OfferBook;
@@ -206,9 +206,9 @@ impl JobOrder {
             return terms.with_job(None);
         }
         let mut base = ClaimTerms {
- job: None,
- ..ClaimTerms::clone(&terms)
-};
+            job: None,
+            ..ClaimTerms::clone(&terms)
+        };
         base.constraints.devices.extend_from_slice(devices);
         base.constraints
             .nodes

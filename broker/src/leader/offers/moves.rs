@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::constraints::{NODE, Predicate, Test};
-use mete_model::{ClaimTerms, AgentId, ClaimId, FrameworkId, Span, Terms, Timestamp};
+use mete_model::{AgentId, ClaimId, ClaimTerms, FrameworkId, Span, Terms, Timestamp};
 use mete_state::{ClaimRecord, Run, State};
 
 use super::Offers;

@@ -4,7 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::quota::{RolePatch, RootPatch};
-use mete_model::{AgentId, Bytes, Claim, ClaimId, ClaimTerms, Code, TaskSpec, Status, FrameworkId, Inventory, MilliCpu, NodeKey, OfferId, Resources, RolePath, RunId, Shape, Span, StatusSource, TaskId, TaskPhase, Timestamp};
+use mete_model::{
+    AgentId, Bytes, Claim, ClaimId, ClaimTerms, Code, FrameworkId, Inventory, MilliCpu, NodeKey,
+    OfferId, Resources, RolePath, RunId, Shape, Span, Status, StatusSource, TaskId, TaskPhase,
+    TaskSpec, Timestamp,
+};
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::framework::v1::{self as wire, event};
 use mete_state::command::{AdmitAgent, FrameworkSettings, HeldRun};
@@ -659,8 +663,8 @@ pub(super) fn status(name: &str, sequence: u64, phase: TaskPhase) -> Status {
         usage: None,
         coalesced: false,
         resized: 0,
-details: Default::default(),
-}
+        details: Default::default(),
+    }
 }
 
 fn open(

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_model::text::check_node_name;
-use mete_model::{AgentId, Code, Status, FrameworkId, Inventory, Resources, RunId, StatusSource};
+use mete_model::{AgentId, Code, FrameworkId, Inventory, Resources, RunId, Status, StatusSource};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of, replace, runs, unreachable};
@@ -185,23 +185,21 @@ fn is_older_than_restore(state: &State, run: &Run) -> bool {
 fn missed_status(state: &State, run: &Run, held: &HeldRun) -> Option<Status> {
     let restored = state.restored()?;
     let untouched = run.revision <= restored.revision && held.last_sequence > run.sequence;
-    (untouched && !held.phase.is_terminal()).then(|| {
-        Status {
-            run: run.id.clone(),
-            sequence: held.last_sequence,
-            phase: held.phase,
-            reason: None,
-            message:
-                "as its agent has it; what it said before went to the cluster of before the restore"
-                    .to_owned(),
-            source: StatusSource::Master,
-            at: state.clock(),
-            exit: None,
-            usage: None,
-            coalesced: true,
-            resized: 0,
-details: Default::default(),
-}
+    (untouched && !held.phase.is_terminal()).then(|| Status {
+        run: run.id.clone(),
+        sequence: held.last_sequence,
+        phase: held.phase,
+        reason: None,
+        message:
+            "as its agent has it; what it said before went to the cluster of before the restore"
+                .to_owned(),
+        source: StatusSource::Master,
+        at: state.clock(),
+        exit: None,
+        usage: None,
+        coalesced: true,
+        resized: 0,
+        details: Default::default(),
     })
 }
 

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use mete_model::policy::{Policy, ScopeKind, cost};
 use mete_model::quota::Charge;
 use mete_model::task::KILL_GRACE;
-use mete_model::{ClaimId, Code, Status, FrameworkId, RolePath, RunId, Span, TaskPhase, Terms, Timestamp};
+use mete_model::{
+    ClaimId, Code, FrameworkId, RolePath, RunId, Span, Status, TaskPhase, Terms, Timestamp,
+};
 
 use super::{ApplyContext, policy};
 use crate::SITE_LEVEL;
@@ -95,8 +97,7 @@ pub(super) fn quotes(state: &State, launches: &[&Launch]) -> Vec<Quote> {
         // The parts of a job may have different prices.
         let gang = gang.map(|(claim, job)| (claim.clone(), job.partition.clone(), job.qos.clone()));
         let priced = gang.map_or(&mut alone, |it| gangs.entry(it).or_default());
-        let is_overhead =
-            task.labels.contains_key(mete_model::task::NODE_OVERHEAD);
+        let is_overhead = task.labels.contains_key(mete_model::task::NODE_OVERHEAD);
         let bill = if state.level() < SITE_LEVEL || (is_overhead && terms.job().is_none()) {
             Bill::default()
         } else {

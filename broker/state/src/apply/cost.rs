@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{TaskSpec, FrameworkId, PreemptionCost, RunId};
+use mete_model::{FrameworkId, PreemptionCost, RunId, TaskSpec};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, masters};

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mete_model::RolePath;
-use mete_model::quota::sharing::{Inheritable, Sharing};
 use mete_model::quota::RoleQuota;
+use mete_model::quota::sharing::{Inheritable, Sharing};
 
 use super::ApplyContext;
 use crate::effect::Change;
@@ -35,7 +35,7 @@ pub(super) fn resolve(
     let (mut explicit, mut marked) = (BTreeSet::new(), BTreeSet::new());
     for setting in Inheritable::ALL {
         if is_own(setting) {
-            explicit                .extend(setting.is_built_in(quota).then_some(setting));
+            explicit.extend(setting.is_built_in(quota).then_some(setting));
             continue;
         }
         match setting {
@@ -43,7 +43,7 @@ pub(super) fn resolve(
             Inheritable::Grace => quota.grace = inherited.grace,
             Inheritable::MaxBand => quota.max_band = inherited.max_band,
         }
-        marked            .extend((!setting.is_built_in(quota)).then_some(setting));
+        marked.extend((!setting.is_built_in(quota)).then_some(setting));
     }
     if (&explicit, &marked) != (&quota.sharing.explicit, &quota.sharing.inherited) {
         let sharing = Arc::make_mut(&mut quota.sharing);
@@ -60,13 +60,14 @@ pub(super) fn is_own(state: &State, path: &RolePath, setting: Inheritable) -> bo
 
 /// The settings of a stored or new role under the stored tables.
 pub(super) fn effective(state: &State, path: &RolePath) -> RoleQuota {
-    let mut quota = state.role(path).map(|it| it.quota.clone()).unwrap_or_default();
+    let mut quota = state
+        .role(path)
+        .map(|it| it.quota.clone())
+        .unwrap_or_default();
     let values = inherited(path, &state.meta.root.sharing, |it| {
         state.role(it).map(|role| &*role.quota.sharing)
     });
-    resolve(&mut quota, &values, |it| {
-        is_own(state, path, it)
-    });
+    resolve(&mut quota, &values, |it| is_own(state, path, it));
     quota
 }
 

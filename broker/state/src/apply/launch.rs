@@ -11,7 +11,7 @@ use crate::AWAIT_OFFER;
 use mete_model::quota::Charge;
 use mete_model::resources::Shortage;
 use mete_model::{
-    AgentId, ClaimId, Code, Counters, Counts, TaskSpec, FrameworkId, GrantId, Resources, RunId,
+    AgentId, ClaimId, Code, Counters, Counts, FrameworkId, GrantId, Resources, RunId, TaskSpec,
 };
 
 use super::billing::{self, Quote};
@@ -718,8 +718,7 @@ impl State {
         if self.level() < crate::CHECKPOINT_LEVEL
             && let Some(cost) = run.preemption_cost().cloned()
         {
-            Arc::make_mut(&mut run.spec).preemption_cost =
-                Some(super::cost::readable(self, cost));
+            Arc::make_mut(&mut run.spec).preemption_cost = Some(super::cost::readable(self, cost));
         }
         if self.level() < crate::GPU_LEVEL && run.spec.node_group.is_some() {
             Arc::make_mut(&mut run.spec).node_group = None;

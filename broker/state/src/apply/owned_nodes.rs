@@ -26,9 +26,7 @@ pub(super) type Requests<'a> = BTreeMap<&'a RolePath, &'a Sharing>;
 type Assignment = BTreeMap<AgentId, RolePath>;
 
 pub(super) fn requests(state: &State) -> Requests<'_> {
-    let roles = state
-        .roles()
-        .map(|role| (&role.path, &*role.quota.sharing));
+    let roles = state.roles().map(|role| (&role.path, &*role.quota.sharing));
     roles.filter(|(_, it)| it.wants_nodes()).collect()
 }
 

@@ -21,7 +21,9 @@ use crate::state::State;
 pub(super) type Tree<'a> = BTreeMap<&'a str, Cow<'a, RoleQuota>>;
 
 pub(super) fn tree(state: &State) -> Tree<'_> {
-    let roles = state.roles().map(|role| (role.path.as_str(), Cow::Borrowed(&role.quota)));
+    let roles = state
+        .roles()
+        .map(|role| (role.path.as_str(), Cow::Borrowed(&role.quota)));
     roles.collect()
 }
 
@@ -82,7 +84,7 @@ pub(super) fn check(tree: &Tree<'_>, root: &RootQuota) -> Result<(), Rejection> 
     let mut faults = Faults::default();
     let mut sums: BTreeMap<(Option<&str>, &Kind), u64> = BTreeMap::new();
     for (path, quota) in tree {
- let percent = &quota.percent;
+        let percent = &quota.percent;
         for (kind, percent) in &percent.guarantee {
             let base = guarantor(tree, path, kind).map(|(above, _)| above);
             let sum = sums.entry((base, kind)).or_default();
@@ -111,7 +113,8 @@ pub(super) fn check(tree: &Tree<'_>, root: &RootQuota) -> Result<(), Rejection> 
 pub(super) fn check_removal(state: &State, removed: &RolePath) -> Result<(), Rejection> {
     let tree = tree(state);
     for (path, quota) in &tree {
-        let mut bases = quota.percent
+        let mut bases = quota
+            .percent
             .guarantee
             .keys()
             .filter_map(|kind| guarantor(&tree, path, kind));

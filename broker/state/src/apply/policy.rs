@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mete_model::policy::{Cap, Key, Limits, Measure, Policy};
 use mete_model::quota::Charge;
-use mete_model::{Code, TaskSpec, FrameworkId, RolePath, Terms};
+use mete_model::{Code, FrameworkId, RolePath, TaskSpec, Terms};
 
 use super::billing::{Quote, cost_of_growth};
 use super::launch::refused;
@@ -155,9 +155,7 @@ pub(super) fn admit(
     quote: &Quote,
     earlier: &LaunchCaps,
 ) -> Result<Option<Admitted>, LaunchVerdict> {
-    let is_overhead = || {
-        task.labels.contains_key(mete_model::task::NODE_OVERHEAD)
-    };
+    let is_overhead = || task.labels.contains_key(mete_model::task::NODE_OVERHEAD);
     if !state.calendar.in_effect.is_empty() && !is_overhead() {
         super::calendar::admit(state, (launch, task), || quote.terms.clone())?;
     }

@@ -7,13 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mete_model::constraints::{MOST_CONSTRAINTS, NODE, Predicate};
-use mete_model::quota::settings::{
-    QUOTAS, Scope, SettingValue, required, required_feature,
-};
+use mete_model::quota::settings::{QUOTAS, Scope, SettingValue, required, required_feature};
 use mete_model::quota::sharing::{Inheritable, Sharing, SharingPatch};
-use mete_model::quota::{
-    HUNDRED_PERCENT, Kind, Percentages, RolePatch, RoleQuota, RootQuota,
-};
+use mete_model::quota::{HUNDRED_PERCENT, Kind, Percentages, RolePatch, RoleQuota, RootQuota};
 use mete_model::text::check_node_name;
 use mete_model::{Code, RolePath, Span, Timestamp};
 
@@ -130,9 +126,7 @@ pub(crate) fn change(
     }
     let mut requests = owned_nodes::requests(state);
     requests.retain(|path, _| !change.roles.contains_key(*path));
-    let changed = named
-        .iter()
-        .map(|(path, quota)| (*path, &*quota.sharing));
+    let changed = named.iter().map(|(path, quota)| (*path, &*quota.sharing));
     requests.extend(changed.filter(|(_, it)| it.wants_nodes()));
     let owned = owned_nodes::check(state, &requests)?;
     let mut tree = percent::tree(state);
@@ -459,7 +453,10 @@ impl Changing {
     /// Appends the change to the audit history.
     fn record_edits(&self, state: &mut State, ctx: &ApplyContext) {
         let quota = |path: &RolePath| state.roles.get(path).map(|role| role.quota.clone());
-        let puts = self.puts.iter().map(|(path, after)| (path, Some(after.clone())));
+        let puts = self
+            .puts
+            .iter()
+            .map(|(path, after)| (path, Some(after.clone())));
         let removes = self.removes.iter().map(|path| (path, None));
         let roles = puts.chain(removes).map(|(path, after)| Edited::Role {
             path: path.clone(),

@@ -6,7 +6,7 @@
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use mete_model::{Code, Status, FrameworkId, RunId, StatusSource, TaskPhase, Timestamp};
+use mete_model::{Code, FrameworkId, RunId, Status, StatusSource, TaskPhase, Timestamp};
 
 use super::{ApplyContext, billing, gates, replace, resize, suspend};
 use crate::effect::{Change, Effect};
@@ -166,8 +166,8 @@ pub(crate) fn lose(
         usage: None,
         coalesced: false,
         resized: 0,
-details: Default::default(),
-};
+        details: Default::default(),
+    };
     record(state, ctx, framework, status);
 }
 

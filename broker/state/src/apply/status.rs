@@ -3,7 +3,7 @@
 //! No status is refused, because that would block the agent's stream. A duplicate is confirmed
 //! again, an unknown run is discarded, and a long message is truncated.
 
-use mete_model::{AgentId, Code, Status, FrameworkId};
+use mete_model::{AgentId, Code, FrameworkId, Status};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, preview_of, runs};
@@ -47,12 +47,7 @@ enum StatusKind {
     Stray,
 }
 
-fn classify(
-    state: &State,
-    agent: AgentId,
-    framework: FrameworkId,
-    status: &Status,
-) -> StatusKind {
+fn classify(state: &State, agent: AgentId, framework: FrameworkId, status: &Status) -> StatusKind {
     let stray = if status.phase.is_terminal() {
         StatusKind::Old(status.sequence)
     } else {

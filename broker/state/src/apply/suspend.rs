@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_model::quota::{Cause, Charge};
-use mete_model::{Code, Status, FrameworkId, Resources, RunId, Span, TaskPhase};
+use mete_model::{Code, FrameworkId, Resources, RunId, Span, Status, TaskPhase};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, masters, resize, runs, settle};

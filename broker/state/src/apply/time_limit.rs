@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{Code, TaskSpec, FrameworkId, RunId, Span, TaskPhase};
+use mete_model::{Code, FrameworkId, RunId, Span, TaskPhase, TaskSpec};
 
 use super::{ApplyContext, Plan, masters};
 use crate::command::Caller;

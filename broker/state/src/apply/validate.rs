@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::constraints::MOST_CONSTRAINTS;
 use mete_model::quantity::LARGEST;
 use mete_model::{
-    Claim, Code, Container, ContainerGroup, Counts, TaskSpec, Inventory, Resources, Sets,
-    Shape, cpu_set, device,
+    Claim, Code, Container, ContainerGroup, Counts, Inventory, Resources, Sets, Shape, TaskSpec,
+    cpu_set, device,
 };
 
 use crate::limits::{

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{AgentId, Claim, ClaimId, Code, TaskSpec, Status, FrameworkId, GrantId, Inventory, MilliCpu, NodeKey, Resources, RolePath, RunId, Shape, StatusSource, TaskPhase, Timestamp};
+use mete_model::{
+    AgentId, Claim, ClaimId, Code, FrameworkId, GrantId, Inventory, MilliCpu, NodeKey, Resources,
+    RolePath, RunId, Shape, Status, StatusSource, TaskPhase, TaskSpec, Timestamp,
+};
 use uuid::Uuid;
 
 use super::check;
@@ -98,8 +101,8 @@ fn failed(run: &str) -> Status {
         usage: None,
         coalesced: false,
         resized: 0,
-details: Default::default(),
-}
+        details: Default::default(),
+    }
 }
 
 /// An agent of four cores with two live runs and one in history.

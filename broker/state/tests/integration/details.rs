@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mete_model::{StatusDetails, TaskSpec, TaskPhase};
+use mete_model::{StatusDetails, TaskPhase, TaskSpec};
 use mete_state::command::Launch;
 use mete_state::{Command, IO_LEVEL};
 
@@ -16,10 +16,7 @@ type Edit = fn(&mut TaskSpec, &mut StatusDetails);
 fn digest(level: u32, edit: Edit) -> u64 {
     let mut task = task(run_id("t#1"), None, resources(1000, 0, "", vec![]));
     let mut status = status(run_id("t#1"), 1, TaskPhase::Failed, None);
-    edit(
-        Arc::make_mut(&mut task.spec),
-        &mut status.details,
-    );
+    edit(Arc::make_mut(&mut task.spec), &mut status.details);
     let mut cluster = Cluster::default();
     for command in [
         Command::RaiseLevel { level },

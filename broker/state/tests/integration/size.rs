@@ -9,7 +9,7 @@ use crate::support::{
     admit, agent_id, framework_id, machine, new_framework, resources, role, run_id, set_role,
     status, task, unnumbered,
 };
-use mete_model::{Bytes, TaskSpec, TaskPhase, Timestamp};
+use mete_model::{Bytes, TaskPhase, TaskSpec, Timestamp};
 use mete_state::command::{Launch, Subscribe};
 use mete_state::{Command, Stamped, State, Verdict};
 

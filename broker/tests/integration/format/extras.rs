@@ -14,7 +14,10 @@ fn percentages() -> Percentages {
 
 pub(super) fn command() -> Stamped {
     let path = Generator::new(3).role();
-    let patch = RolePatch { percent: percentages(), ..RolePatch::default() };
+    let patch = RolePatch {
+        percent: percentages(),
+        ..RolePatch::default()
+    };
     let change = ChangeRoles {
         roles: [(path, Some(patch))].into(),
         ..ChangeRoles::default()
@@ -27,7 +30,10 @@ pub(super) fn command() -> Stamped {
 
 pub(super) fn records() -> Vec<Part> {
     let rng = &mut Generator::new(3);
-    let quota = RoleQuota { percent: percentages(), ..RoleQuota::default() };
+    let quota = RoleQuota {
+        percent: percentages(),
+        ..RoleQuota::default()
+    };
     let mut parts = vec![
         Part::Meta(Meta::default()),
         Part::Role(Role {
@@ -38,9 +44,12 @@ pub(super) fn records() -> Vec<Part> {
         }),
     ];
     let edits = role_edits(rng).map(|mut edit| {
-        if let Edited::Role { after: Some(after), .. } = &mut edit.what {
- after.clone_from(&quota);
-}
+        if let Edited::Role {
+            after: Some(after), ..
+        } = &mut edit.what
+        {
+            after.clone_from(&quota);
+        }
         Part::RoleEdit(Box::new(edit))
     });
     parts.extend(edits);

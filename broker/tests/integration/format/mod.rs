@@ -19,13 +19,13 @@ use std::sync::Arc;
 
 use crate::generator::Generator;
 use mete_broker::format::{
-    FormatError, PartsReader, SnapshotError, decode_command, digest,
-    encode_command, is_comparable, write_parts,
+    FormatError, PartsReader, SnapshotError, decode_command, digest, encode_command, is_comparable,
+    write_parts,
 };
 use mete_model::quota::{
     Band, Cause, Kind, ReclaimPolicy, RolePatch, RoleQuota, RootPatch, RootQuota, TicketId,
 };
-use mete_model::{Code, TaskSpec, GrantId, MilliCpu, Resources, RunId, Span, TaskId, Timestamp};
+use mete_model::{Code, GrantId, MilliCpu, Resources, RunId, Span, TaskId, TaskSpec, Timestamp};
 use mete_state::command::{
     AddMaster, AdmitAgent, FrameworkSettings, HeldRun, Launch, LaunchTask, LaunchTogether,
     OpenTicket, PlacePlan, SetMaster, StoreDelete, StorePut, Subscribe,
@@ -403,15 +403,16 @@ fn change_roles(rng: &mut Generator) -> ChangeRoles {
         limit_delay: rng.maybe(Generator::long),
         starve_after: rng.maybe(Generator::long),
         reserve_depth: rng.maybe(|rng| rng.small(0, 9)),
-percent: Default::default(),sharing: Default::default(),
-};
+        percent: Default::default(),
+        sharing: Default::default(),
+    };
     ChangeRoles {
         roles: [(rng.role(), Some(patch(rng))), (rng.role(), None)].into(),
         root: RootPatch {
             overcommit: rng.maybe(Generator::yes),
             counted: [("count/licence".parse().unwrap(), Some(rng.upto(99)))].into(),
-sharing: Default::default(),
-},
+            sharing: Default::default(),
+        },
         calendar: Default::default(),
         basis: rng.maybe(Generator::next_u64),
         actor: rng.text(),

@@ -5,9 +5,9 @@ use mete_cli::error::Outcome;
 use mete_cli::logs::{Source, from_sdk, state_of};
 use mete_cli::{jobs, tasks};
 use mete_model::Code;
-use mete_proto::exec::LOG_CONTINUES;
 use mete_proto::admin::v1::Task;
 use mete_proto::batch::v1::{Element, JobRow, JobState};
+use mete_proto::exec::LOG_CONTINUES;
 use mete_sdk::node::{LogChunk, LogOptions, NodeClient};
 
 use super::{MAX_BYTES, Part, TAIL_LINES, no_attempt, plain_text};

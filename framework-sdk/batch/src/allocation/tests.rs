@@ -1,6 +1,6 @@
 use mete_proto::batch::v1::{JobState, SlurmRequest};
 use mete_sdk::model::{Bytes, MilliCpu, Resources, StatusSource, Timestamp};
-use mete_sdk::{Code, TaskUpdate, TaskPhase};
+use mete_sdk::{Code, TaskPhase, TaskUpdate};
 
 use super::inventory::Node;
 use super::*;
@@ -96,8 +96,8 @@ fn attempt_ends_with_last_run() {
                 coalesced: false,
                 agent: None,
                 claim: None,
-details: Default::default(),
-};
+                details: Default::default(),
+            };
             queue.update(&update, update.at);
             assert_eq!(queue.endings.awaits_companions(&run), at == 1);
         }

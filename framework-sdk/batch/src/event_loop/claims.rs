@@ -186,9 +186,7 @@ impl EventLoop {
         });
         if !is_same || is_recreated || self.outdated.contains(&id) {
             let claim = demand::claim_in(job, target, count);
-            changes
-                .upsert
-                .extend(demand::checked(claim));
+            changes.upsert.extend(demand::checked(claim));
             changes.remove.extend(is_recreated.then_some(id));
         }
         true

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use mete_sdk::model::Timestamp;
 use mete_sdk::{
-    Code, Error, Event, Events, TaskUpdate, LaunchVerdict, Offer, Offers, Reason, Refuse,
-    Result, RunId, Session, Slot, TaskPhase,
+    Code, Error, Event, Events, LaunchVerdict, Offer, Offers, Reason, Refuse, Result, RunId,
+    Session, Slot, TaskPhase, TaskUpdate,
 };
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mete_sdk::model::{AgentId, Timestamp};
-use mete_sdk::{AgentCondition, TaskUpdate, RunId};
+use mete_sdk::{AgentCondition, RunId, TaskUpdate};
 use tokio::time::Instant;
 
 use super::EventLoop;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mete_sdk::model::StatusSource;
-use mete_sdk::{Code, Exit, TaskUpdate, TaskPhase};
+use mete_sdk::{Code, Exit, TaskPhase, TaskUpdate};
 
 use crate::job::element::State;
 

@@ -12,7 +12,7 @@ use mete_common::clock::Step;
 use mete_jobs::array::read_indices;
 use mete_jobs::submit::job::name_of;
 use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Code, TaskUpdate, RunId};
+use mete_sdk::{Code, RunId, TaskUpdate};
 
 use crate::job::element::{Attempt, State};
 use crate::job::{Job, Ownership};

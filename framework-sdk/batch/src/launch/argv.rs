@@ -48,7 +48,11 @@ pub(crate) fn command(job: &Job, spec: &JobSpec) -> (Exec, Vec<String>) {
         if session.spawns {
             // Each element has its own files, so the executor opens them.
             let files = std::mem::take(&mut exec.redirect);
-            let options = [(files.stdout, "--stdout"), (files.stderr, "--stderr"), (files.append, "--append")];
+            let options = [
+                (files.stdout, "--stdout"),
+                (files.stderr, "--stderr"),
+                (files.append, "--append"),
+            ];
             let options = options.into_iter().filter(|it| it.0).map(|it| it.1);
             let words = ["mete:exec"].into_iter().chain(options).chain(["--"]);
             exec.mete.extend(words.map(str::to_owned));

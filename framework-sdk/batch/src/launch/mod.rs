@@ -296,10 +296,7 @@ impl LaunchTemplate {
         }
         if let Some(mut all) = self.slurm.clone() {
             if names.node_id == 0 && self.files != OutputFiles::default() {
-                set(
-                    STOP_NOTICE,
-                    format!("*** JOB {} ON {node}", start.id),
-                );
+                set(STOP_NOTICE, format!("*** JOB {} ON {node}", start.id));
             }
             let amounts = self.request.as_ref().map(|_| &self.node);
             all.extend(variables::of_run(&names, amounts));

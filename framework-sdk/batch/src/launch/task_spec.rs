@@ -147,7 +147,8 @@ pub(crate) fn task_spec(job: &Job) -> mete_sdk::model::TaskSpec {
     if job.ownership == Ownership::Verified {
         run.user.clone_from(&job.spec.user);
     } else if !job.spec.user.is_empty() {
-        run.labels.insert(USER_LABEL.to_owned(), job.spec.user.clone());
+        run.labels
+            .insert(USER_LABEL.to_owned(), job.spec.user.clone());
     }
     if let Some(group) = containers(job) {
         // Invalid containers were rejected at submission.

@@ -2,7 +2,7 @@
 
 use mete_proto::batch::v1::MailEvent;
 use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Code, TaskUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
 use super::gang::running;
 use super::{Queue, Start, end_rules, gang_ends, unreachable};

@@ -7,7 +7,7 @@ use mete_common::clock::Step;
 use mete_proto::batch::v1::JobState;
 use mete_sdk::model::task::ExecFailure;
 use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Code, TaskUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
 use super::Queue;
 use super::failures::{Failures, MAX_ATTEMPTS, MAX_CAUSE_BYTES, Names};

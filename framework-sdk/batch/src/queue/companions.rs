@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_proto::batch::v1::AllocatedNode;
 use mete_sdk::model::Timestamp;
 use mete_sdk::model::task::{StepState, Steps};
-use mete_sdk::{Code, TaskUpdate, RunId, RunInfo, TaskPhase};
+use mete_sdk::{Code, RunId, RunInfo, TaskPhase, TaskUpdate};
 
 use super::Queue;
 use crate::allocation::{LABEL, read_label, run_at, split_run};
@@ -71,10 +71,7 @@ pub(crate) fn companions(jobs: &JobTable, runs: &[RunId]) -> Vec<RunId> {
 }
 
 /// The status of a whole attempt: the command's, unless a companion caused its end.
-fn combine(
-    mut ends: BTreeMap<usize, TaskUpdate>,
-    nodes: &[AllocatedNode],
-) -> Option<TaskUpdate> {
+fn combine(mut ends: BTreeMap<usize, TaskUpdate>, nodes: &[AllocatedNode]) -> Option<TaskUpdate> {
     let steps = ends
         .iter_mut()
         .filter_map(|(rank, it)| Some((*rank, *it.details.steps.take()?)));

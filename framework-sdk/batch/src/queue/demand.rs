@@ -193,5 +193,4 @@ impl Queue {
             self.outbox.touch(session);
         }
     }
-
 }

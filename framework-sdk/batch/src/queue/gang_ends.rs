@@ -4,7 +4,7 @@
 //! failed. The failure is undone if one of the members being killed turns out to be lost.
 
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, TaskUpdate, TaskPhase};
+use mete_sdk::{Code, TaskPhase, TaskUpdate};
 
 use super::gang::running;
 use super::{Queue, end_rules};

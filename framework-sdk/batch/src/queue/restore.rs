@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mete_proto::batch::v1::{AllocatedNode, NumbersRecord};
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, TaskUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 use prost::Message as _;
 
 use super::Queue;

@@ -12,7 +12,7 @@ use mete_proto::framework::v1::Offer;
 use mete_sdk::model::constraints::NODE;
 use mete_sdk::model::policy::Policy;
 use mete_sdk::model::{Claim, ClaimId, Inventory, Status, Timestamp};
-use mete_sdk::{Code, Launch, TaskUpdate, RunId};
+use mete_sdk::{Code, Launch, RunId, TaskUpdate};
 
 use crate::admission::{Admission, Waived};
 use crate::allocation::inventory::Node;
@@ -237,8 +237,8 @@ impl SimulatedQueue {
             coalesced: status.coalesced,
             agent: None,
             claim: None,
-details: Default::default(),
-};
+            details: Default::default(),
+        };
         self.queue.update(&base, now);
     }
 }
@@ -252,8 +252,7 @@ fn update_claims(claims: &mut Claims, job: &Job, wanted: u32, changes: &mut Chan
         let count = launched.saturating_add(if target.is_open { wanted } else { 0 });
         if count == 0 {
             changes.remove.extend(declared.map(|claim| claim.id));
-        } else if let Ok(claim) = demand::checked(demand::claim_in(job, &target, count))
-        {
+        } else if let Ok(claim) = demand::checked(demand::claim_in(job, &target, count)) {
             if declared.as_ref() != Some(&claim) {
                 changes.upsert.push(claim.clone());
             }

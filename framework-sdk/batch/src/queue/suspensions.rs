@@ -286,11 +286,7 @@ impl Queue {
     }
 
     /// Records what the masters report of a live run's suspensions.
-    pub(crate) fn note_preemptions(
-        &mut self,
-        run: &RunId,
-        times: task::Suspension,
-    ) -> Option<()> {
+    pub(crate) fn note_preemptions(&mut self, run: &RunId, times: task::Suspension) -> Option<()> {
         self.jobs.live_attempt(run)?;
         let (number, at) = self.jobs.locate(run)?;
         let before = self

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 
 use mete_common::shell::quote;
 use mete_sdk::model::{Span, StatusSource, Timestamp};
-use mete_sdk::{Code, TaskUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
 use super::Queue;
 use crate::allocation::split_run;

@@ -8,7 +8,7 @@ use mete_jobs::step_helper::Target;
 use mete_proto::batch::v1::{JobSpec, Warned};
 use mete_sdk::model::quota::TicketId;
 use mete_sdk::model::{Span, Timestamp};
-use mete_sdk::{Code, TaskUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, RunId, TaskPhase, TaskUpdate};
 
 use crate::job::Job;
 use crate::job::element::{Attempt, State};

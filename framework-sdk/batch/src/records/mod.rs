@@ -557,7 +557,11 @@ pub(crate) fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -
             ended: Timestamp(ended.ended_ms),
             reason: ended.reason.clone(),
             message: ended.message.clone(),
-            details: migrate::status_details(ended.details.as_deref(), &ended.reason, &ended.message),
+            details: migrate::status_details(
+                ended.details.as_deref(),
+                &ended.reason,
+                &ended.message,
+            ),
             usage: ended.usage.map(|usage| Usage {
                 cpu_ms: usage.cpu_ms,
                 memory_peak: Bytes(usage.memory_peak_bytes),

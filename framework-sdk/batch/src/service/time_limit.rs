@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mete_client::Caller;
-use mete_client::admin::{ explain};
+use mete_client::admin::explain;
 use mete_client::security::rights::RightsExt as _;
 use mete_client::security::wire::Rank;
 use mete_proto::convert::write_run;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::{StatusSource, Timestamp};
-use mete_sdk::{Code, Exit, TaskUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, Exit, RunId, TaskPhase, TaskUpdate};
 
 use super::{Executor, MAX_ANSWER_BYTES, MAX_JOB_ANSWER_BYTES, Order, Sessions};
 use crate::job::Job;
@@ -330,6 +330,6 @@ pub(crate) fn framework_status(
         coalesced: false,
         agent: None,
         claim: None,
-details: Default::default(),
-}
+        details: Default::default(),
+    }
 }

@@ -2,7 +2,7 @@
 
 use mete_proto::batch::v1 as wire;
 use mete_sdk::model::Timestamp;
-use mete_sdk::{Code, Exit, TaskUpdate, RunId, TaskPhase};
+use mete_sdk::{Code, Exit, RunId, TaskPhase, TaskUpdate};
 
 use super::framework_status;
 use super::reuse::configures_executor;
@@ -55,7 +55,6 @@ pub(crate) fn task_of(
     }
     let mut own = LaunchTemplate::of(job)
         .launch(start, node, Timestamp::default())
-        
         .environment;
     own.insert("METE_JOB".to_owned(), job.name.clone());
     let limit = Some(job.spec.time_limit_ms).filter(|it| *it > 0);

@@ -96,7 +96,10 @@ impl SiteCache {
             known_revision,
             wait_ms: u64::try_from(wait.as_millis()).unwrap_or(0),
         };
-        let response = PolicyServiceClient::new(channel).get_policy(request).await?.into_inner();
+        let response = PolicyServiceClient::new(channel)
+            .get_policy(request)
+            .await?
+            .into_inner();
         if known_revision == Some(response.revision) {
             return Ok(None);
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mete_proto::batch::v1 as wire;
 use mete_proto::types::v1 as types;
 use mete_sdk::model::{StatusSource, Timestamp};
-use mete_sdk::{AgentCondition, Code, Exit, TaskUpdate, Resources, RunId, RunInfo, TaskPhase};
+use mete_sdk::{AgentCondition, Code, Exit, Resources, RunId, RunInfo, TaskPhase, TaskUpdate};
 use proptest::prelude::*;
 
 use crate::job::Job;
@@ -79,12 +79,7 @@ fn state(queue: &Queue, name: &str) -> wire::JobState {
     queue.find(name).expect("the job").state()
 }
 
-fn ended(
-    run: &RunId,
-    phase: TaskPhase,
-    reason: Option<Code>,
-    exit: Option<Exit>,
-) -> TaskUpdate {
+fn ended(run: &RunId, phase: TaskPhase, reason: Option<Code>, exit: Option<Exit>) -> TaskUpdate {
     TaskUpdate {
         task: run.task.clone(),
         attempt: run.attempt,
@@ -99,8 +94,8 @@ fn ended(
         coalesced: false,
         agent: None,
         claim: None,
-details: Default::default(),
-}
+        details: Default::default(),
+    }
 }
 
 fn finished(run: &RunId) -> TaskUpdate {

@@ -102,9 +102,7 @@ pub(super) fn of(row: &JobRow, reason: Option<&Reason>, failure: Option<&str>) -
 }
 
 fn cause(row: &JobRow, reason: &Reason) -> String {
-    if row.dependency_never_met()
-        && reason.code == Code::Dependency.as_str()
-    {
+    if row.dependency_never_met() && reason.code == Code::Dependency.as_str() {
         return "in vain, because a job that it depends on did not end as required".to_owned();
     }
     match CAUSES.iter().find(|it| it.0.as_str() == reason.code) {

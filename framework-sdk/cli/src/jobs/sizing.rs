@@ -77,9 +77,9 @@ fn stalls(elements: &[Element]) -> Vec<Stat> {
 
 /// The rows for GPU utilization and memory, as far as they were measured.
 fn gpu(elements: &[Element]) -> impl Iterator<Item = Stat> {
-    let usages = elements.iter().filter_map(|it| {
-        read_status_details(it.details.as_deref()).gpu_usage
-    });
+    let usages = elements
+        .iter()
+        .filter_map(|it| read_status_details(it.details.as_deref()).gpu_usage);
     let stat = |what, requested, pairs: Vec<(u64, u64)>, show: fn(u64) -> String| {
         (!pairs.is_empty()).then(|| Stat {
             what,

@@ -2,8 +2,8 @@
 
 use mete_client::security::Credentials;
 use mete_model::Code;
-use mete_model::task::UMASK;
 use mete_model::policy::{Scope, ScopeKind};
+use mete_model::task::UMASK;
 use mete_proto::batch::v1::{JobSpec, SubmitRequest, SubmitResponse};
 use mete_proto::explain::v1::{PreviewRequest, PreviewResponse};
 use tokio::time::Instant;

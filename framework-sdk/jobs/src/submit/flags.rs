@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 use mete_proto::types::v1::Mount;
 use mete_sdk::model::constraints::DevicePredicate;
-use mete_sdk::model::task::DiskIo;
 use mete_sdk::model::quota::{Band, CountedName};
+use mete_sdk::model::task::DiskIo;
 use mete_sdk::model::{Align, Bytes, Level, MilliCpu, PortSet, Span};
 
 use super::image::{Network, Pull};

@@ -11,9 +11,9 @@ use mete_proto::admin::v1::object::Object as Row;
 use mete_proto::kubelet::devices::{RESOURCE, is_gpu, resource_of};
 use mete_proto::kubelet::{NODE_LABEL, NRI_LABEL};
 use mete_sdk::model::ClassPath;
-use mete_sdk::model::task::KubeletGpus;
 use mete_sdk::model::device::POD_ONLY_PREFIX;
 use mete_sdk::model::quota::Kind;
+use mete_sdk::model::task::KubeletGpus;
 
 use super::{Finding, fail, ok, warn};
 use crate::config::Config;

@@ -11,8 +11,8 @@ use k8s_openapi::api::resource::v1::{
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, ResourceExt as _};
 use mete_proto::kubelet::devices::{HOLDER, is_gpu};
-use mete_sdk::model::task::ClaimedDevice;
 use mete_sdk::model::device::WHOLE;
+use mete_sdk::model::task::ClaimedDevice;
 use mete_sdk::model::{ClassPath, Device, DeviceShare, DeviceWant, MilliCpu};
 use mete_sdk::node::groups::{ClaimUse, DriverClaim};
 use mete_sdk::{Code, Launch, Shape};

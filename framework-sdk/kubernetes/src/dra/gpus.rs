@@ -12,8 +12,8 @@ use k8s_openapi::api::resource::v1::{
 use kube::ResourceExt as _;
 use mete_proto::kubelet::devices::{DRA_NAME, PRODUCT};
 use mete_sdk::FreeAgent;
-use mete_sdk::model::task::KubeletGpus;
 use mete_sdk::model::device::WHOLE;
+use mete_sdk::model::task::KubeletGpus;
 use mete_sdk::model::{Device, DeviceShare, DeviceWant};
 
 use super::claims::{cached_claim, pod_claims};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use mete_proto::kubelet::NRI_LABEL;
-use mete_sdk::{Code, Launch, Grant, Resources, RunId, Shape, Spot};
+use mete_sdk::{Code, Grant, Launch, Resources, RunId, Shape, Spot};
 
 use super::KubeletBackend;
 use super::pods::launch_of;

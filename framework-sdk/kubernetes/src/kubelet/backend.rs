@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, LocalBoxFuture};
 use k8s_openapi::api::core::v1::Pod;
 use mete_proto::kubelet::NODE_LABEL;
 use mete_sdk::model::ClassPath;
-use mete_sdk::{Launch, FreeAgent, RunId, Shape};
+use mete_sdk::{FreeAgent, Launch, RunId, Shape};
 
 use super::{KubeletBackend, bind, filter, pods};
 use crate::backend::{Backend, BindRequest, FilterRequest, FilterResult};

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::Pod;
 use mete_proto::kubelet::NRI_LABEL;
 use mete_proto::kubelet::devices::is_gpu;
-use mete_sdk::model::task::KubeletGpus;
 use mete_sdk::model::quota::Kind;
+use mete_sdk::model::task::KubeletGpus;
 use mete_sdk::model::{Device, DeviceShare, DeviceWant, MilliCpu, fit_on};
 use mete_sdk::{FreeAgent, Resources, RunId, RunInfo, Shape};
 

@@ -68,7 +68,9 @@ pub(crate) fn launch_of(
         } else {
             "pod"
         };
-        launch.labels.insert(NODE_OVERHEAD.to_owned(), kind.to_owned());
+        launch
+            .labels
+            .insert(NODE_OVERHEAD.to_owned(), kind.to_owned());
     }
     launch
 }

@@ -117,7 +117,11 @@ pub(super) async fn reserve(
     let mut spec = TaskSpec::containers(RESERVATION, group).run;
     spec.pod.gpus = gpus;
     let mut launch = Launch::new(run, Arc::new(spec));
-    let labels = [(NODE_LABEL, node), (PLACEHOLDER, RESERVATION), (NODE_OVERHEAD, kind)];
+    let labels = [
+        (NODE_LABEL, node),
+        (PLACEHOLDER, RESERVATION),
+        (NODE_OVERHEAD, kind),
+    ];
     launch
         .labels
         .extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container as PodContainer, Pod, PodSpec};
 use mete_sdk::TaskSpec;
 use mete_sdk::model::container::{GroupEnd, GroupNetwork, LastWord, PullImage, Restart, Shared};
-use mete_sdk::model::task::PodDetails;
 use mete_sdk::model::task::LAUNCH_TIMEOUT;
+use mete_sdk::model::task::PodDetails;
 use mete_sdk::model::{Bytes, Container, ContainerGroup, MilliCpu, Span};
 
 use super::pinning::{annotation, exclusive_cores};
@@ -30,10 +30,7 @@ pub(super) type Obstacles = Vec<Obstacle>;
 ///
 /// # Errors
 /// All invalid or unsupported fields.
-pub fn task_of(
-    pod: &Pod,
-    node: &NodeInfo,
-) -> Result<TaskSpec, Vec<Obstacle>> {
+pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
     let Some(spec) = &pod.spec else {
         return Err(vec![Obstacle::new("spec", "is missing")]);
     };
@@ -85,8 +82,12 @@ pub fn task_of(
 pub(crate) fn set_name(task: &mut mete_sdk::model::TaskSpec, namespace: &str, name: &str) {
     task.pod.namespace = Some(namespace.to_owned());
     task.pod.name = Some(name.to_owned());
-    let labels = [(crate::bind::NAMESPACE, namespace), (crate::bind::POD, name)];
-    task.labels.extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    let labels = [
+        (crate::bind::NAMESPACE, namespace),
+        (crate::bind::POD, name),
+    ];
+    task.labels
+        .extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
 }
 
 /// The pod-level CPU limit, with the pod's overhead.

@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, LocalBoxFuture};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use mete_sdk::model::ClassPath;
 use mete_sdk::model::container::RUNTIME;
-use mete_sdk::{Launch, FreeAgent, RunId, Shape};
+use mete_sdk::{FreeAgent, Launch, RunId, Shape};
 use parking_lot::Mutex;
 
 use super::{VirtualBackend, advertised, controller, nodes, schedule};

@@ -96,7 +96,9 @@ pub(super) async fn build_launch(
     task.run.preemption_cost = Some(shared.cost_of(pod, None));
     let mut launch = Launch::new(run.clone(), Arc::new(task.run));
     if is_node_critical(pod) {
-        launch.labels.insert(NODE_OVERHEAD.to_owned(), NODE_CRITICAL.to_owned());
+        launch
+            .labels
+            .insert(NODE_OVERHEAD.to_owned(), NODE_CRITICAL.to_owned());
     }
     Ok(launch)
 }

@@ -163,14 +163,8 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome<u8> {
         Command::Seff(it) => ("seff", Box::pin(seff::run(globals, &it.words)).await),
         Command::Sdiag(it) => ("sdiag", Box::pin(sdiag::run(globals, &it.words)).await),
         Command::Sreport(it) => ("sreport", Box::pin(sreport::run(globals, &it.words)).await),
-        Command::Sattach(it) => (
-            "sattach",
-            unsupported::run(unsupported::SATTACH, &it.words),
-        ),
-        Command::Sbcast(it) => (
-            "sbcast",
-            unsupported::run(unsupported::SBCAST, &it.words),
-        ),
+        Command::Sattach(it) => ("sattach", unsupported::run(unsupported::SATTACH, &it.words)),
+        Command::Sbcast(it) => ("sbcast", unsupported::run(unsupported::SBCAST, &it.words)),
         Command::Scrontab(it) => (
             "scrontab",
             unsupported::run(unsupported::SCRONTAB, &it.words),

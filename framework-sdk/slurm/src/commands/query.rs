@@ -73,11 +73,9 @@ pub(super) async fn default_to_own_jobs(client: &Client, filter: &mut Filter) ->
 }
 
 pub(super) async fn partitions(client: &Client) -> Outcome<PartitionsResponse> {
-    let call = client.cluster.ask_batch(|mut batch| async move {
-        batch
-            .partitions(PartitionsRequest {})
-            .await
-    });
+    let call = client
+        .cluster
+        .ask_batch(|mut batch| async move { batch.partitions(PartitionsRequest {}).await });
     let names = Box::pin(call).await?;
     cluster::learn(&names.cluster_name);
     Ok(names)
@@ -253,7 +251,9 @@ async fn fetch_pages(
 ) -> Outcome<MissingPeriods> {
     let (mut missing, query) = (MissingPeriods::default(), Some(request));
     let sent = QueryAllRequest { query };
-    let mut stream = batch.ask(|mut batch| async move { batch.query_all(sent).await }).await?;
+    let mut stream = batch
+        .ask(|mut batch| async move { batch.query_all(sent).await })
+        .await?;
     loop {
         let cut = || Status::unavailable("the batch framework ended the list early");
         let message = batch.in_time(stream.message()).await?;

@@ -9,7 +9,7 @@ use mete_model::Span;
 use mete_model::calendar::{Entry, NEVER, Running};
 use mete_model::quota::Kind;
 
-use super::{query};
+use super::query;
 use crate::status::format::escape;
 use crate::status::json::{EMPTY, list, number, object, unset};
 use crate::time;

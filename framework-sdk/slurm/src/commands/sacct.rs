@@ -15,12 +15,12 @@ use self::bounds::Bounds;
 use super::query::Queue;
 use super::syntax::{
     FEDERATION, JSON, Syntax, YAML, accounting_table, print, print_document, wants_document,
-    };
+};
 use super::{live_steps, query, usage};
 use crate::getopt::{Parsed, flag, optional, value};
-use crate::status::accounting_fields::{ACCOUNTING};
+use crate::status::accounting_fields::ACCOUNTING;
 use crate::status::job::{REASONS, Row};
-use crate::status::json::{object};
+use crate::status::json::object;
 use crate::status::select::{Filter, JobId, joined, state_help, was_in_state};
 use crate::status::{format, json};
 use crate::time::past_moment;

@@ -10,7 +10,7 @@ use mete_cli::output::note;
 use mete_jobs::slurm_variables;
 use mete_jobs::submit::export::{self, Environment};
 use mete_jobs::submit::rules::signal_number;
-use mete_proto::exec::{STEPS};
+use mete_proto::exec::STEPS;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
@@ -63,12 +63,12 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     };
     info("Granted");
     enter(&mut environment, allocation.variables().await?);
-        slurm_variables::configure_mpirun(&mut environment);
-        if let Some(nodes) = environment.get("SLURM_JOB_NODELIST")
-            && !options.has("quiet")
-        {
-            note(&format!("salloc: Nodes {nodes} are ready for job"));
-        }
+    slurm_variables::configure_mpirun(&mut environment);
+    if let Some(nodes) = environment.get("SLURM_JOB_NODELIST")
+        && !options.has("quiet")
+    {
+        note(&format!("salloc: Nodes {nodes} are ready for job"));
+    }
     if options.has("no-shell") {
         allocation.keep();
         return Ok(0);

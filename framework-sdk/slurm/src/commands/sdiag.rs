@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use mete_cli::command::Client;
-use mete_cli::error::{ Outcome};
+use mete_cli::error::Outcome;
 use mete_cli::globals::Globals;
 use mete_cli::output::display;
 use mete_proto::batch::v1::{GetQueueStatusRequest, QueueActivity};
 
+use super::query;
 use super::syntax::{Syntax, print};
-use super::{query};
 use crate::getopt::{flag, optional};
 use crate::status::select::Filter;
 
@@ -82,11 +82,7 @@ async fn job_states(client: &Client) -> Outcome<(u64, u64)> {
     Ok((pending, jobs.values().map(|it| u64::from(it.1)).sum()))
 }
 
-fn report(
-    activity: QueueActivity,
-    unarchived: u64,
-    (pending, running): (u64, u64),
-) -> String {
+fn report(activity: QueueActivity, unarchived: u64, (pending, running): (u64, u64)) -> String {
     let QueueActivity {
         since_ms,
         submitted,

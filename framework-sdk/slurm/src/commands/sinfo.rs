@@ -12,11 +12,11 @@ use mete_proto::admin::v1::Node;
 use super::reservations::{self, Form};
 use super::syntax::{
     FEDERATION, JSON, Syntax, YAML, print_document, print_settings, table, wants_document,
-    };
+};
 use super::{query, usage};
 use crate::getopt::{Parsed, flag, value};
 use crate::status::format::Table;
-use crate::status::json::{object};
+use crate::status::json::object;
 use crate::status::node::{self, NODE, TOPOLOGY_FIELDS, lines, retain_states};
 use crate::status::{format, json};
 

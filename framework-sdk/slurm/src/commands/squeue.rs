@@ -13,13 +13,13 @@ use mete_proto::batch::v1::QueryRequest;
 use super::query::Queue;
 use super::syntax::{
     FEDERATION, JSON, SIBLING, Syntax, YAML, print_document, print_settings, table, wants_document,
-    };
+};
 use super::{live_steps, query, usage};
 use crate::getopt::{Parsed, flag, optional, value};
 use crate::status::format::{Field, absent};
 use crate::status::job::{PENDING, Row};
 use crate::status::job_fields::JOB;
-use crate::status::json::{object};
+use crate::status::json::object;
 use crate::status::select::{Filter, JobId, joined, state_help};
 use crate::status::step_fields::STEP;
 use crate::status::{MIN_JOB_AGE_SECONDS, format, json};
@@ -164,9 +164,7 @@ async fn document(
             .into_iter()
             .flat_map(Row::unfold)
             .map(|it| json::jobs::only_state(&it));
-        return Ok(json::document(
-            object! { "jobs": Vec::from_iter(jobs) },
-        ));
+        return Ok(json::document(object! { "jobs": Vec::from_iter(jobs) }));
     }
     if options.has("steps") {
         let steps = live_steps::running(filter, rows).await;
@@ -184,7 +182,10 @@ async fn document(
     if options.has("array") {
         rows = rows.into_iter().flat_map(Row::unfold).collect();
     }
-    Ok(json::snapshot("jobs", rows.iter().map(json::jobs::queued).collect()))
+    Ok(json::snapshot(
+        "jobs",
+        rows.iter().map(json::jobs::queued).collect(),
+    ))
 }
 
 async fn estimate(client: &Client, options: &Parsed, rows: &mut [Row]) {
@@ -214,7 +215,11 @@ async fn report(client: &Client, options: &Parsed, filter: &Filter) -> Outcome<S
     } else {
         (JOB, "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R", "P,t,-p")
     };
-    let shown = if options.has("steps") { fields } else { &WITH_SLUID };
+    let shown = if options.has("steps") {
+        fields
+    } else {
+        &WITH_SLUID
+    };
     let table = table(options, shown, default)?;
     let queue = Queue::open(client).await?;
     let order = options.get("sort").unwrap_or(order);

@@ -19,11 +19,11 @@ use tokio::sync::OnceCell;
 use super::allocation::Allocation;
 use super::job_nodes::JobNodes;
 use super::step_links::{ABANDON, MAX_CONCURRENT_CONNECTS, StepLinks, abandon, is_lost_to_node};
-use super::{ usage};
+use super::usage;
+use crate::mpi;
 use crate::options::{self, Options};
 use crate::step::{self, End, Link, Part, Settings, Step, local_node};
 use crate::table::Command;
-use crate::{ mpi};
 
 /// Slurm's exit code for a mistake in an option.
 const BAD_OPTION: u8 = 255;
@@ -130,8 +130,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         .get("SLURM_JOB_ID")
         .or(environment.get("SLURM_JOBID"))
         .cloned();
-    if current.as_ref().is_none_or(String::is_empty) {
-    }
+    if current.as_ref().is_none_or(String::is_empty) {}
     // This may start the command again, so nothing is printed before it.
     let turn = match components(Command::Srun, words, &environment) {
         Ok((all, command)) if all.len() == 1 && !command.is_empty() => {
@@ -238,7 +237,13 @@ pub async fn requeue_after_outage<T>(outcome: Outcome<T>) -> Outcome<T> {
 
 /// The caller's own job says nothing about a step in another.
 fn without_layout(environment: &Environment) -> Environment {
-    let prefixes = ["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_GPU", "SLURM_CPUS_PER_", "SLURM_TRES_"];
+    let prefixes = [
+        "SLURM_NTASKS",
+        "SLURM_NPROCS",
+        "SLURM_GPU",
+        "SLURM_CPUS_PER_",
+        "SLURM_TRES_",
+    ];
     let mut rest = environment.clone();
     rest.retain(|name, _| !prefixes.iter().any(|it| name.starts_with(it)));
     rest

@@ -8,7 +8,7 @@ use mete_cli::output::{note, out};
 use super::syntax::{Syntax, accounting_table, print};
 use super::{live_steps, query, sacct, usage};
 use crate::getopt::{Parsed, flag, value};
-use crate::status::accounting_fields::{STATISTICS};
+use crate::status::accounting_fields::STATISTICS;
 use crate::status::format;
 use crate::status::job::Row;
 use crate::status::select::{Filter, JobId, joined};
@@ -58,7 +58,11 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return Err(usage("You didn't give me any jobs to stat."));
     }
     let (client, mut rows) = (Client::new(globals)?, Vec::new());
-    let default = if options.has("pidformat") { PIDS } else { DEFAULT };
+    let default = if options.has("pidformat") {
+        PIDS
+    } else {
+        DEFAULT
+    };
     let columns = joined(&options, "format").unwrap_or_else(|| default.to_owned());
     let table = accounting_table(&options, &STATISTICS, &columns)?;
     for id in JobId::list(&lists.join(",")).map_err(usage)? {
@@ -90,7 +94,9 @@ async fn steps(client: &Client, options: &Parsed, id: JobId) -> Outcome<Vec<Row>
     let text = &id.text;
     match id.step {
         _ if !all.is_empty() => {}
-        _ if !is_visible => note(&format!("sstat: error: couldn't get steps for JobId={text}")),
+        _ if !is_visible => note(&format!(
+            "sstat: error: couldn't get steps for JobId={text}"
+        )),
         Some(_) => note(&format!("sstat: error: StepId={text} not found running.")),
         None => note(&format!("sstat: error: No steps running for JobId={text}")),
     }

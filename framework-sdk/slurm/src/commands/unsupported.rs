@@ -4,7 +4,6 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::out;
 use mete_model::Code;
 
-
 pub(super) const SATTACH: &str = "mete cannot attach to a step; use `mete task attach` for a task's \
     input and output, or `mete ssh JOB` for a shell in the job";
 pub(super) const SBCAST: &str = "mete does not broadcast files; keep the file on a shared file \

@@ -24,8 +24,7 @@ fn option_table_is_consistent() {
         }
     }
     for command in [Command::Sbatch, Command::Srun, Command::Salloc] {
-        for (option, variable) in inputs::of(command)
-        {
+        for (option, variable) in inputs::of(command) {
             assert!(command.row(option).is_some(), "{variable}");
         }
     }

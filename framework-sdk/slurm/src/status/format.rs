@@ -7,7 +7,6 @@
 use std::cmp::Reverse;
 use std::sync::LazyLock;
 
-
 use crate::time;
 
 const MAX_WIDTH: usize = 10_000;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use mete_cli::jobs::reasons;
 use mete_jobs::amounts;
-use mete_model::task::Steps;
 use mete_model::policy::Policy;
+use mete_model::task::Steps;
 use mete_proto::batch::v1::{self as wire, JobState};
 use mete_proto::convert::read_steps;
 use mete_proto::exec::STEP_HELPER;
@@ -457,9 +457,7 @@ impl Row {
             JobState::Failed if self.element.exit.is_some() && self.exit().1 == 0 => {
                 "NonZeroExitCode"
             }
-            JobState::Failed if self.exit().1 > 0 => {
-                "RaisedSignal"
-            }
+            JobState::Failed if self.exit().1 > 0 => "RaisedSignal",
             JobState::Failed => "JobLaunchFailure",
             JobState::Timeout => "TimeLimit",
             JobState::OutOfMemory => "OutOfMemory",

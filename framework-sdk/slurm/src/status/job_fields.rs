@@ -698,8 +698,12 @@ pub(super) fn command(row: &Row) -> Value {
 /// Slurm names no error file if errors go to the output file.
 fn pattern(row: &Row, is_error: bool) -> Option<&String> {
     let files = row.job.spec.files.as_ref()?;
-    Some(if is_error { &files.error } else { &files.output })
-        .filter(|it| !it.is_empty() && row.step.is_none())
+    Some(if is_error {
+        &files.error
+    } else {
+        &files.output
+    })
+    .filter(|it| !it.is_empty() && row.step.is_none())
 }
 
 fn absolute(row: &Row, name: &str) -> Value {

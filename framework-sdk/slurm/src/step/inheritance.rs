@@ -1,6 +1,5 @@
 //! Decides which of the options that arrive in a job's variables apply to a step.
 
-
 use crate::options::Options;
 
 /// The job's own amounts, which a step shares and does not reserve, and its name.

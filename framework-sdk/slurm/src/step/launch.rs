@@ -18,7 +18,7 @@ use super::settings::Settings;
 use super::tasks::LIMITS;
 use super::wire::{Identity, Launch, Reply, Request, Task, WindowSize};
 use super::wrapper::Wrapper;
-use super::{join,  x11};
+use super::{join, x11};
 use crate::options::Options;
 use crate::table::Command;
 use crate::{inputs, mpi};

@@ -13,7 +13,7 @@ use super::binding::{Binding, Rule};
 use super::placement::{Demand, NO_NODES, Node};
 use super::wrapper::{Wrapper, hook};
 use super::x11::Display;
-use super::{inheritance, print, };
+use super::{inheritance, print};
 use crate::options::Options;
 use crate::table::Command;
 use crate::{mpi, spec, values};
@@ -289,7 +289,9 @@ impl Settings {
             self.tasks(&first.collect::<Vec<_>>())
         };
         if tasks < min && listed == 0 {
-            self.info(&format!("warning: can't run {tasks} processes on {min} nodes, setting nnodes to {tasks}"));
+            self.info(&format!(
+                "warning: can't run {tasks} processes on {min} nodes, setting nnodes to {tasks}"
+            ));
         }
         (min, max) = (min.min(tasks), max.min(tasks));
         let per_node = requested.tasks_per_node as usize;

@@ -26,7 +26,9 @@ pub(super) fn cancelled(step: &str, node: &str, cause: Cause<'_>) -> String {
         Cause::TaskFailure => " DUE TO TASK FAILURE",
     };
     let now = time::timestamp(now_ms());
-    error(&format!("*** STEP {step} ON {node} CANCELLED AT {now}{cause} ***"))
+    error(&format!(
+        "*** STEP {step} ON {node} CANCELLED AT {now}{cause} ***"
+    ))
 }
 
 pub(super) fn out_of_memory(step: &str, kills: u64) -> String {

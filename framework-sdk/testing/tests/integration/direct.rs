@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mete_sdk::model::ClaimId;
-use mete_sdk::{Claim, Code, Connected, Event, Launch, Framework, FreeView, Grant, Offers, PreemptionCost, Result, RunId, Session, SessionConfig, Shape, Spot, TaskId, TaskSpec, TaskUpdate};
+use mete_sdk::{
+    Claim, Code, Connected, Event, Framework, FreeView, Grant, Launch, Offers, PreemptionCost,
+    Result, RunId, Session, SessionConfig, Shape, Spot, TaskId, TaskSpec, TaskUpdate,
+};
 use mete_testing::{Expect, TestBroker, broker, conformance};
 
 /// Places five tasks, each on the node with the most free CPU.

@@ -14,6 +14,7 @@ pub mod ticket;
 pub use charge::{Charge, CountedName, Kind};
 pub use ownership::Ownership;
 pub use role::{
-    Amounts, AmountsPatch, Band, HUNDRED_PERCENT, Percentages, ReclaimPolicy, RolePatch, RoleQuota, RootPatch, RootQuota,
+    Amounts, AmountsPatch, Band, HUNDRED_PERCENT, Percentages, ReclaimPolicy, RolePatch, RoleQuota,
+    RootPatch, RootQuota,
 };
 pub use ticket::{Cause, TicketId};

@@ -128,8 +128,8 @@ impl Default for RoleQuota {
             limit_delay: Span::seconds(60),
             starve_after: Span::minutes(10),
             reserve_depth: 1,
- percent: Percentages::default(),
- sharing: Sharing::unset(),
+            percent: Percentages::default(),
+            sharing: Sharing::unset(),
         }
     }
 }
@@ -201,8 +201,8 @@ impl RolePatch {
             limit_delay: Some(quota.limit_delay),
             starve_after: Some(quota.starve_after),
             reserve_depth: Some(quota.reserve_depth),
- percent: quota.percent.clone(),
- sharing: SharingPatch::to(&quota.sharing),
+            percent: quota.percent.clone(),
+            sharing: SharingPatch::to(&quota.sharing),
         }
     }
 
@@ -283,7 +283,7 @@ impl RootPatch {
         RootQuota {
             overcommit: self.overcommit.unwrap_or(before.overcommit),
             counted: changed(&before.counted, &self.counted),
- sharing: self.sharing.applied_to(&before.sharing),
+            sharing: self.sharing.applied_to(&before.sharing),
         }
     }
 }

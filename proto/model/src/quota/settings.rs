@@ -41,8 +41,8 @@ const PLACEMENT: Feature = Feature {
 
 /// The setting `export_all`.
 pub const EXPORT: Feature = Feature {
- level: 15,
- name: "settings of the environment",
+    level: 15,
+    name: "settings of the environment",
 };
 
 /// A row with a single value: key, [`ValueType`], field of [`RolePatch`] and feature.
@@ -398,7 +398,10 @@ impl RolePatch {
 
 /// The newest feature that a change of these roles and of the root needs.
 #[must_use]
-pub fn required_feature<'a>(roles: impl Iterator<Item = &'a RolePatch>, root: &SharingPatch) -> Feature {
+pub fn required_feature<'a>(
+    roles: impl Iterator<Item = &'a RolePatch>,
+    root: &SharingPatch,
+) -> Feature {
     // Percentages and `inherit` have no rows of their own.
     let of_sharing = |it: &SharingPatch| {
         let rows = it.settings().map(|it| it.feature);
@@ -409,7 +412,10 @@ pub fn required_feature<'a>(roles: impl Iterator<Item = &'a RolePatch>, root: &S
         let percentages = (!it.percent.is_empty()).then_some(PERCENTAGES);
         rows.chain(percentages).chain(of_sharing(&it.sharing)).max()
     };
-    roles.filter_map(of_role).chain(of_sharing(root)).fold(QUOTAS, Feature::max)
+    roles
+        .filter_map(of_role)
+        .chain(of_sharing(root))
+        .fold(QUOTAS, Feature::max)
 }
 
 /// The maximum of `level` and the levels of all settings.
@@ -446,8 +452,12 @@ mod tests {
 
     #[test]
     fn change_needs_its_newest_feature() {
-        let (mut patch, mut root) = (RolePatch::to(&RoleQuota::default()), SharingPatch::default());
-        let needed = |patch: &RolePatch, root: &SharingPatch| required_feature([patch].into_iter(), root);
+        let (mut patch, mut root) = (
+            RolePatch::to(&RoleQuota::default()),
+            SharingPatch::default(),
+        );
+        let needed =
+            |patch: &RolePatch, root: &SharingPatch| required_feature([patch].into_iter(), root);
         assert_eq!(needed(&patch, &root), QUOTAS);
         patch.percent.limit.insert(Kind::Cpu, 1);
         assert_eq!(needed(&patch, &root), PERCENTAGES);

@@ -264,8 +264,10 @@ impl Generator {
                 needed: rng.small(1, 2),
             }),
             shortest: self.maybe(|rng| Span(rng.upto(LARGEST))),
-image: Default::default(),job: Default::default(),switches: Default::default(),
-})
+            image: Default::default(),
+            job: Default::default(),
+            switches: Default::default(),
+        })
     }
 
     /// A span above zero: on the wire zero means "not given".
@@ -308,8 +310,8 @@ image: Default::default(),job: Default::default(),switches: Default::default(),
             cpu_limit: self.fork().maybe(|rng| MilliCpu(1 + rng.upto(LARGEST - 1))),
             pids_limit: self.fork().maybe(|rng| rng.small(1, 4096)),
             end_with_device: self.fork().yes(),
-..Default::default()
-}
+            ..Default::default()
+        }
     }
 
     /// A spec of containers.
@@ -532,8 +534,8 @@ image: Default::default(),job: Default::default(),switches: Default::default(),
             }),
             coalesced: self.yes(),
             resized: if self.yes() { self.next_u64() } else { 0 },
-details: Default::default(),
-}
+            details: Default::default(),
+        }
     }
 
     pub(crate) fn inventory(&mut self) -> Inventory {
@@ -633,7 +635,7 @@ details: Default::default(),
             reserved: self.list(2, |rng| rng.small(0, 255)).into_iter().collect(),
             links: self.fork().list(1, |_| mete_model::topology::Link {
                 pair: ["a", "b"].map(|id| DeviceId::new(id).expect("an id")),
-weight: 1,
+                weight: 1,
             }),
             disks: self
                 .fork()

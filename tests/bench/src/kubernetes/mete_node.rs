@@ -55,16 +55,12 @@ pub(super) fn framework(
     flags: &[&str],
 ) -> Outcome<LoggedProcess> {
     let all = masters.addresses.join(",");
-    let mut framework = Command::new(own_program()?);
+    let mut framework = Command::new(crate::mete());
     framework.envs(masters.environment());
     framework.args(["kube", "start", "--master", &all, "--listen", extender]);
     framework.arg("--kubeconfig").arg(plane.kubeconfig());
     framework.args(flags);
     Ok(LoggedProcess::start("framework", home, &mut framework)?.graceful())
-}
-
-fn own_program() -> Outcome<PathBuf> {
-    std::env::current_exe().map_err(|error| CliError::new(Code::File, error.to_string()))
 }
 
 impl MeteNode {
@@ -87,7 +83,7 @@ impl MeteNode {
         let runs = runtime_directory_of(home);
         let runs = runs.map_err(|error| CliError::file("make", home, &error))?;
         let all = masters.addresses.join(",");
-        let mut agent = Command::new(own_program()?);
+        let mut agent = Command::new(crate::mete());
         agent.envs(masters.environment());
         agent.env("METE_TASKS__FAIR_IO", "false");
         agent.args(["agent", "start", "--listen", "127.0.0.1:0", "--name", name]);

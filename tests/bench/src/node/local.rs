@@ -87,6 +87,7 @@ impl LocalNode {
         let (checkpoint, _fresh) = Checkpoint::open(home, Uuid::nil(), Uuid::new_v4())
             .map_err(|error| failed("cannot open a checkpoint in", home, &error))?;
         let mut config = ProcessConfig::new(records.to_owned(), Uuid::nil().to_string());
+        config.shim_program = crate::mete();
         // The agent's default.
         config.own_view = view::enforcement(View::Own).level == EnforcementLevel::Enforced;
         let handle = tokio::runtime::Handle::current();

@@ -121,8 +121,7 @@ async fn measure(node: &mut LocalNode, rounds: u32, cpus: &[u32], busy: usize) -
 }
 
 fn launch(node: &LocalNode, name: &str, words: &[&str]) -> Outcome<Launch> {
-    let program = std::env::current_exe();
-    let program = program.map_err(|error| CliError::new(Code::File, error.to_string()))?;
+    let program = crate::own_program();
     let mut command = vec![program.to_string_lossy().into_owned(), WORK.to_owned()];
     command.extend(words.iter().map(|word| (*word).to_owned()));
     Ok(node.launch(name, &command))

@@ -92,7 +92,7 @@ impl AgentRuntime {
             boot_id,
             agent: format!("bench-{}", Uuid::new_v4().simple()),
             socket: Some(socket.to_owned()),
-            shim: ("/proc/self/exe".into(), vec!["__shim".into()]),
+            shim: (crate::mete(), vec!["__shim".into()]),
         };
         let isolation = Arc::clone(&node.isolation);
         let events = node.runtime.sender();

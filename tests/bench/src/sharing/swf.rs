@@ -110,10 +110,7 @@ impl Trace {
         let mut change = Change::default();
         for (path, cpus) in self.roles.iter().zip(guarantees) {
             let mut role = RoleChange::default();
-            role.settings
-                
-                .guarantee
-                .insert(Kind::Cpu, Some(cpus * 1000));
+            role.settings.guarantee.insert(Kind::Cpu, Some(cpus * 1000));
             role.settings.grace = Some(GRACE);
             change.roles.insert(path.clone(), Some(role));
         }

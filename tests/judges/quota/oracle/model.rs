@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 
 use mete_model::constraints::{Spread, Together};
-use mete_model::quota::{
-    Band, Kind, ReclaimPolicy, RolePatch, RootPatch,
-};
+use mete_model::quota::{Band, Kind, ReclaimPolicy, RolePatch, RootPatch};
 use mete_model::{
     Bytes, Claim, ClaimId, ClaimTerms, Constraints, Device, DeviceShare, DeviceWant, Inventory,
     MilliCpu, Resources, RolePath, Shape, Span,

@@ -100,11 +100,13 @@ fn narrowed((name, whole): &Step, plan: &Plan<'_>) -> Result<Tally> {
     }
 }
 
-/// Cargo's options for these suites. With the binary among them, every dependency has the features
-/// with which it is already built.
+/// Cargo's options for these suites. With the two binaries among them, the end-to-end tests find
+/// both, and every dependency has the features with which it is already built.
 fn packages<'a>(suites: impl Iterator<Item = &'a Suite>) -> Vec<String> {
     let crates = suites.filter(|it| matches!(it.kind, Kind::Crate { .. }));
-    let names = crates.map(|it| it.name.as_str()).chain([suites::BINARY]);
+    let names = crates
+        .map(|it| it.name.as_str())
+        .chain([suites::BINARY, "mete-bench"]);
     names.map(|name| format!("--package={name}")).collect()
 }
 

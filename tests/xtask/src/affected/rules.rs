@@ -37,7 +37,7 @@ const KUBERNETES: &[&str] = &["kube", "kubernetes", "kubelet", "kubectl", "pod",
 
 pub(super) const PARTS: &[Part] = &[
     part("mete-batch", &["batch", "sbatch", "job", "jobs", "ps"]),
-    part("mete-bench", &["bench"]),
+    part("mete-bench", &["bench", "simulate"]),
     part("mete-kubernetes", KUBERNETES),
     part("mete-local-kubernetes", KUBERNETES),
     part("mete-replay", &["replay", "schema"]),

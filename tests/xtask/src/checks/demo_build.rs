@@ -7,8 +7,7 @@ use crate::tally::Tally;
 use crate::{build, leaks};
 
 /// Each needs a part that the demo's build leaves out.
-const OMITTED: [&str; 7] = [
-    "bench commit",
+const OMITTED: [&str; 6] = [
     "demo --kubernetes",
     "framework test --tasks 1 -- true",
     "help kube start",

@@ -10,7 +10,11 @@ pub(crate) fn error(text: &str) -> String {
 pub(crate) fn stop(notice: &str, cause: &str) -> (String, String) {
     // A task that the previous release has launched brings a prefix.
     let start = error(notice.trim_start_matches("slurmstepd: error: "));
-    let cause = if cause.is_empty() { " DUE to SIGNAL Terminated" } else { cause };
+    let cause = if cause.is_empty() {
+        " DUE to SIGNAL Terminated"
+    } else {
+        cause
+    };
     (start, cause.to_owned())
 }
 

@@ -66,14 +66,13 @@ pub fn suspect_amounts(scenario: &Scenario) -> Vec<String> {
         if let ScenarioAction::Join { inventory, .. } = action {
             let total = Charge::of(&inventory.total);
             known.extend(total.iter().map(|(kind, _)| kind.to_string()));
-        } else if let ScenarioAction::Roles {
-            roles,
-            root,
-            ..
-        } = action
-        {
+        } else if let ScenarioAction::Roles { roles, root, .. } = action {
             known.extend(root.counted.keys().map(ToString::to_string));
-            changes.extend(roles.iter().map(|(path, patch)| write_role_change(path, patch.as_ref())));
+            changes.extend(
+                roles
+                    .iter()
+                    .map(|(path, patch)| write_role_change(path, patch.as_ref())),
+            );
         }
     }
     warnings::of_changes(&changes, Some(&known))

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{Bytes, ClaimId, TaskSpec, MilliCpu, RunId, Span, TaskId, Timestamp};
+use mete_model::{Bytes, ClaimId, MilliCpu, RunId, Span, TaskId, TaskSpec, Timestamp};
 
 use super::*;
 use crate::event::Monotonic;

@@ -1,8 +1,8 @@
 //! Tests bills and budgets. Balances are in billed minutes.
 
 use mete_model::JobTerms;
-use mete_model::task::TaskSpec;
 use mete_model::policy::{Key, Policy, Scope, ScopeKind, Value};
+use mete_model::task::TaskSpec;
 use mete_state::{AgentCondition, SILENCE_LEVEL, SITE_LEVEL, Verdict};
 
 use super::*;

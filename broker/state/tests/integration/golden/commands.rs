@@ -44,7 +44,7 @@ pub(crate) fn change_roles(args: &Args) -> Command {
         root: RootPatch {
             overcommit: args.get("overcommit").map(|text| text == "true"),
             counted: amounts("counted"),
- sharing: Box::default(),
+            sharing: Box::default(),
         },
         calendar: Default::default(),
         basis: args.get("basis").map(|text| text.parse().unwrap()),

@@ -1,6 +1,6 @@
 //! Random steps for resizes, which agents confirm promptly, late or never.
 
-use mete_model::{Status, Resources, TaskPhase};
+use mete_model::{Resources, Status, TaskPhase};
 use mete_state::{Command, State};
 
 use super::Step;

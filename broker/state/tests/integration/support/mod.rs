@@ -5,7 +5,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use mete_model::quota::CountedName;
-use mete_model::{AgentId, Bytes, Claim, ClaimId, ClassPath, Code, Counters, Counts, DeviceId, DeviceShare, DeviceWant, TaskSpec, Status, FrameworkId, Inventory, MilliCpu, NodeKey, Resources, RolePath, RunId, Shape, StatusSource, TaskPhase, Timestamp};
+use mete_model::{
+    AgentId, Bytes, Claim, ClaimId, ClassPath, Code, Counters, Counts, DeviceId, DeviceShare,
+    DeviceWant, FrameworkId, Inventory, MilliCpu, NodeKey, Resources, RolePath, RunId, Shape,
+    Status, StatusSource, TaskPhase, TaskSpec, Timestamp,
+};
 use mete_state::command::{AdmitAgent, FrameworkSettings, Launch, LaunchTask, Subscribe};
 use mete_state::{
     Caller, Change, Command, Outcome, Preview, Rejection, RestoreParams, Stamped, State, Ticket,
@@ -226,12 +230,7 @@ pub(crate) fn resize(caller: Caller, run: RunId, resources: Resources) -> Comman
     Command::Resize { caller, run, size }
 }
 
-pub(crate) fn status(
-    run: RunId,
-    sequence: u64,
-    phase: TaskPhase,
-    reason: Option<Code>,
-) -> Status {
+pub(crate) fn status(run: RunId, sequence: u64, phase: TaskPhase, reason: Option<Code>) -> Status {
     Status {
         run,
         sequence,
@@ -244,8 +243,8 @@ pub(crate) fn status(
         usage: None,
         coalesced: false,
         resized: 0,
-details: Default::default(),
-}
+        details: Default::default(),
+    }
 }
 
 /// A replica pair and the log index; every step checks what must hold after any command.

@@ -106,7 +106,8 @@ pub(super) async fn sweep() -> io::Result<()> {
 /// Runs the command to completion. The task's input is a JSON map of environment variables.
 pub(super) async fn run(command: &[String], task: &RunTask, deadline_file: &Path) -> Answer {
     let ran = async {
-        let (exec, command) = mete_proto::convert::migrate::argv(command).unwrap_or_else(|| (Default::default(), command));
+        let (exec, command) = mete_proto::convert::migrate::argv(command)
+            .unwrap_or_else(|| (Default::default(), command));
         let (program, arguments) = command.split_first().ok_or(io::ErrorKind::NotFound)?;
         let mut variables: BTreeMap<String, String> = serde_json::from_str(&task.input)?;
         // A submitter that is a task itself may have exported its own.

@@ -227,8 +227,7 @@ async fn send_grant(
         run.attempt = run.attempt.saturating_add(ending.is_some().into());
         let chosen = chosen(shared, pod, node).await?;
         let mut launch = build_launch(shared, pod, &run, node).await?;
-        Arc::make_mut(&mut launch.spec).preemption_cost =
-            Some(shared.cost_of(pod, claim.as_ref()));
+        Arc::make_mut(&mut launch.spec).preemption_cost = Some(shared.cost_of(pod, claim.as_ref()));
         let spot = shared
             .capacity
             .lock()

@@ -12,7 +12,7 @@ use super::draft::{Draft, ROOT, Site};
 use super::file;
 use super::request::{Entity, Request, Verb};
 use super::settings::full_name;
-use crate::commands::{usage};
+use crate::commands::usage;
 use crate::getopt::Parsed;
 use crate::status::cluster;
 use crate::status::format::escape;
@@ -349,9 +349,9 @@ impl Change<'_> {
             .tables
             .keys()
             .filter(|it| it.kind == ScopeKind::User);
-        if let Some(user) = users.find(|it| {
-            default(new, it).is_some_and(|role| Some(role) != default(old, it))
-        }) {
+        if let Some(user) =
+            users.find(|it| default(new, it).is_some_and(|role| Some(role) != default(old, it)))
+        {
             return Err(format!(
                 "You can not remove the default account of a user; first give {} another",
                 user.name

@@ -10,8 +10,8 @@ use mete_cli::output::{display, out};
 use serde_json::Value;
 
 use super::Listing;
+use crate::commands::query;
 use crate::commands::syntax::{accounting_table, print, print_document, wants_document};
-use crate::commands::{query};
 use crate::getopt::Parsed;
 use crate::status::format::{Field, absent, field, number, text};
 use crate::status::json::{TRES, document, object};
@@ -54,10 +54,7 @@ pub(super) fn is_always_empty(entity: &str) -> bool {
     EMPTY.iter().any(|it| it.0 == entity)
 }
 
-pub(super) fn report(
-    options: &Parsed,
-    listing: &Listing<'_>,
-) -> Outcome<u8> {
+pub(super) fn report(options: &Parsed, listing: &Listing<'_>) -> Outcome<u8> {
     let (default, mut lines) = match EMPTY.iter().find(|it| it.0 == listing.entity) {
         Some((_, columns)) => (*columns, Vec::new()),
         None if listing.entity == "tres" => ("Type,Name,ID", TRES.to_vec()),

@@ -303,8 +303,7 @@ async fn build(
         && !flag("MAGNETIC").unwrap_or(old.is_some_and(|it| it.is_booking() && !it.by_name));
     Box::pin(set_guests(client, settings, &mut entry)).await?;
     if !is_maintenance {
-        let needs_holder =
-            !amounts.is_empty() || !entry.guarantee.is_empty();
+        let needs_holder = !amounts.is_empty() || !entry.guarantee.is_empty();
         Box::pin(set_holder(client, settings, &mut entry, needs_holder)).await?;
     }
     entry.is_shared = !is_maintenance && entry.role.is_none();

@@ -204,7 +204,8 @@ async fn steps(client: &Client, id: Option<&str>, options: &Parsed) -> Outcome<u
     let queue = Queue::open(client).await?;
     let jobs = queue.jobs(&filter, id.map_or(query::ACTIVE, |_| 0)).await?;
     if let Some(id) = id.filter(|_| jobs.is_empty() && !wants_document(options)) {
-        let call = format!("scontrol: error: scontrol_print_step: slurm_get_job_steps({id}) failed");
+        let call =
+            format!("scontrol: error: scontrol_print_step: slurm_get_job_steps({id}) failed");
         note(&format!("{call}: {}", query::INVALID_ID));
         return Ok(exit::FAILED);
     }
@@ -362,10 +363,7 @@ pub(super) async fn ping(client: &Client, options: &Parsed) -> Outcome<u8> {
             "responding": answer.is_ok(), "mode": "primary", "primary": true,
             "latency": u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
         };
-        print_document(
-            options,
-            &json::document(object! { "pings": [ping] }),
-        )?;
+        print_document(options, &json::document(object! { "pings": [ping] }))?;
         return answer.map(|_| 0);
     }
     out(&format!(

@@ -21,11 +21,11 @@ const MAX_LISTED_FAILURES: usize = 5;
     after_help = "A seed gives the same history on every machine. To replay a failure, use --seed \
                   N --trace."
 )]
-pub struct Simulate {
+pub(super) struct Simulate {
     /// Number of consecutive seeds to run
     #[arg(long, value_name = "N", default_value_t = 100, conflicts_with = "seed",
           value_parser = clap::value_parser!(u64).range(1..))]
-    pub seeds: u64,
+    seeds: u64,
     /// First seed
     #[arg(
         long,
@@ -33,20 +33,20 @@ pub struct Simulate {
         default_value_t = 1,
         conflicts_with = "seed"
     )]
-    pub from: u64,
+    from: u64,
     /// Run only this seed
     #[arg(long, value_name = "SEED")]
-    pub seed: Option<u64>,
+    seed: Option<u64>,
     /// Print the seed's events with their virtual times in milliseconds
     #[arg(long, requires = "seed")]
-    pub trace: bool,
+    trace: bool,
 }
 
 /// `mete simulate`.
 ///
 /// # Errors
 /// `INTERNAL` with the first violation if a seed failed.
-pub fn simulate(flags: &Simulate, globals: &Globals) -> Outcome {
+pub(super) fn simulate(flags: &Simulate, globals: &Globals) -> Outcome {
     let style = &globals.style();
     let (from, count) = match flags.seed {
         Some(seed) => (seed, 1),
