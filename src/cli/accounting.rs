@@ -1,8 +1,6 @@
 //! `mete usage`: CPU, memory, GPU and billed hours by user, role, partition and QOS.
 
 use clap::{Args, Subcommand, ValueEnum};
-use jiff::civil::DateTime;
-use jiff::tz::TimeZone;
 use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::confirm::confirm;
@@ -10,6 +8,7 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::display::local_time;
 use mete_cli::output::view::Time;
 use mete_cli::output::{Table, View, display, view};
+use mete_client::moment::{self, Direction};
 use mete_model::{Code, Span};
 use mete_proto::admin::v1::accounting_service_client::AccountingServiceClient;
 use mete_proto::admin::v1::{
@@ -265,23 +264,15 @@ pub(super) fn parse_exact_time(text: &str) -> Result<u64, String> {
 }
 
 fn parse_rounded(text: &str, step_ms: u64) -> Result<u64, String> {
-    let today = jiff::Timestamp::now()
-        .to_zoned_datetime(TimeZone::system())
-        .date();
-    let civil = match text {
+    if text == "now" {
         // A report never reaches beyond the present.
-        "now" => return Ok(u64::MAX),
-        "today" => Ok(today.into()),
-        "yesterday" => today.yesterday().map(DateTime::from),
-        _ => text.parse().or_else(|_| format!("{text}-01").parse()),
-    };
-    let local = |_| TimeZone::system().to_timestamp(civil?);
-    if let Ok(at) = text.parse::<jiff::Timestamp>().or_else(local) {
-        return Ok(u64::try_from(at.as_millisecond()).unwrap_or(0));
+        return Ok(u64::MAX);
+    }
+    if let Some(at) = moment::parse(text, &jiff::ZonedDateTime::now(), Direction::Last) {
+        return Ok(at.0);
     }
     let expected = "expected a date such as 2026-03-01, a time such as 2026-03-01T08:00, or an \
                     age such as 7d";
-    // `08:00:00` looks like a time of day, so it is not read as an age.
     let age = text.parse().ok().filter(|age| *age != Span::ZERO);
     let age: Span = age.ok_or(expected)?;
     Ok(display::now().0.saturating_sub(age.0) / step_ms * step_ms)

@@ -10,7 +10,7 @@ use mete_cli::error::{CliError, Outcome, exit};
 use mete_cli::globals::Globals;
 use mete_cli::output::{Style, Table, View, display, note, out, view};
 use mete_cli::text_file::{self, Mistakes, refusal};
-use mete_model::{Code, RolePath};
+use mete_model::Code;
 use toml::de::{DeTable, DeValue};
 
 use crate::config::{DAEMONS, Known, Shown};
@@ -103,10 +103,6 @@ const DEFAULT: &str = "\
 # masters = [\"m1:7443\", \"m2:7443\", \"m3:7443\"]
 # Require the context's name to confirm irreversible commands.
 # protected = false
-
-# The role to charge for each Slurm account, QOS or partition that a script names.
-# [slurm_roles]
-# physics = \"science/physics\"
 ";
 
 /// The command line's effective settings and their origins.
@@ -245,12 +241,8 @@ impl Reader<'_> {
                 ("contexts", _) => self
                     .mistakes
                     .record(at, "contexts must be a table: [contexts.NAME]"),
-                ("slurm_roles", DeValue::Table(roles)) => self.slurm_roles(roles),
-                ("slurm_roles", _) => self
-                    .mistakes
-                    .record(at, "slurm_roles must be a table: [slurm_roles]"),
                 (other, _) => {
-                    let known = ["current", "contexts", "slurm_roles"];
+                    let known = ["current", "contexts"];
                     self.mistakes.unknown(at, other, &known);
                 }
             }
@@ -297,19 +289,6 @@ impl Reader<'_> {
         }
     }
 
-    fn slurm_roles(&mut self, table: &DeTable<'_>) {
-        for (name, role) in table {
-            let fault = match role.get_ref().as_str() {
-                Some(path) => RolePath::new(path).err().map(|fault| fault.to_string()),
-                None => Some("must be a string that names a role".to_owned()),
-            };
-            if let Some(fault) = fault {
-                let text = format!("slurm_roles.{}: {fault}", name.get_ref());
-                self.mistakes.record(role.span().start, text);
-            }
-        }
-    }
-
     fn masters(&mut self, at: usize, value: &DeValue<'_>) {
         let DeValue::Array(masters) = value else {
             return self
@@ -343,8 +322,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("config.toml");
         let text = "current = \"x\"\nspeed = 3\n[contexts.a]\nmasters = []\n\
-                    [contexts.b]\nmasters = [\n  \"nope\",\n  7,\n]\nmaster = 1\n[contexts.c]\n\
-                    [slurm_roles]\nfine = \"a/b\"\nnumber = 1\n";
+                    [contexts.b]\nmasters = [\n  \"nope\",\n  7,\n]\nmaster = 1\n[contexts.c]\n";
         std::fs::write(&path, text).expect("written");
         let error = validate(&path, &Style::default()).expect_err("wrong");
         let mut lines: Vec<&str> = error
@@ -356,7 +334,7 @@ mod tests {
         assert_eq!(
             lines,
             [
-                "line 1", "line 10", "line 11", "line 14", "line 2", "line 4", "line 7", "line 8"
+                "line 1", "line 10", "line 11", "line 2", "line 4", "line 7", "line 8"
             ],
             "{:?}",
             error.facts
@@ -382,6 +360,5 @@ mod tests {
         validate(&path, &Style::default()).expect("valid");
         let config = ClientConfig::load(&path).expect("read");
         assert_eq!(config.current.as_deref(), Some("prod"));
-        assert_eq!(config.slurm_roles["physics"], "science/physics");
     }
 }

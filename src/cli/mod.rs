@@ -145,7 +145,6 @@ impl Cli {
         T: Into<OsString>,
     {
         let words = commands::normalize(words.into_iter().map(Into::into).collect());
-        let words = mete_slurm::script::decode_arguments(words);
         let command = Self::command_for(&words);
         let words = with_numbers(separator::insert(&command, words)?.into_iter());
         let mut matches = command

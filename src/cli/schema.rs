@@ -47,7 +47,6 @@ const VIEWS: &[fn(&mut Builder)] = &[
     item::<super::agent::LedgerRunView>,
     item::<super::agent::LedgerView>,
     item::<super::batch::exit_code::JobEndView>,
-    item::<super::batch::job_spec::ConvertedView>,
     item::<super::batch::list::JobView>,
     item::<super::batch::show::ElementView>,
     item::<super::batch::show::JobInFullView>,

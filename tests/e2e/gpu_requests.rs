@@ -60,7 +60,7 @@ fn model_and_memory_select_gpus() {
         devices(&format!("-f {file} --gpus 1:t4 --gpu-memory 16GB")),
         "t"
     );
-    let script = "#!/bin/sh\n#SBATCH --gres=gpu:1 -C 'p100|t4'\n#BATCH --cpus 0.1\n\"$@\"\n";
+    let script = "#!/bin/sh\n#SBATCH --gres=gpu:1 -C 'p100|t4'\n\"$@\"\n";
     assert_eq!(
         devices(&format!("-f {}", write(&site, "job.sh", script))),
         "t"
@@ -70,7 +70,7 @@ fn model_and_memory_select_gpus() {
         "count.sh",
         "#!/bin/sh\n#SBATCH -G 2\necho $SLURM_GPUS_ON_NODE\n",
     );
-    let line = format!("run -f {script} --cpus 0.1 --gpus 3");
+    let line = format!("run -f {script} --gpus 3");
     assert_eq!(site.cli(&line).done(), "3");
 
     let job = site.cli("submit --gpu-model h100,l4 -- true").done();
@@ -125,10 +125,6 @@ fn invalid_gpu_requests_are_refused() {
         (
             &file("b.toml", "[task]\ngpus = { count = 1, mem = '1GB' }"),
             "`memory`",
-        ),
-        (
-            &file("c.sh", "#!/bin/sh\n#SBATCH -C v100|t4\n"),
-            "no GPU is requested",
         ),
         (
             &file("d.sh", "#!/bin/sh\n#SBATCH -G 1 -C [intel|amd]\n"),

@@ -38,7 +38,7 @@ fn dependencies_signals_and_slurm_scripts() {
     // The script's directives, arguments and environment.
     std::fs::write(site.path("work/sweep.sh"), SCRIPT).expect("a script");
     let path = site.arg("work/sweep.sh");
-    let sweep = site.mete(&["submit", &path, "--cpus", "0.1", "--", "point"]);
+    let sweep = site.mete(&["submit", &path, "--", "point"]);
     sweep.stderr_has("no mail is sent");
     let sweep = sweep.done();
     let dependent = submit(&site, &["--name", "behind", "--after", &sweep], "exit 3");

@@ -83,8 +83,7 @@ fn client_config_selects_cluster() {
     let site = Site::new();
     let text = r#"current = "prod"
 contexts.prod = { masters = ["m1:7443", "m2:7443"], protected = true }
-contexts.test = { masters = ["t1:7443"] }
-slurm_roles.physics = "research/vision""#;
+contexts.test = { masters = ["t1:7443"] }"#;
     std::fs::write(site.path("client.toml"), text).expect("written");
     let file = site.arg("client.toml");
     site.mete(&["config", "validate", &file]).done();

@@ -132,15 +132,6 @@ def test_an_allocation_that_is_ending_survives_a_restart():
         assert site.out(f"sacct -XnP -o state,exitcode,nodelist -j {job}") == "FAILED|3:0|n[1-2]"
 
 
-def test_scripts_of_mete_submit_get_node_variables(mete):
-    line = "echo $SLURM_JOB_ID $SLURM_NNODES $SLURM_NODELIST ${SLURM_NTASKS--} > out"
-    for options, suffix, expected in [("-N2 -x n2", "", "2 n[1,3] 2"), ("--array=7 -w n2", "_7", "1 n2 1")]:
-        mete.write("job.sh", f"#!/bin/sh\n#SBATCH {options}\n{line}\n")
-        job = mete.out("mete submit -q job.sh")
-        mete.run("mete", "batch", "wait", job)
-        assert mete.read("out") == f"{job.split('-')[-1]}{suffix} {expected}\n"
-
-
 @pytest.mark.long
 def test_preempting_one_node_requeues_the_whole_job():
     with sites.start_mete() as site:

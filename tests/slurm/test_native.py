@@ -37,11 +37,6 @@ def test_the_whole_environment_is_exported_on_request(user):
         assert user.out(f"mete run {flags} -- sh -c 'echo $A-$B'", env=env) == expected
 
 
-def test_a_converted_script_keeps_the_environment(user):
-    user.write("slurm.sh", "#!/bin/sh\n#SBATCH -t 5\necho $A\n")
-    assert user.out("mete batch convert slurm.sh > own.sh && A=kept mete run --cpus 0.1 -f own.sh") == "kept"
-
-
 def test_a_job_files_directory_may_be_relative(user):
     user.write("data/job.toml", '[run]\ncommand = ["pwd"]\nchdir = "data"\n')
     assert user.out("mete run -f data/job.toml") == str(user.directory / "data")

@@ -121,10 +121,16 @@ def test_verbose_lists_the_options(site):
     assert {"sbatch: defined options", "sbatch: ntasks              : 2", "sbatch: end of defined options"} < set(lines)
 
 
-def test_latin_1(site):
-    (site.directory / "job.sh").write_bytes(b"#!/bin/sh\n# caf\xe9\necho $#\n")
-    site.run(r"sbatch -W -o out job.sh $'caf\xe9'")
-    assert site.read("out") == "1\n"
+def test_script_reaches_the_node_as_bytes(site):
+    (site.directory / "job.sh").write_bytes(b"#!/bin/sh\n# caf\xe9\necho caf\xe9\n")
+    site.run("sbatch -W -o out job.sh")
+    assert (site.directory / "out").read_bytes() == b"caf\xe9\n"
+
+
+def test_options_must_be_utf_8(mete):
+    (mete.directory / "job.sh").write_bytes(b"#!/bin/sh\n#SBATCH -o caf\xe9\n")
+    assert "line 2: #SBATCH lines must be UTF-8" in mete.run("! sbatch job.sh").stderr
+    assert "UTF-8" in mete.run(r"! sbatch --wrap $'echo caf\xe9'").stderr
 
 
 def test_long_script(site):

@@ -112,12 +112,11 @@ def test_flags_of_mete_update_the_variables(mete, prefix):
     names = "$SLURM_CPUS_PER_TASK $SLURM_CPUS_ON_NODE $SLURM_JOB_CPUS_PER_NODE $SLURM_MEM_PER_NODE"
     mete.write(
         "job",
-        f"#!/bin/sh\n#SBATCH -c4 --mem=1G\n#BATCH --memory 200MiB\n#PBS -V\n{prefix} echo {names}\n",
+        f"#!/bin/sh\n#SBATCH -c4 --mem=1G\n#BATCH --memory 200MiB\n{prefix} echo {names}\n",
     )
     done = mete.run("mete run -f job --cpus 2")
     assert done.stdout == "2 2 2 200\n"
     assert "line 3: #BATCH applies" in done.stderr
-    assert "line 4: #PBS lines are ignored" in done.stderr
 
 
 def test_mete_submit_takes_slurms_spellings(mete):
@@ -126,15 +125,23 @@ def test_mete_submit_takes_slurms_spellings(mete):
     assert mete.out("mete submit --wait job >&2 && cat run-[0-9]*") == "4"
 
 
-def test_convert_keeps_the_environment(mete):
-    mete.write(
-        "job", "#!/bin/sh\n#SBATCH -n1 --export=ALL,B=2\necho $A $B $SLURM_NTASKS\n"
-    )
-    assert (
-        "does not set SLURM_SUBMIT_DIR"
-        in mete.run("mete batch convert job >new").stderr
-    )
-    assert mete.out("A=3 mete run -f new") == "3 2 1"
+def test_mete_submit_hands_a_script_to_sbatch(mete):
+    mete.write("job", "#!/bin/sh\n#SBATCH -N2\nsrun echo $SLURM_NNODES\n")
+    job = mete.out("mete submit --wait -q job").split()[0].rpartition("-")[2]
+    assert mete.read(f"slurm-{job}.out") == "2\n2\n"
+
+    mete.write("job", "#!/bin/sh\n#SBATCH -n1\n#SBATCH hetjob\n#SBATCH -n1\necho $SLURM_HET_SIZE\n")
+    assert mete.out("mete run -f job") == "2"
+    assert "heterogeneous" in mete.run("! mete submit --cpus 2 job").stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [("#SBATCH -A unknown", "unknown"), ("#SBATCH -n1\n#PBS -V", "#PBS"), ("#SBATCH --test-only", "sbatch")],
+)
+def test_mete_submit_refuses(mete, line, error):
+    mete.write("job", f"#!/bin/sh\n{line}\ntrue\n")
+    assert error in mete.run("! mete submit job").stderr
 
 
 @pytest.mark.long

@@ -161,7 +161,7 @@ impl Admitted {
                         container.environment.remove(*name);
                     }
                 }
-                let mounts = container_socket::mounts(&self.socket);
+                let mounts = [container_socket::mount(&self.socket)];
                 for edits in launch.edits.containers.values_mut() {
                     edits.mounts.extend_from_slice(&mounts);
                 }

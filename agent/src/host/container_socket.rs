@@ -14,8 +14,6 @@ use crate::private_dir::private_directory;
 
 const MOUNT_POINT: &str = "/run/mete/credentials";
 const NAME: &str = "agent.sock";
-/// For programs that have the path of release 0.1.0 built in.
-const LEGACY_PATH: &str = "/run/mete/agent.sock";
 
 fn directory(socket: &Path) -> PathBuf {
     socket.with_extension("d")
@@ -25,16 +23,12 @@ pub(super) fn path_in_container() -> String {
     format!("{MOUNT_POINT}/{NAME}")
 }
 
-pub(super) fn mounts(socket: &Path) -> [MountEdit; 2] {
-    [
-        (directory(socket), MOUNT_POINT),
-        (socket.to_owned(), LEGACY_PATH),
-    ]
-    .map(|(host, task)| MountEdit {
-        host,
-        task: task.into(),
+pub(super) fn mount(socket: &Path) -> MountEdit {
+    MountEdit {
+        host: directory(socket),
+        task: MOUNT_POINT.into(),
         read_only: true,
-    })
+    }
 }
 
 /// Replaces the previous agent's link. The directory stays, because containers have mounted it.

@@ -1,11 +1,10 @@
 //! Reads a trace file, within limits that bound the memory for parsing it.
 
 use std::fmt::Display;
-use std::fs::File;
-use std::io::Read as _;
 use std::path::Path;
 
 use mete_cli::error::{CliError, Outcome};
+use mete_common::text_file;
 use mete_model::{Bytes, Code};
 
 const MAX_BYTES: Bytes = Bytes(256 << 20);
@@ -19,34 +18,11 @@ pub(crate) fn invalid(path: &Path, what: impl Display) -> CliError {
 
 /// The text of a trace, without a byte order mark.
 pub(crate) fn read(path: &Path) -> Outcome<String> {
-    let failed = |error| CliError::file("read", path, &error);
     let too_large = |what: String| {
         invalid(path, format!(" {what}, the limit for a trace")).detail("replay a part of it")
     };
-    let file = File::open(path).map_err(failed)?;
-    let mut size = file.metadata().map_err(failed)?.len();
-    let mut bytes = Vec::new();
-    if size <= MAX_BYTES.0 {
-        // A pipe has no size and may never end.
-        size = file
-            .take(MAX_BYTES.0 + 1)
-            .read_to_end(&mut bytes)
-            .map_err(failed)? as u64;
-    }
-    if size > MAX_BYTES.0 {
-        return Err(too_large(format!("is larger than {MAX_BYTES}")));
-    }
-    if bytes.contains(&0) {
-        return Err(invalid(
-            path,
-            " is UTF-16, compressed or binary; save it as text in UTF-8",
-        ));
-    }
-    let text = String::from_utf8_lossy(&bytes);
-    let text = text
-        .trim_start_matches('\u{feff}')
-        .replace("\r\n", "\n")
-        .replace('\r', "\n");
+    let text = text_file::read_lossy(path, "trace", MAX_BYTES.0);
+    let text = text.map_err(|it| CliError::new(it.code, it.message))?;
     if text.lines().nth(MAX_LINES).is_some() {
         return Err(too_large(format!("has more than {MAX_LINES} lines")));
     }

@@ -279,7 +279,6 @@ impl Page {
                 }
                 if self.is_full() {
                     return Ok(Some(PagePosition {
-                        section: 0,
                         key: at.to_string(),
                     }));
                 }
@@ -313,7 +312,7 @@ fn take(
     capacity: usize,
 ) -> RowBatch {
     let key = after.key.as_str();
-    let live = |change: Change, key: String| (change, PagePosition { section: 0, key });
+    let live = |change: Change, key: String| (change, PagePosition { key });
     match kind {
         wire::Kind::Node => {
             // Agent ids sort in the same order as their text.
@@ -402,8 +401,8 @@ fn collect(
 /// Runs by framework and id. A run keeps its position when it ends, so no list has it twice.
 fn take_runs(state: &State, filter: &Filter, after: &PagePosition, capacity: usize) -> RowBatch {
     let mut batch = RowBatch::default();
-    let (section, (from_framework, from_run)) = (after.section, split(&after.key));
-    let agent = filter.only_live_on(state).filter(|_| section == 0);
+    let (from_framework, from_run) = split(&after.key);
+    let agent = filter.only_live_on(state);
     let frameworks = state.frameworks_with_runs().into_iter();
     for framework in frameworks.filter(|it| Some(*it) >= from_framework) {
         let from = from_run
@@ -416,11 +415,10 @@ fn take_runs(state: &State, filter: &Filter, after: &PagePosition, capacity: usi
                     .filter(move |(of, id)| *of == framework && Some(id) > from.as_ref())
                     .filter_map(move |(_, id)| state.run(framework, id)),
             ),
-            None => Box::new(runs_of(state, framework, section, from)),
+            None => Box::new(runs_of(state, framework, from)),
         };
         for run in runs {
             let position = || PagePosition {
-                section,
                 key: task_key(framework, &run.id),
             };
             batch.scanned += 1;
@@ -446,12 +444,10 @@ fn take_runs(state: &State, filter: &Filter, after: &PagePosition, capacity: usi
 fn runs_of(
     state: &State,
     framework: FrameworkId,
-    section: u8,
     after: Option<RunId>,
 ) -> impl Iterator<Item = &Run> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    let live = state.runs_from(framework, from.clone());
-    let mut live = live.take_while(move |_| section == 0).peekable();
+    let mut live = state.runs_from(framework, from.clone()).peekable();
     let mut past = state.history_from(framework, from).peekable();
     std::iter::from_fn(move || {
         live.next_if(|run| past.peek().is_none_or(|ended| run.id < ended.id))

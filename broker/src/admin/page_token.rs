@@ -9,8 +9,6 @@ use prost::Message;
 /// The position after which a list continues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PagePosition {
-    /// 0 = all rows; 1 = only the task history, in a token from an older release's master.
-    pub section: u8,
     /// The key of the last scanned row.
     pub key: String,
 }
@@ -21,9 +19,8 @@ const MAX_KEY_LEN: usize = 600;
 /// Makes the token.
 #[must_use]
 pub fn write(kind: wire::Kind, filter: &wire::Filter, after: &PagePosition) -> String {
-    let mut bytes = vec![after.section];
-    bytes.extend_from_slice(after.key.as_bytes());
-    let sum = checksum(kind, filter, &bytes);
+    let bytes = after.key.as_bytes();
+    let sum = checksum(kind, filter, bytes);
     let mut text = format!("{sum:08x}");
     for byte in bytes {
         text.push_str(&format!("{byte:02x}"));
@@ -34,7 +31,7 @@ pub fn write(kind: wire::Kind, filter: &wire::Filter, after: &PagePosition) -> S
 /// Reads a token back; `None` if it is not one of this list.
 #[must_use]
 pub fn read(kind: wire::Kind, filter: &wire::Filter, token: &str) -> Option<PagePosition> {
-    if token.len() > 8 + 2 * (MAX_KEY_LEN + 1) || !token.is_ascii() {
+    if token.len() > 8 + 2 * MAX_KEY_LEN || !token.is_ascii() {
         return None;
     }
     let (sum, rest) = token.split_at_checked(8)?;
@@ -54,10 +51,8 @@ pub fn read(kind: wire::Kind, filter: &wire::Filter, token: &str) -> Option<Page
     if checksum(kind, filter, &bytes) != sum {
         return None;
     }
-    let (section, key) = bytes.split_first()?;
     Some(PagePosition {
-        section: *section,
-        key: String::from_utf8(key.to_vec()).ok()?,
+        key: String::from_utf8(bytes).ok()?,
     })
 }
 
@@ -78,7 +73,6 @@ mod tests {
             ..wire::Filter::default()
         };
         let after = PagePosition {
-            section: 1,
             key: "größe/train#3".to_owned(),
         };
         let token = write(wire::Kind::Task, &filter, &after);

@@ -85,7 +85,7 @@ pub(super) async fn keep(context: PeerContext, other: Remote) {
     } = other;
     let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1).with_jitter();
     let mut refused: Option<String> = None;
-    // An older master, or something in between, may not know the greeting of masters.
+    // A proxy in between may not know the greeting of masters.
     let mut use_greeting = true;
     loop {
         let started = Instant::now();

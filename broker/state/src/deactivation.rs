@@ -11,8 +11,7 @@ pub const FLAPPING: &str = "flapping";
 /// After this long without a deactivation, an agent's flapping backoff resets.
 pub const BACKOFF_RESET: Span = Span::days(1);
 
-/// An agent's last deactivation, if any. The empty value does not affect hashes, so states from
-/// older releases keep their digest.
+/// An agent's last deactivation, if any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Activity(Option<Box<Deactivation>>);
 

@@ -24,6 +24,7 @@ pub struct RoleEdit {
 
 /// The settings before and after a change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[expect(clippy::large_enum_variant, reason = "nearly all edits are of a role")]
 pub enum Edited {
     /// Of a role.
     Role {

@@ -122,7 +122,7 @@ impl State {
             partition: &named.partition,
             qos: &named.qos,
         });
-        let mut terms = ClaimTerms::clone(&terms);
+        let mut terms = ClaimTerms::clone(terms);
         let job = terms.job.insert(Default::default());
         (job.user, job.partition, job.qos) =
             (user.into(), rules.partition.into(), rules.qos.into());

@@ -339,8 +339,7 @@ impl Run {
     }
 }
 
-/// A run's replacement links, if any. The empty value does not affect hashes, so snapshots from
-/// older releases keep their digest.
+/// A run's replacement links, if any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Replacement(Option<Box<Places>>);
 

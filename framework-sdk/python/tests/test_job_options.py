@@ -14,7 +14,7 @@ from mete.types.v1 import types_pb2
 
 # An option has one name everywhere, apart from these spellings. None marks what is not a job option.
 FLAG_NAMES = {
-    **dict.fromkeys(["lenient", "wait", "session"]),
+    **dict.fromkeys(["wait", "session"]),
     "file": "script",
     "device": "devices",
     "licence": "licences",

@@ -1,6 +1,6 @@
 //! Slurm's commands, options, job steps and PMI, on top of the batch framework.
 //!
-//! [`commands`] has the entry points. [`submit`] reads `#SBATCH` lines for `mete submit`.
+//! [`commands`] has the entry points. `mete submit` hands Slurm scripts to [`script`].
 
 pub mod commands;
 pub mod getopt;
@@ -14,10 +14,8 @@ pub mod script;
 pub mod spec;
 pub mod status;
 pub mod step;
-pub mod submit;
 pub mod table;
 pub mod time;
-pub mod translate;
 pub mod values;
 
 pub use mete_proto::exec::SLURM_COMMANDS as NAMES;

@@ -68,20 +68,14 @@ pub(crate) struct Given {
 #[derive(Clone, Debug)]
 pub struct Options {
     pub(super) command: Command,
-    /// In ascending precedence; each name at most once, unless it is `repeatable`.
+    /// In ascending precedence; each name at most once.
     pub(crate) given: Vec<Given>,
-    /// The options whose values add up. Slurm has none.
-    pub(crate) repeatable: &'static [&'static str],
 }
 
 impl Options {
     pub(crate) fn new(command: Command) -> Self {
         let given = Vec::new();
-        Self {
-            command,
-            given,
-            repeatable: &[],
-        }
+        Self { command, given }
     }
 
     /// Reads the input variables and the command line. Also returns the words from the first
@@ -167,11 +161,9 @@ impl Options {
         };
         let rank = source.precedence();
         let group = EXCLUSIVE.iter().find(|group| group.contains(&name));
-        let is_repeatable = self.repeatable.contains(&name);
         let competes = |other: &Given| {
             let conflicts = group.is_some_and(|group| group.contains(&other.name));
-            (other.name == name && !is_repeatable)
-                || (conflicts && other.source.precedence() != rank)
+            other.name == name || (conflicts && other.source.precedence() != rank)
         };
         if self
             .given

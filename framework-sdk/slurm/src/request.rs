@@ -2,6 +2,7 @@
 
 mod features;
 
+use mete_jobs::submit::flags::JobFlags;
 use mete_jobs::submit::rules::{SignalAhead, signal_number};
 use mete_proto::batch::v1::SlurmRequest;
 use mete_proto::types::v1::DeviceWant;
@@ -30,20 +31,8 @@ impl Request {
         self.slurm.gpus > 0 || self.slurm.gpus_per_node > 0 || self.slurm.gpus_per_task > 0
     }
 
-    pub(crate) fn check_gpu_models(&self) -> Parsed {
-        let has_models = self
-            .options
-            .iter()
-            .any(|it| matches!(it, JobOption::GpuModels(_)));
-        if has_models && !self.has_gpus() {
-            return Err(
-                "--constraint lists GPU models, but no GPU is requested; add --gpus".to_owned(),
-            );
-        }
-        Ok(())
-    }
-
     pub(super) fn set(&mut self, option: JobOption) -> Parsed {
+        option.set(&mut JobFlags::default())?;
         self.options.retain(|earlier| !option.replaces(earlier));
         self.options.push(option);
         Ok(())

@@ -4,30 +4,27 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use mete_common::text_file;
 use mete_jobs::limits::MAX_SCRIPT_BYTES;
 use mete_jobs::step_helper::INPUT;
 use mete_jobs::submit::directives::{self, Directive};
-use mete_jobs::submit::export::Environment;
+use mete_jobs::submit::export::{self, Environment};
 use mete_jobs::submit::job::name_after;
 use mete_proto::batch::v1::JobSpec;
 
-pub use self::latin1::decode_arguments;
 use super::options::{Options, SEPARATORS};
 use super::values;
 use crate::table::Command;
 use crate::{options, spec, step};
 
-mod latin1;
 mod propagate;
 
 /// A batch script and its arguments.
 #[derive(Debug)]
 pub struct Script {
-    text: String,
+    bytes: Vec<u8>,
     /// Its path, or a name if it has none, followed by its arguments.
     command: Vec<String>,
-    /// The first line of code that was converted from Latin-1.
-    converted_line: Option<usize>,
 }
 
 impl Script {
@@ -36,11 +33,11 @@ impl Script {
     /// # Errors
     /// It cannot be read, or cannot be executed as it is.
     pub fn load(options: &Options, operands: &[String]) -> Result<Self, String> {
-        let (name, (text, converted_line)) = match (options.get("wrap"), operands.first()) {
+        let (name, bytes) = match (options.get("wrap"), operands.first()) {
             (Some(_), Some(_)) => {
                 return Err("Script arguments not permitted with --wrap option".to_owned());
             }
-            (Some(command), None) => ("wrap".to_owned(), (format!("#!/bin/sh\n{command}\n"), None)),
+            (Some(command), None) => ("wrap".to_owned(), format!("#!/bin/sh\n{command}\n").into()),
             (None, None) => ("sbatch".to_owned(), read(std::io::stdin())?),
             (None, Some(name)) => {
                 let path = find(name, options.get("chdir"));
@@ -53,11 +50,7 @@ impl Script {
             .into_iter()
             .chain(operands.iter().skip(1).cloned())
             .collect();
-        Ok(Self {
-            text,
-            command,
-            converted_line,
-        })
+        Ok(Self { bytes, command })
     }
 
     /// Adds the script's directives to the options of each component, and returns the job and notes for the user.
@@ -70,7 +63,8 @@ impl Script {
         caller_environment: &Environment,
     ) -> Result<(JobSpec, Vec<String>), String> {
         let is_wrapped = components.iter().any(|it| it.has("wrap"));
-        let header = if is_wrapped { "" } else { &self.text };
+        let text = String::from_utf8_lossy(&self.bytes);
+        let header = if is_wrapped { "" } else { &text };
         let mut notes = apply_header(header, components, caller_environment)?;
         let ignores_pbs = components.iter().any(|it| it.has("ignore-pbs"));
         if let Some((line, mark)) = directives::foreign(header).filter(|_| !ignores_pbs) {
@@ -112,19 +106,42 @@ impl Script {
         if limits.len() > 1 {
             notes.push("the components end together, at the shortest time limit".to_owned());
         }
-        notes.extend(self.converted_line.map(|line| {
-            format!("line {line} is not UTF-8; the job gets the script converted from Latin-1")
-        }));
         if let Some(path) = self.command.first().filter(|_| spec.name.is_empty()) {
             name_after(&mut spec, path);
         }
-        let files = spec.files.get_or_insert_default();
-        if files.output.is_empty() {
-            let id = if spec.array.is_empty() { "%j" } else { "%A_%a" };
-            files.output = format!("slurm-{id}.out");
-        }
-        (spec.script, spec.command) = (self.text, self.command);
+        (spec.script, spec.command) = (self.bytes.into(), self.command);
         Ok((spec, notes))
+    }
+}
+
+/// Gives a Slurm script the output file that it has by default.
+pub fn name_output(spec: &mut JobSpec) {
+    let files = spec.files.get_or_insert_default();
+    if files.output.is_empty() {
+        let id = if spec.array.is_empty() { "%j" } else { "%A_%a" };
+        files.output = format!("slurm-{id}.out");
+    }
+}
+
+/// The job that `sbatch` makes of this script without options, and notes for the user.
+///
+/// # Errors
+/// `sbatch` would refuse it.
+pub fn job_of(path: &Path, bytes: &[u8]) -> Result<(JobSpec, Vec<String>), String> {
+    let path = std::path::absolute(path).map_err(|error| error.to_string())?;
+    let script = Script {
+        bytes: read(bytes)?,
+        command: vec![path.display().to_string()],
+    };
+    let environment = export::environment();
+    let (options, _) = Options::parse(Command::Sbatch, &[], &environment)?;
+    let mut components = vec![options];
+    let job = script.job(&mut components, &environment)?;
+    // These tell `sbatch` itself what to do.
+    let mut own = ["clusters", "test-only", "wait"].into_iter();
+    match own.find(|name| components.iter().any(|it| it.has(name))) {
+        Some(name) => Err(format!("--{name} needs mete slurm sbatch")),
+        None => Ok(job),
     }
 }
 
@@ -167,8 +184,8 @@ fn find(name: &str, directory: Option<&str>) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-/// The text, and the first line of code that is not UTF-8.
-fn read(source: impl Read) -> Result<(String, Option<usize>), String> {
+/// The bytes of a script, without a byte order mark.
+fn read(source: impl Read) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     source
         .take(MAX_SCRIPT_BYTES as u64 + 1)
@@ -178,8 +195,8 @@ fn read(source: impl Read) -> Result<(String, Option<usize>), String> {
         let max = MAX_SCRIPT_BYTES >> 10;
         return Err(format!("Batch script is larger than {max} KiB"));
     }
-    let text = latin1::decode(&bytes);
-    let text = text.trim_start_matches('\u{feff}');
+    let bytes = text_file::without_mark(&bytes);
+    let text = String::from_utf8_lossy(bytes);
     let problem = if text.trim().is_empty() {
         "Batch script is empty!"
     } else if text.contains('\0') {
@@ -191,7 +208,7 @@ fn read(source: impl Read) -> Result<(String, Option<usize>), String> {
         "Batch script contains DOS line breaks (\\r\\n) or carriage returns; save it with Unix \
          line endings"
     } else {
-        return Ok((text.to_owned(), latin1::first_changed_line(&bytes)));
+        return Ok(bytes.to_vec());
     };
     Err(problem.to_owned())
 }

@@ -10,7 +10,6 @@ use mete_jobs::submit::job::{apply, user};
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 
 pub use self::components::heterogeneous;
-use crate::job_option::{self, JobOption};
 use crate::options::{EXCLUSIVE, Given, Options};
 use crate::request::Request;
 use crate::table::{Command, Rule};
@@ -66,7 +65,7 @@ pub(crate) fn leave_to_login(
 /// # Errors
 /// A value is invalid.
 pub fn layout(options: &Options) -> Result<SlurmRequest, String> {
-    Ok(strict(options)?.slurm)
+    Ok(read(options)?.slurm)
 }
 
 /// The job without its command. Its name and output files are set only if an option names them.
@@ -79,7 +78,7 @@ pub fn job(options: &Options, environment: &Environment) -> Result<JobSpec, Stri
             return Err(format!("--{} are mutually exclusive", group.join(", --")));
         }
     }
-    let mut request = strict(options)?;
+    let mut request = read(options)?;
     if let Some(path) = environment.get(HOST_FILE).filter(|it| !it.is_empty())
         && request.slurm.required_nodes.is_empty()
     {
@@ -152,9 +151,8 @@ fn variables(options: &Options, caller_environment: &Environment) -> Result<Envi
     Ok(all)
 }
 
-/// Parses the valid options, and also returns an error for each of the others.
-pub(crate) fn read(options: &Options) -> (Request, Vec<String>) {
-    let (mut request, mut errors) = (Request::default(), Vec::new());
+fn read(options: &Options) -> Result<Request, String> {
+    let mut request = Request::default();
     let sockets = options.get("sockets-per-node");
     request.sockets = sockets.and_then(|it| values::count(it).ok());
     for Given {
@@ -164,29 +162,23 @@ pub(crate) fn read(options: &Options) -> (Request, Vec<String>) {
         rule,
     } in &options.given
     {
-        if let Rule::Job(parse) = rule
-            && let Err(why) = parse(&mut request, value)
-        {
-            errors.push(format!(
-                "{source}Invalid --{name} specification '{value}': {why}"
-            ));
+        if let Rule::Job(parse) = rule {
+            parse(&mut request, value).map_err(|why| {
+                format!("{source}Invalid --{name} specification '{value}': {why}")
+            })?;
         }
     }
-    (request, errors)
-}
-
-fn strict(options: &Options) -> Result<Request, String> {
-    let (request, errors) = read(options);
-    errors.into_iter().next().map_or(Ok(request), Err)
+    Ok(request)
 }
 
 /// The part of a request that mete's own flags express.
 pub(crate) fn flags(request: &mut Request) -> Result<JobFlags, String> {
+    request.classify_features();
+    let mut flags = JobFlags::default();
     request
         .options
-        .retain(|it| *it != JobOption::Name(String::new()));
-    request.classify_features();
-    let mut flags = job_option::collect(&request.options)?;
+        .iter()
+        .try_for_each(|it| it.set(&mut flags))?;
     let models = flags.needs.gpu_model.take();
     flags
         .places
@@ -195,7 +187,7 @@ pub(crate) fn flags(request: &mut Request) -> Result<JobFlags, String> {
     Ok(flags)
 }
 
-pub(crate) fn build(
+fn build(
     mut request: Request,
     options: &Options,
     caller_environment: &Environment,

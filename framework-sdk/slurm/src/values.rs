@@ -3,7 +3,6 @@
 use clap::ValueEnum as _;
 use mete_common::hostlist;
 use mete_jobs::submit::mail::Event;
-use mete_jobs::submit::moments::{self, Moment};
 use mete_sdk::model::Bytes;
 
 /// Ten years.
@@ -61,13 +60,7 @@ pub(super) fn seconds(text: &str) -> Result<u64, String> {
 
 /// A point in time in milliseconds since the Unix epoch; 0 means now.
 pub fn moment(text: &str) -> Result<u64, String> {
-    Ok(moment_text(text)?.parse::<Moment>()?.0)
-}
-
-/// Rewrites Slurm's spellings of a point in time as those of [`Moment`].
-pub(super) fn moment_text(text: &str) -> Result<String, String> {
-    let rewritten = moments::from_slurm(text, jiff::ZonedDateTime::now().date());
-    rewritten.parse::<Moment>().map(|_| rewritten)
+    crate::time::future_moment(text, &jiff::ZonedDateTime::now())
 }
 
 /// Converts `--nice` to a priority. A priority point is worth ten minutes of waiting, so 100 nice
@@ -222,21 +215,6 @@ mod tests {
         for text in ["", ":", "-", "1h", "1:2:3:4", "99999-0"] {
             assert!(time_limit(text).is_err(), "{text}");
         }
-    }
-
-    #[test]
-    fn rewrites_points_in_time() {
-        for (text, expected) in [
-            ("tomorrow", "midnight"),
-            ("4pm", "16:00"),
-            ("12:30 AM", "00:30"),
-            ("12/31/27-9:00", "2027-12-31T09:00"),
-            ("123127", "2027-12-31T00:00"),
-            ("2027-01-02T08:00", "2027-01-02T08:00"),
-        ] {
-            assert_eq!(moment_text(text).as_deref(), Ok(expected));
-        }
-        assert!(moment_text("13pm").is_err());
     }
 
     #[test]

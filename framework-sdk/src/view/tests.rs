@@ -35,7 +35,6 @@ fn status(id: &str, sequence: u64, phase: TaskPhase) -> TaskUpdate {
         phase,
         ..lost_update(&RunInfo::unknown(run(id)))
     }
-    .into()
 }
 
 fn view_with_claim() -> View {

@@ -16,6 +16,7 @@ pub mod calendar;
 mod connector;
 mod dial;
 pub mod metrics;
+pub mod moment;
 mod outage;
 pub mod owner;
 pub mod peer;

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::io::Read as _;
 use std::path::Path;
 
+use encoding_rs::UTF_8;
 use mete_model::{Bytes, Code};
 use toml::Spanned;
 pub use toml::de::{DeTable, DeValue};
@@ -27,40 +28,82 @@ pub struct ReadError {
     pub code: Code,
     /// A one-line message that names the file.
     pub message: String,
-    /// A further detail.
-    pub fact: Option<String>,
 }
 
-/// Reads a UTF-8 file and strips a byte order mark. `kind` names it in errors, such as "job file".
+fn refusal(path: &Path, what: impl Display) -> ReadError {
+    ReadError {
+        code: Code::Usage,
+        message: format!("{} {what}", path.display()),
+    }
+}
+
+/// Reads a file of at most `limit` bytes. `kind` names it in errors, such as "job file".
+///
+/// # Errors
+/// See [`ReadError`].
+pub fn read_bytes(path: &Path, kind: &str, limit: u64) -> Result<Vec<u8>, ReadError> {
+    let failed = |error| ReadError {
+        code: Code::File,
+        message: format!("cannot read {}: {error}", path.display()),
+    };
+    let file = std::fs::File::open(path).map_err(failed)?;
+    let mut bytes = Vec::new();
+    let size = file.metadata().map_err(failed)?.len();
+    if size <= limit {
+        // A pipe or a device has no size and may never end.
+        file.take(limit.saturating_add(1))
+            .read_to_end(&mut bytes)
+            .map_err(failed)?;
+    }
+    if size.max(bytes.len() as u64) > limit {
+        return Err(refusal(
+            path,
+            format!("is larger than {}, the limit for a {kind}", Bytes(limit)),
+        ));
+    }
+    Ok(bytes)
+}
+
+/// Strips UTF-8's byte order mark, which some editors put before a script's `#!`.
+#[must_use]
+pub fn without_mark(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes)
+}
+
+/// A file's text: UTF-8, or what its byte order mark says.
+///
+/// # Errors
+/// It is neither.
+pub fn decode(path: &Path, bytes: &[u8]) -> Result<String, ReadError> {
+    match UTF_8.decode(bytes) {
+        (text, _, false) => Ok(text.into_owned()),
+        (_, _, true) => Err(refusal(path, "is not UTF-8 text")),
+    }
+}
+
+/// Reads a text file of ordinary size.
 ///
 /// # Errors
 /// See [`ReadError`].
 pub fn read(path: &Path, kind: &str) -> Result<String, ReadError> {
-    let shown = path.display();
-    let refuse = |code, message, fact| ReadError {
-        code,
-        message,
-        fact,
-    };
-    let not_utf8 = |what: &str| {
-        let fact = format!("a {kind} must be UTF-8 text");
-        refuse(Code::Usage, format!("{shown} {what}"), Some(fact))
-    };
-    // The read is limited, because a pipe or a device has no size and may never end.
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-        .map_err(|error| refuse(Code::File, format!("cannot read {shown}: {error}"), None))?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        let limit = Bytes(MAX_FILE_BYTES);
-        let message = format!("{shown} is larger than {limit}, the limit for a {kind}");
-        return Err(refuse(Code::Usage, message, None));
+    decode(path, &read_bytes(path, kind, MAX_FILE_BYTES)?)
+}
+
+/// Reads another program's file, whose comments and descriptions may have any encoding. Their invalid
+/// bytes become U+FFFD, and all lines end with `\n`.
+///
+/// # Errors
+/// See [`ReadError`].
+pub fn read_lossy(path: &Path, kind: &str, limit: u64) -> Result<String, ReadError> {
+    let bytes = read_bytes(path, kind, limit)?;
+    let (text, ..) = UTF_8.decode(&bytes);
+    if text.contains('\0') {
+        return Err(refusal(
+            path,
+            "is compressed or binary; save it as text in UTF-8",
+        ));
     }
-    if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-        return Err(not_utf8("is encoded in UTF-16; save it as UTF-8"));
-    }
-    let text = String::from_utf8(bytes).map_err(|_| not_utf8("is not UTF-8 text"))?;
-    Ok(text.strip_prefix('\u{feff}').unwrap_or(&text).to_owned())
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// The 1-based line of a byte offset.

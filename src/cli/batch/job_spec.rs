@@ -1,53 +1,16 @@
-//! Builds jobs with this user's client configuration, and implements `mete batch convert`.
+//! Builds jobs with this user's client configuration.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use clap::Args;
-use mete_cli::client::context::{self, ClientConfig, config_path};
+use mete_cli::client::context::{self};
 use mete_cli::command::Client;
-use mete_cli::error::{CliError, Outcome};
-use mete_cli::globals::Globals;
+use mete_cli::error::Outcome;
 use mete_cli::jobs::submission::add_identity;
-use mete_cli::output::{View, note, out_bytes, view};
-use mete_cli::text_file;
+use mete_cli::output::note;
 use mete_client::security::Credentials;
 use mete_jobs::submit::flags::JobFlags;
-use mete_jobs::submit::{Fault, Roles, SubmitError, Submitter, export, job, source};
-use mete_model::Code;
+use mete_jobs::submit::{Submitter, export, job, source};
 use mete_proto::batch::v1::JobSpec;
-use mete_slurm::submit;
-
-const SUBMITTER: Submitter = Submitter {
-    export_all: None,
-    apply_sbatch: submit::apply,
-    allocations: true,
-    slurm_roles,
-    warn: note,
-};
-
-/// `convert`.
-#[derive(Clone, Debug, Args)]
-#[command(after_help = "Example:\n  mete batch convert job.sh > converted.sh")]
-pub struct Convert {
-    /// A script with #SBATCH lines
-    #[arg(value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
-    pub path: PathBuf,
-}
-
-view! {
-    struct ConvertedView as "Converted" { name: String, script: String, notes: Vec<String> }
-}
-
-fn slurm_roles() -> Result<Roles, SubmitError> {
-    let config = ClientConfig::load(&config_path()).map_err(|error| SubmitError {
-        code: error.code.parse().unwrap_or(Code::Usage),
-        message: error.message,
-        facts: error.facts,
-        next: error.next,
-        fault: Fault::Environment,
-    })?;
-    Ok(config.slurm_roles)
-}
 
 /// Builds a job from its flags, file and command, with the defaults for this cluster.
 pub(super) async fn build(
@@ -96,48 +59,18 @@ fn build_with(
         command,
         Submitter {
             export_all,
-            ..SUBMITTER
+            sbatch: mete_slurm::script::job_of,
+            warn: note,
         },
     )?;
     add_identity(&mut spec);
     Ok(spec)
 }
 
-/// `mete batch convert`: prints the script with `#BATCH` lines in place of its `#SBATCH` lines.
-///
-/// # Errors
-/// `USAGE` if the script has no `#SBATCH` line.
-pub fn convert(globals: &Globals, path: &Path) -> Outcome {
-    let text = text_file::read(path, "script")?;
-    let Some(translation) = submit::translate(path, &text, SUBMITTER)? else {
-        let message = format!("{} has no line that begins with #SBATCH", path.display());
-        return Err(CliError::new(Code::Usage, message));
-    };
-    let all_notes = translation.notes.iter().chain(&translation.refused);
-    let mut notes: Vec<String> = all_notes.cloned().collect();
-    if translation.job.is_some() {
-        notes.push("#BATCH lines cannot express this script; submit it as it is".to_owned());
-    } else {
-        let lost = translation.environment_lines().1.join(", ");
-        notes.push(format!("the converted script does not set {lost}"));
-    }
-    let script = submit::converted(&text, &translation);
-    let item = ConvertedView::new(path.display().to_string(), &script, notes);
-    let style = globals.style();
-    if style.format.is_machine() || !style.fields.is_empty() {
-        item.print(&style, None, &script)?;
-    } else {
-        // The script is the caller's own, and may need its control characters.
-        out_bytes(format!("{}\n", script.trim_end()).as_bytes())?;
-    }
-    if !style.format.is_machine() {
-        item.notes.iter().for_each(|line| note(line));
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use mete_model::Code;
+
     use super::*;
 
     fn read_text(text: &str) -> Outcome<JobSpec> {

@@ -19,7 +19,6 @@ pub mod remote;
 pub mod run;
 pub mod session;
 pub mod show;
-mod slurm_names;
 pub mod ssh;
 pub mod stats;
 pub mod submit;
@@ -35,7 +34,6 @@ use self::alter::{Hold, Release, Requeue, Saved, Set, Signal};
 use self::cancel::Cancel;
 use self::exec::BatchExec;
 use self::history::History;
-use self::job_spec::Convert;
 use self::list::List;
 use self::logs::Logs;
 use self::remote::Remote;
@@ -92,8 +90,6 @@ pub enum Batch {
     /// Compare a job's resource usage with its request
     #[command(after_help = "Example:\n  mete batch stats train-41")]
     Stats(Show),
-    /// Print a Slurm script with its #SBATCH lines translated to #BATCH
-    Convert(Convert),
     /// Manage sessions: pools of long-lived executors that run many short tasks
     #[command(subcommand)]
     Session(Session),
@@ -162,6 +158,5 @@ async fn dispatch(globals: &Globals, command: Batch) -> Outcome<u8> {
         Batch::Stats(flags) => stats::stats(&client()?, &flags.job).await.map(done),
         Batch::Session(command) => session::run(&client()?, command).await,
         Batch::Executor(flags) => executor::run(runner()?.cluster, flags).await,
-        Batch::Convert(flags) => job_spec::convert(globals, &flags.path).map(done),
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::exit_code::{self, ExitSource, INTERRUPTED, JobEndView, JobExit};
 use super::logs::{LogCopier, Logs, launch_failure};
-use super::{cancel, dry_run, interactive, job_spec, show, slurm_names, submit};
+use super::{cancel, dry_run, interactive, job_spec, show, submit};
 use crate::cli::sessions::attach::send_input;
 
 /// How often the waiting reason of a pending job is fetched.
@@ -80,9 +80,6 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let runs_once = attach_streams(&mut spec);
     let is_attached = spec.environment.contains_key(ATTACHED);
     let is_dry_run = client.globals.dry_run;
-    slurm_names::apply(client, &mut spec, flags.job.needs.role.is_some())
-        .await
-        .map_err(as_mete_failure)?;
     let answer = submit::send(client, spec, Vec::new())
         .await
         .map_err(as_mete_failure)?;

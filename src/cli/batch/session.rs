@@ -145,7 +145,6 @@ async fn spec(client: &Client, flags: StartSession) -> Outcome<JobSpec> {
 fn task_flags(flags: JobFlags) -> JobFlags {
     JobFlags {
         name: flags.name,
-        lenient: flags.lenient,
         throttle: flags.throttle,
         retries: flags.retries,
         needs: Needs {

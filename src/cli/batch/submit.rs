@@ -15,7 +15,7 @@ use mete_jobs::submit::mail;
 use mete_proto::batch::v1::{JobSpec, SubmitResponse};
 use mete_proto::explain::v1::{ClaimPreview, NodeTasks};
 
-use super::{dry_run, job_spec, session, slurm_names, wait};
+use super::{dry_run, job_spec, session, wait};
 use crate::cli::why::{AdviceView, ReasonView};
 
 /// How long a submitted job's warnings may delay the command.
@@ -25,8 +25,8 @@ const WARNING_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 The job id goes to stdout, and hints go to stderr.
-A script can set these flags in #BATCH lines before its first command. For a script with #SBATCH
-lines, use `mete slurm sbatch`; their translation by this command is frozen.
+A script can set these flags in #BATCH lines before its first command. A script with #SBATCH lines
+becomes the job that `mete slurm sbatch` makes of it.
 
 Examples:
   mete submit --array 0-99%8 --cpus 2 --time 1h -- ./simulate
@@ -123,7 +123,9 @@ pub async fn submit(client: &Client, flags: Submit) -> Outcome<u8> {
             Vec::new(),
         ),
     };
-    slurm_names::apply(client, &mut spec, flags.job.needs.role.is_some()).await?;
+    if spec.slurm.is_some() || !spec.components.is_empty() {
+        mete_slurm::script::name_output(&mut spec);
+    }
     let (is_checked, throttle) = (needs_trial(&spec), spec.throttle);
     let answer = send(client, spec, input).await?;
     if is_dry_run && answer.claim.is_none() {

@@ -88,7 +88,7 @@ const COMMANDS: &[(FlagSet, &[&str])] = &[
     (OUTPUT | DRY_RUN | YES, &["admin history prune"]),
     (OUTPUT | ROWS | READ_ONLY, &["context list", "quota simulate", "help"]),
     (OUTPUT | READ_ONLY, &[
-        "batch convert", "admin snapshot inspect", "context show", "config validate", "version",
+        "admin snapshot inspect", "context show", "config validate", "version",
         "policy import",
     ]),
     (CLIENT | OUTPUT | ROWS, &["kube check"]),

@@ -37,7 +37,7 @@ pub async fn show(
 ) -> Outcome {
     let (revision, mut objects) = client.cluster.list(kind, filter.clone()).await?;
     if kind == Kind::Role && !client.globals.local {
-        // Role lists omit the root, and older masters do not have it.
+        // Role lists omit the root.
         let root = client.cluster.get(kind, ROOT).await;
         objects.extend(root.map(|(_, root)| root));
     }

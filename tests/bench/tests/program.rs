@@ -3,7 +3,7 @@
 use std::process::{Command, Output};
 
 fn run(line: &str) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_mete-bench"));
+    let mut command = Command::new(std::env::var_os("CARGO_BIN_EXE_mete-bench").expect("a path"));
     command.args(line.split(' ')).output().expect("it starts")
 }
 

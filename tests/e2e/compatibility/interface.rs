@@ -8,14 +8,14 @@ use super::released;
 use crate::support::command::{self, Envelope};
 use crate::support::{CLIENT, Site};
 
-/// The settings whose examples contradict those of others.
-const CONFLICTING: [&str; 2] = ["share = \"0.5", "draws = "];
+/// The settings whose examples contradict those of others, and one that has an upgrade step.
+const LEFT_OUT: [&str; 3] = ["share = \"0.5", "draws = ", "version = "];
 
 /// Turns a commented file from the settings reference into one that sets every key.
 fn uncommented(block: &str) -> String {
     let lines = block.lines().map(|it| it.trim_start_matches("# "));
     let is_toml = |line: &&str| line.parse::<toml::Table>().is_ok();
-    let fits = |line: &&str| !CONFLICTING.iter().any(|it| line.starts_with(it));
+    let fits = |line: &&str| !LEFT_OUT.iter().any(|it| line.starts_with(it));
     let text = Vec::from_iter(lines.filter(is_toml).filter(fits)).join("\n");
     // Only this mode has a use for all keys.
     text.replace("mode = \"virtual\"", "mode = \"kubelet\"")
@@ -110,6 +110,10 @@ fn flatten(root: &Value, schema: &Value, path: &str, fields: &mut BTreeMap<Strin
     }
 }
 
+fn name_of(path: &str) -> &str {
+    path.rsplit(['.', '/']).next().unwrap_or(path)
+}
+
 /// `every_command` checks real output against the current schema, so comparing schemas is enough.
 #[test]
 fn json_keeps_keys_and_types() {
@@ -121,11 +125,29 @@ fn json_keeps_keys_and_types() {
         let mut fields = BTreeMap::new();
         for kind in released["oneOf"].as_array().expect("output kinds") {
             let reference = kind["$ref"].as_str().expect("a reference");
-            flatten(root, kind, reference, &mut fields);
+            if root.pointer(reference.trim_start_matches('#')).is_some() {
+                flatten(root, kind, reference, &mut fields);
+            }
         }
         fields
     });
+    // What has left the output has an upgrade step, with its kind or key in a code span.
+    let steps = include_str!("../../../CHANGELOG.md")
+        .split("### Upgrade actions")
+        .nth(1);
+    let steps = steps
+        .and_then(|it| it.split("\n##").next())
+        .unwrap_or_default();
+    let is_gone =
+        |path: &str| !new.contains_key(path) && steps.contains(&format!("`{}`", name_of(path)));
+    let gone = Vec::from_iter(old.keys().filter(|it| is_gone(it)).cloned());
     for (path, old) in old {
+        if gone
+            .iter()
+            .any(|it| format!("{path}.").starts_with(&format!("{it}.")))
+        {
+            continue;
+        }
         let new = new.get(&path).unwrap_or_else(|| panic!("{path} is gone"));
         let has_old_type = !new.types.is_empty() && new.types.is_subset(&old.types);
         assert!(

@@ -28,7 +28,6 @@ pub(crate) struct Fixture {
     done: String,
     nodes: String,
     pods: String,
-    script: String,
     trace: String,
     initialized: String,
     backup: String,
@@ -133,8 +132,6 @@ pub(crate) fn fixture() -> Fixture {
     let trace = site.arg("work/jobs.swf");
     let jobs = "1 0 0 60 4 -1 -1 4 60 -1 1 7 1 -1 -1 1 -1 -1\n";
     std::fs::write(&trace, jobs).expect("a file");
-    let script = site.arg("work/job.sh");
-    std::fs::write(&script, "#!/bin/sh\n#SBATCH -t 10\ntrue\n").expect("a file");
     std::fs::write(site.path("work/policy.toml"), POLICY).expect("a file");
     let conf = "NodeName=n1\nPartitionName=all Nodes=n1 MaxTime=60\n";
     std::fs::write(site.path("work/slurm.conf"), conf).expect("a file");
@@ -161,7 +158,6 @@ pub(crate) fn fixture() -> Fixture {
         done,
         nodes,
         pods,
-        script,
         trace,
         initialized,
         backup,
@@ -564,7 +560,6 @@ pub(crate) fn invocations(fixture: &Fixture) -> Vec<Invocation<'_>> {
             0,
             Kind("CancelledJobs"),
         ),
-        ("batch convert", vec![&fixture.script], 0, Kind("Converted")),
         ("cancel", vec![huge, "--dry-run"], 0, Kind("CancelledJobs")),
         ("batch cancel", vec![huge], 0, Kind("CancelledJobs")),
         (

@@ -40,7 +40,7 @@ fn environment_is_stored_once() {
                 .into_iter()
                 .chain([("LARGE".to_owned(), large.clone())])
                 .collect(),
-            script: script.clone(),
+            script: script.clone().into(),
             command: vec!["job.sh".to_owned()],
             working_directory: site.arg("work"),
             ..cluster::spec("held")

@@ -44,7 +44,7 @@ pub(super) const SHARED_FILE: Case = Case {
         (
             "job",
             "#!/bin/sh
-#SBATCH --output=both --error=./both
+#BATCH --out=both --err=./both
 echo one; echo two >&2; echo three; echo four >&2
 ",
         ),
@@ -64,14 +64,14 @@ pub(super) const NESTED: Case = Case {
         (
             "job",
             "#!/bin/sh
-#SBATCH --job-name=outer --array=9 --output=/dev/null
+#BATCH --name=outer --array=9 --out=/dev/null
 OUTER_ID=$SLURM_JOB_ID $SUBMIT inner
 ",
         ),
         (
             "inner",
             r#"#!/bin/sh
-#SBATCH --job-name=inner --array=1-2 --output=inner.%a
+#BATCH --name=inner --array=1-2 --out=inner.%a
 [ "$SLURM_JOB_ID" != "$OUTER_ID" ] &&
     echo "$SLURM_JOB_NAME $SLURM_ARRAY_TASK_ID of $SLURM_ARRAY_TASK_COUNT"
 "#,
@@ -86,7 +86,7 @@ pub(super) const FUNCTION: Case = Case {
     files: &[(
         "job",
         "#!/bin/bash
-#SBATCH --output=out
+#BATCH --out=out
 module add mpi
 printenv odd.name
 ",
@@ -100,8 +100,8 @@ pub(super) const LONG_NAME: Case = Case {
     files: &[(
         "job",
         "#!/bin/sh
-#SBATCH --job-name=ocean_model_resolution=0.25deg+mixing=kpp+forcing=era5+member=0017
-#SBATCH --output=%x.log
+#BATCH --name=ocean_model_resolution=0.25deg+mixing=kpp+forcing=era5+member=0017
+#BATCH --out=%x.log
 echo \"$SLURM_JOB_NAME\"
 ",
     )],
@@ -118,7 +118,7 @@ pub(super) const CHECKPOINT: Case = Case {
         (
             "job",
             "#!/bin/bash
-#SBATCH --output=out --error=/dev/null
+#BATCH --out=out --err=/dev/null
 trap 'echo script signalled' TERM
 python3 solver.py
 echo script done
@@ -143,7 +143,7 @@ pub(super) const SHELL_FILE: Case = Case {
     files: &[(
         "job",
         r#"#!/bin/bash
-#SBATCH --output=out
+#BATCH --out=out
 [ "$1" = again ] && exec echo runs itself
 [ "${BASH_SOURCE[0]}" = "$0" ] && echo is not sourced
 cmp "$0" job && echo reads itself
@@ -163,7 +163,7 @@ pub(super) const PYTHON_FILE: Case = Case {
     files: &[(
         "job",
         "#!/usr/bin/env python3
-#SBATCH --output=out
+#BATCH --out=out
 import multiprocessing, os
 def child():
     print('child sees', os.path.isfile(__file__))

@@ -10,13 +10,14 @@ const MODES: [&[&str]; 3] = [&[], &["--reuse=1"], &["--gang=2", "--launcher"]];
 
 fn run(case: &Case, modes: &[&[&str]]) {
     let site = Site::cluster();
-    let nested = format!("{METE} submit --cpus=0.1");
+    let nested = format!("{METE} submit --cpus=0.1 --slurm-names --export-all");
     let environment = [&ENVIRONMENT[..], &[("SUBMIT", &nested)]].concat();
     for (number, mode) in modes.iter().enumerate() {
         let directory = case.write(&site.path(&format!("work/{number}")));
         let path = directory.display().to_string();
         let script = format!("{path}/job");
-        let args = [&["submit", "--cpus=0.1", "--chdir", &path, &script], *mode].concat();
+        let submit = ["submit", "--cpus=0.1", "--slurm-names", "--export-all"];
+        let args = [&submit, &["--chdir", &path, &script][..], mode].concat();
         let job = command::run(&site, &args, &environment).done();
         if case.is_cancelled {
             wait_for_file(&directory.join("ready"));

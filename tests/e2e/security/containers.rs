@@ -217,7 +217,7 @@ fn credentials_survive_agent_restart() {
     // The image has no C library.
     let copy = "m=$(command -v mete); cp $m $(ldd $m | grep -o '/[^ ]*') .";
     cluster.sh(U1, copy).done();
-    let script = "cd /data; touch began; test -S /run/mete/agent.sock || exit; \
+    let script = "cd /data; touch began; \
                   until [ -e go ]; do sleep 0.1; done; \
                   ./ld-* --library-path . ./mete access whoami > identity 2>&1";
     let job = cluster.submit(

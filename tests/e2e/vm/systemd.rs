@@ -218,8 +218,8 @@ fn upgraded_agent_migrates_cgroup() {
     install(METE);
     systemctl("start mete-agent");
     service.wait_for_registrations(2);
+    service.cluster.site.wait_for_batch();
     let cluster = &service.cluster;
-    cluster.site.wait_for_batch();
     let pinned = cluster.idle("--cores 2");
     assert!(old.cpus().is_disjoint(&pinned.cpus()));
     cluster.cancel(&[&old, &pinned]);

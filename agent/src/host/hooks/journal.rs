@@ -80,7 +80,7 @@ impl Journal {
         kill_process_group(Pid::from_raw(pid.cast_signed())?, Signal::KILL).ok()
     }
 
-    pub(super) fn failure_path(&self) -> PathBuf {
+    fn failure_path(&self) -> PathBuf {
         self.directory.join(FAILURE)
     }
 

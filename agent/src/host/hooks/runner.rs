@@ -205,14 +205,11 @@ impl Runner {
     }
 
     fn publish_remedy(&self) {
-        // The reason comes last, because masters truncate problems.
-        let problem = self.failure.borrow().as_ref().map(|reason| {
-            format!(
-                "a hook failed (with masters older than 0.2.0, return the node by deleting {} and \
-                 restarting its agent): {reason}",
-                self.journal.failure_path().display()
-            )
-        });
+        let problem = self
+            .failure
+            .borrow()
+            .as_ref()
+            .map(|reason| format!("a hook failed: {reason}"));
         self.health.set(Source::Hook, problem);
     }
 

@@ -95,7 +95,7 @@ fn bad_input() {
         ("submit,runtime,array\n0,5,2000001", "more than 2000000"),
         ("submit,runtime,memory\n0,5,64", "the unit is missing"),
         ("submit,runtime,user\n0,5,Ann Lee", "--map"),
-        ("s\0u\0", "UTF-16"),
+        ("s\0u\0", "binary"),
     ] {
         let error = read(text, &Options::default()).expect_err(text).to_string();
         assert!(error.contains(expected), "{error}");

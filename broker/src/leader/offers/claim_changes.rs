@@ -117,7 +117,7 @@ fn sorted(shape: &Shape) -> Shape {
 /// The terms without those that only decide how a claim waits, which of equal nodes it prefers, or
 /// how its tasks start and stop.
 fn binding(terms: &Terms) -> Terms {
-    let mut terms = ClaimTerms::clone(&terms);
+    let mut terms = ClaimTerms::clone(terms);
     (terms.reserve_after, terms.reserve_in_role) = (None, false);
     (terms.barrier, terms.stop_time) = (false, None);
     terms.image = None;

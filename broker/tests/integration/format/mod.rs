@@ -60,7 +60,7 @@ fn settings(rng: &mut Generator) -> FrameworkSettings {
 }
 
 fn launch(rng: &mut Generator) -> Launch {
-    let specs = [Arc::new(rng.spec().into()), Arc::new(rng.spec().into())];
+    let specs = [Arc::new(rng.spec()), Arc::new(rng.spec())];
     let claims = [rng.claim_id(), rng.claim_id()];
     Launch {
         caller: caller(rng),
@@ -158,7 +158,7 @@ fn commands(rng: &mut Generator) -> Vec<Command> {
             let frameworks = [rng.framework(), rng.framework()];
             Command::RecordStatuses {
                 agent: rng.agent(),
-                statuses: rng.list(5, |rng| (rng.of(&frameworks), rng.status().into())),
+                statuses: rng.list(5, |rng| (rng.of(&frameworks), rng.status())),
             }
         },
         Command::Acknowledge {
@@ -501,7 +501,7 @@ fn run(rng: &mut Generator, spec: &Arc<TaskSpec>) -> Box<Run> {
             replaced_by: rng.maybe(Generator::run),
         }),
         revision: rng.next_u64(),
-        statuses: statuses.map(Into::into).collect(),
+        statuses: statuses.collect(),
         id,
     })
 }
@@ -557,8 +557,8 @@ fn restored(rng: &mut Generator) -> Restored {
 
 /// One record of every kind, some twice.
 fn parts(rng: &mut Generator) -> Vec<Part> {
-    let spec = Arc::new(rng.spec().into());
-    let other = Arc::new(rng.spec().into());
+    let spec = Arc::new(rng.spec());
+    let other = Arc::new(rng.spec());
     let mut parts = vec![
         Part::Meta(Meta {
             revision: rng.next_u64(),

@@ -79,8 +79,10 @@ pub(super) fn records() -> Vec<Part> {
         }
         .into();
     }
-    let mut spec = TaskSpec::default();
-    spec.preemption_cost = Some(cost());
+    let spec = TaskSpec {
+        preemption_cost: Some(cost()),
+        ..TaskSpec::default()
+    };
     parts.push(Part::Run(run(rng, &Arc::new(spec))));
     let mut usage = Box::<RoleUsage>::default();
     usage.own.held.insert(Kind::Cpu, 1000);

@@ -116,7 +116,6 @@ async fn events(reader: &Reader<'_>) -> Loaded<Markup> {
             without_tasks: true,
             ..WatchRequest::default()
         };
-        // An older master ignores the limit.
         let (mut stream, mut newest, mut rows) = (
             objects::watch_events(&client, request).await?,
             VecDeque::new(),

@@ -71,7 +71,7 @@ impl SharedParts {
         let (mut spec, mut environment) = (spec.clone(), BTreeMap::new());
         for mut part in self.payloads.iter().map(|it| it.spec()) {
             environment.append(&mut part.environment);
-            spec.script += &part.script;
+            spec.script = [&*spec.script, &*part.script].concat().into();
         }
         environment.retain(|name, _| !self.unset.contains(name));
         environment.append(&mut spec.environment);

@@ -71,13 +71,14 @@ pub(crate) fn has_steps(spec: &JobSpec) -> bool {
 fn script(spec: &JobSpec) -> TaskFile {
     let name = spec.command.first().and_then(|it| it.rsplit('/').next());
     let name = name.filter(|name| TaskFile::is_valid_name(name));
-    TaskFile::new(name.unwrap_or("script"), spec.script.as_str())
+    TaskFile::new(name.unwrap_or("script"), &*spec.script)
 }
 
 /// The argv for a script that 0.1.0 stored. It may rely on how it was run then: as `-c TEXT`,
 /// Python imports from the working directory, and `dirname "$0"` is `.`.
 fn inline(spec: &JobSpec) -> Vec<String> {
-    let first = spec.script.lines().next().unwrap_or_default();
+    let text = String::from_utf8_lossy(&spec.script);
+    let first = text.lines().next().unwrap_or_default();
     let words = first.strip_prefix("#!").unwrap_or("/bin/sh");
     let program = words
         .split_whitespace()
@@ -89,7 +90,7 @@ fn inline(spec: &JobSpec) -> Vec<String> {
         Some("perl" | "ruby" | "node" | "Rscript") => ("-e", 1),
         _ => ("-c", 0),
     };
-    let words = words.split_whitespace().chain([flag, &spec.script]);
+    let words = words.split_whitespace().chain([flag, &text]);
     let arguments = spec.command.iter().skip(skipped).cloned();
     words.map(str::to_owned).chain(arguments).collect()
 }
@@ -111,12 +112,12 @@ mod tests {
                 "d/run a",
             ),
             (
-                |it| (it.script, it.script_is_file) = ("S".to_owned(), true),
+                |it| (it.script, it.script_is_file) = ("S".into(), true),
                 "mete:exec --script run S -- a",
             ),
-            (|it| it.script = "S".to_owned(), "/bin/sh -c S d/run a"),
+            (|it| it.script = "S".into(), "/bin/sh -c S d/run a"),
             (
-                |it| it.script = "#!/bin/env python3.12".to_owned(),
+                |it| it.script = "#!/bin/env python3.12".into(),
                 "/bin/env python3.12 -c #!/bin/env python3.12 a",
             ),
             (

@@ -72,7 +72,11 @@ impl Need {
         let spec = &job.spec;
         // These stand for a script's interpreter and for `PATH`, and are cheaper to read.
         let payloads: Vec<_> = job.shared.payloads.iter().map(|it| &it.hash).collect();
-        let program = (spec.command.first(), spec.script.lines().next(), payloads);
+        let program = (
+            spec.command.first(),
+            spec.script.split(|it| *it == b'\n').next(),
+            payloads,
+        );
         let variables = ["PATH", INPUT].map(|name| spec.environment.get(name));
         let containers = spec.containers.as_ref().map(prost::Message::encode_to_vec);
         let devices = spec.shape.iter().flat_map(|it| &it.devices);

@@ -52,11 +52,9 @@ impl Payloads {
     pub(super) fn share(&mut self, job: &mut Job) {
         if job.spec.script.len() >= MIN_BYTES {
             job.shared.has_split_script = job.spec.script.len() > MAX_SCRIPT_PART;
-            let mut script = take(&mut job.spec.script);
-            while !script.is_empty() {
-                let rest = script.split_off(script.floor_char_boundary(MAX_SCRIPT_PART));
+            for part in take(&mut job.spec.script).chunks(MAX_SCRIPT_PART) {
                 let part = JobSpec {
-                    script: std::mem::replace(&mut script, rest),
+                    script: part.to_vec().into(),
                     ..JobSpec::default()
                 };
                 job.shared.payloads.push(self.find(&part.encode_to_vec()));

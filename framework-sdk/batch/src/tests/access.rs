@@ -202,7 +202,7 @@ fn other_users_see_redacted_job() {
     let (mut queue, name) = queue_for(wire::JobSpec {
         command: vec![marker()],
         environment: [(marker(), marker())].into(),
-        script: marker(),
+        script: marker().into(),
         working_directory: marker(),
         ..owned("ada")
     });

@@ -6,7 +6,7 @@ use crate::queue::Limits;
 fn submit(queue: &mut Queue, user: &str, script_bytes: usize) -> Result<String, Code> {
     let spec = wire::JobSpec {
         user: user.to_owned(),
-        script: queue.table().last_number().to_string() + &"#".repeat(script_bytes),
+        script: (queue.table().last_number().to_string() + &"#".repeat(script_bytes)).into(),
         ..spec("", 0)
     };
     let submitted = queue.submit(spec, String::new(), NOW);

@@ -6,7 +6,7 @@ fn with_environment(variables: usize, value: &str) -> wire::JobSpec {
     let variable = |it| (format!("VARIABLE_{it}"), value.repeat(100));
     wire::JobSpec {
         environment: (0..variables).map(variable).collect(),
-        script: format!("#!/bin/sh\n{}", "echo\n".repeat(100)),
+        script: format!("#!/bin/sh\n{}", "echo\n".repeat(100)).into(),
         ..spec("", 0)
     }
 }
@@ -45,7 +45,7 @@ fn last_job_frees_payload() {
 #[test]
 fn long_script_is_split() {
     let long = wire::JobSpec {
-        script: "echo é\n".repeat(90_000),
+        script: "echo é\n".repeat(90_000).into(),
         ..spec("", 0)
     };
     let (mut stored, (mut queue, name)) = (BTreeMap::new(), queue_for(long.clone()));

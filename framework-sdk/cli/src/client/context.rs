@@ -24,9 +24,6 @@ pub struct ClientConfig {
     /// Clusters by name.
     #[serde(default)]
     pub contexts: BTreeMap<String, Context>,
-    /// Maps Slurm partition, account and QOS names to roles.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub slurm_roles: BTreeMap<String, String>,
 }
 
 /// One cluster.

@@ -14,7 +14,7 @@ pub struct Directive {
 /// Finds the lines that start with `mark`.
 ///
 /// # Errors
-/// A quote that is not closed, with its line.
+/// A quote that is not closed or a word that was not UTF-8, with its line.
 pub fn directives(text: &str, mark: &str) -> Result<Vec<Directive>, String> {
     let mut found = Vec::new();
     let mut late = false;
@@ -30,6 +30,14 @@ pub fn directives(text: &str, mark: &str) -> Result<Vec<Directive>, String> {
             let rest = if late { "" } else { rest };
             let words =
                 split(rest, is_slurm).map_err(|fault| format!("line {line_number}: {fault}"))?;
+            if words
+                .iter()
+                .any(|it| it.contains(char::REPLACEMENT_CHARACTER))
+            {
+                return Err(format!(
+                    "line {line_number}: {mark} lines must be UTF-8 text"
+                ));
+            }
             found.push(Directive {
                 line: line_number,
                 words,

@@ -44,11 +44,10 @@ pub(super) const FILE_KEYS: &[(&str, &str)] = &[
     ("io_limit", "limits.io"),
 ];
 
-/// Fields without a derived key. The first two are about the file itself, and `job_file` reads the
+/// Fields without a derived key. The first is about the file itself, and `job_file` reads the
 /// others in a form that only files have.
 pub(super) const WITHOUT_FILE_KEY: &[&str] = &[
     "file",
-    "lenient",
     "cores",
     "fixed_ports",
     "gang",
@@ -153,9 +152,6 @@ pub struct JobFlags {
     /// Read the job from a job file (TOML) or script; flags override the file
     #[arg(short, long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub file: Option<PathBuf>,
-    /// Warn about unsupported lines of a Slurm script instead of rejecting it
-    #[arg(long)]
-    pub lenient: bool,
     /// Also set Slurm's environment variables (SLURM_JOB_ID and others)
     #[arg(long)]
     pub slurm_names: bool,

@@ -12,7 +12,9 @@ use mete_sdk::model::{Bytes, Code, MilliCpu};
 
 use super::flags::JobFlags;
 use super::values::{DeviceCount, once};
-use super::{Outcome, SubmitError, Submitter, absolute, gpus, image, job_file, rules, source};
+use super::{
+    Outcome, SubmitError, Submitter, absolute, gpus, image, job_file, rules, script, source,
+};
 use crate::submit::export;
 
 const DEFAULT_CPUS: MilliCpu = MilliCpu(500);
@@ -39,38 +41,32 @@ pub fn spec(
     flags: &JobFlags,
     file: Option<&PathBuf>,
     command: Vec<String>,
-    mut submitter: Submitter,
+    submitter: Submitter,
 ) -> Outcome<JobSpec> {
     if let Some(path) = file.filter(|it| source::is_source(it)) {
         let command = [vec![path.display().to_string()], command].concat();
         return build(flags, None, command, submitter);
     }
-    // The file is read only once, because it may be a pipe.
     let path = file.or(flags.file.as_ref()).map(PathBuf::as_path);
-    let text = path.map(|it| text_file::read(it, "job file")).transpose()?;
-    let file = path.zip(text.as_deref());
-    if flags.lenient && submitter.allocations {
-        // A script that cannot be an allocation runs without the features that need one.
-        let quiet = Submitter {
-            warn: |_| {},
-            ..submitter
-        };
-        let trial = build(flags, file, command.clone(), quiet);
-        submitter.allocations = trial.is_ok_and(|it| !crate::allocation::is_excluded_by(&it));
+    build(flags, path, command, submitter)
+}
+
+fn read(path: &Path, flags: &JobFlags, submitter: Submitter) -> Outcome<JobSpec> {
+    let bytes = script::load(path, "job file")?;
+    if script::is_script(&bytes) {
+        return script::read(path, &bytes, submitter);
     }
-    build(flags, file, command, submitter)
+    job_file::parse(path, &text_file::decode(path, &bytes)?, flags)
 }
 
 fn build(
     flags: &JobFlags,
-    file: Option<(&Path, &str)>,
+    file: Option<&Path>,
     command: Vec<String>,
     submitter: Submitter,
 ) -> Outcome<JobSpec> {
-    let mut spec = match file {
-        Some((path, text)) => job_file::parse(path, text, flags, submitter)?,
-        None => JobSpec::default(),
-    };
+    let spec = file.map(|path| read(path, flags, submitter)).transpose()?;
+    let mut spec = spec.unwrap_or_default();
     if !command.is_empty() && spec.script.is_empty() {
         spec.command = command;
     } else {
@@ -304,12 +300,6 @@ fn add_submitter_context(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     }
     let mut environment = export::listed(None, &export::environment()).unwrap_or_default();
     environment.retain(|name, _| spec.containers.is_none() && INHERITED.contains(&name.as_str()));
-    if spec.slurm_names && spec.shape.as_ref().is_some_and(|it| !it.devices.is_empty()) {
-        // The submitter's choice of devices would hide those that the job is granted.
-        spec.environment.retain(|name, value| {
-            !name.ends_with("_VISIBLE_DEVICES") || std::env::var(name).as_ref() != Ok(&*value)
-        });
-    }
     environment.append(&mut spec.environment);
     let explicit = once(flags.needs.environment.iter().cloned());
     environment.extend(

@@ -20,7 +20,7 @@ use super::image::{self, ExtraContainer};
 use super::mail::Mail;
 use super::rules::{self, Ends, Files, Places, When};
 use super::values::{self, DeviceCount};
-use super::{Outcome, SubmitError, Submitter, gpus, job, script, source, text_file};
+use super::{Outcome, SubmitError, gpus, job, script, source, text_file};
 
 /// The only supported schema version.
 const SCHEMA: &str = "mete.job/v1";
@@ -157,20 +157,12 @@ pub fn schema() -> Schema {
     schema
 }
 
-/// Parses the text of a job file or a script.
+/// Parses the text of a job file.
 ///
 /// # Errors
 /// `FILE` if its script cannot be read; `USAGE` with the line of a mistake; `UNSUPPORTED` for a key that
 /// this release does not implement.
-pub fn parse(
-    path: &Path,
-    text: &str,
-    command_line: &JobFlags,
-    submitter: Submitter,
-) -> Outcome<JobSpec> {
-    if script::is_script(text) {
-        return script::read(path, text, command_line.lenient, submitter);
-    }
+pub fn parse(path: &Path, text: &str, command_line: &JobFlags) -> Outcome<JobSpec> {
     let invalid = |error: toml::de::Error| SubmitError::toml(path, text, &error);
     let mut document = text_file::DeTable::parse(text).map_err(|error| {
         let is_toml = path.extension().is_some_and(|it| it == "toml");
@@ -215,7 +207,7 @@ impl Reader<'_> {
         let mut spec = JobSpec {
             containers: Some(image::group(file.run.init, file.run.beside)),
             command: name.into_iter().chain(file.run.command).collect(),
-            script,
+            script: script.into(),
             environment: flags.needs.environment.iter().cloned().collect(),
             working_directory: directory.display().to_string(),
             gang: file.task.gang.as_ref().is_some_and(|gang| *gang.get_ref()),
@@ -237,13 +229,13 @@ impl Reader<'_> {
         Ok(spec)
     }
 
-    /// The text and file name of `run.script`, whose path is relative to the job file.
-    fn script(&self, run: &Run) -> Outcome<(String, Option<String>)> {
+    /// The content and file name of `run.script`, whose path is relative to the job file.
+    fn script(&self, run: &Run) -> Outcome<(Vec<u8>, Option<String>)> {
         let Some(named) = &run.script else {
-            return Ok((String::new(), None));
+            return Ok((Vec::new(), None));
         };
         let folder = self.path.parent().unwrap_or(Path::new("."));
-        let text = text_file::read(&folder.join(named.get_ref()), "script")?;
+        let text = script::load(&folder.join(named.get_ref()), "script")?;
         if text.is_empty() {
             return Err(self.wrong(named, "the file named by run.script is empty".to_owned()));
         }

@@ -20,7 +20,6 @@ pub mod script;
 pub mod source;
 pub mod values;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use mete_common::text_file::{self, ReadError};
@@ -89,25 +88,20 @@ impl SubmitError {
 
 impl From<ReadError> for SubmitError {
     fn from(error: ReadError) -> Self {
-        Self {
-            facts: error.fact.into_iter().collect(),
-            ..Self::new(error.code, error.message)
-        }
+        Self::new(error.code, error.message)
     }
 }
 
-/// What reading a script with `#SBATCH` lines needs from the caller.
+/// A job, and notes for its submitter.
+pub type Noted = (JobSpec, Vec<String>);
+
+/// What building a job needs from the caller.
 #[derive(Clone, Copy, Debug)]
 pub struct Submitter {
-    /// Applies the `#SBATCH` lines to a job, and returns whether there are any. The other arguments
-    /// are those of [`script::read`]. `mete-slurm` implements it.
-    pub apply_sbatch: fn(&Path, &str, bool, Self, &mut JobSpec) -> Outcome<bool>,
-    /// Loads the roles of Slurm's partitions, accounts and QOS names. Called only for such a script.
-    pub slurm_roles: fn() -> Outcome<Roles>,
+    /// Reads a script with `#SBATCH` lines as `sbatch` does. `mete-slurm` implements it.
+    pub sbatch: fn(&Path, &[u8]) -> Result<Noted, String>,
     /// Reports a line that is ignored or behaves differently than in Slurm.
     pub warn: fn(&str),
-    /// A script may become a Slurm allocation. Otherwise, what needs one counts as unsupported.
-    pub allocations: bool,
     /// Whether a job outside a container gets the whole environment, unless its flags or file say.
     pub export_all: Option<bool>,
 }
@@ -122,6 +116,3 @@ fn absolute(directory: &Path) -> Outcome<PathBuf> {
         )
     })
 }
-
-/// Maps Slurm partition, account and QOS names to roles.
-pub type Roles = BTreeMap<String, String>;

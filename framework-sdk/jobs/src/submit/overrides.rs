@@ -1,4 +1,4 @@
-//! Keeps a Slurm script's request and variables true when mete's flags override its directives.
+//! Keeps a Slurm script's request true when mete's flags override its directives.
 
 use mete_proto::batch::v1::{JobSpec, SlurmRequest};
 use mete_proto::types::v1::Shape;
@@ -6,13 +6,18 @@ use mete_sdk::model::Code;
 use mete_sdk::model::device::WHOLE;
 use prost::Message;
 
-use crate::array::read_indices;
 use crate::submit::{Outcome, SubmitError};
 
 /// Call this after all flags have been applied. A job with a Slurm request is left without a shape.
 pub(crate) fn apply_overrides(spec: &mut JobSpec) -> Outcome {
+    if !spec.components.is_empty() {
+        spec.slurm = None;
+        if spec.shape.take().unwrap_or_default() != Shape::default() {
+            let message = "a heterogeneous job takes its amounts from its #SBATCH lines";
+            return Err(SubmitError::new(Code::Usage, message));
+        }
+    }
     let Some(slurm) = &mut spec.slurm else {
-        update_variables(spec);
         return Ok(());
     };
     for (flag, directive) in [
@@ -78,46 +83,4 @@ fn merge(mut shape: Shape, slurm: &mut SlurmRequest) -> Result<(), &'static str>
         .counted
         .retain(|old| shape.counted.iter().all(|new| new.kind != old.kind));
     extra.merge(&*shape.encode_to_vec()).map_err(|_| "a flag")
-}
-
-/// Recomputes those variables that the directives have set.
-fn update_variables(spec: &mut JobSpec) -> Option<()> {
-    let shape = spec.shape.as_ref().filter(|_| spec.slurm_names)?;
-    let tasks = spec.environment.get("SLURM_TASKS_PER_NODE")?;
-    let tasks: u64 = tasks.split('(').next()?.parse().ok()?;
-    let nodes = if spec.gang {
-        read_indices(&spec.array).ok()?.len() as u64
-    } else {
-        1
-    };
-    let cpus = u64::from(shape.cores) + shape.cpu_milli.div_ceil(1000);
-    let memory = shape.memory_bytes >> 20;
-    for (name, value) in [
-        ("SLURM_CPUS_ON_NODE", cpus.to_string()),
-        (
-            "SLURM_CPUS_PER_TASK",
-            cpus.checked_div(tasks)?.max(1).to_string(),
-        ),
-        ("SLURM_JOB_CPUS_PER_NODE", per_node(cpus, nodes)),
-        ("SLURM_JOB_PARTITION", spec.partition.clone()),
-        ("SLURM_JOB_QOS", spec.qos.clone()),
-        ("SLURM_MEM_PER_CPU", memory.checked_div(cpus)?.to_string()),
-        ("SLURM_MEM_PER_NODE", memory.to_string()),
-        ("SLURM_NPROCS", tasks.saturating_mul(nodes).to_string()),
-        ("SLURM_NTASKS", tasks.saturating_mul(nodes).to_string()),
-        ("SLURM_TASKS_PER_NODE", per_node(tasks, nodes)),
-    ] {
-        if let Some(old) = spec.environment.get_mut(name).filter(|_| !value.is_empty()) {
-            *old = value;
-        }
-    }
-    Some(())
-}
-
-/// `4`, or `4(x2)` for two nodes.
-pub fn per_node(count: u64, nodes: u64) -> String {
-    match nodes {
-        0 | 1 => count.to_string(),
-        nodes => format!("{count}(x{nodes})"),
-    }
 }

@@ -1,15 +1,17 @@
 //! Parses job scripts with directives in comments, `#BATCH` for mete's flags and `#SBATCH` for
-//! Slurm's options, which the [`Submitter`] translates.
+//! Slurm's options, which the [`Submitter`] hands to `sbatch`.
 
 use std::path::Path;
 
 use clap::Parser;
 
+use mete_common::text_file;
 use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::Code;
 
 use super::flags::JobFlags;
 use super::{Outcome, SubmitError, Submitter, absolute, job};
+use crate::limits::MAX_SCRIPT_BYTES;
 use crate::submit::directives::{directives, foreign};
 
 /// The flags of a directive.
@@ -20,18 +22,24 @@ struct DirectiveFlags {
     job: JobFlags,
 }
 
-/// Whether the text starts with a shebang.
+/// Whether a file starts with a shebang.
 #[must_use]
-pub fn is_script(text: &str) -> bool {
-    text.starts_with("#!")
+pub fn is_script(content: impl AsRef<[u8]>) -> bool {
+    content.as_ref().starts_with(b"#!")
+}
+
+/// Reads a script, which may have any encoding, or a job file.
+pub(super) fn load(path: &Path, kind: &str) -> Outcome<Vec<u8>> {
+    let bytes = text_file::read_bytes(path, kind, MAX_SCRIPT_BYTES as u64)?;
+    Ok(text_file::without_mark(&bytes).to_vec())
 }
 
 /// Builds a job from a script and its directives. The script's name is the command's first word.
 ///
 /// # Errors
-/// `USAGE` with the line of a mistake; unless `lenient`, `UNSUPPORTED` with the `#SBATCH` lines
-/// that cannot be translated.
-pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Outcome<JobSpec> {
+/// `USAGE` with the line of a mistake.
+pub fn read(path: &Path, bytes: &[u8], submitter: Submitter) -> Outcome<JobSpec> {
+    let text = &*String::from_utf8_lossy(bytes);
     let name = path
         .file_name()
         .map(|name| name.to_string_lossy().into_owned());
@@ -40,7 +48,7 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
         .rsplit_once('.')
         .map_or(name.as_str(), |(stem, _)| stem);
     let mut spec = JobSpec {
-        script: text.to_owned(),
+        script: bytes.to_vec().into(),
         command: vec![name.clone()],
         ..JobSpec::default()
     };
@@ -57,13 +65,15 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
                      script with Unix line endings";
         return Err(faulty(fault.to_owned()));
     }
-    let has_sbatch = (submitter.apply_sbatch)(path, text, lenient, submitter, &mut spec)?;
+    let has_sbatch = !directives(text, "#SBATCH").map_err(faulty)?.is_empty();
     if has_sbatch {
+        let notes;
+        (spec, notes) = (submitter.sbatch)(path, bytes).map_err(faulty)?;
+        for note in notes {
+            (submitter.warn)(&format!("{}, {note}", path.display()));
+        }
         // Its --export has chosen the variables.
         spec.export_all.get_or_insert(false);
-    }
-    if spec.name.is_empty() {
-        job::name_after(&mut spec, stem);
     }
     let warn =
         |line, what: &str| (submitter.warn)(&format!("{}, line {line}: {what}", path.display()));
@@ -97,7 +107,7 @@ pub fn read(path: &Path, text: &str, lenient: bool, submitter: Submitter) -> Out
 }
 
 /// Applies one directive's flags to the spec.
-pub fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
+fn take(flags: &JobFlags, spec: &mut JobSpec) -> Outcome {
     job::apply(flags, spec);
 
     spec.environment

@@ -9,14 +9,11 @@ use mete_jobs::submit::job_file::*;
 use mete_proto::batch::v1::JobSpec;
 use mete_sdk::model::{Bytes, Code};
 
-use crate::SUBMITTER;
-
 fn read(path: &Path) -> Outcome<JobSpec> {
     parse(
         path,
         &text_file::read(path, "job file")?,
         &JobFlags::default(),
-        SUBMITTER,
     )
 }
 
@@ -142,16 +139,12 @@ fn byte_order_marks() {
     assert_eq!(spec.expect("a job").name, "x");
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("job.toml");
-    let wide: Vec<u8> = "\u{feff}name"
+    let wide: Vec<u8> = "\u{feff}name = 'x'\nrun.command = ['true']"
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
     std::fs::write(&path, wide).expect("written");
-    let error = read(&path).expect_err("UTF-16");
-    assert!(
-        error.message.contains("UTF-16; save it as UTF-8"),
-        "{error}"
-    );
+    assert_eq!(read(&path).expect("a job").name, "x");
 }
 
 #[test]

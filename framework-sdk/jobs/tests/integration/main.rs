@@ -9,12 +9,10 @@ mod moments;
 mod rules;
 mod script;
 
-use mete_jobs::submit::{Roles, Submitter};
+use mete_jobs::submit::Submitter;
 
 const SUBMITTER: Submitter = Submitter {
     export_all: None,
-    apply_sbatch: |_, _, _, _, _| Ok(false),
-    allocations: true,
-    slurm_roles: || Ok(Roles::new()),
+    sbatch: |_, _| Err("no Slurm here".to_owned()),
     warn: |_| {},
 };

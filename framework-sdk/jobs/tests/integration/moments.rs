@@ -4,23 +4,7 @@ use jiff::{Timestamp, ZonedDateTime};
 use mete_jobs::submit::moments::*;
 
 fn read(text: &str, now: &ZonedDateTime) -> Option<Moment> {
-    parse(text, Dialect::Native, now)
-}
-
-#[test]
-fn dialects_differ_as_documented() {
-    let now: ZonedDateTime = "2026-03-10T15:30:00+00:00[UTC]".parse().expect("a time");
-    let dialects = [Dialect::Native, Dialect::SlurmFuture, Dialect::SlurmPast];
-    for (text, expected) in [
-        ("today", ["10T15:30", "10T15:30", "10T00:00"]),
-        ("tomorrow", ["11T15:30", "11T00:00", "11T00:00"]),
-        ("16:00", ["10T16:00", "10T16:00", "09T16:00"]),
-        ("4pm", ["invalid", "10T16:00", "invalid"]),
-        ("now-2days", ["invalid", "invalid", "08T15:30"]),
-    ] {
-        let expected = expected.map(|it| read(&format!("2026-03-{it}"), &now));
-        assert_eq!(dialects.map(|it| parse(text, it, &now)), expected, "{text}");
-    }
+    Moment::parse(text, now).ok()
 }
 
 #[test]
@@ -34,6 +18,7 @@ fn reads_native_forms() {
         ("08:15:30", "2026-03-11T08:15:30Z"),
         ("noon", "2026-03-11T12:00:00Z"),
         ("midnight", "2026-03-11T00:00:00Z"),
+        ("today", "2026-03-10T15:30:00Z"),
         ("tomorrow", "2026-03-11T15:30:00Z"),
         ("2026-07-01", "2026-07-01T00:00:00Z"),
         ("2026-07-01T08:00", "2026-07-01T08:00:00Z"),

@@ -10,7 +10,7 @@ use mete_sdk::model::Code;
 use crate::SUBMITTER;
 
 fn read_text(text: &str) -> Outcome<JobSpec> {
-    read(Path::new("/srv/run-it.sh"), text, false, SUBMITTER)
+    read(Path::new("/srv/run-it.sh"), text.as_bytes(), SUBMITTER)
 }
 
 #[test]
@@ -26,8 +26,8 @@ fn directives_set_flags() {
         ("0-9%3", "run-it")
     );
     assert_eq!(
-        (spec.command, spec.script.as_str()),
-        (vec!["run-it.sh".to_owned()], text)
+        (spec.command, &*spec.script),
+        (vec!["run-it.sh".to_owned()], text.as_bytes())
     );
 }
 
@@ -39,14 +39,15 @@ fn directives_set_partition_and_qos() {
 }
 
 #[test]
+fn script_may_have_any_encoding() {
+    let bytes = b"#!/bin/sh\n#BATCH --cpus 2 # caf\xe9\necho caf\xe9\n";
+    let spec = read(Path::new("job"), bytes, SUBMITTER).expect("a job");
+    assert_eq!(*spec.script, *bytes);
+}
+
+#[test]
 fn keeps_full_script_name() {
-    let spec = read(
-        Path::new("d/训练.sh"),
-        "#!/bin/sh\ntrue\n",
-        false,
-        SUBMITTER,
-    )
-    .expect("a job");
+    let spec = read(Path::new("d/训练.sh"), b"#!/bin/sh\ntrue\n", SUBMITTER).expect("a job");
     assert_eq!((&*spec.name, &*spec.full_name), ("job", "训练"));
 }
 

@@ -98,12 +98,10 @@ async fn follow(backend: &KubeletBackend, address: &str) -> Result<(), Failure> 
     }
 }
 
-/// Whether a Node has a taint with one of these keys. An earlier master, which reports no usage, would
-/// drain the node instead of deactivating it.
-fn is_tainted(node: &Node, agent: &Agent, keys: &[String]) -> bool {
+/// Whether a Node has a taint with one of these keys.
+fn is_tainted(node: &Node, keys: &[String]) -> bool {
     let mut taints = node.spec.iter().flat_map(|it| &it.taints).flatten();
-    agent.task_usage.is_some()
-        && taints.any(|it| it.effect != "PreferNoSchedule" && keys.contains(&it.key))
+    taints.any(|it| it.effect != "PreferNoSchedule" && keys.contains(&it.key))
 }
 
 /// `grace` is the time that the tasks get if the Node is cordoned; `None` if they may stay.
@@ -148,7 +146,7 @@ async fn sync(
         None => Some(longest),
     };
     let grace = grace.map(|it| it.min(longest));
-    let is_tainted = is_tainted(node, agent, &shared.config.cordon_taints);
+    let is_tainted = is_tainted(node, &shared.config.cordon_taints);
     let step = next_step(node, agent, grace, is_tainted);
     match step {
         None => {}

@@ -193,10 +193,8 @@ impl Queue {
     pub(super) async fn open(client: &Client) -> Outcome<Self> {
         let policy = Arc::new(policy(client).await?);
         let batch = Box::pin(BatchConnection::open(&client.cluster)).await?;
-        let names = batch.ask(|mut batch| async move {
-            let names = batch.partitions(PartitionsRequest {}).await;
-            names
-        });
+        let names =
+            batch.ask(|mut batch| async move { batch.partitions(PartitionsRequest {}).await });
         let names = Box::pin(names).await?;
         Ok(Self {
             batch,

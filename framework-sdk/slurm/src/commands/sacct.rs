@@ -284,7 +284,10 @@ async fn print_texts(client: &Client, options: &Parsed, jobs: &[Row]) -> Outcome
             query::details(client, job).await?.spec.unwrap_or_default(),
         );
         let (title, text) = if options.has("batch-script") {
-            (format!("Batch Script for {id}"), spec.script)
+            (
+                format!("Batch Script for {id}"),
+                String::from_utf8_lossy(&spec.script).into_owned(),
+            )
         } else {
             let mut lines: Vec<String> = Vec::new();
             lines.extend(

@@ -16,7 +16,7 @@ use mete_proto::explain::v1::{ClaimPreview, Outlook};
 
 use super::{clusters, query, refusal, usage};
 use crate::options::{self, Options};
-use crate::script::Script;
+use crate::script::{self, Script};
 use crate::status::cluster;
 use crate::status::format::escape;
 use crate::table::Command;
@@ -39,7 +39,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         return out(&options::help(Command::Sbatch)).map(|()| 0);
     }
     let script = Script::load(&options, &operands).map_err(usage)?;
-    let (spec, mut notes) = match script.job(&mut components, &environment) {
+    let (mut spec, mut notes) = match script.job(&mut components, &environment) {
         Ok(job) => job,
         Err(errors) => return Ok(bad_options(&errors)),
     };
@@ -47,9 +47,7 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
     if !clusters::admit(globals, "sbatch", options.get("clusters")).await? {
         return Ok(BAD_OPTION);
     }
-    if std::env::args_os().any(|it| it.to_str().is_none()) {
-        notes.push("an argument is not UTF-8; the job gets it converted from Latin-1".to_owned());
-    }
+    script::name_output(&mut spec);
     let lost = std::env::vars_os().filter(|(_, value)| value.to_str().is_none());
     notes.extend(lost.map(|it| format!("{} is not exported: it is not UTF-8", it.0.display())));
     if options.has("verbose") {
@@ -178,9 +176,7 @@ pub(super) async fn submit(client: &Client, mut spec: JobSpec) -> Outcome<Submit
 }
 
 async fn send(client: &Client, mut spec: JobSpec, dry_run: bool) -> Outcome<SubmitResponse> {
-    let is_heterogeneous = !spec.components.is_empty();
-    if is_heterogeneous {
-        // An older framework would run the first component alone.
+    if !spec.components.is_empty() {
         spec.slurm = None;
     }
     let wants_mail = mail::is_wanted(&spec);

@@ -130,7 +130,6 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         .get("SLURM_JOB_ID")
         .or(environment.get("SLURM_JOBID"))
         .cloned();
-    if current.as_ref().is_none_or(String::is_empty) {}
     // This may start the command again, so nothing is printed before it.
     let turn = match components(Command::Srun, words, &environment) {
         Ok((all, command)) if all.len() == 1 && !command.is_empty() => {

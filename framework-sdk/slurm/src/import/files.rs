@@ -1,7 +1,8 @@
 //! Reads text files as lines, and finds the files that an `Include` names.
 
-use std::io::Read;
 use std::path::{Component, Path, PathBuf};
+
+use mete_common::text_file;
 
 use super::Error;
 
@@ -9,20 +10,11 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// A file's text with Unix line ends. Comments and descriptions may be in any encoding.
 pub(super) fn read(path: &Path) -> Result<String, Error> {
-    let unreadable =
-        |fault: &str| Error::Unreadable(format!("cannot read {}: {fault}", path.display()));
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-        .map_err(|error| unreadable(&error.to_string()))?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(unreadable("it is larger than 64MiB"));
-    }
-    if bytes.contains(&0) {
-        return Err(unreadable("it is binary or UTF-16; save it as UTF-8"));
-    }
-    let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+    let text = text_file::read_lossy(path, "Slurm configuration", MAX_FILE_BYTES);
+    // Files that were joined may have a byte order mark each.
+    Ok(text
+        .map_err(|it| Error::Unreadable(it.message))?
+        .replace('\u{feff}', ""))
 }
 
 /// A line with its continuations.

@@ -385,7 +385,7 @@ pub(super) fn excluded_nodes(row: &Row) -> String {
     hostlist::compress(&lists.flat_map(|it| it.split('|')).collect::<Vec<_>>())
 }
 
-/// The conditions of a blocked job. An older framework reports the status of only one.
+/// The conditions of a blocked job.
 pub(super) fn dependency(row: &Row) -> Value {
     let summary = &row.job.summary;
     let is_blocked = !row.job.blocked_by().is_empty() || !row.element.reason.is_empty();
@@ -401,13 +401,12 @@ pub(super) fn dependency(row: &Row) -> Value {
     let conditions = (0_u32..)
         .zip(given.conditions)
         .map(|(position, mut condition)| {
-            let is_reported = summary.unmet_dependency() == condition.to_string();
-            let status = match (is_reported, row.job.dependency_never_met()) {
-                _ if summary.failed_dependencies.contains(&position) => "(failed)",
-                _ if summary.open_dependencies.contains(&position) => "(unfulfilled)",
-                (true, true) => "(failed)",
-                (true, false) => "(unfulfilled)",
-                (false, _) => "",
+            let status = if summary.failed_dependencies.contains(&position) {
+                "(failed)"
+            } else if summary.open_dependencies.contains(&position) {
+                "(unfulfilled)"
+            } else {
+                ""
             };
             if let Condition::Job { job, .. } = &mut condition {
                 job.drain(..job.rfind('-').map_or(0, |at| at + 1));

@@ -174,7 +174,7 @@ impl Draft {
         let length = repeat
             .map(|it| it.length)
             .or((period.end < NEVER).then(|| period.end.since(period.start)));
-        let start = match times::time_of_day(text) {
+        let start = match crate::moment::time_of_day(text) {
             Some(_) if period.start.0 > 0 => format!("{:.10} {text}", zone.format(period.start)),
             Some(_) | None => text.to_owned(),
         };
@@ -247,16 +247,16 @@ impl Draft {
                 zone,
             });
         };
-        let (local, bare_time) = (zone.to_local(start), times::time_of_day(start_text));
+        let (local, bare_time) = (zone.to_local(start), crate::moment::time_of_day(start_text));
         let time = bare_time.unwrap_or(Span(local % DAY_MS));
-        let days = times::days(days)
+        let days = crate::moment::days(days)
             .or_else(|| days.eq_ignore_ascii_case("weekly").then(|| weekday(local)));
         let days = days.ok_or(
             "repeat: expected daily, weekdays, weekends, weekly, or days such as mon,wed-fri",
         )?;
         let by_clock = self
             .time("end")
-            .and_then(times::time_of_day)
+            .and_then(crate::moment::time_of_day)
             .map(|end| Span((end.0 + 2 * DAY_MS - time.0 - 1) % DAY_MS + 1));
         let length = duration
             .or(by_clock)

@@ -41,9 +41,9 @@ async fn compare(dialer: &Dialer, address: &str) -> Option<Result<(), String>> {
     Some(check_skew(now().as_secs(), answer.host_clock_ms / 1000))
 }
 
-/// Takes Unix seconds. An older master reports 0.
+/// Takes Unix seconds.
 fn check_skew(local: u64, master: u64) -> Result<(), String> {
-    if master == 0 || local.abs_diff(master) <= CLOCK_SKEW.as_secs() {
+    if local.abs_diff(master) <= CLOCK_SKEW.as_secs() {
         return Ok(());
     }
     Err(AuthError::clock(local, master).to_string())
@@ -57,7 +57,6 @@ mod tests {
     fn skew_names_direction() {
         let check = |local: u64, master: u64| check_skew(local * 3600, master * 3600);
         assert_eq!(check(100, 114), Ok(()));
-        assert_eq!(check(100, 0), Ok(()));
         assert!(check(100, 124).is_err_and(|it| it.contains("behind")));
         assert!(check(124, 100).is_err_and(|it| it.contains("ahead")));
     }

@@ -10,6 +10,7 @@ mod zone;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::schedule::{DAYS, NAMED_DAYS, NEVER, Repeat, Schedule, Window, weekday};
+pub(crate) use self::zone::date;
 pub use self::zone::{Zone, time_of_day};
 use crate::quota::Amounts;
 use crate::{Code, JobTerms, RolePath, Span, Timestamp};

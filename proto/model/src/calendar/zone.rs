@@ -1,6 +1,8 @@
 //! A time zone as a table of UTC offsets. The table is replicated, so that masters with different
 //! versions of the time zone database agree.
 
+use jiff::civil::Date;
+
 use crate::time::{Span, Timestamp};
 
 pub(super) const DAY_MS: u64 = Span::days(1).0;
@@ -53,13 +55,13 @@ impl Zone {
     #[must_use]
     pub fn format(&self, at: Timestamp) -> String {
         let (local, offset) = (self.to_local(at), self.offset(at));
-        let (year, month, day) = date(local / DAY_MS);
+        let day = date(local);
         let sign = if offset < 0 { '-' } else { '+' };
         let (time, offset) = (
             time_of_day(Span(local)),
             time_of_day(Span(offset.unsigned_abs())),
         );
-        format!("{year}-{month:02}-{day:02} {time}{sign}{offset}")
+        format!("{day} {time}{sign}{offset}")
     }
 }
 
@@ -74,17 +76,10 @@ pub fn time_of_day(time: Span) -> String {
     }
 }
 
-/// The Gregorian date this many days after 1970-01-01.
-fn date(mut days: u64) -> (u32, u32, u64) {
-    for year in 1970_u32..10_000 {
-        let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-        let february = if is_leap { 29 } else { 28 };
-        for (month, length) in (1..).zip([31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]) {
-            match days.checked_sub(length) {
-                Some(rest) => days = rest,
-                None => return (year, month, days.saturating_add(1)),
-            }
-        }
-    }
-    (9999, 12, 31)
+/// The date this many milliseconds after 1970 began.
+pub(crate) fn date(ms: u64) -> Date {
+    let at = i64::try_from(ms)
+        .ok()
+        .and_then(|it| jiff::Timestamp::from_millisecond(it).ok());
+    at.map_or(Date::MAX, |it| jiff::tz::Offset::UTC.to_datetime(it).date())
 }

@@ -1,12 +1,14 @@
 //! Budgets: which of them cover a job, and the period in which usage counts against one.
 
-use std::ops::Range;
+use jiff::ToSpan as _;
+use jiff::civil::{Date, Weekday};
+use jiff::tz::Offset;
 
 use super::{Cap, JobRules, Key, Limits, Measure, Policy, Scope, ScopeKind};
+use crate::calendar::date;
 use crate::{RolePath, Span, Timestamp};
 
 pub(super) const PERIODS: [&str; 5] = ["day", "week", "month", "quarter", "year"];
-const DAY_MS: u64 = Span::days(1).0;
 
 /// Billed milliseconds as hours with up to three decimals: `1000h`, `0.25h`.
 #[must_use]
@@ -14,79 +16,37 @@ pub fn billed_hours(ms: u64) -> String {
     format!("{}h", crate::MilliCpu(ms.saturating_add(1800) / 3600))
 }
 
-/// Each year and month, with its days since 1970-01-01.
-fn months() -> impl Iterator<Item = ((u64, u64), Range<u64>)> {
-    let lengths = (1970_u64..10_000).flat_map(|year| {
-        let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-        let february = if is_leap { 29 } else { 28 };
-        (1..)
-            .map(move |month| (year, month))
-            .zip([31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31])
-    });
-    lengths.scan(0_u64, |end, (month, length)| {
-        let first = std::mem::replace(end, end.saturating_add(length));
-        Some((month, first..*end))
-    })
-}
-
-/// The days of the period that contains `today`.
-fn days_of(period: &str, today: u64) -> Option<Range<u64>> {
-    let length = match period {
-        "day" => return Some(today..today.saturating_add(1)),
+/// The first day of the period that contains `today`, and that of the next.
+fn days_of(period: &str, today: Date) -> Option<[Date; 2]> {
+    let months = match period {
+        "day" => return Some([today, today.tomorrow().ok()?]),
         "week" => {
-            // 1970-01-01 was a Thursday.
-            let weekday = today.saturating_add(3) % 7;
-            return Some(
-                today.saturating_sub(weekday)..today.saturating_add(7).saturating_sub(weekday),
-            );
+            let next = today.nth_weekday(1, Weekday::Monday).ok()?;
+            return Some([next.checked_sub(1.week()).ok()?, next]);
         }
         "month" => 1,
         "quarter" => 3,
         _ => 12,
     };
-    let starts = || months().step_by(length).map(|it| it.1.start);
-    starts()
-        .zip(starts().skip(1))
-        .map(|(first, next)| first..next)
-        .find(|it| it.contains(&today))
+    let starts = today.first_of_year().series(months.months());
+    let first = starts.take_while(|it| *it <= today).last()?;
+    Some([first, first.checked_add(months.months()).ok()?])
 }
 
-/// `08:30` or `08:30:15.25` in milliseconds.
-fn time_of_day(text: &str) -> Option<u64> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
-    let mut parts = whole.splitn(3, ':');
-    let mut ms: u64 = format!("{fraction:0<3.3}").parse().ok()?;
-    for (part, bound, unit) in [
-        (parts.next()?, 24, 3_600_000),
-        (parts.next()?, 60, 60_000),
-        (parts.next().unwrap_or("0"), 60, 1000),
-    ] {
-        let count = part.parse::<u64>().ok().filter(|it| *it < bound)?;
-        ms = ms.saturating_add(count.saturating_mul(unit));
-    }
-    fraction.parse::<u64>().ok().map(|_| ms)
-}
-
-/// A UTC date, or an RFC 3339 time.
+/// A UTC date, or an RFC 3339 time. The seconds and leading zeros are optional.
 pub(super) fn parse_time(text: &str) -> Option<Timestamp> {
-    let (date, time) = text.split_once('T').unwrap_or((text, "00:00Z"));
-    let mut numbers = date.splitn(3, '-').map(|it| it.parse::<u64>().ok());
-    let (month, day) = ((numbers.next()??, numbers.next()??), numbers.next()??);
-    let (_, days) = months().find(|it| it.0 == month)?;
-    let day = days
-        .start
-        .checked_add(day.checked_sub(1)?)
-        .filter(|it| days.contains(it))?;
-    let (time, zone) = time.split_at(time.find(['Z', '+', '-'])?);
-    let local = day
-        .saturating_mul(DAY_MS)
-        .saturating_add(time_of_day(time)?);
-    Some(Timestamp(match zone.split_at(1) {
-        ("Z", "") => local,
-        ("+", offset) => local.saturating_sub(time_of_day(offset)?),
-        ("-", offset) => local.saturating_add(time_of_day(offset)?),
-        _ => return None,
-    }))
+    if let Ok(date) = Date::strptime("%Y-%m-%d", text) {
+        return midnight(date);
+    }
+    let text = text.replace('Z', "+00:00");
+    let mut formats = ["%Y-%m-%dT%H:%M:%S%.f%:z", "%Y-%m-%dT%H:%M%:z"].into_iter();
+    let at = formats.find_map(|it| jiff::Timestamp::strptime(it, &text).ok())?;
+    Some(Timestamp(at.as_millisecond().try_into().unwrap_or(0)))
+}
+
+fn midnight(date: Date) -> Option<Timestamp> {
+    let at = Offset::UTC.to_timestamp(date.into()).ok()?;
+    Some(Timestamp(at.as_millisecond().try_into().unwrap_or(0)))
 }
 
 impl Policy {
@@ -112,11 +72,8 @@ impl Policy {
     #[must_use]
     pub fn budget_period(&self, scope: &Scope, now: Timestamp) -> (Timestamp, Option<Timestamp>) {
         let period = self.budget_settings(scope, Key::BudgetPeriod).next();
-        let days = period.and_then(|it| days_of(it, now.0 / DAY_MS));
-        let midnight = |day: u64| Timestamp(day.saturating_mul(DAY_MS));
-        let (first, next) = days
-            .map(|it| (midnight(it.start), midnight(it.end)))
-            .unzip();
+        let days = period.and_then(|it| days_of(it, date(now.0)));
+        let [first, next] = days.map_or([None; 2], |it| it.map(midnight));
         let resets = self
             .budget_settings(scope, Key::BudgetSince)
             .filter_map(parse_time);

@@ -438,8 +438,10 @@ mod tests {
 
     #[test]
     fn delegation_covers_amounts_and_weight() {
-        let mut settings = RolePatch::default();
-        settings.weight_milli = Some(2000);
+        let mut settings = RolePatch {
+            weight_milli: Some(2000),
+            ..RolePatch::default()
+        };
         settings.limit.insert(Kind::Cpu, None);
         settings.percent.reserve.insert(Kind::Cpu, 1);
         assert!(settings.clone().only_delegated());

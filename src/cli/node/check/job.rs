@@ -210,7 +210,7 @@ impl<'a> Runner<'a> {
             true => {
                 "see that mete run --image works on the node, and that the image's glibc is recent"
             }
-            false => "run mete agent check on the node, and upgrade an older agent",
+            false => "run mete agent check on the node",
         };
         let started = Instant::now();
         let JobDetails { row, elements, .. } = loop {

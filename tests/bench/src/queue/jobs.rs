@@ -91,7 +91,7 @@ impl Workload {
             name: SCRIPT_NAME.to_owned(),
             user: self.user(job),
             command: vec![SCRIPT_NAME.to_owned()],
-            script: SCRIPT.to_owned(),
+            script: SCRIPT.into(),
             environment: self.environment(job).clone(),
             working_directory: self.directory.0.display().to_string(),
             time_limit_ms: job.minutes * 60_000,

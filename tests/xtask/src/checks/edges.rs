@@ -172,7 +172,7 @@ const BINARY: &[&str] = &[
 ];
 
 const RULES: &[Rule] = &[
-    pure("mete-model", &[], &["serde", "uuid"]),
+    pure("mete-model", &[], &["jiff", "serde", "uuid"]),
     pure("mete-state", DOWN_TO_MODEL, &[]),
     pure("mete-allocator", DOWN_TO_MODEL, &[]),
     Rule {

@@ -98,7 +98,7 @@ fn set(spec: &mut JobSpec, key: &str, value: Value) -> Result<(), String> {
         // Nobody would wait for a second attempt.
         "requeue" if interactive_command(spec).is_some() => {}
         "command" => spec.command = read(value)?,
-        "script" => spec.script = read(value)?,
+        "script" => spec.script = read::<String>(value)?.into(),
         "environment" => {
             for (name, text) in read::<BTreeMap<String, Option<String>>>(value)? {
                 match text {

@@ -178,7 +178,7 @@ pub(super) fn job(spec: &JobSpec) -> Value {
         "partition": stated(partition),
         "qos": stated(qos),
         "command": interactive_command(spec).unwrap_or(&spec.command),
-        "script": stated(&*spec.script),
+        "script": stated(&*String::from_utf8_lossy(&spec.script)),
         "environment": spec.environment,
         "working_directory": stated(&*spec.working_directory),
         "array": stated(&*spec.array).filter(|_| !spec.gang),

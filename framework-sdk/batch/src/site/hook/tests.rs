@@ -334,7 +334,7 @@ async fn timeout_kills_process_group() {
 async fn full_pipes_do_not_block() {
     let site = Site::new("head -c 1000000 /dev/zero >&2; printf %200000s '{}'");
     let spec = JobSpec {
-        script: "#".repeat(200_000),
+        script: "#".repeat(200_000).into(),
         ..own_job()
     };
     assert_eq!(site.review(SUBMIT, spec.clone()).await, Ok(spec));

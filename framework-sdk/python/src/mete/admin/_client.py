@@ -122,7 +122,7 @@ class Admin:
     def _rows(self, kind: str, where: Filter) -> Iterator[Any]:
         wanted = filters(**where)
         for page in pages(self._connection, kind, wanted):
-            yield from rows_of(page.objects, wanted)
+            yield from rows_of(page.objects)
 
     def _get(self, kind: str, name: str) -> pb.Object:
         """Finds an object by its full name or id. The master would also accept a prefix."""

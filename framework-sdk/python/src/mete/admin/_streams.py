@@ -50,10 +50,9 @@ def names_of(row: Any) -> list[str]:
     return [owner + name for owner in ("", f"{row.framework}/", f"{row.framework_id}/") for name in own]
 
 
-def rows_of(objects: Iterable[admin_pb2.Object], where: admin_pb2.Filter) -> Iterator[Any]:
-    """Unwraps objects, and applies `Filter.exact`, which older masters ignore."""
-    rows = (getattr(it, it.WhichOneof("object") or "") for it in objects)
-    return (row for row in rows if not where.exact or where.name in names_of(row))
+def rows_of(objects: Iterable[admin_pb2.Object]) -> Iterator[Any]:
+    """Unwraps objects."""
+    return (getattr(it, it.WhichOneof("object") or "") for it in objects)
 
 
 def pages(
@@ -83,7 +82,7 @@ class Informer:
 
     def relist(self, timeout: float | None) -> int:
         listed = list(pages(self.connection, self.kind, self.where, timeout))
-        rows = {key_of(row): row for page in listed for row in rows_of(page.objects, self.where)}
+        rows = {key_of(row): row for page in listed for row in rows_of(page.objects)}
         self.apply(rows.values(), self.known.keys() - rows.keys())
         return listed[0].revision
 
@@ -117,7 +116,7 @@ class Informer:
                 self.revision = response = None
             if response is None:
                 raise UnavailableError("UNREACHABLE", "the master closed the watch")
-            self.apply(rows_of(response.put, self.where), (it.key for it in response.removed))
+            self.apply(rows_of(response.put), (it.key for it in response.removed))
             self.revision = response.revision
 
 

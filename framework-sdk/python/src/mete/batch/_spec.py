@@ -1,5 +1,6 @@
 """Builds a `JobSpec` from keyword arguments, with the defaults of `mete submit`."""
 
+import codecs
 import contextlib
 import difflib
 import getpass
@@ -213,20 +214,20 @@ def add_name(spec: batch_pb2.JobSpec, given: str | None, program: str) -> None:
         spec.full_name = name
 
 
-def read_script(path: Path) -> str:
+def read_script(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
             data = file.read(MAX_SCRIPT_BYTES + 1)
         if len(data) > MAX_SCRIPT_BYTES:
             raise invalid("script", f"{path} is larger than {MAX_SCRIPT_BYTES >> 10} KiB")
-        text = data.decode("utf-8-sig")
-    except (OSError, UnicodeDecodeError) as cause:
+    except OSError as cause:
         raise invalid("script", f"cannot read {path}: {cause}") from cause
-    if not text.startswith("#!") or text.partition("\n")[0].endswith("\r"):
+    data = data.removeprefix(codecs.BOM_UTF8)
+    if not data.startswith(b"#!") or data.partition(b"\n")[0].endswith(b"\r"):
         raise invalid("script", f"{path} must start with a #! line and have Unix line endings")
-    if directive := re.search(r"(?m)^#S?BATCH\b", text):
-        raise invalid("script", f"{directive[0]} lines are not read; replace them with keyword arguments")
-    return text
+    if directive := re.search(rb"(?m)^#S?BATCH\b", data):
+        raise invalid("script", f"{directive[0].decode()} lines are not read; replace them with keyword arguments")
+    return data
 
 
 def exported_variables() -> dict[str, str]:

@@ -44,8 +44,10 @@ pub(super) async fn write(client: &Client, words: &[String]) -> Outcome<u8> {
             note(&format!("job script retrieval failed: {why}"));
             return Ok(exit::FAILED);
         }
-        Ok(script) if file == "-" && std::io::stdout().is_terminal() => out(&script)?,
-        Ok(script) if file == "-" => out_bytes(script.as_bytes())?,
+        Ok(script) if file == "-" && std::io::stdout().is_terminal() => {
+            out(&String::from_utf8_lossy(&script))?
+        }
+        Ok(script) if file == "-" => out_bytes(&script)?,
         Ok(script) => {
             std::fs::write(&file, script)
                 .map_err(|error| CliError::file("write", Path::new(&file), &error))?;
