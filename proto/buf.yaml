@@ -38,3 +38,8 @@ breaking:
   # agents read too: a log that was written must be read for ever.
   use:
     - FILE
+    - FIELD_WIRE_COMPATIBLE_TYPE
+  ignore_only:
+    # `JobSpec.script` is a string in 0.2.1, and has an upgrade step. Delete this with the next release.
+    FIELD_SAME_TYPE:
+      - mete/batch/v1/batch.proto

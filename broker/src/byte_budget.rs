@@ -195,7 +195,9 @@ fn claim(claim: &Claim) -> usize {
 fn launch(launch: &AcceptLaunch) -> usize {
     // The tasks of an accept usually share their specs. Counting each gives an upper bound.
     let spec = &launch.spec;
-    let command_bytes = spec.command.iter().map(String::len).sum::<usize>();
+    let files = spec.exec.script.iter().chain(&spec.exec.files);
+    let words = spec.command.iter().map(String::len);
+    let command_bytes = words.chain(files.map(|it| it.content.len())).sum::<usize>();
     let texts = [&launch.environment, &launch.labels, &spec.environment].map(texts);
     let texts = texts.into_iter().sum::<usize>();
     (2 * OVERHEAD_BYTES)

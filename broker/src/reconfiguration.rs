@@ -373,10 +373,18 @@ pub fn corrections(
     let mut commands: Vec<Command> = reports.iter().filter_map(corrected).collect();
     commands.extend(reports.iter().filter_map(record_store_id));
     let members = view.members.voters.iter().chain(&view.members.learners);
+    // A member that has not reported its level may run the oldest release that its peers admit.
+    let are_strict = reports
+        .iter()
+        .all(|it| it.level >= mete_state::PREVIOUS_LEVEL);
+    let oldest = if are_strict {
+        mete_state::PREVIOUS_LEVEL
+    } else {
+        0
+    };
     let levels = members.map(|node| {
-        // A member that has not reported its level may run the oldest release.
         let report = reports.iter().find(|report| report.node == *node);
-        report.map_or(0, |report| report.level)
+        report.map_or(oldest, |report| report.level)
     });
     let common_level = levels.min().unwrap_or(0);
     if common_level > level {

@@ -136,6 +136,15 @@ def test_mete_submit_hands_a_script_to_sbatch(mete):
 
 
 @pytest.mark.parametrize(
+    ("flag", "line", "expected"),
+    [("", "", "[1]"), ("--export-all=false", "", "[]"), ("", "#BATCH --export-all=false", "[]")],
+)
+def test_mete_withholds_variables_from_a_slurm_script(mete, flag, line, expected):
+    mete.write("job", f'#!/bin/sh\n#SBATCH -J x\n{line}\necho "[$A]"\n')
+    assert mete.out(f"A=1 mete run {flag} -f job") == expected
+
+
+@pytest.mark.parametrize(
     ("line", "error"),
     [("#SBATCH -A unknown", "unknown"), ("#SBATCH -n1\n#PBS -V", "#PBS"), ("#SBATCH --test-only", "sbatch")],
 )

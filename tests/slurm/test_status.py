@@ -61,9 +61,14 @@ def test_a_brief_list_of_several_pages_lacks_nothing(mete):
     mete.submit("true", "-H", "-n", "1", ":", "-n", "2")
     held = [mete.submit("true", "-H") for _ in range(130)]
     columns = "|".join(f"%{letter}" for letter in "iAFKjuPaqQpTtrRlVDCN")
-    brief = mete.out(f"squeue -h -t all -S i -o '{columns}'").splitlines()
+
+    def own_lines(columns):
+        """The ended jobs of earlier tests may leave the queue at any time."""
+        lines = mete.out(f"squeue -h -t all -S i -o '{columns}'").splitlines()
+        return lines[[line.split("|")[0] for line in lines].index(running) :]
+
     # The comment needs the whole job.
-    whole = mete.out(f"squeue -h -t all -S i -o '{columns}|%k'").splitlines()
+    brief, whole = own_lines(columns), own_lines(f"{columns}|%k")
     assert brief == [line.rpartition("|")[0] for line in whole]
     assert [line.split("|")[0] for line in brief[-len(held) :]] == held
 

@@ -218,7 +218,7 @@ mod tests {
         };
         let old = "agent:n1 is no longer enrolled (GONE_BY_OPERATOR)";
         assert!(is_removal("reworded", Some(ErrorCause::NodeRemoved)));
-        assert!(is_removal(old, None));
+        assert!(!is_removal(old, None));
         assert!(!is_removal(old, Some(ErrorCause::Forbidden)));
     }
 

@@ -105,7 +105,8 @@ pub(crate) fn begin(
 
 /// Rejects commands that cannot work on any node.
 fn check(launch: &Launch) -> Result<(), String> {
-    if launch.command.first().is_none_or(String::is_empty) {
+    let has_program = launch.exec.script.is_some() || !launch.exec.mete.is_empty();
+    if !has_program && launch.command.first().is_none_or(String::is_empty) {
         return Err("the command is empty; give a program to run".to_owned());
     }
     if launch

@@ -247,6 +247,16 @@ fn corrections_update_addresses_and_level() {
     // A member without a report prevents raising the level.
     let quiet = [report(3, "m3:7443", 4), report(1, "", 6)];
     assert_eq!(corrections(&cluster, &quiet, 3), []);
+    // But it can join today's masters only with the previous release.
+    let quiet = quiet.map(|it| MemberReport {
+        level: mete_state::LEVEL,
+        ..it
+    });
+    let level = mete_state::PREVIOUS_LEVEL;
+    assert_eq!(
+        corrections(&cluster, &quiet, 0),
+        [Command::RaiseLevel { level }]
+    );
 }
 
 #[test]

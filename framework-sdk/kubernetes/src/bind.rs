@@ -32,10 +32,6 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The PriorityClass of pods that their node cannot do without.
 pub(crate) const NODE_CRITICAL: &str = "system-node-critical";
 
-/// Labels of a run that name its pod.
-pub(crate) const NAMESPACE: &str = "namespace";
-pub(crate) const POD: &str = "pod";
-
 /// Pod annotation: the granted resources.
 const GRANTED: &str = "mete/granted";
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use mete_sdk::{RunId, RunInfo, TaskUpdate};
 
-use crate::bind::{NAMESPACE, POD, release};
+use crate::bind::release;
 use crate::capacity::node_of_run;
 use crate::pod::fields::{namespace_and_name, node_of, uid_of};
+use crate::pod::{NAMESPACE, POD};
 use crate::shared::Shared;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(15);

@@ -54,11 +54,13 @@ def setting_of(field):
     return "count" if field.name == "counted" else re.sub(r"_(ms|milli|percent)$", "", field.name)
 
 
+# `insist` is only in stored records.
+NO_SETTINGS = {"sharing", "insist"}
 ROLE_SHARING = {"defaults", "inherit", "nodes", "pool_nodes", "pool"}
 ROOT_SHARING = {"defaults", "protect_for", "usage_half_life", "usage_weights"}
 ROOT_SHARING |= {"topology", "keep_per_gpu", "idle_gpu_warn", "idle_gpu_preempt", "export_all"}
-ROLE = ({setting_of(it) for it in types_pb2.RoleQuota.DESCRIPTOR.fields} - {"sharing"}) | ROLE_SHARING
-ROOT = ({setting_of(it) for it in types_pb2.RootQuota.DESCRIPTOR.fields} - {"sharing"}) | ROOT_SHARING
+ROLE = ({setting_of(it) for it in types_pb2.RoleQuota.DESCRIPTOR.fields} - NO_SETTINGS) | ROLE_SHARING
+ROOT = ({setting_of(it) for it in types_pb2.RootQuota.DESCRIPTOR.fields} - NO_SETTINGS) | ROOT_SHARING
 
 
 def test_python_matches_protobuf():

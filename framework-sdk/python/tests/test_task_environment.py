@@ -98,6 +98,7 @@ def test_slurm_scripts(cluster):
     ):
         job(cluster, "-oslurm", *options.split(), "--wrap=env; srun --mpi=none -m block env", via=SBATCH)
         received |= names((cluster.directory / "slurm").read_text())
+    received |= names(job(cluster, "--slurm-names", "--", "env"))
     slurm = {name for name in received if name.startswith("SLURM")}
     assert {name.removeprefix("SLURM_") for name in slurm} == documented("Slurm scripts")
     assert {name for name in received - slurm if f"`{name}`" not in PAGE} <= {"PWD", "SHLVL", "_"}

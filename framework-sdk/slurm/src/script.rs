@@ -123,24 +123,31 @@ pub fn name_output(spec: &mut JobSpec) {
     }
 }
 
-/// The job that `sbatch` makes of this script without options, and notes for the user.
+/// The job that `sbatch` makes of this script, and notes for the user.
 ///
 /// # Errors
 /// `sbatch` would refuse it.
-pub fn job_of(path: &Path, bytes: &[u8]) -> Result<(JobSpec, Vec<String>), String> {
+pub fn job_of(
+    path: &Path,
+    bytes: &[u8],
+    exports_none: bool,
+) -> Result<(JobSpec, Vec<String>), String> {
     let path = std::path::absolute(path).map_err(|error| error.to_string())?;
     let script = Script {
         bytes: read(bytes)?,
         command: vec![path.display().to_string()],
     };
     let environment = export::environment();
-    let (options, _) = Options::parse(Command::Sbatch, &[], &environment)?;
+    let words = Vec::from_iter(exports_none.then(|| "--export=NONE".to_owned()));
+    let (options, _) = Options::parse(Command::Sbatch, &words, &environment)?;
     let mut components = vec![options];
     let job = script.job(&mut components, &environment)?;
     // These tell `sbatch` itself what to do.
     let mut own = ["clusters", "test-only", "wait"].into_iter();
     match own.find(|name| components.iter().any(|it| it.has(name))) {
-        Some(name) => Err(format!("--{name} needs mete slurm sbatch")),
+        Some(name) => Err(format!(
+            "#SBATCH --{name} works only with mete slurm sbatch"
+        )),
         None => Ok(job),
     }
 }

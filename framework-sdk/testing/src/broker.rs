@@ -35,6 +35,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::faults::Faults;
 use crate::memory::{Connector, MemoryNet};
 use crate::node::NodeBuilder;
+use crate::policy_proxy::PolicyProxy;
 use crate::proxy::Proxy;
 use crate::tasks::Tasks;
 use crate::wait;
@@ -680,6 +681,7 @@ fn start_proxy(net: &MemoryNet, faults: &Faults) -> JoinHandle<()> {
     };
     let channel =
         Endpoint::from_static("http://master:7443").connect_with_connector_lazy(connector);
+    let policy = PolicyProxy(channel.clone());
     let proxy = Proxy {
         broker: FrameworkServiceClient::new(channel)
             .max_decoding_message_size(8 << 20)
@@ -691,7 +693,9 @@ fn start_proxy(net: &MemoryNet, faults: &Faults) -> JoinHandle<()> {
         .max_encoding_message_size(8 << 20);
     let incoming = net.listen(ADDRESS);
     mete_client::spawn(async move {
-        let served = Server::new(Routes::new(service)).serve(incoming).await;
+        let served = Server::new(Routes::new(service).add_service(policy))
+            .serve(incoming)
+            .await;
         if let Err(error) = served {
             tracing::warn!(%error, "the test proxy stopped serving");
         }

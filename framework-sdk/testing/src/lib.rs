@@ -60,6 +60,7 @@ pub mod conformance;
 pub mod faults;
 pub mod memory;
 mod node;
+mod policy_proxy;
 mod proxy;
 pub mod tasks;
 pub mod wait;

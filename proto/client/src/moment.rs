@@ -39,9 +39,21 @@ const NAMED_TIMES: [(&str, u64); 5] = [
 
 const NAMED_DATES: [(&str, i64); 3] = [("yesterday", -1), ("today", 0), ("tomorrow", 1)];
 
-/// Parses a time relative to `now`, and in its time zone. One before 1970 becomes zero.
+/// Parses a time relative to `now`, and in its time zone. One before 1970 is zero as a
+/// [`Direction::Last`], and else invalid, because zero means "none" in a request.
 #[must_use]
 pub fn parse(text: &str, now: &ZonedDateTime, direction: Direction) -> Option<Timestamp> {
+    let to_utc = |local| now.time_zone().to_timestamp(local).ok().map(to_model);
+    parse_with(text, now, direction, to_utc).filter(|it| it.0 > 0 || direction == Direction::Last)
+}
+
+/// Like [`parse`], with another conversion of local times.
+pub(crate) fn parse_with(
+    text: &str,
+    now: &ZonedDateTime,
+    direction: Direction,
+    to_utc: impl Fn(DateTime) -> Option<Timestamp>,
+) -> Option<Timestamp> {
     let text = text.trim().to_lowercase();
     if let Some(offset) = text.strip_prefix("now") {
         return shifted(to_model(now.timestamp()), offset.trim());
@@ -54,8 +66,7 @@ pub fn parse(text: &str, now: &ZonedDateTime, direction: Direction) -> Option<Ti
     let time = time.unwrap_or(Span::days(is_end.into()));
     let on = |date: Date| {
         let time = SignedDuration::from_millis(time.0.try_into().ok()?);
-        let local = DateTime::from(date).checked_add(time).ok()?;
-        Some(to_model(now.time_zone().to_timestamp(local).ok()?))
+        to_utc(DateTime::from(date).checked_add(time).ok()?)
     };
     if let Some(date) = date(day, now.date()) {
         return on(date);
@@ -67,8 +78,15 @@ pub fn parse(text: &str, now: &ZonedDateTime, direction: Direction) -> Option<Ti
         Direction::Next | Direction::Last => now.timestamp(),
     };
     let (bits, is_past) = (days(day)?, direction == Direction::Last);
-    let first = now.time_zone().to_datetime(from).date();
-    let dates = first.series(if is_past { -1 } else { 1 }.days()).take(8);
+    let step = if is_past { -1 } else { 1 }.days();
+    // One day early, since `to_utc` may have another offset at `from`.
+    let first = now
+        .time_zone()
+        .to_datetime(from)
+        .date()
+        .checked_sub(step)
+        .ok()?;
+    let dates = first.series(step).take(10);
     dates
         .filter(|it| bits & 1 << it.weekday().to_monday_zero_offset() != 0)
         .filter_map(on)
@@ -106,7 +124,12 @@ fn split(text: &str) -> Option<(&str, Option<Span>)> {
         return Some(("daily", Some(time)));
     }
     // The separators also occur within either part.
-    let mut places = text.match_indices([' ', 't', '-']);
+    let follows_digit = |at| {
+        text.get(..at)
+            .is_some_and(|it| it.ends_with(|it: char| it.is_ascii_digit()))
+    };
+    let places = text.match_indices([' ', 't', '-']);
+    let mut places = places.filter(|(at, mark)| *mark == " " || follows_digit(*at));
     let both = places.find_map(|(at, _)| {
         Some((
             text.get(..at)?,
@@ -125,6 +148,8 @@ fn date(text: &str, today: Date) -> Option<Date> {
     texts
         .iter()
         .find_map(|it| Date::strptime("%Y-%m-%d", it).ok())
+        // `27-07-01` could mean several days.
+        .filter(|it| it.year() >= 1000)
 }
 
 /// `8:00`, `08:00:30`, `24:00`, `4pm` or `noon`, since midnight.
@@ -205,7 +230,7 @@ mod tests {
             ("midnight", "03-11 00:00", "03-10 00:00"),
             ("teatime", "03-10 16:00", "03-09 16:00"),
             ("tue", "03-17 00:00", "03-10 00:00"),
-            ("saturday 9:00", "03-14 09:00", "03-07 09:00"),
+            ("sat 9:00", "03-14 09:00", "03-07 09:00"),
         ] {
             let found = [Direction::Next, Direction::Last].map(|it| read(text, it));
             assert_eq!(found, [next, last].map(|it| Some(it.to_owned())), "{text}");
@@ -227,6 +252,8 @@ mod tests {
             "2026-13",
             "2026-13-01",
             "07/01",
+            "27-07-01",
+            "1969-01-01",
             "1130",
             "2026-07-01T25:00",
         ] {

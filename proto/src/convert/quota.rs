@@ -195,8 +195,10 @@ pub fn read_root_quota(
     at: At<'_>,
     faults: &mut Faults,
 ) -> Option<RootQuota> {
-    let patch = read_root_patch(root.unwrap_or_default(), at, faults)?;
-    Some(patch.applied_to(&RootQuota::default()))
+    let root = root.unwrap_or_default();
+    let sharing = read_sharing(root.sharing.as_deref(), at, faults)?.into();
+    let read = read_root_patch(root, at, faults)?.applied_to(&RootQuota::default());
+    Some(RootQuota { sharing, ..read })
 }
 
 /// Writes the root's full quota.

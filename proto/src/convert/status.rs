@@ -7,7 +7,7 @@ use mete_model::{
 use super::faults::{At, Faults};
 use super::ids::{read_run_ref, write_run_ref};
 use super::quantity::read_amount;
-use super::status_details::{read_status_details, write_status_details};
+use super::status_details::write_status_details;
 use super::text::read_text;
 use crate::types::v1 as wire;
 
@@ -143,7 +143,9 @@ pub fn read_status(
     let exit = read_exit(status.exit, at.field("exit"), faults);
     let usage = read_usage(status.usage, at.field("usage"), faults);
     let at_ms = read_amount(status.at_ms, at.field("at_ms"), faults);
-    let (reason, message) = keep_reason(&reason?, message?);
+    let (reason, message) = (reason?, message?);
+    let details = super::migrate::status_details(status.details.as_deref(), &reason, &message);
+    let (reason, message) = keep_reason(&reason, message);
     let (framework, run) = run?;
     let read = Status {
         run,
@@ -157,7 +159,7 @@ pub fn read_status(
         usage: usage?,
         coalesced: status.coalesced,
         resized: status.resized,
-        details: read_status_details(status.details.as_deref()),
+        details,
     };
     (read.sequence > 0).then_some((framework, read))
 }

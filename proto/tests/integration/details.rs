@@ -153,7 +153,7 @@ fn io_is_kept_and_validated() {
     spec.io.weight = 1001;
     let error = read(write_spec(&spec)).expect_err("too high");
     assert!(
-        error.contains("spec.io") && error.contains("1 to 1000"),
+        error.contains("spec.details.io") && error.contains("1 to 1000"),
         "{error}"
     );
 }

@@ -216,7 +216,7 @@ fn text_limits_are_enforced() {
         ..wire::TaskSpec::default()
     };
     assert_eq!(
-        invalid_fields(|f| convert::read_spec(spec, At::root("specs"), f)),
+        invalid_fields(|f| convert::read_submitted_spec(spec, At::root("specs"), f)),
         ["specs"]
     );
 

@@ -1,7 +1,6 @@
 //! `mete policy plan` and `apply`: checks a policy file against the cluster, and applies its roles
 //! and then its policy.
 
-use std::io::Read as _;
 use std::path::Path;
 
 use mete_cli::command::Client;
@@ -12,8 +11,10 @@ use mete_cli::output::display::count;
 use mete_cli::output::{View, view};
 use mete_cli::text_file::refusal;
 use mete_client::policy::{PolicyFile, fetch, parse, service};
+use mete_common::text_file;
+use mete_jobs::submit::SubmitError;
+use mete_model::Code;
 use mete_model::policy::{Policy, PolicyChange};
-use mete_model::{Bytes, Code};
 use mete_proto::admin::v1::{RolePlan, SetPolicyRequest};
 use mete_proto::convert::policy::write_policy;
 
@@ -93,15 +94,10 @@ pub(super) async fn apply(globals: &Globals, path: &Path) -> Outcome {
 }
 
 fn read(path: &Path) -> Outcome<PolicyFile> {
-    let (name, mut bytes) = (path.display().to_string(), Vec::new());
-    let refuse = |fault: &str| CliError::new(Code::Usage, format!("{name} {fault}"));
-    std::fs::File::open(path)
-        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-        .map_err(|error| CliError::file("read", path, &error))?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(refuse(&format!("is larger than {}", Bytes(MAX_FILE_BYTES))));
-    }
-    let text = String::from_utf8(bytes).map_err(|_| refuse("is not UTF-8; save it as UTF-8"))?;
+    let text = text_file::read_bytes(path, "policy file", MAX_FILE_BYTES)
+        .and_then(|bytes| text_file::decode(path, &bytes))
+        .map_err(SubmitError::from)?;
+    let name = path.display().to_string();
     parse(&text).map_err(|errors| refusal(&name, &format!("{name}, "), errors))
 }
 

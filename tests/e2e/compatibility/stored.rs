@@ -43,6 +43,10 @@ const PER_SUBMISSION: &[&str] = &[
 fn differences(path: &str, old: &Value, new: Option<&Value>, ignored: &[&str]) -> Vec<String> {
     let is_ignored = ignored.iter().any(|suffix| path.ends_with(suffix));
     match (old, new) {
+        // This setting had no effect.
+        (_, None) if path.ends_with("insist") => Vec::new(),
+        // This label has become a field of the spec, which the masters do not show.
+        (_, None) if path.ends_with("labels.mete/trust") => Vec::new(),
         (_, None) => vec![format!("{path} is missing")],
         (_, Some(new)) if is_ignored || old == new => Vec::new(),
         // The releases lost a running element's start time when the batch framework restarted.
@@ -54,6 +58,23 @@ fn differences(path: &str, old: &Value, new: Option<&Value>, ignored: &[&str]) -
             Vec::new()
         }
         (Value::Null, Some(Value::String(_))) if path == "batch.reason" => Vec::new(),
+        // A script was shown with its text and options, and is now shown by its name.
+        (Value::Array(old), Some(Value::Array(new))) if old.starts_with(&["mete:exec".into()]) => {
+            let mut parts = old.splitn(2, |it| it == "--");
+            let (options, arguments) = (parts.next().unwrap_or_default(), parts.next());
+            let named = options
+                .windows(2)
+                .filter(|it| it[0] == "--mete" || it[0] == "--script");
+            let words = Vec::from_iter(
+                named
+                    .map(|it| &it[1])
+                    .chain(arguments.unwrap_or_default())
+                    .cloned(),
+            );
+            Vec::from_iter(
+                (!new.ends_with(&words)).then(|| format!("{path} was {old:?} and is {new:?}")),
+            )
+        }
         (Value::Object(old), Some(Value::Object(new))) => old
             .iter()
             .flat_map(|(key, old)| {
@@ -177,7 +198,9 @@ fn job_files_produce_the_same_jobs() {
     for archive in archives() {
         let site = reopen(&archive);
         let answers = answers(&site, "batch.json");
-        let files = entries(&archive.with_file_name("jobs"));
+        let mut files = entries(&archive.with_file_name("jobs"));
+        // The releases translated `#SBATCH` lines; see the changelog.
+        files.retain(|it| !it.ends_with("slurm.sh"));
         assert!(!files.is_empty());
         for file in files {
             let as_recorded = [("METE_EXPORT_ALL", "false")];
@@ -229,5 +252,31 @@ fn members_keep_their_rights() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn secure_cluster_keeps_the_environment_of_its_jobs() {
+    for archive in archives().iter().filter(|it| it.ends_with("secure.tar.gz")) {
+        let site = reopen(archive);
+        let passed_few = ["v2", "v3"]
+            .iter()
+            .any(|it| archive.with_file_name("").ends_with(it));
+        until("the last feature level", || {
+            let status = site.cli("admin raft status").stdout;
+            holds(
+                status.contains(&format!("level {}", mete_state::LEVEL)),
+                || status,
+            )
+        });
+        let export = || site.cli("quota export").done();
+        assert_eq!(
+            export().contains("export_all = false"),
+            passed_few,
+            "{}",
+            export()
+        );
+        site.cli("quota set / --export-all true").done();
+        assert!(export().contains("export_all = true"), "{}", export());
     }
 }

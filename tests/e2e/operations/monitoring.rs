@@ -94,6 +94,22 @@ fn documented_metrics() -> Vec<(String, Vec<&'static str>)> {
 }
 
 #[test]
+fn check_fails_while_a_gpu_limit_has_no_effect() {
+    let mut site = Site::with_master();
+    site.start_agent("n1", &["--device=kubelet-gpu/a100=g0"]);
+    site.until_done(&["status", "--check"]);
+
+    site.cli("quota set lab --limit gpu=1").done();
+
+    let status = site.cli("status --check");
+    assert_eq!(status.code, 9, "{status}");
+    assert!(
+        status.to_string().contains("GPU limit of role lab"),
+        "{status}"
+    );
+}
+
+#[test]
 fn documented_metrics_are_served() {
     // These need huge pages, a GPU's driver, several masters or a secure cluster.
     let absent = [

@@ -100,14 +100,23 @@ fn masters_upgrade_together() {
     let job = run_on(site, "client", &Vec::from_iter(submit.split(' '))).done();
     wait_for_lines(site, "long", 2);
 
-    let (stopped, upgraded) = (
-        ["batch", "m1", "m2", "m3"],
-        ["m1", "m2", "m3", "n1", "batch"],
-    );
-    for host in stopped {
-        site.daemon(host).stop();
+    let upgrade = |site: &mut Site, hosts: &[&str]| {
+        for host in hosts {
+            site.daemon(host).stop();
+        }
+        for host in hosts {
+            site.set_prefix(host, Vec::new());
+            site.restart(host);
+        }
+    };
+    let version = site.json_on("client", &["version"]);
+    site.daemon("batch").stop();
+    upgrade(site, &["m1"]);
+    if version.texts("version")[0] < "0.2.1" {
+        site.wait_for_log("m2", "upgrade them together");
     }
-    for host in upgraded {
+    upgrade(site, &["m2", "m3"]);
+    for host in ["n1", "batch"] {
         site.set_prefix(host, Vec::new());
         site.restart(host);
     }
@@ -117,23 +126,45 @@ fn masters_upgrade_together() {
     assert_each_once(site, "long", 4);
 }
 
+/// Fills the node with a job, and has an owner suspend it until the file `end` exists.
+fn suspend_job_on_n4(site: &Site) -> String {
+    for line in [
+        "quota set guest",
+        "quota set urgent --guarantee cpu=0.5 --grace 1s",
+        "policy set role guest suspend=true",
+    ] {
+        run_on(site, "client", &Vec::from_iter(line.split(' '))).done();
+    }
+    let [guest, _] = ["guest", "urgent"].map(|role| {
+        let node = site.node("n4");
+        let line = format!("submit --role {role} --cpus 0.5 --constraint node={node} -- sh -c");
+        let script = format!("echo 0 >> {role}; until [ -e end ]; do sleep 0.5; done");
+        let args = Vec::from_iter(line.split(' ').chain([script.as_str()]));
+        let job = run_on(site, "client", &args).done();
+        wait_for_lines(site, role, 1);
+        job
+    });
+    site.wait_for_reason(&guest, "SUSPENDED");
+    guest
+}
+
 #[test]
 fn upgrade_under_load_preserves_tasks() {
     let Ok(earlier) = std::env::var("METE_EARLIER") else {
         return mete_test_support::skip("METE_EARLIER names no earlier release");
     };
-    let hosts = ["m1", "m2", "m3", "n1", "n2", "n3", "batch", "web"];
+    let hosts = ["m1", "m2", "m3", "n1", "n2", "n3", "n4", "batch", "web"];
     let mut trio = earlier_cluster(&earlier, &hosts);
     let site = &mut trio.site;
-    for name in ["n1", "n2", "n3"] {
+    for name in ["n1", "n2", "n3", "n4"] {
         site.start_agent(name, SHARE);
     }
     site.until_done(&["quota", "set", "/", "--count", "matlab=1"]);
-    // In the first release, a guarantee covers a task only if it names each of its resources.
     let owner = "quota set owner --guarantee count/matlab=1,cpu=0.1 --grace 1h";
     site.until_done(&Vec::from_iter(owner.split(' ')));
-    spawn(site, "batch", "batch start --role batch --role owner", &[]);
+    spawn(site, "batch", "batch start --all-roles", &[]);
     site.wait_for_batch();
+    let suspended = suspend_job_on_n4(site);
     start_service(site, "");
     let submit = |name: &str, flags: &str, script: &str| {
         let line = format!("submit --cpus 0.1 --no-requeue {flags} -- sh -c");
@@ -174,9 +205,9 @@ fn upgrade_under_load_preserves_tasks() {
     for host in hosts {
         wait_for_file(&site.path(&format!("work/{host}.asked")));
         let expected = match host {
-            "m1" => Some(format!("masters {old}; agents {old} (3);")),
-            "m2" => Some(format!("masters {old}, {new}; agents {old} (3);")),
-            "n3" => Some(format!("masters {new}; agents {old} (1), {new} (2);")),
+            "m1" => Some(format!("masters {old}; agents {old} (4);")),
+            "m2" => Some(format!("masters {old}, {new}; agents {old} (4);")),
+            "n4" => Some(format!("masters {new}; agents {old} (1), {new} (3);")),
             _ => None,
         };
         if let Some(releases) = expected {
@@ -226,7 +257,10 @@ fn upgrade_under_load_preserves_tasks() {
         assert_eq!(last["name"], ticket["name"], "{ticket} {last}");
     }
 
+    site.wait_for_reason(&suspended, "SUSPENDED");
+
     touch(site, "end");
+    site.wait_for_job(&suspended, "state", "COMPLETED");
     within(Duration::from_secs(300), "the jobs to end", || {
         site.daemon("client").status().ok_or_else(String::new)
     });
@@ -234,6 +268,8 @@ fn upgrade_under_load_preserves_tasks() {
     for (name, count) in [
         ("long", 8),
         ("borrower", 1),
+        ("guest", 1),
+        ("urgent", 1),
         ("plain", ELEMENTS),
         ("reuse", ELEMENTS),
     ] {

@@ -92,3 +92,14 @@ impl Agents {
         self.presence.agent(link)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agent_of_the_first_release_gets_no_tasks() {
+        assert!(outdated("0.1.0").is_some_and(|it| it.contains("upgrade it")));
+        assert_eq!(outdated(env!("CARGO_PKG_VERSION")), None);
+    }
+}

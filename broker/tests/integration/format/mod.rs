@@ -957,6 +957,7 @@ fn with_current_names(line: &str) -> String {
         ("hides_holders: ", "began_at_level_14: "),
         ("birth: ", "store_id: "),
         ("said: ", "response: "),
+        ("root_sharing: SharingPatch {", "sharing: SharingPatch {"),
         ("base: TaskSpec {", "spec: TaskSpec {"),
         ("spec: Extended {", "spec: TaskSpec {"),
         ("details: TaskDetails {", "spec: TaskSpec {"),
@@ -969,6 +970,31 @@ fn with_current_names(line: &str) -> String {
         .iter()
         .find_map(rename)
         .unwrap_or_else(|| line.to_owned())
+}
+
+/// Lines of the dumps that hold no data: the names of wrappers whose fields are now in their owners,
+/// empty fields that have moved or that the root lacks, and the setting `insist`, which had no effect.
+fn is_obsolete(line: &str) -> bool {
+    let wrappers = [
+        "Extended {",
+        "RoleExtras {",
+        "ExtrasChange {",
+        "ExtrasPatch {",
+        "extras: (",
+        "ClaimDetails {",
+        "ClaimDetails,",
+    ];
+    let empty = [
+        "umask: None,",
+        "accounting_user: None,",
+        "node_overhead: None,",
+        "percent: Percentages {",
+        "guarantee: {},",
+        "reserve: {},",
+        "limit: {},",
+    ];
+    let is_insist = line.contains("insist: ") || ["Inherit,", "On,"].contains(&line);
+    wrappers.iter().any(|it| line.ends_with(it)) || empty.contains(&line) || is_insist
 }
 
 #[test]
@@ -1010,7 +1036,7 @@ fn corpus_decodes_unchanged() {
         let bytes = written(&sharing::records());
         add("snapshot", "sharing", &bytes, &dump_parts(&bytes));
     }
-    let mut found = 0;
+    let (mut found, mut lost) = (0, Vec::new());
     for (kind, dump) in [
         ("log", dump_commands as fn(&[u8]) -> String),
         ("snapshot", dump_parts),
@@ -1022,12 +1048,13 @@ fn corpus_decodes_unchanged() {
                 let now = dump(&std::fs::read(&file).unwrap());
                 // A field added later shows with its empty value; none may be lost.
                 let lines: Vec<String> = now.lines().map(with_current_names).collect();
-                for line in expected.lines().map(with_current_names) {
-                    assert!(lines.contains(&line), "{}: lost {line}", file.display());
-                }
+                let expected = expected.lines().map(with_current_names);
+                let missing = expected.filter(|it| !lines.contains(it) && !is_obsolete(it));
+                lost.extend(missing.map(|it| format!("{}: {it}", file.display())));
                 found += 1;
             }
         }
     }
+    assert!(lost.is_empty(), "{lost:#?}");
     assert!(found > 20, "only {found} samples: the corpus is not whole");
 }

@@ -54,9 +54,26 @@ pub fn spec(
 fn read(path: &Path, flags: &JobFlags, submitter: Submitter) -> Outcome<JobSpec> {
     let bytes = script::load(path, "job file")?;
     if script::is_script(&bytes) {
-        return script::read(path, &bytes, submitter);
+        // A Slurm script has Slurm's default, which only a flag overrides.
+        let export_all = flags.needs.export_all;
+        return script::read(
+            path,
+            &bytes,
+            Submitter {
+                export_all,
+                ..submitter
+            },
+        );
     }
-    job_file::parse(path, &text_file::decode(path, &bytes)?, flags)
+    let text = text_file::decode(path, &bytes)?;
+    if script::is_script(&text) {
+        let message = format!(
+            "{} is UTF-16, which no interpreter reads; save it as UTF-8",
+            path.display()
+        );
+        return Err(SubmitError::new(Code::Usage, message));
+    }
+    job_file::parse(path, &text, flags)
 }
 
 fn build(

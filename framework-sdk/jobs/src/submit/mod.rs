@@ -98,8 +98,9 @@ pub type Noted = (JobSpec, Vec<String>);
 /// What building a job needs from the caller.
 #[derive(Clone, Copy, Debug)]
 pub struct Submitter {
-    /// Reads a script with `#SBATCH` lines as `sbatch` does. `mete-slurm` implements it.
-    pub sbatch: fn(&Path, &[u8]) -> Result<Noted, String>,
+    /// Reads a script with `#SBATCH` lines as `sbatch` does, if the flag is set with `--export=NONE`.
+    /// `mete-slurm` implements it.
+    pub sbatch: fn(&Path, &[u8], bool) -> Result<Noted, String>,
     /// Reports a line that is ignored or behaves differently than in Slurm.
     pub warn: fn(&str),
     /// Whether a job outside a container gets the whole environment, unless its flags or file say.

@@ -6,10 +6,17 @@ use mete_sdk::model::Code;
 use mete_sdk::model::device::WHOLE;
 use prost::Message;
 
+use crate::allocation::is_excluded_by;
 use crate::submit::{Outcome, SubmitError};
+
+const REMEDY: &str = "write #BATCH lines instead, with --slurm-names for Slurm's variables";
 
 /// Call this after all flags have been applied. A job with a Slurm request is left without a shape.
 pub(crate) fn apply_overrides(spec: &mut JobSpec) -> Outcome {
+    if spec.slurm.is_some() && is_excluded_by(spec) {
+        let message = "a script with #SBATCH lines cannot take --image, --gang or --reuse";
+        return Err(SubmitError::new(Code::Usage, message).detail(REMEDY));
+    }
     if !spec.components.is_empty() {
         spec.slurm = None;
         if spec.shape.take().unwrap_or_default() != Shape::default() {
@@ -35,11 +42,8 @@ pub(crate) fn apply_overrides(spec: &mut JobSpec) -> Outcome {
         });
     }
     merge(shape, slurm).map_err(|flag| {
-        let message = format!("this value of {flag} cannot be combined with the script's layout");
-        SubmitError::new(Code::Usage, message).next(
-            "mete slurm sbatch OPTIONS SCRIPT",
-            "override it with Slurm's options",
-        )
+        let message = format!("a script with #SBATCH lines cannot take this value of {flag}");
+        SubmitError::new(Code::Usage, message).detail(REMEDY)
     })
 }
 

@@ -66,15 +66,6 @@ pub fn read(path: &Path, bytes: &[u8], submitter: Submitter) -> Outcome<JobSpec>
         return Err(faulty(fault.to_owned()));
     }
     let has_sbatch = !directives(text, "#SBATCH").map_err(faulty)?.is_empty();
-    if has_sbatch {
-        let notes;
-        (spec, notes) = (submitter.sbatch)(path, bytes).map_err(faulty)?;
-        for note in notes {
-            (submitter.warn)(&format!("{}, {note}", path.display()));
-        }
-        // Its --export has chosen the variables.
-        spec.export_all.get_or_insert(false);
-    }
     let warn =
         |line, what: &str| (submitter.warn)(&format!("{}, line {line}: {what}", path.display()));
     if let Some((line, mark)) = foreign(text) {
@@ -83,6 +74,7 @@ pub fn read(path: &Path, bytes: &[u8], submitter: Submitter) -> Outcome<JobSpec>
             &format!("{mark} lines are ignored; write #SBATCH or #BATCH lines"),
         );
     }
+    let mut lines = Vec::new();
     for directive in directives(text, "#BATCH").map_err(faulty)? {
         let line = directive.line;
         if directive.late {
@@ -101,8 +93,20 @@ pub fn read(path: &Path, bytes: &[u8], submitter: Submitter) -> Outcome<JobSpec>
         if flags.file.is_some() {
             return Err(faulty(format!("line {line}: #BATCH cannot use --file")));
         }
-        take(&flags, &mut spec)?;
+        lines.push(flags);
     }
+    if has_sbatch {
+        let own = lines.iter().rev().find_map(|it| it.needs.export_all);
+        let exports_none = submitter.export_all.or(own) == Some(false);
+        let notes;
+        (spec, notes) = (submitter.sbatch)(path, bytes, exports_none).map_err(faulty)?;
+        for note in notes {
+            (submitter.warn)(&format!("{}, {note}", path.display()));
+        }
+        // Its --export has chosen the variables.
+        spec.export_all.get_or_insert(false);
+    }
+    lines.iter().try_for_each(|flags| take(flags, &mut spec))?;
     Ok(spec)
 }
 

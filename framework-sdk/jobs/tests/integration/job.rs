@@ -81,3 +81,15 @@ fn flags_override_file() {
     assert_eq!(spec.environment["A"], "1");
     assert_eq!(spec.environment["B"], "2");
 }
+
+#[test]
+fn script_in_utf_16_is_named() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let wide = "\u{feff}#!/bin/sh\n"
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes);
+    std::fs::write(&file, Vec::from_iter(wide)).expect("written");
+    let path = file.path().to_owned();
+    let error = spec(&JobFlags::default(), Some(&path), Vec::new(), SUBMITTER).expect_err("UTF-16");
+    assert!(error.message.contains("UTF-16"), "{error}");
+}

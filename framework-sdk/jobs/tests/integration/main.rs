@@ -13,6 +13,6 @@ use mete_jobs::submit::Submitter;
 
 const SUBMITTER: Submitter = Submitter {
     export_all: None,
-    sbatch: |_, _| Err("no Slurm here".to_owned()),
+    sbatch: |_, _, _| Err("no Slurm here".to_owned()),
     warn: |_| {},
 };

@@ -54,8 +54,8 @@ pub(crate) use self::size::{ResizeState, TargetSize, target_size};
 pub(crate) use self::status::RESTARTS;
 pub use self::status::{StatusInputs, status_of};
 pub(crate) use self::sysctls::forbidden_sysctls;
-pub(crate) use self::task::set_name;
 pub use self::task::task_of;
+pub(crate) use self::task::{NAMESPACE, POD, set_name};
 pub(crate) use self::task::{refusal, unsupported};
 
 /// The properties of a pod's node.

@@ -78,14 +78,15 @@ pub fn task_of(pod: &Pod, node: &NodeInfo) -> Result<TaskSpec, Vec<Obstacle>> {
     Ok(task)
 }
 
+/// Labels of a run that name its pod.
+pub(crate) const NAMESPACE: &str = "namespace";
+pub(crate) const POD: &str = "pod";
+
 /// Names a task's pod for its agent, and in the labels by which it is searched for.
 pub(crate) fn set_name(task: &mut mete_sdk::model::TaskSpec, namespace: &str, name: &str) {
     task.pod.namespace = Some(namespace.to_owned());
     task.pod.name = Some(name.to_owned());
-    let labels = [
-        (crate::bind::NAMESPACE, namespace),
-        (crate::bind::POD, name),
-    ];
+    let labels = [(NAMESPACE, namespace), (POD, name)];
     task.labels
         .extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
 }

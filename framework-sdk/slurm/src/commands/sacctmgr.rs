@@ -402,8 +402,9 @@ pub(super) async fn run(globals: &Globals, words: &[String]) -> Outcome<u8> {
         .operands
         .iter()
         .any(|it| it.to_lowercase().starts_with("cl"))
+        || wants_document(&options)
     {
-        // A condition may name the cluster.
+        // A condition may name the cluster, and a document does.
         super::clusters::learn_name(globals).await?;
     }
     let mut listing = Listing::read(&options.operands)?;

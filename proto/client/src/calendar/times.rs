@@ -1,6 +1,6 @@
 //! Looks up time zones, and parses the calendar's times.
 
-use jiff::tz::TimeZone;
+use jiff::tz::{Offset, TimeZone};
 use mete_model::calendar::Zone;
 use mete_model::{Span, Timestamp};
 
@@ -95,10 +95,19 @@ pub fn moment(
     now: Timestamp,
     start: Option<Timestamp>,
 ) -> Result<Timestamp, String> {
-    let seconds = i64::try_from(now.0 / 1000).unwrap_or_default();
-    let now = jiff::Timestamp::from_second(seconds).unwrap_or_default();
-    let now = now.to_zoned_datetime(time_zone(&zone.name)?);
-    moment::parse(text, &now, start.map_or(Direction::Next, Direction::EndAfter)).ok_or_else(|| {
+    let at = |ms: u64| jiff::Timestamp::from_second(i64::try_from(ms / 1000).ok()?).ok();
+    let direction = start.map_or(Direction::Next, Direction::EndAfter);
+    // An entry's windows follow the zone's table, so its first one must too.
+    let to_utc = |local| {
+        let ms = Offset::UTC.to_timestamp(local).ok()?.as_millisecond();
+        Some(zone.to_utc(ms.try_into().ok()?))
+    };
+    let read = || {
+        let offset = at(zone.to_local(now))?.duration_since(at(now.0)?);
+        let now = at(now.0)?.to_zoned_datetime(TimeZone::fixed(offset.try_into().ok()?));
+        moment::parse_with(text, &now, direction, to_utc)
+    };
+    read().ok_or_else(|| {
         format!("'{text:.60}' is not a valid time; use now+2h, 16:00, thursday, 'thu 9:00' or 2027-01-07T09:00")
     })
 }

@@ -513,7 +513,7 @@ impl Generator {
     }
 
     pub(crate) fn status(&mut self) -> Status {
-        Status {
+        let mut status = Status {
             run: self.run(),
             sequence: 1 + self.upto(1 << 40),
             phase: self.phase(),
@@ -535,7 +535,11 @@ impl Generator {
             coalesced: self.yes(),
             resized: if self.yes() { self.next_u64() } else { 0 },
             details: Default::default(),
+        };
+        if status.reason == Some(Code::ExecFailed) {
+            status.details.exec_failure = Some(mete_model::task::ExecFailure::NotExecutable);
         }
+        status
     }
 
     pub(crate) fn inventory(&mut self) -> Inventory {

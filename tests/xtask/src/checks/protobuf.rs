@@ -21,7 +21,11 @@ pub(crate) fn run() -> Result<Tally> {
 
 fn check(buf: &Path, folder: &Path) -> Vec<String> {
     let run = |args: &[&str]| output(command(buf).args(args).arg(folder)).err();
-    let released = format!(".#format=git,ref={},subdir=proto", last_release());
+    // By default, buf looks for the commit only among the last 50.
+    let released = format!(
+        ".#format=git,ref={},depth=100000,subdir=proto",
+        last_release()
+    );
     let errors = [run(&["breaking", "--against", &released]), run(&["lint"])];
     let errors = errors.into_iter().flatten();
     errors.map(|error| format!("{error:#}")).collect()

@@ -138,6 +138,7 @@ async fn reservations_document(
 ) -> Outcome<u8> {
     let all = Box::pin(reservations::fetch(client, name)).await?;
     let all = all.iter().map(Reservation::json).collect();
+    crate::commands::clusters::learn_name(&client.globals).await?;
     print_document(options, &json::snapshot("reservations", all))
 }
 
@@ -274,6 +275,7 @@ async fn licenses(client: &Client, wanted: Option<&str>, options: &Parsed) -> Ou
         );
     }
     if wants_document(options) {
+        crate::commands::clusters::learn_name(&client.globals).await?;
         return print_document(options, &json::snapshot("licenses", items));
     }
     if text.is_empty() {
