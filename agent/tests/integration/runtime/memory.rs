@@ -76,20 +76,21 @@ fn memory_limit_holds_with_or_without_controller() {
     });
 }
 
-/// Shares 60 MiB with forks and with a `vfork` that waits for a FIFO, and maps 200 MiB of a file.
+/// Maps 200 MiB of a file, and shares 60 MiB with forks and with a `vfork` that waits for a FIFO.
+/// It then lives for longer than the interval between samples.
 const SHARING: &str = "
 import mmap, os, time
 data = b'x' * (60 << 20)
-os.mkfifo('fifo')
-for _ in range(4):
-    if os.fork() == 0:
-        time.sleep(2)
-        os.open('fifo', os.O_WRONLY)
-        os._exit(0)
 with open('file', 'w+b') as file:
     file.truncate(200 << 20)
     mapped = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
     mapped.find(b'x')
+os.mkfifo('fifo')
+for _ in range(4):
+    if os.fork() == 0:
+        time.sleep(5)
+        os.open('fifo', os.O_WRONLY)
+        os._exit(0)
 os.posix_spawn('/bin/true', ['true'], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, 'fifo', os.O_RDONLY, 0)])
 ";
 
