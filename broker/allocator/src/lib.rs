@@ -3,7 +3,7 @@
 //!
 //! The caller keeps one [`View`], patches it on every change, and calls [`schedule::schedule`] for a
 //! [`Round`] of placements and for the preemptions. The leader does so after each change and once a second, and `mete quota
-//! plan` on a copy. [`explain()`] says why a claim waits, [`preview()`] forecasts a new one,
+//! plan` on a copy. [`explain()`] says why a claim waits,
 //! and [`Direct`] checks direct grants. The crate has no clock and
 //! knows neither offer ids nor the state machine.
 //!
@@ -70,7 +70,6 @@ mod nearest;
 mod order;
 mod place;
 mod plain_offers;
-pub mod preview;
 pub mod quota;
 mod reasons;
 pub mod reference;
@@ -89,7 +88,6 @@ pub use allocate::{allocate, allocate_under};
 pub use caps::{Caps, NodeCap, Uncapped};
 pub use direct::{Direct, DirectRequest, Withheld};
 pub use explain::{Explanation, NodeGroup, explain};
-pub use preview::{Preview, preview};
 pub use quota::{RoleTargets, Targets, targets};
 pub use round::{Bound, Dirty, Limits, Pass, Placement, Round, Short, Waiting};
 pub use view::{

@@ -4,8 +4,8 @@
 //! state. Decisions are stored as codes and numbers and rendered on request. An answer always has
 //! at least one reason.
 
-mod claim;
-pub(super) mod constraints;
+pub(super) mod claim;
+mod constraints;
 mod fair_share;
 mod others;
 mod overhead;
@@ -15,17 +15,15 @@ mod quota;
 pub(crate) mod report;
 mod task;
 
-use mete_allocator::explain::Explanation;
-use mete_allocator::{Bound, Short, Waiting};
+use mete_allocator::{Bound, Short};
 use mete_client::Caller;
 use mete_common::shell::quote;
-use mete_model::{Claim, Code, FrameworkId, Timestamp};
+use mete_model::{Code, Timestamp};
 use mete_proto::convert::{At, whole};
 use mete_proto::explain::v1 as wire;
 use mete_state::State;
 
-use super::reason_text::{amount, detail_of, quota_text, reason_message};
-use super::rows::framework_name;
+use super::reason_text::{amount, detail_of, reason_message};
 use super::what_if::WhatIf;
 use super::{Feed, ReadError, find, list};
 use crate::handle::Handle;
@@ -109,7 +107,7 @@ fn reason(code: &str, layer: &str, detail: impl Into<String>) -> wire::Reason {
 }
 
 /// The reason of a claim that a cap holds back, and what would help.
-pub(super) fn of_cap(excess: &mete_model::policy::CapExcess) -> (wire::Reason, Vec<wire::Help>) {
+fn of_cap(excess: &mete_model::policy::CapExcess) -> (wire::Reason, Vec<wire::Help>) {
     let reason = wire::Reason {
         cap: Some(mete_proto::convert::policy::write_cap_usage(excess)),
         ..reason(
@@ -235,38 +233,6 @@ fn amounts(short: &Short) -> Vec<wire::Amount> {
         have: short.have,
         short_by: short.want.saturating_sub(short.have),
     }]
-}
-
-/// Reason and help for a claim that a round has left waiting.
-pub(super) fn of_waiting(
-    state: &State,
-    framework: FrameworkId,
-    claim: &Claim,
-    (waiting, explanation): (&Waiting, Option<&Explanation>),
-) -> (wire::Reason, Vec<wire::Help>) {
-    let (code, short) = (waiting.reason, waiting.short.as_ref());
-    let behind = waiting
-        .behind
-        .as_ref()
-        .map(|(framework, claim)| format!("{}/{claim}", framework_name(state, *framework)));
-    let mut detail = waiting.bound.as_ref().map_or_else(
-        || reason_message(code, short, behind.as_deref()),
-        |bound| quota_text(code, bound),
-    );
-    if let Some(explanation) = explanation {
-        detail = constraints::named(detail, claim, explanation, state);
-    }
-    let detail = overhead::named(detail, code, claim, state);
-    let mut first = reason(code.as_str(), layer(code), detail);
-    let bound = waiting.bound.as_ref();
-    first.amounts = quota::arithmetic(short, bound);
-    let name = framework_name(state, framework);
-    let advice = if fair_share::excludes(claim, code) {
-        no_reclaim_helps(state, claim.role.as_str(), bound)
-    } else {
-        helps(state, code, (short, bound), &name, claim.role.as_str())
-    };
-    (first, advice)
 }
 
 /// Advice for a `no_reclaim` claim that would have to borrow.

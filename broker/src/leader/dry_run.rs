@@ -7,10 +7,10 @@
 //! happens with or without the change, and settles the cluster first, so that everything after the
 //! change is caused by it.
 
+mod claims;
 mod queued;
 mod quota;
 mod starts;
-mod tickets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,10 +36,10 @@ use crate::machine::AppliedCommand;
 use crate::request::{Accept, AcceptLaunch, FrameworkAction, Request};
 
 pub use crate::leader::term::simulation::DryRunInput;
+pub use claims::ClaimForecast;
 pub use queued::QueuedJob;
 pub use quota::{Edit, ForecastVictim, QuotaForecast};
 pub use starts::StartForecast;
-pub use tickets::forecast;
 
 /// If the cluster has not settled after this many rounds, the forecast is incomplete.
 const MAX_ROUNDS: usize = 500;
@@ -178,35 +178,32 @@ impl DryRun {
         Some(start)
     }
 
-    fn caller(&self, framework: FrameworkId) -> Option<Caller> {
-        let incarnation = self.state.framework(framework)?.incarnation;
-        Some(Caller {
+    fn caller(&self, framework: FrameworkId) -> Caller {
+        Caller {
             framework,
-            incarnation,
+            incarnation: self
+                .state
+                .framework(framework)
+                .map_or(0, |it| it.incarnation),
             call: 0,
             answered: 0,
-        })
+        }
     }
 
-    /// Changes a framework's claims; `None` if that is refused.
+    /// Changes a framework's claims.
     fn declare(
         &mut self,
         framework: FrameworkId,
         upsert: Vec<Claim>,
         remove: Vec<ClaimId>,
-    ) -> Option<()> {
-        let version = self
-            .state
-            .framework(framework)?
-            .demand_version
-            .saturating_add(1);
+    ) -> Result<(), Rejection> {
+        let version = self.state.framework(framework).map(|it| it.demand_version);
         self.command(Command::UpdateDemand {
-            caller: self.caller(framework)?,
-            version,
+            caller: self.caller(framework),
+            version: version.unwrap_or_default().saturating_add(1),
             upsert,
             remove,
         })
-        .ok()
     }
 
     /// Runs rounds until the cluster settles; false if it does not.
@@ -370,7 +367,7 @@ impl DryRun {
     /// The accept of an offer, or of a bundle.
     fn accepts(&mut self, offers: &[Offer]) -> Option<(Caller, Accept)> {
         let first = offers.first()?;
-        let caller = self.caller(first.framework)?;
+        let caller = self.caller(first.framework);
         let mut launches = Vec::new();
         for offer in offers {
             let claim = self.state.claim(offer.framework, offer.claim.as_ref()?)?;
@@ -507,7 +504,7 @@ impl DryRun {
             },
         };
         // If the role may not declare the claim any more, nothing waits.
-        self.declare(framework, vec![claim], Vec::new());
+        drop(self.declare(framework, vec![claim], Vec::new()));
     }
 }
 

@@ -395,6 +395,7 @@ impl LeaderTerm {
         self.offers.is_deferred(offer)
     }
 
+    #[cfg(test)]
     pub(crate) fn job_order(&self) -> &super::offers::jobs::JobOrder {
         self.offers.jobs()
     }

@@ -7,7 +7,6 @@ use mete_model::{AgentId, RolePath};
 
 use super::indexes::OwnedNodes;
 use super::{Tenancy, View};
-use crate::round::Placement;
 
 impl View {
     /// Whether any role owns nodes or sets more than a weight.
@@ -43,15 +42,6 @@ impl View {
 
     pub(crate) fn is_tainted(&self, agent: AgentId) -> bool {
         self.tainted.contains(&agent)
-    }
-
-    /// Records a placement, if its agent is owned.
-    pub(crate) fn add_tenant(&mut self, placement: &Placement) {
-        if let Some(mut tenancy) = self.tenancies.of_agent.get(&placement.agent).cloned() {
-            let held = tenancy.uncounted.entry(placement.role.clone()).or_default();
-            held.add(&Charge::of(&placement.resources));
-            self.patch_tenancy(placement.agent, Some(tenancy));
-        }
     }
 
     pub(super) fn patch_tenancy(&mut self, id: AgentId, tenancy: Option<Tenancy>) {

@@ -4,9 +4,8 @@
 //! `labels="zone=a,taint/gpu="`, `attributes="memory_gib=40"` of its GPUs), `free` sets what is
 //! free on it, `licences 3` how many there are in the cluster, `role`, `framework`, `claim` and
 //! `refuse` put the rest; `round` runs a round (all of it, or `agents=`, `claims=`, `frameworks=`)
-//! and books what it placed as offers, `answer` returns all offers of a framework, `preview` shows
-//! what a new claim (written as for `claim`) would get and changes nothing, `explain` shows one
-//! claim against all agents.
+//! and books what it placed as offers, `answer` returns all offers of a framework, `explain` shows
+//! one claim against all agents.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -17,7 +16,7 @@ use std::fmt::Write as _;
 use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 use mete_allocator::{
     AgentView, Change, ClaimView, CountedView, Dirty, FrameworkView, Limits, Placement,
-    RefusalView, RoleView, Round, Site, View, allocate, explain, preview, reference,
+    RefusalView, RoleView, Round, Site, View, allocate, explain, reference,
 };
 use mete_model::quota::{Charge, CountedName};
 use mete_model::{
@@ -255,24 +254,6 @@ impl Script {
         Ok((framework, id, claim))
     }
 
-    /// What a new claim would get. Changes nothing.
-    fn preview(&self, args: ArgumentConsumer<'_>) -> Output {
-        let (framework, id, claim) = self.claim(args)?;
-        let before = self.view.audit();
-        let mut text = String::new();
-        for preview in preview(self.view.clone(), framework, vec![(id, claim)]) {
-            for (agent, tasks) in &preview.placed {
-                let _ = writeln!(text, "{tasks} on {}", Self::name(&self.agents, agent));
-            }
-            text += &self.show(&Round {
-                waiting: preview.waiting.into_iter().collect(),
-                ..Round::default()
-            });
-        }
-        assert_eq!(self.view.audit(), before);
-        Ok(text)
-    }
-
     /// `f c a1=2 a2=1`
     fn put_members(&mut self, mut args: ArgumentConsumer<'_>) -> Output {
         let framework = self.framework(args.next_pos().ok_or("whose?")?)?;
@@ -487,7 +468,6 @@ impl Runner for Script {
             "round" => self.round(args),
             "answer" => self.answer(args),
             "explain" => self.explain(args),
-            "preview" => self.preview(args),
             "role" => {
                 let role = RolePath::new(args.next_pos().ok_or("which role?")?)?;
                 let weight_milli = number(&mut args, "weight", 1000)?;

@@ -23,6 +23,7 @@ use crate::admin::reason_text::tasks;
 use crate::admin::rows::framework_name;
 use crate::admin::what_if::WhatIf;
 use crate::handle::Handle;
+use crate::leader::LeaderTerm;
 use crate::leader::numbers::ByRole;
 use crate::leader::offers::reasons::Record;
 use crate::preemption_text;
@@ -40,7 +41,7 @@ const MAX_EARLIER_REASONS: usize = 3;
 const PLANNING_DELAY: Span = Span::seconds(3);
 
 /// The leader's in-memory details of a claim.
-struct ClaimDetails {
+pub(in crate::admin) struct ClaimDetails {
     record: Option<Record>,
     earlier: Vec<Record>,
     offered: u32,
@@ -63,7 +64,7 @@ struct ClaimDetails {
     /// The claim's backfill reservation, unless the claim ahead may take that capacity.
     shadow: Option<Reservation>,
     /// The preemption that the leader is about to begin for it.
-    forecast: Option<Finding>,
+    pub forecast: Option<Finding>,
     /// Why some nodes get no new tasks.
     unavailable: Vec<wire::Reason>,
 }
@@ -77,6 +78,97 @@ impl ClaimDetails {
             (None, None) => (Code::NotDecided, None),
         }
     }
+
+    /// Whether preemption could start the claim's tasks.
+    pub(in crate::admin) fn may_preempt(&self) -> bool {
+        preemption::may_resolve(self.reason().0)
+    }
+
+    /// The first reason of the claim's explanation, and what would help.
+    pub(in crate::admin) fn main_reason(self, state: &State, record: &ClaimRecord) -> Finding {
+        let answer = build_response(
+            (state, state.clock()),
+            record,
+            String::new(),
+            Some(self),
+            true,
+        );
+        let reason = answer.reasons.into_iter().next().unwrap_or_default();
+        (
+            wire::Reason {
+                since_ms: 0,
+                ..reason
+            },
+            answer.helps,
+        )
+    }
+
+    /// With `nodes`, every node is checked even if the last round's reason says enough.
+    pub(in crate::admin) fn of(
+        leader: &LeaderTerm,
+        (state, now): (&State, Timestamp),
+        framework: FrameworkId,
+        claim: &ClaimId,
+        nodes: bool,
+    ) -> Self {
+        let (view, record) = (
+            leader.view(),
+            leader.reasons().get(framework, claim).cloned(),
+        );
+        let concerns_gpus = !view.placement().keep_per_gpu.is_zero()
+            || view
+                .claim(framework, claim)
+                .is_some_and(|it| wanted_gpus(&it.shape) > 0);
+        let needs_nodes = |it: &Record| constraints::may_cause(it.reason, it.short.as_ref());
+        let gpu_room =
+            concerns_gpus.then(|| constraints::gpu_room(&explain(view, framework, claim)?));
+        let explanation = (nodes || record.as_ref().is_none_or(needs_nodes))
+            .then(|| explain(view, framework, claim))
+            .flatten();
+        let code = record.as_ref().map_or(Code::NotDecided, |it| it.reason);
+        let competes = |other: &ClaimId| {
+            let record = leader.reasons().get(framework, other);
+            record.is_some_and(|it| waits_for_capacity(it.reason) || it.reason == Code::Offered)
+        };
+        let ahead = waits_for_capacity(code)
+            .then(|| ahead(view, framework, claim, competes))
+            .flatten();
+        let is_overtaken = ahead
+            .as_ref()
+            .is_some_and(|it| view.reservation(framework, it).is_none());
+        Self {
+            gpu_room: gpu_room.flatten(),
+            unavailable: (state.claim(framework, claim))
+                .filter(|_| code == Code::NoAgents || explanation.is_some())
+                .map(|it| unavailable_nodes(state, leader, &it.claim, now))
+                .unwrap_or_default(),
+            numbers: quota::numbers(state, leader, code),
+            earlier: leader
+                .reasons()
+                .earlier(framework, claim)
+                .take(MAX_EARLIER_REASONS)
+                .cloned()
+                .collect(),
+            position: view.position(framework, claim),
+            ahead,
+            protected: (record.as_ref().and_then(|it| it.behind.clone()))
+                .filter(|it| view.holds_back_while_running(it))
+                .map(|it| it.1),
+            role_ahead: waits_for_capacity(code)
+                .then(|| role_ahead(view, framework, claim).map(|(role, why)| (role.clone(), why)))
+                .flatten(),
+            shadow: view
+                .reservation(framework, claim)
+                .filter(|_| !is_overtaken)
+                .cloned(),
+            offered: leader.book().slots_of(framework, claim),
+            connected: leader.framework_is_connected(framework),
+            stop_reason: None,
+            record,
+            explanation,
+            forecast: None,
+        }
+    }
 }
 
 /// Whether a claim with this reason can use capacity as soon as it is freed.
@@ -85,86 +177,6 @@ fn waits_for_capacity(code: Code) -> bool {
         code,
         Code::NoCapacity | Code::NoShape | Code::FairWait | Code::QuotaBorrowExhausted
     )
-}
-
-async fn details(
-    handle: &Handle,
-    framework: FrameworkId,
-    claim: ClaimId,
-    nodes: bool,
-) -> Result<Option<ClaimDetails>, ReadError> {
-    let details = handle.read(move |master| {
-        let leader = master.leader()?;
-        let record = leader.reasons().get(framework, &claim).cloned();
-        // This scans every agent, so do it only on request or if the record is insufficient.
-        let concerns_gpus = !leader.view().placement().keep_per_gpu.is_zero()
-            || leader
-                .view()
-                .claim(framework, &claim)
-                .is_some_and(|it| wanted_gpus(&it.shape) > 0);
-        let needs_nodes = |it: &Record| constraints::may_cause(it.reason, it.short.as_ref());
-        let gpu_room = concerns_gpus
-            .then(|| constraints::gpu_room(&explain(leader.view(), framework, &claim)?));
-        let explanation = (nodes || record.as_ref().is_none_or(needs_nodes))
-            .then(|| explain(leader.view(), framework, &claim))
-            .flatten();
-        let code = record.as_ref().map_or(Code::NotDecided, |it| it.reason);
-        let now = master.now().at;
-        let view = leader.view();
-        let competes = |other: &ClaimId| {
-            let record = leader.reasons().get(framework, other);
-            record.is_some_and(|it| waits_for_capacity(it.reason) || it.reason == Code::Offered)
-        };
-        let ahead = waits_for_capacity(code)
-            .then(|| ahead(view, framework, &claim, competes))
-            .flatten();
-        let is_overtaken = ahead
-            .as_ref()
-            .is_some_and(|it| view.reservation(framework, it).is_none());
-        Some(ClaimDetails {
-            gpu_room: gpu_room.flatten(),
-            unavailable: if code == Code::NoAgents || explanation.is_some() {
-                master
-                    .read_state(|state| {
-                        let claim = &state.claim(framework, &claim)?.claim;
-                        Some(unavailable_nodes(state, leader, claim, now))
-                    })
-                    .unwrap_or_default()
-            } else {
-                Vec::new()
-            },
-            numbers: master.read_state(|state| quota::numbers(state, leader, code)),
-            earlier: leader
-                .reasons()
-                .earlier(framework, &claim)
-                .take(MAX_EARLIER_REASONS)
-                .cloned()
-                .collect(),
-            position: view.position(framework, &claim),
-            ahead,
-            protected: (record.as_ref().and_then(|it| it.behind.clone()))
-                .filter(|it| view.holds_back_while_running(it))
-                .map(|it| it.1),
-            role_ahead: waits_for_capacity(code)
-                .then(|| role_ahead(view, framework, &claim).map(|(role, why)| (role.clone(), why)))
-                .flatten(),
-            shadow: view
-                .reservation(framework, &claim)
-                .filter(|_| !is_overtaken)
-                .cloned(),
-            offered: leader.book().slots_of(framework, &claim),
-            connected: leader.framework_is_connected(framework),
-            stop_reason: if leader.are_offers_stopped() {
-                master.state_warnings().into_iter().next()
-            } else {
-                None
-            },
-            record,
-            explanation,
-            forecast: None,
-        })
-    });
-    Ok(details.await?)
 }
 
 /// Explains one claim.
@@ -193,10 +205,20 @@ async fn waiting(
     claim: ClaimId,
     nodes: bool,
 ) -> Result<wire::ExplainResponse, ReadError> {
-    let mut details = details(handle, framework, claim.clone(), nodes).await?;
+    let id = claim.clone();
+    let details = handle.read(move |master| {
+        let (leader, now) = (master.leader()?, master.now().at);
+        let mut details = master
+            .read_state(|state| ClaimDetails::of(leader, (state, now), framework, &id, nodes));
+        if leader.are_offers_stopped() {
+            details.stop_reason = master.state_warnings().into_iter().next();
+        }
+        Some(details)
+    });
+    let mut details = details.await?;
     let now = present(handle).await?;
     if let Some(details) = &mut details
-        && preemption::may_resolve(details.reason().0)
+        && details.may_preempt()
         && (details.record.as_ref()).is_none_or(|it| now.since(it.since) < PLANNING_DELAY)
     {
         details.forecast = what_if.next_preemption(framework, &claim).await;
@@ -335,10 +357,10 @@ fn build_response(
     let mut reasons: Vec<wire::Reason> = stop_reason.collect();
     // The last round's reason may be older than the tickets.
     let tickets = state.tickets_of_claim(record.framework, &record.claim.id);
-    let mut findings = preemption::in_progress((state, now), tickets);
-    if findings.is_empty() {
-        findings.extend(details.forecast.clone());
-    }
+    let findings = match details.forecast.clone() {
+        Some(forecast) => vec![forecast],
+        None => preemption::in_progress((state, now), tickets),
+    };
     let (mut advice, preempts) = (
         Vec::new(),
         !findings.is_empty() && preemption::may_resolve(code),

@@ -139,11 +139,11 @@ impl StartForecast {
             }
             let (upsert, remove) = self.queue.take_changes(&run.state, run.now.at);
             if !remove.is_empty() {
-                run.declare(self.framework, Vec::new(), remove);
+                drop(run.declare(self.framework, Vec::new(), remove));
                 run.lead();
             }
             for claim in upsert {
-                run.declare(self.framework, vec![claim], Vec::new());
+                drop(run.declare(self.framework, vec![claim], Vec::new()));
             }
 
             if self.dry_run.state.revision() == before {
@@ -193,7 +193,7 @@ impl StartForecast {
             .run(framework, &id)
             .map(|it| (it.sequence, it.claim.clone()))?;
         run.command(Command::Acknowledge {
-            caller: run.caller(framework)?,
+            caller: run.caller(framework),
             items: vec![(id, sequence)],
         })
         .ok()?;
@@ -204,6 +204,7 @@ impl StartForecast {
             Vec::new(),
             vec![claim.filter(|it| is_done && !preempted.contains_key(&(framework, it.clone())))?],
         )
+        .ok()
     }
 
     fn launch(&mut self, offers: &[Offer]) -> Option<()> {
@@ -249,7 +250,8 @@ impl StartForecast {
                 framework,
                 upsert,
                 withdrawn.into_iter().map(|it| it.id).collect(),
-            );
+            )
+            .ok()?;
         }
         Some(())
     }

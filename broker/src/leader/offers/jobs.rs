@@ -2,15 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use mete_allocator::ClaimView;
 use mete_common::image_name::ImageName;
-use mete_model::policy::CapExcess;
-use mete_model::{Claim, ClaimId, ClaimTerms, FrameworkId, Span, Terms, Timestamp};
+use mete_model::{ClaimId, ClaimTerms, FrameworkId, Span, Terms, Timestamp};
 use mete_state::State;
 
 use super::book::OfferBook;
-use super::calendar::{Restriction, Restrictions};
-use super::caps::{Budget, CappedClaims, Request};
+use super::calendar::Restrictions;
+use super::caps::CappedClaims;
 use super::reasons::Reasons;
 use super::users::UserRanks;
 use super::view::Stale;
@@ -148,44 +146,6 @@ impl JobOrder {
         if !stale.roles.is_empty() || !stale.agents().is_empty() {
             self.caps.guarantees_changed();
         }
-    }
-
-    /// A new claim as the allocator would see it, and the cap that would hold back its other tasks.
-    pub(crate) fn forecast(
-        &self,
-        state: &State,
-        (framework, claim): (FrameworkId, &Claim),
-        (submitted, now): (Timestamp, Timestamp),
-    ) -> (ClaimView, Option<CapExcess>) {
-        let terms = state.terms_of(framework, claim);
-        let request = Request::of(state, framework, (claim, &terms));
-        let allowance =
-            request.map(|it| Budget::new(&self.caps, state).allowance(&it, None, (0, claim.count)));
-        let mut confined = (*terms.with_job(None)).clone();
-        confined
-            .constraints
-            .nodes
-            .extend(allowance.iter().flat_map(|it| it.node_constraints(state)));
-        let view = ClaimView {
-            role: claim.role.clone(),
-            shape: claim.shape.clone(),
-            remaining: allowance.as_ref().map_or(claim.count, |it| it.tasks),
-            rank: self.ranks.forecast(state, (claim, &terms), submitted),
-            priority: claim.priority,
-            submitted: submitted.0,
-            lasts: claim.expected_runtime,
-            terms: Restriction::of(state, claim, &terms, now).apply(Terms::new(confined)),
-        };
-        let mut excess = allowance.and_then(|it| it.excess.or(it.confined_by));
-        if let Some(excess) = &mut excess {
-            // The tasks that start count before the one that waits.
-            let mut starting = excess.wanted.saturating_mul(view.remaining.into());
-            if state.is_distinct(&excess.measure) {
-                starting = starting.min(excess.limit.saturating_sub(excess.used));
-            }
-            excess.used = excess.used.saturating_add(starting);
-        }
-        (view, excess)
     }
 
     /// A claim's effective terms as the allocator needs them. Its job is left out, so that equal

@@ -94,7 +94,7 @@ impl Offers {
         self.cache.view_mut().set_offer_room(room);
     }
 
-    /// Notes the full windows. Forecasts that copy the view must not see them.
+    /// Notes the full windows. Explanations, which read the view between rounds, must not see them.
     pub(super) fn end_throttled_round(&mut self, state: &State) {
         let room = self.offer_room(state).into_iter();
         self.throttle.full = room.filter(|it| it.1 == 0).map(|it| it.0).collect();

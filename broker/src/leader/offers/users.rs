@@ -122,33 +122,6 @@ impl UserRanks {
         }
     }
 
-    /// The rank that a new claim would have among the present ones.
-    pub(crate) fn forecast(
-        &self,
-        state: &State,
-        (claim, terms): (&Claim, &Terms),
-        now: Timestamp,
-    ) -> QueueRank {
-        let Some(Waiting {
-            role,
-            group,
-            mut rank,
-        }) = Waiting::of(state, claim, terms)
-        else {
-            return QueueRank::default();
-        };
-        if let Some((queue, key)) = self.roles.get(&role).zip(group) {
-            let known = queue.groups.get(&key).map(|it| it.level);
-            let level = known.unwrap_or_else(|| level_of(state, &role, &key, now));
-            rank.usage = if level < queue.lowest {
-                -1
-            } else {
-                rank_of(level, queue.lowest)
-            };
-        }
-        rank
-    }
-
     /// Sets or removes a waiting claim, given with its effective terms.
     pub(crate) fn set(
         &mut self,

@@ -66,7 +66,7 @@ impl Cluster {
         let request = wire::PreviewRequest {
             framework: "owner".to_owned(),
             claims: vec![write_claim(&claim)],
-            skip_preemption: false,
+            ..Default::default()
         };
         let call = async |handle| WhatIf::new(handle).preview(request).await;
         let preview = serve(&mut self.world, call).await.unwrap().claims.remove(0);

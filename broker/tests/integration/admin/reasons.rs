@@ -198,7 +198,7 @@ async fn preview_forecasts_without_changes() {
         let request = explain::PreviewRequest {
             framework: framework.to_owned(),
             claims,
-            skip_preemption: false,
+            ..Default::default()
         };
         let channel = master.channel.clone();
         async move {
@@ -227,6 +227,24 @@ async fn preview_forecasts_without_changes() {
     assert!(response.claims[2].reason.is_none(), "nothing of it waits");
     let none = master.all(admin::Kind::Claim).await;
     assert!(none.is_empty(), "nothing was declared: {none:?}");
+
+    // More tasks than one round offers.
+    let many = preview("batch", vec![claim("many", "ml", 10, 500)]).await;
+    let many = many.unwrap().claims.remove(0);
+    assert_eq!((many.starting, many.nodes[0].tasks), (400, 400));
+    assert_eq!(many.reason.unwrap().code, "NO_CAPACITY");
+
+    for (cpu_milli, forecasts) in [(4000, 0), (4001, 1)] {
+        let request = explain::PreviewRequest {
+            framework: "batch".to_owned(),
+            claims: vec![claim("c", "ml", cpu_milli, 1)],
+            only_if_doubtful: true,
+            ..Default::default()
+        };
+        let mut client = ExplainServiceClient::new(master.channel.clone());
+        let response = client.preview(request).await.unwrap().into_inner();
+        assert_eq!(response.claims.len(), forecasts);
+    }
 
     let by_id = preview(&header.framework_id, claims()).await.unwrap();
     assert_eq!(by_id.claims, response.claims);

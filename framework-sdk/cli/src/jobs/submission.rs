@@ -18,16 +18,18 @@ use crate::jobs::watch::RETRY_INTERVAL;
 /// Programs search for Slurm's text.
 const SLURM_BUSY: &str = "error: Slurm temporarily unable to accept job, sleeping and retrying";
 
-/// Asks the leader whether and where the job's claim would start.
+/// Asks the leader whether and where the job's claim would start. With `only_if_doubtful`, a job
+/// that plainly fits a node gets no forecast.
 pub async fn forecast(
     client: &Client,
     answer: &SubmitResponse,
-    skip_preemption: bool,
+    only_if_doubtful: bool,
 ) -> Outcome<PreviewResponse> {
     let request = PreviewRequest {
         framework: answer.framework_id.clone(),
         claims: answer.claim.iter().cloned().collect(),
-        skip_preemption,
+        skip_preemption: only_if_doubtful,
+        only_if_doubtful,
     };
     let call = |channel| async { explain(channel).preview(request.clone()).await };
     client.cluster.read(call).await

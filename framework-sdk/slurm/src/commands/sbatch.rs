@@ -190,7 +190,7 @@ async fn send(client: &Client, mut spec: JobSpec, dry_run: bool) -> Outcome<Subm
 /// A dry run that fails if the job can never start. The framework itself checks only the nodes.
 async fn trial(client: &Client, spec: JobSpec) -> Outcome<(SubmitResponse, ClaimPreview)> {
     let answer = Box::pin(send(client, spec, true)).await?;
-    let preview = submission::forecast(client, &answer, true)
+    let preview = submission::forecast(client, &answer, !client.globals.dry_run)
         .await?
         .claims
         .pop()

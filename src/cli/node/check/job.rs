@@ -186,7 +186,7 @@ impl<'a> Runner<'a> {
             ),
             false => error.into(),
         })?;
-        let preview = forecast(self.client, &trial, true).await?.claims.pop();
+        let preview = forecast(self.client, &trial, false).await?.claims.pop();
         match preview.unwrap_or_default() {
             it if it.outlook() == Outlook::Never => Err(Verdict::failed(
                 "the node could not run the job even if it were empty",
