@@ -63,12 +63,9 @@ impl LeaderContact {
         self.advance(hello)
     }
 
-    /// Records that the leader acknowledged the heartbeat `progress`; older leaders send `None`.
-    /// Returns the contact time if it advanced.
-    pub fn acknowledged(&mut self, progress: Option<u64>, now: BootTime) -> Option<BootTime> {
-        let Some(progress) = progress else {
-            return self.advance(now);
-        };
+    /// Records that the leader acknowledged the heartbeat `progress`. Returns the contact time if it
+    /// advanced.
+    pub fn acknowledged(&mut self, progress: u64) -> Option<BootTime> {
         let mut sent = None;
         while let Some((_, at)) = self.beacons.pop_front_if(|(next, _)| *next <= progress) {
             sent = Some(at);
@@ -105,15 +102,9 @@ mod tests {
         contact.beacon_sent(3, BootTime(500));
 
         // A delayed acknowledgement proves only that the first heartbeat arrived.
-        assert_eq!(
-            contact.acknowledged(Some(1), BootTime(9000)),
-            Some(BootTime(300))
-        );
-        assert_eq!(contact.acknowledged(Some(1), BootTime(9001)), None);
-        assert_eq!(
-            contact.acknowledged(Some(3), BootTime(9002)),
-            Some(BootTime(500))
-        );
+        assert_eq!(contact.acknowledged(1), Some(BootTime(300)));
+        assert_eq!(contact.acknowledged(1), None);
+        assert_eq!(contact.acknowledged(3), Some(BootTime(500)));
         assert_eq!(contact.silence(BootTime(9002)), Span(8502));
     }
 
@@ -123,15 +114,9 @@ mod tests {
         contact.hello_sent(BootTime(10));
         contact.beacon_sent(7, BootTime(20));
         contact.hello_sent(BootTime(30));
-        assert_eq!(contact.acknowledged(Some(7), BootTime(40)), None);
-        assert_eq!(contact.acknowledged(Some(0), BootTime(41)), None);
+        assert_eq!(contact.acknowledged(7), None);
+        assert_eq!(contact.acknowledged(0), None);
         assert_eq!(contact.welcomed(), Some(BootTime(30)));
-    }
-
-    #[test]
-    fn older_master_counts_from_now() {
-        let mut contact = LeaderContact::new(BootTime(0));
-        assert_eq!(contact.acknowledged(None, BootTime(70)), Some(BootTime(70)));
     }
 
     #[test]
@@ -141,9 +126,6 @@ mod tests {
             contact.beacon_sent(progress, BootTime(progress));
         }
         assert_eq!(contact.beacons.len(), MAX_UNACKNOWLEDGED);
-        assert_eq!(
-            contact.acknowledged(Some(999), BootTime(2000)),
-            Some(BootTime(999))
-        );
+        assert_eq!(contact.acknowledged(999), Some(BootTime(999)));
     }
 }

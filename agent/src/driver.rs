@@ -243,7 +243,7 @@ fn take<H: Host>(
             let _gone = answer.send(hello);
         }
         FromLink::Heartbeat(progress) => {
-            if let Some(at) = contact.acknowledged(progress, host.boot_time()) {
+            if let Some(at) = contact.acknowledged(progress) {
                 host.record_contact(at);
             }
         }

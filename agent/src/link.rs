@@ -159,7 +159,7 @@ pub enum FromLink {
     /// Events, in order.
     Events(Vec<Event>),
     /// The leader's heartbeat, with the last agent heartbeat that it acknowledges, if any.
-    Heartbeat(Option<u64>),
+    Heartbeat(u64),
 }
 
 /// A message from the loop to the link.
@@ -602,7 +602,7 @@ fn receive(
             Received::End(End::Retry(failure))
         }
         Some(master_message::Message::Beacon(beacon)) => {
-            Received::Batch(FromLink::Heartbeat(beacon.heard))
+            Received::Batch(FromLink::Heartbeat(beacon.heard()))
         }
         None => Received::Batch(FromLink::Events(Vec::new())),
         Some(other) => Received::Batch(FromLink::Events(wire::incoming(other))),

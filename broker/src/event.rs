@@ -266,7 +266,7 @@ pub struct PeerHealth {
     pub state_broken: bool,
     /// The result of that check, for comparison at the same log index.
     pub checked: Option<StateDigest>,
-    /// Its host's clock. Earlier releases do not report it.
+    /// Its host's clock.
     pub wall: Option<Timestamp>,
 }
 

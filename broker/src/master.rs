@@ -292,6 +292,9 @@ impl Master {
                 Event::Query(query) => (query.0)(self),
                 Event::Stop => self.begin_to_stop(now),
                 Event::Peer(peer) => self.take_peer(peer, now),
+                _ if leader::may_be_held(&event) && self.is_raising_level() => {
+                    self.hold(event, now)
+                }
                 Event::Call { .. } if self.leader.is_some() => {
                     rest.extend(self.intercept_membership_call(event));
                 }
@@ -310,11 +313,29 @@ impl Master {
         }
     }
 
+    /// The first leader of a new cluster, or of an old state, serves nobody until it has logged the
+    /// level that every peer supports. So no other code has to ask for a lower one.
+    fn is_raising_level(&self) -> bool {
+        self.leader.is_some() && self.state.read().level() < mete_state::PREVIOUS_LEVEL
+    }
+
+    /// Handles the queued events. Skips calls whose caller has gone, because another master may have
+    /// replied that nothing was done.
+    fn release_held(&mut self, now: Now) {
+        if self.held.is_empty() || self.is_raising_level() {
+            return;
+        }
+        let is_left =
+            |event: &Event| matches!(event, Event::Call { reply, .. } if reply.is_closed());
+        let held = std::mem::take(&mut self.held).into_iter();
+        let held = held.map(|(_, event, _)| event);
+        let held = held.filter(|event| !is_left(event)).collect();
+        self.take_events(held, now);
+    }
+
     fn on_time(&mut self, now: Now) {
         if let Some(leader) = &mut self.leader {
-            let state = self.state.read();
-            leader.on_time(&state, now);
-            return;
+            leader.on_time(&self.state.read(), now);
         }
         while let Some((until, ..)) = self.held.front()
             && *until <= now.monotonic
@@ -522,6 +543,8 @@ impl Master {
         for (token, revision) in progress.reads {
             leader.read_at(token, revision, &state, now);
         }
+        drop(state);
+        self.release_held(now);
     }
 
     fn notify_observers(&mut self, done: &[(Option<Token>, Box<AppliedCommand>)]) {
@@ -595,22 +618,14 @@ impl Master {
         leader.stop_offers(self.health.stops_offers());
         self.leader = Some(leader);
         self.keep_time();
-        // Handle the queued events. Skip calls whose caller has gone, because another master may
-        // have replied that nothing was done.
-        let is_left =
-            |event: &Event| matches!(event, Event::Call { reply, .. } if reply.is_closed());
-        let held = std::mem::take(&mut self.held).into_iter();
-        let held = held.map(|(_, event, _)| event);
-        let held = held.filter(|event| !is_left(event)).collect();
-        self.take_events(held, now);
+        self.peers.check_now();
+        self.release_held(now);
     }
 
     fn round(&mut self, now: Now) -> bool {
-        let Some(leader) = &mut self.leader else {
-            return false;
-        };
-        let state = self.state.read();
-        leader.round(&state, now)
+        let is_serving = !self.is_raising_level();
+        let leader = self.leader.as_mut().filter(|_| is_serving);
+        leader.is_some_and(|it| it.round(&self.state.read(), now))
     }
 
     /// For a simulation in which nothing fails and no input arrives before `until`: passes over

@@ -374,21 +374,13 @@ pub fn corrections(
     commands.extend(reports.iter().filter_map(record_store_id));
     let members = view.members.voters.iter().chain(&view.members.learners);
     // A member that has not reported its level may run the oldest release that its peers admit.
-    let are_strict = reports
-        .iter()
-        .all(|it| it.level >= mete_state::PREVIOUS_LEVEL);
-    let oldest = if are_strict {
-        mete_state::PREVIOUS_LEVEL
-    } else {
-        0
-    };
     let levels = members.map(|node| {
         let report = reports.iter().find(|report| report.node == *node);
-        report.map_or(oldest, |report| report.level)
+        report.map_or(mete_state::PREVIOUS_LEVEL, |report| report.level)
     });
     let common_level = levels.min().unwrap_or(0);
     if common_level > level {
-        // Raise the level first, because an early request to a new cluster may need it.
+        // Calls to a new cluster wait for this.
         commands.insert(
             0,
             Command::RaiseLevel {

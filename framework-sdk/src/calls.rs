@@ -72,7 +72,7 @@ macro_rules! calls {
 }
 
 // The last column is the call's variant on the call stream. Reads use unary RPCs because their
-// answers are large. So do calls that older masters lack and would not answer on a stream.
+// answers are large. So do two rare calls.
 calls! {
     UpdateDemandRequest => UpdateDemandResponse, update_demand, true, UpdateDemand;
     AcceptRequest => AcceptResponse, accept, true, Accept;

@@ -37,14 +37,13 @@ impl ClusterClock {
         self.accepted.map(|it| it.time_at(now))
     }
 
-    /// Records the time in a message. Older masters send 0.
+    /// Records the time in a message.
     pub(crate) fn observe(&mut self, now_ms: u64, received: Instant) {
         let at = Timestamp(now_ms);
-        let reading = (now_ms > 0).then_some(Reading { at, received });
+        let reading = Some(Reading { at, received });
         let agrees = |it: &Reading| it.time_at(received).0.abs_diff(now_ms) <= TOLERANCE_MS;
         let earlier = self.earlier.take().filter(agrees);
-        if reading.is_none()
-            || self.time_at(received).is_none_or(|it| it < at)
+        if self.time_at(received).is_none_or(|it| it < at)
             || earlier.is_some_and(|it| received.duration_since(it.received) >= CONFIRM_AFTER)
         {
             self.accepted = reading;
@@ -62,19 +61,18 @@ mod tests {
     fn follows_steps_not_delays() {
         let (mut clock, start) = (ClusterClock::default(), Instant::now());
         for (second, sent, expected) in [
-            (0, 100_000, Some(100_000)),
+            (0, 100_000, 100_000),
             // A backlog.
-            (20, 103_000, Some(120_000)),
-            (20, 106_000, Some(120_000)),
+            (20, 103_000, 120_000),
+            (20, 106_000, 120_000),
             // A step forward, and one back.
-            (21, 900_000, Some(900_000)),
-            (24, 124_000, Some(903_000)),
-            (27, 127_000, Some(127_000)),
-            (30, 0, None),
+            (21, 900_000, 900_000),
+            (24, 124_000, 903_000),
+            (27, 127_000, 127_000),
         ] {
             let now = start + Duration::from_secs(second);
             clock.observe(sent, now);
-            assert_eq!(clock.time_at(now), expected.map(Timestamp));
+            assert_eq!(clock.time_at(now), Some(Timestamp(expected)));
         }
     }
 }

@@ -517,7 +517,7 @@ impl Open {
         constraints: &Constraints,
     ) -> std::result::Result<Resources, mete_model::Miss> {
         let suitable = match &self.offer.devices[..] {
-            // Offers for a claim, and those of older masters, do not describe their devices.
+            // Offers for a claim do not describe their devices.
             [] => Cow::Borrowed(&self.left),
             devices => constraints.suitable(&self.left, devices),
         };

@@ -57,7 +57,6 @@ impl Session {
     }
 
     /// Like [`Session::open`], with [`crate::Event::Waiting`] and [`crate::Event::Ownership`] events.
-    /// Older masters send none.
     ///
     /// # Errors
     /// As [`Session::open`].
@@ -159,7 +158,7 @@ impl Session {
     }
 
     /// The cluster's time, as the leader's heartbeats report it. It dates the starts in snapshots,
-    /// and may differ from this host's clock. Older masters do not send it.
+    /// and may differ from this host's clock.
     #[must_use]
     pub fn cluster_time(&self) -> Option<mete_model::Timestamp> {
         self.core.view().clock.time_at(tokio::time::Instant::now())

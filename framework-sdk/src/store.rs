@@ -184,21 +184,21 @@ impl Store {
         self.list_pages(prefix.into(), true).await
     }
 
-    /// How full the store is. `None` until all masters are upgraded; their limit is 64 MiB.
+    /// How full the store is.
     ///
     /// # Errors
     /// As [`Store::get`].
-    pub async fn usage(&self) -> Result<Option<Usage>> {
+    pub async fn usage(&self) -> Result<Usage> {
         let request = fw::StoreListRequest {
             page_size: 1,
             keys_only: true,
             ..fw::StoreListRequest::default()
         };
         let answer = invoke(&self.core, request).await?;
-        Ok((answer.limit_bytes > 0).then_some(Usage {
+        Ok(Usage {
             used_bytes: answer.used_bytes,
             limit_bytes: answer.limit_bytes,
-        }))
+        })
     }
 
     async fn list_pages(&self, prefix: Vec<u8>, keys_only: bool) -> Result<Vec<Record>> {

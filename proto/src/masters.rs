@@ -80,7 +80,7 @@ impl Masters {
         None
     }
 
-    /// Adopts the leader's list of masters, which older releases leave empty. Returns the new list
+    /// Adopts the leader's list of masters, unless it is empty. Returns the new list
     /// if it changed. Known masters keep their order, so an unresponsive one stays at the back.
     pub fn learn(&mut self, listed: &[String]) -> Option<&[String]> {
         let mut known: Vec<String> = Vec::new();

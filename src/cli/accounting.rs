@@ -80,8 +80,8 @@ view! {
         idle_gpu_hours: f64,
         partition: Option<String>,
         qos: Option<String>,
-        billed_hours: Option<f64> = report.has_billing.then_some(row.billed_hours),
-        budget_hours: Option<f64> = report.has_billing.then_some(row.budget_hours),
+        billed_hours: f64 = row.billed_hours,
+        budget_hours: f64 = row.budget_hours,
     }
     struct UsageRetentionView as "UsageRetention" {
         name: String, retention_ms: u64, kept_since: Time, dry_run: bool
@@ -109,14 +109,7 @@ async fn fetch(client: &Client, request: &GetUsageRequest) -> Outcome<GetUsageRe
         let mut service = AccountingServiceClient::new(channel);
         service.get_usage(request.clone()).await
     };
-    client.cluster.read(call).await.map_err(|error| {
-        // A master that lacks the service sends no message.
-        if error.is(Code::Unsupported) && error.message.is_empty() {
-            let message = "a master runs a release without accounting; upgrade all masters first";
-            return CliError::new(Code::Unsupported, message);
-        }
-        error
-    })
+    client.cluster.read(call).await
 }
 
 async fn report(client: &Client, flags: Report) -> Outcome {
@@ -168,10 +161,8 @@ async fn report(client: &Client, flags: Report) -> Outcome {
             format!("{:.3}", row.memory_gib_hours)
         })
         .column("GPU HOURS", |row| format!("{:.3}", row.gpu_hours))
-        .column("IDLE GPU HOURS", |row| format!("{:.3}", row.idle_gpu_hours));
-    if report.has_billing {
-        table = table.column("BILLED HOURS", |row| format!("{:.3}", row.billed_hours));
-    }
+        .column("IDLE GPU HOURS", |row| format!("{:.3}", row.idle_gpu_hours))
+        .column("BILLED HOURS", |row| format!("{:.3}", row.billed_hours));
     let mut listing = table.footer(footer).finish(None);
     listing.warnings = warnings(&request, &report);
     listing.print(&client.style)

@@ -76,7 +76,7 @@ pub(crate) struct Plan {
     pub(crate) frameworks: usize,
     /// How long faults are injected.
     pub(crate) fault_duration: Time,
-    /// Masters per thousand that start with an older release.
+    /// Masters per thousand that start with the previous release.
     pub(crate) old_release: u64,
     /// Snapshot transfers per thousand that fail.
     pub(crate) transfer_failures: u64,

@@ -28,7 +28,7 @@ pub(crate) async fn get(handle: &Handle) -> Result<GetCalendarResponse, ReadErro
         entries,
         windows,
         now_ms: now.0,
-        supports_guests: state.level() >= mete_state::SITE_LEVEL,
+        supports_guests: true,
     })
 }
 

@@ -9,7 +9,7 @@ use mete_proto::convert::{At, Faults, read_agent, read_role, read_run_ref, read_
 use mete_proto::explain::v1 as wire;
 use mete_proto::types::v1::RunRef;
 use mete_state::limits::EVICTION_GRACE;
-use mete_state::{OpenTicket, PlacePlan, QuotaKinds, Run, SCHEDULER_LEVEL, State};
+use mete_state::{OpenTicket, PlacePlan, QuotaKinds, Run, State};
 
 use super::{ReadError, list};
 use crate::handle::Handle;
@@ -123,10 +123,6 @@ pub(crate) async fn ticket(
     };
     let answer = check(handle, request).await?;
     let (now, state) = (handle.read(|it| it.now().at).await?, handle.state());
-    if state.level() < SCHEDULER_LEVEL {
-        let why = "tickets for conflicts need a newer release on every master";
-        return Err(ReadError::refused(Code::Unsupported, why));
-    }
     if answer.allowed != [true] {
         let why = format!("the guarantee of {path} does not entitle it to these victims");
         return Err(ReadError::refused(Code::Conflict, why));

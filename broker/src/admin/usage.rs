@@ -17,7 +17,7 @@ const GIB: f64 = 1_073_741_824.0;
 /// Reports usage up to the leader's current time.
 ///
 /// # Errors
-/// `INVALID`; `NOT_LEADER`; `UNSUPPORTED` while a master runs an older release.
+/// `INVALID`; `NOT_LEADER`.
 pub async fn report(
     handle: &Handle,
     request: &wire::GetUsageRequest,
@@ -36,9 +36,7 @@ pub async fn report(
     let now = handle.read(|master| master.now().at).await?;
     let state = handle.current_copy().await?;
     let report = state.usage(since..until, now).ok_or_else(|| {
-        let detail = "usage is recorded once every master runs a release that supports \
-                      accounting; upgrade the others first";
-        ReadError::refused(Code::Unsupported, detail)
+        ReadError::refused(Code::NoLeader, "the leader has not begun to record usage")
     })?;
 
     let mut groups = BTreeMap::<_, (Amounts, u64)>::new();
@@ -78,7 +76,7 @@ pub async fn report(
             .collect(),
         total: Some(row([""; 4], total)),
         gap,
-        has_billing: state.level() >= mete_state::SITE_LEVEL,
+        has_billing: true,
     })
 }
 

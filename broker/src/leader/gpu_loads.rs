@@ -8,7 +8,7 @@ use mete_model::{AgentId, DeviceId, Span};
 use mete_proto::node::v1::DeviceLoad;
 use mete_state::accounting::Account;
 use mete_state::limits::ITEMS_OF_A_CALL;
-use mete_state::{Command, GPU_LEVEL, State};
+use mete_state::{Command, State};
 
 use crate::event::Monotonic;
 
@@ -57,7 +57,7 @@ impl GpuLoads {
         now: Monotonic,
     ) {
         let previous = self.reports.0.insert(agent, (now, loads.into()));
-        let Some((before, _)) = previous.filter(|_| state.level() >= GPU_LEVEL) else {
+        let Some((before, _)) = previous else {
             return;
         };
         for run in state.runs_on(agent) {

@@ -121,12 +121,8 @@ pub(crate) fn dry_run_verdict(state: &State, command: &Command) -> Verdict {
     }
 }
 
-/// A cordon needs a paired agent, and masters that all know to leave its pods running.
+/// A cordon needs a paired agent.
 fn check_cordon(state: &State, agent: mete_model::AgentId) -> Result<(), Refusal> {
-    if state.level() < mete_state::KUBELET_LEVEL {
-        let detail = "cordons need all masters to run this release; finish the upgrade";
-        return Err(Refusal::new(Code::Unsupported, detail));
-    }
     let inventory = state.agent(agent).map(|it| &it.inventory);
     if !inventory.is_some_and(|it| it.labels.contains_key(mete_proto::kubelet::NODE_LABEL)) {
         let detail = "the node is not paired with a kubelet; use mete node drain";

@@ -99,6 +99,11 @@ pub(super) struct Peers {
 }
 
 impl Peers {
+    /// Makes the next iteration check the membership.
+    pub(super) fn check_now(&mut self) {
+        self.next_check = Monotonic::default();
+    }
+
     pub(super) fn new(outlet: Box<dyn Outlet>, timeouts: PeerTimeouts) -> Self {
         Self {
             outlet,

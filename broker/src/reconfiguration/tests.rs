@@ -244,14 +244,8 @@ fn corrections_update_addresses_and_level() {
         set(1, "m1:7443", Some(DesiredMembership::Voter)),
     ];
     assert_eq!(corrections(&cluster, &reports, 3), expected);
-    // A member without a report prevents raising the level.
-    let quiet = [report(3, "m3:7443", 4), report(1, "", 6)];
-    assert_eq!(corrections(&cluster, &quiet, 3), []);
-    // But it can join today's masters only with the previous release.
-    let quiet = quiet.map(|it| MemberReport {
-        level: mete_state::LEVEL,
-        ..it
-    });
+    // A member without a report may run the previous release.
+    let quiet = [report(3, "m3:7443", 99), report(1, "", 99)];
     let level = mete_state::PREVIOUS_LEVEL;
     assert_eq!(
         corrections(&cluster, &quiet, 0),

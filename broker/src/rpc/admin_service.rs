@@ -16,7 +16,7 @@ use mete_proto::convert::{
 use mete_proto::types::v1::{CalendarChange, RoleChange, RootQuota};
 use mete_state::DesiredMembership::{Learner, Leaving, Voter};
 use mete_state::command::{AddMaster, SetMaster};
-use mete_state::{ChangeRoles, Command, Drain, OPERATOR_LEVEL, Verdict};
+use mete_state::{ChangeRoles, Command, Drain, Verdict};
 use tonic::{Request, Response, Status};
 
 use super::feed_stream::{Answers, SendError, Sink, current_stream};
@@ -400,9 +400,7 @@ impl AdminService for Admin {
             Some((suppress?, revive?))
         })?;
         let framework = object::framework(&self.handle, "framework", &request.framework)?;
-        let persists = !request.until_restart
-            && !suppress.is_empty()
-            && self.handle.state().level() >= OPERATOR_LEVEL;
+        let persists = !request.until_restart && !suppress.is_empty();
         let command = Command::SuppressByOperator {
             framework,
             suppress,

@@ -219,12 +219,10 @@ pub(super) fn record_list(
 ) -> wire::StoreListResponse {
     let mut page = wire::StoreListResponse {
         revision: state.revision(),
+        used_bytes: state.store_bytes(framework),
+        limit_bytes: state.store_limit(framework),
         ..wire::StoreListResponse::default()
     };
-    if state.level() >= mete_state::LARGE_QUEUE_LEVEL {
-        page.used_bytes = state.store_bytes(framework);
-        page.limit_bytes = state.store_limit(framework);
-    }
     let mut bytes: usize = 0;
     for record in state.store_list(framework, prefix, after) {
         if page.items.len() >= size || bytes >= PAGE_BYTES {

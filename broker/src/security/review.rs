@@ -81,8 +81,7 @@ fn not_enrolled(state: &State, subject: &Subject, identity: &str) -> Denial {
         && state.agent_of_node(name).is_none()
         && state.agents().any(|it| it.node_name == *name)
     {
-        // The agent kills its tasks, which their frameworks have replaced. Older agents recognize
-        // the code at the end of the message.
+        // The agent kills its tasks, which their frameworks have replaced.
         return Denial {
             cause: ErrorCause::NodeRemoved,
             message: format!("{problem} ({})", Code::GoneByOperator),

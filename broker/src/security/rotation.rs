@@ -15,7 +15,7 @@ use mete_client::security::wire::{
 };
 use mete_model::Code;
 use mete_state::access::AccessWrite;
-use mete_state::{AgentCondition, DesiredMembership, Master, RECOVERY_LEVEL, State};
+use mete_state::{AgentCondition, DesiredMembership, Master, State};
 use prost::Message as _;
 
 use super::records::{self, AUTHORITY, ROTATION, TOKENS, member_key, put, token_key};
@@ -72,10 +72,6 @@ pub(crate) async fn start(
 }
 
 fn check_start(state: &State) -> Result<Rotation, Refusal> {
-    if state.level() < RECOVERY_LEVEL {
-        let detail = "rotating the CA needs all masters to run this release";
-        return Err(Refusal::new(Code::Unsupported, detail));
-    }
     if state
         .masters()
         .any(|it| it.membership == DesiredMembership::Leaving || it.replaces != 0)

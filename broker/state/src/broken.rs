@@ -39,12 +39,16 @@ pub fn try_levels(trial: Trial) {
     TRIAL.set(trial);
 }
 
-/// From level 1 on, a framework counts as disconnected one millisecond later.
+/// At the newest level, a framework counts as disconnected one millisecond later.
 pub(crate) fn away_since(level: u32, at: Timestamp) -> Timestamp {
     let level = match TRIAL.get() {
         Trial::Off => 0,
         Trial::ByState => level,
         Trial::ByRelease(release) => release,
     };
-    if level == 0 { at } else { at.after(Span(1)) }
+    if level < crate::LEVEL {
+        at
+    } else {
+        at.after(Span(1))
+    }
 }

@@ -261,7 +261,7 @@ pub async fn inspect(
         // Waiting adds no master.
         quorum.found = Found::Warn;
     }
-    // An older leader reports only the state, which lags by the heartbeat timeout.
+    // The state alone lags by the heartbeat timeout.
     let is_down = |state: &str, connected| {
         connected == Some(false) || ["recovering", "unreachable", "disconnected"].contains(&state)
     };

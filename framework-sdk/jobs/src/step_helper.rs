@@ -185,7 +185,7 @@ enum Reply {
 }
 
 /// Signals the tasks of one step or of all, and with `script` the main process first. Returns whether
-/// it did the latter, which the helper or shim of an older release does not.
+/// it did the latter.
 ///
 /// # Errors
 /// `NOT_FOUND` if the step is not running, `UNREACHABLE` if the helper fails, or as [`start`].

@@ -19,7 +19,7 @@
 //! | `workload` | A pod's Job or similar owner: its queue, its size, and suspending it |
 //! | `units` | Translates Kubernetes' resources into the ledger's devices |
 //! | `roles`, `quota` | The roles' numbers; mirrors them as ResourceQuotas |
-//! | `remembered` | The settings whose default depends on the installation's age |
+//! | `remembered` | The settings that the framework's record keeps |
 //! | `standby`, [`sidecar`] | Leader election among framework processes |
 //! | [`webhook`] | Sets the scheduler of new pods where no admission policy can |
 //! | [`pod`] | Translates pods to tasks, and task statuses to pod statuses |

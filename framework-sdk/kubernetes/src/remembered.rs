@@ -1,7 +1,7 @@
-//! Decides the settings that are on for a new installation and off for one of an earlier release.
+//! Keeps two settings in the labels of the framework's record, where they hold until a flag changes them.
 //!
-//! The framework shows their values in its labels, so the masters remember them however it is
-//! installed or upgraded.
+//! A record from before they existed is migrated once: both are written as `false`, because turning
+//! them on can preempt running pods.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -6,7 +6,6 @@ use mete_cli::error::Outcome;
 use mete_cli::output::view::Time;
 use mete_cli::output::{Table, display, view};
 use mete_client::policy::service;
-use mete_model::Code;
 use mete_model::policy::PolicyChange;
 use mete_proto::admin::v1::GetPolicyHistoryRequest;
 use mete_proto::convert::policy::read_change;
@@ -43,10 +42,7 @@ view! {
 pub(super) async fn history(client: &Client, PolicyHistory { limit }: PolicyHistory) -> Outcome {
     let request = GetPolicyHistoryRequest { limit };
     let call = |channel| async move { service(channel).get_policy_history(request).await };
-    let edits = match client.cluster.read(call).await {
-        Err(error) if error.is(Code::Unsupported) => Vec::new(),
-        response => response?.edits,
-    };
+    let edits = client.cluster.read(call).await?.edits;
     let (mut rows, mut warnings) = (Vec::new(), Vec::new());
     for edit in &edits {
         let read = |it| read_change(it, At::ROOT, &mut Faults::new());

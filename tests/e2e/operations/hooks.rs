@@ -168,24 +168,6 @@ fn unreported_failure_survives_restart() {
 }
 
 #[test]
-fn unconfirmed_failure_names_remedy() {
-    let mut site = cluster(&[]);
-    let job = start_job(&site, &[]);
-    site.kill("master");
-    create(&site, "epilog.fail");
-    create(&site, "end");
-    site.wait_for_log("n1", "hooks/failure and restarting its agent");
-    remove(&site, "epilog.fail");
-    std::fs::remove_file(site.path("n1/hooks/failure")).expect("a file");
-    site.restart("n1");
-    site.restart("master");
-    site.wait_for_master();
-    site.wait_for_node("n1", "ready");
-    site.wait_for_job(&job, "state", "COMPLETED");
-    site.cli("run --cpus=0.1 -- true").done();
-}
-
-#[test]
 fn epilog_holds_resources() {
     let site = cluster(&["--device=gpu=g0"]);
     create(&site, "epilog.hang");

@@ -197,14 +197,14 @@ impl Runner {
                 .await
                 .is_err()
             {
-                self.publish_remedy();
+                self.publish_problem();
                 let _never_closed = changes.changed().await;
             }
             self.publish().await;
         }
     }
 
-    fn publish_remedy(&self) {
+    fn publish_problem(&self) {
         let problem = self
             .failure
             .borrow()

@@ -150,7 +150,7 @@ impl World {
                 process.clock_offset = self.rng.pick(&JUMPS).unwrap_or(0);
             }
             FaultKind::NewRelease => {
-                process.level = 1;
+                process.level = mete_state::LEVEL;
                 self.crash_master(node);
                 self.queue.after(restart, SimEvent::MasterStarts { node });
             }

@@ -219,9 +219,9 @@ impl World {
     pub(crate) fn create_master(&mut self, node: u64, founders: Vec<u64>) {
         let mut rng = self.rng.fork(&format!("master {node}"));
         let level = if rng.chance(self.plan.old_release) {
-            0
+            mete_state::PREVIOUS_LEVEL
         } else {
-            1
+            mete_state::LEVEL
         };
         // A store without an id cannot be distinguished from its predecessor.
         let reused = self.variant == Some(Variant::NodeIdReused);

@@ -8,8 +8,7 @@ use mete_model::{AgentId, Timestamp};
 use mete_state::command::TicketRevision;
 use mete_state::limits::{EVICTION_GRACE, ITEMS_OF_A_CALL};
 use mete_state::{
-    Claimant, Command, OpenTicket, PlacePlan, QuotaKinds, SHARING_LEVEL, Stamped, State, Ticket,
-    Verdict,
+    Claimant, Command, OpenTicket, PlacePlan, QuotaKinds, Stamped, State, Ticket, Verdict,
 };
 
 const DISPLACED: &str = "an owner or a higher band needs its room";
@@ -119,8 +118,6 @@ pub(super) fn commands(
         };
         match want.id.or_else(similar).and_then(|it| state.ticket(it)) {
             Some(open) if is_same(state, open, &want) => {}
-            // Before tickets can be revised, replacing one would withdraw its notices and repeat them.
-            Some(open) if state.level() < SHARING_LEVEL && is_part(open, &want) => {}
             Some(open) if can_shrink(open, &want) => shrunk.push((open.id, want.slots.len())),
             Some(open) => changed.push((open, want)),
             None => new.push(want),
@@ -214,14 +211,6 @@ fn is_same(state: &State, open: &Ticket, want: &schedule::Ticket) -> bool {
             .iter()
             .all(|it| open.frees_quota.0.contains(it))
         && (want.rule != Rule::Band || open.cause == Cause::R0)
-}
-
-/// Whether a ticket has as many slots as are wanted, and victims that all still are.
-fn is_part(open: &Ticket, want: &schedule::Ticket) -> bool {
-    let mut victims = open.live().map(|(_, it)| it).peekable();
-    open.slots() == want.slots.len()
-        && victims.peek().is_some()
-        && victims.all(|it| want.victims.contains(&(it.framework, it.run.clone())))
 }
 
 /// Whether a ticket that can no longer be revised only loses slots, and the state cannot drop those of

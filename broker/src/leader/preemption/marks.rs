@@ -11,7 +11,7 @@ use mete_allocator::schedule::RunKey;
 use mete_model::quota::{Charge, Ownership};
 use mete_model::{FrameworkId, RolePath, RunId};
 use mete_state::limits::ITEMS_OF_A_CALL;
-use mete_state::{Command, Run, SCHEDULER_LEVEL, State};
+use mete_state::{Command, Run, State};
 
 /// What each role with a guarantee or nodes covers, with its descendants.
 #[derive(Clone, Debug, Default)]
@@ -122,7 +122,7 @@ impl Marks {
 
     /// The command that brings the state's copy up to date, or closer to it.
     pub(crate) fn unsaved(&mut self, state: &State) -> Option<Command> {
-        if !self.has_changed || state.level() < SCHEDULER_LEVEL {
+        if !self.has_changed {
             return None;
         }
         let changes = state.all_runs().filter_map(|run| {

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mete_model::{AgentId, FrameworkId, PortSet, RunId};
+use mete_model::{AgentId, FrameworkId, RunId};
 use mete_state::command::AdmitAgent;
-use mete_state::{AgentCondition, Command, Effect, PORTS_LEVEL, Preview, State};
+use mete_state::{AgentCondition, Command, Effect, Preview, State};
 
 use super::LeaderTerm;
 use crate::event::LinkId;
@@ -65,11 +65,7 @@ impl LeaderTerm {
     }
 
     /// Proposes the admission, unless it changes nothing.
-    fn admit(&mut self, link: LinkId, mut hello: AdmitAgent, state: &State, now: Now) {
-        if state.level() < PORTS_LEVEL {
-            // Older masters would apply the command without the ports, and diverge.
-            hello.inventory.total.set_ports(PortSet::default());
-        }
+    fn admit(&mut self, link: LinkId, hello: AdmitAgent, state: &State, now: Now) {
         let agent_id = hello.agent;
         // Only a confirmed leader may welcome an agent. A commit or a quorum read confirms it.
         let is_confirmed = self.agents.may_welcome(link);
@@ -96,19 +92,6 @@ impl LeaderTerm {
     /// being marked unreachable.
     pub(super) fn readmit(&mut self, agent: AgentId, state: &State, now: Now) {
         if let Some((link, hello)) = self.agents.readmission(agent, state) {
-            self.admit(link, hello, state, now);
-        }
-    }
-
-    /// Logs the ports of a connected agent that was admitted below [`PORTS_LEVEL`].
-    pub(super) fn admit_ports(&mut self, agent: AgentId, state: &State, now: Now) {
-        if state.level() >= PORTS_LEVEL
-            && state
-                .agent(agent)
-                .is_some_and(|it| it.inventory.total.ports().is_empty())
-            && let Some((link, hello)) = self.agents.readmission(agent, state)
-            && !hello.inventory.total.ports().is_empty()
-        {
             self.admit(link, hello, state, now);
         }
     }

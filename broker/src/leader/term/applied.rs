@@ -242,7 +242,6 @@ impl LeaderTerm {
                 Ok(outcome) => {
                     if let Verdict::Admitted { agent, discard } = outcome.verdict {
                         self.welcome(link, agent, &discard, state, now);
-                        self.admit_ports(agent, state, now);
                     }
                 }
                 Err(rejection) => self.agents.reject_link(link, &Refusal::from(rejection)),
@@ -376,11 +375,6 @@ impl LeaderTerm {
                     self.agent_changed(*agent, state, now);
                 }
             },
-            Command::RaiseLevel { .. } => {
-                state
-                    .agents()
-                    .for_each(|agent| self.admit_ports(agent.id, state, now));
-            }
             Command::DrainAgent { agent, .. } | Command::EndDrain { agent, .. } => {
                 self.agent_changed(*agent, state, now);
             }

@@ -1,36 +1,44 @@
 //! Adding and removing masters.
 
-use mete_model::Code;
 use mete_state::command::AddMaster;
-use mete_state::{Command, DesiredMembership};
+use mete_state::{ChangeRoles, Command, DesiredMembership};
+use tokio::sync::oneshot;
 
 use super::trio::Trio;
 use super::world::*;
-use crate::event::PeerEvent;
+use crate::event::{Event, PeerEvent};
 use crate::leader::Now;
 use crate::request::Request;
 
 #[test]
-fn add_waits_for_leaders_own_record() {
-    let add = || {
-        Command::AddMaster(AddMaster {
-            address: "second:7443".to_owned(),
-            membership: DesiredMembership::Voter,
-            replaces: 0,
-            above: 0,
-            actor: actor(),
-        })
-    };
+fn first_calls_wait_for_the_level() {
+    let add = Command::AddMaster(AddMaster {
+        address: "second:7443".to_owned(),
+        membership: DesiredMembership::Voter,
+        replaces: 0,
+        above: 0,
+        actor: actor(),
+    });
+    let quota = Command::ChangeRoles(ChangeRoles {
+        roles: super::plans::guarantees("a", 1000),
+        actor: actor(),
+        ..ChangeRoles::default()
+    });
     let mut world = World::unsettled();
-    while world.master.leader.is_none() {
-        world.pass(20);
+    let (mut calls, mut answers) = (Vec::new(), Vec::new());
+    for command in [quota, add.clone()] {
+        let (request, (reply, answer)) = (Request::operator(command), oneshot::channel());
+        calls.push(Event::Call { request, reply });
+        answers.push(answer);
     }
-    assert!(world.read(|state| state.master(1).is_none()));
+    world.step(calls);
+    world.pass(3000);
 
-    assert_eq!(world.operate(add()).unwrap_err().code(), Code::NoLeader);
-
-    world.pass(300);
-    world.operate(add()).unwrap();
+    answers[0].try_recv().unwrap().unwrap();
+    // The leader had yet to record itself.
+    let early = answers[1].try_recv().unwrap();
+    assert_eq!(early.unwrap_err().code(), mete_model::Code::NoLeader);
+    world.operate(add).unwrap();
     assert!(!world.read(|state| state.has_left(1)));
 }
 

@@ -1,10 +1,9 @@
-//! Network ports: the feature level, the ledger, preemption and backfill.
+//! Network ports: the ledger, preemption and backfill.
 
 use std::collections::BTreeMap;
 
 use mete_model::quota::{Kind, RolePatch};
-use mete_model::{Claim, ClaimTerms, Code, Inventory, PortSet, Resources, Span, TaskPhase};
-use mete_state::{PORTS_LEVEL, State};
+use mete_model::{Claim, ClaimTerms, Code, Inventory, Resources, Span, TaskPhase};
 
 use super::world::*;
 use crate::event::Event;
@@ -58,36 +57,6 @@ fn all_taken() -> (World, Agent, Framework) {
         assert_eq!(grant(&mut world, &mut holder, port, port), Code::Ok);
     }
     (world, agent, holder)
-}
-
-#[test]
-fn ports_require_feature_level() {
-    let mut world = World::unsettled();
-    world.master.level = PORTS_LEVEL - 1;
-    world.pass(3000);
-    world.set_role("a");
-    let mut agent = world.agent("n1", 4000);
-    offer_ports(&mut world, &agent, "80-82");
-    let total = |state: &State| state.agents().next().unwrap().inventory.total.clone();
-    assert_eq!(world.read(total).ports(), &PortSet::default());
-    let mut framework = world.framework("f", &["a"]);
-    assert_eq!(
-        grant(&mut world, &mut framework, "t", "80"),
-        Code::Unsupported
-    );
-    let demand = FrameworkAction::UpdateDemand {
-        version: 1,
-        upsert: vec![port_claim("a", 1, "")],
-        remove: Vec::new(),
-    };
-    assert_eq!(
-        world.call(&mut framework, demand).unwrap_err().code(),
-        Code::Unsupported
-    );
-
-    world.master.level = PORTS_LEVEL;
-    world.pass_alive(3000, &mut [&mut agent]);
-    assert_eq!(grant(&mut world, &mut framework, "t", "80"), Code::Ok);
 }
 
 #[test]

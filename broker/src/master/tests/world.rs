@@ -162,8 +162,7 @@ impl World {
 
     pub(super) fn new() -> Self {
         let mut world = Self::unsettled();
-        // It first raises the level and records itself. Commands of that level are refused until
-        // then.
+        // It first raises the level and records itself.
         let is_settled =
             |state: &State| state.level() == mete_state::LEVEL && state.master(1).is_some();
         while !world.master.read_state(is_settled) {

@@ -19,7 +19,7 @@ pub(super) async fn follow_usage(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(USAGE_INTERVAL).await;
         if let Ok(usage) = shared.session.store().usage().await {
-            shared.change(|queue| queue.set_store_usage(usage));
+            shared.change(|queue| queue.set_store_bytes((usage.used_bytes, usage.limit_bytes)));
         }
     }
 }
@@ -78,7 +78,7 @@ impl EventLoop {
             shared.change(|queue| {
                 fresh.set_policy(Arc::clone(queue.policy.current()));
                 jobs.into_iter().for_each(|job| fresh.insert(job));
-                fresh.set_store_usage(usage);
+                fresh.set_store_bytes((usage.used_bytes, usage.limit_bytes));
                 fresh.record_prices(now);
                 *queue = fresh;
                 queue.recover(&known.runs, |run| shared.session.started(run), now)

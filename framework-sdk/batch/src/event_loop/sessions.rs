@@ -88,8 +88,8 @@ impl EventLoop {
                         queue.result(&run, result, now);
                     }
                     let attached = queue.attach(&run, work, ready.work_elapsed_ms, now);
-                    if attached.is_ok() && ready.sets_timeout {
-                        queue.executor_sets_timeout(&run);
+                    if attached.is_ok() {
+                        queue.resend_timeout(&run);
                     }
                     attached.map(|()| queue.set_loading(&run, ready.loading, now))
                 });

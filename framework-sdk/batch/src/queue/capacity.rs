@@ -12,8 +12,7 @@ use crate::job::Job;
 use crate::job::payload::Hash;
 use crate::refused::Refused;
 
-/// The store's limit until all masters are upgraded.
-const OLD_STORE_BYTES: u64 = 64 << 20;
+/// The store's limit until the masters have named it.
 const STORE_BYTES: u64 = 512 << 20;
 
 // Percentages of the store's limit. The rest is for the states and outputs of admitted jobs.
@@ -67,8 +66,7 @@ struct Usage {
 #[derive(Debug)]
 pub(super) struct Capacity {
     pub(super) limits: Limits,
-    /// `None` until all masters are upgraded.
-    store_limit: Option<u64>,
+    store_limit: u64,
     /// The records of all jobs.
     record_bytes: u64,
     /// What else the store held when it was last measured, besides payloads.
@@ -85,7 +83,7 @@ impl Default for Capacity {
     fn default() -> Self {
         Self {
             limits: Limits::default(),
-            store_limit: Some(STORE_BYTES),
+            store_limit: STORE_BYTES,
             record_bytes: 0,
             other_bytes: 0,
             unfinished: Usage::default(),
@@ -97,21 +95,14 @@ impl Default for Capacity {
 }
 
 impl Capacity {
-    /// Whether the cluster is past the point where an older release could return.
-    pub(super) fn is_upgraded(&self) -> bool {
-        self.store_limit.is_some()
-    }
-
     /// Takes the masters' figures: the bytes in use, and their limit.
-    pub(super) fn measure(&mut self, usage: Option<(u64, u64)>, payload_bytes: u64) {
-        let (used, limit) = usage.unzip();
+    pub(super) fn measure(&mut self, (used, limit): (u64, u64), payload_bytes: u64) {
         self.store_limit = limit;
-        self.other_bytes =
-            used.map_or(0, |it| it.saturating_sub(self.record_bytes + payload_bytes));
+        self.other_bytes = used.saturating_sub(self.record_bytes + payload_bytes);
     }
 
     pub(super) fn share(&self, percent: u64) -> u64 {
-        self.store_limit.unwrap_or(OLD_STORE_BYTES) / 100 * percent
+        self.store_limit / 100 * percent
     }
 
     fn store_bytes(&self, payload_bytes: u64) -> u64 {

@@ -244,11 +244,7 @@ impl Queue {
         }
         self.policy.queued.check_job(&job, queued::live(&job))?;
         let executors = (job.spec.reuse > 0).then(|| reuse::session_spec(&job));
-        if self.capacity.is_upgraded() {
-            self.payloads.share(&mut job);
-        } else {
-            check::check_size(&job, 0)?;
-        }
+        self.payloads.share(&mut job);
         job.stored_bytes = records::stored_bytes(&job);
         self.capacity.check(&job, self.payloads.bytes())?;
         if let Some(executors) = executors {
@@ -348,13 +344,8 @@ impl Queue {
         self.capacity.limits = limits;
     }
 
-    /// Takes the masters' figures, which they give once all of them are upgraded.
-    pub(crate) fn set_store_usage(&mut self, usage: Option<mete_sdk::store::Usage>) {
-        let usage = usage.map(|it| (it.used_bytes, it.limit_bytes));
-        self.set_store_bytes(usage);
-    }
-
-    pub(crate) fn set_store_bytes(&mut self, usage: Option<(u64, u64)>) {
+    /// Takes the masters' figures: the bytes in use, and their limit.
+    pub(crate) fn set_store_bytes(&mut self, usage: (u64, u64)) {
         self.capacity.measure(usage, self.payloads.bytes());
         let max = self.capacity.share(EVICTED_PERCENT);
         self.ended_jobs.limit_evicted(max);

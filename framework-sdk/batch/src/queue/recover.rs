@@ -56,7 +56,6 @@ impl Queue {
                 .unwrap_or_default();
             let start = started(&info.run);
             current.running = start.is_some();
-            // Older masters send no start time.
             current.started = start.unwrap_or_else(|| warnings::launched(&info.labels));
             if element.state == State::Cancelling {
                 kills.push(info.run.clone());

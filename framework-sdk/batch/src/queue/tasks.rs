@@ -10,7 +10,7 @@ use super::Queue;
 use crate::job::element::{Attempt, State};
 use crate::job::{Job, run_id};
 use crate::refused::Refused;
-use crate::sessions::task::{earliest_start, ended, running_attempt, task_of};
+use crate::sessions::task::{ended, running_attempt, task_of};
 use crate::sessions::{Order, Upkeep, framework_status};
 
 impl Queue {
@@ -45,15 +45,7 @@ impl Queue {
             return Err(Refused::new(Code::NotFound, detail));
         }
         let placement = element.current.as_deref().cloned().unwrap_or_default();
-        // Executors of older releases send no elapsed time.
-        let estimate = work
-            .as_ref()
-            .filter(|_| elapsed_ms == 0)
-            .and_then(|work| earliest_start(&self.jobs, number, work, now));
-        let started = match estimate {
-            Some(earliest) => earliest.max(placement.started).min(now),
-            None => Timestamp(now.0.saturating_sub(elapsed_ms)),
-        };
+        let started = Timestamp(now.0.saturating_sub(elapsed_ms));
         let unwanted = work
             .clone()
             .filter(|work| !self.adopt_task(work, placement, started));
@@ -110,8 +102,8 @@ impl Queue {
     }
 
     /// Records that an executor obeys [`Order::SetTimeout`].
-    pub(crate) fn executor_sets_timeout(&mut self, run: &RunId) {
-        self.sessions.executor_sets_timeout(&self.jobs, run);
+    pub(crate) fn resend_timeout(&mut self, run: &RunId) {
+        self.sessions.resend_timeout(&self.jobs, run);
     }
 
     /// Records whether an executor's program is loading.

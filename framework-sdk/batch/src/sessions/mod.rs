@@ -81,8 +81,6 @@ struct Executor {
     draining: bool,
     /// It predates this process and has not reported its work yet.
     awaiting_report: bool,
-    /// It obeys [`Order::SetTimeout`]; those of older releases do not.
-    sets_timeout: bool,
 }
 
 /// The runtime state of one session.

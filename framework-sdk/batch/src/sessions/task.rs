@@ -11,36 +11,6 @@ use crate::job::table::JobTable;
 use crate::launch::task_spec::TIME_LIMIT;
 use crate::launch::{LaunchTemplate, Start};
 
-/// How many earlier tasks are examined to estimate a start. More than a session has executors.
-const LOOKBACK: usize = 2_048;
-
-/// Estimates the start of a first attempt. Tasks start in order, so with N at a time, one starts
-/// at the Nth latest end among those before it.
-pub(crate) fn earliest_start(
-    jobs: &JobTable,
-    session: u64,
-    task: &RunId,
-    now: Timestamp,
-) -> Option<Timestamp> {
-    let (number, at) = jobs.locate(task).filter(|_| task.attempt == 1)?;
-    let job = jobs.get(&number)?;
-    let executors = jobs.get(&session)?.counts().running;
-    let width = match job.throttle {
-        0 => executors,
-        throttle => throttle.min(executors),
-    };
-    let end_of = |position: usize| {
-        let element = job.elements.get(position).filter(|it| it.state.is_final());
-        element
-            .and_then(|it| it.current.as_deref())
-            .map_or(now, |it| it.ended)
-    };
-    let mut ends: Vec<Timestamp> = (at.saturating_sub(LOOKBACK)..at).map(end_of).collect();
-    ends.sort_unstable();
-    let nth = usize::try_from(width).ok()?.checked_sub(1)?;
-    ends.into_iter().nth_back(nth).max(job.started)
-}
-
 /// The input of a task, and how long it may take in milliseconds.
 pub(crate) fn task_of(
     jobs: &JobTable,

@@ -28,20 +28,19 @@ impl Sessions {
             .executors_of(jobs, job)
             .into_iter()
             .filter_map(|(run, executor)| {
-                let work = executor.work.clone().filter(|_| executor.sets_timeout)?;
+                let work = executor.work.clone()?;
                 Some((run, Order::SetTimeout(work, job.spec.time_limit_ms)))
             });
         let orders: Vec<_> = orders.collect();
         self.orders.extend(orders);
     }
 
-    /// An executor that has just attached obeys [`Order::SetTimeout`]. It gets the current limit,
-    /// because an order may have been lost with its last stream.
-    pub(crate) fn executor_sets_timeout(&mut self, jobs: &JobTable, run: &RunId) {
+    /// Sends the current limit to an executor that has just attached, because an order may have been
+    /// lost with its last stream.
+    pub(crate) fn resend_timeout(&mut self, jobs: &JobTable, run: &RunId) {
         let Some((_, _, executor)) = self.executor(jobs, run) else {
             return;
         };
-        executor.sets_timeout = true;
         let work = executor.work.clone();
         if let Some((number, _)) = work.and_then(|work| jobs.locate(&work)) {
             self.send_timeouts(jobs, number);
@@ -56,17 +55,10 @@ impl Sessions {
     ) -> Result<Vec<(RunId, Reason)>, Refused> {
         let executors = self.executors_of(jobs, jobs.named(job)?).into_iter();
         let busy = executors.filter(|(_, it)| it.awaiting_report || it.work.is_some());
-        let missed = busy.filter_map(|(run, executor)| {
-            let reason = match (executor.connected, executor.sets_timeout) {
-                (true, true) => return None,
-                (true, false) => Reason::new(
-                    Code::Unsupported,
-                    "this executor runs an older release that cannot change time limits",
-                ),
-                (false, _) => Reason::new(Code::Unreachable, "this executor is not connected"),
-            };
-            Some((run, reason))
-        });
+        let away = || Reason::new(Code::Unreachable, "this executor is not connected");
+        let missed = busy
+            .filter(|(_, it)| !it.connected)
+            .map(|(run, _)| (run, away()));
         Ok(missed.collect())
     }
 }

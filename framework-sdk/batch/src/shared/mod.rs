@@ -160,7 +160,7 @@ impl Shared {
         (Arc::new(shared), receiver)
     }
 
-    /// The cluster's time. This host's clock stands in under older masters, and while the two
+    /// The cluster's time. This host's clock stands in before the first contact, and while the two
     /// agree, because it does not lag by a message's delay.
     pub(crate) fn now(&self) -> Timestamp {
         const TOLERANCE_MS: u64 = 1_000;

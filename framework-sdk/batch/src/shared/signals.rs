@@ -88,7 +88,7 @@ async fn deliver(session: &Session, signal: Signal) -> Result<(), Error> {
     let framework = session.framework_id().ok_or(Error::Closed)?;
     let node = session.node(&signal.node_address);
     if let Some(notice) = signal.notice {
-        // The signal matters more, and an older agent takes no note.
+        // The signal matters more.
         drop(
             node.note_warning(&framework, &signal.run, notice.into())
                 .await,

@@ -32,7 +32,7 @@ fn one_user_gets_half_the_jobs() {
 #[test]
 fn one_user_gets_half_the_bytes() {
     let mut queue = Queue::new();
-    queue.set_store_bytes(Some((0, 1_000_000)));
+    queue.set_store_bytes((0, 1_000_000));
     let mut fill = |user| {
         let names = std::iter::from_fn(|| submit(&mut queue, user, 100_000).ok());
         names.collect::<Vec<_>>()
@@ -51,7 +51,7 @@ fn one_user_gets_half_the_bytes() {
 #[test]
 fn crowded_store_sheds_oldest() {
     let mut queue = Queue::new();
-    queue.set_store_bytes(Some((0, 1_000_000)));
+    queue.set_store_bytes((0, 1_000_000));
     for _ in 0..8 {
         let name = submit(&mut queue, "u1", 100_000).expect("a job");
         queue.cancel(&name, false, NOW).expect("cancelled");

@@ -19,7 +19,7 @@ impl Site {
     fn new() -> Self {
         let (mut queue, directory) = (Queue::new(), tempfile::tempdir().expect("a directory"));
         queue.set_history(true, Timestamp(0));
-        queue.set_store_bytes(Some((0, 512 << 20)));
+        queue.set_store_bytes((0, 512 << 20));
         queue.set_limits(Limits {
             recent_jobs: 0,
             ..Limits::default()

@@ -49,19 +49,9 @@ fn long_script_is_split() {
         ..spec("", 0)
     };
     let (mut stored, (mut queue, name)) = (BTreeMap::new(), queue_for(long.clone()));
-    let mut queue = reloaded(&mut stored, &mut queue);
+    let queue = reloaded(&mut stored, &mut queue);
     assert!(stored.values().all(|it| it.len() < 256 << 10));
     assert!(queue.find(&name).expect("the job").full_spec().script == long.script);
-    queue.set_store_bytes(None);
-    assert!(queue.submit(long, String::new(), NOW).is_err());
-}
-
-#[test]
-fn old_masters_get_old_records() {
-    let mut queue = Queue::new();
-    queue.set_store_bytes(None);
-    add_job(&mut queue, with_environment(600, "a"));
-    assert_eq!(queue.take_writes().puts.len(), 1);
 }
 
 #[test]

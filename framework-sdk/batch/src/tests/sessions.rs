@@ -365,7 +365,7 @@ fn late_result_of_task_counts() {
 #[test]
 fn adopted_task_keeps_start() {
     let [freed, restart] = [60_000, 200_000].map(Timestamp);
-    for (elapsed_ms, expected) in [(0, freed.0), (130_000, 70_000)] {
+    for (elapsed_ms, expected) in [(0, restart.0), (130_000, 70_000)] {
         let (mut queue, job) = queue_for(wire::JobSpec {
             reuse: 1,
             ..spec("0-1", 0)

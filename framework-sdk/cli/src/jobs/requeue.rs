@@ -13,9 +13,6 @@ use crate::output::display::count;
 const MAX_LISTED_BYTES: usize = 60;
 
 /// Requeues jobs, and returns a verdict for each. That of an accepted job says what runs again.
-///
-/// The failed elements are named in the request, because an earlier release would ignore a flag and
-/// run all of them.
 pub async fn requeue(
     client: &Client,
     names: &[String],

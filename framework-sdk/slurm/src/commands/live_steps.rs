@@ -17,12 +17,8 @@ use super::query::CONCURRENT_CALLS;
 use crate::status::format::escape;
 use crate::status::job::Row;
 use crate::status::select::Filter;
-use crate::step;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Listing steps in the old way starts a process in the job.
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// For so long, a busy node is taken to be starting the job, which needs no warning.
 const START_SECONDS: u64 = 10;
@@ -115,26 +111,12 @@ pub(super) async fn add(rows: &mut [Row]) {
 pub(super) async fn running(filter: &Filter, mut jobs: Vec<Row>) -> Vec<Row> {
     jobs.retain(Row::is_running);
     add(&mut jobs).await;
-    let steps = stream::iter(jobs).map(|job| Box::pin(running_in(job)));
-    let mut steps = steps.buffered(CONCURRENT_CALLS).concat().await;
-    steps.retain(|it| it.is_running() && filter.allows_step(it));
+    let steps = jobs
+        .iter()
+        .flat_map(|job| job.numbered_steps().into_iter().chain(job.batch_step()));
     steps
-}
-
-async fn running_in(job: Row) -> Vec<Row> {
-    let mut steps = job.numbered_steps();
-    if job.steps.is_none()
-        && let Some((_, run)) = runs(&job).first()
-    {
-        let call = step::list(&run.client, &run.framework_id, &run.id);
-        let listed = tokio::time::timeout(LIST_TIMEOUT, call).await;
-        match listed.unwrap_or_else(|late| Err(late.to_string())) {
-            Ok(listed) => steps.extend(listed.into_iter().map(|it| job.listed_step(it))),
-            Err(why) => warn(job.numeric_id(), &run.node, &why),
-        }
-    }
-    steps.extend(job.batch_step());
-    steps
+        .filter(|it| it.is_running() && filter.allows_step(it))
+        .collect()
 }
 
 /// The memory that a running job holds on its first node, if the node tells.

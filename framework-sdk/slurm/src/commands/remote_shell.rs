@@ -11,7 +11,7 @@ use super::usage;
 use crate::step::Step;
 
 /// Runs `command` in the rank `rank` of the caller's own job, with that rank's variables. Returns its
-/// exit code, or `None` if one of the two nodes has an older release and nothing was started.
+/// exit code, or `None` if one of the two runs cannot have steps and nothing was started.
 ///
 /// # Errors
 /// The rank cannot be reached.
@@ -26,9 +26,9 @@ pub async fn remote_shell(
     };
     let mut links = StepLinks::new(client, job, Some(rank))?;
     let link = match links.connect(source).await {
-        Ok(link) if link.is_current() => link,
+        Ok(link) => link,
         Err(error) if !error.is(Code::ExecFailed) => return Err(error),
-        Ok(_) | Err(_) => {
+        Err(_) => {
             links.watchdog.dismiss();
             return Ok(None);
         }

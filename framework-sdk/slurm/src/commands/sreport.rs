@@ -70,14 +70,6 @@ fn warn(request: &Request, records: &GetUsageResponse) {
             "sreport: warning: the figures cover {since} - {until}"
         ));
     }
-    if !records.has_billing
-        && request
-            .tres
-            .iter()
-            .any(|it| request::TRES[*it] == "billing")
-    {
-        note("sreport: warning: billing is not recorded until every master is upgraded");
-    }
     if let Some(gap) = &records.gap {
         let (since, until) = (timestamp(gap.since_ms), timestamp(gap.until_ms));
         note(&format!(

@@ -8,7 +8,6 @@ use mete_proto::batch::v1::{self as wire, JobState};
 use mete_proto::types::v1::{self as types, exit::How};
 
 use super::job::Row;
-use crate::step::StepInfo;
 
 const BATCH: &str = "batch";
 
@@ -186,19 +185,6 @@ impl Row {
         allocation.cpu_milli = u64::from(record.cpus) * 1_000;
         allocation.gpu_milli = u64::from(record.gpus) * 1_000;
         allocation.memory_bytes = record.memory_bytes;
-        row
-    }
-
-    /// The row of a running step in a job that an older release started, which keeps no records.
-    #[must_use]
-    pub fn listed_step(&self, listed: StepInfo) -> Self {
-        let step = Step {
-            id: listed.id.to_string(),
-            name: listed.name,
-            usage: Usage::default(),
-        };
-        let mut row = self.step_row(step, listed.tasks, listed.nodes);
-        Arc::make_mut(&mut row.element).started_ms = listed.started_ms;
         row
     }
 

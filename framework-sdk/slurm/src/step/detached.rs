@@ -37,7 +37,7 @@ fn socket_name(name: &str) -> String {
     format!("{name}.socket")
 }
 
-/// Answers the first request, which an older release's helper would answer too, and then copies.
+/// Answers the first request, and then copies.
 pub(super) async fn relay(registry: &Registry, name: &str, may_start: bool) -> io::Result<()> {
     // The tasks' output must flow while the job stops.
     helper::ignore_signals()?;

@@ -149,7 +149,6 @@ impl Helper {
             }
             (Request::Hold, _) => self.hold = Some(self.registry.hold()?),
             (Request::Release(code), _) => self.registry.release(code)?,
-            (Request::List, _) => self.replies.send(&Reply::Steps(self.registry.list()?)),
             (
                 Request::SignalSteps {
                     step,

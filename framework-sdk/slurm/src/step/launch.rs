@@ -61,11 +61,6 @@ impl Step {
             .collect::<Result<_, _>>()
             .map_err(failed)?;
         let (name, demand) = (settings.name.clone(), more.remove(0));
-        if !(first.is_current() || (more.is_empty() && demand.layout.is_empty())) {
-            return Err(failed(
-                "its first node has an older release, which cannot place it".to_owned(),
-            ));
-        }
         let timeout = Settings::immediate(&settings.options)?;
         let mut reply = first
             .call(&Request::Reserve { name, demand, more })

@@ -7,8 +7,6 @@ use std::{fmt, io};
 use mete_jobs::step_helper::{self, ARGUMENT, Sender, UNEXPECTED};
 use mete_jobs::submit::export::Environment;
 use mete_proto::exec::STEP_HELPER;
-use mete_sdk::RunId;
-use mete_sdk::node::NodeClient;
 use tokio::io::{AsyncRead, AsyncWriteExt, BufReader, DuplexStream};
 
 use super::resume::{self, Channel};
@@ -64,7 +62,6 @@ async fn resume<F: Future<Output = Option<Streams>>>(
 pub struct Link {
     pub(super) requests: Sender,
     replies: Box<dyn AsyncRead + Send + Sync + Unpin>,
-    is_current: bool,
 }
 
 impl fmt::Debug for Link {
@@ -78,7 +75,6 @@ impl From<Streams> for Link {
         Self {
             requests: Sender::new(requests),
             replies: Box::new(replies),
-            is_current: false,
         }
     }
 }
@@ -102,22 +98,10 @@ impl Link {
         Ok(Self {
             requests: Sender::new(stdin),
             replies: Box::new(BufReader::new(stdout)),
-            is_current: true,
         })
     }
 
-    /// Starts a helper in a run, through its agent. It ends with the connection.
-    ///
-    /// # Errors
-    /// As [`NodeClient::exec`].
-    pub async fn remote(node: &NodeClient, framework: &str, run: &RunId) -> mete_sdk::Result<Self> {
-        step_helper::start(node, framework, run, &[])
-            .await
-            .map(Self::from)
-    }
-
     /// Links to a detached helper through a relay. `reconnect` starts another relay, or gives up.
-    /// On a node of an older release, the link ends with the connection.
     ///
     /// # Errors
     /// The connection broke before the relay answered.
@@ -128,18 +112,12 @@ impl Link {
         let reply = greet(&mut streams)
             .await
             .map_err(|error| step_helper::describe(&error))?;
-        if matches!(reply, Reply::Variables(_)) {
-            return Ok(streams.into());
-        }
         if !matches!(reply, Reply::Resumable) {
             return Err(UNEXPECTED.to_owned());
         }
         let (channel, requests, replies) = Channel::new();
         mete_client::spawn(resume(channel, streams, reconnect));
-        Ok(Self {
-            is_current: true,
-            ..(requests, replies).into()
-        })
+        Ok((requests, replies).into())
     }
 
     /// Ends the detached helper behind a relay, if there is one.
@@ -147,12 +125,6 @@ impl Link {
         if let Ok(Reply::Resumable) = greet(&mut streams).await {
             drop(resume::close(streams.0, streams.1).await);
         }
-    }
-
-    /// Whether the helper is known to be of this release or a later one.
-    #[must_use]
-    pub fn is_current(&self) -> bool {
-        self.is_current
     }
 
     pub(super) async fn receive(&mut self) -> Result<(Reply, Vec<u8>), Failure> {

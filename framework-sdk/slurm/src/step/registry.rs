@@ -24,7 +24,7 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running step.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct StepInfo {
+pub(super) struct StepInfo {
     /// Its number within the job, from 0.
     pub id: u32,
     /// The value of `--job-name`, or the program's name.

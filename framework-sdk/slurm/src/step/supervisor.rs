@@ -68,8 +68,6 @@ struct Supervisor {
     step: Step,
     /// By position in the job.
     helpers: BTreeMap<usize, Sender>,
-    /// Those whose helpers are of this release.
-    current: BTreeSet<usize>,
     unfinished: BTreeSet<usize>,
     lost: Vec<usize>,
     hub: mpi::Hub,
@@ -94,15 +92,6 @@ impl Step {
             .collect();
         let plan = self.mpi_plan();
         let launches = self.launches(&plan)?;
-        for (node, _) in links.iter().filter(|(_, link)| !link.is_current()) {
-            let mut own = launches.iter().filter(|it| it.share.node == *node);
-            if own.any(|it| it.wrapper.is_some() || it.waits_for_children) {
-                let node = self.node_name(*node);
-                return Err(format!(
-                    "{node} has an older release, which lacks an option of this step"
-                ));
-            }
-        }
         let hook = |name| {
             Some((
                 name,
@@ -124,11 +113,6 @@ impl Step {
     ) -> Result<End, String> {
         let mut launches: BTreeMap<_, _> =
             launches.into_iter().map(|it| (it.share.node, it)).collect();
-        let current = links
-            .iter()
-            .filter(|it| it.1.is_current())
-            .map(|it| it.0)
-            .collect();
         let input = self.open_input().map_err(|error| error.to_string())?;
         let outputs = self
             .parts
@@ -172,7 +156,6 @@ impl Step {
             .and_then(|limit| Instant::now().checked_add(limit));
         let mut supervisor = Supervisor {
             helpers,
-            current,
             lost: Vec::new(),
             unfinished: self.shares.iter().map(|share| share.node).collect(),
             hub: mpi::Hub::new(plan),
@@ -356,11 +339,9 @@ impl Supervisor {
             Timer::Report => self.report(),
             Timer::TimeLimit => {
                 self.report_cancel(Cause::Stop(" DUE TO TIME LIMIT"));
-                let current = self
-                    .current
-                    .iter()
-                    .filter_map(|node| self.helpers.get(node));
-                current.for_each(|helper| helper.send(&Request::TimedOut));
+                for helper in self.helpers.values() {
+                    helper.send(&Request::TimedOut);
+                }
                 self.terminate();
             }
             Timer::Wait => {

@@ -25,7 +25,6 @@ pub(super) enum Request {
     Hold,
     /// Ends an interactive job with this exit code.
     Release(u8),
-    List,
     SignalSteps {
         step: Option<u32>,
         signal: u8,

@@ -156,7 +156,7 @@ impl Check<'_> {
         alike: Vec<&Device>,
         container: Option<&Container<'_>>,
     ) -> Vec<(String, Verdict)> {
-        // An older leader cannot say, and then the forecast holds the job back.
+        // Without this list, the forecast holds the job back.
         let rows = gpus::list(self.client).await.unwrap_or_default();
         let held = rows
             .iter()

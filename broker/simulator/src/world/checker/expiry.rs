@@ -67,6 +67,13 @@ impl Expiries {
                     record.away.get_or_insert(applied.at);
                 }
             }
+            (Command::MoveClock { by, .. }, _) => {
+                let times = self
+                    .frameworks
+                    .values_mut()
+                    .filter_map(|it| it.away.as_mut());
+                times.for_each(|it| it.0 = it.0.saturating_add_signed(*by));
+            }
             _ => {}
         }
         let (framework, _) = expired(applied)?;

@@ -126,8 +126,13 @@ impl History {
                 ));
                 break;
             }
+            // The record has the clock after the command.
+            let moved = match (&applied.command, &applied.result) {
+                (Command::MoveClock { by, .. }, Ok(_)) => *by,
+                _ => 0,
+            };
             let stamped = Stamped {
-                at: applied.at,
+                at: mete_model::Timestamp(applied.at.0.saturating_add_signed(-moved)),
                 command: applied.command.clone(),
             };
             if let Command::Launch(launch) = &applied.command {

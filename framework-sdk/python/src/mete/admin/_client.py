@@ -258,10 +258,7 @@ class Admin:
             by_partition=by_partition,
             by_qos=by_qos,
         )
-        report = self.call(request, accounting_pb2.GetUsageResponse)
-        if (by_partition or by_qos) and not report.has_billing:
-            raise error("UNSUPPORTED", "usage by partition or QOS needs a newer release on every master")
-        return report
+        return self.call(request, accounting_pb2.GetUsageResponse)
 
     def budgets(self, *users: str, role: str = "") -> list[policy_pb2.Budget]:
         """The balances of the budgets that these users and this role draw on; by default of all."""

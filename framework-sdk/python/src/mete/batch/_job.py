@@ -281,7 +281,6 @@ class Job:
         """Runs the job or one element again. With `failed`, only what has failed; a gang runs as a whole."""
         name = self._name(index)
         if failed:
-            # They are named, because an earlier release would ignore a flag and run all of them.
             indices = [str(it.index) for it in self._elements(index) if has_failed(it)]
             if not indices:
                 raise error("NOT_FOUND", f"no element of {name} has failed")

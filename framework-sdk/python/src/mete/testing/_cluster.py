@@ -126,9 +126,7 @@ class Cluster:
                 self._start_dev(role_flags + ([f"--fake-size={fake_size}"] if fake_size else []))
             else:
                 self._start_masters(settings or {})
-            # A first leader refuses roles until it has committed the cluster's feature level.
-            self._wait("a first role", lambda: not self.run("quota", "set", "dev", check=False).returncode)
-            for role in ("batch", *roles):
+            for role in ("dev", "batch", *roles):
                 self.run("quota", "set", role)
             for _ in range(agents):
                 self.add_agent(cpus=cpus, memory=memory)
