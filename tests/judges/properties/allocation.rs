@@ -173,37 +173,4 @@ impl<'a> Allocation<'a> {
             .start(job, self.next_size(job), &|_, _| true)
             .is_empty()
     }
-
-    /// Sets of victims to which `is_permitted` lets no further task be added. Each set starts from
-    /// another node, since a role can give up what it borrows anywhere.
-    pub(super) fn victim_sets<'s>(
-        &'s self,
-        is_permitted: impl Fn(&[Rc<Task>]) -> bool + 's,
-    ) -> impl Iterator<Item = Tasks> + 's {
-        let mut candidates = self.tasks.clone();
-        candidates.retain(|task| task.run.is_some());
-        let mut is_exhaustive = false;
-        self.site.nodes.keys().map_while(move |node| {
-            if is_exhaustive {
-                return None;
-            }
-            candidates.sort_by_key(|task| (task.node < *node, task.node));
-            let mut victims = Tasks::new();
-            is_exhaustive = true;
-            candidates.retain(|task| {
-                if victims.contains(task) {
-                    return true;
-                }
-                let more = [victims.clone(), self.without(&victims).group(task)].concat();
-                if is_permitted(&more) {
-                    victims = more;
-                    return true;
-                }
-                let may_go_first = is_permitted(&self.group(task));
-                is_exhaustive &= !may_go_first;
-                may_go_first
-            });
-            Some(victims)
-        })
-    }
 }

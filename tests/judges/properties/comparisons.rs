@@ -10,7 +10,6 @@ use super::allocation::Allocation;
 use super::history::{Frame, History};
 use super::ownership::Fractions;
 use super::recorder::record;
-use super::site::class_of;
 use mete_simulator::scenario::{Scenario, ScenarioAction, Stuck, Work};
 
 /// Larger arrays are not split.
@@ -97,7 +96,7 @@ pub(super) fn check_independence(
     }))
 }
 
-/// Adds a role in the last step that owns one unit of each kind in which that fits.
+/// Adds a role in the last step that owns one unit of each kind but devices in which that fits.
 fn with_idle_owner(scenario: &Scenario, history: &History) -> Option<(Span, Scenario)> {
     let (mut other, site) = (scenario.clone(), &history.frames.last()?.site);
     let (mut patch, mut owned) = (RolePatch::default(), Charge::default());
@@ -107,10 +106,14 @@ fn with_idle_owner(scenario: &Scenario, history: &History) -> Option<(Span, Scen
             Kind::Memory | Kind::Disk => 1 << 20,
             Kind::PinnedCpu | Kind::Counted(_) => 1,
         };
-        // A model or an exclusive core takes the place of a unit that the role already has.
-        let within = class_of(kind).or((*kind == Kind::PinnedCpu).then_some(Kind::Cpu));
+        // An exclusive core takes the place of a unit that the role already has.
+        let within = (*kind == Kind::PinnedCpu).then_some(Kind::Cpu);
         let one: Charge = [(kind.clone(), unit)].into_iter().collect();
-        if site.guarantees_fit(&one) && within.as_ref().is_none_or(|it| owned.get(it) > 0) {
+        // A guarantee of GPUs changes where other tasks can be owned.
+        if !matches!(kind, Kind::Device(_))
+            && site.guarantees_fit(&one)
+            && within.as_ref().is_none_or(|it| owned.get(it) > 0)
+        {
             owned.subtract(&within.map(|it| (it, 1000)).into_iter().collect());
             owned.add(&one);
             patch.guarantee.insert(kind.clone(), Some(unit));

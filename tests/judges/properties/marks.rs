@@ -4,33 +4,22 @@
 use std::rc::Rc;
 
 use mete_model::RolePath;
-use mete_model::quota::Charge;
 
 use super::allocation::Allocation;
 use super::history::{Frame, History, SLACK, Task, Tasks, describe, total};
 
 pub(super) fn check(history: &History) -> Option<String> {
-    // In a shortage, guarantees shrink by rules that the judges do not know.
-    let changes = history.changes();
-    let mut changes = changes.filter(|(it, _)| it.site.guarantees_fit(&Charge::default()));
-    changes.find_map(|(frame, next)| {
+    history.changes().find_map(|(frame, next)| {
         let is_settled = next.at.0 - frame.at.0 > SLACK.0;
         let fault = is_settled
             .then(|| excess(frame).or_else(|| unused(frame)))
             .flatten();
         let fault = fault
             .or_else(|| lost(frame, next))
+            .or_else(|| in_the_way(frame, next))
             .or_else(|| passed_over(frame, next))?;
         Some(format!("at {}, {fault}", frame.at))
     })
-}
-
-fn is_reachable(frame: &Frame, task: &Task) -> bool {
-    frame
-        .site
-        .nodes
-        .get(&task.node)
-        .is_some_and(|it| it.is_reachable)
 }
 
 fn is_noticed(frame: &Frame, task: &Rc<Task>) -> bool {
@@ -88,10 +77,7 @@ fn unused(frame: &Frame) -> Option<String> {
             } else {
                 members
             };
-            if unit
-                .iter()
-                .any(|it| !is_reachable(frame, it) || site.nodes[&it.node].owner.is_some())
-            {
+            if unit.iter().any(|it| site.nodes[&it.node].owner.is_some()) {
                 return None;
             }
             let fits = |owner: &&RolePath| {
@@ -114,12 +100,14 @@ fn unused(frame: &Frame) -> Option<String> {
         })
 }
 
-/// A task that loses the mark of its own role, although no higher band has taken it.
+/// A task that loses the mark of its own role, although no higher band has taken it. Nodes may fail meanwhile.
 fn lost(frame: &Frame, next: &Frame) -> Option<String> {
     let (before, after) = (Allocation::of(frame), Allocation::of(next));
+    let owners =
+        |it: &Frame| Vec::from_iter(it.site.nodes.values().map(|it| it.owner.clone())).into_iter();
     let staying = frame.running.iter().filter(|it| next.running.contains(it));
     staying
-        .filter(|_| Rc::ptr_eq(&frame.site, &next.site))
+        .filter(|_| frame.site.roles == next.site.roles && owners(frame).eq(owners(next)))
         .find_map(|task| {
             let (role, terms) = (task.job.role(), &task.job.work.claim.terms);
             // A child's guarantee goes before its parent's own work, and a fraction counts as more when
@@ -134,7 +122,6 @@ fn lost(frame: &Frame, next: &Frame) -> Option<String> {
             let is_lost = before.mark(task) == Some(role)
                 && after.mark(task) != Some(role)
                 && !task.has_fraction()
-                && is_reachable(next, task)
                 && before.members(&task.job).count() == after.members(&task.job).count()
                 && !next.running.iter().any(takes_mark);
             is_lost.then(|| {
@@ -146,6 +133,30 @@ fn lost(frame: &Frame, next: &Frame) -> Option<String> {
         })
 }
 
+/// A task that becomes owned where it keeps other roles from their GPUs.
+fn in_the_way(frame: &Frame, next: &Frame) -> Option<String> {
+    let (before, mut after) = (Allocation::of(frame), Allocation::of(next));
+    // A task that only an ancestor covers gives way to that ancestor's other children.
+    after
+        .tasks
+        .retain(|it| next.marks.get(&it.run.as_ref().expect("a run").0) == Some(it.job.role()));
+    let is_alone = frame.running.iter().all(|it| next.running.contains(it));
+    let task = after.tasks.iter().filter(|_| is_alone).find(|task| {
+        before.mark(task).is_none()
+            && !task.job.work.claim.terms.no_reclaim
+            // It shares the mark of its role's other fractions on that device.
+            && !task.has_fraction()
+            && next.site.nodes[&task.node].owner.is_none()
+            && next.site.nodes.values().all(|it| it.is_schedulable)
+            && !(after.without(std::slice::from_ref(task)))
+                .leaves_gpus_usable(task.job.role(), task)
+    })?;
+    let task = describe(&next.site, std::slice::from_ref(task));
+    Some(format!(
+        "{task} becomes owned in the way of other roles' GPUs"
+    ))
+}
+
 /// A guarantee that passes to a borrowed task, although an equal one has done more work.
 fn passed_over(frame: &Frame, next: &Frame) -> Option<String> {
     let (before, after) = (Allocation::of(frame), Allocation::of(next));
@@ -154,7 +165,6 @@ fn passed_over(frame: &Frame, next: &Frame) -> Option<String> {
             && next.running.contains(it)
             && it.job.work.claim.terms.min <= 1
             && !it.has_fraction()
-            && is_reachable(next, it)
             && next.site.nodes[&it.node].owner.is_none()
     });
     let (owned, others): (Vec<_>, Vec<_>) = borrowed.partition(|it| after.mark(it).is_some());

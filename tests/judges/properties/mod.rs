@@ -28,15 +28,15 @@ use mete_simulator::scenario::{Scenario, Stuck};
 /// What users rely on. Where no schedule satisfies two of these, the earlier one wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Property {
+    /// An owned task ends only for a higher band of its own role.
+    Safety,
     /// Preemption comes to an end, and nothing starts only to be preempted.
     Stability,
     /// An owner gets what it owns on time.
     Return,
     /// Tasks are owned as far as the guarantees reach, and stay so.
     Marks,
-    /// An owned task ends only as a last resort, or for a higher band of its own role.
-    Safety,
-    /// Victims are chosen by ownership, then band, then protection, then the work lost.
+    /// Victims are chosen by ownership, then band, then the work lost.
     Order,
     /// Every victim is needed.
     Necessity,
@@ -53,10 +53,10 @@ pub(crate) enum Property {
 impl Property {
     /// All of them, in order.
     pub(crate) const ALL: [Self; 10] = [
+        Self::Safety,
         Self::Stability,
         Self::Return,
         Self::Marks,
-        Self::Safety,
         Self::Order,
         Self::Necessity,
         Self::Splitting,

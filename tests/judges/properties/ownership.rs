@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use mete_model::RolePath;
 use mete_model::device::WHOLE;
-use mete_model::quota::Kind;
+use mete_model::quota::{Charge, Kind};
 
 use super::allocation::Allocation;
 use super::history::{Job, Task, Tasks};
@@ -38,18 +38,13 @@ impl Allocation<'_> {
         task.charge.iter().map(|it| it.0).filter(leads).collect()
     }
 
-    /// What counts against a role's guarantee: tasks on reachable nodes, and reserves below it.
+    /// What counts against a role's guarantee: its tasks, and the reserves below it.
     fn counted(&self, role: &RolePath, kind: &Kind, fractions: Fractions) -> u64 {
         let mut sum = self.reserved(Some(role), kind);
         // By device: the role's fractions, and whether another role has any.
         let mut devices: BTreeMap<_, (u64, bool)> = BTreeMap::new();
         for task in &self.tasks {
-            let is_own = task.job.role().is_within(role)
-                && self
-                    .site
-                    .nodes
-                    .get(&task.node)
-                    .is_some_and(|it| it.is_reachable);
+            let is_own = task.job.role().is_within(role);
             sum += if is_own { task.charge.get(kind) } else { 0 };
             let (Kind::Device(class), Fractions::Occupied) = (kind, fractions) else {
                 continue;
@@ -97,10 +92,15 @@ impl Allocation<'_> {
         self.mark(task).is_none_or(|mark| claimant.is_within(mark))
     }
 
-    /// The tasks that work within the guarantee of `owner` may end without a swap.
+    /// The tasks that work within the guarantee of `owner` may end.
     pub(super) fn borrowed_from(&self, owner: &RolePath) -> Tasks {
         let may_go = |task: &Rc<Task>| {
             task.run.is_some()
+                && self
+                    .site
+                    .nodes
+                    .get(&task.node)
+                    .is_some_and(|it| it.is_reachable)
                 && !task.job.role().is_within(owner)
                 && !task.job.work.claim.terms.no_reclaim
                 && self.is_borrowed(task, owner)
@@ -151,35 +151,51 @@ impl Allocation<'_> {
             let mut both = [Fractions::Exact, Fractions::Occupied].into_iter();
             both.all(|it| after.borrowed(owner, kind, it) <= before.borrowed(owner, kind, it))
         };
-        !kinds.is_empty() && kinds.iter().all(is_covered)
+        !kinds.is_empty() && kinds.iter().all(is_covered) && self.leaves_gpus_usable(owner, task)
     }
 
-    /// How much of their guarantees roles lose with these victims, in the victims' leading kinds.
-    /// Roles that contain the claimant protect nothing against it.
-    pub(super) fn losses<'s>(
-        &'s self,
-        victims: &'s [Rc<Task>],
-        claimant: Option<&RolePath>,
-    ) -> BTreeMap<(&'s RolePath, &'s Kind), u64> {
-        let (after, mut losses) = (self.without(victims), BTreeMap::new());
-        for victim in victims {
-            let path = self.site.path(victim.job.role()).map(|it| it.0);
-            for role in path.filter(|role| !claimant.is_some_and(|it| it.is_within(role))) {
-                for kind in self.leading_kinds(victim) {
-                    let loss = || {
-                        // A role that borrows nothing owns each of its fractions.
-                        let fractions = match self.borrowed(role, kind, Fractions::Occupied) {
-                            0 => Fractions::Exact,
-                            _ => Fractions::Occupied,
-                        };
-                        let owned = |it: &Self| it.owned(role, kind, fractions);
-                        owned(self).saturating_sub(owned(&after))
-                    };
-                    losses.entry((role, kind)).or_insert_with(loss);
-                }
-            }
-        }
-        losses.retain(|_, loss| *loss > 0);
-        losses
+    /// Whether one more owned task leaves the other roles' GPUs usable: half of a GPU's part of the node for
+    /// each that no owned task holds, and the models that guarantees name.
+    pub(super) fn leaves_gpus_usable(&self, owner: &RolePath, task: &Task) -> bool {
+        let gpu: Kind = "gpu".parse().expect("a kind");
+        let (all, own) = (
+            self.site.guaranteed_below(None),
+            &self.site.roles[owner].guarantee,
+        );
+        let mut owned = self.clone();
+        owned
+            .tasks
+            .retain(|it| it.run.is_none() || self.mark(it).is_some());
+        let node = Charge::of(&self.site.nodes[&task.node].inventory.total);
+        let held = |kind: &Kind| {
+            let beside = owned.tasks.iter().filter(|it| it.node == task.node);
+            beside.map(|it| it.charge.get(kind)).sum::<u64>() + task.charge.get(kind)
+        };
+        let leaves_room = |kind: &Kind| {
+            let kept = |gpus: u64| node.get(kind) * gpus / node.get(&gpu).max(1) / 2;
+            task.charge.get(kind) <= kept(task.charge.get(&gpu))
+                || held(kind) + kept(node.get(&gpu).saturating_sub(held(&gpu))) <= node.get(kind)
+        };
+        let leaves_model = |(model, amount): (&Kind, u64)| {
+            let unused = |role: &RolePath| {
+                let covered = owned.covered(role).used(Some(role), model);
+                self.site.roles[role]
+                    .guarantee
+                    .get(model)
+                    .saturating_sub(covered)
+            };
+            let tops = self
+                .site
+                .roles
+                .keys()
+                .filter(|it| !it.as_str().contains('/'));
+            let promised = tops.map(unused).sum::<u64>().saturating_sub(unused(owner));
+            amount <= unused(owner)
+                || promised == 0
+                || owned.used(None, model) + amount + promised <= self.site.capacity.get(model)
+        };
+        let mut models = task.charge.iter().filter(|it| class_of(it.0).is_some());
+        all.get(&gpu) <= own.get(&gpu)
+            || [Kind::Cpu, Kind::Memory].iter().all(leaves_room) && models.all(leaves_model)
     }
 }

@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::rc::Rc;
 
-use mete_model::quota::{Charge, ReclaimPolicy};
+use mete_model::quota::ReclaimPolicy;
 use mete_model::{RolePath, Span};
 
 use super::allocation::Allocation;
@@ -57,7 +57,7 @@ fn late_return(history: &History, owner: &RolePath) -> Option<String> {
 /// these tasks by band.
 fn due_tasks(frame: &Frame, owner: &RolePath, submitted: Span) -> Option<Tasks> {
     let site = &frame.site;
-    if site.roles.get(owner)?.guarantee.is_zero() || !site.guarantees_fit(&Charge::default()) {
+    if site.roles.get(owner)?.guarantee.is_zero() {
         return None;
     }
     // A ticket whose node fails starts over.
@@ -90,15 +90,7 @@ fn due_tasks(frame: &Frame, owner: &RolePath, submitted: Span) -> Option<Tasks> 
         owner,
         queue,
     };
-    let mut foreign = search.all.tasks.clone();
-    foreign.retain(|task| search.is_foreign(task));
-    if search.start(&foreign).is_empty() {
-        return None;
-    }
-    let by_borrowed = search.start(&search.all.borrowed_from(owner));
-    Some(by_borrowed)
-        .filter(|it| !it.is_empty())
-        .or_else(|| search.by_swap())
+    Some(search.start(&search.all.borrowed_from(owner))).filter(|it| !it.is_empty())
 }
 
 /// Whether a job is a running gang whose minimum `owner` does not cover. Stability goes before its
@@ -117,10 +109,6 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    fn is_foreign(&self, task: &Task) -> bool {
-        task.run.is_some() && !task.job.role().is_within(self.owner)
-    }
-
     /// The entitled tasks that start, in queue order, once these victims have ended.
     fn start(&self, victims: &[Rc<Task>]) -> Tasks {
         let mut all = self.all.without(victims);
@@ -132,20 +120,5 @@ impl Search<'_> {
             })
         });
         started.collect()
-    }
-
-    /// What starts if other roles give up tasks without which they still use their whole guarantees.
-    /// Only an owner that borrows nothing may ask for that.
-    fn by_swap(&self) -> Option<Tasks> {
-        let all = &self.all;
-        if all.covered(self.owner).tasks.len() < all.tasks.len() {
-            return None;
-        }
-        let sets = all.victim_sets(|victims| {
-            let may_go = |it: &Rc<Task>| self.is_foreign(it) && !it.job.work.claim.terms.no_reclaim;
-            victims.iter().all(may_go) && all.losses(victims, Some(self.owner)).is_empty()
-        });
-        sets.map(|victims| self.start(&victims))
-            .find(|tasks| !tasks.is_empty())
     }
 }

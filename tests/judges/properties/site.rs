@@ -91,7 +91,7 @@ impl Site {
     }
 
     /// The sum of the guarantees of a role's children, or of the top-level roles.
-    fn guaranteed_below(&self, parent: Option<&RolePath>) -> Charge {
+    pub(super) fn guaranteed_below(&self, parent: Option<&RolePath>) -> Charge {
         let mut sum = Charge::default();
         for (path, role) in &self.roles {
             if path.as_str().rsplit_once('/').map(|it| it.0) == parent.map(RolePath::as_str) {
@@ -101,7 +101,7 @@ impl Site {
         sum
     }
 
-    /// Whether all guarantees, and `more`, fit the cluster. Otherwise they shrink.
+    /// Whether all guarantees, and `more`, fit the cluster.
     pub(super) fn guarantees_fit(&self, more: &Charge) -> bool {
         let mut missing = self.guaranteed_below(None);
         missing.add(more);

@@ -6,7 +6,7 @@ use mete_model::Span;
 
 use super::history::{Frame, History, SLACK, Ticket};
 
-/// Owners of different kinds can evict each other in a ring, which may take this many turns to end.
+/// A task may restart beside further borrowers, and meet each waiting owner in turn.
 const MAX_PREEMPTIONS: usize = 4;
 
 /// A notice this soon after a task's start counts as immediate.

@@ -65,16 +65,13 @@ fn with_two_owners() -> History {
 
 #[test]
 fn owned_victim() {
-    for (cause, expected) in [
-        (Cause::R2, "that work is owned"),
-        (Cause::R1, "borrowed work would do"),
-    ] {
+    for cause in [Cause::R1, Cause::R2] {
         let mut history = with_two_owners();
         let old = history.frames[1].running.clone();
         for ticket in history.frames.iter_mut().flat_map(|it| &mut it.tickets) {
             (ticket.cause, ticket.victims) = (cause, old.clone());
         }
-        assert_found(Property::Safety, &history, expected);
+        assert_found(Property::Safety, &history, "that work is owned");
     }
 }
 

@@ -2,8 +2,6 @@
 
 use std::rc::Rc;
 
-use mete_model::quota::Charge;
-
 use super::allocation::Allocation;
 use super::history::{Frame, History, Task, Tasks, Ticket, describe, total};
 
@@ -80,7 +78,7 @@ fn survivors(frame: &Frame, victim: &Rc<Task>) -> Tasks {
 /// An owner's ticket takes tasks that nobody covers first, then lower bands, then the least work.
 pub(super) fn check_order(history: &History) -> Option<String> {
     history.new_tickets().find_map(|(frame, ticket)| {
-        if !ticket.is_for_guarantee() || !frame.site.guarantees_fit(&Charge::default()) {
+        if !ticket.is_for_guarantee() {
             return None;
         }
         let ticket = &frame.own_part(ticket);
@@ -114,7 +112,7 @@ pub(super) fn check_order(history: &History) -> Option<String> {
     })
 }
 
-/// Victims that come before the ticket's dearest one: by their marks, bands or protection.
+/// Victims that come before the ticket's dearest one: by their marks or bands.
 fn better_victims(
     all: &Allocation<'_>,
     ticket: &Ticket,
@@ -122,13 +120,12 @@ fn better_victims(
 ) -> Option<(&'static str, Tasks)> {
     let rank = |task: &Rc<Task>| {
         let band = task.job.work.claim.terms.band;
-        (all.mark(task).is_some(), band, task.job.cost().protected)
+        (all.mark(task).is_some(), band)
     };
     let dearest = ticket.victims.iter().map(rank).max()?;
     let mut better = all.borrowed_for(&ticket.job, ticket.slots.len());
     better.retain(|it| all.members(&it.job).all(|it| rank(it) < dearest));
-    (!better.is_empty() && would_do(&better))
-        .then_some(("uncovered work, a lower band or unprotected work", better))
+    (!better.is_empty() && would_do(&better)).then_some(("uncovered work or a lower band", better))
 }
 
 /// The ticket's victims, with one replaced by younger work of its role that is no larger.

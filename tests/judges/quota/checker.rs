@@ -88,8 +88,6 @@ pub(super) struct Checker<'a> {
     is_lost: bool,
     /// A node takes no new work, so the capacity may be below the guarantees.
     is_short: bool,
-    /// When all nodes last became available again.
-    recovered_at: Option<Span>,
 }
 
 impl<'a> Checker<'a> {
@@ -109,7 +107,6 @@ impl<'a> Checker<'a> {
             reclaimed: 0,
             is_lost: false,
             is_short: false,
-            recovered_at: None,
         }
     }
 
@@ -144,11 +141,10 @@ impl<'a> Checker<'a> {
     }
 
     /// Tracks node availability. A flapping node stays deactivated for a while after it returns.
-    fn count_nodes(&mut self, state: &State, at: Span) {
+    fn count_nodes(&mut self, state: &State) {
         let is_short = self.is_lost || state.agents().any(|agent| !agent.takes_new_work());
         if is_short != self.is_short {
             self.is_short = is_short;
-            self.recovered_at = (!is_short).then_some(at);
             self.waits.clear();
         }
     }
@@ -164,7 +160,7 @@ impl<'a> Checker<'a> {
         }
         let master = cluster.master();
         master.read_state(|state| {
-            self.count_nodes(state, at);
+            self.count_nodes(state);
             if state.revision() != self.revision {
                 self.revision = state.revision();
                 self.changed(state, at);
@@ -205,9 +201,7 @@ impl<'a> Checker<'a> {
     /// The last check, after the cluster has had time to settle.
     pub(super) fn final_check(&mut self, cluster: &mut Cluster) {
         self.check(cluster);
-        // Fair-share preemption is rate-limited, so it may still be in progress.
-        let by_guarantee = |ticket: &&Ticket| !ticket.cause.is_fair();
-        let open = |state: &State| state.open_tickets().find(by_guarantee).cloned();
+        let open = |state: &State| state.open_tickets().next().cloned();
         let open = cluster.master().read_state(open);
         if let Some(ticket) = open {
             self.violated("rest", format!("{} is still open: {ticket:?}", ticket.id));
@@ -224,7 +218,7 @@ impl<'a> Checker<'a> {
         for ticket in new {
             self.last_ticket = ticket.id;
             self.log(at, || format!("{ticket:?}"));
-            self.opened(state, ticket, at);
+            self.opened(state, ticket);
         }
         for ticket in state.closed_tickets() {
             if self.closed.insert(ticket.id) {
@@ -243,7 +237,7 @@ impl<'a> Checker<'a> {
         self.gangs(state);
         let tickets = state.closed_tickets().chain(state.open_tickets());
         self.reclaimed = tickets.map(Ticket::reclaimed).sum();
-        // A node's loss changes the guarantees only when the master learns of it.
+        // A node's loss changes the capacity only when the master learns of it.
         let unreachable = state
             .agents()
             .filter(|it| it.condition == AgentCondition::Unreachable)
@@ -266,7 +260,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks a new ticket's grace, and that its victims' roles keep their guarantees.
-    fn opened(&mut self, state: &State, ticket: &Ticket, at: Span) {
+    fn opened(&mut self, state: &State, ticket: &Ticket) {
         let Some((role, owner)) = ticket
             .role
             .as_ref()
@@ -284,10 +278,6 @@ impl<'a> Checker<'a> {
         });
         if !inherits && ticket.deadline.since(ticket.opened) < owner.grace {
             self.violated("grace", format!("{role} gives {}: {ticket:?}", owner.grace));
-        }
-        // A ticket planned at the instant when a node returns does not count that node.
-        if self.is_short || self.recovered_at == Some(at) {
-            return;
         }
         let victims = ticket.victims().filter_map(|(_, victim)| {
             let run = state.run(victim.framework, &victim.run);
@@ -328,7 +318,7 @@ impl<'a> Checker<'a> {
         if ticket.evicted.is_some_and(|at| at < ticket.deadline) {
             self.violated("grace", format!("evicted too early: {ticket:?}"));
         }
-        let by_guarantee = matches!(ticket.cause, Cause::R1 | Cause::R1L) && !self.is_short;
+        let by_guarantee = matches!(ticket.cause, Cause::R1 | Cause::R1L);
         let by_guarantee = by_guarantee && has_evicted(state, ticket);
         let role = ticket.role.as_ref().filter(|_| by_guarantee);
         let Some((role, owner)) = role.and_then(|role| Some((role, self.owner(role)?))) else {

@@ -13,7 +13,7 @@ use checker::Checker;
 use mete_simulator::Violation;
 use mete_simulator::random::Rng;
 use mete_simulator::scenario::{Cluster, ScenarioAction, Stuck};
-pub(crate) use oracle::run_tree_seed;
+pub(crate) use oracle::{Fault, is_reported, run_tree_seed};
 use plan::Plan;
 
 /// A deliberate defect that the checker must detect.

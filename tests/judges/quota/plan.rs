@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mete_model::quota::{Kind, RolePatch, RootPatch};
+use mete_model::quota::{Kind, ReclaimPolicy, RolePatch, RootPatch};
 use mete_model::{ClaimId, ClaimTerms, MilliCpu, Resources, RolePath, Span};
 
 use super::Broken;
@@ -131,6 +131,7 @@ impl Owner {
             grace: Some(grace),
             weight_milli: Some(self.weight_milli),
             strict_owner: Some(self.strict),
+            reclaim: Some(ReclaimPolicy::Fair),
             ..RolePatch::default()
         }
     }

@@ -4,7 +4,7 @@
 //! the history of one.
 #![expect(clippy::print_stdout, reason = "how much was tried, for people")]
 
-use crate::quota::run_tree_seed;
+use crate::quota::{Fault, is_reported, run_tree_seed};
 use mete_test_support::{env_number, seed};
 
 const TREES: u64 = 500;
@@ -15,13 +15,13 @@ fn check_half(half: u64) {
     // The default test seed, 1, starts at 0.
     let first = env_number("METE_TREES_FROM").unwrap_or_else(|| (seed() ^ 1) << 16);
     let seeds = (first..first + count).filter(|seed| seed % 2 == half);
-    check(seeds, false);
+    check(seeds, true, false);
 }
 
-fn check(seeds: impl Iterator<Item = u64>, with_trace: bool) {
+fn check(seeds: impl Iterator<Item = u64>, may_fail: bool, with_trace: bool) {
     let (mut trees, mut tickets, mut preempted, mut broken) = (0, 0, 0, 0);
     for seed in seeds {
-        let result = run_tree_seed(seed, with_trace);
+        let result = run_tree_seed(seed, may_fail, with_trace);
         result.trace.iter().for_each(|line| println!("{line}"));
         if let Some(violation) = result.violations.first() {
             println!("METE_TREE={seed} {violation}");
@@ -46,7 +46,25 @@ fn odd_trees_keep_the_rules() {
     check_half(1);
 }
 
-/// Trees that once broke a rule.
+#[test]
+fn each_check_reports_its_fault() {
+    for (check, fault) in [
+        ("idle", Fault::HiddenLimits),
+        ("promise", Fault::NoGuarantees),
+        ("owned", Fault::ExcessGuarantee),
+        ("grace", Fault::NoGrace),
+        ("mark", Fault::FlappingGuarantees),
+        ("rest", Fault::FlappingGuarantees),
+        ("limit", Fault::NoLimits),
+        ("reserve", Fault::NoReserves),
+        ("refused", Fault::NoBands),
+    ] {
+        let is_found = (0..100).any(|seed| is_reported(seed, fault, check));
+        assert!(is_found, "{check} misses {fault:?}");
+    }
+}
+
+/// Trees that once broke a rule, without a node's failure.
 #[test]
 fn known_trees_keep_the_rules() {
     const KNOWN: &[u64] = &[
@@ -258,7 +276,7 @@ fn known_trees_keep_the_rules() {
         74_500_764_747_131,
     ];
     match env_number("METE_TREE") {
-        Some(seed) => check([seed].into_iter(), true),
-        None => check(KNOWN.iter().copied(), false),
+        Some(seed) => check([seed].into_iter(), !KNOWN.contains(&seed), true),
+        None => check(KNOWN.iter().copied(), false, false),
     }
 }

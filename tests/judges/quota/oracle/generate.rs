@@ -24,10 +24,10 @@ pub(super) fn world(rng: &mut Rng) -> World {
         } else {
             ReclaimPolicy::Guarantee
         },
-        // Fair share rests for a minute between tickets, which is too slow to await in every tree.
-        quiet: Span::seconds(if is_fair && rng.chance(150) { 100 } else { 4 }),
+        // Fair share is planned in every fifth round.
+        quiet: Span::seconds(if is_fair && rng.chance(150) { 20 } else { 4 }),
     };
-    // Guarantees fit the nodes that everyone can use, so they never shrink.
+    // Guarantees fit the nodes that everyone can use, until one fails.
     let open = world.nodes.iter().filter(|node| !node.tainted);
     let sum = |kind: usize| open.clone().map(|node| node.capacity[kind]).sum();
     let mut budget: Amounts = [GPU, CPU, MEMORY].map(sum);
@@ -42,6 +42,27 @@ pub(super) fn world(rng: &mut Rng) -> World {
         at.0 += rng.pick(&[0, 500, 1_500, 3_000, 8_000, 8_000]).unwrap_or(0);
     }
     world
+}
+
+/// Cuts a node off before some event: briefly, or until the master has given up on it. It returns after a later one.
+pub(super) fn fail_node(world: &mut World, rng: &mut Rng) {
+    let (node, lost) = (
+        rng.index(world.nodes.len()),
+        1 + rng.index(world.events.len() - 1),
+    );
+    let returns = lost + 1 + rng.index(world.events.len() - lost);
+    let silence = rng.pick(&[2_000, 70_000, 70_000]).unwrap_or(0);
+    world
+        .events
+        .insert(lost, (world.events[lost].0, Event::Lose(node)));
+    world.events[lost + 1..]
+        .iter_mut()
+        .for_each(|it| it.0.0 += silence);
+    let at = Span(world.events[returns].0.0 + rng.pick(&[0, 20_000]).unwrap_or(0));
+    world.events[returns + 1..]
+        .iter_mut()
+        .for_each(|it| it.0.0 += 20_000);
+    world.events.insert(returns + 1, (at, Event::Return(node)));
 }
 
 fn node(rng: &mut Rng, uses: [bool; 3], may_be_tainted: bool) -> Node {
@@ -85,6 +106,7 @@ fn add_children(world: &mut World, rng: &mut Rng, parent: Option<usize>, mut bud
             weight: rng.pick(&[1, 1, 1, 3, 0]).unwrap_or(1),
             grace: Span::seconds(rng.pick(&[5, 5, 5, 12]).unwrap_or(5)),
             strict_owner: rng.chance(80),
+            max_band: Band::Production,
         });
         // The seeds of the known trees count on these draws.
         let _unused = rng.chance(150) && rng.chance(800);

@@ -42,6 +42,7 @@ pub(super) struct Role {
     pub(super) weight: u32,
     pub(super) grace: Span,
     pub(super) strict_owner: bool,
+    pub(super) max_band: Band,
 }
 
 /// How the tasks of a job lie relative to each other.
@@ -68,12 +69,14 @@ pub(super) struct Job {
     pub(super) hands_back: Option<Span>,
 }
 
-/// A change of demand, by job.
+/// A change of demand, by job, or of a node's connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
     Submit(usize),
     FinishOne(usize),
     Cancel(usize),
+    Lose(usize),
+    Return(usize),
 }
 
 #[derive(Clone, Debug)]
@@ -124,18 +127,6 @@ impl World {
         kinds.find(|kind| job.task[*kind] > 0 && self.guarantee(role, *kind) > 0)
     }
 
-    /// Whether a task takes a larger part of a node in `kind` than in `lead`.
-    pub(super) fn exceeds_proportion(
-        &self,
-        job: &Job,
-        node: usize,
-        kind: usize,
-        lead: usize,
-    ) -> bool {
-        let capacity = self.nodes[node].capacity;
-        job.task[kind] * capacity[lead] > job.task[lead] * capacity[kind]
-    }
-
     /// The roles that protect a task of `victim` against `claimant`: those that do not contain it.
     pub(super) fn branch(
         &self,
@@ -161,11 +152,31 @@ impl World {
         actions
     }
 
+    /// Guarantees all CPUs to one top-level role, and none to the others.
+    pub(super) fn give_cpus_to(&self, owner: usize) -> ScenarioAction {
+        let cpus: u64 = self.nodes.iter().map(|it| it.capacity[CPU]).sum();
+        let roles = self.children(None).map(|role| {
+            let amount = (role == owner).then_some(cpus * UNITS[CPU]);
+            let patch = RolePatch {
+                guarantee: [(Kind::Cpu, amount)].into(),
+                ..RolePatch::default()
+            };
+            (name(&self.roles[role].path), Some(patch))
+        });
+        ScenarioAction::Roles {
+            roles: roles.collect(),
+            root: RootPatch::default(),
+            calendar: Default::default(),
+        }
+    }
+
     pub(super) fn action(&self, event: &Event) -> ScenarioAction {
         match *event {
             Event::Submit(job) => ScenarioAction::Claim(Box::new(self.work(job))),
             Event::FinishOne(job) => ScenarioAction::Finish(claim_id(job), 1),
             Event::Cancel(job) => ScenarioAction::Stop(claim_id(job)),
+            Event::Lose(node) => ScenarioAction::Lose(format!("n{node}")),
+            Event::Return(node) => ScenarioAction::Return(format!("n{node}")),
         }
     }
 
@@ -224,7 +235,7 @@ impl Role {
             grace: Some(self.grace),
             strict_owner: Some(self.strict_owner),
             reclaim: Some(reclaim),
-            max_band: Some(Band::Production),
+            max_band: Some(self.max_band),
             // Backfill reservations hold idle capacity back, and have their own tests.
             starve_after: Some(Span::days(1)),
             ..RolePatch::default()

@@ -251,25 +251,9 @@ impl Usage {
         children.sum::<u64>() + role.map_or(self.unowned[kind], |role| self.own[role][kind])
     }
 
-    /// The same without reserves.
-    pub(super) fn used(&self, world: &World, top: usize, kind: usize) -> u64 {
-        let roles = (0..world.roles.len()).filter(|it| world.is_under(*it, top));
-        roles.map(|it| self.own[it][kind]).sum()
-    }
-
     /// Whether a role uses more of a kind than it owns.
     pub(super) fn borrows(&self, world: &World, role: usize, kind: usize) -> bool {
         self.committed(world, Some(role), kind) > world.guarantee(role, kind)
-    }
-
-    /// Whether no guarantee that holds against `claimant` covers all tasks of a job.
-    pub(super) fn is_borrowed(&self, world: &World, job: usize, claimant: usize) -> bool {
-        let job = &world.jobs[job];
-        world.branch(job.role, claimant).all(|role| {
-            world
-                .lead(role, job)
-                .is_none_or(|kind| self.borrows(world, role, kind))
-        })
     }
 
     /// Whether a node is short of a kind.

@@ -1,6 +1,6 @@
 //! Decides by brute force whether the documented quota rules entitle a waiting job to start.
 
-use super::model::{Amounts, Job, Layout, World, all_kinds};
+use super::model::{Amounts, CPU, GPU, Job, Layout, MEMORY, World, all_kinds};
 use super::observe::{Observation, Task, Usage};
 use super::reserve::leaves_room;
 
@@ -9,8 +9,6 @@ use super::reserve::leaves_room;
 pub(super) struct Witness {
     pub(super) tasks: Vec<Task>,
     pub(super) victims: Vec<Task>,
-    /// The job's earlier starts may be what permits these victims.
-    pub(super) is_stepwise: bool,
 }
 
 /// The cluster as one waiting job finds it.
@@ -26,22 +24,16 @@ struct Query<'a> {
     staying: Vec<Task>,
     /// The usage that counts against nodes, limits, reserves and the job's own guarantees.
     occupied: Usage,
-    /// The usage that counts against the guarantees of victims.
-    charged: Usage,
+    /// The owned tasks, and those that tickets will start.
+    owned: Usage,
     capacity: Amounts,
-    /// Only borrowed tasks may be victims.
-    spares_owners: bool,
 }
 
 /// One placement with the guarantee that it invokes.
 struct Contest<'a> {
     tasks: &'a [Task],
     scope: usize,
-    /// The kind by which `scope` owns the tasks.
-    lead: usize,
-    short: [bool; 3],
-    /// Within the guarantee of `scope`.
-    owned: [bool; 3],
+    is_short: bool,
 }
 
 /// A start without victims if there is one, or else a start that the job's guarantees entitle it to.
@@ -60,20 +52,6 @@ pub(super) fn witness(world: &World, observed: &Observation, number: usize) -> O
         observed.stopping.is_empty() && observed.notices.iter().all(|it| it.job == number);
     let holds = |_: &Witness| is_alone || search(Stage::Both).and(search(Stage::After)).is_some();
     search(Stage::Before).filter(holds)
-}
-
-/// Borrowed victims that would start a job's next task in place of its tickets.
-pub(super) fn borrowed_victims(
-    world: &World,
-    observed: &Observation,
-    number: usize,
-) -> Option<Vec<Task>> {
-    let query = Query {
-        spares_owners: true,
-        ..Query::new(world, observed, number, Stage::Before)
-    };
-    let victims = search(&query, observed, number)?.victims;
-    (!victims.is_empty()).then_some(victims)
 }
 
 /// Which side holds the capacity that other jobs' tickets transfer.
@@ -116,7 +94,6 @@ fn search(query: &Query<'_>, observed: &Observation, number: usize) -> Option<Wi
     let (tasks, victims) = idle.or_else(reclaimed)?;
     Some(Witness {
         tasks: tasks.clone(),
-        is_stepwise: victims.iter().any(|it| query.is_stepwise(it.job)),
         victims,
     })
 }
@@ -129,13 +106,14 @@ impl<'a> Query<'a> {
         staying.extend(own.iter().flat_map(|notice| &notice.victims));
         staying.sort_unstable();
         let promised = others.iter().flat_map(|notice| &notice.slots);
-        let charged = Usage::of(world, &staying);
+        let marked = observed.marks.iter().filter_map(|it| it.1.and(Some(&it.0)));
         let leaving = others.iter().flat_map(|notice| &notice.victims);
         let leaving = leaving
             .chain(&observed.stopping)
             .filter(|_| stage != Stage::After);
         let promised = promised.filter(|_| stage != Stage::Before);
-        let mut occupied = charged.with(world, promised.clone().chain(leaving.clone()), []);
+        let mut occupied =
+            Usage::of(world, &staying).with(world, promised.clone().chain(leaving.clone()), []);
         for task in promised.chain(leaving).filter(|_| stage == Stage::Both) {
             occupied.lift(world, *task, world.jobs[number].role);
         }
@@ -151,9 +129,8 @@ impl<'a> Query<'a> {
             slots: own.iter().flat_map(|it| it.slots.clone()).collect(),
             staying,
             occupied,
-            charged,
+            owned: Usage::of(world, marked.chain(others.iter().flat_map(|it| &it.slots))),
             capacity: observed.capacity(world),
-            spares_owners: false,
         }
     }
 
@@ -237,24 +214,40 @@ impl<'a> Query<'a> {
         let (short, after) = (self.short(tasks, &[]), self.occupied.with(world, tasks, []));
         let contests = world.path(job.role).filter_map(|scope| {
             let lead = world.lead(scope, job)?;
-            let owned = [0, 1, 2]
-                .map(|kind: usize| job.task[kind] > 0 && !after.borrows(world, scope, kind));
-            owned[lead].then_some(Contest {
+            let is_owned =
+                !after.borrows(world, scope, lead) && self.leaves_gpus_usable(scope, tasks);
+            is_owned.then_some(Contest {
                 tasks,
                 scope,
-                lead,
-                short,
-                owned,
+                is_short: short != [false; 3],
             })
         });
         contests.collect()
+    }
+
+    /// Where other roles own GPUs, owned tasks leave half of a GPU's part of the node for each other GPU.
+    fn leaves_gpus_usable(&self, scope: usize, tasks: &[Task]) -> bool {
+        let world = self.world;
+        let guaranteed: u64 = world
+            .children(None)
+            .map(|it| world.guarantee(it, GPU))
+            .sum();
+        let after = self.owned.with(world, tasks, []);
+        guaranteed <= world.guarantee(scope, GPU)
+            || tasks.iter().all(|task| {
+                let (all, held) = (world.nodes[task.node].capacity, after.nodes[task.node]);
+                let free = all[GPU].saturating_sub(held[GPU]);
+                [CPU, MEMORY].into_iter().all(|kind| {
+                    2 * all[GPU] * held[kind] + all[kind] * free <= 2 * all[GPU] * all[kind]
+                })
+            })
     }
 
     /// Victims that some guarantee on the job's path entitles these tasks to.
     fn victims(&self, tasks: &[Task]) -> Option<Vec<Task>> {
         self.contests(tasks)
             .iter()
-            .filter(|it| it.short != [false; 3])
+            .filter(|it| it.is_short)
             .find_map(|it| self.try_all(it))
     }
 
@@ -266,13 +259,7 @@ impl<'a> Query<'a> {
             .filter(|group| {
                 let role = world.jobs[group[0].job].role;
                 !world.is_under(role, contest.scope)
-                    && (self.observed.borrowed(world, group[0], contest.scope) > 0
-                        || self.is_borrowed(group[0].job)
-                        || self.yields(
-                            contest,
-                            group[0],
-                            &self.charged.with(world, [], &group[..1]),
-                        ))
+                    && self.observed.borrowed(world, group[0], contest.scope) > 0
             })
             .collect();
         if self.short(contest.tasks, &groups.concat()) != [false; 3] {
@@ -294,59 +281,11 @@ impl<'a> Query<'a> {
         }
     }
 
-    fn is_borrowed(&self, victim: usize) -> bool {
-        self.charged.is_borrowed(self.world, victim, self.job.role)
-    }
-
-    /// Whether a job may be a victim after others though not together with them. An owned task
-    /// yields only as a last resort, and ending a task with another leading kind can make one owned.
-    fn is_stepwise(&self, victim: usize) -> bool {
-        let (world, job) = (self.world, &self.world.jobs[victim]);
-        let is_mixed = |role: usize| {
-            let mut jobs = world.jobs.iter().filter(|it| world.is_under(it.role, role));
-            jobs.any(|it| world.lead(role, it) != world.lead(role, job))
-        };
-        !self.is_borrowed(victim) || world.branch(job.role, self.job.role).any(is_mixed)
-    }
-
-    /// Whether a task must yield even if it is owned. Its role borrows each short kind that it holds,
-    /// and the job owns that kind or stays within the node's proportions where the task does not.
-    fn yields(&self, contest: &Contest<'_>, task: Task, after: &Usage) -> bool {
-        let (world, victim) = (self.world, &self.world.jobs[task.job]);
-        let branch = || world.branch(victim.role, self.job.role);
-        let hoards = |kind: usize| {
-            let mut leads = branch().filter_map(|role| world.lead(role, victim));
-            contest.tasks.iter().any(|it| it.node == task.node)
-                && leads.all(|lead| world.exceeds_proportion(victim, task.node, kind, lead))
-                && !world.exceeds_proportion(self.job, task.node, kind, contest.lead)
-        };
-        let gives = |kind: usize| {
-            // In the kind by which it is owned, it goes only by a swap.
-            world
-                .path(victim.role)
-                .all(|role| world.lead(role, victim) != Some(kind))
-                && branch().all(|role| {
-                    self.charged.borrows(world, role, kind)
-                        && after.committed(world, Some(role), kind) >= world.guarantee(role, kind)
-                })
-        };
-        let held = || all_kinds().filter(|kind| contest.short[*kind] && victim.task[*kind] > 0);
-        !self.spares_owners
-            && held().next().is_some()
-            && held().all(|kind| gives(kind) && (contest.owned[kind] || hoards(kind)))
-    }
-
     fn is_permitted(&self, contest: &Contest<'_>, victims: &[Task]) -> bool {
-        let after = self.charged.with(self.world, [], victims);
         let mut groups = victims.chunk_by(|one, other| one == other);
         self.leaves_gangs_whole(victims)
-            && self.leaves_swaps_whole(&after)
             && self.short(contest.tasks, victims) == [false; 3]
-            && groups.all(|group| {
-                group.len() <= self.borrowed(group[0], contest.scope)
-                    || self.is_swap(contest, group[0], &after)
-                    || self.yields(contest, group[0], &after)
-            })
+            && groups.all(|group| group.len() <= self.borrowed(group[0], contest.scope))
     }
 
     /// How many such tasks stay and are borrowed. The victims of other tickets may be the borrowed ones.
@@ -356,41 +295,6 @@ impl<'a> Query<'a> {
         self.observed
             .borrowed(self.world, task, scope)
             .saturating_sub(leaving)
-    }
-
-    /// Whether the owner borrows nothing, and an owned victim's roles still use their whole guarantees.
-    fn is_swap(&self, contest: &Contest<'_>, task: Task, after: &Usage) -> bool {
-        let (world, victim) = (self.world, &self.world.jobs[task.job]);
-        let is_within = |role: usize| world.is_under(role, contest.scope);
-        let mut own = self
-            .observed
-            .marks
-            .iter()
-            .filter(|it| is_within(world.jobs[it.0.job].role));
-        !self.spares_owners
-            && own.all(|it| it.1.is_some_and(is_within))
-            && world.branch(victim.role, self.job.role).all(|role| {
-                world
-                    .lead(role, victim)
-                    .is_none_or(|kind| after.used(world, role, kind) >= world.guarantee(role, kind))
-            })
-    }
-
-    /// Whether the roles whose owned tasks other tickets end keep the borrowed ones that get those marks.
-    fn leaves_swaps_whole(&self, after: &Usage) -> bool {
-        let (world, marks) = (self.world, &self.observed.marks);
-        marks.iter().all(|(task, cover)| {
-            let staying = self.staying.iter().filter(|it| *it == task).count();
-            let owned = marks.iter().filter(|it| it.0 == *task && it.1.is_some());
-            let is_swapped = owned.count() > staying && !self.observed.stopping.contains(task);
-            let cover = cover.filter(|it| is_swapped && !world.is_under(self.job.role, *it));
-            cover.is_none_or(|role| {
-                world.lead(role, &world.jobs[task.job]).is_none_or(|kind| {
-                    let before = self.charged.used(world, role, kind);
-                    after.used(world, role, kind) >= before.min(world.guarantee(role, kind))
-                })
-            })
-        })
     }
 
     /// Whether each job keeps its minimum, or no task.

@@ -4,7 +4,7 @@ use mete_model::Span;
 use mete_model::quota::TicketId;
 use mete_state::{State, Ticket};
 
-use super::model::{Event, Layout, World, all_kinds};
+use super::model::{Event, Job, Layout, World, all_kinds};
 use super::notice::fault;
 use super::observe::{Notice, Observation, Task, Usage, marks, notice};
 use super::promise::{Witness, witness};
@@ -18,9 +18,6 @@ const SLACK: Span = Span::seconds(4);
 /// More tickets than this with constant demand, and preemption never stops.
 const MAX_TICKETS: usize = 50;
 
-/// A job that has preempted and then been preempted this often may be paused.
-const MAX_SETBACKS: u32 = 4;
-
 #[derive(Debug)]
 pub(super) struct Watch<'a> {
     world: &'a World,
@@ -33,8 +30,13 @@ pub(super) struct Watch<'a> {
     owed: Vec<Option<(Span, Witness)>>,
     /// By job: the last change that its own tickets did not cause.
     disturbed: Vec<Span>,
-    /// By job: whether its last ticket was for it, and how often one against it followed.
-    setbacks: Vec<(bool, u32)>,
+    /// By job: how often its slots have given way since demand last changed.
+    displacements: Vec<usize>,
+    /// A node is cut off, or the master has yet to hear from it again.
+    is_degraded: bool,
+    has_lost_node: bool,
+    /// The only check that reports, in a test of that check.
+    pub(super) only: Option<&'static str>,
     /// Whether a ticket was opened since tasks began to stop, and so may count on their end.
     counts_on_stopping: bool,
     last_change: Span,
@@ -53,7 +55,10 @@ impl<'a> Watch<'a> {
             last_ticket: TicketId(0),
             owed: vec![None; world.jobs.len()],
             disturbed: vec![Span::ZERO; world.jobs.len()],
-            setbacks: vec![(false, 0); world.jobs.len()],
+            displacements: vec![0; world.jobs.len()],
+            is_degraded: false,
+            has_lost_node: false,
+            only: None,
             counts_on_stopping: false,
             last_change: Span::ZERO,
             tickets: 0,
@@ -70,7 +75,9 @@ impl<'a> Watch<'a> {
     }
 
     pub(super) fn violated(&mut self, checker: &'static str, detail: String) {
-        self.result.violations.push(Violation { checker, detail });
+        if self.only.is_none_or(|it| it == checker) {
+            self.result.violations.push(Violation { checker, detail });
+        }
     }
 
     fn log(&mut self, line: impl FnOnce() -> String) {
@@ -83,12 +90,19 @@ impl<'a> Watch<'a> {
         let jobs = &self.world.jobs;
         self.log(|| match event {
             Event::Submit(job) => format!("{at} {event:?} {:?}", jobs[*job]),
-            Event::FinishOne(_) | Event::Cancel(_) => format!("{at} {event:?}"),
+            Event::FinishOne(_) | Event::Cancel(_) | Event::Lose(_) | Event::Return(_) => {
+                format!("{at} {event:?}")
+            }
         });
         // Capacity that a job frees itself can spare its victims, and then its grace starts again.
         if let Event::FinishOne(job) = event {
             self.owed[*job] = self.owed[*job].take().map(|(_, witness)| (at, witness));
         }
+        if let Event::Lose(_) | Event::Return(_) = event {
+            (self.has_lost_node, self.is_degraded) = (matches!(event, Event::Lose(_)), true);
+            self.owed.fill(None);
+        }
+        self.displacements.fill(0);
         self.tickets = 0;
         self.disturbed.fill(at);
         self.last_change = at;
@@ -155,7 +169,6 @@ impl<'a> Watch<'a> {
         let world = self.world;
         let tickets = || state.closed_tickets().chain(state.open_tickets());
         let mut new: Vec<&Ticket> = tickets().filter(|it| it.id > self.last_ticket).collect();
-        // A setback is a loss that follows a win, so the order of opening matters.
         new.sort_by_key(|it| it.id);
         let (mut booked, seen) = (Vec::new(), self.last_ticket);
         for notice in new.iter().filter_map(|ticket| notice(state, ticket)) {
@@ -173,11 +186,6 @@ impl<'a> Watch<'a> {
                 self.violated("rest", "preemption does not stop".to_owned());
             }
             self.log(|| format!("{at}   {notice:?}"));
-            for victim in notice.victims.iter().chain(&notice.preempted) {
-                let (has_won, count) = &mut self.setbacks[victim.job];
-                *count += u32::from(std::mem::take(has_won));
-            }
-            self.setbacks[notice.job].0 = true;
             self.counts_on_stopping = true;
             let own = state
                 .ticket(notice.id)
@@ -196,8 +204,9 @@ impl<'a> Watch<'a> {
                 .chain(new.iter().copied())
                 .filter_map(|it| super::observe::notice(state, it))
                 .collect();
-            if let Some(fault) = fault(world, &notice, &peers, [&self.observed, &observed]) {
-                self.violated("owned", format!("{fault}: {notice:?}"));
+            if let Some((check, fault)) = fault(world, &notice, &peers, [&self.observed, &observed])
+            {
+                self.violated(check, format!("{fault}: {notice:?}"));
             }
         }
         for ticket in state.closed_tickets().filter(|it| !it.reason.is_empty()) {
@@ -227,11 +236,49 @@ impl<'a> Watch<'a> {
             )
         });
         self.last_change = at;
+        self.check_marks(&observed);
         self.check_bounds(&observed);
-        for job in 0..world.jobs.len() {
+        // Return is judged by the properties while nodes fail.
+        self.is_degraded = self.has_lost_node || state.agents().any(|it| !it.takes_new_work());
+        for job in 0..if self.is_degraded {
+            0
+        } else {
+            world.jobs.len()
+        } {
             self.update_debt(job, &observed, &booked, at);
         }
         self.observed = observed;
+    }
+
+    /// A task that its own role covers stays owned, unless work below that role or in a higher band needs the mark.
+    fn check_marks(&mut self, observed: &Observation) {
+        let world = self.world;
+        let lost = self.observed.marks.iter().find(|(task, cover)| {
+            let job = &world.jobs[task.job];
+            let marks = |it: &Observation, is_counted: &dyn Fn(Option<usize>) -> bool| {
+                it.marks
+                    .iter()
+                    .filter(|it| it.0 == *task && is_counted(it.1))
+                    .count()
+            };
+            let ended = marks(&self.observed, &|_| true).saturating_sub(marks(observed, &|_| true));
+            let [had, has] = [&self.observed, observed].map(|it| marks(it, &|it| it == *cover));
+            let may_take_mark = |other: &Job| {
+                world.is_under(other.role, job.role)
+                    && (other.role != job.role || other.band > job.band)
+            };
+            *cover == Some(job.role)
+                && has + ended < had
+                && job.min == 1
+                && observed.waiting[task.job] == self.observed.waiting[task.job]
+                && !observed
+                    .marks
+                    .iter()
+                    .any(|it| may_take_mark(&world.jobs[it.0.job]))
+        });
+        if let Some((task, _)) = lost {
+            self.violated("mark", format!("{task:?} is no longer owned"));
+        }
     }
 
     /// Limits hold, and reserves stay idle: in the cluster and under each limit.
@@ -323,7 +370,7 @@ impl<'a> Watch<'a> {
 
     /// A job is owed a start for as long as there is a witness. A start of its own does not restart
     /// that clock, unless something else has happened meanwhile that may have brought it more, or
-    /// the start itself can: with a gang, a layout or victims that depend on earlier ones.
+    /// the start itself can: with a gang or a layout.
     fn update_debt(&mut self, job: usize, observed: &Observation, booked: &[Task], at: Span) {
         let tasks = |observed: &Observation, own: bool| {
             let staying = observed
@@ -350,9 +397,7 @@ impl<'a> Watch<'a> {
         let mut since = self.owed[job].as_ref().map_or(at, |(since, _)| *since);
         if tasks(observed, true) != tasks(&self.observed, true) {
             let own = &self.world.jobs[job];
-            let is_plain = own.min == 1
-                && own.layout == Layout::Anywhere
-                && witness.as_ref().is_none_or(|it| !it.is_stepwise);
+            let is_plain = own.min == 1 && own.layout == Layout::Anywhere;
             since = since.max(if is_plain { self.disturbed[job] } else { at });
         }
         // A gang that loses its running tasks needs a new ticket.
@@ -364,13 +409,14 @@ impl<'a> Watch<'a> {
         // With less capacity the reserves can take further victims, and those are owed their grace too.
         let [had, has] = [&self.observed, observed].map(|it| it.capacity(self.world));
         let is_reserved = |kind: usize| self.world.roles.iter().any(|it| it.reserve[kind] > 0);
-        if self.has_given_way(job, observed, booked)
+        // Each other job displaces it at most once, which bounds the whole wait.
+        let has_given_way = self.has_given_way(job, observed, booked);
+        self.displacements[job] += usize::from(has_given_way);
+        if has_given_way && self.displacements[job] < self.world.jobs.len()
             || all_kinds().any(|kind| has[kind] < had[kind] && is_reserved(kind))
         {
             since = at;
         }
-        let may_preempt = self.setbacks[job].1 < MAX_SETBACKS;
-        let witness = witness.filter(|it| may_preempt || it.victims.is_empty());
         self.owed[job] = witness.map(|witness| (since, witness));
     }
 }
