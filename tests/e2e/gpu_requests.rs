@@ -109,6 +109,27 @@ fn best_connected_gpus_are_chosen() {
 }
 
 #[test]
+fn request_that_would_be_owned_is_named() {
+    let mut site = Site::new();
+    let settings = write(&site, "agent.toml", SETTINGS);
+    site.start_master();
+    site.start_agent("n1", &["--config", &settings, "--cpus", "14"]);
+    site.start_batch();
+    site.cli("quota set batch --guarantee gpu=1").done();
+    site.cli("quota set other --guarantee gpu=6").done();
+    let warning = |cpus: u32| {
+        site.cli(&format!("submit --dry-run --gpus 1 --cpus {cpus} -- true"))
+            .stderr
+    };
+    assert!(!warning(8).contains("borrowed"));
+    let text = warning(9);
+    assert!(
+        text.contains("it will be borrowed") && text.contains("at most 8 cpu"),
+        "{text}"
+    );
+}
+
+#[test]
 fn invalid_gpu_requests_are_refused() {
     let site = cluster();
     let file = |name, text| format!("-f {}", write(&site, name, text));

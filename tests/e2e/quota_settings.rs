@@ -159,7 +159,11 @@ fn excess_demand_waits_below_limit() {
 #[test]
 fn sharing_settings_are_reported() {
     let site = cluster();
-    assert_prints(&site, "plan / --reclaim never", "reclaim fair -> never");
+    assert_prints(
+        &site,
+        "plan / --reclaim never",
+        "reclaim guarantee -> never",
+    );
     quota(&site, "set / --reclaim never").done();
     assert_prints(&site, "history /", "defaults.reclaim unset -> never");
     assert_prints(&site, "show team/a", "never (inherited)");

@@ -42,6 +42,25 @@ impl Room {
     }
 }
 
+/// What a node's owned tasks must leave for `gpus` thousandths of GPUs: `set` for each, or by default
+/// half of their part of the node.
+#[must_use]
+pub fn kept_from_owners(total: &Resources, set: Room, gpus: u64) -> Room {
+    let kept = |all: u64, own: u64| {
+        let part = scale(all, WHOLE.into(), gpus_in(total));
+        let per_gpu = if set.is_zero() {
+            part / 2
+        } else {
+            part.min(own)
+        };
+        scale(per_gpu, gpus, WHOLE.into())
+    };
+    Room {
+        cpu: kept(total.cpu.0, set.cpu),
+        memory: kept(total.memory.0, set.memory),
+    }
+}
+
 /// Whether tasks with these terms may borrow the kept room.
 #[must_use]
 pub fn yields(terms: &ClaimTerms) -> bool {
@@ -64,7 +83,8 @@ pub fn wanted_gpus(shape: &Shape) -> u64 {
 }
 
 /// The thousandths of GPUs among some resources.
-pub(crate) fn gpus_in(resources: &Resources) -> u64 {
+#[must_use]
+pub fn gpus_in(resources: &Resources) -> u64 {
     let gpus = resources.devices.iter().filter(|it| is_gpu(&it.class));
     gpus.map(|it| u64::from(it.milli)).sum()
 }

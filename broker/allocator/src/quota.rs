@@ -29,6 +29,7 @@ pub(crate) use pass_bounds::{Allowance, PassKey};
 pub(crate) use role_table::{RoleTable, RoleTask};
 
 use crate::view::View;
+use role_table::Weighting;
 
 /// Every role's entitlement by path, including the ancestors of existing roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,7 +50,7 @@ pub struct Targets {
 pub struct RoleTargets {
     /// Its fair share: what it gets when every role has its entitlement.
     pub target: Charge,
-    /// The effective guarantee: capped at the demand, and reduced in a shortage.
+    /// The part of the target that its guarantee gives: no more than its demand, or its proportion in a shortage.
     pub owned: Charge,
     /// What it gets on top of `owned` when its ancestors' guarantees are divided by weight.
     pub inherited: Charge,
@@ -69,27 +70,23 @@ pub struct RoleTargets {
     pub nodes_used: Charge,
     /// What it does not hold of the nodes that it owns itself.
     pub node_room: Charge,
-    /// The part of `held` on owned or unreachable nodes, which uses up no guaranteed amount.
+    /// The part of `held` on owned nodes, which uses up no guaranteed amount.
     pub uncounted: Charge,
     /// The part of `uncounted` on nodes of the user's role or its ancestors.
     pub resident: Charge,
 }
 
 impl RoleTargets {
-    /// The guaranteed amounts that preemption returns: the configured ones, reduced in a shortage.
+    /// Whether the capacity is too small for the part of its guarantee that it asks for.
     #[must_use]
-    pub fn effective_guarantee(&self) -> Charge {
-        let amounts = self.guarantee.iter().map(|(kind, amount)| {
+    pub fn is_short(&self) -> bool {
+        self.guarantee.iter().any(|(kind, amount)| {
             let demand = self
                 .demand
                 .get(kind)
                 .saturating_sub(self.resident.get(kind));
-            (
-                kind.clone(),
-                guarantees::effective(amount, self.owned.get(kind), demand),
-            )
-        });
-        amounts.collect()
+            self.owned.get(kind) < amount.min(demand)
+        })
     }
 }
 
@@ -108,7 +105,7 @@ impl Targets {
             let has_room = |(kind, more): (&Kind, u64)| {
                 matches!(kind, Kind::Counted(_)) || more <= role.node_room.get(kind)
             };
-            ownership::owned_tasks(&role.effective_guarantee(), more, &usage) > 0
+            ownership::owned_tasks(&role.guarantee, more, &usage) > 0
                 || !role.node_room.is_zero() && more.iter().all(has_room)
         })
     }
@@ -167,7 +164,28 @@ impl Targets {
 /// weight. Amounts are rounded by largest remainder, with ties broken by path.
 #[must_use]
 pub fn targets(view: &View) -> Targets {
-    compute_targets(view, false)
+    compute_targets(view, Weighting::Configured)
+}
+
+/// Tiers preempt nothing, so fair share follows the targets that the roles would have without them.
+pub(crate) fn targets_for_preemption(view: &View, has_fair_share: bool) -> Targets {
+    let mut targets = targets(view);
+    if has_fair_share {
+        let level = compute_targets(view, Weighting::WithoutTiers);
+        let roles = targets
+            .roles
+            .values_mut()
+            .chain(targets.own_work.values_mut());
+        for (role, level) in roles.zip(
+            level
+                .roles
+                .into_values()
+                .chain(level.own_work.into_values()),
+        ) {
+            role.target = level.target;
+        }
+    }
+    targets
 }
 
 /// The targets that rounds follow, if recent usage corrects some weight.
@@ -175,11 +193,11 @@ pub fn targets(view: &View) -> Targets {
 pub fn corrected_targets(view: &View) -> Option<Targets> {
     let mut all = view.priorities.values();
     all.any(|it| it.steps != 0 || it.own_steps != 0)
-        .then(|| compute_targets(view, true))
+        .then(|| compute_targets(view, Weighting::ByUsage))
 }
 
-fn compute_targets(view: &View, follows_usage: bool) -> Targets {
-    let role_table = RoleTable::build(view, follows_usage);
+fn compute_targets(view: &View, weighting: Weighting) -> Targets {
+    let role_table = RoleTable::build(view, weighting);
     let mut targets = Targets {
         guaranteed: view.kinds_where(|kind| role_table.is_guaranteed(kind)),
         capacity: view.charge_of_amounts(&role_table.capacity),

@@ -1,7 +1,9 @@
 //! Compares a claim with its role's quota before it is declared.
 
-use mete_allocator::targets;
-use mete_model::quota::{Band, Charge};
+use mete_allocator::gpu_room::{gpus_in, kept_from_owners, wanted_gpus};
+use mete_allocator::unavailable::tasks_when_empty;
+use mete_allocator::{Targets, View, targets};
+use mete_model::quota::{Band, Charge, Kind};
 use mete_model::{Claim, Code, RolePath};
 use mete_proto::convert::{At, read_claim, whole};
 use mete_proto::explain::v1 as wire;
@@ -150,6 +152,37 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
                  will be borrowed, and an owner may preempt them",
                 claim.count
             )
-        })
+        }).or_else(|| crowds_gpus(leader.view(), &targets, state, claim))
     }
+}
+
+/// A task fits its guarantee, but takes too much beside other roles' GPUs on every node that could run it.
+fn crowds_gpus(view: &View, targets: &Targets, state: &State, claim: &Claim) -> Option<String> {
+    let (gpu, shape) = (Kind::Device("gpu".parse().ok()?), &claim.shape);
+    let is_outside = |path: &RolePath| !claim.role.is_within(path) && !path.is_within(&claim.role);
+    (targets.roles.iter()).find(|(path, it)| it.guarantee.get(&gpu) > 0 && is_outside(path))?;
+    let fitting = view
+        .agents()
+        .filter(|it| tasks_when_empty(view, shape, &claim.terms, it.0) > 0);
+    let allowed = fitting.map(|(id, agent)| {
+        let others = gpus_in(&agent.total).saturating_sub(wanted_gpus(shape));
+        let others = state.node_owner(id).map_or(others, |_| 0);
+        let kept = kept_from_owners(&agent.total, view.placement().keep_per_gpu, others);
+        (
+            agent.total.cpu.0.saturating_sub(kept.cpu),
+            agent.total.memory.0.saturating_sub(kept.memory),
+        )
+    });
+    let allowed = Vec::from_iter(allowed);
+    let is_owned = |it: &(u64, u64)| shape.cpu_in_all().0 <= it.0 && shape.memory.0 <= it.1;
+    let (cpu, memory) = allowed
+        .iter()
+        .max()
+        .filter(|_| !allowed.iter().any(is_owned))?;
+    Some(format!(
+        "it would leave too little beside other roles' GPUs: it will be borrowed, and an owner may \
+         preempt it; with at most {} and {} it would be owned",
+        Kind::Cpu.amount(*cpu),
+        Kind::Memory.amount(*memory)
+    ))
 }

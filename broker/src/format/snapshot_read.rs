@@ -64,7 +64,7 @@ fn read_quota(
 ) -> Option<RoleQuota> {
     let weight_only = RoleQuota {
         weight_milli,
-        ..RoleQuota::default()
+        ..mete_state::built_in(1)
     };
     match quota {
         Some(quota) => read_role_quota(quota, at, faults),

@@ -112,7 +112,7 @@ pub(super) fn put_part(
 fn put_quota(quota: &RoleQuota) -> Option<wire::RoleQuota> {
     let weight_only = RoleQuota {
         weight_milli: quota.weight_milli,
-        ..RoleQuota::default()
+        ..mete_state::built_in(1)
     };
     let is_set = *quota != weight_only;
     is_set.then(|| write_role_quota(quota))

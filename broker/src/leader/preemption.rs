@@ -1,12 +1,10 @@
 //! Feeds the [scheduler](mete_allocator::schedule), and turns the tickets that it wants into commands.
 //!
-//! The rules are all in the scheduler. This module keeps what they need from earlier rounds: marks,
-//! credit and recent preemptions. The state validates each ticket again when it applies, and carries it out.
+//! The rules are all in the scheduler. This module keeps what they need from earlier rounds: the marks.
+//! The state validates each ticket again when it applies, and carries it out.
 
 mod compare;
-mod cycles;
 mod fair_share;
-mod history;
 mod idle_gpus;
 mod input;
 mod lapses;
@@ -17,18 +15,18 @@ mod reasons;
 mod restarts;
 mod scheduler;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::{FrameworkId, RolePath, Span, Timestamp};
-use mete_state::{Command, Effect, State};
+use mete_model::quota::TicketId;
+use mete_model::{RolePath, Timestamp};
+use mete_state::{Command, State};
 
 use crate::leader::clock::Now;
 use crate::leader::offers::Offers;
 use crate::leader::offers::balance::above_limit;
-use fair_share::{BelowTarget, ROUND_INTERVAL};
-use history::History;
+use fair_share::ROUND_INTERVAL;
 
-pub(crate) use lapses::cancel_declined;
+pub(crate) use lapses::{MEMORY as LAPSE_MEMORY, cancel_declined};
 pub(crate) use reasons::explained;
 
 /// The leader's in-memory preemption state.
@@ -38,13 +36,15 @@ pub(crate) struct Preemption {
     over_limit: BTreeMap<RolePath, Timestamp>,
     /// The number of periodic rounds so far.
     rounds: u64,
-    /// Roles that wait below their targets.
-    lacking: BelowTarget,
-    /// Recent preemptions.
-    past: History,
+    /// The roles with `reclaim = fair` that wait below their targets.
+    lacking: BTreeSet<RolePath>,
+    /// Set in a dry run that leaves out fair share.
+    omits_fair_share: bool,
+    /// The last closed ticket that was checked for a lapse.
+    last_read: Option<TicketId>,
     pub(crate) idle_gpus: idle_gpus::IdleGpus,
-    /// Set in a simulated master that skips idle time.
-    forecast: Option<Forecast>,
+    /// The last periodic round has left fair share nothing to try.
+    has_tried_fair_share: bool,
     pub(crate) marks: marks::Marks,
     spending: scheduler::Spending,
     /// The last plan had no claim to serve by guarantee or band.
@@ -55,31 +55,6 @@ pub(crate) struct Preemption {
     pub(crate) is_resuming: bool,
     pub(crate) restarts: restarts::Restarts,
 }
-
-/// When planning could next open a ticket, if the cluster does not change.
-#[derive(Clone, Copy, Debug)]
-enum Forecast {
-    NextRound,
-    /// In the first fair-share round that comes this long after the given one.
-    FairShare {
-        round: u64,
-        after: Span,
-    },
-}
-
-/// How long after its end a ticket still affects planning. A simulated master that skips idle time
-/// wakes when one of these windows closes.
-pub(crate) const TICKET_WINDOWS: [Span; 7] = [
-    fair_share::WINDOW,
-    fair_share::MOVE_WINDOW,
-    history::MEMORY,
-    history::THRASH_WINDOW,
-    lapses::MEMORY,
-    cycles::MEMORY,
-    cycles::MIN_PAUSE,
-];
-
-type ClaimKey = (FrameworkId, mete_model::ClaimId);
 
 impl Preemption {
     /// Continues with the marks of the previous leader.
@@ -92,51 +67,23 @@ impl Preemption {
 
     /// Limits preemption to guarantees, bands and limits.
     pub(crate) fn disable_fair_share(&mut self) {
-        self.lacking.leave_out();
-    }
-
-    pub(crate) fn enable_skipping(&mut self) {
-        self.forecast = Some(Forecast::NextRound);
+        self.omits_fair_share = true;
     }
 
     /// Passes over up to `max` rounds in an unchanged cluster. Returns how many.
-    pub(crate) fn skip_rounds(&mut self, max: u64, interval: Span) -> u64 {
-        let Some(Forecast::FairShare { round, after }) = self.forecast else {
-            return 0;
+    pub(crate) fn skip_rounds(&mut self, max: u64) -> u64 {
+        let skipped = match self.has_tried_fair_share {
+            true => max,
+            false => max.min(ROUND_INTERVAL - 1 - self.rounds % ROUND_INTERVAL),
         };
-        let next = self.rounds.saturating_add(1);
-        let due = round.saturating_add(after.0 / interval.0).max(next);
-        let due = due
-            .checked_next_multiple_of(ROUND_INTERVAL)
-            .unwrap_or(u64::MAX);
-        let skipped = max.min(due - next);
         self.rounds += skipped;
         skipped
-    }
-
-    /// Notes a run's end, if that is what an effect reports.
-    pub(crate) fn note_effect(&mut self, effect: &Effect, offers: &Offers, state: &State) {
-        if let Effect::NotifyStatus {
-            framework,
-            run,
-            sequence,
-        } = effect
-            && !self.lacking.is_empty()
-            && let Some(run) = state.run(*framework, run)
-            && run.sequence == *sequence
-            && run.kill.as_ref().is_none_or(|it| it.reclaimed.is_none())
-        {
-            self.lacking.note_finished(run, &offers.published().targets);
-        }
     }
 
     /// Starts a periodic round: reads the tickets that have ended, and wakes the open ones.
     fn begin_round(&mut self, offers: &mut Offers, state: &State, now: Now) {
         self.rounds = self.rounds.saturating_add(1);
-        offers.penalise(self.past.read(state, now.at), state);
-        self.past
-            .cycles
-            .expire(state, offers.published().revision, now.at);
+        offers.penalise(lapses::read_new(state, &mut self.last_read, now.at), state);
         for ticket in state.open_tickets().filter(|it| it.claimant.is_some()) {
             offers.wake_ticket(ticket.id);
         }

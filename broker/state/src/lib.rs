@@ -76,6 +76,9 @@ pub const LEVEL: u32 = mete_model::quota::settings::max_level(SILENCE_LEVEL);
 /// The feature level from which a run on an unreachable node ends only with the node's return or removal.
 pub const SILENCE_LEVEL: u32 = 15;
 
+/// From this level on, a role that has not chosen `reclaim` does not preempt for its fair share.
+pub const SAFE_SHARING_LEVEL: u32 = 15;
+
 /// The feature level of the previous release. Masters below it would misread today's commands.
 pub const PREVIOUS_LEVEL: u32 = 14;
 
@@ -151,6 +154,7 @@ pub const ACCOUNTING_LEVEL: u32 = 3;
 /// Ends the stored verdict of a launch that lost its resources.
 pub const AWAIT_OFFER: &str = "wait for the next offer";
 
+pub use apply::defaults::built_in;
 pub use command::{
     AgentCondition, Caller, ChangeRoles, Command, DesiredMembership, OpenTicket, PlacePlan, Stamped,
 };

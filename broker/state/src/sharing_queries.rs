@@ -9,6 +9,12 @@ use crate::record::{Agent, Role, Run};
 use crate::state::State;
 
 impl State {
+    /// The revision at which an administrator last changed the roles.
+    #[must_use]
+    pub fn tree_changed(&self) -> u64 {
+        self.meta.tree_changed
+    }
+
     /// Whether a user without a context passes all variables to jobs, if the cluster is secure.
     #[must_use]
     pub fn exports_all(&self) -> bool {

@@ -43,7 +43,7 @@ pub(super) fn changes(edit: &RoleEdit) -> Vec<String> {
             if let Some(setting) = Inheritable::named(setting.key).filter(|_| old == new) {
                 let quota = scalars[0].applied_to(&RoleQuota::default());
                 let [old, new] = sharing.each_ref().map(|it| {
-                    let is_own = it.is_own(setting, &quota);
+                    let is_own = it.is_own(setting, &quota, &RoleQuota::default());
                     String::from(if is_own { "own" } else { "inherited" })
                 });
                 changes.extend(transition(&name, old, new));

@@ -408,7 +408,7 @@ fn above_target(plan: &RolePlan, current: &[Role]) -> Vec<String> {
     below.retain(|(path, _)| {
         let quota = quotas.get(*path).copied().flatten();
         let policy = quota.and_then(|it| read_scalar_settings(it).reclaim);
-        policy.is_none_or(|it| it == ReclaimPolicy::Fair)
+        policy == Some(ReclaimPolicy::Fair)
     });
     let above = deepest(&roles, |it| it.used > it.target);
     let lines = above.into_iter().filter_map(|(role, numbers)| {

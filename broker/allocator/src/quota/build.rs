@@ -5,7 +5,7 @@ use mete_model::quota::Kind;
 use super::divide::{Member, divide};
 use super::guarantees::leads;
 use super::ownership::is_gpu;
-use super::role_table::{Node, ReservedRoom, Reserves, RoleTable, Rows, TenancySums};
+use super::role_table::{Node, ReservedRoom, Reserves, RoleTable, Rows, TenancySums, Weighting};
 use crate::view::kinds::{Amounts, add, amount};
 use crate::view::priorities::corrected;
 use crate::view::{View, runs_when_empty};
@@ -16,12 +16,12 @@ const PLAIN_MEMORY: u64 = 1 << 30;
 
 impl RoleTable {
     pub(crate) fn of(view: &View) -> Self {
-        Self::build(view, true)
+        Self::build(view, Weighting::ByUsage)
     }
 
-    pub(super) fn build(view: &View, follows_usage: bool) -> Self {
+    pub(super) fn build(view: &View, weighting: Weighting) -> Self {
         let mut role_table = Self::tree(view);
-        role_table.follows_usage = follows_usage;
+        role_table.weighting = weighting;
         role_table.load_quotas(view);
         role_table.demand(view);
         role_table.sum_up();
@@ -101,7 +101,7 @@ impl RoleTable {
             reserves: Vec::new(),
             guaranteed: vec![false; kinds],
             managed: vec![false; kinds],
-            follows_usage: false,
+            weighting: Weighting::Configured,
             withheld_tasks: Vec::new(),
             withheld: Vec::new(),
             graces: Vec::new(),
@@ -137,7 +137,14 @@ impl RoleTable {
                 (it.weight.milli, it.priority.steps)
             }
         });
-        corrected(weight, if self.follows_usage { steps } else { 0 })
+        corrected(
+            weight,
+            if self.weighting == Weighting::ByUsage {
+                steps
+            } else {
+                0
+            },
+        )
     }
 
     /// Loads guarantees, reserves and limits. An unset guarantee or reserve is the sum of the
@@ -406,7 +413,9 @@ impl RoleTable {
                 guarantee: self.guarantee.get(row, kind),
                 reserve: self.reserve.get(row, kind),
                 weight_milli: self.weight_milli(view, row),
-                tier: settings.map_or(0, |settings| settings.tier),
+                tier: settings
+                    .filter(|_| self.weighting != Weighting::WithoutTiers)
+                    .map_or(0, |settings| settings.tier),
             });
         }
         (member_rows, members)

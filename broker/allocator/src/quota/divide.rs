@@ -23,7 +23,7 @@ pub(crate) struct Member {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Part {
     pub(crate) target: u64,
-    /// The effective guarantee: capped at the demand, and reduced in a shortage.
+    /// What its guarantee gives: no more than its demand, or its proportion in a shortage.
     pub(crate) owned: u64,
 }
 

@@ -148,7 +148,7 @@ impl RoleTable {
         children.fold(self.guarantee.get(role, kind), u64::saturating_sub)
     }
 
-    /// The guaranteed amount, reduced in a shortage.
+    /// The guaranteed amount that is offered first: in a shortage, the role's proportion of what there is.
     pub(super) fn effective(&self, row: usize, kind: usize) -> u64 {
         let guarantee = self.guarantee.get(row, kind);
         if guarantee == 0 {
@@ -238,7 +238,7 @@ impl RoleTable {
 }
 
 /// A guarantee, or the `owned` part if a shortage leaves less than the role asks for.
-pub(super) fn effective(guarantee: u64, owned: u64, demand: u64) -> u64 {
+fn effective(guarantee: u64, owned: u64, demand: u64) -> u64 {
     if owned < guarantee.min(demand) {
         owned
     } else {

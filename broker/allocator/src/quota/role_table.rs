@@ -185,8 +185,7 @@ pub(crate) struct RoleTable {
     pub(super) reserves: Vec<Reserves>,
     pub(super) guaranteed: Vec<bool>,
     pub(super) managed: Vec<bool>,
-    /// Recent usage corrects the weights.
-    pub(super) follows_usage: bool,
+    pub(super) weighting: Weighting,
     /// Usage plus waiting demand, capped at the limit.
     pub(crate) demand: Rows,
     /// Tasks withheld at the end of a pass and not yet moved to `withheld`.
@@ -291,4 +290,15 @@ impl RoleTable {
         }
         cells
     }
+}
+
+/// How the capacity beyond the guarantees is divided.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Weighting {
+    /// By tier and weight.
+    #[default]
+    Configured,
+    /// The same, with the weights that recent usage has corrected.
+    ByUsage,
+    WithoutTiers,
 }

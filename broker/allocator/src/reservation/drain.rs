@@ -36,8 +36,7 @@ impl Reserver<'_> {
         let demand = targets.of_work(role).map(|it| &it.demand);
         head.quota.reclaim != ReclaimPolicy::Never
             && targets.path(role).any(|it| {
-                Some(&it.demand) == demand
-                    && owned_tasks(&it.effective_guarantee(), need, &|_| 0) > 0
+                Some(&it.demand) == demand && owned_tasks(&it.guarantee, need, &|_| 0) > 0
             })
     }
 }

@@ -14,6 +14,8 @@ use crate::quota::ownership::{leading_kinds, owned_tasks};
 /// The guarantees that an owner invokes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reach {
+    /// Its own, up to its proportion of what there is in a shortage.
+    Shortage,
     Own,
     /// Its ancestors', up to its part by weight.
     Part,
@@ -48,8 +50,6 @@ impl<'a> Cluster<'a> {
             gang: (count > 1).then(|| self.new_gang(count as usize)),
             named: Vec::new(),
             avoided: Vec::new(),
-            tried: BTreeSet::new(),
-            spared: BTreeSet::new(),
             slots: Vec::new(),
         };
         self.bookings.push(booking);
@@ -109,9 +109,9 @@ impl<'a> Cluster<'a> {
             &self.ledger.roles[request.role],
         );
         match rule {
-            Rule::Guarantee | Rule::Swap if request.claim.terms.no_reclaim => {
+            Rule::Guarantee if request.claim.terms.no_reclaim => {
                 match (reach, role.unassigned) {
-                    (Reach::Own, None) => self.scopes(task, reach, count),
+                    (Reach::Shortage | Reach::Own, None) => self.scopes(task, reach, count),
                     // No child can take back what it was never promised.
                     (Reach::Ancestors, Some(unassigned)) => {
                         let left = owned_tasks(unassigned, &request.charge, &|kind| {
@@ -119,21 +119,20 @@ impl<'a> Cluster<'a> {
                         });
                         role.parent.filter(|_| left >= count).into_iter().collect()
                     }
-                    (Reach::Own | Reach::Part | Reach::Ancestors, _) => Vec::new(),
+                    (Reach::Shortage | Reach::Own | Reach::Part | Reach::Ancestors, _) => {
+                        Vec::new()
+                    }
                 }
             }
-            Rule::Guarantee | Rule::Swap => {
+            Rule::Guarantee => {
                 let mut scopes = self.scopes(task, reach, count);
                 scopes.retain(|it| !self.grows_borrowed_gang(request, *it));
                 scopes
             }
-            Rule::FairShare | Rule::Move if !role.is_due(&request.charge, count) => Vec::new(),
-            Rule::IdleGpus
-            | Rule::Band
-            | Rule::FairShare
-            | Rule::Move
-            | Rule::IdleRoom
-            | Rule::Limit => vec![request.role],
+            Rule::FairShare if !role.is_due(&request.charge, count) => Vec::new(),
+            Rule::IdleGpus | Rule::Band | Rule::FairShare | Rule::IdleRoom | Rule::Limit => {
+                vec![request.role]
+            }
         }
     }
 
@@ -177,19 +176,24 @@ impl<'a> Cluster<'a> {
         count: u32,
     ) -> Vec<usize> {
         let role = &self.ledger.roles[leaf];
-        if reach == Reach::Part
-            && owned_tasks(&role.part, task, &|kind| role.counted.get(kind)) < count
-        {
+        let is_within_bound = match reach {
+            Reach::Shortage => {
+                self.ledger.is_short
+                    && owned_tasks(&role.proportion, task, &|kind| role.covered.get(kind)) >= count
+            }
+            Reach::Part => owned_tasks(&role.part, task, &|kind| role.counted.get(kind)) >= count,
+            Reach::Own | Reach::Ancestors => true,
+        };
+        if !is_within_bound {
             return Vec::new();
         }
         // A fraction costs nothing on a device that its role occupies already.
         let is_fraction = task.iter().any(|(kind, amount)| {
             matches!(kind, Kind::Device(_)) && !amount.is_multiple_of(WHOLE.into())
         });
-        let in_reach = self
-            .ledger
-            .path(leaf)
-            .filter(|it| *it != ROOT && (*it == leaf) == (reach == Reach::Own));
+        let in_reach = self.ledger.path(leaf).filter(|it| {
+            *it != ROOT && (*it == leaf) == matches!(reach, Reach::Shortage | Reach::Own)
+        });
         let scopes = in_reach.filter(|scope| {
             let role = &self.ledger.roles[*scope];
             role.has_nodes

@@ -50,10 +50,8 @@ pub(super) enum Tenure {
     Counted,
     /// This role owns the node, and the task is in its subtree.
     Resident(usize),
-    /// It borrows another role's node.
+    /// It borrows another role's node, or has been killed on an unreachable one.
     Guest,
-    /// Its node is unreachable, so it counts only against limits and cannot be ended.
-    Lost,
 }
 
 /// How a victim stands to a claimant, cheapest first. It is borrowed unless it is `Owned`.
@@ -131,9 +129,9 @@ impl<'a> Task<'a> {
         shares.find(|it| it.milli < WHOLE).map(|it| &it.id)
     }
 
-    /// Its weight, and whether it runs.
-    pub(super) fn usage(&self) -> (&Charge, bool) {
-        (self.weight(), self.running().is_some())
+    /// Whether it is assumed to run on an unreachable node. It keeps its mark, and cannot be ended.
+    pub(super) fn is_lost(&self) -> bool {
+        self.running().is_some_and(|it| it.is_lost)
     }
 
     pub(super) fn stays(&self) -> bool {
@@ -143,7 +141,7 @@ impl<'a> Task<'a> {
     pub(super) fn bounds(&self) -> Bounds {
         match self.tenure {
             Tenure::Resident(_) => Bounds::OnOwnNode,
-            Tenure::Counted | Tenure::Guest | Tenure::Lost => Bounds::All,
+            Tenure::Counted | Tenure::Guest => Bounds::All,
         }
     }
 
@@ -209,10 +207,6 @@ pub(super) struct Booking<'a> {
     pub(super) named: Vec<usize>,
     /// Nodes on which an owner would at once preempt its tasks.
     pub(super) avoided: Vec<usize>,
-    /// The victims of its last try at a placement, whether or not that succeeded.
-    pub(super) tried: BTreeSet<usize>,
-    /// The tasks that this try leaves alone.
-    pub(super) spared: BTreeSet<usize>,
     /// Its slots, including dropped ones.
     pub(super) slots: Vec<usize>,
 }
@@ -220,7 +214,7 @@ pub(super) struct Booking<'a> {
 impl Booking<'_> {
     /// Whether it invokes a guarantee.
     pub(super) fn is_owner(&self) -> bool {
-        matches!(self.rule, Rule::Guarantee | Rule::Swap)
+        self.rule == Rule::Guarantee
     }
 }
 
@@ -253,6 +247,11 @@ pub(super) struct Cluster<'a> {
     pub(super) noticed: BTreeMap<(FrameworkId, &'a RunId), usize>,
     /// The victims that count as ending until an open ticket shows its right to them.
     pub(super) assumed: BTreeSet<usize>,
+    /// Some running tasks have yet to get back their marks.
+    pub(super) is_marking: bool,
+    /// A placement was dropped because its task would have borrowed there. Only tickets get idle room to
+    /// the owners then.
+    pub(super) is_steering: bool,
     /// The nodes and tasks that searches may still examine. This bounds the time of a round.
     pub(super) effort: usize,
     /// Each claim's placements and slots, including dropped ones.
@@ -281,6 +280,8 @@ impl<'a> Cluster<'a> {
             bookings: Vec::new(),
             noticed: BTreeMap::new(),
             assumed: BTreeSet::new(),
+            is_marking: true,
+            is_steering: false,
             effort: MAX_EFFORT,
             of_claim: BTreeMap::new(),
             journal: Vec::new(),
@@ -534,7 +535,7 @@ impl<'a> Cluster<'a> {
             return vec![index];
         }
         // Members on unreachable nodes keep a gang at its minimum, but nothing can wait for their end.
-        let reachable = others.filter(|it| self.tasks[*it].tenure != Tenure::Lost);
+        let reachable = others.filter(|it| !self.tasks[*it].is_lost());
         std::iter::once(index).chain(reachable).collect()
     }
 

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::quota::{Amounts, Band, Charge, Kind, TicketId};
 use mete_model::{
-    AgentId, ClaimId, FrameworkId, PreemptionCost, Resources, RolePath, RunId, Shape, Span,
-    Timestamp,
+    AgentId, ClaimId, FrameworkId, PreemptionCost, Resources, RolePath, RunId, Span, Timestamp,
 };
 
 use crate::round::{Placement, Round};
@@ -42,14 +41,10 @@ pub struct Work<'a> {
     pub over_limit: Vec<RolePath>,
     /// Nodes that pods have overcommitted.
     pub overcommitted: Vec<Overcommit>,
-    /// The credit of the roles that may preempt for their fair share in this round.
-    pub credit: BTreeMap<RolePath, Credit>,
-    /// What fair share may still take.
-    pub pace: Pace,
-    /// What may still be moved; `None` if nothing is moved in this round.
-    pub moves: Option<Pace>,
-    /// Pairs of roles between which fair share is paused, in both orders.
-    pub apart: BTreeSet<(&'a RolePath, &'a RolePath)>,
+    /// The roles that may preempt for their fair share in this round.
+    pub fair: BTreeSet<RolePath>,
+    /// Roles whose guarantee has fallen with the cluster's size, if at all. They keep all their marks.
+    pub keep_marks: BTreeSet<&'a RolePath>,
 }
 
 /// Idle room that a suspended task needs to resume.
@@ -63,24 +58,6 @@ pub struct Held<'a> {
     pub agent: AgentId,
     /// The room.
     pub resources: Resources,
-}
-
-/// The rate limit on fair-share preemption or on moves.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pace {
-    /// By kind, what may still be taken.
-    pub left: Charge,
-    /// Nothing was preempted recently, so one task or gang may exceed the budget.
-    pub is_rested: bool,
-}
-
-/// An amount of work that grows with time, as a [`share`](super::share) of the cluster × ms.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Credit {
-    /// The amount now.
-    pub balance: u128,
-    /// Its growth per ms.
-    pub rate: u128,
 }
 
 /// A live task.
@@ -124,7 +101,7 @@ pub struct Running<'a> {
     pub is_fixed: bool,
     /// The site policy forbids preempting it.
     pub is_exempt: bool,
-    /// Fair share and moves spare it.
+    /// Fair share spares it.
     pub is_settling: bool,
     /// Fair share also spares it for claims that have waited at least this long.
     pub started_ago: Option<Span>,
@@ -132,8 +109,8 @@ pub struct Running<'a> {
     pub has_idle_gpus: bool,
     /// It is a pod of a kubelet.
     pub is_pod: bool,
-    /// Its shape, if it may be restarted on another node.
-    pub moves: Option<&'a Shape>,
+    /// It is suspended instead of ended, if the claimant fits beside its memory.
+    pub suspends: bool,
 }
 
 /// Tasks of one framework that end together.
@@ -161,8 +138,6 @@ pub struct Overcommit {
 /// What a waiting claim may do.
 #[derive(Clone, Debug, Default)]
 pub struct Rights {
-    /// It may preempt by band or fair share.
-    pub may_borrow: bool,
     /// It may preempt the holders of idle GPUs.
     pub takes_idle_gpus: bool,
     /// Its tasks may not start on these agents.
@@ -180,17 +155,13 @@ pub enum Rule {
     IdleGpus,
     /// An owner ends borrowed tasks.
     Guarantee,
-    /// An owner ends owned tasks of a role that borrows elsewhere.
-    Swap,
     /// A higher band ends lower ones.
     Band,
     /// A role below its target ends borrowed tasks of roles above theirs.
     FairShare,
-    /// The victims can restart on other nodes.
-    Move,
     /// A set of a super-gang keeps idle room while the other sets preempt.
     IdleRoom,
-    /// The victims exceed a role's limit, or their node's total.
+    /// The victims exceed a role's limit or their node's total, or an operator has ordered their end.
     Limit,
 }
 
@@ -227,8 +198,6 @@ pub struct Ticket {
     pub takes_partly_owned: bool,
     /// Kinds in which the victims must leave, even if enough room is free.
     pub frees_quota: Vec<Kind>,
-    /// How long it has been open.
-    pub age: Span,
     /// When the victims are signalled.
     pub deadline: Timestamp,
     /// How far it has come.
@@ -249,7 +218,6 @@ impl Ticket {
             victims: Vec::new(),
             takes_partly_owned: false,
             frees_quota: Vec::new(),
-            age: Span::ZERO,
             deadline,
             progress: Progress::Planned,
         }
@@ -271,10 +239,6 @@ pub struct Schedule {
     pub displaced: Vec<TicketId>,
     /// The agents on which offers were withheld for a ticket.
     pub withheld: Vec<AgentId>,
-    /// The credit that the new tickets cost.
-    pub spent: Vec<(RolePath, u128)>,
-    /// The time until some role's credit pays for its victims.
-    pub credit_wait: Option<Span>,
     /// No waiting claim has a guarantee or a higher band to invoke, so only a change could give it one.
     pub is_quiet: bool,
 }

@@ -1,14 +1,12 @@
 //! Enters the open tickets as bookings, so that they keep their victims and deadlines.
 
-use std::collections::BTreeMap;
+use std::rc::Rc;
 
-use mete_model::quota::Charge;
-use mete_model::{Resources, Span, Timestamp};
+use mete_model::{Resources, Timestamp};
 
-use super::cluster::{Cluster, Fate, Standing, Tenure};
+use super::cluster::{Cluster, Fate};
 use super::input::{Progress, Rights, Rule, Ticket};
 use super::ledger::Bounds;
-use super::search::missing;
 
 impl<'a> Cluster<'a> {
     /// Enters the open tickets. Those without a claim go first, since any other may count on their victims,
@@ -44,7 +42,7 @@ impl<'a> Cluster<'a> {
     fn keep_together(&mut self, tickets: &[&'a Ticket]) -> bool {
         for ticket in tickets {
             let mut victims = self.victims_of(ticket);
-            victims.retain(|it| self.tasks[*it].stays() && self.tasks[*it].tenure != Tenure::Lost);
+            victims.retain(|it| self.tasks[*it].stays() && !self.tasks[*it].is_lost());
             self.end(&victims, ticket.deadline, None);
             self.assumed.extend(victims);
         }
@@ -72,9 +70,7 @@ impl<'a> Cluster<'a> {
     fn keep(&mut self, ticket: &'a Ticket, is_last_try: bool) -> bool {
         let victims = self.victims_of(ticket);
         let Some((framework, id)) = &ticket.claim else {
-            let reachable = victims
-                .into_iter()
-                .filter(|it| self.tasks[*it].tenure != Tenure::Lost);
+            let reachable = victims.into_iter().filter(|it| !self.tasks[*it].is_lost());
             self.end(&reachable.collect::<Vec<_>>(), ticket.deadline, None);
             return true;
         };
@@ -91,11 +87,11 @@ impl<'a> Cluster<'a> {
                 self.next_size(&request)
             };
         let mut choices = Vec::new();
-        if matches!(ticket.rule, Rule::Guarantee | Rule::Swap) && !is_committed {
+        if ticket.rule == Rule::Guarantee && !is_committed {
             choices.extend(
                 self.all_scopes(&request, count)
                     .into_iter()
-                    .map(|it| (Rule::Swap, it)),
+                    .map(|it| (Rule::Guarantee, it)),
             );
             // If other jobs have filled the guarantee, a band may still take the same victims.
             choices.push((Rule::Band, request.role));
@@ -143,34 +139,27 @@ impl<'a> Cluster<'a> {
         let slots: Vec<(usize, &Resources)> = slots
             .filter_map(|(agent, it)| Some((self.node_of(*agent)?, it)))
             .collect();
-        let short = self.shortage_of(booking, &slots, ticket.age);
-        let scope = self.bookings[booking].scope;
+        let by = &self.bookings[booking];
+        let (request, scope) = (Rc::clone(&by.request), by.scope);
         let mut victims = victims.to_vec();
         victims.sort_by_key(|it| self.standing(&self.tasks[*it], scope));
-        let mut is_swap = false;
         for index in victims {
             let (task, is_assumed) = (&self.tasks[index], self.is_assumed(index));
             let has_ended = !task.stays() && !is_assumed;
-            if has_ended && !task.is_in_way(deadline) || task.tenure == Tenure::Lost {
+            if has_ended && !task.is_in_way(deadline) || task.is_lost() {
                 continue;
             }
-            let is_owned = self.standing(task, scope) == Standing::Owned;
             let is_settled = ticket.progress > Progress::Planned || has_ended;
-            let is_taken = self.attempt(|cluster| {
+            self.attempt(|cluster| {
                 if is_assumed {
                     cluster.set_fate(index, Fate::Stays);
                 }
                 let unit = cluster.ending_with(index);
                 (is_settled || cluster.may_take_all(booking, &unit)) && {
                     cluster.end(&unit, deadline, Some(booking));
-                    // A victim was chosen for what its own node or a limit lacked, not for all kinds.
-                    let mut kinds = short
-                        .iter()
-                        .map(|(kind, it)| Charge::from_iter([(kind.clone(), it)]));
-                    is_settled || kinds.any(|it| cluster.is_lawful(booking, &unit, &it))
+                    is_settled || cluster.is_lawful(booking, &unit, &request.charge)
                 }
             });
-            is_swap |= is_taken && is_owned && self.bookings[booking].rule == Rule::Swap;
         }
         let is_committed = ticket.progress == Progress::Committed;
         for (node, resources) in slots {
@@ -207,47 +196,6 @@ impl<'a> Cluster<'a> {
         if by.rule == Rule::Band && ticket.rule != Rule::Band && !ends_anything() {
             return 0;
         }
-        if is_swap {
-            self.promote();
-        }
         self.slots(booking).count()
-    }
-
-    /// The kinds that a ticket's slots lack before any victim ends. Tasks that have started beside the
-    /// victims since it opened do not count, or they could take away its right to those victims.
-    fn shortage_of(&self, booking: usize, slots: &[(usize, &Resources)], age: Span) -> Charge {
-        let (by, mut needs) = (&self.bookings[booking], BTreeMap::<usize, Charge>::new());
-        for (node, slot) in slots {
-            needs.entry(*node).or_default().add(&Charge::of(slot));
-        }
-        let (mut short, mut all) = (Charge::default(), Charge::default());
-        for (node, need) in &needs {
-            let mut room = Charge::of(&self.room(*node, by.deadline));
-            let tasks = self.nodes[*node].tasks.iter().map(|it| &self.tasks[*it]);
-            let later =
-                tasks.filter(|it| it.stays() && it.running().is_some_and(|it| it.age < age));
-            later.for_each(|it| room.add(&it.charge));
-            short.add(&missing(need, &room));
-            all.add(need);
-        }
-        let over = all.iter().filter_map(|need| {
-            let (_, excess) = self
-                .ledger
-                .exceeded_by(by.request.role, need, Bounds::All)?;
-            Some((need.0.clone(), excess))
-        });
-        short.add(&over.collect());
-        // The unanswered offers are not entered yet, and the idle room may be theirs.
-        needs.retain(|_, _| short.is_zero());
-        for (node, mut need) in needs {
-            let offers = self
-                .work
-                .offers
-                .iter()
-                .filter(|it| it.agent == self.nodes[node].agent);
-            offers.for_each(|it| need.add(&Charge::of(&it.resources)));
-            short.add(&missing(&need, &Charge::of(&self.room(node, by.deadline))));
-        }
-        if short.is_zero() { all } else { short }
     }
 }

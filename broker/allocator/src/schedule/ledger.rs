@@ -3,7 +3,6 @@
 //! Roles are rows, parents first. The cluster is the row [`ROOT`], which covers the tasks that no
 //! guarantee does. Work that is charged to a role with children has a row of its own below that role.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use mete_model::RolePath;
@@ -20,8 +19,9 @@ pub(super) const ROOT: usize = 0;
 pub(super) struct Role<'a> {
     pub(super) path: Option<&'a RolePath>,
     pub(super) parent: Option<usize>,
-    /// Reduced in a shortage.
     pub(super) guarantee: Charge,
+    /// What it would own if the capacity were divided among the guarantees that are asked for.
+    pub(super) proportion: Charge,
     /// The guarantee, plus its part by weight of what only its ancestors own.
     pub(super) part: Charge,
     /// For a parent's own work: the part of the parent's guarantee that no child owns.
@@ -39,8 +39,6 @@ pub(super) struct Role<'a> {
     pub(super) counted: Charge,
     /// The part of that which runs.
     pub(super) running: Charge,
-    /// What its offers will add to `counted`, until they are entered as tasks.
-    pub(super) offered: Charge,
     /// What it or a descendant covers.
     pub(super) covered: Charge,
     /// If it has a reserve: its owned tasks, by the role that covers them.
@@ -62,6 +60,10 @@ pub(super) enum Bounds {
 #[derive(Clone, Debug)]
 pub(super) struct Ledger<'a> {
     pub(super) roles: Vec<Role<'a>>,
+    /// The sum of the top-level guarantees.
+    pub(super) guaranteed: Charge,
+    /// The guarantees that are asked for exceed the capacity.
+    pub(super) is_short: bool,
     by_path: BTreeMap<&'a str, usize>,
     /// The row for the own work of each role with children.
     own_work: BTreeMap<usize, usize>,
@@ -79,6 +81,8 @@ impl<'a> Ledger<'a> {
         };
         let mut ledger = Self {
             roles: vec![root],
+            guaranteed: Charge::default(),
+            is_short: targets.roles.values().any(RoleTargets::is_short),
             by_path: BTreeMap::new(),
             own_work: BTreeMap::new(),
             reserving: Vec::new(),
@@ -92,10 +96,14 @@ impl<'a> Ledger<'a> {
                 limit: limit.unwrap_or_default(),
                 reserve: numbers.reserve.clone(),
                 has_nodes: !numbers.nodes.is_zero(),
-                guarantee: numbers.effective_guarantee(),
+                guarantee: numbers.guarantee.clone(),
+                proportion: numbers.owned.clone(),
                 ..Role::new(path, parent.unwrap_or(ROOT), numbers)
             };
             role.part.add(&role.guarantee);
+            if parent.is_none() {
+                ledger.guaranteed.add(&role.guarantee);
+            }
             let row = ledger.roles.len();
             ledger
                 .reserving
@@ -408,39 +416,10 @@ impl<'a> Role<'a> {
         owned_tasks(&self.guarantee, task, &|kind| self.covered.get(kind))
     }
 
-    /// Whether it uses no less of its guarantee of a kind now than it did with a task that has left,
-    /// if `idle` of that kind counts as used. Tasks that may never start do not make up for one that ran.
-    pub(super) fn does_without(
-        &self,
-        (kind, idle): (&Kind, u64),
-        (left, has_run): (&Charge, bool),
-    ) -> bool {
-        let mut usage = Cow::Borrowed(if has_run {
-            &self.running
-        } else {
-            &self.counted
-        });
-        if idle > 0 {
-            usage
-                .to_mut()
-                .add(&Charge::from_iter([(kind.clone(), idle)]));
-        }
-        if !has_run && !self.offered.is_zero() {
-            usage.to_mut().add(&self.offered);
-        }
-        self.gain(kind, &usage, left) == 0
-    }
-
-    /// The same in all kinds by which it could own that task.
-    pub(super) fn keeps_guarantee(&self, left: (&Charge, bool)) -> bool {
-        let mut leads = leading_kinds(&self.guarantee, left.0).into_iter();
-        leads.all(|lead| self.does_without((lead, 0), left))
-    }
-
-    /// Whether it covers all that it holds of the kinds by which it would own a task.
-    pub(super) fn borrows_nothing(&self, task: &Charge) -> bool {
-        let mut leads = leading_kinds(&self.guarantee, task).into_iter();
-        leads.any(|lead| self.counted.get(lead) <= self.covered.get(lead))
+    /// Whether its running tasks use no less of its guarantee now than with one that has left.
+    pub(super) fn keeps_guarantee(&self, left: &Charge) -> bool {
+        let mut leads = leading_kinds(&self.guarantee, left).into_iter();
+        leads.all(|lead| self.gain(lead, &self.running, left) == 0)
     }
 
     /// Whether it stays within its target with `count` more tasks.
@@ -454,8 +433,7 @@ impl<'a> Role<'a> {
 
 /// The dominant share of CPUs, memory, disk or devices, in parts of 2⁶². The shares of equal tasks
 /// add up without rounding.
-#[must_use]
-pub fn share(amounts: &Charge, capacity: &Charge) -> u128 {
+pub(super) fn share(amounts: &Charge, capacity: &Charge) -> u128 {
     let shares = amounts.iter().filter_map(|(kind, amount)| {
         let is_part =
             matches!(kind, Kind::Counted(_) | Kind::PinnedCpu) || parent_class(kind).is_some();

@@ -10,7 +10,7 @@ use mete_model::quota::{Charge, Kind};
 use mete_model::{AgentId, ClaimId, DeviceShare, FrameworkId, Resources, fit_on};
 
 use super::cluster::{Cluster, Fate, Node, Origin, Request, Task, Tenure};
-use super::input::{Group, Progress, Rights, Running, Work};
+use super::input::{Group, Rights, Running, Work};
 use super::ledger::{Ledger, ROOT};
 use crate::caps::Caps;
 use crate::place::min_tasks;
@@ -50,7 +50,6 @@ impl<'a> Cluster<'a> {
         (0..cluster.tasks.len()).for_each(|it| cluster.enter(it));
 
         cluster.open_ledger(round);
-        cluster.expect_starts(round);
         for index in 0..cluster.tasks.len() {
             let running = cluster.tasks[index].running();
             let noticed = running.filter(|it| it.notice.is_some());
@@ -62,34 +61,6 @@ impl<'a> Cluster<'a> {
             }
         }
         cluster
-    }
-
-    /// A role whose task has just ended must not seem to need its owned ones while it starts the next, or
-    /// open tickets would lose them. So its offers count, and until a ticket is due, its stopping tasks.
-    fn expect_starts(&mut self, round: &Round) {
-        let (view, work) = (self.view, self.work);
-        let open = work.tickets.iter();
-        let open = open.filter(|it| it.progress != Progress::Committed);
-        let Some(due) = open.map(|it| it.deadline).min() else {
-            return;
-        };
-        let offers = work.offers.iter().chain(&round.placements);
-        let offers = offers.map(|it| (&it.role, it.agent, &it.resources));
-        let stopping = work.tasks.iter();
-        let stopping =
-            stopping.filter(|it| it.is_stopping && it.notice.is_none() && due > view.now());
-        for (role, agent, resources) in
-            offers.chain(stopping.map(|it| (it.role, it.agent, &*it.resources)))
-        {
-            if let Some(role) = self
-                .ledger
-                .leaf(role)
-                .filter(|_| view.owner(agent).is_none())
-            {
-                self.ledger
-                    .change(role, |it| &mut it.offered, (&Charge::of(resources), true));
-            }
-        }
     }
 
     /// Enters the free room that could fill a reserve. On a tainted node, that takes a claim that
@@ -135,8 +106,8 @@ impl<'a> Cluster<'a> {
         let resources = Cow::Borrowed(&*running.resources);
         let mut task = self.task(Origin::Running(running), place, resources);
         task.band = running.band;
-        if running.is_lost {
-            task.tenure = Tenure::Lost;
+        if running.is_lost && running.is_stopping {
+            task.tenure = Tenure::Guest;
         } else if running.predates_owner {
             task.tenure = Tenure::Counted;
         }
@@ -227,10 +198,6 @@ impl<'a> Cluster<'a> {
 
     /// Adds the unanswered offers and this round's placements, with the marks that they would get.
     pub(super) fn add_offers(&mut self, placements: &[Placement]) {
-        self.ledger
-            .roles
-            .iter_mut()
-            .for_each(|it| it.offered = Charge::default());
         let (first, mut gangs) = (self.tasks.len(), BTreeMap::new());
         let offers = self.work.offers.iter().map(|it| (it, Origin::Offer));
         let placements = placements.iter().enumerate();

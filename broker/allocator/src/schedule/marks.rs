@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mete_model::RolePath;
 use mete_model::quota::{Band, Charge};
 
-use super::cluster::{Cluster, Task, Tenure};
+use super::cluster::{Cluster, Fate, Origin, Task, Tenure};
 use super::input::{Progress, Rule, RunKey};
 use super::ledger::{ROOT, share};
 use crate::quota::ownership::{is_gpu, leading_kinds};
@@ -45,12 +45,38 @@ impl Cluster<'_> {
                 self.pass_on(role, &mut units);
             }
         }
+        self.is_marking = false;
     }
 
-    /// Passes on the guarantee that an owned victim leaves.
-    pub(super) fn promote(&mut self) {
-        for (owners, mut units) in self.running_units() {
-            owners.iter().for_each(|it| self.pass_on(*it, &mut units));
+    /// Drops this round's placements that would be owned in another place, so that their claims look for
+    /// one. [`Self::restore_placements`] takes back those that find none.
+    pub(super) fn drop_misplaced(&mut self) -> Vec<Vec<usize>> {
+        let is_borrowed = |it: &usize| {
+            let task = &self.tasks[*it];
+            matches!(task.origin, Origin::Placement(_)) && task.stays() && task.cover == ROOT
+        };
+        let (mut misplaced, all) = (Vec::new(), 0..self.tasks.len());
+        for index in Vec::from_iter(all.filter(is_borrowed)) {
+            let (task, unit) = (&self.tasks[index], self.ending_with(index));
+            let members = unit.iter().map(|it| &self.tasks[*it]);
+            let is_in_way = |role: usize| {
+                self.ledger.roles[role].tasks_left(&task.charge) as usize >= unit.len()
+                    && !self.leaves_headroom(role, members.clone())
+            };
+            if task.stays() && self.ledger.path(task.role).any(is_in_way) {
+                unit.iter()
+                    .for_each(|it| self.set_fate(*it, Fate::Dropped(None)));
+                misplaced.push(unit);
+            }
+        }
+        misplaced
+    }
+
+    pub(super) fn restore_placements(&mut self, misplaced: Vec<Vec<usize>>) {
+        for unit in misplaced {
+            let is_back =
+                self.attempt(|cluster| cluster.revive(&unit) && cluster.has_room_beside(&unit));
+            self.is_steering |= !is_back;
         }
     }
 
@@ -74,7 +100,7 @@ impl Cluster<'_> {
         let owner = &self.ledger.roles[role];
         unit.band > Band::Spill
             && owner.fits_in_part(&unit.charge)
-            && self.has_minimum(role, unit)
+            && self.is_eligible(role, unit)
             && {
                 let mut weight = unit.weight.clone();
                 let lower = self.tasks.iter().filter(|it| {
@@ -245,7 +271,7 @@ impl Cluster<'_> {
             let cover = match self.tasks[index].tenure {
                 Tenure::Counted => role,
                 Tenure::Resident(owner) if role != ROOT => owner,
-                Tenure::Resident(_) | Tenure::Guest | Tenure::Lost => ROOT,
+                Tenure::Resident(_) | Tenure::Guest => ROOT,
             };
             self.set_cover(index, cover);
         }
@@ -266,7 +292,7 @@ impl Cluster<'_> {
         if unit.is_noticed && unit.previous != role {
             weight.to_mut().add(&self.arriving_below(role));
         }
-        self.has_minimum(role, unit) && self.ledger.roles[role].fits(&unit.charge, &weight)
+        self.ledger.roles[role].fits(&unit.charge, &weight) && self.is_eligible(role, unit)
     }
 
     /// The slots of the descendants' tickets whose victims have been signalled, unless those are booked.
@@ -315,8 +341,16 @@ impl Cluster<'_> {
     fn takes(&self, role: usize, unit: &Unit) -> bool {
         self.fits(role, unit)
             || (unit.is_fixed || self.is_strict(unit.role, role))
-                && self.has_minimum(role, unit)
                 && self.ledger.roles[role].fits_in_part(&unit.charge)
+                && self.is_eligible(role, unit)
+    }
+
+    /// Whether anything but the amount keeps a role from covering a unit. Its place counts only when it
+    /// gets the mark.
+    fn is_eligible(&self, role: usize, unit: &Unit) -> bool {
+        let members = unit.tasks.iter().map(|it| &self.tasks[*it]);
+        self.has_minimum(role, unit)
+            && (unit.previous == role || unit.is_fixed || self.leaves_headroom(role, members))
     }
 
     /// Whether a role could give a unit a better mark than it has.
@@ -341,9 +375,11 @@ impl Cluster<'_> {
                 .then(|| share(&unit.charge, self.capacity));
             (has_gpu, leading_kinds(guarantee, &unit.charge).len(), size)
         });
+        let path = self.ledger.roles[role].path;
+        let keeps_all = path.is_some_and(|it| self.work.keep_marks.contains(it));
         for test in [Self::fits, Self::takes] {
             for unit in held.iter_mut().filter(|it| it.cover != role) {
-                if test(self, role, unit) {
+                if test(self, role, unit) || keeps_all && unit.role == role {
                     self.cover(unit, role);
                 }
             }

@@ -5,7 +5,7 @@
 //!
 //! | Question | Module |
 //! |---|---|
-//! | Which tasks are owned? | `marks` |
+//! | Which tasks are owned? | `marks`, `headroom` |
 //! | In which order are claims served? | `stages`, `claims` |
 //! | Whom may a claim end? | `rules` |
 //! | Which of those go? | `price`, `search`, `placement`, `take` |
@@ -17,6 +17,7 @@
 mod claims;
 mod cluster;
 mod evictions;
+mod headroom;
 mod input;
 mod keep;
 mod ledger;
@@ -33,14 +34,14 @@ mod take;
 mod tickets;
 
 pub use input::{
-    Credit, Group, Held, Overcommit, Pace, Progress, Rights, Rule, RunKey, Running, Schedule,
-    Source, Ticket, Work,
+    Group, Held, Overcommit, Progress, Rights, Rule, RunKey, Running, Schedule, Source, Ticket,
+    Work,
 };
-pub use ledger::share;
 pub use reasons::wants_room;
-pub use stages::MOVE_AFTER;
+pub use rules::FAIR_SHARE_LOSS;
 
-use crate::{Caps, Dirty, Limits, View, allocate_under, targets};
+use crate::quota::targets_for_preemption;
+use crate::{Caps, Dirty, Limits, View, allocate_under};
 use cluster::Cluster;
 use stages::Stages;
 
@@ -57,7 +58,7 @@ pub fn schedule(
     let Some(work) = source.work(&round) else {
         return Schedule::offers_only(round);
     };
-    let targets = targets(view);
+    let targets = targets_for_preemption(view, !work.fair.is_empty());
     let mut cluster = Cluster::load(view, &targets, &work, caps, &round);
 
     cluster.mark_running();
@@ -85,10 +86,8 @@ pub fn schedule(
         marks,
         covered,
         withheld,
-        spent: cluster.spent(),
         displaced: cluster.displaced_tickets(),
         tickets: Some(evictions.into_iter().chain(tickets).collect()),
-        credit_wait: outcome.credit_wait,
         is_quiet: outcome.is_quiet,
     }
 }

@@ -1,25 +1,19 @@
 //! Places the slots of a booking, one after another, each on the node where it costs least.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 
 use mete_model::AgentId;
 
-use super::cluster::{Booking, Cluster, Request};
-use super::input::Rule;
+use super::cluster::{Cluster, Request};
 use super::price::Price;
-use super::search::{Goal, Opening, Quote, Victims};
+use super::search::{Goal, Opening, Quote};
 use crate::caps::NodeCap;
 use crate::view::Location;
 
 /// Nodes that may turn out to lack quota before a placement gives up. Quota rarely depends on the node.
 const MAX_QUOTA_FAILURES: usize = 4;
-
-/// Up to this many nodes, a swap that finds no room tries again with other victims.
-const MAX_NODES_FOR_RETRIES: usize = 8;
-
-const MAX_RETRIES: usize = 32;
 
 /// The nodes that a claim may use, by their last quote or a lower bound. A quote can only have risen since, unless a
 /// task on the node has ended, so only the cheapest node is searched again for the next slot.
@@ -190,67 +184,12 @@ impl<'a> Cluster<'a> {
 
     /// Books `count` slots or none, within `domain` unless that is empty.
     fn fill(&mut self, goal: Goal, count: u32, market: &mut Market, domain: &[usize]) -> bool {
-        let try_once = |cluster: &mut Self, market: &mut Market| {
-            cluster.bookings[goal.booking].tried.clear();
-            cluster.attempt(|cluster| {
-                (0..count).all(|placed| {
-                    let wanted = goal.wanted.saturating_sub(placed);
-                    cluster.place_one(Goal { wanted, ..goal }, market, domain)
-                })
+        self.attempt(|cluster| {
+            (0..count).all(|placed| {
+                let wanted = goal.wanted.saturating_sub(placed);
+                cluster.place_one(Goal { wanted, ..goal }, market, domain)
             })
-        };
-        if try_once(self, market) {
-            return true;
-        }
-        let by = &self.bookings[goal.booking];
-        if (by.rule, goal.victims) != (Rule::Swap, Victims::Any)
-            || self.nodes.len() > MAX_NODES_FOR_RETRIES
-        {
-            return false;
-        }
-        // A role can spare only so much, so a cheap victim can rule out the one that would have done.
-        // Each failure therefore leads to further tries, which each spare one more of its victims.
-        let mut nodes = self.open_nodes(&by.request);
-        nodes.retain(|it| domain.is_empty() || domain.contains(it));
-        let mut choices = self.ways_to_spare(goal.booking);
-        for next in 0..MAX_RETRIES {
-            let Some(spared) = choices.get(next) else {
-                break;
-            };
-            self.bookings[goal.booking].spared.clone_from(spared);
-            let is_filled = try_once(self, &mut Market::of(&nodes));
-            let mut further = self.ways_to_spare(goal.booking);
-            self.bookings[goal.booking].spared.clear();
-            if is_filled {
-                *market = Market::of(&nodes);
-                return true;
-            }
-            further.retain(|it| !choices.contains(it));
-            choices.append(&mut further);
-        }
-        false
-    }
-
-    /// The tasks that a booking could spare next, to take one fewer of some sort than in its last try.
-    fn ways_to_spare(&self, booking: usize) -> Vec<BTreeSet<usize>> {
-        let Booking { tried, spared, .. } = &self.bookings[booking];
-        let sort = |index: usize| {
-            let task = &self.tasks[index];
-            (
-                task.role,
-                task.cover,
-                task.running().is_some(),
-                &task.charge,
-            )
-        };
-        let ways = tried.iter().map(|victim| {
-            let on_node = self.nodes[self.tasks[*victim].node].tasks.iter().copied();
-            let equal = on_node.filter(|it| sort(*it) == sort(*victim));
-            let (taken, others): (Vec<_>, Vec<_>) = equal.partition(|it| tried.contains(it));
-            let more = taken.last().into_iter().chain(&others);
-            spared.iter().chain(more).copied().collect()
-        });
-        Vec::from_iter(BTreeSet::from_iter(ways))
+        })
     }
 
     /// A cap that also counts the nodes of all slots under it. Slots move and are rolled back, so
@@ -292,17 +231,16 @@ impl<'a> Cluster<'a> {
                 continue;
             };
             let start = self.checkpoint();
-            let is_taken = self.take(goal, node, &opening);
-            let victims = self.victims_since(start);
-            let tried = &mut self.bookings[goal.booking].tried;
-            tried.extend(opening.victims.iter().chain(&victims));
-            if !is_taken {
+            if !self.take(goal, node, &opening) {
                 self.roll_back(start);
                 failures = failures.saturating_add(1);
                 continue;
             }
             // The other nodes of a victim's gang have become cheaper.
-            let freed = victims.into_iter().map(|it| self.tasks[it].node);
+            let freed = self
+                .victims_since(start)
+                .into_iter()
+                .map(|it| self.tasks[it].node);
             let is_usable = |it: &usize| {
                 self.is_open(&request, *it)
                     && (domain.is_empty() || domain.binary_search(it).is_ok())

@@ -2,16 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::RolePath;
 use mete_model::quota::{Band, Charge};
 
 use super::cluster::{Cluster, Loss, Origin, Standing, Task};
-use super::input::{Credit, Rule, Running};
+use super::input::Running;
+use super::ledger::share;
 
 /// The work that a task is assumed to lose if its framework states no cost: an hour, in ms.
 const UNSTATED_LOSS: u64 = 3_600_000;
 
-/// What no saved work outweighs: a victim's standing, its band, and whether it is protected.
+/// What protection adds to the time that a task loses: a day, in ms.
+const PROTECTION: u64 = 86_400_000;
+
+/// A victim that is suspended counts with this fraction of its loss, since it may have to restart after all.
+const SUSPENSION_DIVISOR: u128 = 64;
+
+/// What no saved work outweighs: a victim's standing, its band, and whether it is an owner's ticket.
 pub(super) type Severity = (Standing, Option<Band>, bool);
 
 /// The price of a set of victims, compared field by field. It never falls as the set grows.
@@ -24,6 +30,8 @@ pub(super) struct Price {
     /// Share of the cluster.
     size: u128,
     age: u64,
+    /// Lower for a role that borrows more.
+    thrift: u128,
     serial: usize,
     /// Offers and slots that give way.
     displaced: usize,
@@ -36,6 +44,7 @@ impl Price {
             loss: self.loss.saturating_add(other.loss),
             size: self.size.saturating_add(other.size),
             age: self.age.saturating_add(other.age),
+            thrift: self.thrift.saturating_add(other.thrift),
             serial: self.serial.saturating_add(other.serial),
             displaced: self.displaced.saturating_add(other.displaced),
         }
@@ -50,6 +59,13 @@ impl Price {
         Self {
             loss: part(self.loss),
             size: part(self.size),
+            ..self
+        }
+    }
+
+    pub(super) fn of_suspension(self) -> Self {
+        Self {
+            loss: self.loss / SUSPENSION_DIVISOR,
             ..self
         }
     }
@@ -94,16 +110,14 @@ impl Price {
     }
 }
 
-/// The run time that a task would lose, in ms; `None` if it has no preemption cost.
-fn unsaved(running: &Running<'_>) -> Option<u64> {
-    if running.has_idle_gpus {
-        return Some(0);
+/// The time that a task counts as losing, in ms.
+fn lost_time(running: &Running<'_>) -> u64 {
+    match running.cost {
+        _ if running.has_idle_gpus => 0,
+        Some(cost) if cost.protected => running.unsaved.0.saturating_add(PROTECTION),
+        Some(_) => running.unsaved.0,
+        None => UNSTATED_LOSS,
     }
-    running.cost.map(|_| running.unsaved.0)
-}
-
-pub(super) fn is_protected(running: &Running<'_>) -> bool {
-    !running.has_idle_gpus && running.cost.is_some_and(|it| it.protected)
 }
 
 impl<'a> Cluster<'a> {
@@ -117,7 +131,7 @@ impl<'a> Cluster<'a> {
             let Some(running) = task.running() else {
                 continue;
             };
-            let time = unsaved(running).unwrap_or(UNSTATED_LOSS);
+            let time = lost_time(running);
             task.loss = (task.size.saturating_mul(time.into()), running.age.0, index);
             let priority = running.cost.map_or(0, |it| it.priority);
             let priority = if running.has_idle_gpus {
@@ -133,7 +147,7 @@ impl<'a> Cluster<'a> {
         let mut peers = BTreeMap::<_, Vec<(i32, Loss)>>::new();
         for (running, priority, index) in priorities {
             let task = &tasks[index];
-            let key = (task.role, task.band, is_protected(running), running.mark);
+            let key = (task.role, task.band, running.mark);
             peers.entry(key).or_default().push((priority, task.loss));
         }
         for mut peers in peers.into_values() {
@@ -174,21 +188,24 @@ impl<'a> Cluster<'a> {
                     serial,
                     ..Price::default()
                 },
-                Origin::Running(it) => Price {
-                    severity: (
-                        self.standing(task, scope),
-                        Some(task.band),
-                        is_protected(it),
-                    ),
+                Origin::Running(_) => Price {
+                    severity: (self.standing(task, scope), Some(task.band), false),
                     loss,
                     size: task.size,
                     age,
+                    thrift: (1_u128 << 64).saturating_sub(self.borrowed_share(task.role)),
                     serial,
                     displaced: 0,
                 },
             }
         });
         prices.fold(Price::default(), Price::plus)
+    }
+
+    /// The share of the cluster by which a role's usage exceeds what it covers.
+    fn borrowed_share(&self, role: usize) -> u128 {
+        let role = &self.ledger.roles[role];
+        share(&role.used, self.capacity).saturating_sub(share(&role.covered, self.capacity))
     }
 
     /// How many tasks that each take `task` the victims make room for, by amounts.
@@ -206,37 +223,5 @@ impl<'a> Cluster<'a> {
         };
         let tasks = holds.fold(0, u64::saturating_add).max(nodes as u64);
         u32::try_from(tasks).unwrap_or(u32::MAX)
-    }
-
-    /// Those of some victims that get a new notice.
-    pub(super) fn newly_noticed(&self, victims: &[usize]) -> impl Iterator<Item = &Task<'a>> {
-        let tasks = victims.iter().map(|it| &self.tasks[*it]);
-        tasks.filter(|it| {
-            it.running()
-                .is_some_and(|it| it.notice.is_none() && !it.is_stopping)
-        })
-    }
-
-    /// What fair share pays for some victims, and how fast that grows.
-    pub(super) fn fee(&self, victims: &[usize]) -> Credit {
-        let mut fee = Credit::default();
-        for task in self.newly_noticed(victims) {
-            if let Some(time) = task.running().and_then(unsaved).filter(|it| *it > 0) {
-                let lost = task.size.saturating_mul(time.into());
-                fee.balance = fee.balance.saturating_add(lost);
-                fee.rate = fee.rate.saturating_add(task.size);
-            }
-        }
-        fee
-    }
-
-    /// The fee of each victim of fair share, with the role that pays it.
-    pub(super) fn spent(&self) -> Vec<(RolePath, u128)> {
-        let fees = self.tasks.iter().enumerate().filter_map(|(index, task)| {
-            let booking = &self.bookings[task.ends_for()?];
-            let role = || booking.request.claim.role.clone();
-            (booking.rule == Rule::FairShare).then(|| (role(), self.fee(&[index]).balance))
-        });
-        fees.collect()
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use mete_model::quota::Charge;
-use mete_model::{Code, FrameworkId, Span};
+use mete_model::{Code, FrameworkId};
 
 use super::cluster::{Cluster, Request};
 use super::input::{Rule, Ticket};
@@ -37,7 +37,6 @@ pub fn wants_room(reason: Code) -> bool {
 pub(super) struct Outcome<'a> {
     /// The lines of owners for which no victims make room, and the reason to give.
     pub(super) blocked: Vec<(FrameworkId, &'a BTreeSet<QueueKey>, Code)>,
-    pub(super) credit_wait: Option<Span>,
     pub(super) is_quiet: bool,
 }
 

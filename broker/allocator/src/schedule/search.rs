@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use mete_model::quota::{Charge, Kind};
 use mete_model::{Resources, fit_on};
 
-use super::cluster::{Cluster, Origin, Task, Tenure};
+use super::cluster::{Booking, Cluster, Origin, Task, Tenure};
 use super::input::Rule;
 use super::ledger::{ROOT, share};
 use super::price::Price;
@@ -92,7 +92,7 @@ impl<'a> Cluster<'a> {
         self.weigh(&mut task);
         task.cover = match task.tenure {
             Tenure::Resident(owner) => owner,
-            Tenure::Guest | Tenure::Lost => ROOT,
+            Tenure::Guest => ROOT,
             Tenure::Counted => {
                 let mut path = self.ledger.path(task.role);
                 path.find(|it| self.has_room_in_guarantee(*it, &task))
@@ -113,15 +113,16 @@ impl<'a> Cluster<'a> {
         let mut weight: Charge = reserved.collect();
         weight.add(task.weight());
         self.ledger.roles[role].fits(&task.charge, &weight)
+            && self.leaves_headroom(role, std::iter::once(task))
     }
 
     /// Whether a slot is what its booking's rule promises. An owner's must be owned.
     pub(super) fn is_entitled(&self, booking: usize, slot: &Task<'_>) -> bool {
         let by = &self.bookings[booking];
         match by.rule {
-            Rule::Guarantee | Rule::Swap => self.ledger.is_within(slot.cover, by.scope),
+            Rule::Guarantee => self.ledger.is_within(slot.cover, by.scope),
             Rule::FairShare => self.ledger.roles[slot.role].is_due(&by.request.charge, 1),
-            Rule::Band | Rule::IdleGpus | Rule::Move | Rule::IdleRoom | Rule::Limit => true,
+            Rule::Band | Rule::IdleGpus | Rule::IdleRoom | Rule::Limit => true,
         }
     }
 
@@ -295,7 +296,22 @@ impl<'a> Cluster<'a> {
     fn price_for(&self, goal: Goal, unit: &[usize]) -> Price {
         let by = &self.bookings[goal.booking];
         let tasks = self.yield_of(unit, &by.request.charge).min(goal.wanted);
-        self.price(unit, by.scope).per_task(tasks)
+        let price = self.price(unit, by.scope).per_task(tasks);
+        match unit {
+            [victim] if self.is_suspended_for(by, &self.tasks[*victim]) => price.of_suspension(),
+            _ => price,
+        }
+    }
+
+    /// Whether a victim would be suspended: one more task of the booking fits beside its memory.
+    fn is_suspended_for(&self, by: &Booking<'_>, victim: &Task<'_>) -> bool {
+        victim.running().is_some_and(|it| it.suspends) && {
+            let node = &self.nodes[victim.node];
+            let tasks = node.tasks.iter().map(|it| &self.tasks[*it]);
+            let starting = tasks.filter(|it| it.stays() && it.running().is_none());
+            let taken: u64 = starting.map(|it| it.resources.memory.0).sum();
+            taken.saturating_add(by.request.claim.shape.memory.0) <= node.free.memory.0
+        }
     }
 
     /// Tries the chosen victims, and then adds each candidate from `first` on.
@@ -368,7 +384,7 @@ impl<'a> Cluster<'a> {
 }
 
 /// What a node's room lacks for `need`, by amounts.
-pub(super) fn missing(need: &Charge, room: &Charge) -> Charge {
+fn missing(need: &Charge, room: &Charge) -> Charge {
     let on_nodes = need
         .iter()
         .filter(|(kind, _)| !matches!(kind, Kind::Counted(_)));

@@ -114,7 +114,7 @@ impl Cluster<'_> {
     }
 
     /// Lets victims stay. Returns whether their gang, if any, can run, and their claim has not found other room.
-    fn revive(&mut self, unit: &[usize]) -> bool {
+    pub(super) fn revive(&mut self, unit: &[usize]) -> bool {
         unit.iter().for_each(|it| self.set_fate(*it, Fate::Stays));
         let first = unit.first().map(|it| &self.tasks[*it]);
         let is_wanted = first.and_then(|it| it.claim).is_none_or(|key| {
@@ -130,7 +130,7 @@ impl Cluster<'_> {
     }
 
     /// Whether all slots have their room and their quota, although these tasks stay.
-    fn has_room_beside(&self, unit: &[usize]) -> bool {
+    pub(super) fn has_room_beside(&self, unit: &[usize]) -> bool {
         unit.iter().map(|it| &self.tasks[*it]).all(|task| {
             self.is_feasible(task.node) && self.has_quota_beside(task) && !self.disowns_slot(task)
         })
@@ -147,8 +147,7 @@ impl Cluster<'_> {
         overruns.all(|(top, kind)| self.ledger.roles[top].promised.get(kind) == 0)
     }
 
-    /// Whether an owner's slot has got a part of a guarantee that a task would keep, or that would pass
-    /// to it from an owned victim.
+    /// Whether an owner's slot has got a part of a guarantee that a task would keep.
     fn disowns_slot(&self, task: &Task<'_>) -> bool {
         let slots = |cover: usize| {
             let owners = (0..self.bookings.len()).filter(|it| self.bookings[*it].is_owner());
@@ -161,14 +160,9 @@ impl Cluster<'_> {
         covers.any(|cover| {
             let is_excess =
                 |it: &Task<'_>| self.ledger.covers_too_much(cover, (it.role, &it.charge));
-            if self.ledger.is_within(task.cover, cover) {
-                return is_excess(task) && slots(cover).any(is_excess);
-            }
-            let is_leaving = |it: &Task<'_>| it.cover == cover && it.ends_for().is_some();
-            task.running().is_some()
-                && !self.ledger.roles[cover].fits(&task.charge, task.weight())
-                && slots(cover).any(|it| it.size >= task.size)
-                && self.tasks.iter().any(is_leaving)
+            self.ledger.is_within(task.cover, cover)
+                && is_excess(task)
+                && slots(cover).any(is_excess)
         })
     }
 

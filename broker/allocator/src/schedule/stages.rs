@@ -6,11 +6,11 @@ use std::rc::Rc;
 
 use mete_model::fraction::Fraction;
 use mete_model::quota::{Band, Charge, ReclaimPolicy};
-use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Span, Timestamp};
+use mete_model::{AgentId, ClaimId, Code, FrameworkId, Timestamp};
 
 use super::claims::{Reach, Stage};
 use super::cluster::{Checkpoint, ClaimKey, Cluster, Fate, Request};
-use super::input::{Credit, Pace, Rule, Source};
+use super::input::{Rule, Source};
 use super::placement::Market;
 use super::reasons::{Outcome, wants_room};
 use super::search::{Goal, Victims};
@@ -24,21 +24,16 @@ const MAX_SLOTS: u32 = 1024;
 /// The nodes that a claim tries in vain because an owner would take them from it.
 const MAX_AVOIDED: usize = 4;
 
-/// How long a claim waits before other tasks are moved for it.
-pub const MOVE_AFTER: Span = Span::minutes(1);
-
-/// The order of the rules. Guarantees come before swaps, so borrowed tasks go before owned ones.
-/// Siblings divide a parent's guarantee by weight before one takes more of it.
-const STAGES: [Stage; 9] = [
+/// The order of the rules. Owners divide a shortage in proportion, and siblings divide a parent's guarantee
+/// by weight, before one takes more.
+const STAGES: [Stage; 7] = [
     (Rule::IdleGpus, Reach::Own),
+    (Rule::Guarantee, Reach::Shortage),
     (Rule::Guarantee, Reach::Own),
     (Rule::Guarantee, Reach::Part),
     (Rule::Guarantee, Reach::Ancestors),
-    (Rule::Swap, Reach::Own),
-    (Rule::Swap, Reach::Ancestors),
     (Rule::Band, Reach::Own),
     (Rule::FairShare, Reach::Own),
-    (Rule::Move, Reach::Own),
 ];
 
 /// The waiting claims of one framework and role that have the same shape and constraints.
@@ -74,14 +69,10 @@ pub(super) struct Stages<'s, 'a> {
     lowest_band: Option<Band>,
     has_idle_gpus: bool,
     slots_left: u32,
-    credit: BTreeMap<RolePath, Credit>,
-    /// What fair share and moves may still take.
-    pace: BTreeMap<Rule, Pace>,
     /// The quotes of the last search. They hold for the next claim if its terms are equal.
     market: (Option<SearchTerms>, Option<Market>),
     /// The last request of each line that an owner could not place.
     blocked: BTreeMap<usize, Rc<Request<'a>>>,
-    credit_wait: Option<Span>,
 }
 
 impl<'s, 'a> Stages<'s, 'a> {
@@ -118,7 +109,6 @@ impl<'s, 'a> Stages<'s, 'a> {
             }
         }
         let stuck = round.waiting.iter().filter(|it| !wants_room(it.reason));
-        let moves = work.moves.clone().map(|it| (Rule::Move, it));
         Self {
             stuck: stuck
                 .map(|it| ((it.framework, &it.claim), it.reason))
@@ -126,14 +116,8 @@ impl<'s, 'a> Stages<'s, 'a> {
             lowest_band: cluster.tasks.iter().map(|it| it.band).min(),
             has_idle_gpus: work.tasks.iter().any(|it| it.has_idle_gpus),
             slots_left: MAX_SLOTS,
-            credit: work.credit.clone(),
-            pace: moves
-                .into_iter()
-                .chain([(Rule::FairShare, work.pace.clone())])
-                .collect(),
             market: (None, None),
             blocked: BTreeMap::new(),
-            credit_wait: None,
             cluster,
             source,
             lines,
@@ -141,11 +125,16 @@ impl<'s, 'a> Stages<'s, 'a> {
     }
 
     pub(super) fn run(mut self) -> Outcome<'a> {
-        let mut of_right = STAGES
-            .into_iter()
-            .filter(|it| !matches!(it.0, Rule::FairShare | Rule::Move));
+        let mut of_right = STAGES.into_iter().filter(|it| it.0 != Rule::FairShare);
         let is_quiet = of_right.all(|stage| self.lines.iter().all(|it| !self.applies(stage, it)));
-        STAGES.into_iter().for_each(|stage| self.serve_lines(stage));
+        let mut misplaced = self.cluster.drop_misplaced();
+        for stage in STAGES {
+            if stage.0 == Rule::Band {
+                self.cluster
+                    .restore_placements(std::mem::take(&mut misplaced));
+            }
+            self.serve_lines(stage);
+        }
         self.serve_super_gangs();
         let blocked = self.blocked.iter().filter_map(|(line, request)| {
             let Line {
@@ -155,7 +144,6 @@ impl<'s, 'a> Stages<'s, 'a> {
         });
         Outcome {
             blocked: blocked.collect(),
-            credit_wait: self.credit_wait,
             is_quiet,
         }
     }
@@ -166,7 +154,7 @@ impl<'s, 'a> Stages<'s, 'a> {
         let role = &cluster.ledger.roles[line.role];
         match rule {
             Rule::IdleGpus => self.has_idle_gpus,
-            Rule::Guarantee | Rule::Swap => !cluster
+            Rule::Guarantee => !cluster
                 .scopes((line.role, &line.charge), reach, 1)
                 .is_empty(),
             Rule::Band => {
@@ -174,10 +162,9 @@ impl<'s, 'a> Stages<'s, 'a> {
                 self.lowest_band.is_some() && self.lowest_band < highest
             }
             Rule::FairShare => {
-                role.path.is_some_and(|it| self.credit.contains_key(it))
+                role.path.is_some_and(|it| cluster.work.fair.contains(it))
                     && role.is_due(&line.charge, 1)
             }
-            Rule::Move => self.pace.contains_key(&rule) && role.is_due(&line.charge, 1),
             Rule::IdleRoom | Rule::Limit => true,
         }
     }
@@ -229,10 +216,8 @@ impl<'s, 'a> Stages<'s, 'a> {
     /// room if less is idle than its guarantee has left, and must claim it before others start there.
     fn is_stuck(&self, (line, key): (usize, ClaimKey<'a>), rule: Rule) -> bool {
         self.stuck.get(&key).is_some_and(|reason| {
-            !matches!(
-                (*reason, rule),
-                (Code::Offered, Rule::Guarantee | Rule::Swap)
-            ) || !self.lines[line].is_owed_more_than_idle
+            !matches!((*reason, rule), (Code::Offered, Rule::Guarantee))
+                || !self.lines[line].is_owed_more_than_idle
         })
     }
 
@@ -261,7 +246,7 @@ impl<'s, 'a> Stages<'s, 'a> {
         if self.cluster.served(key) >= remaining {
             return true;
         }
-        let Some(request) = self.request(key).filter(|it| self.has_right(stage.0, it)) else {
+        let Some(request) = self.request(key).filter(|it| has_right(stage.0, it)) else {
             self.cluster.effort = self.cluster.effort.saturating_sub(1);
             return true;
         };
@@ -316,7 +301,7 @@ impl<'s, 'a> Stages<'s, 'a> {
                 continue;
             }
             if !is_booked {
-                if stage.0 == Rule::Swap && !scopes.is_empty() {
+                if stage.0 == Rule::Guarantee && !scopes.is_empty() {
                     self.blocked.insert(line, Rc::clone(&request));
                 }
                 // Its obstacle is its own, and no obstacle for an equal claim.
@@ -330,24 +315,6 @@ impl<'s, 'a> Stages<'s, 'a> {
             self.cluster
                 .caps
                 .set_placed(key.0, key.1, self.cluster.newly_served(key));
-            if stage.0 == Rule::Move {
-                return false;
-            }
-        }
-    }
-
-    fn has_right(&self, rule: Rule, request: &Request<'_>) -> bool {
-        // Work that must not be preempted starts only as an owner's.
-        let may_borrow = request.rights.may_borrow && !request.claim.terms.no_reclaim;
-        match rule {
-            Rule::Guarantee | Rule::Swap => true,
-            Rule::IdleGpus => may_borrow && request.rights.takes_idle_gpus,
-            Rule::Band | Rule::FairShare | Rule::IdleRoom | Rule::Limit => may_borrow,
-            Rule::Move => {
-                let is_due =
-                    Timestamp(request.claim.submitted).after(MOVE_AFTER) <= self.cluster.view.now();
-                is_due && !request.claim.terms.no_reclaim && !request.claim.terms.is_gang()
-            }
         }
     }
 
@@ -369,7 +336,7 @@ impl<'s, 'a> Stages<'s, 'a> {
             self.market = (valid_for, None);
         }
         let owned = self.cluster.ledger.roles[scope].tasks_left(&request.charge);
-        if matches!(stage.0, Rule::Guarantee | Rule::Swap) {
+        if stage.0 == Rule::Guarantee {
             goal.wanted = goal.wanted.min(owned.max(count));
         }
         let start = self.cluster.checkpoint();
@@ -377,7 +344,10 @@ impl<'s, 'a> Stages<'s, 'a> {
             && self.cluster.place(goal, count, &mut self.market.1)
         {
             let coveted = self.coveted_node(booking, start);
-            if coveted.is_none() && self.pay(booking, start) {
+            // Idle room is for the other rules to give.
+            let is_futile =
+                stage.0 == Rule::IdleGpus && self.cluster.victims_since(start).is_empty();
+            if coveted.is_none() && !is_futile {
                 // A higher band may undo a displacement, and must do so before a ticket is cancelled.
                 // Otherwise it waits for the next plan, when the needless victims have been spared.
                 let mut victims = self.cluster.victims_since(start).into_iter();
@@ -419,7 +389,7 @@ impl<'s, 'a> Stages<'s, 'a> {
                     .for_each(|it| cluster.end(&[*it], Timestamp::default(), None));
                 let count = cluster.next_size(owner);
                 let is_placed = cluster.all_scopes(owner, count).into_iter().any(|scope| {
-                    let booking = cluster.book(owner, (Rule::Swap, scope), count);
+                    let booking = cluster.book(owner, (Rule::Guarantee, scope), count);
                     let by = &mut cluster.bookings[booking];
                     by.deadline = by.deadline.max(deadline);
                     let goal = Goal {
@@ -437,53 +407,6 @@ impl<'s, 'a> Stages<'s, 'a> {
                 cluster.roll_back(before);
                 node
             })
-    }
-
-    /// Charges the victims since `start` to the credit and the rate limit of a booking's rule, if any.
-    fn pay(&mut self, booking: usize, start: Checkpoint) -> bool {
-        let (by, victims) = (
-            &self.cluster.bookings[booking],
-            self.cluster.victims_since(start),
-        );
-        if matches!(by.rule, Rule::IdleGpus | Rule::Move) && victims.is_empty() {
-            // Idle room is for the other rules to give.
-            return false;
-        }
-        let mut taken = Charge::default();
-        self.cluster
-            .newly_noticed(&victims)
-            .for_each(|it| taken.add(&it.charge));
-        let Some(pace) = self.pace.get_mut(&by.rule).filter(|_| !taken.is_zero()) else {
-            return true;
-        };
-        let fee = self.cluster.fee(&victims);
-        let credit = self
-            .credit
-            .get_mut(&by.request.claim.role)
-            .filter(|_| by.rule == Rule::FairShare);
-        if let Some(credit) = credit.as_ref().filter(|it| it.balance < fee.balance) {
-            // The victims grow dearer as they run, so the credit may never catch up.
-            let wait = fee
-                .balance
-                .saturating_sub(credit.balance)
-                .checked_div(credit.rate.saturating_sub(fee.rate));
-            let wait = wait.and_then(|it| u64::try_from(it).ok()).map(Span);
-            self.credit_wait = self.credit_wait.into_iter().chain(wait).min();
-            return false;
-        }
-        // After a pause the limit admits one task or gang, however large.
-        let mut kinds = by.request.charge.iter();
-        if !pace.is_rested && kinds.any(|(kind, _)| taken.get(kind) > pace.left.get(kind)) {
-            // Smaller claims must not overtake this one forever.
-            pace.left = Charge::default();
-            return false;
-        }
-        pace.left.subtract(&taken);
-        pace.is_rested = false;
-        if let Some(credit) = credit {
-            credit.balance = credit.balance.saturating_sub(fee.balance);
-        }
-        true
     }
 
     /// Books enough sets of each super-gang, each by the first rule that serves it, or none.
@@ -527,18 +450,11 @@ impl<'s, 'a> Stages<'s, 'a> {
         };
         let count = self.cluster.next_size(&request);
         let stages = STAGES.into_iter().chain([(Rule::IdleRoom, Reach::Own)]);
-        let is_open = |rule: Rule| match rule {
-            Rule::FairShare => self.credit.contains_key(&request.claim.role),
-            Rule::Move => false,
-            Rule::IdleGpus
-            | Rule::Guarantee
-            | Rule::Swap
-            | Rule::Band
-            | Rule::IdleRoom
-            | Rule::Limit => true,
+        let is_open = |rule: Rule| {
+            rule != Rule::FairShare || self.cluster.work.fair.contains(&request.claim.role)
         };
         let stages: Vec<Stage> = stages
-            .filter(|it| is_open(it.0) && self.has_right(it.0, &request))
+            .filter(|it| is_open(it.0) && has_right(it.0, &request))
             .collect();
         count <= request.rights.max_slots
             && stages.into_iter().any(|stage| {
@@ -556,4 +472,11 @@ impl<'s, 'a> Stages<'s, 'a> {
                     })
             })
     }
+}
+
+fn has_right(rule: Rule, request: &Request<'_>) -> bool {
+    // Work that must not be preempted starts only as an owner's.
+    rule == Rule::Guarantee
+        || !request.claim.terms.no_reclaim
+            && (rule != Rule::IdleGpus || request.rights.takes_idle_gpus)
 }

@@ -1,76 +1,25 @@
 //! Takes an opening: ends its victims, finds the quota that the slot needs, and books the slot.
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use mete_model::quota::{Charge, Kind};
-use mete_model::{Resources, fit_on};
 
-use super::cluster::{Cluster, Fate, Standing, Task};
-use super::input::Rule;
+use super::cluster::{Cluster, Task};
 use super::search::{Goal, Opening};
 
 impl Cluster<'_> {
     /// Returns whether the slot was booked. If not, the caller rolls back.
     pub(super) fn take(&mut self, goal: Goal, node: usize, opening: &Opening) -> bool {
         let (start, booking) = (self.checkpoint(), goal.booking);
-        let (deadline, scope) = (
-            self.bookings[booking].deadline,
-            self.bookings[booking].scope,
-        );
-        let mut swaps = self.swaps_of(booking);
+        let deadline = self.bookings[booking].deadline;
         self.end(&opening.victims, deadline, Some(booking));
-        let Some(slot) = self.fit(booking, node, &self.room(node, deadline)) else {
+        let slot = self.fit(booking, node, &self.room(node, deadline));
+        let Some(slot) = slot.filter(|it| self.find_quota(goal, it)) else {
             return false;
         };
-        let is_owned = |cluster: &Self, victim: &usize| {
-            cluster.bookings[booking].rule == Rule::Swap
-                && cluster.standing(&cluster.tasks[*victim], scope) == Standing::Owned
-        };
-        // An owned task that yields its CPUs must not bring a licence that it would not yield. Its
-        // role would take that back, without end. So the quota must be within reach without it.
-        let yields = |cluster: &Self, it: &usize| {
-            is_owned(cluster, it) && !cluster.is_swap(booking, &cluster.tasks[*it])
-        };
-        if opening.victims.iter().any(|it| yields(self, it)) {
-            self.roll_back(start);
-            let has_quota = self.find_quota(goal, &slot);
-            self.roll_back(start);
-            if !has_quota {
-                return false;
-            }
-            self.end(&opening.victims, deadline, Some(booking));
-        }
-        swaps.extend(self.swaps_of(booking));
-        let mut swapped = opening.victims.clone();
-        swapped.retain(|it| is_owned(self, it) && !yields(self, it));
-        if !self.find_quota(goal, &slot) {
-            return false;
-        }
         self.add(slot);
         self.reprieve(&self.victims_since(start));
-        if !self.may_inherit_all(booking, &self.victims_since(start)) {
-            return false;
-        }
-
-        // Borrowed victims must not take what has made up for a swap.
-        let is_undone = |it: &usize| {
-            let (task, by) = (&self.tasks[*it], &self.bookings[booking]);
-            !task.stays() && !self.keeps_guarantee(by, task, self.is_under_way(task))
-        };
-        // A swap may also have relied on displacing a slot that has turned out to be in nobody's way.
-        let is_groundless = |it: &usize| !self.tasks[*it].stays() && yields(self, it);
-        if swaps.iter().any(is_undone) || swapped.iter().any(is_groundless) {
-            return false;
-        }
-        let victims = self.victims_since(start);
-        if self.bookings[booking].rule == Rule::Move && !self.fit_elsewhere(&victims, node) {
-            return false;
-        }
-        if victims.iter().any(|it| is_owned(self, it)) {
-            self.promote();
-        }
-        true
+        self.may_inherit_all(booking, &self.victims_since(start))
     }
 
     /// Spares the victims of the bookings that have lost their last slot to this one, unless it may end
@@ -84,24 +33,6 @@ impl Cluster<'_> {
             self.reprieve(&victims);
             victims.iter().all(|it| self.tasks[*it].stays())
         })
-    }
-
-    /// The owned tasks and slots that a booking ends because their roles borrow as much elsewhere.
-    fn swaps_of(&self, booking: usize) -> Vec<usize> {
-        let by = &self.bookings[booking];
-        let tasks = self
-            .tasks
-            .iter()
-            .enumerate()
-            .take_while(|_| by.rule == Rule::Swap);
-        let swaps = tasks.filter(|(_, task)| {
-            let is_displaced =
-                task.booking().is_some() && task.fate == Fate::Dropped(Some(booking));
-            (task.ends_for() == Some(booking) || is_displaced)
-                && self.standing(task, by.scope) == Standing::Owned
-                && self.keeps_guarantee(by, task, self.is_under_way(task))
-        });
-        swaps.map(|(index, _)| index).collect()
     }
 
     /// Ends tasks until a slot is within all limits. Returns whether that succeeded.
@@ -169,28 +100,6 @@ impl Cluster<'_> {
                     cluster.end(&unit, deadline, Some(booking));
                     load(cluster) < before && cluster.is_lawful(booking, &unit, &short)
                 })
-        })
-    }
-
-    /// Whether each of some victims could restart at once on another node.
-    fn fit_elsewhere(&self, victims: &[usize], from: usize) -> bool {
-        let mut left: BTreeMap<usize, Resources> = BTreeMap::new();
-        victims.iter().all(|index| {
-            let shape = self.tasks[*index].running().and_then(|it| it.moves);
-            let mut others =
-                (0..self.nodes.len()).filter(|it| *it != from && self.nodes[*it].is_open);
-            others.any(|node| {
-                let room = left.get(&node).map(Cow::Borrowed);
-                let room = room.unwrap_or_else(|| Cow::Owned(self.room(node, self.view.now())));
-                let topology = self.view.topology(self.nodes[node].agent);
-                let Some(task) = shape.and_then(|it| fit_on(it, &room, topology).ok()) else {
-                    return false;
-                };
-                let mut room = room.into_owned();
-                room.saturating_subtract(&task);
-                left.insert(node, room);
-                true
-            })
         })
     }
 }

@@ -346,7 +346,7 @@ impl<'a> Cluster<'a> {
             takes_partly_owned: is_owner
                 && tasks()
                     .filter(is_borrowed)
-                    .any(|it| !self.keeps_guarantee(by, it, true)),
+                    .any(|it| !self.keeps_guarantee(by, it)),
             frees_quota: if victims.is_empty() {
                 Vec::new()
             } else {
@@ -380,7 +380,7 @@ impl<'a> Cluster<'a> {
                 || !it.victims.is_empty()
                 || displacing.contains(booking)
                 || by.is_owner()
-                    && as_borrowers.contains(&by.request.key)
+                    && (self.is_steering || as_borrowers.contains(&by.request.key))
                     && self.slots(*booking).all(is_idle)
         };
         // A gang's minimum gets a ticket if its growth does, and all sets of a super-gang if one does.

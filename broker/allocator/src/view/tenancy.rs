@@ -1,4 +1,4 @@
-//! Owned and unreachable agents. Work on them does not count against guaranteed amounts.
+//! Owned agents. Work on them does not count against guaranteed amounts.
 
 use std::collections::BTreeMap;
 

@@ -120,7 +120,7 @@ fn checkpoints_keep_work() {
 
 #[test]
 fn suspension_keeps_work() {
-    // The guest is preempted after 90 minutes. After 90 more, it is evicted for a job that needs its idle GPUs.
+    // The guest is preempted after 90 minutes. After 16 times as long, it is evicted for a job that needs its idle GPUs.
     let figures = |share: &str, more: &str| {
         let mut trace = trace(&format!(
             "submit,runtime,role,gpus\n0,4h,guest,8\n80m,{more}"
@@ -141,7 +141,11 @@ fn suspension_keeps_work() {
     assert_eq!(figures("100%", "1h,owner,8"), (1, 0.0, 300));
     assert_eq!(
         figures("100%", "3h,owner,4\n100m,1m,guest,4"),
-        (1, 12.0, 510)
+        (1, 0.0, 421)
+    );
+    assert_eq!(
+        figures("100%", "25h,owner,4\n100m,1m,guest,4"),
+        (1, 12.0, 1830)
     );
 }
 

@@ -4,13 +4,12 @@
 //! - I8: a task is the victim of at most one ticket, and is never preempted in vain.
 //! - I13: preemption eventually stops.
 //! - I15: an allocation never recurs.
-//! - I26: preemption for fairness is rate-limited.
 //!
 //! A few fixed seeds run by default; `METE_LONG=1` tries many more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::quota::{Kind, RolePatch, RootPatch, TicketId};
+use mete_model::quota::{Kind, ReclaimPolicy, RolePatch, RootPatch, TicketId};
 use mete_model::{Bytes, ClaimId, ClaimTerms, MilliCpu, Resources, RolePath, RunId, Span};
 use mete_simulator::scenario::{Moment, Scenario, ScenarioAction, Step, Work, play};
 use mete_test_support::Rng;
@@ -24,13 +23,9 @@ const QUIET: Span = Span::minutes(5);
 /// Fair share preempts twice in the cluster of this seed, which is rare.
 const FIRST_SEED: u64 = 19;
 
-const MINUTE: Span = Span::minutes(1);
-
-/// A cluster and the size of each claim's tasks.
+/// A cluster, and the time of its last claim.
 struct Closed {
     scenario: Scenario,
-    cpus: u64,
-    sizes: BTreeMap<ClaimId, u64>,
     last: Span,
 }
 
@@ -71,6 +66,7 @@ fn closed(seed: u64) -> Closed {
         rest -= owned;
         let patch = RolePatch {
             guarantee: BTreeMap::from([(Kind::Cpu, Some(owned * 1000))]),
+            reclaim: Some(ReclaimPolicy::Fair),
             ..RolePatch::default()
         };
         (role(number), Some(patch))
@@ -89,7 +85,6 @@ fn closed(seed: u64) -> Closed {
         at: Span::ZERO,
         actions: begin,
     }];
-    let mut sizes = BTreeMap::new();
     let claims = rng.between(3, 7);
     for number in 0..claims {
         let id = ClaimId::new(&format!("c{number}")).expect("a claim");
@@ -97,7 +92,6 @@ fn closed(seed: u64) -> Closed {
         let slots: u64 = nodes.iter().map(|cpus| cpus / size).sum();
         let tasks = rng.between(1, slots);
         let min = if rng.between(0, 2) == 0 { tasks } else { 1 };
-        sizes.insert(id.clone(), size);
         moments.push(Moment {
             at: Span::seconds(10 * (number + 1)),
             actions: vec![work(
@@ -114,14 +108,12 @@ fn closed(seed: u64) -> Closed {
             moments,
             until: Span(last.0 + SETTLE_TIME.0),
         },
-        cpus,
-        sizes,
         last,
     }
 }
 
-/// A preempted task: the time, its size, its ticket, and whether it was for fairness.
-type Preempted = (Span, u64, TicketId, bool);
+/// A preempted task: the time, its ticket, and whether it was for fairness.
+type Preempted = (Span, TicketId, bool);
 
 impl Closed {
     fn play(&self) -> Vec<Step> {
@@ -130,17 +122,10 @@ impl Closed {
         steps
     }
 
-    fn preempted(&self, steps: &[Step]) -> Vec<Preempted> {
+    fn preempted(steps: &[Step]) -> Vec<Preempted> {
         let all = steps.iter().flat_map(|step| {
             let reclaimed = step.reclaimed.iter();
-            reclaimed.map(|it| {
-                (
-                    step.at,
-                    self.sizes[&it.claim],
-                    it.ticket,
-                    it.cause.is_fair(),
-                )
-            })
+            reclaimed.map(|it| (step.at, it.ticket, it.cause.is_fair()))
         });
         all.collect()
     }
@@ -166,24 +151,10 @@ impl Closed {
                 return Err(format!("I15 at {} it is as it was before", step.at));
             }
         }
-        let preempted = self.preempted(steps);
+        let preempted = Self::preempted(steps);
         let end = self.scenario.until.0.saturating_sub(QUIET.0);
         if let Some((at, ..)) = preempted.last().filter(|(at, ..)| at.0 > end) {
             return Err(format!("I13 something is still taken at {at}"));
-        }
-        let fair: Vec<&Preempted> = preempted.iter().filter(|preempted| preempted.3).collect();
-        for (until, ..) in &fair {
-            let within = |preempted: &&&Preempted| {
-                preempted.0 <= *until && preempted.0.0 + MINUTE.0 > until.0
-            };
-            let minute: Vec<&&Preempted> = fair.iter().filter(within).collect();
-            let tickets: BTreeSet<TicketId> = minute.iter().map(|preempted| preempted.2).collect();
-            let sum: u64 = minute.iter().map(|preempted| preempted.1).sum();
-            if tickets.len() > 1 && sum * 50 > self.cpus {
-                return Err(format!(
-                    "I26 {sum} CPUs were taken in the minute to {until}"
-                ));
-            }
         }
         Ok(())
     }
@@ -199,10 +170,9 @@ fn preemption_invariants_hold() {
         if let Err(fault) = closed.check(&steps) {
             panic!("seed {seed}: {fault}");
         }
-        fair += closed
-            .preempted(&steps)
+        fair += Closed::preempted(&steps)
             .iter()
-            .filter(|preempted| preempted.3)
+            .filter(|preempted| preempted.2)
             .count();
     }
     assert!(fair > 0, "fairness has taken nothing in {seeds} clusters");
@@ -212,8 +182,8 @@ fn preemption_invariants_hold() {
 fn with_fair_tickets() -> (Closed, Vec<Step>) {
     let found = (FIRST_SEED..).take(50).map(closed).find_map(|closed| {
         let steps = closed.play();
-        let preempted = closed.preempted(&steps);
-        let fair: BTreeSet<TicketId> = preempted.iter().filter(|it| it.3).map(|it| it.2).collect();
+        let preempted = Closed::preempted(&steps);
+        let fair: BTreeSet<TicketId> = preempted.iter().filter(|it| it.2).map(|it| it.1).collect();
         (fair.len() > 1).then_some((closed, steps))
     });
     found.expect("fairness takes something twice in some cluster")
@@ -259,11 +229,4 @@ fn detects_corrupted_histories() {
         }
     });
     assert!(in_turns.starts_with("I15"), "{in_turns}");
-
-    let at_once = corrupted(&|steps| {
-        for step in with_reclaims(steps) {
-            step.at = Span::minutes(10);
-        }
-    });
-    assert!(at_once.starts_with("I26"), "{at_once}");
 }

@@ -23,6 +23,8 @@ pub(super) struct Tally {
     is_exempt: bool,
     /// The role that covers the first owned one.
     first: Option<Ownership>,
+    /// That is an ancestor of the task's role.
+    is_inherited: bool,
 }
 
 impl Tally {
@@ -30,7 +32,10 @@ impl Tally {
         match run.ownership.as_ref().filter(|_| !run.phase.is_terminal()) {
             Some(it) if it.is_owned() => {
                 self.owned = self.owned.saturating_add(1);
-                self.first.get_or_insert_with(|| it.clone());
+                if self.first.is_none() {
+                    self.is_inherited = it.owner.as_ref() != Some(&run.role);
+                    self.first = Some(it.clone());
+                }
             }
             Some(_) => {
                 self.borrowed = self.borrowed.saturating_add(1);
@@ -49,6 +54,9 @@ impl Tally {
                 "borrowed, but the site policy forbids preempting it".to_owned()
             }
             (None, _) => "borrowed: no guarantee covers it, so an owner may preempt it".to_owned(),
+            (Some(owner), 0) if self.is_inherited => format!(
+                "covered by the guarantee of role '{owner}': safe from roles outside it, and borrowed within it"
+            ),
             (Some(owner), 0) => format!("owned: covered by the guarantee of role '{owner}'"),
             (Some(owner), borrowed) => format!(
                 "{} owned, by the guarantee of role '{owner}', and {borrowed} borrowed, \

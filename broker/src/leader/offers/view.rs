@@ -509,16 +509,15 @@ fn lent(ViewSources { state, .. }: ViewSources<'_>, id: AgentId) -> Patch {
     Patch::Lent(id, Room::sum(yielding.map(|it| &it.resources)))
 }
 
-/// `None` unless the agent is owned or unreachable.
+/// `None` unless the agent is owned.
 fn tenancy(ViewSources { state, book, .. }: ViewSources<'_>, id: AgentId) -> Option<Tenancy> {
     let (owner, condition) = (state.node_owner(id).cloned(), state.agent(id)?.condition);
-    let is_lost = condition == AgentCondition::Unreachable;
-    if condition == AgentCondition::Gone || owner.is_none() && !is_lost {
+    if condition == AgentCondition::Gone || owner.is_none() {
         return None;
     }
     let runs = state
         .runs_on(id)
-        .filter(|it| !it.is_overhead() && (is_lost || state.host_of(it).is_some()));
+        .filter(|it| !it.is_overhead() && state.host_of(it).is_some());
     let offers = book.on_agent(id).map(|it| (&it.role, &it.resources));
     let mut uncounted: BTreeMap<RolePath, Charge> = BTreeMap::new();
     for (role, resources) in runs.map(|it| (&it.role, &it.resources)).chain(offers) {

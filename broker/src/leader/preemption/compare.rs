@@ -169,11 +169,10 @@ pub(super) fn commands(
 
 fn cause(want: &schedule::Ticket) -> Cause {
     match want.rule {
-        Rule::Guarantee | Rule::Swap if want.takes_partly_owned => Cause::R1L,
-        Rule::Guarantee | Rule::Swap => Cause::R1,
+        Rule::Guarantee if want.takes_partly_owned => Cause::R1L,
+        Rule::Guarantee => Cause::R1,
         Rule::Band | Rule::IdleRoom => Cause::R0,
         Rule::FairShare => Cause::R2,
-        Rule::Move => Cause::Move,
         Rule::IdleGpus | Rule::Limit => Cause::Limit,
     }
 }
@@ -181,10 +180,9 @@ fn cause(want: &schedule::Ticket) -> Cause {
 /// Whether a ticket with this cause can go on under a rule.
 fn is_compatible(cause: Cause, rule: Rule) -> bool {
     match rule {
-        Rule::Guarantee | Rule::Swap => matches!(cause, Cause::R1 | Cause::R1L),
+        Rule::Guarantee => matches!(cause, Cause::R1 | Cause::R1L),
         Rule::Band | Rule::IdleRoom => matches!(cause, Cause::R0 | Cause::R1 | Cause::R1L),
         Rule::FairShare => cause.is_fair(),
-        Rule::Move => cause == Cause::Move,
         Rule::IdleGpus | Rule::Limit => cause == Cause::Limit,
     }
 }

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::gpu_room::{is_gpu, wanted_gpus};
-use mete_model::{DeviceShare, FrameworkId, RunId, Span, Timestamp};
+use mete_model::{ClaimId, DeviceShare, FrameworkId, RunId, Span, Timestamp};
 use mete_state::{ClaimRecord, Command, Run, State, TicketPhase};
 
-use super::ClaimKey;
 use crate::leader::gpu_loads::Reports;
+
+type ClaimKey = (FrameworkId, ClaimId);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IdleGpus {

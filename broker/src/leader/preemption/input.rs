@@ -8,15 +8,14 @@ use mete_allocator::schedule::{
     self, Group, Held, Overcommit, Progress, Rights, Rule, Running, Source, Work,
 };
 use mete_allocator::{AgentView, Placement, Round};
-use mete_model::quota::{Cause, Charge, RoleQuota};
-use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Shape, Span, Timestamp};
+use mete_model::quota::{Cause, Charge, Kind, RoleQuota};
+use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, Span, Timestamp};
 use mete_state::limits::EVICTION_GRACE;
 use mete_state::{AgentCondition, ClaimRecord, Run, State, Ticket, TicketPhase};
 
-use super::cycles::Pause;
 use super::lapses::RecentLapses;
 use super::overdue::is_overdue_pod;
-use super::{Preemption, fair_share, overcommit};
+use super::{Preemption, overcommit};
 use crate::leader::offers::Offers;
 use crate::leader::offers::caps::Budget;
 
@@ -29,7 +28,7 @@ pub(super) enum Plans {
     Never,
     /// Nothing else has changed since a plan that had nothing to do.
     IfOffering,
-    /// New tasks can get their marks in the periodic round.
+    /// New tasks can get their marks in the periodic round, unless those depend on their place.
     IfAnyWaits,
     Always,
 }
@@ -53,7 +52,12 @@ impl Source for Input<'_> {
             Plans::Never => return None,
             Plans::IfOffering if round.placements.is_empty() => return None,
             Plans::IfAnyWaits
-                if round.waiting.is_empty() && !self.offers.reasons().anything_waits() =>
+                if round.waiting.is_empty()
+                    && !self.offers.reasons().anything_waits()
+                    && !round
+                        .placements
+                        .iter()
+                        .any(|it| self.is_beside_owned_gpus(it)) =>
             {
                 return None;
             }
@@ -67,23 +71,13 @@ impl Source for Input<'_> {
             tickets: state.open_tickets().map(|it| self.ticket(it)).collect(),
             over_limit: self.over_limit.clone(),
             overcommitted: self.overcommitted(),
+            keep_marks: preemption
+                .marks
+                .kept(state, &self.offers.published().targets),
             ..Work::default()
         };
-        let may_move = state.roles().any(|it| it.quota.movable);
-        let mut spared = BTreeSet::new();
         if self.is_fair_round {
-            let credits = preemption.lacking.credits();
-            let settled =
-                credits.filter(|it| preemption.lacking.is_settled(it.0, preemption.rounds));
-            work.credit = settled.map(|(role, it)| (role.clone(), it)).collect();
-            work.pace = fair_share::pace(state, &view.capacity(), self.now);
-            let moves = || fair_share::moves(state, &view.capacity(), self.now);
-            work.moves = may_move.then(moves);
-            let thrashing = preemption.past.thrashing(self.now).into_iter();
-            work.apart = thrashing
-                .flat_map(|(by, from)| [(by, from), (from, by)])
-                .collect();
-            spared = preemption.past.spared();
+            work.fair.clone_from(&preemption.lacking);
         }
         for (agent, seen) in view.agents() {
             work.free.extend(state.free(agent).map(|it| (agent, it)));
@@ -95,11 +89,8 @@ impl Source for Input<'_> {
             for run in runs {
                 let mut task = self.running(run, seen);
                 task.is_lost = is_lost;
-                task.moves = may_move.then(|| movable_shape(state, run)).flatten();
                 task.is_fixed |= keeps_pods && task.is_pod;
                 task.ends = task.ends.filter(|_| !task.is_fixed);
-                task.is_settling |=
-                    !spared.is_empty() && spared.contains(&(run.framework, run.id.task.clone()));
                 work.tasks.push(task);
             }
         }
@@ -110,7 +101,6 @@ impl Source for Input<'_> {
         let (state, offers, preemption) = (self.state, self.offers, self.preemption);
         let (record, key) = (state.claim(framework, claim)?, (framework, claim.clone()));
         let grace = self.grace(record);
-        let pause = preemption.past.cycles.pause(&key);
         // A framework at its offer cap must answer first.
         let is_capped = offers
             .reasons()
@@ -119,8 +109,7 @@ impl Source for Input<'_> {
             && offers.book().offered_to(framework).is_some();
         let mut lapses = self.lapses.borrow_mut();
         let lapses = lapses.get_or_insert_with(|| RecentLapses::of(state, self.now));
-        if pause == Some(Pause::All)
-            || is_capped
+        if is_capped
             || preemption.idle_gpus.pauses(record)
             || record.claim.terms.job().is_some_and(|it| it.alternative)
             || self.is_ending(record)
@@ -138,7 +127,6 @@ impl Source for Input<'_> {
             .map(Ticket::slots)
             .sum();
         Some(Rights {
-            may_borrow: pause.is_none(),
             takes_idle_gpus: preemption.idle_gpus.are_open_to(record, state),
             closed: declined
                 .chain(self.closed_at(record, self.now.after(grace)))
@@ -154,6 +142,14 @@ impl<'a> Input<'a> {
     fn grace(&self, record: &ClaimRecord) -> Span {
         let role = self.state.role(&record.claim.role);
         role.map_or_else(|| RoleQuota::default().grace, |it| it.quota.grace)
+    }
+
+    /// Whether a task is offered a node with GPUs, in a cluster where some are guaranteed.
+    fn is_beside_owned_gpus(&self, placement: &Placement) -> bool {
+        let mut guaranteed = self.offers.published().targets.guaranteed.iter();
+        let agent = self.offers.view().agent(placement.agent);
+        guaranteed.any(|it| matches!(it, Kind::Device(_)))
+            && agent.is_some_and(|it| !it.total.devices.is_empty())
     }
 
     /// The agents on which the calendar does not let a claim start at a time.
@@ -195,13 +191,10 @@ impl<'a> Input<'a> {
             .and_then(|it| it.group.as_deref())
             .map(|it| Group::Named(&run.role, it));
         let gang = run.claim.as_ref().filter(|_| run.terms.min > 1);
-        let is_protected =
-            cost.is_some_and(|it| it.protected) && state.protect_for().is_none_or(|max| age < max);
         let is_settling = || {
-            is_protected
-                || state
-                    .role(&run.role)
-                    .is_some_and(|it| age < it.quota.min_runtime)
+            let role = state.role(&run.role);
+            cost.is_some_and(|it| it.protected) && state.protect_for().is_none_or(|max| age < max)
+                || role.is_some_and(|it| age < it.quota.min_runtime)
                 || starts.was_reserved(run)
         };
         Running {
@@ -231,7 +224,7 @@ impl<'a> Input<'a> {
                 .then(|| self.now.after(LAUNCH_DELAY).since(run.launched)),
             has_idle_gpus: self.preemption.idle_gpus.is_overdue(run),
             is_pod: state.is_pod(&run.spec),
-            moves: None,
+            suspends: state.may_suspend(run),
         }
     }
 
@@ -303,7 +296,6 @@ impl<'a> Input<'a> {
                 .live()
                 .map(|(_, it)| (it.framework, it.run.clone()))
                 .collect(),
-            age: self.now.since(ticket.opened),
             progress,
             claim,
             ..schedule::Ticket::new(rule_of(ticket), ticket.deadline)
@@ -332,9 +324,8 @@ fn rule_of(ticket: &Ticket) -> Rule {
         Cause::R1 | Cause::R1L => Rule::Guarantee,
         Cause::R0 => Rule::Band,
         Cause::R2 | Cause::R2L => Rule::FairShare,
-        Cause::Move => Rule::Move,
         Cause::Limit if ticket.is_for_idle_gpus() => Rule::IdleGpus,
-        Cause::Limit | Cause::Drain => Rule::Limit,
+        Cause::Limit | Cause::Drain | Cause::Move => Rule::Limit,
     }
 }
 
@@ -373,19 +364,4 @@ fn goes_later(offers: &Offers, record: &ClaimRecord, task: &Charge) -> bool {
     with_first.add(task);
     let (targets, role) = (&offers.published().targets, &record.claim.role);
     targets.permits(role, task) && !targets.permits(role, &with_first)
-}
-
-/// The run's shape, if it is movable and its constraints exclude no node.
-fn movable_shape<'a>(state: &'a State, run: &Run) -> Option<&'a Shape> {
-    let constraints = &run.terms.constraints;
-    let is_soft = (constraints.spread.as_ref())
-        .is_some_and(|it| it.most == 0 && it.label == mete_model::constraints::NODE);
-    let is_free = state.role(&run.role)?.quota.movable
-        && run.lent().is_none()
-        && constraints.len() == usize::from(is_soft);
-    let claim = run
-        .claim
-        .as_ref()
-        .filter(|_| is_free && state.is_preemptible(&run.role, &run.terms))?;
-    Some(&state.claim(run.framework, claim)?.claim.shape)
 }

@@ -17,7 +17,7 @@ const DECLINED: &str = "the claim declined what was set aside for it";
 const TOO_SMALL: &str = "its gang now needs room for more tasks";
 
 /// How long a lapse is remembered.
-pub(super) const MEMORY: Span = Span::minutes(10);
+pub(crate) const MEMORY: Span = Span::minutes(10);
 
 /// This many recent lapses without a launch since block a framework's tickets in a role.
 const MAX_LAPSES: usize = 3;
@@ -86,6 +86,25 @@ impl<'a> RecentLapses<'a> {
     }
 }
 
+/// The framework of each recent lapse among the tickets that have closed after `last`, which it advances.
+pub(super) fn read_new(
+    state: &State,
+    last: &mut Option<TicketId>,
+    now: Timestamp,
+) -> Vec<FrameworkId> {
+    let newest = state.closed_tickets().next_back().map(|it| it.id);
+    let read = std::mem::replace(last, newest);
+    let new = state
+        .closed_tickets()
+        .rev()
+        .take_while(|it| Some(it.id) != read);
+    let is_recent = |it: &&Ticket| it.ended.unwrap_or_default().after(MEMORY) > now;
+    let mut lapses = Vec::from_iter(new.filter(|it| is_lapse(it)).filter(is_recent));
+    lapses.dedup_by(|one, other| are_one([one, other], state));
+    let claimants = lapses.into_iter().filter_map(|it| it.claimant.as_ref());
+    claimants.map(|it| it.framework).collect()
+}
+
 /// Whether a ticket's gang has lost running members, so that none of its tickets makes room for
 /// its minimum. Each is offered alone, so their slots do not add up.
 fn is_too_small(ticket: &Ticket, state: &State) -> bool {
@@ -112,13 +131,13 @@ pub(crate) fn cancel_declined(ticket: TicketId, state: &State) -> Command {
 }
 
 /// Whether a ticket's earmark went unused.
-pub(super) fn is_lapse(ticket: &Ticket) -> bool {
+fn is_lapse(ticket: &Ticket) -> bool {
     let is_declined = ticket.phase == TicketPhase::Cancelled && ticket.reason == DECLINED;
     ticket.phase == TicketPhase::Expired || is_declined
 }
 
 /// Whether two tickets were opened together for one super-gang, and so count as one lapse.
-pub(super) fn are_one(tickets: [&Ticket; 2], state: &State) -> bool {
+fn are_one(tickets: [&Ticket; 2], state: &State) -> bool {
     let [one, other] = tickets.map(|ticket| {
         let claimant = ticket.claimant.as_ref()?;
         let claim = &state.claim(claimant.framework, &claimant.claim)?.claim;

@@ -3,7 +3,7 @@
 //! The scheduler reads and changes the marks here, so no round waits for the log. The state holds a
 //! copy, a fraction of a second behind, for users and for the next leader.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::Targets;
 use mete_allocator::quota::ownership::owned_tasks;
@@ -22,9 +22,7 @@ impl Covered {
     pub(crate) fn tasks_left(&self, targets: &Targets, role: &RolePath, task: &Charge) -> u32 {
         let covered = |kind: &_| self.0.get(role).map_or(0, |it| it.get(kind));
         let numbers = targets.roles.get(role);
-        numbers.map_or(0, |it| {
-            owned_tasks(&it.effective_guarantee(), task, &covered)
-        })
+        numbers.map_or(0, |it| owned_tasks(&it.guarantee, task, &covered))
     }
 
     /// Adds a task that a role covers, or subtracts it.
@@ -45,6 +43,8 @@ pub(crate) struct Marks {
     covered: Covered,
     /// The runs that were launched up to this revision have been judged. `None` while nobody owns anything.
     judged: Option<u64>,
+    /// Each role's guarantee in the last plan, and the revision of the roles' settings then.
+    guarantees: Option<(u64, BTreeMap<RolePath, Charge>)>,
     /// The state's copy may differ.
     has_changed: bool,
     /// The revision at which that copy last changed; 0 = never.
@@ -95,13 +95,34 @@ impl Marks {
         &self.covered
     }
 
+    /// The roles that keep their marks whatever their guarantee, because that follows the cluster's size and
+    /// no administrator has just changed it.
+    pub(super) fn kept<'a>(&self, state: &State, targets: &'a Targets) -> BTreeSet<&'a RolePath> {
+        let is_percentage = |it: &&RolePath| {
+            state
+                .role(it)
+                .is_some_and(|it| !it.quota.percent.guarantee.is_empty())
+        };
+        let is_changed = |path: &RolePath| {
+            self.guarantees.as_ref().is_some_and(|(revision, before)| {
+                (*revision != state.tree_changed() || state.has_calendar())
+                    && before.get(path) != targets.roles.get(path).map(|it| &it.guarantee)
+            })
+        };
+        let roles = targets.roles.keys().filter(is_percentage);
+        roles.filter(|it| !is_changed(it)).collect()
+    }
+
     /// Applies the scheduler's changes, and forgets the runs that the state no longer has.
     pub(super) fn update(
         &mut self,
         changes: Vec<(RunKey, Option<RolePath>)>,
         covered: BTreeMap<RolePath, Charge>,
-        state: &State,
+        (state, targets): (&State, &Targets),
     ) {
+        let guarantees = targets.roles.iter().filter(|it| !it.1.guarantee.is_zero());
+        let guarantees = guarantees.map(|(path, it)| (path.clone(), it.guarantee.clone()));
+        self.guarantees = Some((state.tree_changed(), guarantees.collect()));
         for ((framework, run), mark) in changes {
             let marks = self.owners.entry(framework).or_default();
             match mark {

@@ -1,8 +1,8 @@
 //! Decides when a suspended run stops waiting, and is evicted so that it can restart.
 //!
-//! It waits at least as long as the work that it would lose. The wait and the restart together then cost
-//! at most twice the better choice. After that it restarts only if another node or its guarantee has room
-//! for it, or if the room that is held for it blocks a claim.
+//! It waits many times as long as the work that it would lose, since most owners leave sooner. After that
+//! it restarts only if another node or its guarantee has room for it, or if the room that is held for it
+//! blocks a claim.
 
 use mete_allocator::schedule::wants_room;
 use mete_model::quota::Charge;
@@ -15,6 +15,10 @@ use crate::leader::offers::Offers;
 
 /// The time in which restarted runs take their new room, so that others do not restart for the same.
 const PAUSE: Span = Span::seconds(15);
+
+/// A run waits this many times the work that it would lose, up to [`MAX_WAIT`].
+const PATIENCE: u64 = 16;
+const MAX_WAIT: Span = Span::days(7);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Restarts {
@@ -81,12 +85,13 @@ impl Restarts {
         Some(Command::EndSuspensions { runs, evicts: true })
     }
 
-    /// Whether a run has waited for longer than the work that it would lose. Otherwise it notes when it will have.
+    /// Whether a run has waited for long enough. Otherwise it notes when it will have.
     fn is_overdue(&mut self, run: &Run, now: Timestamp) -> bool {
         let since = run.suspensions().and_then(|it| it.since);
         // A protected run may never run again.
         let since = since.filter(|_| run.preemption_cost().is_none_or(|it| !it.protected));
-        let Some(due) = since.map(|it| it.after(run.unsaved(now).max(PAUSE))) else {
+        let wait = Span(run.unsaved(now).0.saturating_mul(PATIENCE)).clamp(PAUSE, MAX_WAIT);
+        let Some(due) = since.map(|it| it.after(wait)) else {
             return false;
         };
         if due > now {

@@ -1,17 +1,16 @@
 //! Runs the [scheduler](mete_allocator::schedule) for a round, and remembers what it needs next time.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 
 use mete_allocator::schedule::{Schedule, schedule, wants_room};
 use mete_allocator::{Dirty, Limits};
 use mete_model::quota::{Charge, ReclaimPolicy};
-use mete_model::{RolePath, Span, Timestamp};
+use mete_model::{Span, Timestamp};
 use mete_state::{Command, State};
 
 use super::fair_share::ROUND_INTERVAL;
 use super::input::{Input, Plans};
-use super::{Forecast, Preemption, compare};
+use super::{Preemption, compare};
 use crate::leader::clock::Now;
 use crate::leader::offers::Offers;
 use crate::leader::offers::caps::Budget;
@@ -61,10 +60,9 @@ impl Preemption {
         is_due: bool,
     ) -> Schedule {
         let is_fair_round = is_due && self.rounds.is_multiple_of(ROUND_INTERVAL);
-        let may_move = || state.roles().any(|it| it.quota.movable);
         let is_affordable =
             self.spending.visits < MAX_VISITS && self.spending.changes < MAX_CHANGES;
-        let plans = if is_fair_round && (self.lacking.has_settled(self.rounds) || may_move()) {
+        let plans = if is_fair_round && !self.lacking.is_empty() {
             Plans::Always
         } else if !(is_due || is_affordable || self.is_evicting || self.is_resuming)
             || !self.is_contested(offers, state)
@@ -116,7 +114,7 @@ impl Preemption {
         if is_due {
             self.begin_round(offers, state, now);
             self.note_limits(state, now);
-            self.note_lacking(offers, state, now.at);
+            self.note_lacking(offers, state);
         }
     }
 
@@ -128,9 +126,8 @@ impl Preemption {
         is_due: bool,
     ) -> Vec<Command> {
         if is_due {
-            self.forecast = self
-                .forecast
-                .and(Some(self.next_fair_round(&schedule, state)));
+            self.has_tried_fair_share =
+                self.lacking.is_empty() || self.rounds.is_multiple_of(ROUND_INTERVAL);
         }
         let Some(wanted) = schedule.tickets else {
             offers.is_plan_due =
@@ -140,11 +137,11 @@ impl Preemption {
         (offers.is_plan_due, self.is_quiet) = (false, schedule.is_quiet);
         let runs: usize = state.frameworks().map(|it| state.run_count(it.id)).sum();
         self.spending.visits += runs + offers.view().agents().size_hint().0;
-        self.marks.update(schedule.marks, schedule.covered, state);
-        self.lacking.spend(schedule.spent);
-        self.past
-            .displaced
-            .extend(schedule.displaced.iter().map(|it| (*it, now)));
+        self.marks.update(
+            schedule.marks,
+            schedule.covered,
+            (state, &offers.published().targets),
+        );
         let commands = compare::commands(
             state,
             (wanted, &schedule.displaced),
@@ -154,8 +151,8 @@ impl Preemption {
         commands
     }
 
-    /// Lets the roles earn credit that wait for a task within their target.
-    fn note_lacking(&mut self, offers: &Offers, state: &State, now: Timestamp) {
+    /// Finds the roles that may preempt for a task within their target.
+    fn note_lacking(&mut self, offers: &Offers, state: &State) {
         let targets = &offers.published().targets;
         let lacking = offers
             .view()
@@ -164,27 +161,11 @@ impl Preemption {
                 let reason = offers.reasons().get(*framework, id);
                 state
                     .role(&claim.role)
-                    .is_none_or(|it| it.quota.reclaim == ReclaimPolicy::Fair)
+                    .is_some_and(|it| it.quota.reclaim == ReclaimPolicy::Fair)
+                    && !self.omits_fair_share
                     && reason.is_some_and(|it| wants_room(it.reason))
                     && targets.is_due(&claim.role, &Charge::of_shape(&claim.shape))
             });
-        let roles: BTreeSet<&RolePath> = lacking.map(|(_, _, claim, _)| &claim.role).collect();
-        self.lacking.note(roles, targets, (self.rounds, now));
-    }
-
-    /// When fair share or a move could next open a ticket, if the cluster does not change.
-    fn next_fair_round(&self, schedule: &Schedule, state: &State) -> Forecast {
-        let is_idle = self.lacking.is_empty() && !state.roles().any(|it| it.quota.movable);
-        let has_tried =
-            self.rounds.is_multiple_of(ROUND_INTERVAL) && !self.lacking.has_unsettled(self.rounds);
-        let after = match schedule.credit_wait {
-            _ if !(is_idle || has_tried) => Span::ZERO,
-            Some(wait) => wait,
-            None => Span(u64::MAX),
-        };
-        Forecast::FairShare {
-            round: self.rounds,
-            after,
-        }
+        self.lacking = lacking.map(|(_, _, claim, _)| claim.role.clone()).collect();
     }
 }

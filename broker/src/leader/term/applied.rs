@@ -36,7 +36,6 @@ impl LeaderTerm {
             if let Ok(outcome) = &done.result {
                 for effect in &outcome.effects {
                     dispatched.add(state, done.revision, effect);
-                    self.preemption.note_effect(effect, &self.offers, state);
                     if let Effect::NotifyStatus {
                         framework,
                         run,

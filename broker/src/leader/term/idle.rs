@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 
 use mete_allocator::View;
 use mete_allocator::reservation::idle::{Fingerprint, thresholds};
-use mete_allocator::schedule::MOVE_AFTER;
 use mete_model::{Span, Timestamp};
 use mete_state::limits::TICKETS_IN_HISTORY;
 use mete_state::{Run, State};
@@ -18,7 +17,7 @@ use super::LeaderTerm;
 use crate::event::Monotonic;
 use crate::leader::clock::Now;
 use crate::leader::offers::starts::SETTLE_TIME;
-use crate::leader::preemption::TICKET_WINDOWS;
+use crate::leader::preemption::LAPSE_MEMORY;
 
 #[derive(Debug, Default)]
 pub(super) struct Idle {
@@ -39,7 +38,6 @@ impl LeaderTerm {
     ) -> Option<Monotonic> {
         let Some(idle) = &mut self.idle else {
             self.idle = Some(Idle::default());
-            self.preemption.enable_skipping();
             return Some(now.monotonic);
         };
         if self.offers.is_busy(state) || state.next_due().is_some_and(|due| due <= now.at) {
@@ -65,7 +63,7 @@ impl LeaderTerm {
             let interval = self.timing.full_round.0;
             let rounds = self
                 .preemption
-                .skip_rounds(end.since(first).div_ceil(interval), Span(interval));
+                .skip_rounds(end.since(first).div_ceil(interval));
             if let Some(further) = rounds.checked_sub(1) {
                 let last = first.after(further.saturating_mul(interval));
                 self.offers.skip_full_rounds(last);
@@ -131,8 +129,7 @@ fn next_threshold(view: &View, state: &State, now: Timestamp) -> Timestamp {
     let quotas = || state.roles().map(|role| &role.quota);
     let graces = distinct(quotas().map(|it| it.grace));
     let min_runtimes = distinct(quotas().map(|it| it.min_runtime).chain(state.protect_for()));
-    let moves = quotas().any(|it| it.movable).then_some(MOVE_AFTER);
-    let waits = distinct(quotas().map(|it| it.starve_after).chain(moves));
+    let waits = distinct(quotas().map(|it| it.starve_after));
     let windows = state.calendar(now).map(|it| it.1.start);
     let starts: Vec<Timestamp> = view
         .reservations()
@@ -176,7 +173,7 @@ fn next_threshold(view: &View, state: &State, now: Timestamp) -> Timestamp {
         add(end);
         graces.iter().for_each(|grace| add(before(end, *grace)));
     }
-    let windows = distinct(graces.into_iter().chain(TICKET_WINDOWS));
+    let windows = distinct(graces.into_iter().chain([LAPSE_MEMORY]));
     let longest = windows.last().copied().unwrap_or_default();
     let closed = state
         .closed_tickets()

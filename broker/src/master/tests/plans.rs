@@ -204,10 +204,14 @@ fn lowered_limit_preempts_after_delay() {
 #[test]
 fn plan_excludes_fair_share() {
     let mut cluster = Cluster::new(&[8]);
+    let fair = RolePatch {
+        reclaim: Some(mete_model::quota::ReclaimPolicy::Fair),
+        ..RolePatch::default()
+    };
+    cluster.set([(role("b"), Some(fair))].into());
     cluster.add_claim("a", 1000, 8);
     cluster.seconds(5);
     cluster.add_claim("b", 1000, 3);
-    cluster.seconds(1);
 
     let weight = RolePatch {
         weight_milli: Some(2000),

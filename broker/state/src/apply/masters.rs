@@ -279,6 +279,9 @@ impl Plan for RaiseLevel {
                 // The upgrade must not change what jobs see.
                 std::sync::Arc::make_mut(&mut state.meta.root.sharing).export_all = Some(false);
             }
+            if before < crate::SAFE_SHARING_LEVEL && self.level >= crate::SAFE_SHARING_LEVEL {
+                super::defaults::refresh(state, ctx, before);
+            }
             // Some timers exist only from a certain level.
             state.timers = state.rebuilt_timers();
         }

@@ -16,7 +16,7 @@ pub(crate) mod calls;
 mod clock;
 mod cost;
 pub(crate) mod deactivate;
-mod defaults;
+pub(crate) mod defaults;
 pub(crate) mod demand;
 mod dispatch;
 pub(crate) mod drain;

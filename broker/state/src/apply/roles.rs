@@ -116,7 +116,11 @@ pub(crate) fn change(
             continue;
         };
         created = created.saturating_add(usize::from(current.is_none()));
-        let quota = patch.applied_to(&current.cloned().unwrap_or_default());
+        let quota = patch.applied_to(
+            &current
+                .cloned()
+                .unwrap_or_else(|| defaults::built_in(state.level())),
+        );
         named.push((path, quota));
     }
     check_role_count(state, created)?;
@@ -182,7 +186,7 @@ fn apply_defaults(
     let tables: BTreeMap<RolePath, Arc<Sharing>> = tables.collect();
     for (path, quota) in named {
         let path: &RolePath = path;
-        let inherited = defaults::inherited(path, root, |it| {
+        let inherited = defaults::inherited(state, path, root, |it| {
             if change.roles.contains_key(it) {
                 tables.get(it).map(|table| &**table)
             } else {
@@ -191,7 +195,7 @@ fn apply_defaults(
         });
         let patch = change.roles.get(path).and_then(Option::as_ref);
         let dropped = patch.map(|it| &it.sharing.set.inherited);
-        defaults::resolve(quota, &inherited, |setting: Inheritable| {
+        defaults::resolve(state, quota, &inherited, |setting: Inheritable| {
             let is_kept = dropped.is_none_or(|it| !it.contains(&setting));
             patch.is_some_and(|it| setting.is_set_by(it))
                 || (is_kept && defaults::is_own(state, path, setting))
@@ -432,7 +436,7 @@ impl Plan for Changing {
             }
         }
         if affects_defaults {
-            defaults::refresh(state, ctx);
+            defaults::refresh(state, ctx, state.level());
         }
         percent::refresh(state, ctx);
         if let Some(entries) = self.calendar {

@@ -22,15 +22,23 @@ use crate::ticket::Ticket;
 
 type RunKey<'a> = (FrameworkId, &'a RunId);
 
+impl State {
+    /// Whether preemption suspends a run, if the claimant fits beside what it keeps.
+    #[must_use]
+    pub fn may_suspend(&self, run: &Run) -> bool {
+        let cost = run.preemption_cost();
+        cost.is_some_and(|it| it.suspendable && !it.keeps_work)
+            && !settle::is_gang_member(run)
+            && run.spec.containers.is_none()
+            && self.rules_of(&run.role, &run.terms).suspends()
+    }
+}
+
 /// Whether a victim whose ticket is due is suspended.
 pub(super) fn applies(state: &State, ctx: &ApplyContext, run: &Run) -> bool {
     let is_steady = run.phase == TaskPhase::Running
         && (run.suspension.as_ref()).is_none_or(|it| it.is_confirmed && !it.times.is_suspended());
-    let is_chosen = run
-        .preemption_cost()
-        .is_some_and(|it| it.suspendable && !it.keeps_work)
-        && state.rules_of(&run.role, &run.terms).suspends();
-    if !(is_steady && is_chosen) || settle::is_gang_member(run) || run.spec.containers.is_some() {
+    if !(is_steady && state.may_suspend(run)) {
         return false;
     }
     let mut kept = run.resources.clone();

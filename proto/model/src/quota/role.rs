@@ -27,9 +27,9 @@ pub enum ReclaimPolicy {
     /// None: it waits for tasks to end.
     Never,
     /// R0, R1 and R1L: it reclaims its guarantee.
+    #[default]
     Guarantee,
     /// Also R2: it reclaims its fair share.
-    #[default]
     Fair,
 }
 
@@ -97,7 +97,7 @@ pub struct RoleQuota {
     pub max_band: Band,
     /// A task or gang that only partly fits the guarantee is owned.
     pub strict_owner: bool,
-    /// Its tasks may be preempted and restarted elsewhere to make room for a larger one.
+    /// `mete rebalance` may restart its tasks elsewhere.
     pub movable: bool,
     /// The delay between lowering a limit and preempting the excess.
     pub limit_delay: Span,
@@ -121,7 +121,7 @@ impl Default for RoleQuota {
             tier: 0,
             grace: Span::seconds(30),
             min_runtime: Span::ZERO,
-            reclaim: ReclaimPolicy::Fair,
+            reclaim: ReclaimPolicy::default(),
             max_band: Band::Batch,
             strict_owner: false,
             movable: false,

@@ -119,7 +119,7 @@ pub const SETTINGS: &[RoleSetting] = &[
         .label("strict owner")
         .on_text("yes: a task or gang that only partly fits its guarantee is owned"),
     scalar!("movable", Switch, movable, QUOTAS)
-        .help("Allow its tasks to be restarted elsewhere to make room for a larger task"),
+        .help("Allow mete rebalance to restart its tasks elsewhere"),
     scalar!("limit_delay", Time, limit_delay, QUOTAS)
         .help("Delay before usage above a lowered limit is preempted"),
     scalar!("starve_after", Time, starve_after, QUOTAS)

@@ -57,8 +57,7 @@ impl Inheritable {
 
     /// Whether it has the built-in value.
     #[must_use]
-    pub fn is_built_in(self, quota: &RoleQuota) -> bool {
-        let built_in = RoleQuota::default();
+    pub fn is_built_in(self, quota: &RoleQuota, built_in: &RoleQuota) -> bool {
         match self {
             Self::Reclaim => quota.reclaim == built_in.reclaim,
             Self::Grace => quota.grace == built_in.grace,
@@ -115,9 +114,9 @@ impl Sharing {
     /// Whether the value in `quota` is the role's own. Only exceptions are marked, so a role from
     /// before there were defaults owns the values that differ from the built-in ones.
     #[must_use]
-    pub fn is_own(&self, setting: Inheritable, quota: &RoleQuota) -> bool {
+    pub fn is_own(&self, setting: Inheritable, quota: &RoleQuota, built_in: &RoleQuota) -> bool {
         self.explicit.contains(&setting)
-            || !(self.inherited.contains(&setting) || setting.is_built_in(quota))
+            || !(self.inherited.contains(&setting) || setting.is_built_in(quota, built_in))
     }
 
     /// The `defaults` table.

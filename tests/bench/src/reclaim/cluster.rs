@@ -221,7 +221,7 @@ impl Source for Input<'_> {
                 started_ago: None,
                 has_idle_gpus: false,
                 is_pod: false,
-                moves: None,
+                suspends: false,
             }));
         }
         Some(work)

@@ -1,0 +1,95 @@
+//! What owned tasks must leave, so that other roles can use their GPUs.
+//!
+//! Nothing ends an owned task for another role. So a task that would hold the CPUs or memory beside free
+//! GPUs, or a model that others were promised, gets no mark in that place.
+
+use mete_model::quota::{Charge, Kind};
+
+use super::cluster::{Cluster, Task, Tenure};
+use super::ledger::ROOT;
+use crate::gpu_room::{Room, gpus_in, kept_from_owners};
+use crate::quota::ownership::{is_gpu, parent_class};
+
+impl<'a> Cluster<'a> {
+    /// Whether other guarantees stay usable if `role` covers these tasks too.
+    pub(super) fn leaves_headroom<'t>(
+        &self,
+        role: usize,
+        tasks: impl Iterator<Item = &'t Task<'a>> + Clone,
+    ) -> bool
+    where
+        'a: 't,
+    {
+        let (all, own) = (&self.ledger.guaranteed, &self.ledger.roles[role].guarantee);
+        if !all
+            .iter()
+            .any(|(kind, it)| is_gpu(kind) && it > own.get(kind))
+        {
+            return true;
+        }
+        let tasks = tasks.filter(|it| it.tenure == Tenure::Counted);
+        let mut uncovered = Charge::default();
+        (tasks.clone().filter(|it| it.cover == ROOT)).for_each(|it| uncovered.add(it.weight()));
+        self.leaves_models(role, &uncovered)
+            && tasks.clone().all(|task| {
+                let on_node = tasks.clone().filter(|it| it.node == task.node);
+                self.leaves_room(role, task.node, &Vec::from_iter(on_node))
+            })
+    }
+
+    /// Whether the owned tasks of a node leave enough for each GPU that none of them holds. Tasks that
+    /// take no more than was kept for their own GPUs always may.
+    fn leaves_room(&self, role: usize, node: usize, new: &[&Task<'a>]) -> bool {
+        let Some(total) = self.view.agent(self.nodes[node].agent).map(|it| &it.total) else {
+            return true;
+        };
+        let gpus = gpus_in(total);
+        // The marks of the last plan count too, since roles are marked one after another.
+        let is_owned = |task: &&Task<'a>| {
+            let previous = task.running().and_then(|it| self.ledger.row(it.mark?));
+            let cover = previous.filter(|_| self.is_marking).unwrap_or(task.cover);
+            task.stays()
+                && !self.ledger.is_above(cover, role)
+                && new.iter().all(|it| !std::ptr::eq(*it, *task))
+        };
+        let others = self.nodes[node].tasks.iter().map(|it| &self.tasks[*it]);
+        let others = others
+            .filter(|_| gpus > 0)
+            .filter(is_owned)
+            .map(|it| &*it.resources);
+        let new = new.iter().map(|it| &*it.resources);
+        let all = others.chain(new.clone());
+        let free_gpus = gpus.saturating_sub(all.clone().map(gpus_in).sum());
+        let own_gpus = new.clone().map(gpus_in).sum();
+        let kept = |gpus| kept_from_owners(total, self.view.placement().keep_per_gpu, gpus);
+        let (taken, own) = (Room::sum(all), Room::sum(new));
+        let kinds: [fn(Room) -> u64; 2] = [|it| it.cpu, |it| it.memory];
+        free_gpus == 0
+            || kinds.into_iter().all(|kind| {
+                let needed = kind(taken).saturating_add(kind(kept(free_gpus)));
+                kind(own) <= kind(kept(own_gpus)) || needed <= kind(Room::sum([total].into_iter()))
+            })
+    }
+
+    /// Whether enough of each GPU model is left for the guarantees that name it.
+    fn leaves_models(&self, role: usize, more: &Charge) -> bool {
+        let unused = |row: usize, model: &Kind| {
+            let role = &self.ledger.roles[row];
+            role.guarantee
+                .get(model)
+                .saturating_sub(role.covered.get(model))
+        };
+        let mut models = more.iter().filter(|(kind, _)| parent_class(kind).is_some());
+        models.all(|(model, amount)| {
+            let rows = 0..self.ledger.roles.len();
+            let tops = rows.filter(|it| self.ledger.roles[*it].parent == Some(ROOT));
+            let promised: u64 = tops.map(|it| unused(it, model)).sum();
+            let own = unused(role, model);
+            let taken = self.ledger.roles[ROOT].covered.get(model);
+            let left = self.capacity.get(model).saturating_sub(taken);
+            amount <= own
+                || promised <= own
+                || amount.saturating_add(promised.saturating_sub(own)) <= left
+        })
+    }
+}
