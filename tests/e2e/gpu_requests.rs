@@ -110,21 +110,19 @@ fn best_connected_gpus_are_chosen() {
 
 #[test]
 fn request_that_would_be_owned_is_named() {
-    let mut site = Site::new();
-    let settings = write(&site, "agent.toml", SETTINGS);
-    site.start_master();
-    site.start_agent("n1", &["--config", &settings, "--cpus", "14"]);
-    site.start_batch();
+    let site = cluster();
     site.cli("quota set batch --guarantee gpu=1").done();
     site.cli("quota set other --guarantee gpu=6").done();
-    let warning = |cpus: u32| {
+    let warning = |cpus: &str| {
         site.cli(&format!("submit --dry-run --gpus 1 --cpus {cpus} -- true"))
             .stderr
     };
-    assert!(!warning(8).contains("borrowed"));
-    let text = warning(9);
+    assert!(!warning("0.1").contains("borrowed"));
+    // The six other GPUs keep three sevenths of the node.
+    let all = std::thread::available_parallelism().expect("a count").get();
+    let text = warning(&format!("{}.{}", all * 7 / 10, all * 7 % 10));
     assert!(
-        text.contains("it will be borrowed") && text.contains("at most 8 cpu"),
+        text.contains("it will be borrowed") && text.contains("it would be owned"),
         "{text}"
     );
 }

@@ -33,7 +33,7 @@ LATER = [
     ("guarantee", {"cpu": "5%"}),
     ("reserve", {"cpu": "50%"}),
     ("limit", {"cpu": "12.5%"}),
-    ("defaults", {"reclaim": "fair", "grace": "30s"}),
+    ("defaults", {"reclaim": "guarantee", "grace": "30s"}),
     ("pool", "rack=a"),
 ]
 SAMPLES = [*FIRST_LEVEL.items(), *LATER]

@@ -288,7 +288,7 @@ fn forecast(plan: &RolePlan, current: &[Role]) -> String {
     let surplus = above_target(plan, current);
     if !surplus.is_empty() {
         text += &section("fair share", surplus);
-        text += "fair share may gradually preempt tasks that this plan does not list\n";
+        text += "fair share may preempt tasks that this plan does not list\n";
     } else if plan.reclaims_total == 0 {
         text += "no task would be preempted\n";
     }

@@ -39,9 +39,27 @@ const PER_SUBMISSION: &[&str] = &[
     ".METE_UMASK",
 ];
 
+/// A role's settings once `guarantee` is the built-in `reclaim`: only a chosen `fair` stays.
+fn upgraded(quota: &Value) -> Value {
+    let mut quota = quota.clone();
+    let explicit = quota.pointer("/sharing/explicit").and_then(Value::as_array);
+    if quota["reclaim"] == "fair" && !explicit.is_some_and(|it| it.contains(&"reclaim".into())) {
+        quota["reclaim"] = "guarantee".into();
+    }
+    // These lists name only the settings whose origin their value does not imply.
+    for list in ["/sharing/explicit", "/sharing/inherited"] {
+        if let Some(Value::Array(names)) = quota.pointer_mut(list) {
+            names.retain(|it| it != "reclaim");
+        }
+    }
+    quota
+}
+
 /// Lists the values of `old` that `new` lacks or has changed. `new` may have more keys.
 fn differences(path: &str, old: &Value, new: Option<&Value>, ignored: &[&str]) -> Vec<String> {
     let is_ignored = ignored.iter().any(|suffix| path.ends_with(suffix));
+    let quota = (path == "quota.quota").then(|| upgraded(old));
+    let old = quota.as_ref().unwrap_or(old);
     match (old, new) {
         // This setting had no effect.
         (_, None) if path.ends_with("insist") => Vec::new(),

@@ -4,7 +4,9 @@ use mete_model::quota::sharing::{Inheritable, Sharing};
 use mete_model::quota::{Kind, ReclaimPolicy, RolePatch};
 use mete_model::{Code, Span, TaskPhase, Timestamp};
 use mete_state::command::Launch;
-use mete_state::{AgentCondition, Change, ChangeRoles, Command, Outcome, SHARING_LEVEL};
+use mete_state::{
+    AgentCondition, Change, ChangeRoles, Command, Outcome, SAFE_SHARING_LEVEL, SHARING_LEVEL,
+};
 
 use crate::support::{
     Cluster, admit, agent_id, framework_id, machine, new_framework, report, resources, role,
@@ -132,6 +134,23 @@ fn nearest_default_wins() {
     assert_eq!(
         policies(cluster),
         ["guarantee", "guarantee", "fair", "fair"]
+    );
+}
+
+#[test]
+fn only_chosen_fair_share_survives_the_upgrade() {
+    let cluster = &mut cluster(SAFE_SHARING_LEVEL - 1);
+    let fair = Some(ReclaimPolicy::Fair);
+    pass(cluster, set_role("c"));
+    pass(cluster, share("a", |it| it.default_reclaim = fair));
+    pass(cluster, patch("b", |it| it.reclaim = fair));
+    assert_eq!(policies(cluster), ["fair"; 4]);
+    let level = SAFE_SHARING_LEVEL;
+    pass(cluster, Command::RaiseLevel { level });
+    pass(cluster, set_role("d"));
+    assert_eq!(
+        policies(cluster),
+        ["fair", "fair", "fair", "guarantee", "guarantee"]
     );
 }
 

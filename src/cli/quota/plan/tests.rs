@@ -113,8 +113,14 @@ fn warns_of_fair_share() {
             ..RoleNumbers::default()
         }],
     };
+    let mut fair = types::RoleQuota::default();
+    fair.set_reclaim(types::ReclaimPolicy::Fair);
     let mut plan = RolePlan {
-        edits: vec![RoleEdit::default()],
+        edits: vec![RoleEdit {
+            path: "web".to_owned(),
+            after: Some(fair),
+            ..RoleEdit::default()
+        }],
         roles: vec![
             role("ml", 4000, 1000, 0),
             role("ml/lab", 4000, 1000, 0),
@@ -138,7 +144,6 @@ fn warns_of_fair_share() {
     }];
     assert_eq!(above_target(&plan, &unchanged), [line]);
 
-    plan.edits[0].path = "web".to_owned();
     let quota = plan.edits[0].after.insert(types::RoleQuota::default());
     quota.set_reclaim(types::ReclaimPolicy::Guarantee);
     assert!(above_target(&plan, &unchanged).is_empty());
