@@ -17,7 +17,7 @@ use crate::leader::offers::Offers;
 const PAUSE: Span = Span::seconds(15);
 
 /// A run waits this many times the work that it would lose, up to [`MAX_WAIT`].
-const PATIENCE: u64 = 16;
+const WAIT_FACTOR: u64 = 16;
 const MAX_WAIT: Span = Span::days(7);
 
 #[derive(Clone, Debug, Default)]
@@ -90,7 +90,7 @@ impl Restarts {
         let since = run.suspensions().and_then(|it| it.since);
         // A protected run may never run again.
         let since = since.filter(|_| run.preemption_cost().is_none_or(|it| !it.protected));
-        let wait = Span(run.unsaved(now).0.saturating_mul(PATIENCE)).clamp(PAUSE, MAX_WAIT);
+        let wait = Span(run.unsaved(now).0.saturating_mul(WAIT_FACTOR)).clamp(PAUSE, MAX_WAIT);
         let Some(due) = since.map(|it| it.after(wait)) else {
             return false;
         };

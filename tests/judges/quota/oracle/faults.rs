@@ -24,7 +24,7 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// The cluster as the master is told it.
+    /// The configuration that the master gets, while the oracle checks against the original.
     pub(super) fn applied_to(self, world: &World) -> World {
         let mut world = world.clone();
         let cpus = world.nodes.iter().map(|it| it.capacity[CPU]).sum();
