@@ -3,7 +3,7 @@
 use mete_broker::leader::LeaderTerm;
 use mete_model::Span;
 use mete_model::quota::{Cause, TicketId};
-use mete_state::{Run, State, Ticket, VictimEnd};
+use mete_state::{Agent, AgentCondition, Run, State, Ticket, VictimEnd};
 
 use super::model::{Amounts, Job, World, all_kinds, index};
 
@@ -37,6 +37,8 @@ pub(super) struct Observation {
     pub(super) staying: Vec<Task>,
     /// Tasks that are being killed, and are in no ticket.
     pub(super) stopping: Vec<Task>,
+    /// Those of them on unreachable nodes. They are not assumed to run, and so use no guarantee.
+    pub(super) killed_unreachable: Vec<Task>,
     pub(super) notices: Vec<Notice>,
     /// By job: how many tasks wait.
     pub(super) waiting: Vec<u32>,
@@ -131,7 +133,11 @@ impl Observation {
             let named_by = state.ticket_of_run(run.framework, &run.id).map(|it| it.id);
             match &run.kill {
                 Some(_) if named_by.is_none() || named_by != killed_by(run) => {
-                    observed.stopping.extend(task(state, run))
+                    observed.stopping.extend(task(state, run));
+                    let is_ready = |it: &Agent| it.condition == AgentCondition::Ready;
+                    if !state.agent(run.agent).is_some_and(is_ready) {
+                        observed.killed_unreachable.extend(task(state, run));
+                    }
                 }
                 None if named_by.is_none() => observed.staying.extend(task(state, run)),
                 Some(_) | None => {}

@@ -270,7 +270,7 @@ impl<'a> Watch<'a> {
             *cover == Some(job.role)
                 && has + ended < had
                 && job.min == 1
-                && !observed.stopping.contains(task)
+                && !observed.killed_unreachable.contains(task)
                 && observed.waiting[task.job] == self.observed.waiting[task.job]
                 && !observed
                     .marks
