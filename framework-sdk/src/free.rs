@@ -124,7 +124,7 @@ impl FreeView {
         constraints: &Constraints,
     ) -> Option<Spot> {
         let entry = self.agents.get_mut(&agent)?;
-        let suitable = constraints.suitable(&entry.free, &entry.devices);
+        let suitable = constraints.suitable(shape, &entry.free, &entry.devices);
         let resources = mete_model::fit_on(shape, &suitable, entry.topology.as_deref()).ok()?;
         entry.free.subtract(&resources).ok()?;
         Some(Spot {

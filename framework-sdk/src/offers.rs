@@ -519,7 +519,7 @@ impl Open {
         let suitable = match &self.offer.devices[..] {
             // Offers for a claim do not describe their devices.
             [] => Cow::Borrowed(&self.left),
-            devices => constraints.suitable(&self.left, devices),
+            devices => constraints.suitable(shape, &self.left, devices),
         };
         mete_model::fit_on(shape, &suitable, self.offer.topology.as_deref())
     }

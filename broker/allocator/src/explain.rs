@@ -163,20 +163,21 @@ fn ruled_out(
     }
     // The agent has the devices, but they lack the required attributes.
     let total = Cow::Borrowed(&agent.total);
-    let suitable = view.suitable(&claim.terms, id, total);
+    let suitable = view.suitable((&claim.shape, &claim.terms), id, total);
     let topology = view.topology(id);
     let has = fit_on(&claim.shape, &agent.total, topology).is_ok();
     if has && fit_on(&claim.shape, &suitable, topology).is_err() {
         let devices = claim.terms.constraints.devices.iter();
         let mut constraint: Vec<String> = devices.map(ToString::to_string).collect();
-        if agent
-            .total
-            .devices
-            .iter()
-            .any(|it| !claim.terms.constraints.admit_id(&it.id))
-        {
-            constraint.push("GPUs that are not only for pods".to_owned());
-        }
+        let mut devices = agent.total.devices.iter();
+        let closed = devices.find(|it| !claim.terms.constraints.is_open_to(&claim.shape, it));
+        constraint.extend(closed.map(|it| match it.id.is_pod_only() {
+            true => "GPUs that are not only for pods".to_owned(),
+            false => format!(
+                "whole GPUs (a job must name {} to get an instance)",
+                it.class
+            ),
+        }));
         return Some((Code::Constrained, constraint.join(",")));
     }
     None
@@ -187,7 +188,7 @@ fn has_gpus_for(view: &View, claim: &ClaimView, (id, agent): (AgentId, &AgentVie
         devices: claim.shape.devices.clone(),
         ..Default::default()
     };
-    let free = view.suitable(&claim.terms, id, Cow::Borrowed(&agent.free));
+    let free = view.suitable((&claim.shape, &claim.terms), id, Cow::Borrowed(&agent.free));
     crate::gpu_room::wanted_gpus(&devices) > 0 && fit_on(&devices, &free, None).is_ok()
 }
 
@@ -208,7 +209,7 @@ fn classify(
         let code = if none { Code::NoDevice } else { Code::TooSmall };
         return (Some(code), Some(short_of(&miss)));
     }
-    let free = view.suitable(&claim.terms, id, Cow::Borrowed(&agent.free));
+    let free = view.suitable((&claim.shape, &claim.terms), id, Cow::Borrowed(&agent.free));
     match fit_on(&claim.shape, &free, topology) {
         Err(miss) => (Some(miss.code()), Some(short_of(&miss))),
         Ok(_)

@@ -16,7 +16,7 @@ use crate::slot_map::SlotMap;
 use crate::view::agent_tree::{Entry, Key, Tree};
 use crate::view::free::Free;
 use crate::view::kinds::Sums;
-use crate::view::scarcity::{MIG, Scarcity};
+use crate::view::scarcity::{ALL_MODELS, Scarcity};
 use crate::view::{
     AgentEntry, ImageId, RefusalView, Requester, ShapeEntry, View, Want, has_classes,
 };
@@ -285,7 +285,7 @@ impl<'a> Scratch<'a> {
             let (_, count) = budget.carve(shape.shape, (&free, topology), *tasks.end());
             tasks.contains(&count).then_some((step, count))
         });
-        found.unwrap_or((MIG, *tasks.end()))
+        found.unwrap_or((ALL_MODELS, *tasks.end()))
     }
 
     /// Whether some agents have GPUs of different scarcity for the shape, so that they are not filled
@@ -317,7 +317,7 @@ impl<'a> Scratch<'a> {
         if shape.is_numbers() {
             return Some((stranded, free.devices, left));
         }
-        let is_simple = shape.is_simple(classes) && !self.view.has_pod_only_devices(entry.agent);
+        let is_simple = shape.is_simple(classes) && !self.view.has_restricted_devices(entry.agent);
         if need.whole > 0 && is_simple {
             return Some((stranded, free.devices.saturating_sub(need.devices), left));
         }

@@ -181,8 +181,7 @@ pub fn recoverable(
     id: AgentId,
 ) -> Vec<DeviceShare> {
     let unhealthy = view.site(id).map_or(&[][..], |it| &it.unhealthy);
-    let wanted = Vec::from_iter(shape.devices.iter().map(|it| &it.class));
-    terms.constraints.recoverable(unhealthy, &wanted)
+    terms.constraints.recoverable(shape, unhealthy)
 }
 
 fn tasks_with(
@@ -197,7 +196,7 @@ fn tasks_with(
     };
     let yields = crate::gpu_room::yields(terms);
     let total = view.unkept((shape, yields), id, Cow::Borrowed(&agent.total));
-    let mut total = view.suitable(terms, id, total);
+    let mut total = view.suitable((shape, terms), id, total);
     if !more.is_empty() {
         total.to_mut().devices.extend(more);
         total.to_mut().devices.sort();

@@ -57,7 +57,9 @@ impl FailedNodes {
         let has_room = |node: &&FreeAgent| {
             let mut labels = node.labels.clone();
             labels.insert(NODE.to_owned(), node.node.clone());
-            let free = terms.constraints.suitable(&node.free, &node.devices);
+            let free = terms
+                .constraints
+                .suitable(&shape, &node.free, &node.devices);
             terms.constraints.admit(&labels)
                 && fit_on(&shape, &free, node.topology.as_deref()).is_ok()
         };

@@ -11,7 +11,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::device::{ClassPath, Device, DeviceId, DeviceShare, UNKNOWN_GPU, WHOLE};
+use crate::demand::Shape;
+use crate::device::{ClassPath, Device, DeviceShare, UNKNOWN_GPU, WHOLE};
 use crate::quantity::Bytes;
 use crate::resources::Resources;
 use crate::text::{BadText, is_word};
@@ -22,7 +23,7 @@ pub const NODE: &str = "node";
 /// Prefix of node labels that are taints. Only tasks that tolerate a taint may use the node.
 pub const TAINT: &str = "taint/";
 
-/// The toleration that a claim needs for [pod-only](DeviceId::is_pod_only) devices. `*` is not enough.
+/// The toleration that a claim needs for [pod-only](crate::DeviceId::is_pod_only) devices. `*` is not enough.
 pub const POD_ONLY: &str = "pod-only-devices";
 
 /// Maximum number of constraints in one claim, of all kinds together.
@@ -221,6 +222,12 @@ impl DevicePredicate {
             return Err(BadText::new("GPU memory size", &min.to_string(), rule));
         }
         format!("dev/gpu:{MEMORY_MIB}>={}", min.0.div_ceil(1 << 20)).parse()
+    }
+
+    /// Whether it lists the models, products or Kubernetes resources that a task takes.
+    fn names_gpus(&self) -> bool {
+        let Predicate { label, test } = &self.attribute;
+        matches!(test, Test::In(_)) && [MODEL, "product", "resource"].contains(&label.as_str())
     }
 
     /// Whether a device of the class passes. For devices that are configured by hand, the subclass
@@ -520,65 +527,71 @@ impl Constraints {
         })
     }
 
-    /// Free resources of a node with these `devices`, without those that the constraints exclude.
+    /// Free resources of a node with these `devices`, without those that a task of this shape may not get.
     #[must_use]
-    pub fn suitable<'a>(&self, free: &'a Resources, devices: &[Device]) -> Cow<'a, Resources> {
+    pub fn suitable<'a>(
+        &self,
+        shape: &Shape,
+        free: &'a Resources,
+        devices: &[Device],
+    ) -> Cow<'a, Resources> {
         let mut free = Cow::Borrowed(free);
-        if self.may_exclude(&free) {
+        if self.may_exclude(shape, &free) {
             free.to_mut()
                 .devices
-                .retain(|share| self.admit_share(share, devices));
+                .retain(|share| self.admit_share(shape, share, devices));
         }
         free
     }
 
-    /// The unhealthy `devices` that would serve a request for the `wanted` classes once they work. A GPU
-    /// of unknown model is taken for the wanted one.
+    /// The unhealthy `devices` that would serve a task of this shape once they work. A GPU of unknown
+    /// model is taken for the wanted one.
     #[must_use]
-    pub fn recoverable(&self, devices: &[Device], wanted: &[&ClassPath]) -> Vec<DeviceShare> {
-        let is_gpu = |class: &&&ClassPath| class.as_str().split('/').next() == Some("gpu");
-        let unhealthy = devices
-            .iter()
-            .filter(|it| !it.healthy && self.admit_id(&it.id));
-        let shares = unhealthy.filter_map(
-            |Device {
-                 id,
-                 class,
-                 attributes,
-                 ..
-             }| {
-                let class = if class.as_str() == UNKNOWN_GPU {
-                    *wanted.iter().find(is_gpu)?
-                } else {
-                    let is_wanted = wanted.iter().any(|it| class.is_within(it));
-                    (is_wanted && self.admit_device(class, attributes)).then_some(class)?
-                };
-                Some(DeviceShare {
-                    id: id.clone(),
-                    class: class.clone(),
-                    milli: WHOLE,
-                })
-            },
-        );
-        shares.collect()
+    pub fn recoverable(&self, shape: &Shape, devices: &[Device]) -> Vec<DeviceShare> {
+        let wanted = || shape.devices.iter().map(|it| &it.class);
+        let unhealthy = devices.iter().filter(|it| !it.healthy);
+        let shares = unhealthy.filter_map(|device| {
+            let class = if device.class.as_str() == UNKNOWN_GPU {
+                wanted().find(|it| it.is_gpu())?
+            } else {
+                let is_wanted = wanted().any(|it| device.class.is_within(it));
+                let is_admitted = self.admit_device(&device.class, &device.attributes);
+                (is_wanted && is_admitted).then_some(&device.class)?
+            };
+            Some(DeviceShare {
+                id: device.id.clone(),
+                class: class.clone(),
+                milli: WHOLE,
+            })
+        });
+        shares.filter(|it| self.is_open_to(shape, it)).collect()
     }
 
-    /// Whether the constraints can exclude any of these devices.
+    /// Whether a task of this shape may be denied any of these devices.
     #[must_use]
-    pub fn may_exclude(&self, resources: &Resources) -> bool {
-        !self.devices.is_empty() || resources.devices.iter().any(|it| !self.admit_id(&it.id))
+    pub fn may_exclude(&self, shape: &Shape, resources: &Resources) -> bool {
+        let mut shares = resources.devices.iter();
+        !self.devices.is_empty() || shares.any(|it| !self.is_open_to(shape, it))
     }
 
-    /// Whether a device is open to all claims, or these constraints tolerate it.
+    /// Whether a task has asked for a device that only goes to those that do: one that is only for pods,
+    /// or a MIG instance. A program cannot use an instance together with other GPUs.
     #[must_use]
-    pub fn admit_id(&self, id: &DeviceId) -> bool {
-        !id.is_pod_only() || self.tolerates.iter().any(|it| it.taint == POD_ONLY)
+    pub fn is_open_to(&self, shape: &Shape, share: &DeviceShare) -> bool {
+        if share.id.is_pod_only() {
+            return self.tolerates.iter().any(|it| it.taint == POD_ONLY);
+        }
+        let wanted = shape.devices.iter().map(|it| &it.class);
+        let narrowest = wanted.filter(|it| share.class.is_within(it)).max();
+        narrowest.is_none_or(|it| it.as_str() != "gpu")
+            || !share.is_mig_instance()
+            || self.devices.iter().any(DevicePredicate::names_gpus)
     }
 
-    /// Whether a share of one of a node's `devices` satisfies the constraints.
+    /// Whether a task of this shape may get a share of one of a node's `devices`.
     #[must_use]
-    pub fn admit_share(&self, share: &DeviceShare, devices: &[Device]) -> bool {
-        if !self.admit_id(&share.id) {
+    pub fn admit_share(&self, shape: &Shape, share: &DeviceShare, devices: &[Device]) -> bool {
+        if !self.is_open_to(shape, share) {
             return false;
         }
         self.devices.is_empty()

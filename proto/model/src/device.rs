@@ -51,6 +51,12 @@ impl ClassPath {
         )
     }
 
+    /// Whether it is `gpu`, or a model of it.
+    #[must_use]
+    pub fn is_gpu(&self) -> bool {
+        self.as_str().split('/').next() == Some("gpu")
+    }
+
     /// Whether this class is `other` or lies below it.
     #[must_use]
     pub fn is_within(&self, other: &Self) -> bool {

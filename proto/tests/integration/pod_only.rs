@@ -44,7 +44,7 @@ fn needs_its_own_toleration() {
             tolerates,
             ..Constraints::default()
         }
-        .suitable(&free, &[])
+        .suitable(&mete_model::Shape::default(), &free, &[])
         .devices
         .len()
     };

@@ -198,6 +198,12 @@ fn mig_instances_replace_their_gpu() {
     site.cli("quota set vision --guarantee gpu/a100=7").done();
     assert!(!devices(2).contains("MIG"));
     assert!(!devices(1).contains("MIG"));
+    let forecast = site.cli("submit --gpus=8 --dry-run -- true").to_string();
+    assert!(forecast.contains("whole GPUs"), "{forecast}");
+    for flag in ["--gpus=1:a100-1g-10gb", "--gpu-model=t4,a100-1g-10gb"] {
+        let named = site.cli(&format!("run {flag} -- printenv METE_DEVICES"));
+        assert!(named.done().contains("MIG"), "{flag}");
+    }
     node.set("0.mig", 0);
     assert_eq!(offers(&site, "n1", (0..8).map(uuid)).len(), 8);
 }

@@ -137,7 +137,7 @@ impl<'a> Allocation<'a> {
         for task in self.tasks.iter().filter(|task| task.node == id) {
             free.saturating_subtract(&task.resources);
         }
-        let free = constraints.suitable(&free, &node.inventory.devices);
+        let free = constraints.suitable(&claim.shape, &free, &node.inventory.devices);
         Some(Rc::new(Task::new(job, id, fit(&claim.shape, &free).ok()?)))
     }
 

@@ -20,7 +20,7 @@ use crate::round::Short;
 use crate::scratch::{Exclusions, Found, Scratch, ShapeState};
 use crate::view::agent_tree::{Entry, Tree};
 use crate::view::free::Free;
-use crate::view::scarcity::MIG;
+use crate::view::scarcity::ALL_MODELS;
 use crate::view::{ClaimView, View};
 
 /// The default affinity of a gang: one node, if it fits.
@@ -119,11 +119,9 @@ pub(crate) fn choose(
     scratch: &mut Scratch<'_>,
     request: &PlacementRequest<'_>,
 ) -> Result<Vec<(Found, u32)>, GangShortfall> {
-    // A scarcer GPU model is worth more tasks or fewer domains. MIG instances are a last resort.
+    // A scarcer GPU model is worth more tasks or fewer domains.
     let (view, steps) = (scratch.view, request.shape.steps.iter());
-    let choices = steps
-        .filter(|step| **step < MIG)
-        .filter_map(|step| choose_up_to(scratch, request, *step).ok());
+    let choices = steps.filter_map(|step| choose_up_to(scratch, request, *step).ok());
     let best = choices.min_by_key(|chosen| {
         let agents = chosen
             .iter()
@@ -132,7 +130,7 @@ pub(crate) fn choose(
         let tasks: u32 = chosen.iter().map(|it| it.1).sum();
         (std::cmp::Reverse(tasks), view.span(agents))
     });
-    best.map_or_else(|| choose_up_to(scratch, request, MIG), Ok)
+    best.map_or_else(|| choose_up_to(scratch, request, ALL_MODELS), Ok)
 }
 
 /// The same with the GPUs up to a step of scarcity.

@@ -117,7 +117,7 @@ fn left_open(view: &View, rivals: &[Vec<usize>], depth: usize, checks: &mut usiz
                         && has_classes(classes, &want.shape)
                         && view.admits(&want.terms, agent.agent)
                         && (want.terms.constraints.devices.is_empty()
-                            && !view.has_pod_only_devices(agent.agent)
+                            && !view.has_restricted_devices(agent.agent)
                             || could_use(view, *shape, agent.agent, checks))
                 })
             };

@@ -144,7 +144,8 @@ impl<'a> Cluster<'a> {
             Some(kept) => kept.limit(&request.claim.shape, Cow::Borrowed(room)),
             None => Cow::Borrowed(room),
         };
-        let usable = self.view.suitable(&request.claim.terms, agent, unkept);
+        let claim = (&request.claim.shape, &*request.claim.terms);
+        let usable = self.view.suitable(claim, agent, unkept);
         let carve = |room: &Resources| {
             let resources = fit_on(&request.claim.shape, room, self.view.topology(agent)).ok()?;
             Some(self.slot(booking, node, resources))
@@ -201,7 +202,7 @@ impl<'a> Cluster<'a> {
         let of_use = |resources: &Resources| {
             let agent = self.nodes[node].agent;
             Charge::of(&self.view.suitable(
-                &by.request.claim.terms,
+                (&by.request.claim.shape, &by.request.claim.terms),
                 agent,
                 Cow::Borrowed(resources),
             ))
@@ -339,7 +340,7 @@ impl<'a> Cluster<'a> {
         }
         let request = &self.bookings[booking].request;
         let room = self.view.suitable(
-            &request.claim.terms,
+            (&request.claim.shape, &request.claim.terms),
             self.nodes[node].agent,
             Cow::Owned(room),
         );

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mete_model::device::WHOLE;
 use mete_model::quota::{Band, Charge};
-use mete_model::{AgentId, ClaimId, ClassPath, Resources, RolePath, Shape, Span, Terms};
+use mete_model::{AgentId, ClaimId, ClassPath, RolePath, Shape, Span, Terms};
 
 use super::agent_tree::Tree;
 use super::free::Free;
@@ -237,21 +237,6 @@ pub(crate) struct UsagePriority {
 pub(super) struct ModelDemand {
     pub(super) all: u64,
     pub(super) by_model: BTreeMap<ClassPath, u64>,
-    /// The number of MIG instances of each class.
-    pub(super) instances: BTreeMap<ClassPath, usize>,
-}
-
-impl ModelDemand {
-    /// Adds or removes an agent's devices.
-    pub(super) fn count(&mut self, total: &Resources, is_added: bool) {
-        for device in total.devices.iter().filter(|it| it.is_mig_instance()) {
-            let count = self.instances.entry(device.class.clone()).or_default();
-            *count = count.saturating_add_signed(if is_added { 1 } else { -1 });
-            if *count == 0 {
-                self.instances.remove(&device.class);
-            }
-        }
-    }
 }
 
 pub(super) type TaintSet = BTreeMap<String, String>;

@@ -108,7 +108,6 @@ impl View {
         let mut total = Charge::of(&agent.total);
         total.add(&agent.overhead);
         let total = self.kinds.pairs(&total);
-        self.demand.count(&agent.total, is_added);
         let classes = classes_of(&agent.total);
         let group = self.groups.entry(classes.clone()).or_default();
         let entry = |free: Free| Entry {

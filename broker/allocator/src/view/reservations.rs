@@ -549,7 +549,7 @@ impl View {
         let free = std::borrow::Cow::Borrowed(&*rest);
         let yields = ignores_gpu_room || gpu_room::yields(&claim.terms);
         let free = self.unkept((&claim.shape, yields), agent, free);
-        let suitable = self.suitable(&claim.terms, agent, free);
+        let suitable = self.suitable((&claim.shape, &claim.terms), agent, free);
         let (part, tasks) = carve_on(&claim.shape, &suitable, self.topology(agent), wanted);
         rest.saturating_subtract(&part);
         tasks == wanted

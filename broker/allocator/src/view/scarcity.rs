@@ -18,8 +18,8 @@ use crate::gpu_room::{is_gpu, scale, wanted_gpus};
 const PRIOR: u64 = 16;
 /// The fixed-point unit of scarcity.
 const UNIT: u64 = 1 << 32;
-/// The step of MIG instances, which come after every whole GPU.
-pub(crate) const MIG: u8 = u8::MAX;
+/// The step that includes every model.
+pub(crate) const ALL_MODELS: u8 = u8::MAX;
 /// The demand is halved whenever it exceeds the cluster's GPUs this many times.
 const MEMORY: u64 = 4;
 /// The agents of each group on which a claim's constraints are tested.
@@ -108,10 +108,9 @@ impl View {
                 let scarcity = scale(named.saturating_add(prior), UNIT, free);
                 // A step is a factor of two, so that packing decides between similar models.
                 let step = scarcity.checked_ilog2().unwrap_or(0);
-                (class, u8::try_from(step).unwrap_or(MIG))
+                (class, u8::try_from(step).unwrap_or(ALL_MODELS))
             }));
         }
-        steps.extend(demand.instances.keys().map(|class| (class, MIG)));
         Scarcity(steps)
     }
 
@@ -137,7 +136,7 @@ impl View {
                 .filter(|it| self.admits(&claim.terms, it.agent))
                 .filter_map(|it| {
                     Some(self.suitable(
-                        &claim.terms,
+                        (&claim.shape, &claim.terms),
                         it.agent,
                         Cow::Borrowed(&self.agent(it.agent)?.total),
                     ))

@@ -90,6 +90,6 @@ impl View {
         resources: Cow<'r, Resources>,
     ) -> Cow<'r, Resources> {
         let unkept = self.unkept((&want.shape, want.yields), agent, resources);
-        self.suitable(&want.terms, agent, unkept)
+        self.suitable((&want.shape, &want.terms), agent, unkept)
     }
 }

@@ -123,30 +123,29 @@ members {members:?}
     }
 
     /// Whether an agent has devices that only some claims may use.
-    pub(crate) fn has_pod_only_devices(&self, agent: AgentId) -> bool {
+    pub(crate) fn has_restricted_devices(&self, agent: AgentId) -> bool {
         let mut devices = self
-            .sites
-            .get(&agent)
+            .agent(agent)
             .into_iter()
-            .flat_map(|it| it.devices.keys());
-        devices.any(mete_model::DeviceId::is_pod_only)
+            .flat_map(|it| &it.total.devices);
+        devices.any(|it| it.id.is_pod_only() || it.is_mig_instance())
     }
 
-    /// Resources of an agent without the devices that a claim's constraints rule out.
+    /// Resources of an agent without the devices that a claim may not get.
     pub(crate) fn suitable<'r>(
         &self,
-        terms: &ClaimTerms,
+        (shape, terms): (&Shape, &ClaimTerms),
         agent: AgentId,
         resources: Cow<'r, Resources>,
     ) -> Cow<'r, Resources> {
-        if !terms.constraints.may_exclude(&resources) {
+        if !terms.constraints.may_exclude(shape, &resources) {
             return resources;
         }
         let site = self.sites.get(&agent);
         let is_admitted = |share: &DeviceShare| {
             let known = site.and_then(|site| site.devices.get(&share.id));
             let constraints = &terms.constraints;
-            constraints.admit_id(&share.id)
+            constraints.is_open_to(shape, share)
                 && constraints.admit_device(&share.class, known.unwrap_or(&NONE))
         };
         if resources.devices.iter().all(is_admitted) {

@@ -108,19 +108,20 @@ fn rare_models_go_last() {
 }
 
 #[test]
-fn mig_goes_last() {
-    let nodes = ["mig", "mig mig mig t4", "t4 t4"];
-    assert_eq!(
-        models(&mut cluster(&nodes), claim(4, 1, Some("gpu"))),
-        "t4 t4 t4 mig"
-    );
-    let gang = ClaimView {
-        terms: gang_of(3),
-        ..claim(3, 1, Some("gpu"))
+fn mig_goes_only_to_claims_that_name_it() {
+    let view = &mut cluster(&["mig", "mig mig mig t4", "t4 t4"]);
+    assert_eq!(models(view, claim(4, 1, Some("gpu"))), "t4 t4 t4");
+    assert_eq!(models(view, claim(1, 1, Some("gpu/mig"))), "mig");
+    let named = |test: &str| {
+        let mut terms = ClaimTerms::default();
+        terms.constraints.add(test).expect("a constraint");
+        ClaimView {
+            terms: terms.into(),
+            ..claim(1, 1, Some("gpu"))
+        }
     };
-    assert_eq!(models(&mut cluster(&nodes), gang), "t4 t4 t4");
-    let many = models(&mut cluster(&["mig t4"; 40]), claim(40, 1, Some("gpu")));
-    assert_eq!(many, ["t4"; 40].join(" "));
+    assert_eq!(models(view, named("dev/gpu:model!=v100")), "");
+    assert_eq!(models(view, named("dev/gpu:model=mig|v100")), "mig");
 }
 
 #[test]

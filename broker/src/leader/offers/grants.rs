@@ -137,7 +137,12 @@ fn unsuitable_device(
     let claim = &state.claim(framework, launch.claim.as_ref()?)?.claim;
     let devices = &state.agent(launch.agent?)?.inventory.devices;
     let mut shares = launch.resources.devices.iter();
-    let share = shares.find(|share| !claim.terms.constraints.admit_share(share, devices))?;
+    let share = shares.find(|share| {
+        !claim
+            .terms
+            .constraints
+            .admit_share(&claim.shape, share, devices)
+    })?;
     let detail = format!(
         "device {} does not match the constraints of claim {}",
         share.id, claim.id
@@ -159,7 +164,10 @@ fn pick(
         return Some(refusal(Code::NotOffered, detail));
     };
     let (claim, inventory) = (&record.claim, &agent.inventory);
-    let suitable = claim.terms.constraints.suitable(free, &inventory.devices);
+    let suitable = claim
+        .terms
+        .constraints
+        .suitable(&claim.shape, free, &inventory.devices);
     let topology = inventory
         .linked_topology()
         .or_else(|| inventory.topology.clone());

@@ -140,8 +140,11 @@ fn keep_suitable(state: &State, ticket: &Ticket, agent: AgentId, pool: &mut Reso
             }
         }
     }
+    // Below that level, the shape rules out no device.
+    let (any, devices) = (Shape::default(), &agent.inventory.devices);
+    let shape = shape_of(state, ticket).filter(|_| state.has_safe_sharing());
     pool.devices
-        .retain(|share| constraints.admit_share(share, &agent.inventory.devices));
+        .retain(|share| constraints.admit_share(shape.unwrap_or(&any), share, devices));
 }
 
 /// Checks that a run may be a victim: it is live and in a role being preempted. A new victim must be

@@ -85,7 +85,9 @@ fn slots_for(state: &State, ticket: &Ticket, record: &ClaimRecord) -> Option<Vec
             .ok()?;
         let mut more = Charge::of(&task);
         more.subtract(&Charge::of(slot));
+        let is_named = |it| terms.constraints.is_open_to(&claim.shape, it);
         let suits = more.is_zero()
+            && (!state.has_safe_sharing() || slot.devices.iter().all(is_named))
             && task.devices == slot.devices
             && admits(state, &terms.constraints, agent)
             && is_open(agent);

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_model::quota::{Cause, Charge};
+use mete_model::task::NO_GPU_SUSPENSION;
 use mete_model::{Code, FrameworkId, Resources, RunId, Span, Status, TaskPhase};
 
 use super::validate::Faults;
@@ -15,7 +16,7 @@ use super::{ApplyContext, Plan, masters, resize, runs, settle};
 use crate::cow_map::CowMap;
 use crate::effect::{Change, Effect, Verdict};
 use crate::limits::ITEMS_OF_A_CALL;
-use crate::record::{Kill, Run, RunSuspension};
+use crate::record::{Agent, Kill, Run, RunSuspension};
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 use crate::ticket::Ticket;
@@ -26,11 +27,23 @@ impl State {
     /// Whether preemption suspends a run, if the claimant fits beside what it keeps.
     #[must_use]
     pub fn may_suspend(&self, run: &Run) -> bool {
-        let cost = run.preemption_cost();
+        let (cost, is_new) = (run.preemption_cost(), self.has_safe_sharing());
+        let chosen = || self.rules_of(&run.role, &run.terms).chosen_suspension();
         cost.is_some_and(|it| it.suspendable && !it.keeps_work)
             && !settle::is_gang_member(run)
             && run.spec.containers.is_none()
-            && self.rules_of(&run.role, &run.terms).suspends()
+            && chosen().unwrap_or(is_new)
+            && (!is_new || self.can_release_devices(run))
+    }
+
+    pub(super) fn has_safe_sharing(&self) -> bool {
+        self.level() >= crate::SAFE_SHARING_LEVEL
+    }
+
+    fn can_release_devices(&self, run: &Run) -> bool {
+        let takes_gpus = |it: &Agent| !it.inventory.labels.contains_key(NO_GPU_SUSPENSION);
+        let mut devices = run.resources.devices.iter();
+        devices.all(|it| it.class.is_gpu() && self.agent(run.agent).is_some_and(takes_gpus))
     }
 }
 

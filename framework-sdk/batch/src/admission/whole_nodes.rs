@@ -50,10 +50,12 @@ fn suitable<'a>(
     let class = ClassPath::new(gpu_class(spec)).ok().map(Kind::Device);
     let mut sizes: BTreeMap<_, Vec<_>> = BTreeMap::new();
     // Unhealthy devices count only if no node can hold the task without them.
-    let wanted = Vec::from_iter(shape.devices.iter().map(|it| &it.class));
-    for repaired in [&[][..], &wanted] {
+    for is_repaired in [false, true] {
         for node in nodes.iter().filter(|it| constraints.admit(&it.labels)) {
-            let usable = node.repaired(&constraints, repaired);
+            let usable = match is_repaired {
+                true => node.repaired(&shape, &constraints),
+                false => constraints.suitable(&shape, &node.total, &node.devices),
+            };
             if carve(&shape, &usable, 1).1 > 0 {
                 let gpus = class.as_ref().map_or(0, |it| Charge::of(&usable).get(it));
                 let gpus = u32::try_from(gpus / 1000).unwrap_or(u32::MAX);

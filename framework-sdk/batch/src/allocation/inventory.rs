@@ -17,7 +17,7 @@ use mete_proto::convert::{At, read_device, read_resources, read_sharing, whole};
 use mete_sdk::model::calendar::Entry;
 use mete_sdk::model::constraints::{Constraints, NODE};
 use mete_sdk::model::quota::sharing::Sharing;
-use mete_sdk::model::{ClassPath, Device, Resources};
+use mete_sdk::model::{Device, Resources, Shape};
 use mete_sdk::{Code, Connection, FreeAgent, Session, Slot};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -46,15 +46,11 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// The suitable part of its total, with the unhealthy devices of the `wanted` classes.
-    pub(crate) fn repaired(
-        &self,
-        constraints: &Constraints,
-        wanted: &[&ClassPath],
-    ) -> Cow<'_, Resources> {
-        let mut total = constraints.suitable(&self.total, &self.devices);
+    /// The part of its total that suits a shape, with the unhealthy devices that would.
+    pub(crate) fn repaired(&self, shape: &Shape, constraints: &Constraints) -> Cow<'_, Resources> {
+        let mut total = constraints.suitable(shape, &self.total, &self.devices);
         let devices = &mut total.to_mut().devices;
-        devices.extend(constraints.recoverable(&self.devices, wanted));
+        devices.extend(constraints.recoverable(shape, &self.devices));
         devices.sort();
         total
     }

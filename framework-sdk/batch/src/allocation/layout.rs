@@ -10,7 +10,8 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use mete_proto::convert::{At, read_shape, whole, write_shape};
-use mete_sdk::model::{Resources, Shape, fit_on};
+use mete_sdk::model::device::WHOLE;
+use mete_sdk::model::{DeviceWant, Resources, Shape, fit_on};
 
 use self::site_rules::{gather, unkept};
 use super::inventory::Node;
@@ -150,16 +151,31 @@ struct Candidate<'a> {
 
 /// The part of `resources` that remains after the request's other needs.
 fn usable_size(request: &Request, node: &Node, resources: &Resources) -> Option<Size> {
+    let (shape, constraints) = (device_shape(request), &request.constraints);
     size_of(
         request,
-        request.constraints.suitable(resources, &node.devices),
+        constraints.suitable(&shape, resources, &node.devices),
     )
 }
 
 fn repaired_size(request: &Request, node: &Node) -> Option<Size> {
-    let extra = request.extra.devices.iter().map(|it| &it.class);
-    let wanted = Vec::from_iter([&request.gpu_class].into_iter().chain(extra));
-    size_of(request, node.repaired(&request.constraints, &wanted))
+    size_of(
+        request,
+        node.repaired(&device_shape(request), &request.constraints),
+    )
+}
+
+/// A shape with each class of devices that the request can take.
+fn device_shape(request: &Request) -> Shape {
+    let gpu = DeviceWant {
+        class: request.gpu_class.clone(),
+        count: 1,
+        milli: WHOLE,
+    };
+    Shape {
+        devices: request.extra.devices.iter().cloned().chain([gpu]).collect(),
+        ..Shape::default()
+    }
 }
 
 fn size_of(request: &Request, mut left: Cow<'_, Resources>) -> Option<Size> {

@@ -53,7 +53,7 @@ fn exist_in(job: &Job, target: &Target, nodes: &[Node], excluded: &BTreeSet<Stri
         .iter()
         .filter(|node| !excluded.contains(&node.name) && constraints.admit(&node.labels))
         .any(|node| {
-            let usable = constraints.suitable(&node.total, &node.devices);
+            let usable = constraints.suitable(&claim.shape, &node.total, &node.devices);
             missing = missing.saturating_sub(carve(&claim.shape, &usable, per_node).1);
             missing == 0
         })

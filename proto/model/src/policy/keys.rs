@@ -206,7 +206,7 @@ keys! {
     Band "band" Band [];
     /// Whether other jobs can preempt the jobs; true by default.
     Preemptible "preemptible" Flag [];
-    /// Whether preemption suspends the jobs where it can, instead of requeueing them; false by default.
+    /// Whether preemption suspends the jobs where it can, instead of requeueing them; true by default.
     Suspend "suspend" Flag [];
     /// Whether jobs that do not say run again after a preemption or the loss of a node; true by default.
     Requeue "requeue" Flag [];

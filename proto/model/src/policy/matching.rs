@@ -250,7 +250,13 @@ impl<'a> JobRules<'a> {
     /// Whether preemption suspends it where it can.
     #[must_use]
     pub fn suspends(&self) -> bool {
-        self.first(Rules::flag, Key::Suspend).unwrap_or(false)
+        self.chosen_suspension().unwrap_or(true)
+    }
+
+    /// The site's choice for or against suspension, if it has made one.
+    #[must_use]
+    pub fn chosen_suspension(&self) -> Option<bool> {
+        self.first(Rules::flag, Key::Suspend)
     }
 
     /// A number that orders jobs by the tier of their partition, and then by that of their QOS.

@@ -45,7 +45,7 @@ pub struct PreemptionCost {
     pub checkpoint_interval: Option<Span>,
     /// When it last saved its state.
     pub saved_at: Option<Timestamp>,
-    /// The task can be suspended instead of ended, where the site policy chooses that.
+    /// The task can be suspended instead of ended, unless the site policy forbids that.
     pub suspendable: bool,
 }
 

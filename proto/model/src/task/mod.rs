@@ -19,7 +19,7 @@ pub use self::exec::{Exec, Redirect, TaskFile};
 pub use self::pod::{ClaimedDevice, DnsPolicy, KubeletGpus, PodDetails};
 pub use self::status_details::{ExecFailure, GpuUsage, Stalls, StatusDetails};
 pub use self::steps::{StepRecord, StepState, Steps};
-pub use self::suspension::Suspension;
+pub use self::suspension::{NO_GPU_SUSPENSION, SUSPENDED, Suspension};
 use crate::container::ContainerGroup;
 use crate::ids::RunId;
 use crate::partition::Partition;

@@ -2,6 +2,12 @@
 
 use crate::{Span, Timestamp};
 
+/// What lists and counts have in place of the phase of a suspended run.
+pub const SUSPENDED: &str = "suspended";
+
+/// The label of a node that cannot take GPUs from a suspended task, and so suspends no task that has any.
+pub const NO_GPU_SUSPENSION: &str = "mete/no-gpu-suspension";
+
 /// The suspensions of a run. A suspended run is frozen, and keeps only its memory, disk, ports and
 /// counted resources. That time does not count against its time limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
