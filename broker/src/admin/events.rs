@@ -278,6 +278,7 @@ fn by_command(done: &AppliedCommand, outcome: &Outcome, state: &State) -> Vec<Ev
         | Command::ChargeIdleGpus(_)
         | Command::MarkRuns(_)
         | Command::EndSuspensions { .. }
+        | Command::SetHoldbacks(_)
         | Command::MoveRun { .. }
         | Command::Tick => Vec::new(),
     }

@@ -343,6 +343,7 @@ fn put(command: &Command) -> Stored {
             })
         }
         Command::ChargeIdleGpus(times) => Stored::ChargeIdleGpus(put_idle_gpus(times)),
+        Command::SetHoldbacks(all) => Stored::SetHoldbacks(super::holdbacks::put(all)),
         Command::Tick => Stored::Tick(stored::StoredTick {}),
     }
 }
@@ -655,6 +656,7 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
             evicts: it.evicts,
         },
         Stored::ChargeIdleGpus(it) => Command::ChargeIdleGpus(read_idle_gpus(it, faults)?),
+        Stored::SetHoldbacks(all) => Command::SetHoldbacks(super::holdbacks::read(all, faults)?),
         Stored::Tick(stored::StoredTick {}) => Command::Tick,
     })
 }

@@ -11,6 +11,7 @@ mod bill;
 pub mod command;
 mod digest;
 mod edit;
+mod holdbacks;
 mod launch;
 mod marks;
 mod migrate;

@@ -88,6 +88,7 @@ fn read_part(
             last_ticket: TicketId(meta.last_ticket),
             level: meta.level,
             began_at_level_14: meta.hides_holders,
+            holdbacks: super::holdbacks::read(meta.holdbacks.unwrap_or_default(), faults)?,
             restored: match meta.restored {
                 Some(restored) => Some(read_restored(&restored, at.field("restored"), faults)?),
                 None => None,

@@ -41,6 +41,7 @@ pub(super) fn put_part(
             tree_changed: meta.tree_changed,
             last_ticket: meta.last_ticket.0,
             hides_holders: meta.began_at_level_14,
+            holdbacks: (!meta.holdbacks.is_empty()).then(|| super::holdbacks::put(&meta.holdbacks)),
             root: put_root(&meta.root),
             level: meta.level,
             restored: meta.restored.as_ref().map(put_restored),

@@ -118,10 +118,10 @@ pub(crate) struct Offers {
 
 impl Offers {
     /// Builds the view, with no agent or framework connected.
-    pub(crate) fn begin(term: u64, timing: Timing, state: &State) -> Self {
+    pub(crate) fn begin(term: u64, timing: Timing, state: &State, now: Now) -> Self {
         let book = OfferBook::new(term, timing.offer_lifetime);
         let (declines, jobs) = (Declines::default(), JobOrder::default());
-        let cache = ViewCache::build(ViewSources {
+        let mut cache = ViewCache::build(ViewSources {
             state,
             book: &book,
             declines: &declines,
@@ -132,6 +132,9 @@ impl Offers {
             penalty_of: &|_| 0,
             offered_of_ticket: &|_, _| None,
         });
+        for holdback in state.holdbacks() {
+            cache.view_mut().restore_holdback(holdback, now.at);
+        }
         Self {
             timing,
             book,

@@ -99,7 +99,7 @@ impl LeaderTerm {
             agents: Agents::begin(term, timing, state, now),
             frameworks: Frameworks::begin(timing, now),
             orders: CallOrders::default(),
-            offers: Offers::begin(term, timing, state),
+            offers: Offers::begin(term, timing, state, now),
             preemption: Preemption::begin(state),
             gpu_loads: GpuLoads::default(),
             late_returns: LateReturns::default(),

@@ -15,6 +15,7 @@ mod flapping;
 mod gangs;
 mod grants;
 mod heartbeats;
+mod holdbacks;
 mod joining;
 mod kills;
 mod kubelet;

@@ -349,6 +349,8 @@ pub enum Command {
         /// They are evicted.
         evicts: bool,
     },
+    /// Replaces the copy of the leader's holdbacks.
+    SetHoldbacks(Vec<mete_model::quota::Holdback>),
     /// Records the time. Expires history, tombstones and temporary deactivations.
     Tick,
 }
@@ -544,6 +546,7 @@ impl Command {
             | Self::ChargeIdleGpus(_)
             | Self::MarkRuns(_)
             | Self::EndSuspensions { .. }
+            | Self::SetHoldbacks(_)
             | Self::Tick => Origin::Leader,
         }
     }

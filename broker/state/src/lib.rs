@@ -76,7 +76,8 @@ pub const LEVEL: u32 = mete_model::quota::settings::max_level(SILENCE_LEVEL);
 /// The feature level from which a run on an unreachable node ends only with the node's return or removal.
 pub const SILENCE_LEVEL: u32 = 15;
 
-/// From this level on, a role that has not chosen `reclaim` does not preempt for its fair share.
+/// From this level on, a role that has not chosen `reclaim` does not preempt for its fair share, victims
+/// are suspended by default, a plain `gpu` is no MIG instance, and the state has the roles' holdbacks.
 pub const SAFE_SHARING_LEVEL: u32 = 15;
 
 /// The feature level of the previous release. Masters below it would misread today's commands.

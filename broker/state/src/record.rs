@@ -42,6 +42,8 @@ pub struct Meta {
     pub tree_changed: u64,
     /// The cluster ran no task below feature level 14. Only the step to level 15 reads it.
     pub began_at_level_14: bool,
+    /// What starts by backfill reservations still mean for their roles.
+    pub holdbacks: Vec<mete_model::quota::Holdback>,
 }
 
 /// The backup from which a cluster was restored.

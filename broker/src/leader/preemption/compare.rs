@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mete_allocator::schedule::{self, Progress, Rule};
-use mete_model::quota::{Cause, Kind, TicketId};
+use mete_model::quota::{Cause, Kind, RoleQuota, TicketId};
 use mete_model::{AgentId, Timestamp};
 use mete_state::command::TicketRevision;
 use mete_state::limits::{EVICTION_GRACE, ITEMS_OF_A_CALL};
@@ -160,11 +160,22 @@ pub(super) fn commands(
     for ((open, want), revision) in refused {
         if !changes.push(Command::ReviseTickets(vec![revision])) {
             changes.shrink(open.id, 0, REPLACED);
-            new.push(want);
+            new.push(with_full_grace(state, want, now));
         }
     }
     new.iter().for_each(|it| _ = changes.open(it, targets));
     changes.commands
+}
+
+/// A ticket that replaces another keeps its deadline, unless a victim has had no notice so far.
+fn with_full_grace(state: &State, mut want: schedule::Ticket, now: Timestamp) -> schedule::Ticket {
+    let mut victims = want.victims.iter();
+    if victims.any(|(framework, run)| state.ticket_of_run(*framework, run).is_none()) {
+        let role = want.role.as_ref().and_then(|it| state.role(it));
+        let grace = role.map_or_else(|| RoleQuota::default().grace, |it| it.quota.grace);
+        want.deadline = want.deadline.max(now.after(grace));
+    }
+    want
 }
 
 fn cause(want: &schedule::Ticket) -> Cause {

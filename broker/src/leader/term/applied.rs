@@ -57,10 +57,13 @@ impl LeaderTerm {
                     self.offers
                         .steer(run, (*to, done.revision), done.at.after(*within));
                 }
-                // Neither a framework's key-value store nor the stored copy of the marks affects offers.
+                // Neither a framework's key-value store nor the stored copies of marks and holdbacks affect offers.
                 let is_marks = matches!(done.command, Command::MarkRuns(_));
-                let affects_offers =
-                    !is_marks && !matches!(done.command, Command::WriteStore { .. });
+                let affects_offers = !is_marks
+                    && !matches!(
+                        done.command,
+                        Command::WriteStore { .. } | Command::SetHoldbacks(_)
+                    );
                 if is_marks {
                     self.preemption.marks.saved = done.revision;
                 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mete_common::metrics::{Histogram, start_timer};
 use mete_model::{FrameworkId, RolePath, RunId};
 use mete_state::limits::ITEMS_OF_A_CALL;
-use mete_state::{Command, State};
+use mete_state::{Command, SAFE_SHARING_LEVEL, State};
 
 use super::LeaderTerm;
 use crate::leader::clock::Now;
@@ -151,10 +151,20 @@ impl LeaderTerm {
         &self.late_returns.by_role
     }
 
-    /// Logs the marks that have changed. No round waits for that.
+    /// Logs the marks and the holdbacks that have changed. No round waits for that.
     pub(super) fn save_marks(&mut self, state: &State, now: Now) {
-        if self.pending.in_flight().own == 0
-            && let Some(command) = self.preemption.marks.unsaved(state)
+        if self.pending.in_flight().own > 0 {
+            return;
+        }
+        let holdbacks = self.offers.view().holdbacks();
+        let is_unsaved = holdbacks != state.holdbacks() && state.level() >= SAFE_SHARING_LEVEL;
+        let holdbacks = is_unsaved.then_some(Command::SetHoldbacks(holdbacks));
+        for command in self
+            .preemption
+            .marks
+            .unsaved(state)
+            .into_iter()
+            .chain(holdbacks)
         {
             self.pending.propose(command, now, Waiting::Own);
         }

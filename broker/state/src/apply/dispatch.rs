@@ -98,6 +98,7 @@ macro_rules! plan {
             Command::ChargeIdleGpus(times) => accounting::charge_idle_gpus($state, times)?,
             Command::MarkRuns(marks) => super::marks::mark($state, marks)?,
             Command::MoveRun { run, to, within, actor } => super::moves::plan($state, run, (*to, *within), actor)?,
+            Command::SetHoldbacks(all) => super::holdbacks::set($state, all)?,
             Command::EndSuspensions { runs, evicts } => super::suspend::end($state, runs, *evicts)?,
             Command::Tick => tick::tick($state, $at),
         )

@@ -4,7 +4,7 @@ use mete_state::timeline::Timeline;
 
 use super::*;
 
-pub(super) fn samples() -> [(&'static str, Stamped); 6] {
+pub(super) fn samples() -> [(&'static str, Stamped); 7] {
     let account = mete_state::accounting::Account::new("u1".into(), "ml".parse().unwrap());
     let at = Timestamp(9);
     let run = (
@@ -18,7 +18,17 @@ pub(super) fn samples() -> [(&'static str, Stamped); 6] {
         outage: true,
         actor: "ops".to_owned(),
     };
+    let cpus = |amount| [(mete_model::quota::Kind::Cpu, amount)].into();
+    let holdback = mete_model::quota::Holdback {
+        role: "ml".parse().unwrap(),
+        cooldown: Span(5),
+        width: cpus(6),
+        claim: Some((run.0, "c".parse().unwrap())),
+        need: cpus(7),
+        room: cpus(8),
+    };
     [
+        ("set-holdbacks", Command::SetHoldbacks(vec![holdback])),
         ("move-clock", step),
         ("mark-runs", Command::MarkRuns(marks.into())),
         (

@@ -571,6 +571,7 @@ fn parts(rng: &mut Generator) -> Vec<Part> {
             tree_changed: 0,
             last_ticket: TicketId::default(),
             began_at_level_14: false,
+            holdbacks: Vec::new(),
         }),
         Part::Master(Master {
             node: rng.next_u64(),

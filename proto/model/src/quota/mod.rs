@@ -1,6 +1,7 @@
 //! Quota: the settings of roles, what grants are charged, and the rules of preemption.
 
 pub mod charge;
+mod holdback;
 pub mod numbers;
 mod ownership;
 pub mod role;
@@ -12,6 +13,8 @@ pub mod sharing;
 pub mod ticket;
 
 pub use charge::{Charge, CountedName, Kind};
+#[doc(hidden)]
+pub use holdback::Holdback;
 pub use ownership::Ownership;
 pub use role::{
     Amounts, AmountsPatch, Band, HUNDRED_PERCENT, Percentages, ReclaimPolicy, RolePatch, RoleQuota,
