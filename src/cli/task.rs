@@ -67,8 +67,8 @@ pub enum Command {
 pub struct TaskList {
     /// Only tasks in these phases
     #[arg(long = "state", value_name = "PHASE", value_delimiter = ',', value_parser = [
-        "staging", "starting", "running", "finishing", "finished", "failed", "killed", "lost",
-        "refused",
+        "staging", "starting", "running", "suspended", "finishing", "finished", "failed", "killed",
+        "lost", "refused",
     ])]
     pub states: Vec<String>,
     /// Only tasks of this framework
@@ -245,17 +245,10 @@ view! {
             .gpu_usage.as_deref().map(GpuUsageView::new),
         preemption_cost: Option<PreemptionCostView> = task.preemption_cost.as_deref().map(PreemptionCostView::new),
         borrowed: Option<bool> = task.ownership.as_ref().map(|it| it.owner.is_empty()),
-        suspended_since: Time = Time(suspended_since(task)),
+        suspended_since: Time = Time(tasks::suspended_since(task)),
         earlier_suspended_ms: u64 = task.suspension.map_or(0, |it| it.earlier_ms),
         owner: Option<String> = task.ownership.as_ref().map(|it| it.owner.clone()).filter(|it| !it.is_empty()),
     }
-}
-
-/// When a live task was suspended; 0 if it is not.
-fn suspended_since(task: &Task) -> u64 {
-    task.suspension
-        .filter(|_| task.ended_ms == 0)
-        .map_or(0, |it| it.since_ms)
 }
 
 /// The tasks among `objects`, sorted by framework and name.
@@ -347,16 +340,8 @@ fn replacement(task: &Task) -> String {
     parts.join(", ")
 }
 
-fn phase_name(task: &Task) -> String {
-    if suspended_since(task) > 0 {
-        "suspended".to_owned()
-    } else {
-        display::phase(task.phase())
-    }
-}
-
 fn phase_cell(task: &Task) -> String {
-    let mut phase = phase_name(task);
+    let mut phase = tasks::phase(task);
     if task.kill_owed {
         phase += ", to be killed";
     }
@@ -440,7 +425,7 @@ fn sheet(task: &Task) -> String {
         ("quota", tasks::ownership(task)),
         ("claim", task.claim.clone()),
         ("node", node),
-        ("phase", phase_name(task)),
+        ("phase", tasks::phase(task)),
         ("replacement", replacement(task)),
         ("exit", display::exit(&task.exit)),
         ("reason", task.reason.clone()),

@@ -135,7 +135,7 @@ fn kept_cpus_are_lent() {
     start(&site, "--gpus=1 --cpus=2", 1);
     let spill = start(&site, "--array=1-20 --cpus=1 --band=spill", 2);
     start(&site, "--gpus=1 --cpus=2", 1);
-    site.wait_for_job(&spill, "running", 0);
+    site.wait_for_job(&spill, "suspended", 2);
     assert_eq!(site.job(&plain)["running"], 4);
 }
 
@@ -172,8 +172,9 @@ fn owners_leave_kept_cpus() {
     let plain = start(&site, "--array=1-4 --cpus=1", 4);
     let spill = start(&site, "--array=1-4 --cpus=1 --band=spill", 4);
     start(&site, "--role=owner --cpus=1", 1);
-    site.wait_for_job(&plain, "running", 3);
-    assert_eq!(site.job(&spill)["running"], 4);
+    site.wait_for_job(&plain, "suspended", 1);
+    let spill = site.job(&spill);
+    assert!(spill["running"] == 4 && spill["suspended"] == 0, "{spill}");
 }
 
 #[test]

@@ -13,15 +13,12 @@ echo $i $sum > result"#;
 const OWNER: &str = r#"before=$(wc -l < progress); touch "begun$1"
 until [ -e "leave$1" ]; do sleep 0.05; done; [ "$before" = "$(wc -l < progress)" ]"#;
 
-/// Gives `service` a guarantee, and lets it suspend the jobs of `batch`.
-pub(crate) fn choose_suspension(site: &mut Site, guarantee: &str) {
+/// Gives `service` a guarantee, which the jobs of `batch` borrow.
+pub(crate) fn lend_to_batch(site: &mut Site, guarantee: &str) {
     site.cli(&format!(
         "quota set service --guarantee={guarantee} --grace=1s"
     ))
     .done();
-    std::fs::write(site.path("policy.toml"), "[roles.batch]\nsuspend = true\n").expect("a file");
-    site.mete(&["policy", "apply", "-f", &site.arg("policy.toml"), "--yes"])
-        .done();
     site.spawn(
         "batch",
         &["batch", "start", "--role=batch", "--role=service"],
@@ -39,7 +36,7 @@ pub(crate) fn touch(site: &Site, name: &str) {
 
 fn compute(site: &mut Site) -> String {
     site.start_agent("n1", &["--share", "1,512MiB"]);
-    choose_suspension(site, "cpu=1");
+    lend_to_batch(site, "cpu=1");
     let job = site
         .sh("submit --cpus=1 --memory=256MiB --time=1h", COMPUTATION)
         .done();
@@ -98,9 +95,12 @@ fn computation_survives_three_suspensions() {
         let site = &trio.site;
         site.wait_for_job(&job, "suspended", 1);
         site.wait_for_reason(&job, "SUSPENDED");
-        for line in ["ps", "task list", "slurm squeue -O state"] {
+        for line in ["ps", "task list --state=suspended", "slurm squeue -O state"] {
             assert!(site.cli(line).done().contains("SUSPENDED"), "{line}");
         }
+        let status = site.json(&["status"]);
+        let tasks = &status.one()["tasks"];
+        assert!(tasks["suspended"] == 1 && tasks["running"] == 1, "{tasks}");
         let record = site.cli("slurm scontrol show job 1").done();
         assert!(record.contains("SuspendTime=2"), "{record}");
         let held = &site.json(&["task", "show", &job]).one()["resources"].clone();

@@ -52,7 +52,12 @@ def test_quota_follows_a_loan_and_its_return(show):
         expect(page.locator("#role-borrower .borrowed")).to_have_attribute("style", "width:25.00%")
         expect(page.locator("#tickets")).to_contain_text("Nothing is being preempted")
         page.goto("./")
-        expect(page.locator(".tile", has_text="Tasks")).to_contain_text("2 waiting")
+        expect(page.locator(".tile", has_text="Tasks")).to_contain_text("2 suspended")
+        expect(page.locator("#reason-SUSPENDED")).to_contain_text("2")
+        victim = next(it for it in cluster.json("task", "list", "--state=suspended"))
+        for view in [f"node?name={victim['node']}", "framework?name=batch", "jobs"]:
+            page.goto(view)
+            expect(page.locator("#view")).to_contain_text("suspended")
 
 
 def test_heat_map_shows_where_a_task_fits(show):

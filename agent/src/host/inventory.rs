@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use mete_model::task::NO_GPU_SUSPENSION;
 use mete_model::{
     Bytes, CpuSet, DeviceShare, Enforcement, Inventory, Local, MilliCpu, Resources, device::WHOLE,
 };
@@ -153,6 +154,10 @@ pub(super) fn describe(
         mete_proto::exec::LABEL.to_owned(),
         mete_proto::exec::NODE_GROUPS.to_string(),
     );
+    let releases_gpus = config.hooks.release_gpus.is_some() && config.hooks.restore_gpus.is_some();
+    if !releases_gpus && all.clone().any(|device| device.class.is_gpu()) {
+        labels.insert(NO_GPU_SUSPENSION.to_owned(), "true".to_owned());
+    }
     Inventory {
         total: Resources {
             cpu: MilliCpu(cpu),

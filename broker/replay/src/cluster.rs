@@ -10,6 +10,7 @@ use mete_client::policy::PolicyFile;
 use mete_client::quota::Change;
 use mete_model::fit::carve_on;
 use mete_model::policy::{Key, Policy, Scope, Value};
+use mete_model::task::NO_GPU_SUSPENSION;
 use mete_model::{Bytes, Code, DeviceWant, Inventory, MilliCpu, Shape, Timestamp};
 use mete_simulator::scenario::{DEFAULT_START, ScenarioAction, file};
 
@@ -92,7 +93,7 @@ impl Cluster {
         self.policy = Arc::new(policy);
     }
 
-    /// Makes suspension the default way to preempt.
+    /// Lets preemption suspend jobs with GPUs too.
     pub fn choose_suspension(&mut self) {
         let rules = Arc::make_mut(&mut self.policy).table(Scope::CLUSTER);
         rules.set(Key::Suspend, Value::Flag(true));
@@ -126,8 +127,17 @@ impl Cluster {
             .changes
             .iter()
             .map(|it| ScenarioAction::change(it.clone(), &clock));
-        let actions: Result<_, String> =
-            self.setup.iter().cloned().map(Ok).chain(changes).collect();
+        // A site that chooses suspension is taken to have the programs that release GPUs.
+        let mut tables = self.policy.tables.values();
+        let releases_gpus = tables.any(|it| it.flag(Key::Suspend) == Some(true));
+        let setup = self.setup.iter().cloned().map(|mut action| {
+            if let (ScenarioAction::Join { inventory, .. }, false) = (&mut action, releases_gpus) {
+                let labels = &mut inventory.labels;
+                labels.insert(NO_GPU_SUSPENSION.to_owned(), "true".to_owned());
+            }
+            Ok(action)
+        });
+        let actions: Result<_, String> = setup.chain(changes).collect();
         Ok((
             clock.now,
             actions.map_err(|fault| CliError::new(Code::Usage, fault))?,

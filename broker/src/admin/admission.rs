@@ -3,11 +3,12 @@
 use mete_allocator::gpu_room::{gpus_in, kept_from_owners, wanted_gpus};
 use mete_allocator::unavailable::tasks_when_empty;
 use mete_allocator::{Targets, View, targets};
-use mete_model::quota::{Band, Charge, Kind};
+use mete_model::quota::{Band, Charge, Kind, ReclaimPolicy};
 use mete_model::{Claim, Code, RolePath};
 use mete_proto::convert::{At, read_claim, whole};
 use mete_proto::explain::v1 as wire;
-use mete_state::State;
+use mete_state::limits::EVICTION_GRACE;
+use mete_state::{Role, State};
 
 use super::{ReadError, list};
 use crate::handle::Handle;
@@ -33,7 +34,9 @@ pub async fn check(
     let warning = handle.read(move |master| {
         let leader = master.leader()?;
         master.read_state(|state| {
-            above_limit(state, &claim).or_else(|| borrows(leader, state, &claim))
+            above_limit(state, &claim)
+                .or_else(|| borrows(leader, state, &claim))
+                .or_else(|| yields_to_fair_share(state, &claim))
         })
     });
     let warnings = warning.await?.into_iter().collect();
@@ -130,33 +133,83 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
             covered.change(&owner, &task, Charge::add);
         }
     }
-    let owned = path()
-        .map(|it| covered.tasks_left(&targets, &it, &task))
-        .max()?;
+    let left = |it: &RolePath| covered.tasks_left(&targets, it, &task);
+    let (owner, owned) = path()
+        .map(|it| (left(&it), it))
+        .max()
+        .map(|it| (it.1, it.0))?;
     let amount = |tasks: u32| kind.amount(task.get(kind).saturating_mul(tasks.into()));
+    let is_owner = |it: &Role| {
+        let mut kinds = it.quota.guarantee.keys();
+        kinds.any(|it| task.get(it) > 0) || !state.nodes_of(it).is_empty()
+    };
+    let notice = notice(state, role, is_owner).unwrap_or_default();
     if owned < min && claim.terms.is_gang() {
         Some(format!(
             "the gang needs {}, but role '{role}' has {} of its guarantee left: it will be \
-             borrowed, and can be preempted whole",
+             borrowed, and can be preempted whole{notice}",
             amount(min),
             amount(owned)
         ))
     } else if owned == 0 {
         Some(format!(
-            "role '{role}' has no guarantee left for it: it will be borrowed, and an owner may preempt it"
+            "role '{role}' has no guarantee left for it: it will be borrowed, and an owner may \
+             preempt it{notice}"
+        ))
+    } else if owned < claim.count {
+        Some(format!(
+            "the guarantee of role '{role}' covers {owned} of its {} tasks at a time: any others \
+             will be borrowed, and an owner may preempt them{notice}",
+            claim.count
+        ))
+    } else if let Some(max) = crowds_gpus(leader.view(), &targets, state, claim) {
+        Some(format!(
+            "it would leave too little beside other roles' GPUs: it will be borrowed, and an owner \
+             may preempt it{notice}; with at most {max} it would be owned"
         ))
     } else {
-        (owned < claim.count).then(|| {
-            format!(
-                "the guarantee of role '{role}' covers {owned} of its {} tasks at a time: any others \
-                 will be borrowed, and an owner may preempt them",
-                claim.count
-            )
-        }).or_else(|| crowds_gpus(leader.view(), &targets, state, claim))
+        let may_preempt = |it: &Role| {
+            it.path.is_within(&owner) && (is_owner(it) || it.quota.reclaim == ReclaimPolicy::Fair)
+        };
+        let notice = self::notice(state, role, may_preempt).filter(|_| left(role) < claim.count)?;
+        Some(format!(
+            "only the guarantee of role '{owner}' covers it: another role within that may preempt it{notice}"
+        ))
     }
 }
 
-/// A task fits its guarantee, but takes too much beside other roles' GPUs on every node that could run it.
+/// Another role preempts for its fair share, which can take a task that no guarantee covers.
+fn yields_to_fair_share(state: &State, claim: &Claim) -> Option<String> {
+    let mut path = state.roles_above(&claim.role);
+    let owns = path.any(|it| !it.quota.guarantee.is_empty() || !state.nodes_of(it).is_empty());
+    if owns || claim.terms.no_reclaim || !state.is_preemptible(&claim.role, &claim.terms) {
+        return None;
+    }
+    let notice = notice(state, &claim.role, |it| {
+        it.quota.reclaim == ReclaimPolicy::Fair
+    })?;
+    Some(format!(
+        "while it would lose less than an hour, another role may preempt it for its fair share{notice}"
+    ))
+}
+
+/// The least time that a victim in `role` gets from the other roles that may preempt it.
+fn notice(state: &State, role: &RolePath, may_preempt: impl Fn(&Role) -> bool) -> Option<String> {
+    // A claim has the grace of its own role, and may invoke the guarantees above that.
+    let others = state.roles().filter(|it| {
+        let mut scopes = state
+            .roles_above(&it.path)
+            .filter(|it| !role.is_within(&it.path));
+        it.quota.reclaim != ReclaimPolicy::Never && scopes.any(&may_preempt)
+    });
+    let grace = others.map(|it| it.quota.grace).min()?;
+    Some(format!(
+        " with a notice of {grace}, and at most {EVICTION_GRACE} more to exit"
+    ))
+}
+
+/// The largest request that would be owned, if a task takes too much beside other roles' GPUs on every
+/// node that could run it.
 fn crowds_gpus(view: &View, targets: &Targets, state: &State, claim: &Claim) -> Option<String> {
     let (gpu, shape) = (Kind::Device("gpu".parse().ok()?), &claim.shape);
     let is_outside = |path: &RolePath| !claim.role.is_within(path) && !path.is_within(&claim.role);
@@ -180,8 +233,7 @@ fn crowds_gpus(view: &View, targets: &Targets, state: &State, claim: &Claim) -> 
         .max()
         .filter(|_| !allowed.iter().any(is_owned))?;
     Some(format!(
-        "it would leave too little beside other roles' GPUs: it will be borrowed, and an owner may \
-         preempt it; with at most {} and {} it would be owned",
+        "{} and {}",
         Kind::Cpu.amount(*cpu),
         Kind::Memory.amount(*memory)
     ))

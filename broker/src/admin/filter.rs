@@ -5,6 +5,7 @@ mod kinds;
 
 use std::collections::BTreeMap;
 
+use mete_model::task::SUSPENDED;
 use mete_model::{AgentId, TaskPhase};
 use mete_proto::admin::v1::{self as wire, object::Object as Row};
 use mete_proto::convert::text::LONGEST_KEY;
@@ -106,7 +107,7 @@ impl Filter {
             && !filter
                 .states
                 .iter()
-                .any(|state_name| state_name == run.phase.word())
+                .any(|state_name| state_name == run.phase.word() || state_name == run.shown_phase())
         {
             return true;
         }
@@ -160,10 +161,9 @@ impl Filter {
                 .iter()
                 .any(|role| is_within(role, &filter.role));
         let in_state = filter.states.is_empty()
-            || filter
-                .states
-                .iter()
-                .any(|state_name| state_name == facets.state);
+            || filter.states.iter().any(|state_name| {
+                state_name == facets.state || state_name == SUSPENDED && is_suspended(row)
+            });
         let labelled = filter
             .labels
             .iter()
@@ -293,6 +293,11 @@ impl<'a> Facets<'a> {
             labels: Some(&task.labels),
         }
     }
+}
+
+/// Such a task also has the phase `running`, so that lists of live tasks include it.
+fn is_suspended(row: &Row) -> bool {
+    matches!(row, Row::Task(task) if task.ended_ms == 0 && task.suspension.is_some_and(|it| it.since_ms > 0))
 }
 
 fn phase_name(phase: i32) -> &'static str {

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mete_model::{ClaimId, FrameworkId, RunId, TaskPhase};
+use mete_model::{ClaimId, FrameworkId, RunId};
 use mete_proto::admin::v1 as wire;
 use mete_proto::convert::{At, whole};
 use mete_state::{Change, Run, State};
@@ -479,13 +479,14 @@ pub async fn each_run(state: &State, mut visit: impl FnMut(&Run)) {
 
 /// Tasks by phase, live and in history.
 pub async fn tasks_by_phase(state: &State) -> BTreeMap<String, u64> {
-    let mut counts = [0_u64; TaskPhase::ALL.len()];
-    each_run(state, |run| counts[run.phase as usize] += 1).await;
-    TaskPhase::ALL
-        .into_iter()
-        .zip(counts)
-        .filter(|(_, count)| *count > 0)
-        .map(|(phase, count)| (phase.word().to_owned(), count))
+    let mut counts = BTreeMap::<&str, u64>::new();
+    each_run(state, |run| {
+        *counts.entry(run.shown_phase()).or_default() += 1
+    })
+    .await;
+    let counts = counts.into_iter();
+    counts
+        .map(|(phase, count)| (phase.to_owned(), count))
         .collect()
 }
 

@@ -30,6 +30,7 @@ pub mod role_history;
 pub mod role_watch;
 pub mod rows;
 pub(crate) mod shares;
+mod shortage;
 pub(crate) mod starts;
 mod task_usage;
 mod ticket_events;

@@ -21,7 +21,7 @@ use super::role_history::{ROOT, is_at_or_below};
 use super::rows::amounts;
 use super::{Feed, ReadError, list};
 use crate::handle::Handle;
-use crate::leader::numbers::Numbers;
+use crate::leader::numbers::{Numbers, add_waiting};
 
 /// Minimum time between two polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -164,6 +164,7 @@ pub async fn root(handle: &Handle) -> Result<wire::Role, ReadError> {
                 offered: Some(amounts(&offered)),
                 root: Some(write_root_quota(state.root_quota())),
                 numbers: rows(&kinds),
+                out_of_service: super::shortage::out_of_service(state.agents()).unwrap_or_default(),
                 ..wire::Role::default()
             }
         }))
@@ -199,6 +200,9 @@ fn of_all(state: &State, targets: &Targets, capacity: &Charge) -> BTreeMap<Kind,
             numbers.demand = numbers.demand.saturating_add(demand);
             numbers.waiting = numbers.waiting.saturating_add(waiting);
         }
+    }
+    for (_, lent) in state.all_suspended() {
+        add_waiting(&mut kinds, lent);
     }
     kinds
 }

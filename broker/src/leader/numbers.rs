@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use mete_allocator::quota::ownership;
 use mete_allocator::{Targets, View, targets};
-use mete_model::RolePath;
 use mete_model::quota::numbers::{Held, lent};
 use mete_model::quota::{Charge, Kind};
+use mete_model::{Resources, RolePath};
 use mete_state::State;
 
 /// The figures of one role for one resource kind, including its descendants.
@@ -27,7 +27,7 @@ pub struct Numbers {
     pub target: u64,
     /// Used, offered and wanted together.
     pub demand: u64,
-    /// Wanted, and neither used nor offered.
+    /// Wanted, and neither used nor offered. That includes what suspended runs have lent.
     pub waiting: u64,
 }
 
@@ -47,6 +47,11 @@ pub fn numbers_by(state: &State, targets: &Targets, capacity: &Charge) -> ByRole
     for path in targets.roles.keys() {
         numbers.insert(path.clone(), of_role(state, targets, path));
     }
+    for (run, lent) in state.all_suspended() {
+        for role in state.roles_above(&run.role) {
+            add_waiting(numbers.entry(role.path.clone()).or_default(), lent);
+        }
+    }
     for (above, siblings) in by_parent(targets) {
         let amounts = above
             .and_then(|above| targets.roles.get(&above))
@@ -55,6 +60,14 @@ pub fn numbers_by(state: &State, targets: &Targets, capacity: &Charge) -> ByRole
     }
     numbers.values_mut().for_each(cover_models);
     numbers
+}
+
+/// Counts what a suspended run needs back as waiting.
+pub fn add_waiting(kinds: &mut BTreeMap<Kind, Numbers>, lent: &Resources) {
+    for (kind, amount) in Charge::of(lent).iter() {
+        let numbers = kinds.entry(kind.clone()).or_default();
+        numbers.waiting = numbers.waiting.saturating_add(amount);
+    }
 }
 
 /// A role borrows no more of a model than its guarantee of the whole class leaves uncovered.

@@ -7,6 +7,7 @@ use mete_allocator::Targets;
 use mete_common::metrics::Samples;
 use mete_model::policy::ScopeKind;
 use mete_model::quota::{Charge, Kind};
+use mete_model::task::SUSPENDED;
 use mete_model::{AgentId, ClaimId, Code, FrameworkId, RolePath, TaskPhase};
 use mete_state::{AgentCondition, ClaimRecord, State};
 
@@ -259,18 +260,20 @@ impl LeaderView {
             ids.insert(framework.id);
         }
         for id in ids {
-            let mut counts = TaskPhase::ALL.map(|phase| (phase, 0.0));
-            for run in self.state.runs(id) {
-                if let Some((_, count)) = counts.iter_mut().find(|(phase, _)| *phase == run.phase) {
+            let live = TaskPhase::ALL.into_iter().filter(|it| !it.is_terminal());
+            let phases = live.map(TaskPhase::word).chain([SUSPENDED]);
+            let mut counts = Vec::from_iter(phases.map(|phase| (phase, 0.0)));
+            for shown in self.state.runs(id).map(mete_state::Run::shown_phase) {
+                if let Some((_, count)) = counts.iter_mut().find(|(phase, _)| *phase == shown) {
                     *count += 1.0;
                 }
             }
             let name = framework_name(&self.state, id);
-            for (phase, count) in counts.into_iter().filter(|(phase, _)| !phase.is_terminal()) {
+            for (phase, count) in counts {
                 samples.gauge(
                     "tasks",
                     "Live tasks",
-                    &[("framework", &name), ("phase", phase.word())],
+                    &[("framework", &name), ("phase", phase)],
                     count,
                 );
             }

@@ -1,6 +1,6 @@
 //! Suspended runs: victims that lend their CPUs and devices instead of ending, and their run time.
 
-use mete_model::task::Suspension;
+use mete_model::task::{SUSPENDED, Suspension};
 use mete_model::{AgentId, Resources, Span, TaskPhase, Timestamp};
 
 use crate::record::{Run, RunSuspension};
@@ -18,6 +18,17 @@ impl Run {
     #[must_use]
     pub fn lent(&self) -> Option<&Resources> {
         Some(&self.suspended(true)?.lent)
+    }
+
+    /// Its phase in lists and counts: `suspended` while it is.
+    #[must_use]
+    pub fn shown_phase(&self) -> &'static str {
+        let is_suspended = self.suspensions().is_some_and(Suspension::is_suspended);
+        if is_suspended && self.phase == TaskPhase::Running {
+            SUSPENDED
+        } else {
+            self.phase.word()
+        }
     }
 
     /// The record of a suspension that its agent is carrying out.
@@ -87,6 +98,12 @@ impl State {
     /// The agents that have suspended runs.
     pub fn agents_with_suspended(&self) -> impl Iterator<Item = AgentId> {
         self.ledger.suspended.keys().copied()
+    }
+
+    /// All suspended runs, with what they have lent.
+    pub fn all_suspended(&self) -> impl Iterator<Item = (&Run, &Resources)> {
+        self.agents_with_suspended()
+            .flat_map(|it| self.suspended_on(it))
     }
 
     /// An agent's suspended runs with what they have lent, in the order in which they get it back.

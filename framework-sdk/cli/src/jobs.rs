@@ -363,7 +363,7 @@ fn size_line(spec: &JobSpec) -> (&'static str, String) {
     ("executors", range)
 }
 
-/// A job's state for people: `SUSPENDED` if all its running elements are, and else as [`known_state`].
+/// A job's state for people: `SUSPENDED` if all its running elements are, and `UNKNOWN` on an unreachable node.
 pub fn shown_state(row: &JobRow) -> String {
     if row.suspended > 0 && row.suspended == row.running {
         "SUSPENDED".to_owned()
@@ -372,9 +372,24 @@ pub fn shown_state(row: &JobRow) -> String {
     }
 }
 
-/// The state of a job or an element for people: `UNKNOWN` if it ran on a node that is unreachable.
+/// The same for an element.
 #[must_use]
-pub fn known_state(state: JobState, reason: &str) -> String {
+pub fn element_state(element: &mete_proto::batch::v1::Element) -> String {
+    if element.state() == JobState::Running && element.reason == Code::Suspended.as_str() {
+        "SUSPENDED".to_owned()
+    } else {
+        known_state(element.state(), &element.reason)
+    }
+}
+
+/// How many of a job's elements run, and are not suspended.
+#[must_use]
+pub fn running(row: &JobRow) -> u32 {
+    row.running.saturating_sub(row.suspended)
+}
+
+/// `UNKNOWN` for work that ran on a node that is unreachable.
+fn known_state(state: JobState, reason: &str) -> String {
     if state == JobState::Running && reason == Code::NodeUnreachable.as_str() {
         "UNKNOWN".to_owned()
     } else {
@@ -400,7 +415,7 @@ pub fn run_time(row: &JobRow) -> String {
 #[must_use]
 pub fn counts(row: &JobRow) -> String {
     let parts = [
-        (row.running.saturating_sub(row.suspended), "running"),
+        (running(row), "running"),
         (row.suspended, "suspended"),
         (row.pending, "waiting"),
         (row.completed, "completed"),
@@ -478,11 +493,15 @@ pub fn ranges(indices: &[u32]) -> String {
 /// `owned`, `borrowed`, or how many of the running elements are which. Empty if that is not known.
 #[must_use]
 pub fn ownership(row: &JobRow) -> String {
+    let word = match row.owned_by.as_str() {
+        "" => "owned".to_owned(),
+        ancestor => format!("owned-by-{ancestor}"),
+    };
     match (row.owned, row.borrowed) {
         (0, 0) => String::new(),
-        (_, 0) => "owned".to_owned(),
+        (_, 0) => word,
         (0, _) => "borrowed".to_owned(),
-        (owned, borrowed) => format!("owned:{owned},borrowed:{borrowed}"),
+        (owned, borrowed) => format!("{word}:{owned},borrowed:{borrowed}"),
     }
 }
 
@@ -519,7 +538,11 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
         .or_else(|| marked.map(|it| it.message.clone()));
     let counts = format!(
         "{} pending, {} running, {} completed, {} failed, {} cancelled",
-        row.pending, row.running, row.completed, row.failed, row.cancelled
+        row.pending,
+        running(row),
+        row.completed,
+        row.failed,
+        row.cancelled
     );
     let limit = if !spec.partition_time_limits_ms.is_empty() {
         let limits = spec.partition_time_limits_ms.iter().map(|it| match it {

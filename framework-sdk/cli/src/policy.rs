@@ -173,7 +173,7 @@ impl Job<'_> {
             ("preemptible", yes_no(rules.is_preemptible())),
             (
                 "suspend",
-                if rules.suspends() { "yes" } else { "" }.to_owned(),
+                rules.chosen_suspension().map(yes_no).unwrap_or_default(),
             ),
             ("tier", self.tiers(&rules)),
             ("priority", rules.priority().to_string()),

@@ -1,6 +1,7 @@
 //! Fetches and names tasks.
 
 use mete_model::Code;
+use mete_model::task::SUSPENDED;
 use mete_proto::admin::v1::object::Object as Content;
 use mete_proto::admin::v1::{Kind, Object, Task};
 use mete_proto::types::v1 as types;
@@ -43,6 +44,22 @@ pub async fn find(client: &Client, name: &str) -> Outcome<(u64, Task)> {
     let (revision, object) = client.cluster.get(Kind::Task, name).await?;
     let missing = || CliError::new(Code::NotFound, format!("no task '{name}'"));
     Ok((revision, of(object).ok_or_else(missing)?))
+}
+
+/// When a live task was suspended; 0 if it is not.
+#[must_use]
+pub fn suspended_since(task: &Task) -> u64 {
+    let times = task.suspension.filter(|_| task.ended_ms == 0);
+    times.map_or(0, |it| it.since_ms)
+}
+
+/// A task's phase for people: `suspended` while it is.
+#[must_use]
+pub fn phase(task: &Task) -> String {
+    match suspended_since(task) {
+        0 => display::phase(task.phase()),
+        _ => SUSPENDED.to_owned(),
+    }
 }
 
 /// `borrowed`, or whose guarantee covers the task. Empty if that is not known.

@@ -84,6 +84,7 @@ view! {
         is_session: bool,
         in_session: Option<String>,
         owned: u32,
+        owned_by: Option<String>,
         borrowed: u32,
     }
     struct JobView(row: &JobRow, waits: &Waits, starts: &Starts) as "JobList" {
@@ -230,7 +231,7 @@ fn listing(jobs: &[JobRow], waits: &Waits, starts: &Starts, style: &Style) -> Li
     if is_wide {
         table = table
             .column("PENDING", |job| job.pending)
-            .column("RUNNING", |job| job.running)
+            .column("RUNNING", jobs::running)
             .column("COMPLETED", |job| job.completed)
             .column("FAILED", |job| job.failed)
             .column("COMMAND", command);

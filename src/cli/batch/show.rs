@@ -7,7 +7,7 @@ use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::error::Outcome;
 use mete_cli::explain;
-use mete_cli::jobs::{JobDetails, details, known_state, reasons, sheet, state_name};
+use mete_cli::jobs::{JobDetails, details, element_state, reasons, sheet, state_name};
 use mete_cli::output::display::{self, band_name};
 use mete_cli::output::shared::{ShapeView, StallsView, UsageView, exit_code, exit_signal};
 use mete_cli::output::view::{Time, non_empty};
@@ -154,7 +154,7 @@ fn text(client: &Client, job: &JobDetails, reason: Option<&str>) -> Outcome<Stri
         lines.push(("lost", format!("{lost} of run time in {losses}")));
     }
     if row.suspended > 0 {
-        let count = format!("{} of {} running", row.suspended, row.running);
+        let count = format!("{} of {} started", row.suspended, row.running);
         lines.push(("suspended", count));
     }
     lines.extend(reason.map(|it| ("waits", it.to_owned())));
@@ -215,7 +215,7 @@ fn interesting(elements: &[Element]) -> Vec<Element> {
 fn element_listing(elements: &[Element]) -> Listing {
     Table::new("ElementList", elements, ElementView::new)
         .column("INDEX", |it| it.index)
-        .column("STATE", |it| known_state(it.state(), &it.reason))
+        .column("STATE", element_state)
         .column("ATTEMPT", |it| it.attempt)
         .column("NODE", |it| &it.node)
         .column("TIME", |it| display::elapsed(it.started_ms, it.ended_ms))

@@ -50,7 +50,7 @@ pub(super) struct Setup {
     /// Assume that jobs save their state: 1h, notice, or for a share of them 50%@1h
     #[arg(long, value_name = "[SHARE@]WHEN")]
     pub(super) checkpoints: Option<Checkpoints>,
-    /// Assume that preemption suspends this share of the single-node jobs, such as 100%
+    /// Assume that preemption suspends this share of the single-node jobs, also with GPUs, such as 100%
     #[arg(long, value_name = "SHARE")]
     pub(super) suspend: Option<Share>,
     #[arg(skip)]

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 use crate::support::wait_for_file;
-use crate::suspension::{choose_suspension, read, touch};
+use crate::suspension::{lend_to_batch, read, touch};
 
 /// Holds the GPU, which is a lock here, apart from the time between the two programs. A second holder
 /// leaves the file `clash`.
@@ -36,7 +36,12 @@ fn lend(release: &str, restore: &str, timeout: &str) -> Option<(Site, GpuNode, S
         "n1",
         &["--gpus=1", &release, &restore, "--release-timeout", timeout],
     );
-    choose_suspension(&mut site, "gpu=1");
+    let job = borrow_and_reclaim(&mut site);
+    Some((site, node, job))
+}
+
+fn borrow_and_reclaim(site: &mut Site) -> String {
+    lend_to_batch(site, "gpu=1");
     let job = site
         .sh("submit --cpus=0.1 --memory=64MiB --gpus=1", BORROWER)
         .done();
@@ -47,7 +52,7 @@ fn lend(release: &str, restore: &str, timeout: &str) -> Option<(Site, GpuNode, S
     )
     .done();
     wait_for_file(&site.path("work/owned"));
-    Some((site, node, job))
+    job
 }
 
 /// Lets the owner and then the borrower end, which must have had these attempts.
@@ -92,6 +97,20 @@ fn failed_release_requeues() {
         site.wait_for_job(&job, "state", "PENDING");
         finish_both(&site, &job, "1\n2\n");
     }
+}
+
+#[test]
+fn node_without_programs_requeues_at_once() {
+    let Some((mut site, _node)) = cluster() else {
+        return;
+    };
+    site.kill("batch");
+    site.start_agent("n1", &["--gpus=1"]);
+    let job = borrow_and_reclaim(&mut site);
+    site.wait_for_job(&job, "state", "PENDING");
+    let shown = site.cli(&format!("task show {job}")).done();
+    assert!(!shown.contains("could not be suspended"), "{shown}");
+    finish_both(&site, &job, "1\n2\n");
 }
 
 #[test]

@@ -55,7 +55,8 @@ fn shares(bed: &Bed, timeout: Duration, expected: [usize; 3]) {
     let begun = Instant::now();
     within(timeout, &format!("shares of {expected:?}"), || {
         let tasks = bed.site.json(&["task", "list"]);
-        let running = || tasks.items().iter().filter(|it| it["phase"] == "RUNNING");
+        let runs = |it: &&Value| it["phase"] == "RUNNING" && it["suspended_since"].is_null();
+        let running = || tasks.items().iter().filter(runs);
         let found =
             ["batch", "web", "lab"].map(|role| running().filter(|it| it["role"] == role).count());
         holds(found == expected, || {
@@ -89,8 +90,9 @@ fn namespaces_and_batch_reclaim_guarantees() {
         return;
     };
     guarantee(&bed, "web", "1.8");
-    guarantee(&bed, "batch", "1.8");
     pods_reclaim_from_batch(&bed);
+    // Until here batch owns nothing: its owned tasks could keep the pods off the node of their volumes.
+    guarantee(&bed, "batch", "1.8");
     batch_reclaims_from_pods(&bed);
     namespaces_reclaim_from_each_other(&bed);
     let events = bed.kubectl("get events -A");

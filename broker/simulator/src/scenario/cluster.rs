@@ -4,7 +4,6 @@ mod idle;
 pub(super) mod testbed;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use mete_agent::core::{Ending, RunEnd, RunKey};
 use mete_broker::config::{Config, Storage, Timing};
@@ -15,7 +14,6 @@ use mete_broker::output::Output;
 use mete_broker::replica::{self, Encoding};
 use mete_broker::request::{Refusal, Reply, Request};
 use mete_broker::store::{MemoryDisk, MemoryStore};
-use mete_model::policy::{Key, Scope, ScopeKind, Value};
 use mete_model::{ClaimId, RolePath, RunId, Span, Timestamp};
 use mete_state::{ChangeRoles, Command};
 use tokio::sync::oneshot;
@@ -338,7 +336,6 @@ impl Cluster {
                     works.push(work.as_ref().clone());
                 }
             }
-            self.choose_suspension(&works);
             match actions {
                 [action] if works.is_empty() => self.perform_one(action),
                 _ => self.claim(works)?,
@@ -346,28 +343,6 @@ impl Cluster {
             self.settle()?;
         }
         Ok(())
-    }
-
-    /// A scenario has no policy of its own, so it gets one that suspends the tasks which allow that.
-    fn choose_suspension(&mut self, works: &[Work]) {
-        let before = self.master().read_state(|state| Arc::clone(state.policy()));
-        let mut policy = Arc::clone(&before);
-        for work in works
-            .iter()
-            .filter(|it| it.cost.as_ref().is_some_and(|it| it.suspendable))
-        {
-            let scope = Scope::new(ScopeKind::Role, work.claim.role.as_str());
-            Arc::make_mut(&mut policy)
-                .table(scope)
-                .set(Key::Suspend, Value::Flag(true));
-        }
-        if policy != before {
-            self.operate(Command::SetPolicy {
-                policy,
-                expected_revision: None,
-                actor: actor(),
-            });
-        }
     }
 
     fn perform_one(&mut self, action: &ScenarioAction) {

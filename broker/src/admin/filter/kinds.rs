@@ -1,6 +1,7 @@
 //! Checks a filter against the states and fields that the requested kinds have.
 
 use mete_model::TaskPhase;
+use mete_model::task::SUSPENDED;
 use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::convert::{At, Faults};
 use mete_state::TicketPhase;
@@ -20,7 +21,7 @@ const MAX_QUOTED_LEN: usize = 40;
 
 fn states(kind: Kind) -> Vec<&'static str> {
     let names = match kind {
-        Kind::Task => return TaskPhase::ALL.map(TaskPhase::word).into(),
+        Kind::Task => return [&TaskPhase::ALL.map(TaskPhase::word)[..], &[SUSPENDED]].concat(),
         Kind::Ticket => return TicketPhase::ALL.map(TicketPhase::word).into(),
         Kind::Node => "ready unhealthy recovering draining drained deactivated unreachable gone",
         Kind::Framework => "connected disconnected torn_down",

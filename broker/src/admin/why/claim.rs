@@ -67,6 +67,8 @@ pub(in crate::admin) struct ClaimDetails {
     pub forecast: Option<Finding>,
     /// Why some nodes get no new tasks.
     unavailable: Vec<wire::Reason>,
+    /// The nodes out of service that could run it, if its role's guarantee has room for it.
+    shortage: Option<String>,
 }
 
 impl ClaimDetails {
@@ -137,6 +139,9 @@ impl ClaimDetails {
             .as_ref()
             .is_some_and(|it| view.reservation(framework, it).is_none());
         Self {
+            shortage: (state.claim(framework, claim))
+                .filter(|_| waits_for_capacity(code))
+                .and_then(|it| quota::shortage(state, leader, &it.claim)),
             gpu_room: gpu_room.flatten(),
             unavailable: (state.claim(framework, claim))
                 .filter(|_| code == Code::NoAgents || explanation.is_some())
@@ -350,6 +355,12 @@ fn build_response(
         first.detail += &format!("; role '{other}' goes first because of {why}");
     }
     first.amounts = quota::arithmetic(short.as_ref(), bound);
+    if let Some(nodes) = &details.shortage {
+        first.detail = format!(
+            "its role's guarantee covers it, but {nodes}, and the others have no room for it"
+        );
+        first.amounts.clear();
+    }
     first.since_ms = details.record.as_ref().map_or(0, |record| record.since.0);
     let stop_reason = details.stop_reason.iter();
     let stop_reason = stop_reason
@@ -370,6 +381,19 @@ fn build_response(
             reasons.push(reason);
             advice.extend(helps);
         }
+    } else if details.shortage.is_some() {
+        advice = vec![
+            help(
+                "wait",
+                "it starts when a node returns, or other tasks end",
+                "",
+            ),
+            help(
+                "admin",
+                "bring the node back into service",
+                "mete node list",
+            ),
+        ];
     } else if fair_share::excludes(&record.claim, code) {
         advice = no_reclaim_helps(state, role, bound);
     } else if details.ahead.is_some() && bound.is_none() {
@@ -700,7 +724,7 @@ async fn runs_of(state: &State, job: &str) -> JobRuns {
         if !is_of_job(run, job) {
             return;
         }
-        let count = runs.by_phase.entry(run.phase.word()).or_default();
+        let count = runs.by_phase.entry(run.shown_phase()).or_default();
         *count = count.saturating_add(1);
         runs.repeated = runs.repeated.saturating_add(u64::from(run.id.attempt > 1));
         runs.marks.add(state, run);
@@ -737,7 +761,7 @@ fn without_claims(
     if tasks.is_empty() {
         return Err(ReadError::not_found("job with claims or tasks", name));
     }
-    let live = ["staging", "starting", "running", "finishing"];
+    let live = ["staging", "starting", "running", "suspended", "finishing"];
     let state = if live.iter().any(|phase| tasks.contains_key(phase)) {
         "running"
     } else {

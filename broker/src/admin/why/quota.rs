@@ -2,14 +2,16 @@
 //! quota plan` command that would help.
 
 use mete_allocator::quota::ownership::leading_kinds;
+use mete_allocator::unavailable::tasks_when_empty;
 use mete_allocator::{Bound, Short};
 use mete_model::quota::{Charge, Kind, RolePatch, RoleQuota, RootPatch};
-use mete_model::{Code, DeviceMilli, MilliCpu, RolePath};
+use mete_model::{Claim, Code, DeviceMilli, MilliCpu, RolePath};
 use mete_proto::explain::v1 as wire;
 use mete_state::limits::LARGEST_WEIGHT_MILLI;
-use mete_state::{ChangeRoles, ClaimRecord, Command, Edited, Role, Stamped, State};
+use mete_state::{Agent, ChangeRoles, ClaimRecord, Command, Edited, Role, Stamped, State};
 
 use super::reason;
+use crate::admin::shortage::out_of_service;
 use crate::leader::LeaderTerm;
 use crate::leader::numbers::{ByRole, Numbers, numbers_by};
 use crate::leader::offers::reasons::Record;
@@ -90,6 +92,17 @@ pub(super) fn uncovered(record: &ClaimRecord, numbers: &ByRole) -> Option<&'stat
     let is_uncovered = leading_kinds(&guarantee, &task).is_empty()
         && task.iter().any(|(kind, _)| guarantee.get(kind) > 0);
     is_uncovered.then_some("only a guarantee of GPUs covers a task with GPUs")
+}
+
+/// Names the nodes out of service that could run a claim for which a guarantee has room.
+pub(super) fn shortage(state: &State, leader: &LeaderTerm, claim: &Claim) -> Option<String> {
+    let (targets, task) = (&leader.published().targets, Charge::of_shape(&claim.shape));
+    let owned = leader
+        .marks()
+        .covered()
+        .tasks_left(targets, &claim.role, &task);
+    let fits = |it: &&Agent| tasks_when_empty(leader.view(), &claim.shape, &claim.terms, it.id) > 0;
+    (owned >= claim.terms.min.max(1)).then(|| out_of_service(state.agents().filter(fits)))?
 }
 
 /// The roles that borrow a resource kind or keep it idle as a reserve.

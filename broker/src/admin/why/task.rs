@@ -59,7 +59,7 @@ pub(super) async fn run(
     let status_name = if run.phase.is_terminal() {
         "ended"
     } else {
-        run.phase.word()
+        run.shown_phase()
     };
     let mut answer = response(state.revision(), title, status_name, reasons);
     if run.kill.is_none() {

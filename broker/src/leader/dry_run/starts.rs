@@ -103,11 +103,10 @@ impl StartForecast {
                 .map(|it| (end_of(it, state), it.framework, it.id.clone()))
                 .filter(|it| it.0 < NEVER)
                 .collect(),
-            suspended: (state
-                .agents_with_suspended()
-                .flat_map(|it| state.suspended_on(it)))
-            .map(|(it, _)| (it.framework, it.id.clone()))
-            .collect(),
+            suspended: state
+                .all_suspended()
+                .map(|(it, _)| (it.framework, it.id.clone()))
+                .collect(),
             last_event: periods.filter(|it| *it < NEVER).fold(now, Timestamp::max),
             horizon: now.after(HORIZON),
             found: Vec::new(),

@@ -1,10 +1,11 @@
 //! What `why`, a dry run and task statuses report before, during and after a preemption.
 
-use mete_model::quota::{Band, RolePatch};
-use mete_model::{Claim, ClaimTerms, Code, Status, TaskPhase};
+use mete_model::quota::{Band, ReclaimPolicy, RolePatch};
+use mete_model::{Claim, ClaimTerms, Code, Span, Status, TaskPhase};
 use mete_proto::convert::write_claim;
 use mete_proto::explain::v1::{self as wire, Subject};
 use mete_proto::framework::v1::event::Event;
+use mete_state::Command;
 
 use super::quota::cores;
 use super::why::{explain_object, serve};
@@ -215,7 +216,7 @@ async fn check_covers_guarantee_limit_and_band() {
     let warning = cluster.check(gang(2)).await.unwrap();
     assert!(warning.contains("covers 2 of its 8 tasks"), "{warning}");
     let warning = cluster.check(gang(3)).await.unwrap();
-    assert!(warning.ends_with("can be preempted whole"), "{warning}");
+    assert!(warning.contains("can be preempted whole"), "{warning}");
     let warning = cluster.check(gang(4)).await.unwrap();
     assert!(warning.contains("'b' is limited to 3 cpu"), "{warning}");
     let urgent = ClaimTerms {
@@ -224,4 +225,79 @@ async fn check_covers_guarantee_limit_and_band() {
     };
     let refusal = format!("{:?}", cluster.check(urgent).await.unwrap_err());
     assert!(refusal.contains("its max_band is batch"), "{refusal}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn check_gives_the_notice_of_the_owners() {
+    let mut cluster = Cluster::new();
+    for (role, minutes) in [("a", 2), ("b", 10)] {
+        let patch = RolePatch {
+            grace: Some(Span::minutes(minutes)),
+            ..RolePatch::default()
+        };
+        cluster.world.change_role(role, patch);
+    }
+    let warning = cluster.check(ClaimTerms::default()).await.unwrap();
+    let expected = "with a notice of 2m, and at most 10s more to exit";
+    assert!(warning.ends_with(expected), "{warning}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn check_names_an_ancestor_and_fair_share() {
+    for (guarantee, expected) in [
+        (true, "only the guarantee of role 'cs' covers it"),
+        (false, "may preempt it for its fair share"),
+    ] {
+        let mut world = World::new();
+        world.agent("n1", 4000);
+        let mut patch = RolePatch::default();
+        patch
+            .guarantee
+            .extend(cores(4000).into_iter().filter(|_| guarantee));
+        world.change_role("cs", patch);
+        world.set_role("cs/x");
+        for (reclaim, is_at_risk) in [
+            (ReclaimPolicy::Guarantee, false),
+            (ReclaimPolicy::Fair, true),
+        ] {
+            let patch = RolePatch {
+                reclaim: Some(reclaim),
+                ..RolePatch::default()
+            };
+            world.change_role("cs/y", patch);
+            let claim = Some(write_claim(&claim("new", "cs/x", 1000, 1)));
+            let request = wire::CheckClaimRequest { claim };
+            let call = async |handle| admission::check(&handle, request).await;
+            let warning = serve(&mut world, call).await.unwrap().warnings.concat();
+            assert_eq!(warning.contains(expected), is_at_risk, "{warning}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_in_a_shortage_learns_of_the_node() {
+    let mut cluster = Cluster::new();
+    let spare = cluster.world.agent("n2", 4000);
+    for name in ["a", "b"] {
+        let patch = RolePatch {
+            guarantee: cores(4000),
+            ..RolePatch::default()
+        };
+        cluster.world.change_role(name, patch);
+    }
+    let command = Command::DeactivateAgent {
+        agent: cluster.world.id_of(&spare),
+        pause: None,
+        reason: "repair".to_owned(),
+        actor: actor(),
+    };
+    cluster.world.operate(command).unwrap();
+    cluster.want(claim("c", "b", 1000, 1));
+    cluster.seconds(5);
+    let (reason, helps) = cluster.why(Subject::Claim, "owner/c").await;
+    let expected =
+        "NO_SHAPE: its role's guarantee covers it, but node n2 (deactivated) is out of service";
+    assert!(reason.starts_with(expected), "{reason}");
+    assert!(!helps.concat().contains("quota"), "{helps:?}");
+    assert_eq!(cluster.world.read(|it| it.open_tickets().count()), 0);
 }

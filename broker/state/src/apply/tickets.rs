@@ -482,11 +482,12 @@ fn evict_rest(state: &mut State, ctx: &mut ApplyContext, id: TicketId) {
             .collect()
     };
     // If the claim needs the memory of some victims, those with the most work to lose keep theirs.
-    if !state.policy().is_empty() && state.level() >= crate::SUSPENSION_LEVEL {
+    if state.level() >= crate::SUSPENSION_LEVEL {
         victims.sort_by_cached_key(|(framework, id)| {
-            let run = state
-                .run(*framework, id)
-                .filter(|it| state.rules_of(&it.role, &it.terms).suspends());
+            let run = state.run(*framework, id).filter(|it| {
+                let chosen = state.rules_of(&it.role, &it.terms).chosen_suspension();
+                chosen.unwrap_or(state.has_safe_sharing())
+            });
             std::cmp::Reverse(run.map(|it| it.unsaved(ctx.at)))
         });
     }

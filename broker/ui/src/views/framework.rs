@@ -101,7 +101,7 @@ fn task_table(query: &Query, tasks: &[Task]) -> Markup {
             it.node,
             it.role,
             it.user,
-            display::phase(it.phase())
+            tasks::phase(it)
         )
     };
     let mut tasks: Vec<&Task> = tasks
@@ -113,7 +113,7 @@ fn task_table(query: &Query, tasks: &[Task]) -> Markup {
     let rows = shown.iter().map(|it| {
         let cells = [
             link_task(it),
-            badge(&display::phase(it.phase())),
+            badge(&tasks::phase(it)),
             text(&it.role),
             link_to("node", &it.node),
             text(display::amounts(&it.resources)),

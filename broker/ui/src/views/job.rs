@@ -232,7 +232,7 @@ fn attempts(query: &Query, job: &JobDetails) -> Markup {
                 a href=(attempt_link(job, it.index, *earlier)) { (jobs::label(&job.row, it)) }
             },
             html! { @if ran.attempt > 0 { (ran.attempt) } },
-            badge(&jobs::known_state(it.state(), &it.reason)),
+            badge(&jobs::element_state(it)),
             html! {
                 (link_to("node", &ran.node))
                 @for other in ran.nodes.iter().skip(1) { " " (link_to("node", &other.node)) }

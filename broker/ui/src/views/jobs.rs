@@ -291,7 +291,8 @@ pub(super) fn progress(job: &JobRow) -> Markup {
         ("completed", job.completed),
         ("failed", job.failed),
         ("cancelled", job.cancelled),
-        ("running", job.running),
+        ("running", jobs::running(job)),
+        ("suspended", job.suspended),
         ("pending", job.pending),
     ]
     .map(|(name, count)| (name, u64::from(count)));

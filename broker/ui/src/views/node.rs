@@ -115,7 +115,7 @@ fn task_table(tasks: &[Task], load: &LoadResponse) -> Markup {
         };
         let cells = [
             html! { a href=(href) { (task.framework) "/" (tasks::label(task)) } },
-            badge(&display::phase(task.phase())),
+            badge(&tasks::phase(task)),
             text(&task.role),
             text(display::amounts(&task.resources)),
             html! {

@@ -72,6 +72,10 @@ fn tiles(status: &GetStatusResponse, raft: &GetRaftResponse, waiting: String) ->
         .map(|(state, count)| format!("{count} {state}"))
         .collect();
     let running = status.tasks.get("running").copied().unwrap_or(0);
+    let waiting = match status.tasks.get("suspended") {
+        Some(count) => format!("{count} suspended, {waiting}"),
+        None => waiting,
+    };
     let connected = format!(
         "{} of {} up",
         status.frameworks_connected, status.frameworks
@@ -94,6 +98,7 @@ fn tiles(status: &GetStatusResponse, raft: &GetRaftResponse, waiting: String) ->
 
 /// The number of waiting tasks in words, and a table of them by reason.
 async fn waiting(reader: &Reader<'_>) -> Loaded<(String, Markup)> {
+    let suspended = reader.status().await?.tasks.get("suspended").copied();
     let claims = reader.read("", |client| async move {
         Ok((claims::waiting(&client).await?, 0))
     });
@@ -108,6 +113,10 @@ async fn waiting(reader: &Reader<'_>) -> Loaded<(String, Markup)> {
     }
     let is_partial = *has_more_claims || has_more_jobs;
     let total: u64 = reasons.values().map(|it| it.0).sum();
+    if let Some(count) = suspended {
+        let example = text("suspended for other work, until their CPUs and GPUs are free");
+        reasons.insert(Code::Suspended.to_string(), (count, example));
+    }
     let bound = if is_partial { "over " } else { "" };
     let rows = reasons.into_iter().map(|(code, (tasks, example))| {
         let reason = html! { a href=(link("jobs", [("search", &*code)])) { code { (code) } } };

@@ -70,7 +70,7 @@ pub(super) async fn render(reader: &Reader<'_>, query: &Query) -> Loaded<Markup>
     ];
     Ok(html! {
         p #summary.summary {
-            (badge(&display::phase(task.phase())))
+            (badge(&tasks::phase(&task)))
             @if !task.pod.is_empty() { " pod " (task.pod) }
             " on " (link_to("node", &task.node)) ", launched by " (link_to("framework", &task.framework))
         }

@@ -184,13 +184,15 @@ fn running(tasks: &[Task], jobs: &Jobs, now: u64) -> Vec<Lane> {
             .push(task);
     }
     let lanes = groups.into_iter().map(|(job, tasks)| {
+        let is_suspended = tasks.iter().all(|it| tasks::suspended_since(it) > 0);
         let ends = tasks.iter().map(|it| {
-            if it.time_limit_ms == 0 {
+            if it.time_limit_ms == 0 || is_suspended {
                 u64::MAX
             } else {
                 it.launched_ms
                     .max(it.running_ms)
                     .saturating_add(it.time_limit_ms)
+                    .saturating_add(it.suspension.map_or(0, |it| it.earlier_ms))
             }
         });
         let (start, end) = (
@@ -209,6 +211,7 @@ fn running(tasks: &[Task], jobs: &Jobs, now: u64) -> Vec<Lane> {
             lane.what = format!("{} in {}{}", tasks[0].framework, tasks[0].role, lane.what);
         }
         (lane.class, lane.when) = match end {
+            _ if is_suspended => ("endless", "suspended".to_owned()),
             u64::MAX => ("endless", "no time limit".to_owned()),
             _ => ("running", format!("ends within {}", seconds(end - now))),
         };

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use mete_proto::batch::v1::JobSpec;
+use mete_proto::exec::ATTACHED;
 use mete_sdk::model::policy::{JobRules, Key, Rules};
 
 use super::resources;
@@ -37,10 +38,27 @@ fn states_requeue(spec: &JobSpec) -> bool {
     spec.session.is_some() || spec.ends.iter().any(|it| it.requeue || it.no_requeue)
 }
 
-/// Applies `requeue` and `append_output`. Running twice may do harm, so any partition can prevent it.
+/// Whether freezing a job would leave a client waiting, or keep ports or licences from others.
+fn must_keep_running(spec: &JobSpec) -> bool {
+    let extra = spec.slurm.as_ref().and_then(|it| it.extra.as_ref());
+    let is_interactive_slurm = spec.slurm.is_some() && spec.script.is_empty();
+    spec.terminal
+        || spec.stdin
+        || spec.environment.contains_key(ATTACHED)
+        || is_interactive_slurm
+        // Ports are among the counted resources.
+        || spec.shape.iter().chain(extra).any(|it| !it.counted.is_empty())
+}
+
+/// Applies `requeue`, `suspend` and `append_output`. Running twice may do harm, so any partition can prevent it.
 pub(super) fn set_switches(spec: &mut JobSpec, rules: &JobRules<'_>, is_first: bool) {
     if !requeues(rules) && !states_requeue(spec) {
         spec.ends.get_or_insert_default().no_requeue = true;
+    }
+    if is_first && rules.chosen_suspension() == Some(true) {
+        spec.ends.iter_mut().for_each(|it| it.no_suspend = false);
+    } else if is_first && must_keep_running(spec) {
+        spec.ends.get_or_insert_default().no_suspend = true;
     }
     if let (Some(request), Some(files)) = (&spec.slurm, &mut spec.files)
         && is_first

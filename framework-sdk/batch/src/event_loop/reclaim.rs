@@ -23,7 +23,7 @@ impl EventLoop {
         let marks: Vec<_> = marks.collect();
         self.shared.change(|queue| {
             for (run, mark) in marks {
-                queue.set_owned(run, mark.map(|it| it.is_owned()));
+                queue.set_ownership(run, mark);
             }
         });
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use mete_proto::batch::v1::AllocatedNode;
+use mete_sdk::model::quota::Ownership;
 use mete_sdk::model::{StatusDetails, Timestamp, Usage};
 use mete_sdk::{Code, Exit};
 
@@ -105,8 +106,8 @@ pub(crate) struct Attempt {
     pub nodes: Vec<AllocatedNode>,
     /// Its partition of the site policy, if it has one.
     pub partition: String,
-    /// Whether a guarantee covers it; `None` until the leader reports that. Not persisted.
-    pub is_owned: Option<bool>,
+    /// The guarantee that covers it, if any; `None` until the leader reports that. Not persisted.
+    pub ownership: Option<Ownership>,
     /// The positions of its unreachable nodes; 0 is `node`. Not persisted.
     pub unreachable_ranks: BTreeSet<usize>,
 }

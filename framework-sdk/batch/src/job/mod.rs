@@ -574,12 +574,16 @@ impl Job {
             0
         };
         let elements = u32::try_from(self.elements.len()).unwrap_or(u32::MAX);
-        let marked = |is_owned| {
+        let marks = || {
             let running = touched.iter().filter(|it| it.state == State::Running);
-            let attempts = running.filter_map(|it| it.current.as_deref());
-            let count = attempts.filter(|it| it.is_owned == Some(is_owned)).count();
+            running.filter_map(|it| it.current.as_deref()?.ownership.as_ref())
+        };
+        let marked = |is_owned| {
+            let count = marks().filter(|it| it.is_owned() == is_owned).count();
             u32::try_from(count).unwrap_or(u32::MAX)
         };
+        let mut owners = marks().filter_map(|it| it.owner.as_ref());
+        let ancestor = owners.find(|it| it.as_str() != self.spec.role);
         let since = if elements == 1 {
             self.suspended_since_ms(0)
         } else {
@@ -588,6 +592,7 @@ impl Job {
         wire::JobRow {
             owned: marked(true),
             borrowed: marked(false),
+            owned_by: ancestor.map(ToString::to_string).unwrap_or_default(),
             job: self.name.clone(),
             state: self.state().into(),
             user: self.spec.user.clone(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mete_sdk::model::quota::Ownership;
 use mete_sdk::{PreemptionCost, RunId};
 
 use super::{Queue, companions};
@@ -12,12 +13,12 @@ use crate::sessions::Sessions;
 
 impl Queue {
     /// Records whether a run is owned. The first run of a multi-node allocation stands for all.
-    pub(crate) fn set_owned(&mut self, run: &RunId, is_owned: Option<bool>) {
+    pub(crate) fn set_ownership(&mut self, run: &RunId, ownership: Option<Ownership>) {
         if self.jobs.is_running(run)
             && let Some((number, at)) = self.jobs.locate(run)
             && let Some(attempt) = self.jobs.attempt_mut(number, at)
         {
-            attempt.is_owned = is_owned;
+            attempt.ownership = ownership;
             self.outbox.bump_revision();
         }
     }

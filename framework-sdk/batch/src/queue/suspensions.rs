@@ -41,7 +41,9 @@ impl Job {
 
     /// Whether preemption may suspend it. A job that takes a warning signal is expected to exit on it.
     pub(crate) fn is_suspendable(&self) -> bool {
-        !self.spec.gang && self.spec.session.is_none() && self.spec.warning.is_none()
+        let spec = &self.spec;
+        let is_excluded = spec.ends.as_ref().is_some_and(|it| it.no_suspend);
+        !is_excluded && !spec.gang && spec.session.is_none() && spec.warning.is_none()
     }
 
     /// The suspensions of an element's attempt for preemptions.

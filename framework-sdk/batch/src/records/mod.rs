@@ -544,7 +544,7 @@ pub(crate) fn restore(job: &mut Job, page: PageId, record: &wire::EndedRecord) -
         let location = location.and_then(|location| record.places.get(location).cloned());
         let location = location.unwrap_or_default();
         let current = Attempt {
-            is_owned: None,
+            ownership: None,
             unreachable_ranks: BTreeSet::new(),
             limit_ms: 0,
             partition: ended.partition.clone(),

@@ -1,5 +1,5 @@
 //! Tests the reclaiming of lent quota between two frameworks: batch, whose elements run until they
-//! are evicted and are then requeued, and a service pool, which yields at once.
+//! are suspended or requeued, and a service pool, which yields at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -164,15 +164,15 @@ async fn batch_borrows_until_reclaimed() {
     let took = site.until_used(12, 8).await;
     assert!(took > GRACE - Duration::from_secs(4), "{took:?}");
     assert!(took < GRACE + Duration::from_secs(12), "{took:?}");
-    assert_eq!(site.killed(), 3);
     let job = site.job("simulation").await;
-    assert_eq!((job.running, job.pending, job.failed), (12, 3, 0));
+    assert_eq!((job.running, job.suspended, job.pending), (15, 3, 0));
 
     // Demand beyond the guarantee preempts nothing.
     site.want(15);
     site.until_used(10, 10).await;
     site.broker.advance(Duration::from_secs(120)).await;
-    assert_eq!((site.used().await, site.killed()), ((10, 10), 5));
+    assert_eq!((site.used().await, site.killed()), ((10, 10), 0));
+    assert_eq!(site.job("simulation").await.suspended, 5);
 
     site.services.remove("web");
     assert!(site.until_used(15, 0).await < Duration::from_secs(15));
@@ -235,7 +235,8 @@ async fn failover_preserves_grace_period() {
     let took = site.until_used(12, 8).await;
     assert!(took > GRACE - Duration::from_secs(9), "{took:?}");
     site.broker.advance(Duration::from_secs(60)).await;
-    assert_eq!((site.used().await, site.killed()), ((12, 8), 3));
+    assert_eq!((site.used().await, site.killed()), ((12, 8), 0));
+    assert_eq!(site.job("simulation").await.suspended, 3);
 }
 
 #[tokio::test(start_paused = true)]

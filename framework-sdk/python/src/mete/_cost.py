@@ -24,7 +24,7 @@ class PreemptionCost:
         keeps_work: Ending the task loses none of the work that it has done.
         checkpoint_interval: The task saves its state this often, counted from its start or from `saved_at`.
         saved_at: When it last saved its state.
-        suspendable: The task can be suspended instead of ended, where the site policy chooses that.
+        suspendable: The task can be suspended instead of ended, unless the site policy forbids that.
     """
 
     protected: bool = False

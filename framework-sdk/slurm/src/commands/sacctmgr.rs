@@ -163,11 +163,11 @@ fn priority(rules: &Rules) -> Option<i32> {
 }
 
 fn preempt_mode(line: &Line) -> &'static str {
-    match line.rules.flag(Key::Preemptible) {
-        Some(true) | None if line.rules.flag(Key::Suspend) == Some(true) => "suspend",
-        Some(true) => "requeue",
-        Some(false) => "off",
-        None => "cluster",
+    match [Key::Preemptible, Key::Suspend].map(|it| line.rules.flag(it)) {
+        [Some(false), _] => "off",
+        [None, None] => "cluster",
+        [_, Some(false)] => "requeue",
+        [_, Some(true) | None] => "suspend",
     }
 }
 

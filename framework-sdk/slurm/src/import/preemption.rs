@@ -188,9 +188,9 @@ fn write_bands(site: &mut Site<'_>, classes: &[Class<'_>]) {
         }
         if preemptible[index] {
             rules.set(Key::Preemptible, Value::Flag(true));
-            if class.mode.contains("suspend") {
-                rules.set(Key::Suspend, Value::Flag(true));
-            } else if class.mode.contains("cancel") {
+            let suspends = class.mode.contains("suspend");
+            rules.set(Key::Suspend, Value::Flag(suspends));
+            if !suspends && class.mode.contains("cancel") {
                 rules.set(Key::Requeue, Value::Flag(false));
             }
         }

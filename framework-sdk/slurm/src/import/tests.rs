@@ -641,7 +641,7 @@ mod order {
         );
         assert_eq!(
             it.table("partitions.mid"),
-            "nodes = 'a'; tier = 5; preemptible = true"
+            "nodes = 'a'; tier = 5; preemptible = true; suspend = false"
         );
         it.assert_has("partitions.low", "band = 'spill'; preemptible = true");
         assert_eq!(it.table("partitions.apart"), "nodes = 'b'; tier = 1");
@@ -703,7 +703,7 @@ mod order {
             ["partitions.top", "partitions.low", "partitions.short"].map(suspends),
             [false, true, false]
         );
-        let list = "Name|Preempt|PreemptMode\nnormal|idle|cluster\nidle||suspend";
+        let list = "Name|Preempt|PreemptMode\ntop|normal|\nnormal|idle|cluster\nidle||suspend";
         let it = site("PreemptType=preempt/qos PreemptMode=REQUEUE", "", list);
         assert!(it.job("u1", "r", "idle", |it| it.suspends()));
         assert!(!it.job("u1", "r", "normal", |it| it.suspends()));

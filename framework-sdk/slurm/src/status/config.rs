@@ -14,7 +14,7 @@ const FIXED: &str = "AccountingStorageEnforce=associations,limits,qos \
     GresTypes=gpu HASH_VAL=Match HealthCheckNodeState=ANY JobAcctGatherType=jobacct_gather/cgroup \
     LogTimeFormat=iso8601_ms MaxJobId=4294967293 MaxMemPerNode=UNLIMITED MaxNodeCount=4294967293 \
     MaxStepCount=4294967293 MaxTasksPerNode=65533 MpiDefault=pmix PreemptExemptTime=00:00:00 \
-    PreemptMode=REQUEUE PreemptType=preempt/qos PriorityType=priority/multifactor PrivateData=none \
+    PreemptType=preempt/qos PriorityType=priority/multifactor PrivateData=none \
     ProctrackType=proctrack/cgroup PropagateResourceLimits=CORE,FSIZE,NOFILE,STACK \
     ReturnToService=2 SchedulerType=sched/backfill SelectType=select/cons_tres \
     SelectTypeParameters=CR_CPU_MEMORY SlurmctldDebug=info SlurmdDebug=info SrunPortRange=0-0 \
@@ -82,7 +82,12 @@ pub struct Site {
 /// The names and values of all settings, sorted by name.
 pub fn settings(site: &Site) -> Vec<(String, String)> {
     let switch = |key, default| u8::from(site.rules.flag(key).unwrap_or(default)).to_string();
+    let suspends = site.rules.flag(Key::Suspend) != Some(false);
     let own = [
+        (
+            "PreemptMode",
+            if suspends { "SUSPEND" } else { "REQUEUE" }.to_owned(),
+        ),
         (
             "JobDefaults",
             super::partition::job_defaults(&site.rules).unwrap_or("(null)".to_owned()),

@@ -122,8 +122,8 @@ impl Terms {
         let is_protected = self.rules.flag(Key::Preemptible) == Some(false);
         text(match self.rules.flag(Key::Suspend) {
             _ if is_protected => "OFF",
-            Some(true) => "SUSPEND",
-            Some(false) | None => "REQUEUE",
+            Some(true) | None => "SUSPEND",
+            Some(false) => "REQUEUE",
         })
     }
 

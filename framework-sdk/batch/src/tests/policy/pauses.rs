@@ -54,6 +54,37 @@ fn operators_element_hold_stands() {
 }
 
 #[test]
+fn attended_jobs_are_suspended_only_by_choice() {
+    let with_counted = |kind: &str| {
+        let amount = mete_proto::types::v1::Amount {
+            kind: kind.to_owned(),
+            amount: Some(1),
+        };
+        let mut spec = own("");
+        spec.shape.get_or_insert_default().counted.push(amount);
+        spec
+    };
+    let attached = [(mete_proto::exec::ATTACHED.to_owned(), "1".to_owned())];
+    let attended = [
+        job!("", terminal: true),
+        job!("", stdin: true),
+        job!("", environment: attached.into()),
+        with_counted("count/matlab"),
+        with_counted("ports"),
+        sbatch!(""),
+    ];
+    for (policy, is_chosen) in [("", false), ("[cluster]\nsuspend = true", true)] {
+        let mut site = Site::new(policy);
+        let mut is_suspendable = |spec| {
+            let name = site.submit(spec);
+            site.job(&name).preemption_cost().suspendable
+        };
+        assert!(is_suspendable(own("")));
+        assert_eq!(attended.clone().map(is_suspendable), [is_chosen; 6]);
+    }
+}
+
+#[test]
 fn suspension_moves_time_limit() {
     let mut site = Site::new("");
     let name = site.submit(wire::JobSpec {

@@ -59,6 +59,7 @@ class Batch:
         self._service = Service(self._connection, framework)
         self._export_all = export_all(masters, context)
         self._has_noted = False
+        self._advised: set[tuple[str, bytes]] = set()
 
     def close(self) -> None:
         """Closes the connections. Jobs continue."""
@@ -84,8 +85,11 @@ class Batch:
         submit hook become warnings, and their refusals raise `PolicyError`.
         """
         spec = job_spec(command, self._with_environment(options), secure=self._connection.secure)
-        if spec.gang or spec.band or spec.partition or spec.qos or spec.reservation:
+        # A loop that submits equal requests waits for the advice only once.
+        request = (spec.role, spec.shape.SerializeToString(deterministic=True))
+        if request not in self._advised or spec.gang or spec.band or spec.partition or spec.qos or spec.reservation:
             warn(self._check_quota(spec))
+            self._advised.add(request)
         job = self._submit(spec, key)
         if key and (earlier := list(job._get().spec.command)) != list(spec.command):
             raise error("CONFLICT", f"key {key!r} belongs to job {job}, which has another command: {earlier}")

@@ -77,6 +77,8 @@ def worker_spec(python: str | os.PathLike[str] | None, options: Mapping[str, Any
     python = python or ("python3" if options.get("image") else sys.executable)
     command = [python, "-uc", "import os; exec(os.environ.pop('METE_WORKER'))", PYTHON]
     spec = job_spec(command, {"name": "executor", **options, "requeue": False}, secure=secure)
+    # Its pool waits for it, and replaces it if it ends.
+    spec.ends.no_suspend = True
     spec.environment["METE_WORKER"] = inspect.getsource(_worker_main)
     path = sys.path if os.fspath(python) == sys.executable else []
     spec.environment["METE_WORKER_PATH"] = os.pathsep.join(map(os.path.abspath, path))
@@ -238,8 +240,8 @@ class Worker:
         reason = job.why()
         if not require_feasible:
             return reason
-        # The only quota warning for a single task is that it exceeds a limit by itself.
-        if reason.code == "INFEASIBLE" or (reason.code == "QUOTA_LIMIT" and self._batch._check_quota(self._spec)):
+        warnings = self._batch._check_quota(self._spec) if reason.code == "QUOTA_LIMIT" else []
+        if reason.code == "INFEASIBLE" or any("cannot start" in it for it in warnings):
             raise InfeasibleError(reason.code, f"worker {job} can never start: {reason.detail}")
         return reason
 
