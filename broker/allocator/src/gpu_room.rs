@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use mete_model::device::WHOLE;
 use mete_model::quota::{Amounts, Band, Charge, Kind};
-use mete_model::{ClaimTerms, ClassPath, Resources, Shape};
+use mete_model::{ClaimTerms, Resources, Shape};
 
 /// An amount of CPU and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,16 +67,10 @@ pub fn yields(terms: &ClaimTerms) -> bool {
     terms.band == Band::Spill && !terms.no_reclaim
 }
 
-/// Whether a class is `gpu` or one of its subclasses.
-#[must_use]
-pub fn is_gpu(class: &ClassPath) -> bool {
-    class.as_str().split('/').next() == Some("gpu")
-}
-
 /// The thousandths of GPUs that a task asks for.
 #[must_use]
 pub fn wanted_gpus(shape: &Shape) -> u64 {
-    let wants = shape.devices.iter().filter(|it| is_gpu(&it.class));
+    let wants = shape.devices.iter().filter(|it| it.class.is_gpu());
     wants
         .map(|it| u64::from(it.count).saturating_mul(it.milli.into()))
         .sum()
@@ -85,7 +79,7 @@ pub fn wanted_gpus(shape: &Shape) -> u64 {
 /// The thousandths of GPUs among some resources.
 #[must_use]
 pub fn gpus_in(resources: &Resources) -> u64 {
-    let gpus = resources.devices.iter().filter(|it| is_gpu(&it.class));
+    let gpus = resources.devices.iter().filter(|it| it.class.is_gpu());
     gpus.map(|it| u64::from(it.milli)).sum()
 }
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use mete_allocator::gpu_room::is_gpu;
 use mete_model::Device;
 use mete_proto::admin::v1::{GpuRow, ListGpusResponse};
 use mete_proto::kubelet::devices::HOLDER;
@@ -55,7 +54,7 @@ pub(crate) fn of_node(
     reports: &Reports,
     is_ready: bool,
 ) -> Vec<GpuRow> {
-    let is_listed = |it: &&Device| is_gpu(&it.class) && agent.condition != AgentCondition::Gone;
+    let is_listed = |it: &&Device| it.class.is_gpu() && agent.condition != AgentCondition::Gone;
     let devices = || agent.inventory.devices.iter().filter(is_listed);
     // The ledger charges a pod that took a GPU without a grant through a pod-only device. Its row is that
     // of the real GPU.

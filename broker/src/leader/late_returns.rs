@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use mete_allocator::Targets;
-use mete_allocator::gpu_room::is_gpu;
 use mete_model::quota::{Charge, Kind, RoleQuota};
 use mete_model::{ClaimId, Code, FrameworkId, RolePath, Span};
 use mete_state::{ClaimRecord, State};
@@ -51,7 +50,7 @@ pub fn tasks_owed(guarantee: &Charge, task: &Charge, taken: impl Fn(&Kind) -> u6
 fn leading_kind<'a>(guarantee: &'a Charge, task: &Charge) -> Option<&'a Kind> {
     fn gpus(charge: &Charge) -> impl Iterator<Item = &Kind> {
         let kinds = charge.iter().map(|(kind, _)| kind);
-        kinds.filter(|kind| matches!(kind, Kind::Device(class) if is_gpu(class)))
+        kinds.filter(|kind| matches!(kind, Kind::Device(class) if class.is_gpu()))
     }
     let is_model = |kind: &Kind| matches!(kind, Kind::Device(class) if class.as_str() != "gpu");
     // A class sorts before its models.

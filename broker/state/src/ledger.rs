@@ -251,6 +251,10 @@ impl Ledger {
         let count = self.bands.entry(run.terms.band).or_default();
         *count = count.saturating_add(1);
         let charge = Charge::of(&run.resources);
+        // A suspended run may hold nothing, and `release` leaves no sum of zero.
+        if charge.is_zero() {
+            return;
+        }
         self.all.add(&charge);
         self.frameworks.change(run.framework, |roles| {
             roles.entry(run.role.clone()).or_default().add(&charge);

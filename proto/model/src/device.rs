@@ -54,7 +54,7 @@ impl ClassPath {
     /// Whether it is `gpu`, or a model of it.
     #[must_use]
     pub fn is_gpu(&self) -> bool {
-        self.as_str().split('/').next() == Some("gpu")
+        self.as_str() == "gpu" || self.as_str().starts_with("gpu/")
     }
 
     /// Whether this class is `other` or lies below it.

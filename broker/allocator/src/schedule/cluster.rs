@@ -99,6 +99,8 @@ pub(super) struct Task<'a> {
     pub(super) starts: Timestamp,
     pub(super) fate: Fate,
     pub(super) loss: Loss,
+    /// Its role has a task of lower priority that cannot be suspended, and must still go first.
+    pub(super) outranks_unsuspendable: bool,
     /// It is an offer that stands for room held for a suspended task.
     pub(super) is_held: bool,
 }
@@ -335,6 +337,7 @@ impl<'a> Cluster<'a> {
             starts: Timestamp::default(),
             fate: Fate::Stays,
             loss: Loss::default(),
+            outranks_unsuspendable: false,
             is_held: false,
         }
     }

@@ -111,6 +111,8 @@ pub struct Running<'a> {
     pub is_pod: bool,
     /// It is suspended instead of ended, if the claimant fits beside its memory.
     pub suspends: bool,
+    /// It is suspended now, and its resources are what it keeps.
+    pub is_suspended: bool,
 }
 
 /// Tasks of one framework that end together.

@@ -148,6 +148,10 @@ impl Cluster<'_> {
                 .extend((!role.guarantee.is_zero()).then_some(row));
         }
         for (index, task) in self.tasks.iter().enumerate().filter(|it| it.1.stays()) {
+            // The little that it keeps might fit a guarantee that the whole task does not.
+            if task.tenure == Tenure::Counted && task.running().is_some_and(|it| it.is_suspended) {
+                continue;
+            }
             let top = top(task.role);
             let (owners, tasks) = &mut trees[top];
             if !owners.is_empty() || ledger.roles[top].has_nodes || task.charge.is_zero() {

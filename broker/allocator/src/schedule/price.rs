@@ -154,8 +154,11 @@ impl<'a> Cluster<'a> {
             let mut losses: Vec<Loss> = peers.iter().map(|(_, loss)| *loss).collect();
             losses.sort_unstable();
             peers.sort_unstable();
-            for ((_, (.., index)), loss) in peers.into_iter().zip(losses) {
+            let ends = |it: &&(i32, Loss)| tasks[it.1.2].running().is_some_and(|it| !it.suspends);
+            let lowest = peers.iter().find(ends).map_or(i32::MAX, |it| it.0);
+            for ((priority, (.., index)), loss) in peers.into_iter().zip(losses) {
                 tasks[index].loss = loss;
+                tasks[index].outranks_unsuspendable = priority > lowest;
             }
         }
     }

@@ -299,6 +299,7 @@ impl<'a> Cluster<'a> {
         let tasks = self.yield_of(unit, &by.request.charge).min(goal.wanted);
         let price = self.price(unit, by.scope).per_task(tasks);
         match unit {
+            [victim] if self.tasks[*victim].outranks_unsuspendable => price,
             [victim] if self.is_suspended_for(by, &self.tasks[*victim]) => price.of_suspension(),
             _ => price,
         }

@@ -11,7 +11,7 @@ use mete_model::quota::Kind;
 use mete_model::{ClassPath, Resources, Shape};
 
 use super::{ClaimView, View};
-use crate::gpu_room::{is_gpu, scale, wanted_gpus};
+use crate::gpu_room::{scale, wanted_gpus};
 
 /// Each model also counts one in this many of all such requests. A rare model may not have been
 /// named yet, and would otherwise be the first to fill up.
@@ -67,7 +67,7 @@ impl Scarcity<'_> {
 }
 
 fn accepts(shape: &Shape, class: &ClassPath) -> bool {
-    is_gpu(class) && shape.devices.iter().any(|it| class.is_within(&it.class))
+    class.is_gpu() && shape.devices.iter().any(|it| class.is_within(&it.class))
 }
 
 impl View {
@@ -118,7 +118,7 @@ impl View {
         self.groups
             .keys()
             .flatten()
-            .filter(|it| is_gpu(it))
+            .filter(|it| it.is_gpu())
             .collect()
     }
 

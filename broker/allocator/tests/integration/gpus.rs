@@ -6,7 +6,7 @@ use mete_allocator::{Change, ClaimView, Direct, DirectRequest, View, Withheld};
 use mete_model::quota::{Band, Charge};
 use mete_model::{ClaimTerms, DeviceShare, DeviceWant, Resources, RolePath};
 
-use crate::support::{claim_view, cpu, cpu_shape, framework_in, full_round, gang_of, idle_agent};
+use crate::support::{claim_view, cpu, cpu_shape, framework_in, full_round, idle_agent};
 
 fn role() -> RolePath {
     RolePath::new("a").expect("a role")

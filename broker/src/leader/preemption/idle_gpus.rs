@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_allocator::gpu_room::{is_gpu, wanted_gpus};
+use mete_allocator::gpu_room::wanted_gpus;
 use mete_model::{ClaimId, DeviceShare, FrameworkId, RunId, Span, Timestamp};
 use mete_state::{ClaimRecord, Command, Run, State, TicketPhase};
 
@@ -20,7 +20,7 @@ pub(crate) struct IdleGpus {
 }
 
 fn gpus(run: &Run) -> impl Iterator<Item = &DeviceShare> {
-    run.resources.devices.iter().filter(|it| is_gpu(&it.class))
+    run.resources.devices.iter().filter(|it| it.class.is_gpu())
 }
 
 fn claim_of(run: &Run) -> Option<ClaimKey> {

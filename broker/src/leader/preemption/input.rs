@@ -225,6 +225,7 @@ impl<'a> Input<'a> {
             has_idle_gpus: self.preemption.idle_gpus.is_overdue(run),
             is_pod: state.is_pod(&run.spec),
             suspends: state.may_suspend(run),
+            is_suspended: run.lent().is_some(),
         }
     }
 

@@ -549,7 +549,7 @@ fn removable(
         ));
     }
     // A framework that left the role, or was torn down, may still have runs in it.
-    if state.ledger.is_charged(path) {
+    if state.ledger.is_charged(path) || state.all_suspended().any(|it| it.0.role == *path) {
         return Err(Rejection::new(
             Code::InUse,
             format!("role '{path}' still has runs that have not ended; wait for them to end"),

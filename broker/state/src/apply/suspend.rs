@@ -42,8 +42,10 @@ impl State {
 
     fn can_release_devices(&self, run: &Run) -> bool {
         let takes_gpus = |it: &Agent| !it.inventory.labels.contains_key(NO_GPU_SUSPENSION);
-        let mut devices = run.resources.devices.iter();
-        devices.all(|it| it.class.is_gpu() && self.agent(run.agent).is_some_and(takes_gpus))
+        let devices = &run.resources.devices;
+        devices.is_empty()
+            || devices.iter().all(|it| it.class.is_gpu())
+                && self.agent(run.agent).is_some_and(takes_gpus)
     }
 }
 

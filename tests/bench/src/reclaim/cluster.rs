@@ -222,6 +222,7 @@ impl Source for Input<'_> {
                 has_idle_gpus: false,
                 is_pod: false,
                 suspends: false,
+                is_suspended: false,
             }));
         }
         Some(work)
