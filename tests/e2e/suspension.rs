@@ -155,3 +155,16 @@ fn suspended_job_can_be_cancelled() {
     site.wait_for_job(&job, "state", "CANCELLED");
     assert_eq!(site.json(&["task", "show", &job]).one()["exit_signal"], 15);
 }
+
+#[test]
+fn job_of_an_attached_client_is_ended() {
+    let mut site = Site::with_master();
+    site.start_agent("n1", &["--share", "1,512MiB"]);
+    lend_to_batch(&mut site, "cpu=1");
+    std::thread::scope(|scope| {
+        let run = scope.spawn(|| site.sh("run --cpus=1", "touch progress; sleep 1000"));
+        wait_for_file(&site.path("work/progress"));
+        start_owner(&site, 0, "64MiB");
+        run.join().expect("an answer").stderr_has("was preempted");
+    });
+}

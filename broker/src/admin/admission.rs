@@ -78,7 +78,7 @@ fn above_limit(state: &State, claim: &Claim) -> Option<String> {
     })
 }
 
-/// Some of the claim's tasks would be borrowed now, in a kind that an owner could ask back.
+/// Some of the claim's tasks would be borrowed now.
 fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> {
     let (role, task) = (&claim.role, Charge::of_shape(&claim.shape));
     if state.roles().all(|it| it.quota.guarantee.is_empty()) {
@@ -110,7 +110,9 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
     if path().any(has_nodes) && targets.owns(role, &together) {
         return None;
     }
-    let kind = targets.guaranteed.iter().find(|kind| task.get(kind) > 0)?;
+    // An owner of one kind also preempts for the others that its task needs.
+    let guaranteed = targets.guaranteed.iter().find(|kind| task.get(kind) > 0);
+    let kind = guaranteed.or_else(|| Some(task.iter().next()?.0))?;
     // The claim may have started already, and it would take the marks of its role's lower bands.
     let mut covered = leader.marks().covered().clone();
     for run in state
@@ -139,11 +141,12 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
         .max()
         .map(|it| (it.1, it.0))?;
     let amount = |tasks: u32| kind.amount(task.get(kind).saturating_mul(tasks.into()));
-    let is_owner = |it: &Role| {
-        let mut kinds = it.quota.guarantee.keys();
-        kinds.any(|it| task.get(it) > 0) || !state.nodes_of(it).is_empty()
-    };
-    let notice = notice(state, role, is_owner).unwrap_or_default();
+    let preempts = |it: &Role| owns(state, it) || it.quota.reclaim == ReclaimPolicy::Fair;
+    let shortest = notice(state, role, preempts);
+    if guaranteed.is_none() && shortest.is_none() {
+        return None;
+    }
+    let notice = shortest.unwrap_or_default();
     if owned < min && claim.terms.is_gang() {
         Some(format!(
             "the gang needs {}, but role '{role}' has {} of its guarantee left: it will be \
@@ -168,9 +171,7 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
              may preempt it{notice}; with at most {max} it would be owned"
         ))
     } else {
-        let may_preempt = |it: &Role| {
-            it.path.is_within(&owner) && (is_owner(it) || it.quota.reclaim == ReclaimPolicy::Fair)
-        };
+        let may_preempt = |it: &Role| it.path.is_within(&owner) && preempts(it);
         let notice = self::notice(state, role, may_preempt).filter(|_| left(role) < claim.count)?;
         Some(format!(
             "only the guarantee of role '{owner}' covers it: another role within that may preempt it{notice}"
@@ -178,11 +179,14 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
     }
 }
 
+fn owns(state: &State, role: &Role) -> bool {
+    !role.quota.guarantee.is_empty() || !state.nodes_of(role).is_empty()
+}
+
 /// Another role preempts for its fair share, which can take a task that no guarantee covers.
 fn yields_to_fair_share(state: &State, claim: &Claim) -> Option<String> {
-    let mut path = state.roles_above(&claim.role);
-    let owns = path.any(|it| !it.quota.guarantee.is_empty() || !state.nodes_of(it).is_empty());
-    if owns || claim.terms.no_reclaim || !state.is_preemptible(&claim.role, &claim.terms) {
+    let has_owner = state.roles_above(&claim.role).any(|it| owns(state, it));
+    if has_owner || claim.terms.no_reclaim || !state.is_preemptible(&claim.role, &claim.terms) {
         return None;
     }
     let notice = notice(state, &claim.role, |it| {

@@ -164,7 +164,7 @@ pub async fn root(handle: &Handle) -> Result<wire::Role, ReadError> {
                 offered: Some(amounts(&offered)),
                 root: Some(write_root_quota(state.root_quota())),
                 numbers: rows(&kinds),
-                out_of_service: super::shortage::out_of_service(state.agents()).unwrap_or_default(),
+                shortage: super::shortage::of_cluster(state, targets).unwrap_or_default(),
                 ..wire::Role::default()
             }
         }))

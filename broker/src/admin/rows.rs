@@ -234,7 +234,7 @@ pub fn role(state: &State, role: &Role, sums: &RoleSums<'_>) -> wire::Role {
         owned_nodes,
         missing_nodes: state.missing_nodes(role),
         recent_usage: Vec::new(),
-        out_of_service: String::new(),
+        shortage: String::new(),
         tickets: sums.tickets.get(&role.path).cloned().unwrap_or_default(),
     }
 }

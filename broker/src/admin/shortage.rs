@@ -1,6 +1,8 @@
 //! Names the nodes that are out of service, for owners that find no room.
 
-use mete_state::{Agent, AgentCondition};
+use mete_allocator::Targets;
+use mete_model::quota::{Charge, Kind};
+use mete_state::{Agent, AgentCondition, State};
 
 /// Nodes named in one message.
 const MAX_NAMED: usize = 3;
@@ -28,4 +30,34 @@ pub(super) fn out_of_service<'a>(agents: impl Iterator<Item = &'a Agent>) -> Opt
         [only] => Some(format!("node {only} is out of service")),
         _ => Some(format!("nodes {} are out of service", names.join(", "))),
     }
+}
+
+/// Says which guarantees the nodes in service cannot all meet.
+pub(super) fn of_cluster(state: &State, targets: &Targets) -> Option<String> {
+    let nodes = out_of_service(state.agents())?;
+    let (mut left, mut promised) = (Charge::default(), Charge::default());
+    let ready = state
+        .agents()
+        .filter(|it| it.condition == AgentCondition::Ready);
+    for agent in ready.filter(|it| it.takes_new_work() && state.node_owner(it.id).is_none()) {
+        left.add(&Charge::of(&agent.inventory.total));
+    }
+    let top = targets
+        .roles
+        .iter()
+        .filter(|it| !it.0.as_str().contains('/'));
+    top.for_each(|(_, role)| promised.add(&role.guarantee));
+    let short = promised
+        .iter()
+        .filter(|(kind, amount)| !matches!(kind, Kind::Counted(_)) && left.get(kind) < *amount);
+    let short = short.map(|(kind, amount)| {
+        format!(
+            "{} for guarantees of {}",
+            kind.amount(left.get(kind)),
+            kind.amount(amount)
+        )
+    });
+    let short = Vec::from_iter(short).join(", and ");
+    (!short.is_empty())
+        .then(|| format!("{nodes}, which leaves {short}: owned tasks go on, and new ones may wait"))
 }

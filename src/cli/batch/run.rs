@@ -138,6 +138,7 @@ fn attach_streams(spec: &mut JobSpec) -> bool {
     if has_output && !spec.terminal {
         spec.environment.insert(ATTACHED.to_owned(), "1".to_owned());
     }
+    spec.ends.get_or_insert_default().no_suspend = has_output;
     let may_repeat = spec.ends.as_ref().is_some_and(|it| it.requeue)
         || mete_jobs::checkpoint::of(spec).is_some();
     if may_repeat || !(has_output || spec.stdin) {

@@ -33,38 +33,12 @@ pub fn tree(revision: u64, objects: Vec<Object>, resource: Option<&Counted>) -> 
         .filter_map(|it| Some((&it.path, it.quota.as_ref()?)));
     let suspect = quotas.flat_map(|(path, quota)| warnings::of_role(path, quota, known.as_ref()));
     let mut listing = table(revision, &roles, resource);
-    listing.warnings = unknown
-        .into_iter()
-        .chain(suspect)
-        .chain(shortage(&roles))
-        .collect();
+    let shortage = roles
+        .first()
+        .map(|it| it.shortage.clone())
+        .filter(|it| !it.is_empty());
+    listing.warnings = unknown.into_iter().chain(suspect).chain(shortage).collect();
     listing
-}
-
-/// Says which guarantees the nodes in service cannot all meet. The root is the first role.
-fn shortage(roles: &[Role]) -> Option<String> {
-    let (root, others) = roles.split_first()?;
-    let mut promised = BTreeMap::<Counted, u64>::new();
-    let top = others.iter().filter(|it| !it.path.contains('/'));
-    for (kind, numbers) in top.flat_map(|it| by_kind(it, None)) {
-        *promised.entry(kind).or_default() += numbers.guarantee;
-    }
-    let capacity = BTreeMap::from_iter(by_kind(root, None).map(|(kind, it)| (kind, it.limit)));
-    let short = promised.iter().filter_map(|(kind, promised)| {
-        let left = capacity.get(kind).copied().flatten().unwrap_or(0);
-        (left < *promised).then(|| {
-            format!(
-                "{} for guarantees of {}",
-                kind.amount(left),
-                kind.amount(*promised)
-            )
-        })
-    });
-    let short = Vec::from_iter(short).join(", and ");
-    (!root.out_of_service.is_empty() && !short.is_empty()).then(|| {
-        let nodes = &root.out_of_service;
-        format!("{nodes}, which leaves {short}: owned tasks go on, and new ones may wait")
-    })
 }
 
 fn table(revision: u64, roles: &[Role], resource: Option<&Counted>) -> Listing {
@@ -280,32 +254,6 @@ mod tests {
             revision: 1,
             object: Some(Content::Role(role)),
         }
-    }
-
-    #[test]
-    fn shortage_names_the_node() {
-        let with_cpus = |path, guarantee, limit| Role {
-            numbers: vec![RoleNumbers {
-                kind: "cpu".to_owned(),
-                guarantee,
-                limit,
-                ..RoleNumbers::default()
-            }],
-            ..role(path)
-        };
-        let mut roles = [
-            (ROOT, 0, Some(2000)),
-            ("a", 2000, None),
-            ("a/x", 2000, None),
-            ("b", 1000, None),
-        ]
-        .map(|(path, guarantee, limit)| with_cpus(path, guarantee, limit));
-        assert_eq!(shortage(&roles), None, "overcommitted, with all nodes");
-        roles[0].out_of_service = "node n2 (drained) is out of service".to_owned();
-        let warning = shortage(&roles).expect("a warning");
-        let expected = "n2 (drained) is out of service, which leaves 2 cpu for guarantees of 3 cpu";
-        assert!(warning.contains(expected), "{warning}");
-        assert_eq!(shortage(&roles[..3]), None);
     }
 
     fn lines(roles: Vec<Role>, resource: Option<&Counted>) -> Vec<String> {

@@ -39,6 +39,7 @@ fn follow_advice(site: &Site, job: &str) -> String {
 #[test]
 fn reported_from_forecast_to_end() {
     let site = cluster();
+    mete(&site, "policy set cluster suspend=false");
     let loan = "submit --role a --name loan --gang 2 --cpus 4 --band spill -- sleep 9999";
     let warning = "it will be borrowed, and can be preempted whole";
     assert!(mete(&site, &format!("--dry-run {loan}")).contains(warning));
@@ -156,4 +157,38 @@ fn band_above_maximum_is_refused() {
     });
     mete(&site, "batch release urgent-1");
     shows(&site, "batch show urgent-1", "RUNNING");
+}
+
+#[test]
+fn suspended_borrowers_without_memory_stay_borrowed() {
+    let site = cluster();
+    mete(&site, "quota set a --guarantee cpu=0");
+    mete(&site, "quota set b --guarantee cpu=8 --grace 1s");
+    for name in ["one", "two"] {
+        mete(
+            &site,
+            &format!("submit --role a --name {name} --cpus 4 -- sleep 9999"),
+        );
+    }
+    site.wait_for_job("two-2", "running", 1);
+    mete(
+        &site,
+        "submit --role b --name own --array 0-1 --cpus 4 -- sleep 9999",
+    );
+    site.wait_for_job("own-3", "owned", 2);
+    assert_eq!(site.job("one-1")["suspended"], 1);
+    assert_eq!(site.job("one-1")["borrowed"], 1);
+    mete(&site, "cancel two-2");
+    site.wait_for_job("two-2", "state", "CANCELLED");
+    mete(&site, "cancel own-3 --yes");
+    site.wait_for_job("one-1", "suspended", 0);
+}
+
+#[test]
+fn tree_names_a_shortage() {
+    let site = cluster();
+    let node = site.json(&["node", "list"]).texts("name")[0].to_owned();
+    mete(&site, &format!("node deactivate {node}"));
+    let text = format!("node {node} (deactivated) is out of service, which leaves");
+    shows(&site, "quota tree", &text);
 }

@@ -32,7 +32,7 @@ pub(super) async fn run(
     let node = agent.map_or_else(|| run.agent.to_string(), |agent| agent.node_name.clone());
     let name = framework_name(&state, framework);
     let age = now.since(run.launched).rough();
-    let title = format!("{name}/{id}  {}  {age}  on {node}", run.phase);
+    let title = format!("{name}/{id}  {}  {age}  on {node}", run.shown_phase());
     let mut reasons = vec![if run.phase.is_terminal() {
         ended(&state, caller, run)
     } else {

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use mete_proto::batch::v1::JobSpec;
-use mete_proto::exec::ATTACHED;
 use mete_sdk::model::policy::{JobRules, Key, Rules};
 
 use super::resources;
@@ -44,7 +43,6 @@ fn must_keep_running(spec: &JobSpec) -> bool {
     let is_interactive_slurm = spec.slurm.is_some() && spec.script.is_empty();
     spec.terminal
         || spec.stdin
-        || spec.environment.contains_key(ATTACHED)
         || is_interactive_slurm
         // Ports are among the counted resources.
         || spec.shape.iter().chain(extra).any(|it| !it.counted.is_empty())

@@ -64,11 +64,14 @@ fn attended_jobs_are_suspended_only_by_choice() {
         spec.shape.get_or_insert_default().counted.push(amount);
         spec
     };
-    let attached = [(mete_proto::exec::ATTACHED.to_owned(), "1".to_owned())];
+    let attached = wire::Ends {
+        no_suspend: true,
+        ..wire::Ends::default()
+    };
     let attended = [
         job!("", terminal: true),
         job!("", stdin: true),
-        job!("", environment: attached.into()),
+        job!("", ends: Some(attached)),
         with_counted("count/matlab"),
         with_counted("ports"),
         sbatch!(""),
