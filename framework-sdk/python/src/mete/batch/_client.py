@@ -8,13 +8,14 @@ import re
 import time
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Self, Unpack
 
 from google.protobuf.message import Message
 
 from mete._connection import Connection
 from mete._discovery import export_all
-from mete._errors import error, invalid
+from mete._errors import MeteError, error, invalid
 from mete._policy import require_in_policy
 from mete._units import Duration, enum_value, milliseconds, strings
 from mete.admin._client import not_named
@@ -85,12 +86,10 @@ class Batch:
         submit hook become warnings, and their refusals raise `PolicyError`.
         """
         spec = job_spec(command, self._with_environment(options), secure=self._connection.secure)
-        # A loop that submits equal requests waits for the advice only once.
-        request = (spec.role, spec.shape.SerializeToString(deterministic=True))
-        if request not in self._advised or spec.gang or spec.band or spec.partition or spec.qos or spec.reservation:
+        is_checked = spec.gang or spec.band or spec.partition or spec.qos or spec.reservation
+        if is_checked:
             warn(self._check_quota(spec))
-            self._advised.add(request)
-        job = self._submit(spec, key)
+        job = self._submit(spec, key, advises=not is_checked)
         if key and (earlier := list(job._get().spec.command)) != list(spec.command):
             raise error("CONFLICT", f"key {key!r} belongs to job {job}, which has another command: {earlier}")
         return job
@@ -110,10 +109,18 @@ class Batch:
             log.warning("the job does not get %s; pass export_all=True, or set METE_EXPORT_ALL to true or false", shown)
         return {**options, "export_all": self._export_all}
 
-    def _submit(self, spec: pb.JobSpec, key: str | None = None) -> Job:
+    def _submit(self, spec: pb.JobSpec, key: str | None = None, *, advises: bool = False) -> Job:
         request = pb.SubmitRequest(spec=spec, key=key or str(uuid.uuid4()))
         response = self.call(request, pb.SubmitResponse)
         warn(response.notes)
+        # A loop that submits equal requests waits for the advice only once.
+        wanted = (spec.role, spec.shape.SerializeToString(deterministic=True))
+        if advises and response.HasField("claim") and wanted not in self._advised:
+            self._advised.add(wanted)
+            # The job exists, so missing advice must not fail the call.
+            with suppress(MeteError):
+                check = explain_pb2.CheckClaimRequest(claim=response.claim)
+                warn(self._connection.call(check, explain_pb2.CheckClaimResponse).warnings)
         return Job(response.job, self._service)
 
     def _check_quota(self, spec: pb.JobSpec) -> Sequence[str]:
