@@ -148,8 +148,10 @@ impl Cluster<'_> {
                 .extend((!role.guarantee.is_zero()).then_some(row));
         }
         for (index, task) in self.tasks.iter().enumerate().filter(|it| it.1.stays()) {
-            // The little that it keeps might fit a guarantee that the whole task does not.
-            if task.tenure == Tenure::Counted && task.running().is_some_and(|it| it.is_suspended) {
+            // A task that needs nothing is owned, but not one that has lent all that it needs.
+            let has_lent_all =
+                task.charge.is_zero() && task.running().is_some_and(|it| it.is_suspended);
+            if has_lent_all && task.tenure == Tenure::Counted {
                 continue;
             }
             let top = top(task.role);
