@@ -23,6 +23,7 @@ max_time = "2s"
 default_memory = "200MiB"
 
 [partitions.spare]
+suspend = false
 nodes = "n1"
 band = "spill"
 requeue = false

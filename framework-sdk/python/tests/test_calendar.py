@@ -47,9 +47,11 @@ def test_booking_survives_failover(cluster):
     late = started(holder) - Admin().calendar()[0].start_ms / 1000
     print(f"the holder started {late:.1f} s into its booking")
     assert late >= 0
-    assert (holder.status().role, borrower.state()) == ("ml", "pending")
+    assert holder.status().role == "ml"
+    wait_until(lambda: borrower.status().suspended == 1, "the borrower to be suspended")
     holder.cancel()
-    started(borrower)
+    wait_until(lambda: borrower.status().suspended == 0, "the borrower to resume")
+    assert borrower.state() == "running"
 
 
 def test_jobs_run_up_to_maintenance(cluster):
