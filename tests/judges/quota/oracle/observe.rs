@@ -37,7 +37,7 @@ pub(super) struct Observation {
     pub(super) staying: Vec<Task>,
     /// Tasks that are being killed, and are in no ticket.
     pub(super) stopping: Vec<Task>,
-    /// Those of them on unreachable nodes. They are not assumed to run, and so use no guarantee.
+    /// Tasks that are being killed on unreachable nodes. They are not assumed to run, and so use no guarantee.
     pub(super) killed_unreachable: Vec<Task>,
     pub(super) notices: Vec<Notice>,
     /// By job: how many tasks wait.
@@ -134,13 +134,13 @@ impl Observation {
             match &run.kill {
                 Some(_) if named_by.is_none() || named_by != killed_by(run) => {
                     observed.stopping.extend(task(state, run));
-                    let is_ready = |it: &Agent| it.condition == AgentCondition::Ready;
-                    if !state.agent(run.agent).is_some_and(is_ready) {
-                        observed.killed_unreachable.extend(task(state, run));
-                    }
                 }
                 None if named_by.is_none() => observed.staying.extend(task(state, run)),
                 Some(_) | None => {}
+            }
+            let is_ready = |it: &Agent| it.condition == AgentCondition::Ready;
+            if run.kill.is_some() && !state.agent(run.agent).is_some_and(is_ready) {
+                observed.killed_unreachable.extend(task(state, run));
             }
         }
         observed.staying.sort_unstable();
