@@ -128,6 +128,26 @@ fn request_that_would_be_owned_is_named() {
 }
 
 #[test]
+fn owned_neighbours_count_against_a_request() {
+    let site = cluster();
+    site.cli("quota set batch --guarantee gpu=2").done();
+    site.cli("quota set other --guarantee gpu=5").done();
+    // Either job alone leaves the three sevenths that six GPUs keep. Both leave less than five keep.
+    let all = std::thread::available_parallelism().expect("a count").get();
+    let cpus = format!("{}.{}", all * 4 / 10, all * 4 % 10);
+    let submit = || site.cli(&format!("submit --gpus 1 --cpus {cpus} -- sleep 1000"));
+    let first = submit();
+    assert!(!first.stderr.contains("borrowed"), "{first}");
+    site.wait_for_job(&first.done(), "owned", 1);
+    let second = submit();
+    assert!(second.stderr.contains("it would be owned"), "{second}");
+    let second = second.done();
+    site.wait_for_job(&second, "borrowed", 1);
+    let why = site.cli(&format!("why {second}")).done();
+    assert!(why.contains("its node lets a task own at most"), "{why}");
+}
+
+#[test]
 fn invalid_gpu_requests_are_refused() {
     let site = cluster();
     let file = |name, text| format!("-f {}", write(&site, name, text));

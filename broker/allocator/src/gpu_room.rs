@@ -35,6 +35,12 @@ impl Room {
         })
     }
 
+    /// Whether `other` is at most as much in both amounts.
+    #[must_use]
+    pub fn holds(self, other: Self) -> bool {
+        other.cpu <= self.cpu && other.memory <= self.memory
+    }
+
     /// Whether both amounts are zero.
     #[must_use]
     pub fn is_zero(self) -> bool {
@@ -44,8 +50,7 @@ impl Room {
 
 /// What a node's owned tasks must leave for `gpus` thousandths of GPUs: `set` for each, or by default
 /// half of their part of the node.
-#[must_use]
-pub fn kept_from_owners(total: &Resources, set: Room, gpus: u64) -> Room {
+fn kept_from_owners(total: &Resources, set: Room, gpus: u64) -> Room {
     let kept = |all: u64, own: u64| {
         let part = scale(all, WHOLE.into(), gpus_in(total));
         let per_gpu = if set.is_zero() {
@@ -58,6 +63,37 @@ pub fn kept_from_owners(total: &Resources, set: Room, gpus: u64) -> Room {
     Room {
         cpu: kept(total.cpu.0, set.cpu),
         memory: kept(total.memory.0, set.memory),
+    }
+}
+
+/// The most that tasks with `gpus` thousandths of GPUs may own on a node, beside its `owned` tasks: what
+/// leaves enough for each GPU that none of them holds, and at least what was kept for their own.
+#[must_use]
+pub fn most_owned<'a>(
+    total: &Resources,
+    set: Room,
+    owned: impl Iterator<Item = &'a Resources> + Clone,
+    gpus: u64,
+) -> Room {
+    let held = owned.clone().map(gpus_in).fold(gpus, u64::saturating_add);
+    let (all, free_gpus) = (
+        Room::sum([total].into_iter()),
+        gpus_in(total).saturating_sub(held),
+    );
+    if free_gpus == 0 {
+        return all;
+    }
+    let (taken, [for_others, own]) = (
+        Room::sum(owned),
+        [free_gpus, gpus].map(|it| kept_from_owners(total, set, it)),
+    );
+    let most = |kind: fn(Room) -> u64| {
+        let left = kind(all).saturating_sub(kind(taken));
+        left.saturating_sub(kind(for_others)).max(kind(own))
+    };
+    Room {
+        cpu: most(|it| it.cpu),
+        memory: most(|it| it.memory),
     }
 }
 

@@ -1,16 +1,16 @@
 //! Compares a claim with its role's quota before it is declared.
 
-use mete_allocator::gpu_room::{gpus_in, kept_from_owners, wanted_gpus};
+use mete_allocator::gpu_room::{Room, gpus_in, wanted_gpus};
 use mete_allocator::unavailable::tasks_when_empty;
-use mete_allocator::{Targets, View, targets};
-use mete_model::quota::{Band, Charge, Kind, ReclaimPolicy};
+use mete_allocator::{View, targets};
+use mete_model::quota::{Band, Charge, ReclaimPolicy};
 use mete_model::{Claim, Code, RolePath};
 use mete_proto::convert::{At, read_claim, whole};
 use mete_proto::explain::v1 as wire;
 use mete_state::limits::EVICTION_GRACE;
-use mete_state::{Role, State};
+use mete_state::{Agent, Role, State};
 
-use super::{ReadError, list};
+use super::{ReadError, headroom, list};
 use crate::handle::Handle;
 use crate::leader::LeaderTerm;
 
@@ -165,7 +165,7 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
              will be borrowed, and an owner may preempt them{notice}",
             claim.count
         ))
-    } else if let Some(max) = crowds_gpus(leader.view(), &targets, state, claim) {
+    } else if let Some(max) = crowds_gpus(leader.view(), state, claim) {
         Some(format!(
             "it would leave too little beside other roles' GPUs: it will be borrowed, and an owner \
              may preempt it{notice}; with at most {max} it would be owned"
@@ -213,32 +213,31 @@ fn notice(state: &State, role: &RolePath, may_preempt: impl Fn(&Role) -> bool) -
 }
 
 /// The largest request that would be owned, if a task takes too much beside other roles' GPUs on every
-/// node that could run it.
-fn crowds_gpus(view: &View, targets: &Targets, state: &State, claim: &Claim) -> Option<String> {
-    let (gpu, shape) = (Kind::Device("gpu".parse().ok()?), &claim.shape);
-    let is_outside = |path: &RolePath| !claim.role.is_within(path) && !path.is_within(&claim.role);
-    (targets.roles.iter()).find(|(path, it)| it.guarantee.get(&gpu) > 0 && is_outside(path))?;
-    let fitting = view
-        .agents()
-        .filter(|it| tasks_when_empty(view, shape, &claim.terms, it.0) > 0);
-    let allowed = fitting.map(|(id, agent)| {
-        let others = gpus_in(&agent.total).saturating_sub(wanted_gpus(shape));
-        let others = state.node_owner(id).map_or(others, |_| 0);
-        let kept = kept_from_owners(&agent.total, view.placement().keep_per_gpu, others);
-        (
-            agent.total.cpu.0.saturating_sub(kept.cpu),
-            agent.total.memory.0.saturating_sub(kept.memory),
-        )
-    });
-    let allowed = Vec::from_iter(allowed);
-    let is_owned = |it: &(u64, u64)| shape.cpu_in_all().0 <= it.0 && shape.memory.0 <= it.1;
-    let (cpu, memory) = allowed
-        .iter()
-        .max()
-        .filter(|_| !allowed.iter().any(is_owned))?;
-    Some(format!(
-        "{} and {}",
-        Kind::Cpu.amount(*cpu),
-        Kind::Memory.amount(*memory)
-    ))
+/// node that could run it. The nodes' owned tasks count where it fits beside them; otherwise it waits for
+/// them to end.
+fn crowds_gpus(view: &View, state: &State, claim: &Claim) -> Option<String> {
+    if !headroom::others_own_gpus(state, &claim.role) {
+        return None;
+    }
+    let (shape, gpus) = (&claim.shape, wanted_gpus(&claim.shape));
+    let need = Room {
+        cpu: shape.cpu_in_all().0,
+        memory: shape.memory.0,
+    };
+    let fits = |it: &&Agent| tasks_when_empty(view, shape, &claim.terms, it.id) > 0;
+    let beside_owned = |agent: &Agent| {
+        let mut owned = headroom::owned_on(state, agent);
+        owned.retain(|it| it.claim.as_ref() != Some(&claim.id));
+        let mut left = agent.inventory.total.clone();
+        owned.iter().for_each(|it| _ = left.subtract(&it.resources));
+        (Room::sum([&left].into_iter()).holds(need) && gpus <= gpus_in(&left))
+            .then(|| headroom::room_to_own(state, agent, &owned, gpus))
+    };
+    let mut allowed = Vec::from_iter(state.agents().filter(fits).filter_map(beside_owned));
+    if allowed.is_empty() {
+        let when_empty = |agent| headroom::room_to_own(state, agent, &[], gpus);
+        allowed.extend(state.agents().filter(fits).map(when_empty));
+    }
+    let most = allowed.iter().max_by_key(|it| (it.cpu, it.memory))?;
+    (!allowed.iter().any(|it| it.holds(need))).then(|| headroom::describe(*most))
 }

@@ -18,6 +18,7 @@ pub mod filter;
 pub mod find;
 mod freshness;
 pub(crate) mod gpus;
+mod headroom;
 pub mod leader_state;
 pub mod list;
 mod numbers;

@@ -7,7 +7,7 @@ use mete_model::quota::{Charge, Kind};
 
 use super::cluster::{Cluster, Task, Tenure};
 use super::ledger::ROOT;
-use crate::gpu_room::{Room, gpus_in, kept_from_owners};
+use crate::gpu_room::{Room, gpus_in, most_owned};
 use crate::quota::ownership::{is_gpu, parent_class};
 
 impl<'a> Cluster<'a> {
@@ -37,13 +37,11 @@ impl<'a> Cluster<'a> {
             })
     }
 
-    /// Whether the owned tasks of a node leave enough for each GPU that none of them holds. Tasks that
-    /// take no more than was kept for their own GPUs always may.
+    /// Whether the owned tasks of a node leave enough for each GPU that none of them holds.
     fn leaves_room(&self, role: usize, node: usize, new: &[&Task<'a>]) -> bool {
         let Some(total) = self.view.agent(self.nodes[node].agent).map(|it| &it.total) else {
             return true;
         };
-        let gpus = gpus_in(total);
         // The marks of the last plan count too, since roles are marked one after another.
         let is_owned = |task: &&Task<'a>| {
             let previous = task.running().and_then(|it| self.ledger.row(it.mark?));
@@ -53,22 +51,11 @@ impl<'a> Cluster<'a> {
                 && new.iter().all(|it| !std::ptr::eq(*it, *task))
         };
         let others = self.nodes[node].tasks.iter().map(|it| &self.tasks[*it]);
-        let others = others
-            .filter(|_| gpus > 0)
-            .filter(is_owned)
-            .map(|it| &*it.resources);
+        let others = others.filter(is_owned).map(|it| &*it.resources);
         let new = new.iter().map(|it| &*it.resources);
-        let all = others.chain(new.clone());
-        let free_gpus = gpus.saturating_sub(all.clone().map(gpus_in).sum());
-        let own_gpus = new.clone().map(gpus_in).sum();
-        let kept = |gpus| kept_from_owners(total, self.view.placement().keep_per_gpu, gpus);
-        let (taken, own) = (Room::sum(all), Room::sum(new));
-        let kinds: [fn(Room) -> u64; 2] = [|it| it.cpu, |it| it.memory];
-        free_gpus == 0
-            || kinds.into_iter().all(|kind| {
-                let needed = kind(taken).saturating_add(kind(kept(free_gpus)));
-                kind(own) <= kind(kept(own_gpus)) || needed <= kind(Room::sum([total].into_iter()))
-            })
+        let set = self.view.placement().keep_per_gpu;
+        gpus_in(total) == 0
+            || most_owned(total, set, others, new.clone().map(gpus_in).sum()).holds(Room::sum(new))
     }
 
     /// Whether enough of each GPU model is left for the guarantees that name it.

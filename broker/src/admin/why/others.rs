@@ -14,7 +14,7 @@ use super::{
     reason, response,
 };
 use crate::admin::rows::{self, condition, framework_name};
-use crate::admin::{Feed, ReadError, leader_state};
+use crate::admin::{Feed, ReadError, leader_state, shortage};
 use crate::handle::Handle;
 use crate::leader::LeaderTerm;
 use crate::leader::numbers::ByRole;
@@ -241,9 +241,10 @@ pub(super) async fn role(
     let numbers = handle.read(|master| {
         let leader = master.leader()?;
         let numbers = |state: &State| quota::numbers(state, leader, Code::QuotaLimit);
-        Some(master.read_state(numbers))
+        let shortage = |state: &State| shortage::of_cluster(state, &leader.published().targets);
+        Some((master.read_state(numbers), master.read_state(shortage)))
     });
-    let numbers = numbers.await?.unwrap_or_default();
+    let (numbers, shortage) = numbers.await?.unwrap_or_default();
     let now = present(handle).await?;
     let state = handle.state();
     let Some(known) = state.role(&path) else {
@@ -261,6 +262,7 @@ pub(super) async fn role(
         );
         reasons.push(reason(Code::NotDecided.as_str(), "offer", text));
     }
+    reasons.extend(shortage.map(|it| reason("OK", "quota", it)));
     reasons.extend(quota::of_role(&path, &numbers));
     reasons.extend(lent_to(&state, &path, &numbers));
     let weight = mete_model::MilliCpu(u64::from(known.quota.weight_milli));

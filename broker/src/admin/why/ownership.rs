@@ -10,6 +10,7 @@ use mete_proto::framework::v1::RunOwnership;
 use mete_state::{Run, State};
 
 use super::reason;
+use crate::admin::headroom;
 
 /// The runs in one report. The next one continues it.
 const MAX_RUNS: usize = 1024;
@@ -21,6 +22,8 @@ pub(super) struct Tally {
     borrowed: u64,
     /// The site policy forbids preempting the borrowed ones.
     is_exempt: bool,
+    /// What the first borrowed one could own on its node, if it has more.
+    room_to_own: Option<String>,
     /// The role that covers the first owned one.
     first: Option<Ownership>,
     /// That is an ancestor of the task's role.
@@ -38,6 +41,9 @@ impl Tally {
                 }
             }
             Some(_) => {
+                if self.borrowed == 0 {
+                    self.room_to_own = headroom::exceeded_by(state, run);
+                }
                 self.borrowed = self.borrowed.saturating_add(1);
                 self.is_exempt = !state.is_preemptible(&run.role, &run.terms);
             }
@@ -48,7 +54,7 @@ impl Tally {
     /// What the marks mean for the user, if there are any.
     pub(super) fn reason(&self) -> Option<wire::Reason> {
         let owner = self.first.as_ref().and_then(|it| it.owner.as_ref());
-        let text = match (owner, self.borrowed) {
+        let mut text = match (owner, self.borrowed) {
             (None, 0) => return None,
             (None, _) if self.is_exempt => {
                 "borrowed, but the site policy forbids preempting it".to_owned()
@@ -64,6 +70,9 @@ impl Tally {
                 self.owned
             ),
         };
+        if let Some(max) = &self.room_to_own {
+            text += &format!("; beside other roles' GPUs, its node lets a task own at most {max}");
+        }
         Some(reason("OK", "quota", text))
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use mete_model::quota::Cause;
 use mete_model::{ClaimId, Code, FrameworkId, Span, Timestamp};
 use mete_proto::explain::v1 as wire;
 use mete_state::{Run, State, Ticket, TicketPhase, Victim};
@@ -58,20 +57,7 @@ fn when(left: Span) -> String {
     }
 }
 
-fn finding(state: &State, ticket: &Ticket, mut detail: String) -> Finding {
-    let is_owned = |run: &Run| {
-        let owner = run.ownership.as_ref().and_then(|it| it.owner.as_ref());
-        owner
-            .zip(ticket.role.as_ref())
-            .is_some_and(|(owner, role)| !role.is_within(owner))
-    };
-    let mut runs = ticket
-        .live()
-        .filter_map(|(_, victim)| run_of(state, victim));
-    if matches!(ticket.cause, Cause::R1 | Cause::R1L) && runs.any(is_owned) {
-        detail +=
-            "; no borrowed tasks make room, so it takes owned ones of a role that borrows (swap)";
-    }
+fn finding(ticket: &Ticket, detail: String) -> Finding {
     let mut reason = reason(Code::Reclaiming.as_str(), "quota", detail);
     reason.since_ms = ticket.opened.0;
     let show = format!("mete ticket show {}", ticket.id);
@@ -96,7 +82,7 @@ pub(super) fn in_progress<'a>(
             tasks(ticket.slots()),
             crate::preemption_text::rule(ticket),
         );
-        finding(state, ticket, detail)
+        finding(ticket, detail)
     });
     findings.collect()
 }
@@ -161,7 +147,7 @@ pub(super) fn notices(
                 when(ticket.deadline.since(now)),
                 preemption_text::ticket(ticket)
             );
-            finding(state, ticket, detail)
+            finding(ticket, detail)
         })
     });
     findings.take(MAX_TICKETS).collect()

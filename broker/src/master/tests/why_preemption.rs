@@ -300,4 +300,9 @@ async fn owner_in_a_shortage_learns_of_the_node() {
     assert!(reason.starts_with(expected), "{reason}");
     assert!(!helps.concat().contains("quota"), "{helps:?}");
     assert_eq!(cluster.world.read(|it| it.open_tickets().count()), 0);
+    let role = explain_object(&mut cluster.world, Subject::Role, "b").await;
+    let expected =
+        "node n2 (deactivated) is out of service, which leaves 4 cpu for guarantees of 8";
+    let mut details = role.reasons.iter().map(|it| &it.detail);
+    assert!(details.any(|it| it.starts_with(expected)), "{role:?}");
 }
