@@ -95,9 +95,14 @@ fn computation_survives_three_suspensions() {
         let site = &trio.site;
         site.wait_for_job(&job, "suspended", 1);
         site.wait_for_reason(&job, "SUSPENDED");
-        for line in ["ps", "task list --state=suspended", "slurm squeue -O state"] {
+        for line in [
+            "ps --state=suspended",
+            "task list --state=suspended",
+            "slurm squeue -O state",
+        ] {
             assert!(site.cli(line).done().contains("SUSPENDED"), "{line}");
         }
+        assert_eq!(site.json(&["ps", "--state=suspended"]).one()["job"], *job);
         let status = site.json(&["status"]);
         let tasks = &status.one()["tasks"];
         assert!(tasks["suspended"] == 1 && tasks["running"] == 1, "{tasks}");

@@ -55,9 +55,10 @@ def test_quota_follows_a_loan_and_its_return(show):
         expect(page.locator(".tile", has_text="Tasks")).to_contain_text("2 suspended")
         expect(page.locator("#reason-SUSPENDED")).to_contain_text("2")
         victim = next(it for it in cluster.json("task", "list", "--state=suspended"))
-        for view in [f"node?name={victim['node']}", "framework?name=batch", "jobs"]:
+        for view in [f"node?name={victim['node']}", "framework?name=batch", "jobs?state=suspended"]:
             page.goto(view)
             expect(page.locator("#view")).to_contain_text("suspended")
+        expect(page.locator("#view")).to_contain_text("Suspended 1")
 
 
 def test_heat_map_shows_where_a_task_fits(show):

@@ -19,6 +19,9 @@ use mete_proto::batch::v1::{JobRow, JobState};
 const MAX_NODES_WIDTH: usize = 32;
 const MAX_NAME_WIDTH: usize = 40;
 
+/// Selects a part of the running jobs.
+const SUSPENDED: &str = "suspended";
+
 /// `list`.
 #[derive(Clone, Debug, Default, Args)]
 #[command(after_help = "Example:\n  mete batch list --all --state pending,running")]
@@ -41,8 +44,10 @@ impl List {
     /// The jobs in the queue that the flags select.
     pub(super) async fn selection(self, client: &Client) -> Outcome<Selection> {
         let states = self.states.iter().map(|word| state(word));
+        let has = |name: &str| self.states.iter().any(|it| it.eq_ignore_ascii_case(name));
         Ok(Selection {
             states: states.collect::<Outcome<_>>()?,
+            is_suspended: has(SUSPENDED) && !has("running"),
             user: match self.user {
                 _ if self.all => String::new(),
                 Some(user) => user,
@@ -184,11 +189,12 @@ fn add_holds(waits: &mut Waits, jobs: &[JobRow]) {
 
 fn state(word: &str) -> Outcome<JobState> {
     let states = || ACTIVE_STATES.into_iter().chain(ENDED_STATES);
-    let names: Vec<String> = states().map(|it| state_name(it).to_lowercase()).collect();
+    let names = states().map(|it| state_name(it).to_lowercase());
+    let names = Vec::from_iter(names.chain([SUSPENDED.to_owned()]));
     let wanted = word.to_lowercase().replace('-', "_");
     if let Some((_, state)) = names
         .iter()
-        .zip(states())
+        .zip(states().chain([JobState::Running]))
         .find(|(name, _)| **name == wanted)
     {
         return Ok(state);

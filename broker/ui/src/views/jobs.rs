@@ -48,13 +48,19 @@ type Group = (
     &'static [JobState],
 );
 
-const GROUPS: [Group; 5] = [
+const GROUPS: [Group; 6] = [
     ("", "All", |_| true, &[]),
     ("waiting", "Waiting", is_waiting, &ACTIVE_STATES),
     (
         "running",
         "Running",
-        |it| it.state() == JobState::Running,
+        |it| it.state() == JobState::Running && (it.suspended == 0 || it.running > it.suspended),
+        &[JobState::Running],
+    ),
+    (
+        "suspended",
+        "Suspended",
+        |it| it.suspended > 0,
         &[JobState::Running],
     ),
     ("finished", "Finished", |it| it.ended_ms != 0, &ENDED_STATES),
@@ -120,7 +126,7 @@ fn matching<'a>(query: &Query, part: &'a Part, named: Option<&'a JobRow>) -> Vec
     let (listed, waits) = &**part;
     let is_named = |job: &JobRow| named.is_some_and(|it| it.job == job.job);
     let fields = |job: &JobRow| {
-        let (reason, state) = (reason(job, waits).0, jobs::state_name(job.state()));
+        let (reason, state) = (reason(job, waits).0, jobs::shown_state(job));
         let command = job.command.join(" ");
         [
             &*job.job,
@@ -160,7 +166,12 @@ fn other_parts(query: &Query, older: Option<u64>, is_newest: bool) -> Markup {
 /// With `is_own`, it has only the user's jobs, and no way to show others.
 pub(super) async fn render(reader: &Reader<'_>, query: &Query, is_own: bool) -> Loaded<Markup> {
     let state = query.get("state");
-    let unknown = || CliError::flag("state", "expected waiting, running, finished or failed");
+    let unknown = || {
+        CliError::flag(
+            "state",
+            "expected waiting, running, suspended, finished or failed",
+        )
+    };
     let group = GROUPS.iter().find(|it| it.0 == state).ok_or_else(unknown)?;
     if !reader.has_batch().await? {
         return Ok(empty(

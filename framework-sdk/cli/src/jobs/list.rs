@@ -35,6 +35,8 @@ pub struct Selection {
     pub user: String,
     /// Empty = all states.
     pub states: Vec<JobState>,
+    /// Of the running jobs, only those with a suspended element.
+    pub is_suspended: bool,
     /// A condition that the framework cannot apply.
     pub only: Option<fn(&JobRow) -> bool>,
     /// Also reads the history database.
@@ -144,8 +146,11 @@ where
     let mut page_token = token(first_late.into_iter().chain(selection.below).min());
     let (mut jobs, limit) = (Vec::new(), selection.limit.unwrap_or(usize::MAX));
     let period = selection.since_ms..selection.until_ms.unwrap_or(u64::MAX);
-    let is_selected =
-        |it: &JobRow| period.contains(&it.submitted_ms) && selection.only.is_none_or(|has| has(it));
+    let is_selected = |it: &JobRow| {
+        period.contains(&it.submitted_ms)
+            && selection.only.is_none_or(|has| has(it))
+            && (!selection.is_suspended || it.state() != JobState::Running || it.suspended > 0)
+    };
     loop {
         // One more than the limit shows whether any is left out.
         let wanted = (limit - jobs.len()).saturating_add(1);
