@@ -7,7 +7,7 @@ import mete
 from mete.admin import ServerWarning
 from mete.batch import Batch, JobFailedError
 from mete.batch.v1 import batch_pb2
-from mete.testing import wait_until
+from mete.testing import Cluster, wait_until
 
 
 @pytest.fixture
@@ -118,6 +118,14 @@ def test_key_of_another_command_is_refused(batch):
     job = batch.submit(["echo", "a"], key="taken", hold=True)
     with pytest.raises(mete.ConflictError, match=job.id):
         batch.submit(["echo", "b"], key="taken")
+
+
+@pytest.mark.filterwarnings("error::mete.admin.ServerWarning")
+def test_submit_logs_that_a_job_will_borrow(caplog):
+    with Cluster(batch=True) as cluster, Batch(cluster.address) as batch:
+        cluster.run("quota", "set", "owner", "--guarantee", "cpu=1")
+        job = batch.submit(["true"])
+    assert f"job {job}: role 'batch' has no guarantee left" in caplog.text
 
 
 def test_wait_reports_an_infeasible_job(batch, monkeypatch):

@@ -83,7 +83,7 @@ class Batch:
 
         A `key` that was used before returns the earlier job, or raises `ConflictError` if that has
         another command. The other arguments are not compared. Notes from the site's policy and its
-        submit hook become warnings, and their refusals raise `PolicyError`.
+        submit hook become warnings, and their refusals raise `PolicyError`. That the job will borrow is logged.
         """
         spec = job_spec(command, self._with_environment(options), secure=self._connection.secure)
         is_checked = spec.gang or spec.band or spec.partition or spec.qos or spec.reservation
@@ -120,7 +120,8 @@ class Batch:
             # The job exists, so missing advice must not fail the call.
             with suppress(MeteError):
                 check = explain_pb2.CheckClaimRequest(claim=response.claim)
-                warn(self._connection.call(check, explain_pb2.CheckClaimResponse).warnings)
+                for advice in self._connection.call(check, explain_pb2.CheckClaimResponse).warnings:
+                    log.warning("job %s: %s", response.job, advice)
         return Job(response.job, self._service)
 
     def _check_quota(self, spec: pb.JobSpec) -> Sequence[str]:
