@@ -4,6 +4,27 @@ use mete_state::timeline::Timeline;
 
 use super::*;
 
+fn holdback() -> mete_model::quota::Holdback {
+    let cpus = |amount| [(mete_model::quota::Kind::Cpu, amount)].into();
+    let framework = mete_model::FrameworkId(uuid::Uuid::from_u128(1));
+    mete_model::quota::Holdback {
+        role: "ml".parse().unwrap(),
+        cooldown: Span(5),
+        width: cpus(6),
+        claim: Some((framework, "c".parse().unwrap())),
+        need: cpus(7),
+        room: cpus(8),
+    }
+}
+
+pub(super) fn holdback_records() -> Vec<Part> {
+    let meta = Meta {
+        holdbacks: vec![holdback()],
+        ..Meta::default()
+    };
+    vec![Part::Meta(meta)]
+}
+
 pub(super) fn samples() -> [(&'static str, Stamped); 7] {
     let account = mete_state::accounting::Account::new("u1".into(), "ml".parse().unwrap());
     let at = Timestamp(9);
@@ -18,17 +39,8 @@ pub(super) fn samples() -> [(&'static str, Stamped); 7] {
         outage: true,
         actor: "ops".to_owned(),
     };
-    let cpus = |amount| [(mete_model::quota::Kind::Cpu, amount)].into();
-    let holdback = mete_model::quota::Holdback {
-        role: "ml".parse().unwrap(),
-        cooldown: Span(5),
-        width: cpus(6),
-        claim: Some((run.0, "c".parse().unwrap())),
-        need: cpus(7),
-        room: cpus(8),
-    };
     [
-        ("set-holdbacks", Command::SetHoldbacks(vec![holdback])),
+        ("set-holdbacks", Command::SetHoldbacks(vec![holdback()])),
         ("move-clock", step),
         ("mark-runs", Command::MarkRuns(marks.into())),
         (
@@ -74,5 +86,7 @@ fn clock_round_trips() {
     for (_, stamped) in samples() {
         assert_eq!(decode_command(&encode_command(&stamped)).unwrap(), stamped);
     }
-    assert_eq!(read(&written(&records())).unwrap(), records());
+    for records in [records(), holdback_records()] {
+        assert_eq!(read(&written(&records)).unwrap(), records);
+    }
 }

@@ -1034,6 +1034,8 @@ fn corpus_decodes_unchanged() {
         add("snapshot", "policy", &bytes, &dump_parts(&bytes));
         let bytes = written(&clock::records());
         add("snapshot", "clock", &bytes, &dump_parts(&bytes));
+        let bytes = written(&clock::holdback_records());
+        add("snapshot", "holdbacks", &bytes, &dump_parts(&bytes));
         let bytes = written(&sharing::records());
         add("snapshot", "sharing", &bytes, &dump_parts(&bytes));
     }
