@@ -24,9 +24,6 @@ pub(crate) const AGENTS: [&str; 3] = ["n1", "n2", "n3"];
 /// The frameworks, each on a machine of its own.
 pub(crate) const FRAMEWORKS: [&str; 3] = ["batch", "service", "moving"];
 
-/// The frameworks' roles.
-const ROLES: [&str; 2] = ["batch", "service"];
-
 /// Tasks of `service`, which must keep their processes throughout.
 pub(crate) const STABLE: usize = 3;
 
@@ -96,14 +93,6 @@ impl Cluster {
             trio.start_master(master);
         }
         trio.wait_for_leader();
-        for role in ROLES {
-            // While nodes are cut off, fair share could preempt the service on the others.
-            let set = ["quota", "set", role, "--reclaim", "guarantee"];
-            until("the new cluster to reach the feature level", || {
-                let answer = trio.site.mete(&set);
-                holds(answer.code == 0, || answer.to_string())
-            });
-        }
         for name in AGENTS {
             cluster.start_agent(name);
         }
