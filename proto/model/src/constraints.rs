@@ -11,10 +11,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::demand::Shape;
 use crate::device::{ClassPath, Device, DeviceShare, UNKNOWN_GPU, WHOLE};
 use crate::quantity::Bytes;
 use crate::resources::Resources;
+use crate::shape::Shape;
 use crate::text::{BadText, is_word};
 
 /// The label that every node has: its name.

@@ -19,12 +19,12 @@ use std::fmt;
 pub use self::rules::Rules;
 use crate::counters::Drawing;
 use crate::cpu_set::CpuSet;
-use crate::demand::{DeviceWant, Shape};
 use crate::device::{ClassPath, DeviceShare, WHOLE};
 use crate::ports::{PortSet, PortWant};
 use crate::quantity::{Bytes, MilliCpu};
 use crate::reason::Code;
 use crate::resources::Resources;
+use crate::shape::{DeviceWant, Shape};
 use crate::topology::{Level, Link, Local, Topology};
 
 /// Why a shape does not fit: the first thing that is short.

@@ -33,6 +33,7 @@ pub mod quantity;
 pub mod quota;
 pub mod reason;
 pub mod resources;
+mod shape;
 pub mod signal;
 pub mod size;
 pub mod task;
@@ -46,7 +47,7 @@ pub use container::{Container, ContainerGroup};
 pub use counters::Counters;
 pub use counts::{Amounts, Counts};
 pub use cpu_set::CpuSet;
-pub use demand::{Claim, Demand, DeviceWant, Shape};
+pub use demand::{Claim, Demand};
 pub use device::{ClassPath, Device, DeviceId, DeviceShare};
 pub use fit::{Miss, fit, fit_on};
 pub use ids::{
@@ -58,6 +59,7 @@ pub use ports::{PortSet, PortWant};
 pub use quantity::{Bytes, DeviceMilli, MilliCpu};
 pub use reason::Code;
 pub use resources::{Enforcement, Inventory, Resources};
+pub use shape::{DeviceWant, Shape};
 pub use size::{ContainerSize, GroupSize, Size};
 pub use task::{
     Exit, PreemptionCost, Status, StatusDetails, StatusSource, TaskPhase, TaskSpec, Usage,

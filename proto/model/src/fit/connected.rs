@@ -7,9 +7,9 @@
 use std::cmp::Reverse;
 
 use super::{Miss, pick_devices};
-use crate::demand::Shape;
 use crate::device::{DeviceId, DeviceShare};
 use crate::resources::Resources;
+use crate::shape::Shape;
 use crate::topology::{Link, Topology};
 
 /// The number of ways to pick 8 of 16.

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use super::cpus::{self, FreeCore, domain_id};
 use super::{Miss, Rules, pick_devices, task};
 use crate::cpu_set::CpuSet;
-use crate::demand::Shape;
 use crate::device::DeviceShare;
 use crate::quantity::Bytes;
 use crate::resources::Resources;
+use crate::shape::Shape;
 use crate::topology::{Level, Local, NodeMemory, Topology};
 
 /// For a task that fits no single domain: the maximum starting points to try, and the maximum

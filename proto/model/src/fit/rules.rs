@@ -1,8 +1,8 @@
 //! Versions the results of fitting.
 
 use super::{Miss, carve_under, fit_under};
-use crate::demand::Shape;
 use crate::resources::Resources;
+use crate::shape::Shape;
 use crate::topology::Topology;
 
 /// A version of the placement rules. The masters' state machine fits shapes too, and must pick the

@@ -11,11 +11,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use crate::counts::CountedName;
 use crate::counts::Counts;
-use crate::demand::Shape;
 use crate::device::ClassPath;
 use crate::fraction::Fraction;
 use crate::quantity::{Bytes, DeviceMilli, MilliCpu};
 use crate::resources::Resources;
+use crate::shape::Shape;
 use crate::text::BadText;
 
 /// A kind of resource that is counted.
