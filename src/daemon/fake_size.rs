@@ -62,7 +62,7 @@ impl FromStr for FakeSize {
                 }
                 Kind::Memory => size.memory = Bytes(within(MIB..=64 * TIB)?),
                 Kind::Disk => size.disk = Bytes(within(MIB..=64 * TIB)?),
-                Kind::Device(class) if class.as_str().split('/').next() == Some("gpu") => {
+                Kind::Device(class) if class.is_gpu() => {
                     let total = (amount / 1000).saturating_add(size.gpus.len() as u64);
                     if !amount.is_multiple_of(1000) || total > MAX_GPUS {
                         return Err(format!(

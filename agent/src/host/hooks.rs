@@ -142,7 +142,7 @@ impl RunHooks {
         releases: bool,
     ) -> Result<Option<Program>, String> {
         let (settings, shares) = (&self.runner.settings, &start.resources.devices);
-        if let Some(other) = shares.iter().find(|it| !variables::is_gpu(it)) {
+        if let Some(other) = shares.iter().find(|it| !it.class.is_gpu()) {
             return Err(format!("it cannot release {}", other.id));
         }
         let (path, timeout) = match (&settings.release_gpus, &settings.restore_gpus) {

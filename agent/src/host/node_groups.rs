@@ -141,7 +141,7 @@ impl NodeGroups {
 impl Membership {
     fn add_gpus(&self, start: &StartTask) {
         let devices = start.resources.devices.iter();
-        let gpus = devices.filter(|it| it.class.as_str().split('/').next() == Some("gpu"));
+        let gpus = devices.filter(|it| it.class.is_gpu());
         self.ready
             .send_modify(|it| _ = it.insert(start.key.clone(), gpus.cloned().collect()));
     }

@@ -37,7 +37,7 @@ pub struct Amounts(pub [i128; 5]);
 impl Amounts {
     pub(crate) fn of(resources: &Resources, bill: &crate::bill::Bill) -> Self {
         let gpus = (resources.devices.iter())
-            .filter(|share| share.class.as_str().split('/').next() == Some("gpu"))
+            .filter(|share| share.class.is_gpu())
             .map(|share| i128::from(share.milli));
         Self([
             resources.cpu.0.into(),

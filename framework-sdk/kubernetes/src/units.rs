@@ -7,9 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
-use mete_proto::kubelet::devices::{
-    DOMAIN, DRA_NAME, RESOURCE, SLICES, UNENFORCED, is_gpu, resource_of,
-};
+use mete_proto::kubelet::devices::{DOMAIN, DRA_NAME, RESOURCE, SLICES, UNENFORCED, resource_of};
 use mete_sdk::model::constraints::POD_ONLY;
 use mete_sdk::model::device::WHOLE;
 use mete_sdk::model::task::KubeletGpus;
@@ -209,7 +207,7 @@ impl Sources {
                 return is_named
                     || self.names.is_empty()
                     || self.has_others
-                    || !is_gpu(&share.class);
+                    || !share.class.is_gpu();
             }
             // Beside the agent's own devices, these stand only for pods that are running already.
             is_named

@@ -82,7 +82,7 @@ impl Inventory {
     #[must_use]
     pub fn linked_topology(&self) -> Option<Arc<Topology>> {
         let reported = self.topology.as_deref();
-        let is_gpu = |device: &&Device| device.class.as_str().split('/').next() == Some("gpu");
+        let is_gpu = |device: &&Device| device.class.is_gpu();
         let gpus = self.devices.iter().filter(is_gpu);
         let (described, others): (Vec<_>, Vec<_>) = gpus
             .map(|device| Gpu::of(device, reported))

@@ -26,12 +26,6 @@ pub const PRODUCT: &str = "product";
 /// In place of `gpu`, the class of a kubelet's GPUs while quota is not enforced for them.
 pub const UNENFORCED: &str = "kubelet-gpu";
 
-/// Whether a class is `gpu` or lies below it.
-#[must_use]
-pub fn is_gpu(class: &ClassPath) -> bool {
-    class.as_str().split('/').next() == Some("gpu")
-}
-
 /// The extended resource by which pods request devices of a class.
 #[must_use]
 pub fn resource_of(class: &ClassPath) -> String {

@@ -52,7 +52,7 @@ fn owns_gpus(quota: &types::RoleQuota) -> bool {
 
 /// Whether a kind is GPUs, or a model of them.
 pub(super) fn is_gpu(kind: &mete_model::quota::Kind) -> bool {
-    matches!(kind, mete_model::quota::Kind::Device(it) if it.as_str().split('/').next() == Some("gpu"))
+    matches!(kind, mete_model::quota::Kind::Device(it) if it.is_gpu())
 }
 
 /// A warning for each node that a changed role names and the cluster lacks.

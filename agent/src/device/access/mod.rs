@@ -53,7 +53,7 @@ impl Devices {
             add_auxiliary(edits);
             driver_files::add_soname_mounts(&mut edits.mounts);
             // A device that the agent knows only by name may be any of the GPUs.
-            let is_gpu = |it: &DeviceShare| it.class.as_str().split('/').next() == Some("gpu");
+            let is_gpu = |it: &DeviceShare| it.class.is_gpu();
             let is_opaque = edits.gpus.granted.is_empty() && granted.iter().any(is_gpu);
             if !gpus.is_empty() && !is_opaque {
                 let offered = self.list().into_iter();

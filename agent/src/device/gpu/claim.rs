@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mete_model::{ClassPath, DeviceId};
-use mete_proto::kubelet::devices::is_gpu;
 
 use super::{Gpu, Vendor, without_replica};
 use crate::device::{Devices, Part, of_plugin};
@@ -116,7 +115,8 @@ impl Devices {
     fn resolve<'a>(&self, id: &DeviceId, all: &'a [Gpu]) -> Vec<&'a Gpu> {
         let (resource, name) = of_plugin(id).unwrap_or(("", id.as_str()));
         let parts = self.0.settings.parts.get(id).map_or(&[][..], Vec::as_slice);
-        let is_bare_gpu = || parts.is_empty() && self.static_class(id).is_some_and(is_gpu);
+        let is_bare_gpu =
+            || parts.is_empty() && self.static_class(id).is_some_and(ClassPath::is_gpu);
         let tests: [&dyn Fn(&Gpu) -> bool; 3] = [
             &|gpu| gpu.has_uuid(name),
             &|gpu| parts.iter().any(|part| is_part_of(part, gpu)),
@@ -144,7 +144,7 @@ impl Devices {
             vendor_of(resource),
             without_replica(name),
         );
-        if gpus.is_empty() && vendor.is_none() && !is_gpu(class) {
+        if gpus.is_empty() && vendor.is_none() && !class.is_gpu() {
             return None;
         }
         let source = if self.static_class(id).is_some() {

@@ -105,14 +105,14 @@ fn node_rank(start: &StartTask) -> Option<String> {
     (start.framework_name == BATCH).then(|| rank.to_string())
 }
 
-pub(super) fn is_gpu(share: &mete_model::DeviceShare) -> bool {
-    share.class.as_str().split('/').next() == Some("gpu")
-}
-
 /// The GPUs' indices on the node, or their ids if they have none.
 fn gpu_numbers(start: &StartTask, devices: &Devices) -> Vec<String> {
     let listed = devices.list();
-    let gpus = start.resources.devices.iter().filter(|it| is_gpu(it));
+    let gpus = start
+        .resources
+        .devices
+        .iter()
+        .filter(|it| it.class.is_gpu());
     let numbers = gpus.map(|gpu| {
         let found = listed.iter().find(|it| it.device.id == gpu.id);
         let index = found.and_then(|it| it.device.attributes.get("index"));

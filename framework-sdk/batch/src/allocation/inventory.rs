@@ -196,11 +196,7 @@ impl Inventory {
 
     /// The numbers that a slot's GPUs have on their node, or else their ids.
     pub(crate) fn gpu_numbers(&self, slot: &Slot) -> Vec<String> {
-        let gpus = slot
-            .resources
-            .devices
-            .iter()
-            .filter(|it| it.class.as_str().split('/').next() == Some("gpu"));
+        let gpus = slot.resources.devices.iter().filter(|it| it.class.is_gpu());
         let numbers = gpus.map(|gpu| {
             let last = self.last.lock();
             let node = last

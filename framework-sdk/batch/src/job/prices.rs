@@ -19,9 +19,7 @@ pub(crate) fn total(spec: &JobSpec, nodes: u32, [cpu, memory, gpu]: [u64; 3]) ->
     let others = first.iter().filter_map(|(kind, amount)| {
         let amount = match kind {
             Kind::Cpu | Kind::Memory => return None,
-            Kind::Device(class) if nodes > 1 && class.as_str().split('/').next() == Some("gpu") => {
-                gpu
-            }
+            Kind::Device(class) if nodes > 1 && class.is_gpu() => gpu,
             // Licences belong to the first node.
             Kind::Counted(_) => amount,
             Kind::Device(_) | Kind::Disk | Kind::PinnedCpu => amount.saturating_mul(nodes.into()),

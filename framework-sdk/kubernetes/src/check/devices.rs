@@ -8,7 +8,7 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 use mete_proto::admin::v1::Node as Agent;
 use mete_proto::admin::v1::object::Object as Row;
-use mete_proto::kubelet::devices::{RESOURCE, is_gpu, resource_of};
+use mete_proto::kubelet::devices::{RESOURCE, resource_of};
 use mete_proto::kubelet::{NODE_LABEL, NRI_LABEL};
 use mete_sdk::model::ClassPath;
 use mete_sdk::model::device::POD_ONLY_PREFIX;
@@ -94,7 +94,7 @@ impl<'a> Ledger<'a> {
             return Vec::from_iter(is_lost.then(lost));
         };
         // Without any quota for GPUs, nothing is lost yet.
-        let problem = |fact: String, fix: &str| match self.quotas.keys().any(is_gpu) {
+        let problem = |fact: String, fix: &str| match self.quotas.keys().any(ClassPath::is_gpu) {
             true => fail(what, fact, fix),
             false => warn(what, fact, fix),
         };
@@ -168,7 +168,7 @@ impl<'a> Ledger<'a> {
         let mut allocatable = nodes
             .iter()
             .filter_map(|it| it.status.as_ref()?.allocatable.as_ref());
-        let fix = match allocatable.any(|it| it.contains_key(&resource)) && !is_gpu(class) {
+        let fix = match allocatable.any(|it| it.contains_key(&resource)) && !class.is_gpu() {
             true => format!("let the plugin of {resource} register with the agents"),
             false => {
                 "mete node gpus shows the classes; correct the quota with mete quota set".to_owned()

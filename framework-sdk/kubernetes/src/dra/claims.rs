@@ -10,7 +10,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use kube::runtime::reflector::ObjectRef;
 use kube::{Api, ResourceExt as _};
-use mete_proto::kubelet::devices::{HOLDER, is_gpu};
+use mete_proto::kubelet::devices::HOLDER;
 use mete_sdk::model::device::WHOLE;
 use mete_sdk::model::task::ClaimedDevice;
 use mete_sdk::model::{ClassPath, Device, DeviceShare, DeviceWant, MilliCpu};
@@ -207,8 +207,8 @@ pub(crate) fn sources_of(shared: &Shared, pod: &Pod) -> Sources {
             .as_ref()
             .and_then(|it| shared.capacity.lock().units().get(it).cloned());
         match unit {
-            Some(unit) => sources.names.extend(source.filter(|_| is_gpu(&unit.class))),
-            None => sources.has_others |= class.as_ref().is_some_and(is_gpu),
+            Some(unit) => sources.names.extend(source.filter(|_| unit.class.is_gpu())),
+            None => sources.has_others |= class.as_ref().is_some_and(ClassPath::is_gpu),
         }
     }
     let has_only_drivers = !sources.has_others
@@ -477,7 +477,7 @@ pub(crate) async fn chosen(shared: &Shared, pod: &Pod, node: &str) -> Result<Cho
         // A bound pod's grant gets these later.
         if shared.config.enforces_gpus() && node_of(pod).is_none() {
             let wants = gpus::allocated(shared, pod, &claim, on_node)
-                .filter(|all| all.iter().all(|it| is_gpu(&it.1.class)));
+                .filter(|all| all.iter().all(|it| it.1.class.is_gpu()));
             let why = || format!("the ledger lacks the GPUs of {node}; see `mete kube check`");
             let (names, wants): (Vec<_>, Vec<_>) = wants
                 .ok_or_else(|| refuse(Code::DeviceShort, why()))?

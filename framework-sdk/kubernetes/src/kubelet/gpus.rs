@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use mete_proto::kubelet::NRI_LABEL;
-use mete_proto::kubelet::devices::is_gpu;
 use mete_sdk::model::quota::Kind;
 use mete_sdk::model::task::KubeletGpus;
 use mete_sdk::model::{Device, DeviceShare, DeviceWant, MilliCpu, fit_on};
@@ -50,7 +49,7 @@ fn describe(shared: &Shared, node: &str, agent: &FreeAgent, gpus: &mut KubeletGp
     gpus.is_enforced = shared.config.enforces_gpus();
     // Quotas and jobs may name the class that a resource had in earlier releases.
     gpus.keeps_class = class_of(&gpus.resource).is_ok_and(|class| {
-        is_agents && is_gpu(&class) && !shared.config.shares_gpus_of(node)
+        is_agents && class.is_gpu() && !shared.config.shares_gpus_of(node)
             || shared.roles.has_quota_for(&Kind::Device(class))
     });
 }
@@ -182,7 +181,7 @@ fn held(
     // A grant that names GPUs has those of a shared driver already.
     let mut wants = match granted
         .iter()
-        .any(|it| is_gpu(&it.class) && !it.id.is_pod_only())
+        .any(|it| it.class.is_gpu() && !it.id.is_pod_only())
     {
         true => Vec::new(),
         false => dra::gpus::held(shared, pod, devices)?,

@@ -11,10 +11,7 @@ use super::{Candidate, Divided, Node, Request, Size, count_nodes};
 /// The most of a node's `available` resources that a job may take with so many of its GPUs.
 pub(super) fn unkept(node: &Node, available: &Resources, taken_gpus: u32) -> Size {
     let gpus = |it: &Resources| {
-        let gpus = it
-            .devices
-            .iter()
-            .filter(|it| it.class.as_str().split('/').next() == Some("gpu"));
+        let gpus = it.devices.iter().filter(|it| it.class.is_gpu());
         gpus.count() as u64
     };
     let max = |kind: Kind, have: u64, total: u64| {
