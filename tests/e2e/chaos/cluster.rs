@@ -24,6 +24,9 @@ pub(crate) const AGENTS: [&str; 3] = ["n1", "n2", "n3"];
 /// The frameworks, each on a machine of its own.
 pub(crate) const FRAMEWORKS: [&str; 3] = ["batch", "service", "moving"];
 
+/// The frameworks' roles.
+const ROLES: [&str; 2] = ["batch", "service"];
+
 /// Tasks of `service`, which must keep their processes throughout.
 pub(crate) const STABLE: usize = 3;
 
@@ -93,6 +96,9 @@ impl Cluster {
             trio.start_master(master);
         }
         trio.wait_for_leader();
+        for role in ROLES {
+            trio.site.mete(&["quota", "set", role]).done();
+        }
         for name in AGENTS {
             cluster.start_agent(name);
         }
