@@ -77,17 +77,23 @@ def drain(s):
     mete("node drain n1 --cancel")
 
 
+def choose_suspension(value):
+    (ROOT / "policy.toml").write_text(f"[cluster]\nsuspend = {value}\n")
+    mete(f"policy apply -f {ROOT}/policy.toml --yes")
+
+
 def preemption(s):
     def yielded(kind):
         return [f"{it} shares the owner's node" for it in s.ledger.live(kind) if it.node == "n1"]
 
+    choose_suspension("false")
     s.warm_up()
     mete(f"quota set batch --guarantee cpu={NODE_CPUS} --grace 5s")
     s.occupy("n1", f"--cpus {NODE_CPUS}")
     s.expect(yielded)
 
 
-def suspension(s):
+def suspension(s, names=("job", "array")):
     """Processes that run by themselves are frozen, and go on after a restart of their agent. The rest is evicted."""
 
     def yielded(kind):
@@ -101,17 +107,20 @@ def suspension(s):
         yield from (f"{it} has lost its work" for it in frozen.get(kind.name, []) if it.ended)
 
     s.warm_up()
-    frozen = {kind.name: s.ledger.live(kind) for kind in s.kinds if kind.name in ("job", "array", "executor")}
-    (ROOT / "policy.toml").write_text("[cluster]\nsuspend = true\n")
-    mete(f"policy apply -f {ROOT}/policy.toml --yes")
+    frozen = {kind.name: s.ledger.live(kind) for kind in s.kinds if kind.name in names}
     mete(f"quota set batch --guarantee cpu={NODE_CPUS} --grace 5s")
-    s.last(90)  # A task that waits for longer than it has run restarts elsewhere.
+    s.last(10)  # A task that waits 16 times as long as it has run restarts elsewhere.
     owner = s.occupy("n1", f"--cpus {NODE_CPUS}")
     s.expect(yielded)
     s.n1.stop(SIGKILL)
     s.n1.start()
     mete(f"batch cancel {owner}")
     s.expect(resumed)
+
+
+def chosen_suspension(s):
+    choose_suspension("true")
+    suspension(s, ("job", "array", "executor"))
 
 
 def time_limit(s):
@@ -272,6 +281,7 @@ EVENTS = [
     Event("drain", drain, interrupts=("n1",)),
     Event("preemption", preemption, interrupts=("n1",)),
     Event("suspension", suspension, interrupts=("n1",)),
+    Event("chosen_suspension", chosen_suspension, interrupts=("n1",)),
     Event("time_limit", time_limit, interrupts=NODES, limit=120),
     Event("missing_mount", partial(bad_node, *HIDE_HOMES)),
     Event("missing_user", partial(bad_node, *HIDE_USERS)),
