@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use clap::ValueHint::{DirPath, FilePath};
+use futures_util::FutureExt as _;
 use mete_agent::cri::Socket;
 use mete_agent::driver::AgentState;
 use mete_agent::fake::{FakeAgent, PooledDial, simulated_node, wall_clock};
@@ -469,12 +470,18 @@ impl DevCluster {
                 set_up(&mut config, number, settings.nodes);
             }
             let stopped = self.stopped(Stop::All);
-            self.parts.spawn(async move {
+            let mut running = Box::pin(async move {
                 let changes = watch::Sender::new(AgentState::default());
                 let running = mete_agent::host::run(config, Some(listener), changes, stopped);
                 let ended = Box::pin(running).await;
                 ended.map_err(|error| super::agent::from_start(&error))
             });
+            // The first poll claims the agent's share. The next agent may need what this one had
+            // in the last run, with fewer nodes.
+            match running.as_mut().now_or_never() {
+                Some(ended) => ended?,
+                None => drop(self.parts.spawn(running)),
+            }
         }
         Ok(())
     }
