@@ -226,8 +226,13 @@ impl<'a> Query<'a> {
     }
 
     /// Where other roles own GPUs, owned tasks leave half of a GPU's part of the node for each other GPU.
+    /// A further member ends with its gang's minimum, so it is owned only where that could be too.
     fn leaves_gpus_usable(&self, scope: usize, tasks: &[Task]) -> bool {
         let world = self.world;
+        let marks = self.observed.marks.iter();
+        let borrowed = marks.filter(|it| it.1.is_none() && self.members.contains(&it.0));
+        let borrowed = borrowed.filter(|_| self.job.min > 1).map(|it| it.0);
+        let tasks = &Vec::from_iter(tasks.iter().copied().chain(borrowed));
         let guaranteed: u64 = world
             .children(None)
             .map(|it| world.guarantee(it, GPU))
