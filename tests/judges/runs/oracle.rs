@@ -280,3 +280,15 @@ fn known_trees_keep_the_rules() {
         None => check(KNOWN.iter().copied(), false, false),
     }
 }
+
+/// Trees that once broke a rule while a node failed.
+#[test]
+fn failures_once_found_keep_the_rules() {
+    let known = [
+        731_000_000_784,
+        731_000_003_796,
+        731_000_009_350,
+        918_273_653_657,
+    ];
+    check(known.into_iter(), true, false);
+}

@@ -283,11 +283,15 @@ impl Cluster<'_> {
         }
     }
 
-    /// The idle reserves of a role's descendants are a part of its guarantee too.
+    /// The idle reserves of a role's descendants are a part of its guarantee too. A new mark also leaves
+    /// those that borrowed tasks fill, or it would be lost when they end.
     fn fits(&self, role: usize, unit: &Unit) -> bool {
         let mut weight = Cow::Borrowed(&unit.weight);
         for (kind, _) in unit.charge.iter() {
-            let idle = self.ledger.idle_reserves(role, kind);
+            let mut idle = self.ledger.idle_reserves(role, kind);
+            if unit.previous != role {
+                idle = idle.max(self.ledger.reserved_beside(unit.role, role, kind));
+            }
             if idle > 0 {
                 weight
                     .to_mut()
@@ -373,20 +377,26 @@ impl Cluster<'_> {
         // A task that is owned by its GPUs also counts against the guaranteed CPUs. In this order
         // it takes no mark away from a task that has nothing else to be owned by.
         let guarantee = &self.ledger.roles[role].guarantee;
+        let has_gpu = |unit: &Unit| unit.charge.iter().any(|(kind, _)| is_gpu(kind));
         held.sort_by_cached_key(|unit| {
-            let has_gpu = unit.charge.iter().any(|(kind, _)| is_gpu(kind));
             // If a strict owner's marks exceed its guarantee, it is the largest task that fits in part.
             let size = self
                 .is_strict(unit.role, role)
                 .then(|| share(&unit.charge, self.capacity));
-            (has_gpu, leading_kinds(guarantee, &unit.charge).len(), size)
+            (
+                has_gpu(unit),
+                leading_kinds(guarantee, &unit.charge).len(),
+                size,
+            )
         });
         let path = self.ledger.roles[role].path;
         let keeps_all = path.is_some_and(|it| self.work.keep_marks.contains(it));
-        for test in [Self::fits, Self::takes] {
-            for unit in held.iter_mut().filter(|it| it.cover != role) {
-                if test(self, role, unit) || keeps_all && unit.role == role {
-                    self.cover(unit, role);
+        for alike in held.chunk_by_mut(|one, other| has_gpu(one) == has_gpu(other)) {
+            for test in [Self::fits, Self::takes] {
+                for unit in alike.iter_mut().filter(|it| it.cover != role) {
+                    if test(self, role, unit) || keeps_all && unit.role == role {
+                        self.cover(unit, role);
+                    }
                 }
             }
         }
