@@ -14,7 +14,7 @@ use mete_test_support::{env_number, seed};
 const DEFAULT_SEEDS: u64 = 40;
 
 /// Seeds that once broke a promise, for a fault of the product or of the checker.
-const REGRESSION_SEEDS: [u64; 37] = [
+const REGRESSION_SEEDS: [u64; 38] = [
     42,
     108,
     291,
@@ -51,6 +51,7 @@ const REGRESSION_SEEDS: [u64; 37] = [
     551_354_384,
     135_117_151_076_493,
     135_117_151_076_496,
+    164_372_665_139_360,
     216_481_254_080_662,
 ];
 

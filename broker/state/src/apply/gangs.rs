@@ -141,7 +141,7 @@ fn is_beside_eviction(state: &State, (framework, id): &(FrameworkId, RunId)) -> 
 /// Like [`stranded_members`] for victims that a framework kills. Returns a gang's remaining members
 /// only if all are victims of other tickets, since they do no useful work until then. If some are
 /// in the same ticket, the framework is still stopping them in its own order, unless it has counted
-/// on members that are being evicted.
+/// on members that are being evicted. No ticket names those on unreachable nodes, so they end too.
 pub(crate) fn stranded_victims(
     state: &State,
     ending: &[(FrameworkId, &RunId)],
@@ -157,12 +157,20 @@ pub(crate) fn stranded_victims(
         .iter()
         .map(|(of, run)| (*of, (*run).clone()))
         .collect();
+    let is_unreachable = |framework: FrameworkId, run: &RunId| {
+        let agent = state
+            .run(framework, run)
+            .and_then(|it| state.agent(it.agent));
+        agent.is_some_and(|it| it.condition == crate::AgentCondition::Unreachable)
+    };
     let mut left = stranded_members(state, &ending);
     left.retain(|gang| {
         let has_miscounted = state.level() >= crate::SHARING_LEVEL
             && gang.first().is_some_and(|it| is_beside_eviction(state, it));
-        let mut tickets = gang.iter().map(|(of, run)| ticket_of(*of, run));
-        tickets.all(|ticket| ticket.is_some_and(|it| has_miscounted || !handed_back.contains(&it)))
+        gang.iter().all(|(of, run)| match ticket_of(*of, run) {
+            Some(it) => has_miscounted || !handed_back.contains(&it),
+            None => state.level() >= crate::SAFE_SHARING_LEVEL && is_unreachable(*of, run),
+        })
     });
     left.into_iter().flatten().collect()
 }
