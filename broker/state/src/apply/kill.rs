@@ -155,7 +155,7 @@ impl Plan for Killing<'_> {
         for (framework, run) in &self.runs {
             runs::kill(state, ctx, *framework, run, &self.request);
         }
-        tickets::evict_early(state, ctx, &useless);
+        tickets::evict_early(state, ctx, &useless, &self.runs);
         Verdict::Killed(self.verdicts)
     }
 }

@@ -535,14 +535,21 @@ fn evict_run(
     }
 }
 
-/// Evicts victims before their tickets' deadlines.
+/// Evicts victims before their tickets' deadlines. A run that no ticket names goes for one of `beside`.
 pub(crate) fn evict_early(
     state: &mut State,
     ctx: &mut ApplyContext,
     runs: &[(FrameworkId, RunId)],
+    beside: &[(FrameworkId, &RunId)],
 ) {
     for (framework, run) in runs {
-        if let Some(ticket) = state.ticket_of_run(*framework, run) {
+        let mut others = beside
+            .iter()
+            .filter_map(|(of, it)| state.ticket_of_run(*of, it));
+        if let Some(ticket) = state
+            .ticket_of_run(*framework, run)
+            .or_else(|| others.next())
+        {
             let request = eviction(ticket, ctx);
             evict_run(state, ctx, (*framework, run), request);
         }
