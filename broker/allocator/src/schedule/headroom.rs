@@ -5,7 +5,7 @@
 
 use mete_model::quota::{Charge, Kind};
 
-use super::cluster::{Cluster, Task, Tenure};
+use super::cluster::{Cluster, Origin, Task, Tenure};
 use super::ledger::ROOT;
 use crate::gpu_room::{Room, gpus_in, most_owned};
 use crate::quota::ownership::{is_gpu, parent_class};
@@ -51,11 +51,26 @@ impl<'a> Cluster<'a> {
                 && new.iter().all(|it| !std::ptr::eq(*it, *task))
         };
         let others = self.nodes[node].tasks.iter().map(|it| &self.tasks[*it]);
-        let others = others.filter(is_owned).map(|it| &*it.resources);
-        let new = new.iter().map(|it| &*it.resources);
-        let set = self.view.placement().keep_per_gpu;
-        gpus_in(total) == 0
-            || most_owned(total, set, others, new.clone().map(gpus_in).sum()).holds(Room::sum(new))
+        let is_slot = new.iter().any(|it| matches!(it.origin, Origin::Slot(_)));
+        let (new, set) = (
+            new.iter().map(|it| &*it.resources),
+            self.view.placement().keep_per_gpu,
+        );
+        let is_settled = |task: &&Task<'a>| match task.origin {
+            Origin::Running(_) => true,
+            Origin::Offer | Origin::Placement(_) => false,
+            Origin::Slot(booking) => self.bookings[booking].ticket.is_some(),
+        };
+        let holds = |counts_all: bool| {
+            let others = others
+                .clone()
+                .filter(|it| is_owned(it) && (counts_all || is_settled(it)));
+            let gpus = new.clone().map(gpus_in).sum();
+            most_owned(total, set, others.map(|it| &*it.resources), gpus)
+                .holds(Room::sum(new.clone()))
+        };
+        // A ticket outlasts this plan, so it cannot count on GPUs that the next one may give elsewhere.
+        gpus_in(total) == 0 || holds(true) && (!is_slot || holds(false))
     }
 
     /// Whether enough of each GPU model is left for the guarantees that name it.
