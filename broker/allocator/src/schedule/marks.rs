@@ -74,10 +74,21 @@ impl Cluster<'_> {
 
     pub(super) fn restore_placements(&mut self, misplaced: Vec<Vec<usize>>) {
         for unit in misplaced {
-            let is_back =
-                self.attempt(|cluster| cluster.revive(&unit) && cluster.has_room_beside(&unit));
+            let is_back = !self.has_booked_minimum(unit[0])
+                && self.attempt(|cluster| cluster.revive(&unit) && cluster.has_room_beside(&unit));
             self.is_steering |= !is_back;
         }
+    }
+
+    /// Whether a placement belongs to a gang's minimum that has found slots elsewhere. It would start
+    /// before those, and so leave the whole gang borrowed.
+    fn has_booked_minimum(&self, index: usize) -> bool {
+        let task = &self.tasks[index];
+        let claim = task.claim.filter(|_| task.gang.is_some());
+        claim.is_some_and(|key| {
+            self.starting(key)
+                .any(|it| self.tasks[it].booking().is_some())
+        })
     }
 
     /// Gives tasks that have not started the marks that they would get, in their order.
