@@ -48,10 +48,15 @@ pub(super) fn until_running(bed: &Bed, names: &str) {
     }
 }
 
+/// A suspended task keeps the phase `RUNNING`.
+pub(super) fn runs(task: &Value) -> bool {
+    task["phase"] == "RUNNING" && task["suspended_since"].is_null()
+}
+
 pub(super) fn until_tasks(bed: &Bed, role: &str, count: usize) {
     within(TIMEOUT, &format!("{count} tasks of {role}"), || {
         let all = bed.site.json(&["task", "list", "--role", role]);
-        let running = all.items().iter().filter(|task| task["phase"] == "RUNNING");
+        let running = all.items().iter().filter(|it| runs(it));
         holds(running.count() == count, || all.0.to_string())
     });
 }

@@ -38,10 +38,11 @@ fn until_state(bed: &Bed, state: &str) {
     });
 }
 
-/// The attempts of the batch tasks that have not ended.
+/// The attempts of the batch tasks that have not ended and are not suspended.
 pub(super) fn attempts(bed: &Bed) -> Vec<u64> {
     let tasks = bed.site.json(&["task", "list", "--framework=batch"]);
     let live = tasks.items().iter().filter(|it| it["ended"].is_null());
+    let live = live.filter(|it| it["suspended_since"].is_null());
     live.filter_map(|it| it["attempt"].as_u64()).collect()
 }
 

@@ -93,16 +93,17 @@ fn replacement_spares_the_budget() {
         bed.get(&format!("configmap/{name}")).expect("an owner")
     };
     let (web, other) = (operator("web"), operator("other"));
-    let mut db = owned_by(&operator("db"), sized("db", "800m"));
+    let mut db = owned_by(&operator("db"), sized("db", "700m"));
     db["metadata"]["labels"] = json!({ "app": "db" });
     bed.run(&db);
     bed.run(&owned_by(&other, sized("small", "200m")));
-    bed.run(&of_class("high", owned_by(&web, sized("web-1", "1"))));
+    bed.run(&of_class("high", owned_by(&web, sized("web-1", "1100m"))));
     bed.kubectl("create pdb db --selector app=db --min-available 1");
     until_protected(&bed, "db");
-    submit_on(&bed, "n1", "1");
+    // Only the end of web-1 makes room for this job.
+    submit_on(&bed, "n1", "1.1");
     until_tasks(&bed, "batch", 1);
-    bed.apply(of_class("high", owned_by(&web, sized("web-2", "800m"))));
+    bed.apply(of_class("high", owned_by(&web, sized("web-2", "700m"))));
     until_refused(&bed, "web-2", "");
     // This pod comes second in each pass, so the replacement has had its turn once it runs.
     bed.run(&of_class("high", sized("later", "200m")));

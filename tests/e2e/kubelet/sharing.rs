@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::bed::{Bed, Options, TIMEOUT, condition, container};
+use super::gangs::runs;
 use crate::support::{holds, within};
 
 const GRACE: Duration = Duration::from_secs(15);
@@ -55,8 +56,7 @@ fn shares(bed: &Bed, timeout: Duration, expected: [usize; 3]) {
     let begun = Instant::now();
     within(timeout, &format!("shares of {expected:?}"), || {
         let tasks = bed.site.json(&["task", "list"]);
-        let runs = |it: &&Value| it["phase"] == "RUNNING" && it["suspended_since"].is_null();
-        let running = || tasks.items().iter().filter(runs);
+        let running = || tasks.items().iter().filter(|it| runs(it));
         let found =
             ["batch", "web", "lab"].map(|role| running().filter(|it| it["role"] == role).count());
         holds(found == expected, || {

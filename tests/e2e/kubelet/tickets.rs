@@ -138,6 +138,8 @@ fn spares_costly_pods() {
 fn refused_binding_preempts_once() {
     let Some(bed) = one_node() else { return };
     guarantee(&bed, "ml");
+    // The job's attempts then count its preemptions.
+    bed.site.cli("policy set cluster suspend=false").done();
     refuse_bindings(&bed, "true");
     submit_on(&bed, "n1", "1.5");
     until_tasks(&bed, "batch", 1);

@@ -99,6 +99,8 @@ fn check(options: Options<'_>) {
             format!("quota set {role} --guarantee cpu={cpus} --reclaim guarantee --grace 5s");
         bed.site.cli(&line).done();
     }
+    // The judge takes a task to hold its CPUs from its launch to its end.
+    bed.site.cli("policy set cluster suspend=false").done();
     let end = Instant::now() + Duration::from_secs(if is_long() { 1200 } else { 120 });
     let (mut rng, mut tasks, mut tickets) = (Rng::from_env(), BTreeMap::new(), BTreeMap::new());
     for number in 0.. {
