@@ -133,8 +133,9 @@ fn pod_reclaims_from_batch(stage: &Stage) {
     until_running(4);
     let one = json!({ "requests": { "cpu": "1" } });
     stage.run(&pod("owner", &[container("main", "", one)]));
-    until_running(2);
+    site.wait_for_job(&array, "suspended", 2);
     stage.delete("owner");
+    site.wait_for_job(&array, "suspended", 0);
     until_running(4);
     site.mete(&["batch", "cancel", &array, "--yes"]).done();
     until_running(0);
