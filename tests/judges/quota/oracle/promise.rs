@@ -1,5 +1,7 @@
 //! Decides by brute force whether the documented quota rules entitle a waiting job to start.
 
+use std::collections::BTreeMap;
+
 use super::model::{Amounts, CPU, GPU, Job, Layout, MEMORY, World, all_kinds};
 use super::observe::{Observation, Task, Usage};
 use super::reserve::leaves_room;
@@ -24,8 +26,9 @@ struct Query<'a> {
     staying: Vec<Task>,
     /// The usage that counts against nodes, limits, reserves and the job's own guarantees.
     occupied: Usage,
-    /// The owned tasks, and those that tickets will start.
-    owned: Usage,
+    /// For each role on the job's path: the owned tasks, and those that tickets will start. What only
+    /// an ancestor of that role covers is borrowed within it.
+    owned: BTreeMap<usize, Usage>,
     capacity: Amounts,
 }
 
@@ -106,7 +109,15 @@ impl<'a> Query<'a> {
         staying.extend(own.iter().flat_map(|notice| &notice.victims));
         staying.sort_unstable();
         let promised = others.iter().flat_map(|notice| &notice.slots);
-        let marked = observed.marks.iter().filter_map(|it| it.1.and(Some(&it.0)));
+        let owned = world.path(world.jobs[number].role).map(|scope| {
+            let is_owned = |mark: usize| mark == scope || !world.is_under(scope, mark);
+            let marked = observed
+                .marks
+                .iter()
+                .filter(|it| it.1.is_some_and(is_owned));
+            let slots = others.iter().flat_map(|it| &it.slots);
+            (scope, Usage::of(world, marked.map(|it| &it.0).chain(slots)))
+        });
         let leaving = others.iter().flat_map(|notice| &notice.victims);
         let leaving = leaving
             .chain(&observed.stopping)
@@ -129,7 +140,7 @@ impl<'a> Query<'a> {
             slots: own.iter().flat_map(|it| it.slots.clone()).collect(),
             staying,
             occupied,
-            owned: Usage::of(world, marked.chain(others.iter().flat_map(|it| &it.slots))),
+            owned: owned.collect(),
             capacity: observed.capacity(world),
         }
     }
@@ -237,7 +248,7 @@ impl<'a> Query<'a> {
             .children(None)
             .map(|it| world.guarantee(it, GPU))
             .sum();
-        let after = self.owned.with(world, tasks, []);
+        let after = self.owned[&scope].with(world, tasks, []);
         guaranteed <= world.guarantee(scope, GPU)
             || tasks.iter().all(|task| {
                 let (all, held) = (world.nodes[task.node].capacity, after.nodes[task.node]);
