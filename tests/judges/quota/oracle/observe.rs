@@ -44,6 +44,8 @@ pub(super) struct Observation {
     pub(super) waiting: Vec<u32>,
     /// Every live task, with the role that covers it.
     pub(super) marks: Vec<(Task, Option<usize>)>,
+    /// Owned tasks that are being killed for tickets of which none may end them.
+    pub(super) killed_owned: Vec<Task>,
 }
 
 fn task(state: &State, run: &Run) -> Option<Task> {
@@ -118,6 +120,27 @@ pub(super) fn marks(
     marks.collect()
 }
 
+/// Only a higher band of its own role may end an owned task, or a role below that uses its own guarantee.
+fn is_safe_from(world: &World, victim: &Job, claimant: &Job) -> bool {
+    match victim.role == claimant.role {
+        true => victim.band >= claimant.band,
+        false => !world.is_under(claimant.role, victim.role),
+    }
+}
+
+/// The task of a victim that is shown as owned, and is safe from each ticket that names it.
+fn owned_victim(world: &World, state: &State, leader: &LeaderTerm, run: &Run) -> Option<Task> {
+    let victim = task(state, run)?;
+    let naming = state.tickets_on(run.agent).filter(|ticket| {
+        (ticket.live()).any(|(_, it)| (it.framework, &it.run) == (run.framework, &run.id))
+    });
+    let claims = naming.filter_map(|it| it.claimant.as_ref());
+    let claimants = Vec::from_iter(claims.map(|it| &world.jobs[index(it.claim.as_str())]));
+    let is_safe = |it: &&Job| is_safe_from(world, &world.jobs[victim.job], it);
+    let is_owned = leader.mark(run.framework, &run.id) == Some(&run.role);
+    (is_owned && !claimants.is_empty() && claimants.iter().all(is_safe)).then_some(victim)
+}
+
 impl Observation {
     pub(super) fn of(world: &World, state: &State, leader: &LeaderTerm) -> Self {
         let mut observed = Self {
@@ -137,6 +160,9 @@ impl Observation {
                 }
                 None if named_by.is_none() => observed.staying.extend(task(state, run)),
                 Some(_) | None => {}
+            }
+            if named_by.is_some() && named_by == killed_by(run) {
+                (observed.killed_owned).extend(owned_victim(world, state, leader, run));
             }
             let is_ready = |it: &Agent| it.condition == AgentCondition::Ready;
             if run.kill.is_some() && !state.agent(run.agent).is_some_and(is_ready) {

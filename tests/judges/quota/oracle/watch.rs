@@ -236,6 +236,10 @@ impl<'a> Watch<'a> {
             )
         });
         self.last_change = at;
+        // A task can get its mark after the notice, so Safety is judged again at the signal.
+        if let Some(task) = observed.killed_owned.first() {
+            self.violated("owned", format!("{task:?} is killed although it is owned"));
+        }
         self.check_marks(&observed);
         self.check_bounds(&observed);
         // Return is judged by the properties while nodes fail.
