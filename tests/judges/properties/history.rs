@@ -109,6 +109,8 @@ pub(super) struct Ticket {
     pub(super) slots: Tasks,
     /// The victims that have not been signalled.
     pub(super) victims: Tasks,
+    /// It has already ended or signalled a victim.
+    pub(super) has_begun: bool,
 }
 
 impl Ticket {

@@ -59,7 +59,8 @@ fn excess(frame: &Frame) -> Option<String> {
     })
 }
 
-/// A borrowed task that fits what is left of a guarantee.
+/// A borrowed task that fits what is left of a guarantee. A ticket that has begun to end its victims
+/// ends the others too, so a mark would only promise them a safety that they do not have.
 fn unused(frame: &Frame) -> Option<String> {
     let (all, site) = (Allocation::of(frame), &frame.site);
     frame
@@ -77,7 +78,10 @@ fn unused(frame: &Frame) -> Option<String> {
             } else {
                 members
             };
-            if unit.iter().any(|it| site.nodes[&it.node].owner.is_some()) {
+            let mut begun = frame.tickets.iter().filter(|it| it.has_begun);
+            if begun.any(|ticket| unit.iter().any(|it| ticket.victims.contains(it)))
+                || unit.iter().any(|it| site.nodes[&it.node].owner.is_some())
+            {
                 return None;
             }
             let fits = |owner: &&RolePath| {

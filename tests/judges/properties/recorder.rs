@@ -208,6 +208,7 @@ impl Recorder {
             cause: ticket.cause,
             job: Rc::clone(job),
             deadline: ticket.deadline,
+            has_begun: ticket.evicted.is_some() || ticket.reclaimed() > 0,
             slots: slots.collect(),
             victims: victims
                 .filter(|it| !frame.stopping.contains(it))

@@ -8,7 +8,34 @@ use mete_model::quota::Cause;
 use super::allocation::Allocation;
 use super::history::{Frame, History, Task, Ticket, describe, total};
 
+const OWNED: &str = "that work is owned";
+
 pub(super) fn check(history: &History) -> Option<String> {
+    at_notice(history).or_else(|| at_signal(history))
+}
+
+/// A victim can get its mark after the notice.
+fn at_signal(history: &History) -> Option<String> {
+    history.changes().find_map(|(before, frame)| {
+        let (victim, _) = frame.preempted.iter().find(|(victim, _)| {
+            let naming = before
+                .tickets
+                .iter()
+                .filter(|it| it.victims.contains(victim));
+            let faults = Vec::from_iter(naming.map(|it| fault(before, it, victim)));
+            !before.evicted.contains(victim)
+                && !faults.is_empty()
+                && faults.iter().all(|it| *it == Some(OWNED))
+        })?;
+        let victim = describe(&before.site, std::slice::from_ref(victim));
+        Some(format!(
+            "at {}, {victim} is signalled, although {OWNED}",
+            frame.at
+        ))
+    })
+}
+
+fn at_notice(history: &History) -> Option<String> {
     history.new_tickets().find_map(|(frame, ticket)| {
         let own = frame.own_part(ticket);
         // A victim that several tickets share needs only one of them to justify it.
@@ -47,7 +74,7 @@ fn fault(frame: &Frame, ticket: &Ticket, victim: &Rc<Task>) -> Option<&'static s
         return (ticket.cause != Cause::R0).then_some("that work is its role's own");
     }
     if !all.is_borrowed(victim, role) {
-        return Some("that work is owned");
+        return Some(OWNED);
     }
     if !ticket.cause.is_fair() {
         return None;
