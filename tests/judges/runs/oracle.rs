@@ -290,6 +290,7 @@ fn failures_once_found_keep_the_rules() {
         731_000_009_350,
         741_000_005_488,
         791_000_001_146,
+        811_000_000_280,
         918_273_653_657,
     ];
     check(known.into_iter(), true, false);

@@ -247,6 +247,8 @@ pub(super) struct Cluster<'a> {
     pub(super) bookings: Vec<Booking<'a>>,
     /// The running tasks that are under notice.
     pub(super) noticed: BTreeMap<(FrameworkId, &'a RunId), usize>,
+    /// The victims of the tickets for claims whose choice stands.
+    pub(super) doomed: BTreeSet<usize>,
     /// The victims that count as ending until an open ticket shows its right to them.
     pub(super) assumed: BTreeSet<usize>,
     /// Some running tasks have yet to get back their marks.
@@ -281,6 +283,7 @@ impl<'a> Cluster<'a> {
             gangs: Vec::new(),
             bookings: Vec::new(),
             noticed: BTreeMap::new(),
+            doomed: BTreeSet::new(),
             assumed: BTreeSet::new(),
             is_marking: true,
             is_steering: false,

@@ -224,6 +224,11 @@ impl Ticket {
             progress: Progress::Planned,
         }
     }
+
+    /// Whether it serves a claim, and its choice of victims stands.
+    pub(super) fn is_settled(&self) -> bool {
+        self.claim.is_some() && self.progress > Progress::Planned
+    }
 }
 
 /// What should exist.

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use mete_model::{Resources, Timestamp};
 
-use super::cluster::{Cluster, Fate};
+use super::cluster::{Cluster, Fate, Request};
 use super::input::{Progress, Rights, Rule, Ticket};
 use super::ledger::Bounds;
 
@@ -12,9 +12,9 @@ impl<'a> Cluster<'a> {
     /// Enters the open tickets. Those without a claim go first, since any other may count on their victims,
     /// and then those that can no longer change.
     pub(super) fn keep_tickets(&mut self) {
-        let is_settled = |it: &&Ticket| it.claim.is_none() || it.progress == Progress::Committed;
+        let goes_first = |it: &&Ticket| it.claim.is_none() || it.progress == Progress::Committed;
         let (mut settled, others): (Vec<_>, Vec<_>) =
-            self.work.tickets.iter().partition(is_settled);
+            self.work.tickets.iter().partition(goes_first);
         settled.sort_by_key(|it| it.claim.is_some());
         settled.iter().for_each(|it| _ = self.keep(it, true));
         let shortages = settled
@@ -58,7 +58,7 @@ impl<'a> Cluster<'a> {
         self.assumed.contains(&victim) && self.tasks[victim].ends_for().is_none()
     }
 
-    fn victims_of(&self, ticket: &'a Ticket) -> Vec<usize> {
+    pub(super) fn victims_of(&self, ticket: &'a Ticket) -> Vec<usize> {
         let victims = ticket.victims.iter();
         victims
             .filter_map(|it| self.noticed.get(&(it.0, &it.1)).copied())
@@ -77,6 +77,10 @@ impl<'a> Cluster<'a> {
         let Some(request) = self.request(*framework, id, Rights::default()) else {
             return true;
         };
+        let is_peer = |it: &usize| self.would_end_peer(ticket, &request, *it);
+        if ticket.is_settled() && victims.iter().any(is_peer) {
+            return true;
+        }
         let is_committed = ticket.progress == Progress::Committed;
         // A gang's minimum may be in an earlier ticket, which is entered after this one.
         let mut earlier = self.work.tickets.iter().filter(|it| it.id < ticket.id);
@@ -132,6 +136,18 @@ impl<'a> Cluster<'a> {
         true
     }
 
+    /// Whether a ticket is left alone with a victim of its own role that it does not outrank. It has
+    /// counted on another ticket to end that task.
+    fn would_end_peer(&self, ticket: &'a Ticket, request: &Request<'_>, victim: usize) -> bool {
+        let task = &self.tasks[victim];
+        let mut others = self.work.tickets.iter().filter(|it| it.id != ticket.id);
+        ticket.rule != Rule::IdleGpus
+            && task.role == request.role
+            && task.band >= request.claim.terms.band
+            && task.running().is_some_and(|it| !it.is_stopping)
+            && !others.any(|it| self.victims_of(it).contains(&victim))
+    }
+
     /// Ends those of a ticket's victims that a booking may take, and adds the slots that then fit.
     fn restore(&mut self, booking: usize, ticket: &Ticket, victims: &[usize]) -> usize {
         let (start, deadline) = (self.checkpoint(), ticket.deadline);
@@ -149,7 +165,7 @@ impl<'a> Cluster<'a> {
             if has_ended && !task.is_in_way(deadline) || task.is_lost() {
                 continue;
             }
-            let is_settled = ticket.progress > Progress::Planned || has_ended;
+            let is_settled = ticket.is_settled() || has_ended;
             self.attempt(|cluster| {
                 if is_assumed {
                     cluster.set_fate(index, Fate::Stays);

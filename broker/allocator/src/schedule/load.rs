@@ -60,6 +60,8 @@ impl<'a> Cluster<'a> {
                 cluster.set_fate(index, Fate::Ends(it.ends.unwrap_or_default(), None));
             }
         }
+        let settled = work.tickets.iter().filter(|it| it.is_settled());
+        cluster.doomed = settled.flat_map(|it| cluster.victims_of(it)).collect();
         cluster
     }
 

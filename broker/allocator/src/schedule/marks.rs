@@ -31,6 +31,8 @@ struct Unit {
     /// Nothing can end it, so it takes the guarantee first and keeps it.
     is_fixed: bool,
     is_noticed: bool,
+    /// Its ticket can no longer spare it, so a new mark would not make it safe.
+    is_doomed: bool,
     /// For a further member of an elastic gang: a task of its minimum.
     minimum: Option<usize>,
     cover: usize,
@@ -263,10 +265,12 @@ impl Cluster<'_> {
             previous: ROOT,
             is_fixed: false,
             is_noticed: false,
+            is_doomed: false,
             minimum: None,
             cover: ROOT,
             tasks,
         };
+        unit.is_doomed = unit.tasks.iter().any(|it| self.doomed.contains(it));
         let members = unit.tasks.iter().map(|it| &self.tasks[*it]);
         for task in members.filter(|it| it.tenure == Tenure::Counted) {
             unit.charge.add(&task.charge);
@@ -371,7 +375,9 @@ impl Cluster<'_> {
     fn is_eligible(&self, role: usize, unit: &Unit) -> bool {
         let members = unit.tasks.iter().map(|it| &self.tasks[*it]);
         self.has_minimum(role, unit)
-            && (unit.previous == role || unit.is_fixed || self.leaves_headroom(role, members))
+            && (unit.previous == role
+                || unit.is_fixed
+                || !unit.is_doomed && self.leaves_headroom(role, members))
     }
 
     /// Whether a role could give a unit a better mark than it has.
