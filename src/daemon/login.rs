@@ -42,7 +42,7 @@ pub async fn run(Command::Start { state_dir, metrics }: Command) -> Outcome {
 }
 
 async fn serve(host: Credentials) -> Outcome {
-    let socket = Socket::bind("login").and_then(|it| it.publish(&host.masters()).map(|()| it));
+    let socket = Socket::bind(local::LOGIN).and_then(|it| it.publish(&host.masters()).map(|()| it));
     let socket = socket.map_err(|error| CliError::new(Code::File, error.to_string()))?;
     let checked = host.clone();
     let _ready = mete_common::metrics::readiness(move || checked.refusal().map_or(Ok(()), Err));

@@ -475,10 +475,10 @@ async fn find_user(
         .map_err(|_| Ending::LaunchTimeout("looking up its user".to_owned()))?
         .map_err(|error| Ending::PrepareFailed(format!("cannot look up the task's user: {error}")))?
         .map_err(|error| {
-            use user::UserError::{Forbidden, Groups, NameService, NotRoot, Unknown};
+            use user::UserError::{Forbidden, NameService, NotRoot, Unknown};
             let text = format!("cannot use the task's user: {error}");
             match error {
-                NameService(_) | Groups(_) => Ending::PrepareFailed(text),
+                NameService(_) => Ending::PrepareFailed(text),
                 Unknown(_) => Ending::ExecFailed(ExecFailure::UnknownUser, text),
                 Forbidden(_) | NotRoot { .. } => {
                     Ending::ExecFailed(ExecFailure::NotExecutable, text)

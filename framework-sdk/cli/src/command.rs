@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mete_client::security::Credentials;
+
 use crate::client::Cluster;
 use crate::client::context::{self, SelectedCluster};
 use crate::error::Outcome;
@@ -32,8 +34,16 @@ impl Client {
     pub fn new(globals: &Globals) -> Outcome<Self> {
         let chosen = context::choose(&globals.masters, globals.context.as_deref())?;
         let timeout = globals.timeout.map_or(DEFAULT_TIMEOUT, Duration::from);
-        let mut cluster = Cluster::as_user(chosen.masters.clone(), timeout).local(globals.local);
-        // An explicit list of masters is not extended.
+        let mut cluster = Cluster::as_user(chosen.masters.clone(), timeout);
+        // `METE_MASTER` names a cluster, whose other masters the credentials know. The flag names masters.
+        if let Some(credentials) = Credentials::of_process()
+            && chosen.by.ends_with("METE_MASTER")
+            && !globals.local
+        {
+            credentials.add_masters(&chosen.masters);
+            cluster = Cluster::new(credentials.masters(), timeout);
+        }
+        cluster = cluster.local(globals.local);
         if globals.masters.is_empty() || chosen.context.is_some() {
             let name: String = chosen
                 .masters

@@ -7,7 +7,7 @@ use mete_client::security::rights::is_within;
 use mete_model::policy::{
     DefaultMemory, JobRules, Key, Limits, Policy, Rules, Scope, ScopeKind, Submission, Value,
 };
-use mete_model::{RolePath, Span};
+use mete_model::{Code, RolePath, Span};
 use mete_proto::admin::v1::{Filter, Kind};
 use mete_proto::batch::v1::{Partition, PartitionsRequest, PartitionsResponse};
 
@@ -64,7 +64,7 @@ impl Viewer {
         let served = batch_roles(cluster).await.unwrap_or_default();
         let first = served.partitions.first().and_then(|it| path(&it.role).ok());
         Ok(Self {
-            groups: groups_of(&user),
+            groups: groups_of(&user).map_err(|it| CliError::new(Code::Unreachable, it))?,
             user,
             role: role.as_deref().map(path).transpose()?,
             fallback: first.map_or_else(|| path("batch"), Ok)?,

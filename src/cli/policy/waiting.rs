@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use mete_cli::command::Client;
-use mete_cli::error::Outcome;
+use mete_cli::error::{CliError, Outcome};
 use mete_client::security::local::groups_of;
 use mete_model::policy::{JobSize, Policy, Submission};
 use mete_model::quota::{Charge, Kind};
-use mete_model::{RolePath, Span};
+use mete_model::{Code, RolePath, Span};
 use mete_proto::batch::v1::{GetRequest, JobRow, JobSpec, JobState, QueriedJob, QueryRequest};
 use mete_proto::convert::{At, read_shape, whole};
 
@@ -48,6 +48,7 @@ pub(super) async fn fetch(client: &Client) -> Outcome<Vec<WaitingJob>> {
             }
             let groups = groups.entry(row.user.clone());
             let groups = groups.or_insert_with(|| groups_of(&row.user)).clone();
+            let groups = groups.map_err(|it| CliError::new(Code::Unreachable, it))?;
             let size = size(&job, row.elements);
             jobs.insert(job.number, WaitingJob { row, groups, size });
         }

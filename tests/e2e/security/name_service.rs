@@ -37,3 +37,31 @@ fn hanging_lookup_makes_node_unhealthy() {
         "1 unhealthy.* hangs while looking up its user",
     );
 }
+
+#[test]
+fn failed_group_lookup_admits_nobody() {
+    let Some(cluster) = Cluster::with(&["login"]) else {
+        return;
+    };
+    cluster.admin("mete access grant blocked --group lab");
+    // The membership gives the group's id, and the lookup of that id then fails.
+    cluster.admin("cd /run/userdb; rm 42000.group; ln -s 42000.group 42000.group");
+    cluster.fails(U1, "mete status", "the name service failed");
+    cluster.sh(U2, "mete status").done();
+    cluster.admin("cd /run/userdb; ln -sf lab.group 42000.group");
+    cluster.fails(U1, "mete status", "blocked");
+}
+
+#[test]
+fn user_may_have_many_groups() {
+    let Some(cluster) = Cluster::with(&["login"]) else {
+        return;
+    };
+    cluster.admin(
+        "seq 1100 | awk '{ print \"share-\" $1 \":x:\" 50000 + $1 \":u2\" }' | cat /etc/group - >/run/group
+         mount --bind /run/group /etc/group",
+    );
+    cluster.sh(U2, "mete status").done();
+    cluster.admin("mete access grant blocked --group share-1100");
+    cluster.fails(U2, "mete status", "blocked");
+}

@@ -24,14 +24,14 @@ use crate::site::Site;
 use crate::site::hook::Event;
 
 /// A user's Unix groups: those that the masters have verified, or else this host's.
-async fn groups_of(caller: &Caller, user: &str) -> Vec<String> {
+async fn groups_of(caller: &Caller, user: &str) -> Result<Vec<String>, Refused> {
     if let Some(rights) = caller.rights().filter(|it| it.user == user) {
-        return rights.groups.clone();
+        return Ok(rights.groups.clone());
     }
     let user = user.to_owned();
-    tokio::task::spawn_blocking(move || local::groups_of(&user))
-        .await
-        .unwrap_or_default()
+    let groups = tokio::task::spawn_blocking(move || local::groups_of(&user)).await;
+    let groups = groups.unwrap_or_else(|error| Err(error.to_string()));
+    groups.map_err(|it| Refused::new(Code::NotReady, it))
 }
 
 fn by_hook(refused: Refused) -> Refused {
@@ -54,7 +54,7 @@ impl Api {
         let site = shared.current_site().await;
         let mut groups = Vec::new();
         if site.needs_groups || shared.hook.is_set() || !spec.reservation.is_empty() {
-            groups = groups_of(caller, &spec.user).await;
+            groups = groups_of(caller, &spec.user).await?;
         }
         spec.requested_size = None;
         spec.partition_time_limits_ms.clear();
@@ -196,7 +196,7 @@ impl Api {
             }
         });
         for owner in owners {
-            let groups = groups_of(caller, &owner).await;
+            let groups = groups_of(caller, &owner).await?;
             requester.groups.insert(owner, groups);
         }
         if needs_nodes {
@@ -268,7 +268,7 @@ impl Api {
         let Some(mut spec) = spec? else {
             return Ok(());
         };
-        let groups = groups_of(caller, &spec.user).await;
+        let groups = groups_of(caller, &spec.user).await?;
         if is_resize(changes) {
             let reviewed = Box::pin(self.shared.hook.review_resize(&groups, &spec, changes));
             reviewed.await.map_err(by_hook)?;

@@ -83,7 +83,8 @@ async fn select(
     selecting.await.ok()
 }
 
+/// While the name service fails, the user may be in any of them.
 fn is_in_any(user: &str, groups: &[String]) -> bool {
-    let account = || local::account(uzers::get_user_by_name(user)?.uid()).ok();
-    !groups.is_empty() && account().is_some_and(|it| it.groups.iter().any(|it| groups.contains(it)))
+    let is_outside = |own: Vec<String>| own.iter().all(|it| !groups.contains(it));
+    !groups.is_empty() && !local::groups_of(user).is_ok_and(is_outside)
 }

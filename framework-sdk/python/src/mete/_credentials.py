@@ -24,6 +24,7 @@ from mete.access.v1 import access_pb2
 log = logging.getLogger("mete")
 
 SOCKET_TIMEOUT = 10
+RESTART_POLL_INTERVAL = 0.05
 RENEW_TIMEOUT = 3
 RENEW_RETRY = 60
 # How soon a rotation of the CA is noticed in the directory or at the socket.
@@ -134,7 +135,7 @@ class Credentials:
         try:
             with socket.socket(socket.AF_UNIX) as host, host.makefile("rb") as reply:
                 host.settimeout(SOCKET_TIMEOUT)
-                host.connect(str(self.path))
+                self._connect(host)
                 host.sendall(self._run.encode())
                 host.shutdown(socket.SHUT_WR)
                 answer = access_pb2.LocalAnswer.FromString(reply.read())
@@ -144,6 +145,16 @@ class Credentials:
             code = "DENIED" if answer.refusal else "UNREACHABLE"
             raise error(code, f"no credentials from {self.path}: {answer.refusal or 'no reply'}")
         return answer.bundle
+
+    def _connect(self, host: socket.socket) -> None:
+        if self.path.stem != "login":
+            host.connect(str(self.path))
+            return
+        deadline = time.monotonic() + SOCKET_TIMEOUT
+        while host.connect_ex(str(self.path)) != 0:
+            if time.monotonic() >= deadline:
+                raise OSError("this host's login daemon is not running")
+            time.sleep(RESTART_POLL_INTERVAL)
 
     def _renew(self, old: access_pb2.Bundle, chain: Chain) -> access_pb2.Bundle:
         request, tls = access_pb2.RenewRequest(public_key=chain.public_key), _tls(old)

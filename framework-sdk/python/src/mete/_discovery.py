@@ -100,7 +100,7 @@ def _read_context(name: str | None) -> tuple[str, dict[str, Any]]:
 
 
 def _on_host(framework: str | None) -> Iterator[Credentials]:
-    """What `mete join` stored for the framework and the user, then the live login sockets."""
+    """What `mete join` stored for the framework and the user, then the login sockets."""
     state = _directory("XDG_STATE_HOME", "~/.local/state")
     homes = [state / "mete/user"]
     if framework:
@@ -112,7 +112,9 @@ def _on_host(framework: str | None) -> Iterator[Credentials]:
     listings = [path for directory in directories if _is_trusted(directory) for path in directory.glob("*.masters")]
     # This order puts a master's socket before a login host's and an agent's.
     for listing in sorted(listings, key=lambda path: path.name, reverse=True):
-        if os.access(listing, os.R_OK) and _is_served(path := listing.with_suffix(".sock")):
+        path = listing.with_suffix(".sock")
+        # The login daemon's listing outlives it, so that clients wait for a restart.
+        if os.access(listing, os.R_OK) and (path.stem == "login" or _is_served(path)):
             yield Credentials(path)
 
 

@@ -39,7 +39,7 @@ impl Caller {
         if Credentials::of_process().is_none() {
             let user = own_user(client).await?;
             return Ok(Self {
-                groups: local_groups(&user),
+                groups: local::groups_of(&user).unwrap_or_default(),
                 user,
                 rights: None,
             });
@@ -57,11 +57,6 @@ impl Caller {
         let rights = self.rights.as_ref();
         rights.map_or(self.user == "root", |it| it.holds(Rank::Operator, ""))
     }
-}
-
-fn local_groups(user: &str) -> Vec<String> {
-    let account = uzers::get_user_by_name(user).and_then(|it| local::account(it.uid()).ok());
-    account.map(|it| it.groups).unwrap_or_default()
 }
 
 /// The accounts that jobs may name.
@@ -121,7 +116,7 @@ impl Accounts {
         let caller = (user == self.caller.user).then_some(&self.caller);
         let groups = match caller {
             Some(caller) => caller.groups.clone(),
-            None if self.names_groups => local_groups(user),
+            None if self.names_groups => local::groups_of(user).unwrap_or_default(),
             None => Vec::new(),
         };
         let rights = caller.and_then(|it| it.rights.as_ref());

@@ -57,8 +57,9 @@ const MAX_BATCH_REQUEST_BYTES: usize = 20 << 20;
 /// How long to wait for the batch framework to connect.
 const BATCH_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait for a standby when the registered batch framework cannot be reached.
-const BATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long to wait for a standby when the registered batch framework cannot be reached. The slowest
+/// takeover from a lost host needs 20 s.
+const BATCH_FAILOVER_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A client for one cluster's masters.
 #[derive(Clone, Debug)]
@@ -81,6 +82,8 @@ struct Shared {
     connector: Connector,
     /// The connection that answered last.
     channel: Option<Channel>,
+    /// Its address.
+    answered: String,
     /// Describes how stale the last list may be; `None` if the leader served it.
     behind: Option<String>,
     warnings: BTreeSet<String>,
@@ -113,6 +116,7 @@ impl Cluster {
         let shared = Shared {
             connector: Connector::new(masters.clone(), to_masters, policy),
             channel: None,
+            answered: String::new(),
             behind: None,
             warnings: BTreeSet::new(),
         };
@@ -163,6 +167,11 @@ impl Cluster {
     #[must_use]
     pub fn warnings(&self) -> BTreeSet<String> {
         self.shared.lock().warnings.clone()
+    }
+
+    /// The address of the master that answered last.
+    pub(crate) fn answered(&self) -> String {
+        self.shared.lock().answered.clone()
     }
 
     /// The request timeout.
@@ -413,7 +422,7 @@ impl Cluster {
                 Ok(address) => match self.dialer.dial_as(MemberKind::Framework, &address).await {
                     Ok(channel) => return Ok(channel),
                     Err(error) => {
-                        limit = BATCH_FAILOVER_TIMEOUT.min(self.timeout / 2);
+                        limit = BATCH_FAILOVER_TIMEOUT.min(self.timeout / 6 * 5);
                         Error::unreachable("batch framework", &address, &error)
                     }
                 },

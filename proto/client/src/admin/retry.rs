@@ -188,7 +188,11 @@ impl<'a> Retry<'a> {
         self.is_sent = false;
         let status = match answer {
             Ok(response) => {
-                self.cluster.shared.lock().channel = Some(channel);
+                let mut shared = self.cluster.shared.lock();
+                shared.channel = Some(channel);
+                if !self.address.is_empty() {
+                    shared.answered.clone_from(&self.address);
+                }
                 return Attempt::Done(response.into_inner());
             }
             Err(status) => status,
@@ -265,7 +269,11 @@ impl<'a> Retry<'a> {
             Err(error) => error,
         };
         let mut cause = root_cause(&error);
-        if lacks_credentials(&error) {
+        if is_local_failure(&error, io::ErrorKind::NotConnected) {
+            let status = refusal(tonic::Code::Unavailable, Code::Unreachable, cause);
+            return Err(Attempt::Failed(status.into()));
+        }
+        if is_local_failure(&error, io::ErrorKind::PermissionDenied) {
             // A master vouches for the users of its host. While it is down they ask the agent there,
             // which refuses them, but their problem is the outage.
             let connecting = tokio::net::TcpStream::connect(&address);
@@ -285,11 +293,11 @@ impl<'a> Retry<'a> {
     }
 }
 
-/// Whether the client was refused its own credentials. A firewall's refusal has an OS error code.
-fn lacks_credentials(error: &(dyn std::error::Error + 'static)) -> bool {
+/// Whether the client did not get its own credentials, in this way. The network's errors have an OS code.
+fn is_local_failure(error: &(dyn std::error::Error + 'static), kind: io::ErrorKind) -> bool {
     let causes = std::iter::successors(Some(error), |it| it.source());
     let mut causes = causes.filter_map(|it| it.downcast_ref::<io::Error>());
-    causes.any(|it| it.kind() == io::ErrorKind::PermissionDenied && it.raw_os_error().is_none())
+    causes.any(|it| it.kind() == kind && it.raw_os_error().is_none())
 }
 
 /// Returns whether the status came from the transport or from something that is not a master.

@@ -200,8 +200,12 @@ impl Credentials {
 
     async fn who_am_i(&self) -> Result<WhoAmIResponse, admin::Error> {
         let call = |channel| async { access(channel).who_am_i(WhoAmIRequest {}).await };
-        let answer = self.cluster().read(call).await?;
-        self.learn_masters(&answer.masters);
+        let cluster = self.cluster();
+        let answer = cluster.read(call).await?;
+        // A host's users try the masters in its order, so none of them waits for a frozen one.
+        let (mut masters, answered) = (answer.masters.clone(), cluster.answered());
+        masters.sort_by_key(|it| *it != answered);
+        self.learn_masters(&masters);
         Ok(answer)
     }
 

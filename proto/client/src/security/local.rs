@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -16,12 +16,17 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::limits::{Class, Limits};
 use super::wire::{Bundle, LocalAnswer, Subject};
-use super::{Credentials, files, pki, task_process};
+use super::{Credentials, files, name_service, pki, task_process};
 
 pub(super) const EXTENSION: &str = "sock";
 const SHARED_DIRECTORY: &str = "/run/mete-sockets";
 const MAX_REQUEST_BYTES: u64 = 1024;
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Leaves time to tell the client that the name service is slow.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(8);
+/// The name of the login daemon's socket. Its listing outlives it, so that clients wait for a restart.
+pub const LOGIN: &str = "login";
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 /// The uid of `nobody`, and of everyone whom a user namespace or NFS cannot map.
 const OVERFLOW_UID: u32 = 65_534;
@@ -45,22 +50,23 @@ pub fn is_system_user(uid: u32) -> bool {
 
 /// A user's name and groups from the system's name service. It may block.
 pub fn account(uid: u32) -> Result<Subject, String> {
-    let unknown = || format!("this host's name service does not know uid {uid} or its groups");
-    let user = uzers::get_user_by_uid(uid).ok_or_else(unknown)?;
-    let groups = user.groups().ok_or_else(unknown)?;
-    let groups = groups.iter().filter_map(|group| group.name().to_str());
+    let failed = |failure| format!("cannot look up uid {uid} and its groups: {failure}");
+    let unknown = || format!("this host's name service does not know uid {uid}");
+    let user = name_service::user_by_uid(uid).map_err(failed)?;
+    let user = user.ok_or_else(unknown)?;
     Ok(Subject {
         user: user.name().to_str().ok_or_else(unknown)?.to_owned(),
-        groups: groups.map(str::to_owned).collect(),
+        groups: name_service::group_names(&user).map_err(failed)?,
         ..Subject::default()
     })
 }
 
 /// The groups of the user with this name; none if this host does not know the user. It may block.
-#[must_use]
-pub fn groups_of(user: &str) -> Vec<String> {
-    let account = uzers::get_user_by_name(user).and_then(|it| account(it.uid()).ok());
-    account.unwrap_or_default().groups
+pub fn groups_of(user: &str) -> Result<Vec<String>, String> {
+    let groups = name_service::user_by_name(user)
+        .and_then(|it| it.as_ref().map(name_service::group_names).transpose());
+    let failed = |failure| format!("cannot look up the groups of {user}: {failure}");
+    Ok(groups.map_err(failed)?.unwrap_or_default())
 }
 
 /// Whether this host has a user of exactly this name. It may block.
@@ -115,7 +121,11 @@ fn is_served(socket: &Path) -> bool {
     std::os::unix::net::UnixStream::connect(socket).is_ok()
 }
 
-/// The live sockets that serve people. A master's sorts before a login host's and an agent's.
+fn is_login(socket: &Path) -> bool {
+    socket.file_stem().is_some_and(|it| it == LOGIN)
+}
+
+/// The sockets that serve people. A master's sorts before a login host's and an agent's.
 pub(super) fn login_sockets() -> impl Iterator<Item = PathBuf> {
     let trusted = directories().into_iter().filter(|it| is_trusted(it));
     let entries = trusted.flat_map(fs::read_dir).flatten().flatten();
@@ -124,11 +134,28 @@ pub(super) fn login_sockets() -> impl Iterator<Item = PathBuf> {
     paths.retain(|path| fs::File::open(path).is_ok());
     paths.sort_by(|a, b| b.file_name().cmp(&a.file_name()));
     let sockets = paths.into_iter().map(|it| it.with_extension(EXTENSION));
-    sockets.filter(|it| is_served(it))
+    sockets.filter(|it| is_login(it) || is_served(it))
+}
+
+async fn connect(socket: &Path) -> io::Result<UnixStream> {
+    let start = Instant::now();
+    loop {
+        match UnixStream::connect(socket).await {
+            Err(_) if is_login(socket) && start.elapsed() < TIMEOUT => {
+                tokio::time::sleep(RESTART_POLL_INTERVAL).await;
+            }
+            Err(_) if is_login(socket) => {
+                let text = "this host's login daemon is not running; an administrator can start it \
+                            with: systemctl start mete-login";
+                return Err(io::Error::new(io::ErrorKind::NotConnected, text));
+            }
+            result => return result,
+        }
+    }
 }
 
 pub(super) async fn request(socket: &Path, run: &str) -> io::Result<Bundle> {
-    let mut stream = UnixStream::connect(socket).await?;
+    let mut stream = connect(socket).await?;
     stream.write_all(run.as_bytes()).await?;
     stream.shutdown().await?;
     let mut bytes = Vec::new();
@@ -243,8 +270,9 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // Clients skip a socket that is left behind.
-        let _ = fs::remove_file(self.path.with_extension(files::MASTERS));
+        if !is_login(&self.path) {
+            let _ = fs::remove_file(self.path.with_extension(files::MASTERS));
+        }
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -274,7 +302,9 @@ async fn answer(
             .read_to_string(&mut run)
             .await?;
         let identify = move || vouch(uid, &run).map(|it| mark_task(it, uid, pid));
-        let local = tokio::task::spawn_blocking(identify).await?;
+        let local = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::task::spawn_blocking(identify));
+        let slow = |_| io::Error::other("this host's name service is slow to answer; try again");
+        let local = local.await.map_err(slow)??;
         pki::vouch(&host.bundle().await?, &local.map_err(io::Error::other)?)
     };
     let (bundle, refusal) = match issuing.await {

@@ -17,6 +17,7 @@ mod guard;
 pub mod join;
 pub mod limits;
 pub mod local;
+pub mod name_service;
 pub mod pki;
 mod review;
 pub mod rights;
