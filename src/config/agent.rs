@@ -75,10 +75,7 @@ impl Default for Agent {
             device_classes: BTreeMap::new(),
             device_clean_up: BTreeMap::new(),
             reserved_pages: Vec::new(),
-            agent: Config {
-                fair_io: true,
-                ..Config::new(Vec::new(), dial, directory)
-            },
+            agent: Config::new(Vec::new(), dial, directory),
         }
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn masters<S: 'static>(at: fn(&mut S) -> &mut Vec<String>) -> Setting
 
 /// The `insecure` setting.
 pub(super) fn insecure<S: 'static>(at: fn(&mut S) -> &mut bool) -> Setting<S> {
-    let about = "Allow non-loopback addresses in an open cluster, where nothing is encrypted";
+    let about = "In an open cluster, serve other users and machines, although nothing is authenticated or encrypted";
     Setting::switch("insecure", about, at).flag("insecure", "")
 }
 

@@ -369,8 +369,7 @@ pub fn listener_towards(masters: &[String], port: u16) -> String {
         .map(|it| it.ip());
     match ip {
         Some(ip) if ip.is_loopback() => SocketAddr::new(ip, port).to_string(),
-        Some(ip) if ip.is_ipv6() => format!("[::]:{port}"),
-        _ => format!("0.0.0.0:{port}"),
+        _ => mete_client::address::everywhere(port).to_string(),
     }
 }
 

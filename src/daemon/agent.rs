@@ -59,7 +59,7 @@ pub async fn start(settings: &Agent) -> Outcome {
             () = announcing => Ok(()),
         }
     });
-    if is_open && rustix::process::geteuid().is_root() {
+    if is_open && settings.insecure && rustix::process::geteuid().is_root() {
         note(
             "warning: this agent is root and runs tasks as root; anyone who can reach the \
              masters' port can start them (see Limits in the README)",

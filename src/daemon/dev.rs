@@ -280,16 +280,6 @@ impl DevCluster {
             .local_addr()
             .map_err(|error| CliError::io("cannot listen", &error))?;
         let is_exposed = !listening.ip().is_loopback();
-        // Callers on other machines have no local uid. TLS identifies them.
-        if !settings.insecure
-            && !is_exposed
-            && !rustix::process::geteuid().is_root()
-            && let Err(error) = mete_client::owner::restrict_servers()
-        {
-            note(&format!(
-                "warning: every local user can run commands as you through this cluster, because the kernel does not identify callers: {error}"
-            ));
-        }
         let address = publish(&listener, None, &[]).await;
         let opened = dev_home::open(settings.state_directory.as_deref(), settings.is_demo)?;
         let home = opened.path().to_owned();
@@ -444,8 +434,6 @@ impl DevCluster {
             let (listener, published) = self.bind_component(AGENT_PORT).await?;
             let mut config = base.clone();
             config.masters = vec![self.address.clone()];
-            // A trial must not reconfigure the machine's disks.
-            config.fair_io = false;
 
             let profile = Profile {
                 kind: MemberKind::Agent.into(),

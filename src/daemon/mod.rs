@@ -14,7 +14,7 @@ use mete_client::security::rights::kind_word;
 use mete_client::security::wire::MemberKind;
 use mete_model::Code;
 use rustix::process::{Resource, getrlimit, setrlimit};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use crate::config::listener_at;
 
@@ -42,17 +42,46 @@ pub mod secure;
 pub mod service;
 pub mod teardown;
 
-/// Binds a listener, which must be on loopback unless `insecure` is set or the daemon is secure.
+/// Connections that wait to be accepted, as when all agents reconnect.
+const BACKLOG: u32 = 4096;
+
+/// Binds a listener. Unless `insecure` is set or the daemon is secure, it must be on loopback, and the
+/// process's servers admit only their owner.
 ///
 /// # Errors
 /// `USAGE`, `NOT_LOOPBACK`, or `ADDRESS_IN_USE` with what to do.
 pub async fn bind(listen: &str, insecure: bool) -> Outcome<TcpListener> {
-    bind_flag("listen", listen, insecure).await
+    let listener = bind_flag("listen", listen, insecure).await?;
+    if !insecure && Credentials::of_process().is_none() {
+        mete_client::owner::restrict_servers().map_err(|error| {
+            let text = format!("the kernel does not identify local callers: {error}");
+            CliError::new(Code::Unsupported, text)
+                .detail(
+                    "a secure cluster does not need that: see --secure of `master init` and `dev`",
+                )
+                .next("--insecure", "let every local user run commands as you")
+        })?;
+    }
+    Ok(listener)
+}
+
+/// `[::]` serves IPv4 too, whatever the system's default.
+fn listen_at(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    if address.is_ipv6() {
+        rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+    }
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 async fn bind_flag(flag: &str, listen: &str, insecure: bool) -> Outcome<TcpListener> {
     let address = listener_at(listen, insecure || Credentials::of_process().is_some())?;
-    TcpListener::bind(address).await.map_err(|error| {
+    listen_at(address).map_err(|error| {
         if error.kind() == std::io::ErrorKind::AddrInUse {
             let message = format!("{address} is in use by another process");
             return CliError::new(Code::AddressInUse, message)
@@ -168,6 +197,9 @@ pub async fn announced(
 async fn serves(address: &str) {
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::health_client::HealthClient;
+    // A machine that listens on `[::]` may have no IPv6 address.
+    let local = mete_client::address::wildcard_port(address).map(|it| format!("127.0.0.1:{it}"));
+    let address = local.as_deref().unwrap_or(address);
     loop {
         // A secure daemon answers health checks without TLS too.
         if let Ok(channel) = mete_client::Dialer::new(None).shared().dial(address).await {

@@ -13,7 +13,7 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::view::Ordered;
 use mete_cli::output::{Style, View, note, view};
 use mete_cli::text_file;
-use mete_client::address::{interfaces, wildcard_port};
+use mete_client::address::{everywhere, interfaces, wildcard_port};
 use mete_client::security::Credentials;
 use mete_client::security::pki::Authority;
 use mete_client::security::rights::kind_word;
@@ -96,7 +96,7 @@ pub(super) fn bootstrap(
         .as_deref()
         .map_or(Some(DEFAULT_PORT), wildcard_port);
     let own = port.and_then(|port| {
-        interfaces(([0; 4], port).into())
+        interfaces(everywhere(port))
             .first()
             .map(SocketAddr::to_string)
     });

@@ -225,16 +225,26 @@ class Host(ExitStack):
 
 
 def installation():
-    """The guide's script for one host, and its commands for several."""
+    """The guide's commands for one host, and for several."""
     with Page("operate/install") as page:
-        return page.script(), page.lines()
+        return page.lines(), page.lines()
+
+
+def tokens_in(printed):
+    found = re.findall(r"(\w+) +mete join .*?(\S*mete1:\S+)", printed)
+    return {f"{kind.upper()}_TOKEN": token for kind, token in found}
+
+
+def install_open(host, units="mete-agent mete-batch"):
+    """Installs an open cluster, whose jobs root submits."""
+    host.run("mete master init; mete context set mine --master 127.0.0.1:7443; mete context use mine")
+    host.run(f"systemctl enable --now mete-master; mete quota set batch --weight 1; systemctl enable --now {units}")
 
 
 def install_secure(first, node, login, masters=()):
     """Follows the guide for several hosts, with the batch framework on the login host."""
     init, master, agent, join_login, batch, job = installation()[1]
-    printed = re.findall(r"(\w+) +mete join .*?(\S*mete1:\S+)", first.run(fill(init, {"m1": first.address})))
-    tokens = {f"{kind.upper()}_TOKEN": token for kind, token in printed}
+    tokens = tokens_in(first.run(fill(init, {"m1": first.address})))
     for host, line in [*((it, master) for it in masters), (node, agent), (login, join_login), (login, batch)]:
         host.run(fill(line, tokens))
     assert "(ada)" in login.run(job, "ada")

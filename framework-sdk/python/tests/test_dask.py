@@ -99,6 +99,16 @@ def test_scheduler_refuses_clients_without_the_key(cluster):
         assert dasks.scheduler.http_server.address == "127.0.0.1"
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as another user")
+def test_dashboard_serves_only_its_owner(cluster):
+    with manager(cluster) as dasks:
+        page = f"http://127.0.0.1:{dasks.scheduler.http_server.port}/json/identity.json"
+        fetch = ["curl", "-fsS", "--noproxy", "*", page]
+        assert dasks.scheduler.id in subprocess.check_output(fetch, text=True)
+        other = subprocess.run(fetch, user=65534, capture_output=True, check=False)
+        assert (other.returncode != 0, other.stdout) == (True, b"")
+
+
 def test_broken_connection_leaves_the_others_open(cluster):
     async def break_one_of_two(server_context, client_context):
         """Return whether the other connection is still open."""

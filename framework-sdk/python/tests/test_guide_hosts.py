@@ -4,8 +4,8 @@ import re
 from contextlib import ExitStack
 
 import pytest
-from guide import Page
-from hosts import CONTAINERD, IMPORT, Host, install_secure, installation, require
+from guide import Page, fill
+from hosts import CONTAINERD, IMPORT, Host, install_open, install_secure, installation, require, tokens_in
 from pages import assert_shown, blocks
 
 pytestmark = pytest.mark.long
@@ -45,7 +45,22 @@ def assert_link_opens(host, printed, user="root"):
 
 
 def test_one_host_is_installed(host):
-    assert host.run(installation()[0]).endswith("hello\n")
+    init, *joins, job = installation()[0]
+    tokens = tokens_in(host.run(init))
+    for line in joins:
+        host.run(fill(line, tokens))
+    host.run("useradd --create-home bob")
+    assert "(ada)" in host.run(job, "ada")
+    assert "(bob)" in host.run(job, "bob")
+    secret = host.run("TOKEN=hunter2 mete submit -q --hold true", "ada").strip()
+    assert "hunter2" in host.run(f"mete show -o json {secret}", "ada")
+    assert "hunter2" not in host.run(f"mete show -o json {secret}; ! mete cancel {secret}", "bob")
+
+
+def test_open_cluster_serves_only_root(host):
+    install_open(host)
+    assert host.run("mete run echo hello") == "hello\n"
+    assert "serves only" in host.run("! mete run --master 127.0.0.1:7443 id 2>&1", "ada")
 
 
 def test_several_hosts_are_installed_and_upgraded(tmp_path):
@@ -76,6 +91,11 @@ def test_job_is_entered_with_ssh(tmp_path):
         job = login.run(submit, "ada").strip()
         assert job in login.run(shell, "ada", "cat /proc/self/cgroup")
         assert login.run(command, "ada") == "0\n"
+        node.write(".bashrc", "greet() { echo hello; }\n", "ada")
+        assert login.run("mete ssh dev greet", "ada") == "hello\n"
+        node.run("sed -i '/^ada:/s#/bin/bash#/bin/absent#' /etc/passwd")
+        assert "shell /bin/absent does not exist" in login.run("! mete ssh dev true 2>&1", "ada")
+        node.run("sed -i s#/bin/absent#/bin/bash# /etc/passwd")
         login.run("mkdir data; echo sample >data/file", "ada")
         login.run(page.script(), "ada")
         login.daemon("server", "mete ssh dev python3 -um http.server -b 127.0.0.1 -d /tmp 8888", "Serving", "ada")
@@ -117,11 +137,11 @@ def test_containers_run_and_gpus_pass_the_check(tmp_path):
         host.save_image("python:3.12", "ubuntu:24.04")
         host.run(f"ctr {IMPORT}; mkdir /data")
         with Page("operate/containers") as page:
-            host.run("mete master init; systemctl enable --now mete-master")
+            install_open(host, "mete-batch")
             assert_shown(
                 ["containers ok …containerd…"], host.run(f"export METE_MASTER=127.0.0.1:7443; {page.script()}")
             )
-        host.run(installation()[0].removeprefix("mete master init").replace(" mete-master", ""))
+        host.run("systemctl enable --now mete-agent")
         with Page("jobs") as page:
             assert host.run(page.script()) == "1\n"
         with Page("operate/gpus") as page:
@@ -133,7 +153,7 @@ def test_second_containerd_runs_container_jobs(host):
     (settings,) = (it.text for it in blocks("docs/operate/kubelet.md", "toml") if "containerd.toml" in it.text)
     host.write("/etc/mete/containerd.toml", settings + CONTAINERD)
     host.run("mount --mkdir -t tmpfs empty /var/lib/mete-containerd")
-    host.run(installation()[0].replace(" mete-agent", "").rpartition("\n")[0])
+    install_open(host, "mete-batch")
     with Page("operate/kubelet") as page:
         containerd, agent = page.lines()
         host.daemon("containerd", containerd, "successfully booted")
@@ -145,7 +165,7 @@ def test_second_containerd_runs_container_jobs(host):
 
 def test_steps_run_and_are_reported(host):
     (apptainer,) = require("apptainer")
-    host.run(installation()[0])
+    install_open(host)
     host.save_image()
     host.run("mkdir /data; echo sample >/data/file")
     host.write("solver", "#!/bin/sh\necho solver $SLURM_PROCID\n")

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from guide import Page
-from hosts import IMPORT, PACKAGE, SANDBOX_IMAGE, Host, install_secure, installation, require
+from hosts import IMPORT, PACKAGE, SANDBOX_IMAGE, Host, install_open, install_secure, require
 
 pytestmark = pytest.mark.long
 
@@ -147,7 +147,7 @@ def test_mete_is_installed_configured_and_removed(node):
 
 
 def test_pod_runs_on_a_virtual_node(host):
-    host.run(installation()[0])
+    install_open(host)
     with Page("virtual-nodes") as page:
         quota, manifests, *configure, start = page.lines()
         host.run(f"{quota}\n{manifests}")

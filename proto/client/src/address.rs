@@ -42,14 +42,20 @@ pub fn interfaces(bound: SocketAddr) -> Vec<SocketAddr> {
     let mut all: Vec<IpAddr> = routed.chain(configured.map(|it| it.ip())).collect();
     all.retain(|ip| is_external(bound, *ip));
     if all.is_empty() {
-        all.push(match bound {
-            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-        });
+        all.push(Ipv4Addr::LOCALHOST.into());
     }
     all.into_iter()
         .map(|ip| (ip, bound.port()).into())
         .collect()
+}
+
+/// The wildcard address of both families, or of IPv4 on a kernel without IPv6.
+#[must_use]
+pub fn everywhere(port: u16) -> SocketAddr {
+    match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)) {
+        Ok(_) => (Ipv6Addr::UNSPECIFIED, port).into(),
+        Err(_) => (Ipv4Addr::UNSPECIFIED, port).into(),
+    }
 }
 
 /// Whether another machine could reach the wildcard listener `bound` at `ip`.

@@ -1,4 +1,4 @@
-//! Restricts the servers of this process to the user who started it, and root.
+//! Restricts the servers of this process to the user who started it, root, and the packages' daemons.
 //!
 //! A loopback port admits every local user. The kernel knows who owns the other end of a local TCP
 //! connection, and `sock_diag` asks for exactly that socket, without a scan of `/proc/net/tcp`.
@@ -11,8 +11,13 @@ use mete_model::Code;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use tonic::Status;
 
-/// The only ordinary user who may call; unset if everybody may.
-static OWNER: OnceLock<u32> = OnceLock::new();
+use crate::security::local::is_system_user;
+
+/// The uids that may call, with this process's first; unset if everybody may.
+static CALLERS: OnceLock<Vec<u32>> = OnceLock::new();
+
+/// The system accounts of the packages' units, which must reach each other.
+const DAEMONS: [&str; 4] = ["mete", "mete-batch", "mete-kube", "mete-service"];
 
 // From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -26,8 +31,8 @@ const TYPE_AT: usize = 4;
 const STATE_AT: usize = 17;
 const UID_AT: usize = 80;
 
-/// From now on, every [`crate::Server`] of this process refuses other users than this process's
-/// and root, and all connections from other machines.
+/// From now on, every [`crate::Server`] of this process refuses other users, and all
+/// connections from other machines.
 ///
 /// # Errors
 /// The kernel does not report the owners of sockets. Nothing is restricted then.
@@ -35,18 +40,20 @@ pub fn restrict_servers() -> io::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let stream = TcpStream::connect(listener.local_addr()?)?;
     let own = uid_of(stream.local_addr()?, stream.peer_addr()?)?;
-    OWNER.get_or_init(|| own);
+    let daemons = DAEMONS.iter().filter_map(uzers::get_user_by_name);
+    let daemons = daemons.map(|it| it.uid()).filter(|it| is_system_user(*it));
+    CALLERS.get_or_init(|| [own, 0].into_iter().chain(daemons).collect());
     Ok(())
 }
 
 /// Checks a request by the remote and the local address of its connection.
 pub(crate) fn admit(connection: Option<(SocketAddr, SocketAddr)>) -> Result<(), Status> {
-    let Some(&owner) = OWNER.get() else {
+    let Some(callers @ [owner, ..]) = CALLERS.get().map(Vec::as_slice) else {
         return Ok(());
     };
     let caller = connection.map(|(remote, local)| uid_of(remote, local));
     let (status, code, text) = match caller {
-        Some(Ok(uid)) if uid == owner || uid == 0 => return Ok(()),
+        Some(Ok(uid)) if callers.contains(&uid) => return Ok(()),
         // For example at the limit of open files. The owner's daemons must retry, not give up.
         Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
             let text = format!("cannot identify the caller: {error}");
@@ -54,8 +61,8 @@ pub(crate) fn admit(connection: Option<(SocketAddr, SocketAddr)>) -> Result<(), 
         }
         Some(_) | None => {
             let text = format!(
-                "this cluster serves only the user who started it (uid {owner}) and root; start \
-                 your own with: mete dev --listen 127.0.0.1:0"
+                "this cluster serves only the user who started it (uid {owner}) and root; have \
+                 it made secure, or start your own with: mete dev --listen 127.0.0.1:0"
             );
             (tonic::Code::PermissionDenied, Code::Denied, text)
         }

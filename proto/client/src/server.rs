@@ -137,7 +137,8 @@ impl Server {
                 let info = io.connect_info();
                 let address = (&info as &dyn Any)
                     .downcast_ref()
-                    .and_then(TcpConnectInfo::remote_addr);
+                    .and_then(TcpConnectInfo::remote_addr)
+                    .map(|it| std::net::SocketAddr::new(it.ip().to_canonical(), it.port()));
                 let (handshake, ready) = (
                     guard.clone().accept(Box::new(io), address),
                     ready.downgrade(),

@@ -2,6 +2,7 @@
 
 mod clusters;
 mod containers;
+mod defaults;
 mod fixture;
 mod gpus;
 mod history;

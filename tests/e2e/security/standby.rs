@@ -8,9 +8,7 @@ fn clients_leave_partitioned_framework() {
         return;
     };
     cluster.bootstrap(&["n1", "batch"]);
-    cluster
-        .site
-        .wait_for_log("batch", "listens on 0.0.0.0:7445");
+    cluster.site.wait_for_log("batch", ":7445");
     cluster.admin("cd ../..; cp -a batch batch2; cp -a batch batch3");
     // A second process on the host finds the default port taken.
     cluster.spawn("batch2", "root@login", "batch start");
@@ -19,9 +17,7 @@ fn clients_leave_partitioned_framework() {
     cluster.site.daemon("batch").exits(1);
     cluster.spawn("batch", "root@login", "batch start --standby");
     cluster.site.daemon("batch2").stop();
-    cluster
-        .site
-        .wait_for_log("batch", "listens on 0.0.0.0:7445");
+    cluster.site.wait_for_log("batch", ":7445");
     cluster.wait_for("batch");
     cluster.fails(
         "root@login",
@@ -41,9 +37,7 @@ fn clients_leave_partitioned_framework() {
     machines
         .drop_packets(&[("login".to_owned(), "m1".to_owned())], 100)
         .expect("a partition");
-    cluster
-        .site
-        .wait_for_log("batch3", "listens on 0.0.0.0:7445");
+    cluster.site.wait_for_log("batch3", ":7445");
     cluster.wait_for("batch");
     cluster.admin("touch ../run.go");
     cluster.finish("reuse", &job);

@@ -9,6 +9,8 @@ use crate::support::until;
 
 const QOS: &str = "/sys/fs/cgroup/io.cost.qos";
 
+const FAIR_IO: &str = "export METE_TASKS__FAIR_IO=true";
+
 impl Cluster {
     fn enforcement(&self, kind: &str) -> String {
         let node = self.site.json(&["node", "show", &self.site.node(AGENT)]);
@@ -96,7 +98,8 @@ fn io_weights_divide_a_busy_disk() {
     let mut site = Cluster::site();
     let prefix = ["env", "METE_DEVICES__COMMON=/dev/vdb"];
     site.set_prefix(AGENT, prefix.map(str::to_owned).to_vec());
-    let cluster = Cluster::start(site, &["--containers", "off"], None);
+    let mut cluster = Cluster::start(site, &["--containers", "off"], None);
+    cluster.restart_agent(FAIR_IO);
     assert_eq!(cluster.enforcement("io-weight"), "ENFORCED");
     let read = "dd if=/dev/vdb of=/dev/null iflag=direct bs=4M";
     // Without weights, the deeper queue would get two thirds.
@@ -122,6 +125,7 @@ fn io_settings_survive_restart_and_reload() {
     containerd.use_systemd_cgroups();
     let socket = containerd.socket().display().to_string();
     let mut cluster = Cluster::start(site, &["--containers", &socket], Some(containerd));
+    cluster.restart_agent(FAIR_IO);
     let flags = "--io-weight 300 --io-limit write=5MB";
     let process = cluster.idle(flags);
     let container = cluster.idle(&format!("{flags} --image {IMAGE}"));
@@ -138,7 +142,7 @@ fn io_settings_survive_restart_and_reload() {
     sh(&format!(
         "echo {disk} wbps=max | tee {own}/io.max {pod}/io.max; echo 100 >{own}/io.weight"
     ));
-    cluster.restart_agent("true");
+    cluster.restart_agent(FAIR_IO);
     sh_until(&format!("{is_set} && grep 300 {own}/../io.weight"));
     cluster.cancel(&[&process, &container]);
 }
@@ -148,6 +152,8 @@ fn io_settings_survive_restart_and_reload() {
 fn iocost_yields_to_the_site() {
     let mut cluster = Cluster::start(Cluster::site(), &["--containers", "off"], None);
     let enabled = || sh(&format!("grep -c enable=1 {QOS} || true"));
+    assert_eq!(enabled(), "0");
+    cluster.restart_agent(FAIR_IO);
     assert_eq!(enabled(), "2");
     let disk = sh("cat /sys/block/vdb/dev");
     let qos = || sh(&format!("grep '^{disk} ' {QOS}"));
@@ -155,17 +161,17 @@ fn iocost_yields_to_the_site() {
     sh(&format!("echo {disk} rlat=7000 >{QOS}"));
     let sites = qos();
 
-    cluster.restart_agent("export METE_TASKS__FAIR_IO=false");
+    cluster.restart_agent("true");
     assert_eq!((enabled(), qos()), ("1".to_owned(), sites.clone()));
     assert_eq!(cluster.enforcement("io-weight"), "ACCOUNTED_ONLY");
     let check = cluster.site.cli("agent check").to_string();
     assert!(check.contains("vda (the agent enables iocost)"), "{check}");
     assert_eq!(enabled(), "1");
 
-    cluster.restart_agent("true");
+    cluster.restart_agent(FAIR_IO);
     assert_eq!((enabled(), qos()), ("2".to_owned(), sites));
     sh(&format!("echo {disk} enable=0 >{QOS}"));
-    cluster.restart_agent("true");
+    cluster.restart_agent(FAIR_IO);
     assert_eq!(enabled(), "1");
     assert_eq!(cluster.enforcement("io-weight"), "ACCOUNTED_ONLY");
     sh(&format!("echo {agents} >{QOS}"));

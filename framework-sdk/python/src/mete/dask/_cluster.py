@@ -42,6 +42,7 @@ from mete._task import inherited_variables
 from mete.batch._spec import user_name
 from mete.dask import _tls_errors
 from mete.dask._address import reachable_host
+from mete.dask._dashboard import PrivateScheduler
 from mete.dask._supervisor import Supervisor, WorkerError, logger
 from mete.dask._tasks import CLAIM, WorkerTasks
 
@@ -51,6 +52,7 @@ TEARDOWN_TIMEOUT = 30.0
 MIN_MEMORY = 128 << 20
 # Dask's HTTP servers authenticate no caller.
 LOCAL_HTTP = {"dashboard_address": "127.0.0.1:0"}
+NO_WORKER_PAGES: dict[str, Any] = {"distributed": {"worker": {"http": {"routes": []}}}}
 
 
 class MeteCluster(SpecCluster):
@@ -127,6 +129,8 @@ class MeteCluster(SpecCluster):
             security = Security() if security is False else Security.temporary()
 
         worker: dict[str, Any] = {"nthreads": cores, "memory_limit": memory, **LOCAL_HTTP, **(worker_options or {})}
+        if "dashboard_address" not in (worker_options or {}):
+            worker["config"] = dask.config.merge(NO_WORKER_PAGES, worker.get("config") or {})
         if gpus:
             worker["resources"] = {"GPU": gpus, **worker.get("resources", {})}
         scheduler = {"protocol": protocol, "security": security, "port": 0, **LOCAL_HTTP, **(scheduler_options or {})}
@@ -146,11 +150,12 @@ class MeteCluster(SpecCluster):
         self._plan_lock = threading.Lock()
         self._start_lock = asyncio.Lock()
         spec = {"options": worker}
+        is_public = "dashboard_address" in (scheduler_options or {})
         try:
             super().__init__(
                 workers={self._next_name(): spec for _ in range(n_workers)},
                 worker=spec,
-                scheduler={"cls": Scheduler, "options": scheduler},
+                scheduler={"cls": Scheduler if is_public else PrivateScheduler, "options": scheduler},
                 security=security,
                 name=name,
                 asynchronous=asynchronous,
