@@ -2,13 +2,13 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 
 use mete_agent::runtime::login_environment;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -27,7 +27,8 @@ pub const FAILED: u8 = 255;
 /// Where distributions put the SFTP server, below the prefix of sshd.
 const SFTP_DIRECTORIES: [&str; 4] = ["lib/openssh", "libexec/openssh", "lib/ssh", "libexec"];
 /// Prefixes of variables that describe the login from which the job was submitted.
-const OF_LOGIN: [&str; 10] = [
+const OF_LOGIN: [&str; 11] = [
+    "SHLVL=",
     "SSH_",
     "TERM=",
     "DISPLAY=",
@@ -142,7 +143,7 @@ fn serve(client_key: &str) -> io::Result<()> {
         &format!("AuthorizedKeysFile={client_key} .ssh/authorized_keys"),
         &format!("ForceCommand=exec /proc/{pid}/exe {ARGUMENT} {SESSION} {pid}"),
         "AuthenticationMethods=publickey",
-        "LogLevel=FATAL",
+        "LogLevel=INFO",
         "MaxAuthTries=100",
         "StrictModes=no",
         "X11Forwarding=yes",
@@ -155,12 +156,30 @@ fn serve(client_key: &str) -> io::Result<()> {
         .map(|it| format!("-oSubsystem=sftp {}", it.display()));
     let mut command = Command::new(&sshd);
     command.env_clear().args(["-i", "-e", "-f", "/dev/null"]);
-    // Its status is not 0 even after an orderly disconnection, and it reports its own errors.
-    command
-        .args(settings.map(|it| format!("-o{it}")))
-        .args(sftp)
-        .status()
-        .map(drop)
+    command.args(settings.map(|it| format!("-o{it}")));
+    let mut server = command.args(sftp).stderr(Stdio::piped()).spawn()?;
+    let reported = server.stderr.take().map_or(Ok(()), report_refusal);
+    // Its status is not 0 even after an orderly disconnection.
+    server.wait().and(reported)
+}
+
+/// Passes on why sshd admitted nobody. It logs that at the level of its remarks on each login.
+fn report_refusal(log: impl Read) -> io::Result<()> {
+    let (mut remarks, mut lines) = (String::new(), BufReader::new(log).split(b'\n'));
+    while let Some(line) = lines.next().transpose()? {
+        let line = String::from_utf8_lossy(&line);
+        if line.starts_with("Accepted ") {
+            return lines.try_for_each(|it| it.map(drop));
+        }
+        if line.contains("not allowed because") {
+            // At once, since the client ends this process when it is refused.
+            let advice = "`mete batch exec` enters a job without SSH";
+            writeln!(io::stderr(), "sshd: {}; {advice}", line.trim())?;
+        } else {
+            remarks = remarks + &line + "\n";
+        }
+    }
+    io::stderr().write_all(remarks.as_bytes())
 }
 
 /// Executes the user's shell with the job's variables, which sshd has replaced with its own.
@@ -177,6 +196,8 @@ fn session(helper: &Path) -> io::Result<()> {
         }
         [] => Command::new(program),
     };
+    // Bash reads `.bashrc` for a command of SSH only if it is the outermost shell.
+    shell.env_remove("SHLVL");
     for entry in variables.split(|it| *it == 0) {
         if let Some(at) = entry.iter().position(|it| *it == b'=')
             && !OF_LOGIN.iter().any(|it| entry.starts_with(it.as_bytes()))

@@ -3,7 +3,7 @@
 //! It reads the shims' records, so it also works while the agent or the masters are down. The shim
 //! then counts and ends the session like any other process in the task's cgroup.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use mete_proto::internal::v1::RunRecord;
@@ -37,17 +37,21 @@ struct Task {
 }
 
 impl Task {
-    fn read(directory: &RunDirectory, uid: u32) -> Option<Self> {
-        let spec = directory.spec().ok()?;
+    fn read(directory: &RunDirectory, uid: u32) -> io::Result<Option<Self>> {
+        let spec = directory.spec()?;
+        let Some((record, cgroups)) = directory.run_record()?.zip(spec.cgroups.as_ref()) else {
+            return Ok(None);
+        };
         let task = Self {
-            record: directory.run_record().ok()??,
-            cgroup: cgroup_from_wire(spec.cgroups.as_ref()?),
+            record,
+            cgroup: cgroup_from_wire(cgroups),
             has_steps: !spec.step_directory.is_empty(),
             oom_score: spec.oom_score_adjust,
         };
         // A session that joined a frozen cgroup would hang.
         let is_open = task.cgroup.tracks() && !Isolation::detached().is_frozen(&task.cgroup);
-        (spec.user?.uid == uid && is_open && task.is_running()).then_some(task)
+        let is_own = spec.user.is_some_and(|it| it.uid == uid);
+        Ok((is_own && is_open && task.is_running()).then_some(task))
     }
 
     /// False too if an operator has suspended the task, which stops it with a signal.
@@ -62,23 +66,25 @@ fn find(config: &Config, name: &str) -> Result<Task, Refusal> {
     let found =
         user::account(name).map_err(|it| Refusal::Failed("look up the user", it.to_string()));
     let uid = found?.1.uid;
-    let agents = match fs::read_dir(run_directory(config, "")) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(Refusal::Failed(
-                "read the agent's run directory",
-                error.to_string(),
-            ));
+    // A security module, such as SELinux, can keep even root from reading the records.
+    let mut refusal = Refusal::NoTask(name.to_owned());
+    let mut unreadable = |error: io::Error| {
+        if error.kind() == io::ErrorKind::PermissionDenied {
+            refusal = Refusal::Failed("read the agent's run directory", error.to_string());
         }
-        agents => agents.into_iter().flatten().flatten(),
     };
-    let runs = agents
-        .flat_map(|it| fs::read_dir(it.path()))
-        .flatten()
-        .flatten();
-    let tasks = runs.filter_map(|it| Task::read(&RunDirectory::at(it.path()), uid));
-    tasks
-        .max_by_key(|it| it.record.start_ticks)
-        .ok_or_else(|| Refusal::NoTask(name.to_owned()))
+    let mut list = |path: PathBuf| {
+        let entries = fs::read_dir(path).map_err(&mut unreadable).into_iter();
+        Vec::from_iter(entries.flatten().flatten().map(|it| it.path()))
+    };
+    let agents = list(run_directory(config, ""));
+    let runs = Vec::from_iter(agents.into_iter().flat_map(list));
+    let tasks = runs
+        .into_iter()
+        .map(|it| Task::read(&RunDirectory::at(it), uid));
+    let tasks = tasks.filter_map(|it| it.map_err(&mut unreadable).ok().flatten());
+    let newest = tasks.max_by_key(|it| it.record.start_ticks);
+    newest.ok_or(refusal)
 }
 
 /// Checks that a session of this user could be adopted.
