@@ -169,7 +169,7 @@ mete admin member promote m4
 mete admin member rm m2
 mete admin snapshot save mete.backup
 mete admin snapshot inspect mete.backup
-mete admin snapshot restore mete.backup --state-dir /var/lib/mete/restored --hold
+mete admin snapshot restore mete.backup --state-dir /var/lib/mete/restored
 mete admin upgrade check --check
 mete admin upgrade wait --timeout 10m --ignore n7
 mete admin debug bundle bundle.jsonl

@@ -40,8 +40,9 @@ pub struct SnapshotRestore {
     /// Do not check whether the backup's masters are still running
     #[arg(long)]
     pub force: bool,
-    /// Start no queued job until `mete framework set NAME --revive`
-    #[arg(long)]
+    /// Start no queued job until `mete framework set NAME --revive`; with --hold=false, they start at once
+    #[arg(long, value_name = "YES", action = clap::ArgAction::Set, num_args = 0..=1,
+          require_equals = true, default_value_t = true, default_missing_value = "true")]
     pub hold: bool,
 }
 
@@ -210,13 +211,17 @@ pub async fn restore(style: &Style, flags: SnapshotRestore) -> Outcome {
         Some(_) => format!("next: mete master start --state-dir {shown} --advertise {listen}"),
         None => format!("next: mete master start --state-dir {shown} --listen {listen}"),
     });
+    note(
+        "      repeat what was done since: blocks, revocations and enrolments, cancellations, and \
+         changes of the policy, quota, calendar and nodes",
+    );
     match held.as_deref() {
         None => {}
         Some([]) => note("      the backup has no queue, so nothing is held"),
         Some(names) => {
             for name in names {
                 note(&format!(
-                    "      check the queue, then release it: mete framework set {name} --revive"
+                    "      then release the queue, which is held: mete framework set {name} --revive"
                 ));
             }
         }

@@ -146,7 +146,7 @@ impl Fixture {
         std::fs::remove_dir_all(site.path("master")).expect("its directory");
         let directory = site.arg("restored");
         let restore = ["admin", "snapshot", "restore", &self.file, "--state-dir"];
-        let restore = [&restore[..], &[&directory]].concat();
+        let restore = [&restore[..], &[&directory, "--hold=false"]].concat();
         let initialized = site.json(&restore);
         let initialized = initialized.one();
         assert_eq!(initialized["id"], 2, "a new master: {initialized}");

@@ -262,7 +262,7 @@ def test_balance_survives_restore():
         lab.run("mete admin snapshot save backup")
         lab.cluster.kill("m1")
         shutil.rmtree(state)
-        lab.run(f"mete admin snapshot restore backup --state-dir {state}")
+        lab.run(f"mete admin snapshot restore backup --state-dir {state} --hold=false")
         lab.cluster.restart("m1")
         lab.cluster.restart("batch")
         wait_for_reason(lab, held)

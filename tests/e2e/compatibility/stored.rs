@@ -138,7 +138,7 @@ fn master_directory_opens_whole() {
 fn backup_restores_whole() {
     for archive in archives() {
         let mut site = unpack(&archive);
-        let restore = "admin snapshot restore backup --state-dir restored --force";
+        let restore = "admin snapshot restore backup --state-dir restored --force --hold=false";
         site.cli(restore).done();
         start_master(&mut site, "restored");
         // A restore fences the old framework processes and restarts their failover timeouts.

@@ -38,7 +38,7 @@ fn unknown_outcome(database: Database) {
     site.cli("admin snapshot save backup").done();
     start_job(&site);
     database.wait_for_rows("SELECT number FROM unfinished_jobs", &["1"]);
-    restore(&mut site, &[]);
+    restore(&mut site, &["--hold=false"]);
     database.wait_for_rows(STATES, &["NODE_FAIL"]);
     assert_eq!(sacct(&site, "state").done(), "NODE_FAIL");
     let shown = site.cli("show 1").done();

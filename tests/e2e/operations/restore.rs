@@ -110,7 +110,7 @@ fn ended_work_stays_ended(has_history: bool) {
             .status();
         assert!(removed.is_ok_and(|it| it.success()));
     }
-    restore(&mut site, &[]);
+    restore(&mut site, &["--hold=false"]);
     wait(&site);
     for (name, _, _, count) in jobs {
         assert_eq!(starts(&site, name), count, "{name}");
@@ -131,7 +131,7 @@ fn hold_lasts_until_release() {
     names.iter().for_each(|name| wait_for_start(&site, name));
     site.cli("admin snapshot save backup").done();
 
-    restore(&mut site, &["--hold"]);
+    restore(&mut site, &[]);
     fs::write(site.path("work/go"), "").expect("a file");
     site.wait_for_job(&reuse, "completed", 1);
     site.restart("master");
@@ -173,7 +173,7 @@ fn no_requeue_runs_once() {
     site.wait_for_job(&jobs[1], "state", "CANCELLED");
 
     wait_for_history(&site);
-    restore(&mut site, &[]);
+    restore(&mut site, &["--hold=false"]);
     for (job, state) in jobs.iter().zip(["NODE_FAIL", "CANCELLED"]) {
         site.wait_for_job(job, "state", state);
     }

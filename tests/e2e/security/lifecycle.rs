@@ -239,7 +239,7 @@ fn start_and_restore_need_ca_key() {
     cluster.admin(&format!("rm -r {state}"));
     let restore = format!("mete admin snapshot restore backup --state-dir {state}");
     cluster.fails("root@m1", &restore, "--ca-key");
-    cluster.admin(&format!("{restore} --ca-key key"));
+    cluster.admin(&format!("{restore} --ca-key key --hold=false"));
     cluster.restart("m1");
     assert_eq!(
         cluster.until(U1, &format!("mete run {SMALL} -- id -un")),

@@ -94,7 +94,7 @@ fn absent_node_and_backup() {
     cluster.site.kill("m1");
     let state = cluster.site.arg("m1");
     cluster.admin(&format!(
-        "rm -r {state}; mete admin snapshot restore old --state-dir {state} --ca-key new.ca-key"
+        "rm -r {state}; mete admin snapshot restore old --hold=false --state-dir {state} --ca-key new.ca-key"
     ));
     cluster.restart("m1");
     assert_eq!(
@@ -117,7 +117,7 @@ fn restore_with_old_key() {
     cluster.site.kill("m1");
     let state = cluster.site.arg("m1");
     cluster.admin(&format!(
-        "rm -r {state}; mete admin snapshot restore old --state-dir {state}"
+        "rm -r {state}; mete admin snapshot restore old --hold=false --state-dir {state}"
     ));
     cluster.restart("m1");
     cluster.until_admin("mete token list");
