@@ -164,6 +164,9 @@ fn run_side(
     })
 }
 
+const NO_GPUS: &str = "the nodes have GPUs but no job has any, so the waits ignore them; Slurm records \
+                       GPUs only if AccountingStorageTRES has gres/gpu";
+
 /// The description, cluster and jobs of each replay. A job's role can depend on the policy.
 fn inputs(flags: &Replay, live: Option<&Live>) -> Outcome<Vec<(String, Cluster, Trace)>> {
     let alternative = flags.setup.changed(flags.versus.clone())?;
@@ -183,6 +186,9 @@ fn inputs(flags: &Replay, live: Option<&Live>) -> Outcome<Vec<(String, Cluster, 
             trace
                 .warnings
                 .extend(live.iter().flat_map(|it| it.warnings.clone()));
+            if cluster.has_gpus() && trace.jobs.iter().all(|it| it.size.gpus.is_none()) {
+                trace.warnings.push(NO_GPUS.to_owned());
+            }
             if let Some(checkpoints) = &setup.checkpoints {
                 trace.assume(checkpoints);
             }

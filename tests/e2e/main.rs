@@ -42,6 +42,7 @@ mod quota_scenarios;
 mod quota_settings;
 mod rebalance;
 mod reference;
+mod replay;
 mod rolling_update;
 mod scripts;
 mod security;

@@ -144,6 +144,13 @@ impl Cluster {
         ))
     }
 
+    /// Whether any node has a GPU.
+    #[must_use]
+    pub fn has_gpus(&self) -> bool {
+        let mut devices = self.nodes().flat_map(|it| &it.devices);
+        devices.any(|it| it.class.is_gpu())
+    }
+
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &Inventory> {
         self.named_nodes().map(|(_, inventory)| inventory)
     }
