@@ -84,3 +84,58 @@ grep -q suspect && echo '{"job": {"held": true}}' || true"#;
     cluster.site.kill("batch");
     cluster.until(U1, "mete policy queue | grep 'framework is disconnected'");
 }
+
+#[test]
+fn role_operator_waives_only_what_they_may_loosen() {
+    let Some(cluster) = Cluster::with(&["login", "batch"]) else {
+        return;
+    };
+    cluster.admin(
+        "mete quota set lab --weight 1
+         mete access grant operator --user u1 --role lab
+         mete policy add qos student; mete policy add qos expedite
+         mete policy set role lab allow_qos=student default_qos=student max_time=2h",
+    );
+    cluster.until(U1, "mete submit --dry-run --role lab -- true");
+    cluster.admin("mete policy set user u1 --role lab max_time=1h");
+    cluster.until(
+        U1,
+        "mete submit --dry-run --role lab --time 2h -- true 2>&1 | grep max_time",
+    );
+    let job = cluster.submit(U1, "--role lab -- true");
+    let set = |flags: &str| format!("mete batch set {job} {flags}");
+    cluster.fails(U1, &set("--qos expedite"), "roles.lab.allow_qos");
+    cluster.fails(U1, &set("--time 3h"), "roles.lab.max_time");
+    cluster.sh(U1, &set("--time 2h")).done();
+    cluster.admin(&set("--qos expedite"));
+}
+
+#[test]
+fn removed_user_starts_nothing() {
+    let Some(cluster) = Cluster::small() else {
+        return;
+    };
+    cluster.admin("mete policy add role lab budget=1h; mete policy add user u1 --role lab");
+    let dry_run = "mete submit --dry-run --time 1m";
+    cluster.until(U1, &format!("{dry_run} --role lab --cpus 50m -- true"));
+    // The role `batch` is open to all, and would let u1 pass the budget.
+    cluster.fails(
+        U1,
+        &format!("{dry_run} --role batch -- true"),
+        "roles.lab.budget",
+    );
+    cluster.run(U2, "-- true");
+
+    let job = cluster.submit(U1, "--hold --time 1m -- /run/bin/element late");
+    cluster.admin("mete policy remove user u1 --role lab");
+    cluster.until(
+        U1,
+        "mete submit --dry-run --role lab -- true 2>&1 | grep -i 'denied\\|not open'",
+    );
+    cluster.admin(&format!("mete batch release {job}"));
+    cluster.until_admin(&format!("mete why {job} | grep 'not open to user u1'"));
+    assert_eq!(cluster.read("work/ran"), "");
+
+    cluster.admin("mete policy add user u1 --role lab");
+    cluster.wait_for_elements(&["late 0 u1"]);
+}

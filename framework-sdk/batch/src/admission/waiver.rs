@@ -3,14 +3,14 @@
 use mete_client::Caller;
 use mete_client::security::rights::RightsExt as _;
 use mete_client::security::wire::Rank;
-use mete_sdk::model::policy::{JobRules, Scope, ScopeKind, Violation};
+use mete_sdk::model::policy::{JobRules, Violation};
 
 /// Whose say-so lets a job pass a rule.
 #[derive(Clone, Copy, Default)]
 pub(crate) enum Waiver<'a> {
     #[default]
     None,
-    /// The caller's, for the tables that the caller is an operator of.
+    /// The caller's, for the rules that the caller could change.
     By(&'a Caller),
     /// An operator has already made this exception.
     Granted,
@@ -23,21 +23,13 @@ pub(crate) struct Waived<'a> {
     pub max_time: Waiver<'a>,
 }
 
-/// The role whose operators govern a table. All but a role's own belong to the whole cluster.
-fn governed_by(scope: &Scope) -> &str {
-    match scope.kind {
-        ScopeKind::Role | ScopeKind::RoleUser => &scope.name,
-        ScopeKind::Cluster | ScopeKind::Partition | ScopeKind::Qos | ScopeKind::User => "",
-    }
-}
-
 impl<'a> Waiver<'a> {
     /// An open cluster has no operators.
     pub(crate) fn of(caller: &'a Caller) -> Self {
         caller.rights().map_or(Self::None, |_| Self::By(caller))
     }
 
-    /// Runs a check, and if that fails, runs it again on the tables that are not waived. Leaving
+    /// Runs a check, and if that fails, runs it again on the rules that are not waived. Leaving
     /// them out at once could refuse more, because a role's table may widen its parent's.
     pub(crate) fn check(
         self,
@@ -48,7 +40,11 @@ impl<'a> Waiver<'a> {
             Self::None => Err(violation),
             Self::By(caller) => {
                 let rights = caller.rights().unwrap_or_default();
-                check(&rules.without(|it| rights.holds(Rank::Operator, governed_by(it))))
+                let operates = |role: &str| rights.holds(Rank::Operator, role);
+                if operates("") {
+                    return Ok(());
+                }
+                rules.without(|scope, key| scope.may_waive(key, &operates), &check)
             }
             Self::Granted => Ok(()),
         })

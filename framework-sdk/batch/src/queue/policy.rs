@@ -31,8 +31,24 @@ pub(crate) struct Requester {
     pub roles: BTreeMap<u64, Result<(String, String), Refused>>,
 }
 
-/// Why a job waits for a partition or QOS that no longer exists.
+/// Why the policy no longer lets a job start.
 pub(super) fn blocked(job: &Job) -> Option<Blocked> {
+    removed_user(job).or_else(|| removed_table(job))
+}
+
+/// Holds the job of a user whom its role has stopped to admit, unless an operator has put it there.
+/// A role that is open to a group may still admit the user.
+fn removed_user(job: &Job) -> Option<Blocked> {
+    let decided = job.spec.decisions.unwrap_or_default();
+    if !job.admitted.policy || decided.partition || decided.qos {
+        return None;
+    }
+    let rule = job.rules("")?.check_lists(&[]).err()?;
+    let detail = format!("the job is held, because {rule}");
+    matches!(rule.key, Key::AllowUsers | Key::DenyUsers).then(|| Blocked::new(Code::Policy, detail))
+}
+
+fn removed_table(job: &Job) -> Option<Blocked> {
     if job.is_in_session() && job.spec.reuse == 0 {
         return None;
     }

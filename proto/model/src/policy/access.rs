@@ -34,6 +34,15 @@ impl<'a> JobRules<'a> {
     /// # Errors
     /// The first rule that forbids it.
     pub fn check_access(&self, groups: &[String]) -> Result<(), Violation> {
+        self.check_lists(groups)?;
+        self.check_budget_cover()
+    }
+
+    /// The same by the `allow` and `deny` lists alone.
+    ///
+    /// # Errors
+    /// The first list that forbids it.
+    pub fn check_lists(&self, groups: &[String]) -> Result<(), Violation> {
         let user = self.user;
         let is_user = |name: &str| name == user;
         let is_group = |name: &str| groups.iter().any(|it| it == name);

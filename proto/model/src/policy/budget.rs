@@ -4,7 +4,7 @@ use jiff::ToSpan as _;
 use jiff::civil::{Date, Weekday};
 use jiff::tz::Offset;
 
-use super::{Cap, JobRules, Key, Limits, Measure, Policy, Scope, ScopeKind};
+use super::{Cap, JobRules, Key, Limits, Measure, Policy, Scope, ScopeKind, Violation};
 use crate::calendar::date;
 use crate::{RolePath, Span, Timestamp};
 
@@ -100,7 +100,32 @@ impl<'a> JobRules<'a> {
             .filter_map(|(scope, rules)| Some((*scope, rules.time(Key::Budget)?)))
     }
 
-    /// The same as caps on billed time, in the order of [`Self::caps`].
+    /// Keeps a user of a role with a budget from passing it in a role that has none and is open to all.
+    pub(super) fn check_budget_cover(&self) -> Result<(), Violation> {
+        let (policy, user) = (self.policy, self.user);
+        let names_user = self.tables.iter().any(|(scope, rules)| {
+            scope.role().is_some()
+                && (rules.has(Key::AllowGroups) || rules.users().any(|it| it == user))
+        });
+        if names_user || self.budgets().next().is_some() {
+            return Ok(());
+        }
+        let default = policy.default_role(user, "");
+        let own = policy
+            .roles_of(user)
+            .chain(default.as_ref().map(RolePath::as_str));
+        let mut scopes = own.flat_map(|role| Scope::role_user(role, user).lineage());
+        let has_budget = |it: &Scope| policy.tables.get(it).is_some_and(|it| it.has(Key::Budget));
+        scopes.find(has_budget).map_or(Ok(()), |scope| {
+            let fault = format!(
+                "has a budget, so {user} cannot use role '{}', which has none and does not list that user",
+                self.role
+            );
+            Err(Violation::new(&scope, Key::Budget, &fault))
+        })
+    }
+
+    /// Its budgets as caps on billed time, in the order of [`Self::caps`].
     #[must_use]
     pub fn budget_caps(&self) -> Vec<(Cap, Limits)> {
         let caps = self.budgets().map(|(scope, time)| {

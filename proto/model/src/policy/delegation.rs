@@ -47,6 +47,30 @@ fn tightens(change: &PolicyChange) -> bool {
     }
 }
 
+/// Whether a table is one that the operator hands on, and not the one that was handed to them.
+fn is_below(scope: &Scope, role: &str, operates: Operates<'_>) -> bool {
+    scope.kind == ScopeKind::RoleUser || role.rsplit_once('/').is_some_and(|it| operates(it.0))
+}
+
+impl Scope {
+    /// Whether a delegated operator may set a rule of this table aside for one job. That is so if they
+    /// could loosen it in the policy, or if it binds only users.
+    #[must_use]
+    pub fn may_waive(&self, key: Key, operates: Operates<'_>) -> bool {
+        self.role().is_some_and(|role| {
+            let is_bound = [
+                Key::MaxTime,
+                Key::DenyUsers,
+                Key::AllowQos,
+                Key::AllowPartitions,
+            ];
+            operates(role)
+                && (matches!(key, Key::AllowUsers | Key::UsersExtendTime)
+                    || is_bound.contains(&key) && is_below(self, role, operates))
+        })
+    }
+}
+
 impl Policy {
     /// Checks one of the changes from this policy to `new`, by a delegated operator.
     /// `operates` says whether a role is in one of their subtrees.
@@ -65,8 +89,7 @@ impl Policy {
         }
         let role = scope.role().ok_or(CLOSED)?;
         require(operates(role), "it is not an operator of that role")?;
-        let is_below = scope.kind == ScopeKind::RoleUser
-            || role.rsplit_once('/').is_some_and(|it| operates(it.0));
+        let is_below = is_below(scope, role, operates);
         match change.key {
             // Each key of the table is a change of its own.
             None => Ok(()),

@@ -68,7 +68,7 @@ pub(super) type Table<'a> = (&'a Scope, &'a Rules);
 /// The tables that match a job, most specific first.
 #[derive(Clone, Debug)]
 pub struct JobRules<'a> {
-    policy: &'a Policy,
+    pub(super) policy: &'a Policy,
     pub(super) tables: Vec<Table<'a>>,
     pub(super) user: &'a str,
     pub(super) role: &'a RolePath,
@@ -158,12 +158,18 @@ impl<'a> JobRules<'a> {
         self.tables.iter().find_map(|(_, rules)| get(rules, key))
     }
 
-    /// These rules without the tables that `is_waived` selects.
-    #[must_use]
-    pub fn without(&self, is_waived: impl Fn(&Scope) -> bool) -> Self {
-        let mut rest = self.clone();
-        rest.tables.retain(|(scope, _)| !is_waived(scope));
-        rest
+    /// Runs a check on these rules without those that `is_waived` selects.
+    pub fn without<T>(
+        &self,
+        is_waived: impl Fn(&Scope, Key) -> bool,
+        check: impl FnOnce(&JobRules<'_>) -> T,
+    ) -> T {
+        let mut rest = Vec::from_iter(self.tables.iter().map(|it| (it.0, it.1.clone())));
+        for (scope, rules) in &mut rest {
+            rules.0.retain(|key, _| !is_waived(scope, *key));
+        }
+        let tables = rest.iter().map(|(scope, rules)| (*scope, rules)).collect();
+        check(&JobRules { tables, ..*self })
     }
 
     /// The most specific table in which a flag has this value.

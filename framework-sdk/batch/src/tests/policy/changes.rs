@@ -29,16 +29,19 @@ fn people() -> (Caller, Caller) {
 
 #[test]
 fn roles_operator_is_bound_by_other_tables() {
-    let policy = format!("{POLICY}roles.batch = {{ max_time = '1h' }}");
-    let (mut site, (owner, admin)) = (Site::new(&policy), people());
+    let role = "roles.batch = { max_time = '3h', users.u1.max_time = '1h' }";
+    let (mut site, (owner, admin)) = (Site::new(&format!("{POLICY}{role}")), people());
     let (operator, name) = (person("pi", Rank::Operator), site.submit(job!("")));
+    assert_ne!(
+        site.alter(&owner, &name, &set!(time_limit_ms: 2 * HOUR)),
+        "ok"
+    );
     for (caller, what, expected) in [
-        (&owner, set!(time_limit_ms: 2 * HOUR), "role batch max_time"),
         (&operator, set!(time_limit_ms: 2 * HOUR), "ok"),
         (
             &operator,
             set!(time_limit_ms: 5 * HOUR),
-            "partition a max_time",
+            "role batch max_time",
         ),
         (
             &operator,
