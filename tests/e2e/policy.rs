@@ -88,6 +88,33 @@ fn plan_apply_and_history() {
 }
 
 #[test]
+fn file_asks_before_it_undoes_single_changes() {
+    let site = Site::with_master();
+    let file = |members: &str, more: &str| format!("[roles.lab]\nmembers = [{members}]\n{more}");
+    let first = file("'u1', 'u2'", "");
+    for change in [
+        "remove user u2 --role lab",
+        "add user u3 --role lab",
+        "set role lab budget=1h",
+        "add qos long",
+    ] {
+        site.cli("quota set lab").done();
+        with_file(&site, "apply --yes", &first).done();
+        site.cli(&format!("policy {change}")).done();
+        let changed = exported(&site);
+        let refused = with_file(&site, "apply", &first);
+        refused.refused(2, "USAGE").stderr_has("undoes a change by");
+        assert_eq!(exported(&site), changed, "{change}");
+    }
+
+    // A file may keep such a change, and may replace whatever a file has set.
+    with_file(&site, "apply --yes", &first).done();
+    site.cli("policy remove user u2 --role lab").done();
+    with_file(&site, "apply", &file("'u1', 'u4'", "max_time = '1h'")).done();
+    with_file(&site, "apply", &first).done();
+}
+
+#[test]
 fn survives_restart_and_restore() {
     let mut site = Site::with_master();
     with_file(&site, "apply", FILE).done();

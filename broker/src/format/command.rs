@@ -312,9 +312,11 @@ fn put(command: &Command) -> Stored {
         Command::SetPolicy {
             policy,
             expected_revision,
+            is_whole,
             actor,
         } => Stored::SetPolicy(stored::StoredSetPolicy {
             policy: Some(mete_proto::convert::policy::write_policy(policy)),
+            is_whole: *is_whole,
             expected_revision: *expected_revision,
             actor: actor.clone(),
         }),
@@ -632,6 +634,7 @@ fn read(command: Stored, faults: &mut Faults) -> Option<Command> {
             )?
             .into(),
             expected_revision: set.expected_revision,
+            is_whole: set.is_whole,
             actor: set.actor,
         },
         Stored::MoveClock(it) => Command::MoveClock {

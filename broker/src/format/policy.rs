@@ -13,6 +13,7 @@ pub(crate) fn put_policy_edit(edit: &PolicyEdit) -> wire::PolicyEdit {
         actor: edit.actor.clone(),
         changes: edit.changes.iter().map(write_change).collect(),
         omitted: edit.omitted,
+        is_whole: edit.is_whole,
     }
 }
 
@@ -30,5 +31,6 @@ pub(super) fn read_policy_edit(
             .map(|it| read_change(it, at, faults))
             .collect::<Option<_>>()?,
         omitted: edit.omitted,
+        is_whole: edit.is_whole,
     })
 }

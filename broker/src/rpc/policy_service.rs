@@ -108,6 +108,7 @@ impl PolicyService for Policies {
         let command = Command::SetPolicy {
             policy: Arc::new(policy.map_err(ReadError::from)?),
             expected_revision: request.expected_revision,
+            is_whole: self.handle.state().level() >= mete_state::POLICY_FILE_LEVEL,
             actor,
         };
         self.admin.apply(&caller, command, request.dry_run).await?;

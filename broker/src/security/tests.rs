@@ -302,6 +302,7 @@ fn own_framework_needs_access_to_partition() {
     world.apply(Command::SetPolicy {
         policy: Arc::new(policy),
         expected_revision: None,
+        is_whole: false,
         actor: String::new(),
     });
     let refusal = |group: &str, partition: &str| {

@@ -313,6 +313,8 @@ pub enum Command {
         policy: Arc<mete_model::policy::Policy>,
         /// The revision that the present one must have.
         expected_revision: Option<u64>,
+        /// The requester gave the whole policy, and not single changes.
+        is_whole: bool,
         /// The requester.
         actor: String,
     },

@@ -92,6 +92,12 @@ pub const BYTES_LEVEL: u32 = 15;
 /// The feature level of the policy key `first_job_id`.
 pub const FIRST_JOB_LEVEL: u32 = 15;
 
+/// The level from which a deadline that is given to a drain without one counts from then.
+pub const OPEN_DRAIN_LEVEL: u32 = 15;
+
+/// The level from which the policy's history tells a file from a single change.
+pub const POLICY_FILE_LEVEL: u32 = 15;
+
 /// The feature level of the ownership of runs, the tiers of the site policy, and jobs' exact waits.
 pub const SCHEDULER_LEVEL: u32 = 14;
 

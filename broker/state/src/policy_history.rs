@@ -19,6 +19,8 @@ pub struct PolicyEdit {
     pub changes: Vec<PolicyChange>,
     /// The number of further changes.
     pub omitted: u32,
+    /// The whole policy was given, as by a file.
+    pub is_whole: bool,
 }
 
 #[derive(Clone, Debug, Default)]

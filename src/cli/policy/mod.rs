@@ -10,6 +10,7 @@ pub(crate) mod plan;
 pub(crate) mod queue;
 pub(crate) mod shares;
 pub(crate) mod show;
+mod undone;
 mod waiting;
 mod warnings;
 

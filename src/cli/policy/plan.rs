@@ -72,7 +72,12 @@ pub(super) async fn plan(globals: &Globals, path: &Path) -> Outcome {
 pub(super) async fn apply(globals: &Globals, path: &Path) -> Outcome {
     let file = read(path)?;
     let client = &Client::new(globals)?;
+    let has_revision = file.revision.is_some();
     let plan = Plan::new(client, file).await?;
+    let mut undone = Vec::new();
+    if !has_revision && !plan.changes.is_empty() {
+        undone = super::undone::find(client, &plan.changes).await?;
+    }
     let text = plan.text(client, client.word("changed", "would change"));
     let text = text.await?;
     if plan.policy.is_empty() && !plan.changes.is_empty() {
@@ -81,6 +86,8 @@ pub(super) async fn apply(globals: &Globals, path: &Path) -> Outcome {
             path.display()
         );
         confirm(client, &[what])?;
+    } else if !undone.is_empty() {
+        confirm(client, &undone)?;
     } else if !plan.is_empty() {
         confirm_protected(client, &[plan.summary("will change")])?;
     }

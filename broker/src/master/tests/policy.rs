@@ -74,6 +74,7 @@ impl Site {
         let command = Command::SetPolicy {
             policy: Arc::new(policy),
             expected_revision: None,
+            is_whole: false,
             actor: actor(),
         };
         self.world.operate(command).unwrap();

@@ -235,6 +235,7 @@ impl Call<'_> {
             let command = Command::SetPolicy {
                 policy: Arc::clone(&new),
                 expected_revision: Some(revision),
+                is_whole: false,
                 actor: self.actor.clone(),
             };
             // The caller has passed the check of each change, and need not be allowed `SetPolicy`.

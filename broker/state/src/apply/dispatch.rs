@@ -90,8 +90,8 @@ macro_rules! plan {
             Command::WriteAccess(writes) => access::write($state, writes)?,
             Command::SetUsageRetention { retention, actor } =>
                 accounting::set_retention($state, *retention, actor)?,
-            Command::SetPolicy { policy, expected_revision, actor } =>
-                super::policy::set($state, policy, *expected_revision, actor)?,
+            Command::SetPolicy { policy, expected_revision, is_whole, actor } =>
+                super::policy::set($state, policy, *expected_revision, *is_whole, actor)?,
             Command::MoveClock { by, outage, actor } =>
                 super::clock::move_by($state, *by, *outage, actor)?,
             Command::SetAgentTimeout(timeout) => super::unreachable::set_timeout($state, *timeout)?,

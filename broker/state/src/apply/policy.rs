@@ -44,6 +44,7 @@ const SITE_KEYS: [Key; 16] = [
 pub(crate) struct SetPolicy<'a> {
     policy: &'a Arc<Policy>,
     actor: &'a str,
+    is_whole: bool,
     changes: bool,
 }
 
@@ -52,6 +53,7 @@ pub(crate) fn set<'a>(
     state: &State,
     policy: &'a Arc<Policy>,
     expected_revision: Option<u64>,
+    is_whole: bool,
     actor: &'a str,
 ) -> Result<SetPolicy<'a>, Rejection> {
     masters::require_level(state, POLICY_LEVEL, "a site policy")?;
@@ -84,6 +86,7 @@ pub(crate) fn set<'a>(
     Ok(SetPolicy {
         policy,
         actor,
+        is_whole: is_whole && state.level() >= crate::POLICY_FILE_LEVEL,
         changes,
     })
 }
@@ -109,6 +112,7 @@ impl Plan for SetPolicy<'_> {
             actor: self.actor.to_owned(),
             changes,
             omitted: u32::try_from(omitted).unwrap_or(u32::MAX),
+            is_whole: self.is_whole,
         }));
         state.policy.current = Arc::clone(self.policy);
         state.renew_budgets();

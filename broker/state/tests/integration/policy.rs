@@ -16,6 +16,7 @@ fn set(seconds: u64, expected_revision: Option<u64>) -> Command {
     Command::SetPolicy {
         policy: Arc::new(policy),
         expected_revision,
+        is_whole: false,
         actor: "ops".to_owned(),
     }
 }

@@ -40,6 +40,7 @@ pub(super) fn samples() -> [(&'static str, Stamped); 2] {
     let set = Command::SetPolicy {
         policy: Arc::new(policy()),
         expected_revision: Some(4),
+        is_whole: false,
         actor: "ops".to_owned(),
     };
     let mut job = JobTerms::default();
@@ -81,6 +82,7 @@ pub(super) fn records() -> Vec<Part> {
         actor: "ops".to_owned(),
         changes: Policy::default().changes_to(&policy()),
         omitted: 3,
+        is_whole: false,
     };
     let account = Account::new("u1".into(), mete_model::RolePath::new("ml").unwrap());
     let meter = Meter {
@@ -104,4 +106,19 @@ fn policy_round_trips() {
         assert_eq!(decode_command(&encode_command(&stamped)).unwrap(), stamped);
     }
     assert_eq!(read(&written(&records())).unwrap(), records());
+}
+
+#[test]
+fn whole_policy_is_told_from_single_changes() {
+    let ([(_, mut stamped), _], mut parts) = (samples(), records());
+    if let Command::SetPolicy { is_whole, .. } = &mut stamped.command {
+        *is_whole = true;
+    }
+    for part in &mut parts {
+        if let Part::PolicyEdit(edit) = part {
+            Arc::make_mut(edit).is_whole = true;
+        }
+    }
+    assert_eq!(decode_command(&encode_command(&stamped)).unwrap(), stamped);
+    assert_eq!(read(&written(&parts)).unwrap(), parts);
 }

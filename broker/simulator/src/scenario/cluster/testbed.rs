@@ -68,6 +68,7 @@ impl Testbed {
         self.cluster.operate(Command::SetPolicy {
             policy,
             expected_revision: None,
+            is_whole: false,
             actor: actor(),
         });
         self.cluster.settle()?;

@@ -22,6 +22,7 @@ fn policy(rules: &[(Key, Value)]) -> Command {
     Command::SetPolicy {
         policy: Arc::new(policy),
         expected_revision: None,
+        is_whole: false,
         actor: String::new(),
     }
 }
