@@ -6,6 +6,7 @@ mod drain;
 pub(crate) mod fit;
 pub(crate) mod gpus;
 pub(crate) mod machine;
+mod resume;
 pub(crate) mod show;
 pub(crate) mod topo;
 
@@ -22,7 +23,7 @@ use mete_cli::globals::Globals;
 use mete_cli::nodes::{not_found, of};
 use mete_cli::output::{View, view};
 use mete_proto::admin::v1::{
-    DeactivateNodeRequest, DrainNodeRequest, Filter, Kind, ReactivateNodeRequest, RemoveNodeRequest,
+    DeactivateNodeRequest, DrainNodeRequest, Filter, Kind, RemoveNodeRequest,
 };
 
 use self::drain::NodeDrain;
@@ -75,7 +76,7 @@ pub enum Command {
         #[arg(value_name = "NODE", add = completions::nodes())]
         node: String,
     },
-    /// Stop placing new tasks on a node and evict its running tasks by a deadline
+    /// Stop placing new tasks on a node, move its replicas and pods, and wait for its jobs or evict them
     Drain(NodeDrain),
     /// Remove a node permanently and mark its tasks as lost
     Rm {
@@ -113,7 +114,7 @@ pub async fn run(globals: &Globals, command: Command) -> Outcome {
         Command::Fit(flags) => fit::run(globals, &flags).await,
         Command::Capture { file, force } => capture::capture(&file, force, globals),
         Command::Deactivate { node, reason } => deactivate(&client()?, node, reason).await,
-        Command::Reactivate { node } => reactivate(&client()?, node).await,
+        Command::Reactivate { node } => Box::pin(resume::reactivate(&client()?, node)).await,
         Command::Drain(flags) => drain::drain(client()?, flags).await,
         Command::Rm { node } => remove(&client()?, &node).await,
     }
@@ -164,23 +165,6 @@ async fn deactivate(client: &Client, node: String, reason: Option<String>) -> Ou
         format!("node {node} deactivated: no new tasks start, running tasks continue")
     };
     NodeActivityView::new(node, true, dry_run).print(&client.style, revision, &text)
-}
-
-async fn reactivate(client: &Client, node: String) -> Outcome {
-    let dry_run = client.globals.dry_run;
-    let request = ReactivateNodeRequest { node, dry_run };
-    let call = |channel| async { admin(channel).reactivate_node(request.clone()).await };
-    let revision = client.cluster.call(call).await?.revision;
-    let would = client.word("", "would be ");
-    let mut text = format!("node {} {would}reactivated", request.node);
-    if let Ok((_, node)) = Box::pin(mete_cli::nodes::get(client, &request.node)).await
-        && node.state == "unhealthy"
-    {
-        text += ", but it gets no tasks while it is unhealthy: ";
-        text += &node.problems.join("; ");
-    }
-    let view = NodeActivityView::new(&request.node, false, dry_run);
-    view.print_as("NodeReactivated", &client.style, revision, &text)
 }
 
 async fn remove(client: &Client, name: &str) -> Outcome {

@@ -135,6 +135,7 @@ fn deadline(ticket: &Ticket) -> String {
     match ticket.deadline_ms.saturating_sub(display::now().0) {
         _ if is_over(ticket) => String::new(),
         0 => "now".to_owned(),
+        left if !mete_model::quota::is_deadline(mete_model::Span(left)) => "none".to_owned(),
         left => format!("in {}", display::span(left)),
     }
 }

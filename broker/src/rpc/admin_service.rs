@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mete_client::Caller;
+use mete_model::quota::NO_DEADLINE;
 use mete_model::quota::TicketId;
 use mete_model::task::KILL_GRACE;
 use mete_model::{Code, OfferId, Span};
@@ -560,7 +561,12 @@ impl AdminService for Admin {
             let within = read_amount(request.within_ms, At::root("within_ms"), faults)?;
             let grace = read_amount(request.kill_grace_ms, At::root("kill_grace_ms"), faults)?;
             let grace = if grace == 0 { KILL_GRACE } else { Span(grace) };
-            Some((Span(within), grace))
+            let within = if within == 0 {
+                NO_DEADLINE
+            } else {
+                Span(within)
+            };
+            Some((within, grace))
         })?;
         let runs = self.handle.state().drainable_on(agent).count();
         let now = self.handle.read(|master| master.now().at).await?;
@@ -570,7 +576,7 @@ impl AdminService for Admin {
             .agent(agent)
             .and_then(|it| it.drain().cloned());
         let since = drain
-            .filter(|it| !it.is_cordon() && !it.is_by_calendar())
+            .filter(|it| it.has_deadline() && !it.is_cordon() && !it.is_by_calendar())
             .map_or(now, |it| it.since);
         let command = if request.cancel {
             Command::EndDrain { agent, actor }
@@ -583,17 +589,10 @@ impl AdminService for Admin {
             }
         };
         let (revision, _) = self.apply(&caller, command, request.dry_run).await?;
-        if !request.cancel && request.within_ms == 0 && !request.dry_run && runs > 0 {
-            tracing::warn!(
-                node = request.node,
-                runs,
-                "a drain without withinMs evicts at once"
-            );
-        }
         Ok(Response::new(wire::DrainNodeResponse {
             revision,
             runs: u32::try_from(runs).unwrap_or(u32::MAX),
-            evicts_at_once: !request.cancel && since.after(within) <= now,
+            evicts_at_once: !request.cancel && since.after(within) <= now.after(Span(1)),
         }))
     }
 

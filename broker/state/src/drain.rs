@@ -1,5 +1,6 @@
 //! The drain record of an agent whose runs must leave by a deadline.
 
+use mete_model::quota::NO_DEADLINE;
 use mete_model::{Span, Timestamp};
 
 /// An agent's drain, if any. The empty value does not affect hashes.
@@ -28,6 +29,12 @@ impl Drain {
 
     /// The actor of a drain that keeps a node for a shared booking.
     pub const BOOKING: &str = "a shared booking";
+
+    /// Whether it will evict the runs that remain.
+    #[must_use]
+    pub fn has_deadline(&self) -> bool {
+        self.deadline.since(self.since) < NO_DEADLINE
+    }
 
     /// Whether the calendar started it.
     #[must_use]

@@ -30,9 +30,9 @@ def test_removal_needs_the_full_name(cluster):
         assert admin.framework("webshop").state == "connected"
 
 
-def test_drain_without_a_deadline_warns(cluster):
+def test_drain_without_a_deadline_evicts_nothing(cluster):
     with Admin() as admin:
-        for within_ms, at_once in [(0, True), (60_000, False)]:
+        for within_ms, at_once in [(0, False), (1, True), (60_000, False)]:
             request = admin_pb2.DrainNodeRequest(node="n1", within_ms=within_ms, dry_run=True)
             assert admin.call(request, admin_pb2.DrainNodeResponse).evicts_at_once == at_once
 

@@ -1,4 +1,4 @@
-//! `mete node drain`: starts or cancels a drain, and can wait until the node is empty.
+//! `mete node drain`: starts a drain, and can wait until the node is empty.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +9,12 @@ use mete_cli::error::{CliError, Outcome};
 use mete_cli::output::progress::Progress;
 use mete_cli::output::{View, display, note};
 use mete_common::shell::quote;
-use mete_model::{Code, Span};
+use mete_model::quota::{NO_DEADLINE, is_deadline};
+use mete_model::{Code, Span, Timestamp};
 use mete_proto::admin::v1::{DrainNodeRequest, DrainNodeResponse, Kind, Node};
 
 use super::NodeDrainedView;
 
-const DEFAULT_DEADLINE: Span = Span::seconds(600);
 const DEFAULT_GRACE: Span = Span::seconds(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a wait continues while no master answers, as during a restart.
@@ -26,8 +26,8 @@ pub struct NodeDrain {
     /// Node name or unique prefix
     #[arg(value_name = "NODE", add = completions::nodes())]
     pub node: String,
-    /// Evict tasks that are still running this long after the drain's start [default: 10m; with
-    /// --wait, a drain in progress keeps its deadline]
+    /// Evict tasks that are still running this long after the drain's start [default: none, so jobs
+    /// finish; with --wait, a drain in progress keeps its deadline]
     #[arg(long, value_name = "TIME")]
     pub deadline: Option<Span>,
     /// Maximum time from SIGTERM to SIGKILL for evicted tasks [default: 10s]
@@ -43,13 +43,17 @@ pub struct NodeDrain {
 }
 
 pub(super) async fn drain(client: Client, flags: NodeDrain) -> Outcome {
+    if flags.cancel {
+        return super::resume::cancel_drain(&client, flags.node).await;
+    }
     let start = Instant::now();
     let joined = drain_to_join(&client, &flags).await?;
     let mut request = DrainNodeRequest {
         node: flags.node,
-        within_ms: flags.deadline.unwrap_or(DEFAULT_DEADLINE).0,
+        // For 0, a master sets no deadline, and one of an earlier release evicts at once.
+        within_ms: flags.deadline.unwrap_or(NO_DEADLINE).0.max(1),
         kill_grace_ms: flags.grace.unwrap_or(DEFAULT_GRACE).0,
-        cancel: flags.cancel,
+        cancel: false,
         dry_run: client.globals.dry_run,
     };
     let answer = if let Some((revision, node)) = joined {
@@ -85,14 +89,13 @@ pub(super) async fn drain(client: Client, flags: NodeDrain) -> Outcome {
         return NodeDrainedView::new(&request, 0).print(&client.style, revision, &text);
     }
     let would = client.word("", "would be ");
-    let text = if request.cancel {
-        format!("drain of node {} {would}cancelled", request.node)
+    let (node, tasks) = (&request.node, display::count(answer.runs, "task"));
+    let text = if is_deadline(Span(request.within_ms)) {
+        let within = display::span(request.within_ms);
+        format!("node {node} {would}draining: {tasks} must stop within {within}   mete ticket list")
     } else {
         format!(
-            "node {} {would}draining: {} must stop within {}   mete ticket list",
-            request.node,
-            display::count(answer.runs, "task"),
-            display::span(request.within_ms)
+            "node {node} {would}draining: {tasks} left; jobs finish, and replicas and pods move"
         )
     };
     NodeDrainedView::new(&request, answer.runs).print(&client.style, answer.revision, &text)
@@ -141,10 +144,15 @@ async fn wait(client: &Client, name: &str, drain: &DrainNodeResponse) -> Outcome
             drain.runs.saturating_sub(tasks_left(&node)).into(),
             drain.runs.into(),
         );
-        let deadline = node.drain_deadline_ms.unwrap_or(0).cast_signed();
-        let deadline = jiff::Timestamp::from_millisecond(deadline).unwrap_or(jiff::Timestamp::MAX);
+        let deadline = node.drain_deadline_ms.unwrap_or(0);
+        let deadline = match jiff::Timestamp::from_millisecond(deadline.cast_signed()) {
+            Ok(at) if is_deadline(Timestamp(deadline).since(display::now())) => {
+                format!("deadline {at:.0}")
+            }
+            Ok(_) | Err(_) => "no deadline".to_owned(),
+        };
         progress.report(&format!(
-            "is draining: {} of {} tasks left, deadline {deadline:.0}",
+            "is draining: {} of {} tasks left, {deadline}",
             tasks_left(&node),
             drain.runs
         ));

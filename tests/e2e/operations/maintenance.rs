@@ -64,6 +64,60 @@ fn drain(site: &Site, node: &str, flags: &str) -> crate::support::command::Answe
 }
 
 #[test]
+fn drain_without_deadline_lets_jobs_finish() {
+    let site = Site::cluster();
+    let job = super::start_job(&site, &["--no-requeue"]);
+    drain(&site, "n1", "--grace 10s").done();
+    drain(&site, "n1", "--wait --timeout 1s").refused(7, "TIMED_OUT");
+    let tickets = site.cli("ticket list").done();
+    assert!(tickets.contains("none"), "{tickets}");
+    let has_no_notice = "test ! -s \"${METE_RECLAIM_FILE:?}\"";
+    site.sh(&format!("batch exec {job}"), has_no_notice).done();
+    super::finish_job(&site, &job, 1);
+    drain(&site, "n1", "--wait").done();
+}
+
+#[test]
+fn reactivating_and_cancelling_name_each_other() {
+    let site = Site::with_agents(&["n1"], SHARE);
+    let node = |verb: &str| site.cli(&format!("node {verb} {}", site.node("n1")));
+    node("drain").done();
+    node("reactivate")
+        .refused(6, "CONFLICT")
+        .stderr_has("--cancel");
+    let why = site.cli(&format!("why node {}", site.node("n1"))).done();
+    assert!(
+        why.contains("--cancel") && !why.contains("evicted"),
+        "{why}"
+    );
+
+    node("deactivate").done();
+    assert!(
+        node("drain --cancel")
+            .done()
+            .contains("mete node reactivate")
+    );
+    node("drain --cancel").refused(6, "CONFLICT");
+    assert!(node("reactivate").done().ends_with("reactivated"));
+    assert!(node("reactivate").done().contains("neither"));
+}
+
+#[test]
+fn job_without_limit_is_told_of_maintenance() {
+    let site = Site::dev(&["--nodes", "0", "--fake", "1"]);
+    site.cli("calendar maintain kernel --nodes all --start now+26h --duration 2h")
+        .done();
+    until("the note", || {
+        let answer = site.cli("submit --dry-run -- true");
+        holds(answer.stderr.contains("maintenance kernel"), || {
+            answer.to_string()
+        })
+    });
+    let limited = site.cli("submit --time 1h -- true");
+    assert!(!limited.stderr.contains("maintenance kernel"), "{limited}");
+}
+
+#[test]
 fn drain_keeps_replica_count() {
     let mut site = Site::with_agents(&["n1", "n2", "n3"], SHARE);
     start_service(&mut site, "");

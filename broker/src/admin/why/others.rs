@@ -473,7 +473,9 @@ fn not_ready(agent: &Agent, recovering: bool, now: Timestamp) -> Option<wire::Re
         return Some(reason(Code::NotReady.as_str(), "node", text));
     }
     if agent.condition == AgentCondition::Ready {
-        let drained = agent.drain().map(|drain| drained(drain, now));
+        let drained = agent
+            .drain()
+            .map(|drain| drained(drain, &agent.node_name, now));
         return drained.or_else(|| agent.deactivation().map(|why| deactivated(why, now)));
     }
     let elapsed = now.since(agent.since).rough();
@@ -484,13 +486,18 @@ fn not_ready(agent: &Agent, recovering: bool, now: Timestamp) -> Option<wire::Re
     Some(entry)
 }
 
-fn drained(drain: &Drain, now: Timestamp) -> wire::Reason {
-    let rest = match drain.is_by_calendar() {
-        true => " until it ends, unless it is for them; see `mete calendar list`".to_owned(),
-        false => format!(
-            ", and the remaining tasks are evicted in {}",
-            drain.deadline.since(now).rough()
-        ),
+fn drained(drain: &Drain, node: &str, now: Timestamp) -> wire::Reason {
+    let rest = if drain.is_by_calendar() {
+        " until it ends, unless it is for them; see `mete calendar list`".to_owned()
+    } else if drain.is_cordon() {
+        format!(" until `kubectl uncordon {node}`")
+    } else {
+        format!(" until `mete node drain {node} --cancel`")
+    };
+    let left = drain.deadline.since(now);
+    let rest = match drain.has_deadline() && !drain.is_by_calendar() && left.0 > 0 {
+        true => format!("{rest}; any that still run are evicted in {}", left.rough()),
+        false => rest,
     };
     let text = format!("drained by {}: no new tasks start there{rest}", drain.actor);
     let mut entry = reason(Code::AgentDraining.as_str(), "node", text);

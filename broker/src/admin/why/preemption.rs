@@ -135,7 +135,9 @@ pub(super) fn notices(
     (state, now): (&State, Timestamp),
     selects: impl Fn(&Run) -> bool,
 ) -> Vec<Finding> {
-    let findings = state.open_tickets().filter_map(|ticket| {
+    let evicting = state.open_tickets();
+    let evicting = evicting.filter(|it| mete_model::quota::is_deadline(it.deadline.since(now)));
+    let findings = evicting.filter_map(|ticket| {
         let runs = state
             .notified_by(ticket)
             .filter_map(|victim| run_of(state, victim));

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mete_model::quota::{Cause, TicketId};
+use mete_model::quota::{Cause, TicketId, is_deadline};
 use mete_model::{AgentId, FrameworkId, RunId, Timestamp};
 use mete_proto::agent::v1::master_message::Message;
 use mete_proto::agent::v1::{ReclaimNotice, ReclaimNotices};
@@ -31,6 +31,10 @@ impl Reclaims {
         let mut reclaims = Self::default();
         for ticket in state.tickets_on(agent) {
             reclaims.tickets.insert(ticket.id);
+            // A job that is told of its eviction may save its work and exit.
+            if !is_deadline(ticket.deadline.since(ticket.opened)) {
+                continue;
+            }
             let eviction = (ticket.deadline, ticket.cause);
             let places = ticket.places.iter().filter(|place| place.agent == agent);
             for victim in places.flat_map(|place| place.live()) {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mete_model::calendar::{Entry, MAINTENANCE_NOTICE, Running, Work};
+use mete_model::quota::NO_DEADLINE;
 use mete_model::task::KILL_GRACE;
 use mete_model::{AgentId, Code, Span, Terms};
 
@@ -15,9 +16,6 @@ use crate::command::{AgentCondition, Launch, LaunchTask};
 use crate::drain::Drain;
 use crate::effect::{Change, LaunchVerdict};
 use crate::state::State;
-
-/// The deadline of a drain that lets tasks run on.
-const NO_DEADLINE: Span = Span::days(3650);
 
 /// Runs after every command.
 pub(crate) fn refresh(state: &mut State, ctx: &mut ApplyContext) {
@@ -111,12 +109,7 @@ fn update_drain(
             }
             .to_owned(),
         });
-    let kind = |drain: &Drain| {
-        (
-            drain.deadline.since(drain.since) >= NO_DEADLINE,
-            drain.is_booking(),
-        )
-    };
+    let kind = |drain: &Drain| (drain.has_deadline(), drain.is_booking());
     // A new drain withdraws the notices of new guests, and gives former ones their full notice.
     let restarts = wanted.is_some() && with_new_guests.iter().any(|it| it.covers(&agent.node_name));
     if restarts || wanted.as_ref().map(kind) != agent.drain().map(kind) {

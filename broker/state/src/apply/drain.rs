@@ -5,12 +5,11 @@
 //!
 //! An operator's drain replaces that of a Kubernetes cordon. Neither of the two ends the other's.
 
-use mete_model::quota::Cause;
+use mete_model::quota::{Cause, NO_DEADLINE};
 use mete_model::{AgentId, Code, FrameworkId, Resources, RunId, Span, Timestamp};
 
 use super::validate::Faults;
 use super::{ApplyContext, Plan, agents, preview_of, roles, tickets};
-use crate::KUBELET_LEVEL;
 use crate::command::AgentCondition;
 use crate::drain::{Drain, Draining};
 use crate::effect::{Change, Effect, Verdict};
@@ -18,6 +17,7 @@ use crate::limits::ITEMS_OF_A_CALL;
 use crate::rejection::Rejection;
 use crate::state::{Preview, State};
 use crate::ticket::{Place, Ticket, TicketPhase};
+use crate::{KUBELET_LEVEL, OPEN_DRAIN_LEVEL};
 
 #[derive(Debug)]
 pub(crate) struct DrainChange {
@@ -51,6 +51,10 @@ pub(crate) fn drain(
     }
     let continued =
         before.filter(|before| !is_cordon(state, &before.actor) && !is_by_calendar(state, before));
+    // A first deadline counts from now, since the runs have had no notice.
+    let continued = continued.filter(|before| {
+        before.has_deadline() || within >= NO_DEADLINE || state.level() < OPEN_DRAIN_LEVEL
+    });
     let since = continued.map_or(now, |before| before.since);
     let drain = Drain {
         since,

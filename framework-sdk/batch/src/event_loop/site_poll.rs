@@ -26,8 +26,12 @@ impl Shared {
         if checked.is_none_or(|at| at + CHECK_INTERVAL < arrived) && self.site.revision().is_some()
         {
             *checked = Some(Instant::now());
-            // The poll reports failures.
-            drop(Box::pin(self.update_site(Duration::ZERO)).await);
+            // The poll reports failures. The calendar is read beside it, so that it adds no delay.
+            let calendar = timeout(ANSWER_TIMEOUT, Box::pin(self.inventory.refresh_calendar()));
+            drop(tokio::join!(
+                Box::pin(self.update_site(Duration::ZERO)),
+                calendar
+            ));
         }
         self.site.known.borrow().clone().unwrap_or_default()
     }

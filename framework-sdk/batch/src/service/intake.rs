@@ -86,6 +86,7 @@ impl Api {
         if spec.in_session.is_empty() {
             check_launch(spec)?;
             Box::pin(shared.check_booked_nodes(spec)).await?;
+            notes.extend(shared.maintenance_note(spec));
             notes.extend(Box::pin(super::budgets::notes(shared, &site.policy, spec)).await?);
         }
         refuse_system_account(caller, shared.roles.profile.get(), &spec.user).await?;

@@ -3,7 +3,7 @@
 
 use mete_client::calendar::nodes_text;
 use mete_proto::batch::v1::JobSpec;
-use mete_sdk::model::calendar::{Entry, Work};
+use mete_sdk::model::calendar::{Entry, Running, Work};
 use mete_sdk::model::policy::{Policy, Scope};
 use mete_sdk::model::{JobTerms, RolePath, Span, Timestamp};
 
@@ -66,6 +66,36 @@ impl Shared {
             &Scope::CLUSTER,
             "reservation_nodes",
             detail,
+        ))
+    }
+
+    /// Tells a job without a time limit of the first window that would end it.
+    pub(crate) fn maintenance_note(&self, spec: &JobSpec) -> Option<String> {
+        let role = RolePath::new(&spec.role)
+            .ok()
+            .filter(|_| spec.time_limit_ms == 0)?;
+        let (calendar, terms, now) = (self.inventory.calendar(), terms_of(spec), self.now());
+        let work = Work {
+            role: &role,
+            job: Some(&terms),
+            length: None,
+            is_preemptible: true,
+            is_owned: false,
+        };
+        let evicting = calendar.iter().filter(|it| {
+            it.role.is_none() && it.running != Running::Keep && !it.is_for(&role, Some(&terms))
+        });
+        // The job waits for the end of a window that is near.
+        let windows = evicting.filter_map(|entry| {
+            let from = entry.excludes(&work, now).map_or(now, |it| it.end);
+            Some((entry.schedule.next(from)?.start, entry))
+        });
+        let (start, entry) = windows.min_by_key(|it| it.0)?;
+        Some(format!(
+            "the job has no time limit, so it may start before {}, which at {} ends what runs on {}; with a limit, it starts only if it can finish",
+            entry.title(),
+            entry.schedule.zone.format(start),
+            nodes_text(entry)
         ))
     }
 

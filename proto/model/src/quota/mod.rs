@@ -20,4 +20,4 @@ pub use role::{
     Amounts, AmountsPatch, Band, HUNDRED_PERCENT, Percentages, ReclaimPolicy, RolePatch, RoleQuota,
     RootPatch, RootQuota,
 };
-pub use ticket::{Cause, TicketId};
+pub use ticket::{Cause, NO_DEADLINE, TicketId, is_deadline};

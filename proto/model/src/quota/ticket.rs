@@ -5,7 +5,17 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Span;
 use crate::text::BadText;
+
+/// The time to the deadline of a drain that lets tasks run on, and of its tickets.
+pub const NO_DEADLINE: Span = Span::days(3650);
+
+/// Whether a drain or a ticket with this much time left will evict anything.
+#[must_use]
+pub fn is_deadline(left: Span) -> bool {
+    left.0 < NO_DEADLINE.0 / 2
+}
 
 /// A reclaim ticket, counted by the state machine. Written `t-17`.
 #[derive(

@@ -461,15 +461,20 @@ class Admin:
         self.call(pb.ChangeRolesRequest(calendar=change, dry_run=dry_run), pb.ChangeRolesResponse)
 
     def drain(
-        self, node: str, *, deadline: Duration = "10m", grace: Duration = "10s", dry_run: bool = False
+        self, node: str, *, deadline: Duration | None = None, grace: Duration = "10s", dry_run: bool = False
     ) -> pb.DrainNodeResponse:
-        """Stops placing tasks on a node, and evicts those left `deadline` after the drain's start."""
-        within, grace_ms = milliseconds(deadline, "deadline"), max(1, milliseconds(grace, "grace"))
+        """Stops placing tasks on a node, and evicts those left `deadline` after the drain's start.
+
+        Without a deadline, jobs finish, and replicas and pods move.
+        """
+        # For 0, a master sets no deadline, and one of an earlier release evicts at once.
+        within = max(1, milliseconds("3650d" if deadline is None else deadline, "deadline"))
+        grace_ms = max(1, milliseconds(grace, "grace"))
         request = pb.DrainNodeRequest(
             node=self.node(node).agent_id, within_ms=within, kill_grace_ms=grace_ms, dry_run=dry_run
         )
         answer = self.call(request, pb.DrainNodeResponse)
-        if answer.evicts_at_once and within:
+        if answer.evicts_at_once and within > 1:
             warn([f"the deadline of the drain of {node} has already passed, so its tasks are evicted at once"])
         return answer
 
