@@ -145,7 +145,8 @@ def test_set_gid_program_works_under_the_packaged_unit(tmp_path):
     # For a service that does not run as root, systemd sets no_new_privs with each of these.
     settings = "NoNewPrivileges|SystemCall.*|Restrict.*|PrivateDevices|ProtectKernel.*|ProtectClock|ProtectHostname"
     flags = ["--no-new-privs"] if re.search(f"(?m)^({settings}|LockPersonality|MemoryDeny.*|DynamicUser)=", unit) else []
-    with Cluster() as cluster:
+    # `nobody` stands in for the unit's account, which an open master would serve.
+    with Cluster(settings={"insecure": True}) as cluster:
         site = sites.Site("mete", cluster.env, cluster.directory, cluster)
         binary = cluster._public_binary()
         site.run("chmod 755 . ..; install -g mail -m 2755 /usr/bin/touch drop; install -d -g mail -m 730 spool")

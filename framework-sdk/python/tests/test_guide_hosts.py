@@ -91,7 +91,7 @@ def test_job_is_entered_with_ssh(tmp_path):
         job = login.run(submit, "ada").strip()
         assert job in login.run(shell, "ada", "cat /proc/self/cgroup")
         assert login.run(command, "ada") == "0\n"
-        node.write(".bashrc", "greet() { echo hello; }\n", "ada")
+        node.run("echo 'greet() { echo hello; }' >.bashrc", "ada")
         assert login.run("mete ssh dev greet", "ada") == "hello\n"
         node.run("sed -i '/^ada:/s#/bin/bash#/bin/absent#' /etc/passwd")
         assert "shell /bin/absent does not exist" in login.run("! mete ssh dev true 2>&1", "ada")

@@ -72,7 +72,8 @@ def test_stale_export_conflicts(cluster, admin, tmp_path):
     assert "CONFLICT" in cluster.run("policy", "apply", "-f", file, check=False).stderr
     assert "meanwhile" in exported(cluster)
     file.write_text(file.read_text().partition("\n")[2])
-    cluster.run("policy", "apply", "-f", file)
+    assert "undoes a change" in cluster.run("policy", "apply", "-f", file, check=False).stderr
+    cluster.run("policy", "apply", "--yes", "-f", file)
     assert "meanwhile" not in exported(cluster)
 
 

@@ -129,8 +129,6 @@ class MeteCluster(SpecCluster):
             security = Security() if security is False else Security.temporary()
 
         worker: dict[str, Any] = {"nthreads": cores, "memory_limit": memory, **LOCAL_HTTP, **(worker_options or {})}
-        if "dashboard_address" not in (worker_options or {}):
-            worker["config"] = dask.config.merge(NO_WORKER_PAGES, worker.get("config") or {})
         if gpus:
             worker["resources"] = {"GPU": gpus, **worker.get("resources", {})}
         scheduler = {"protocol": protocol, "security": security, "port": 0, **LOCAL_HTTP, **(scheduler_options or {})}
@@ -289,6 +287,8 @@ def _task(
 ) -> mete.Task:
     """A worker's task, except for the last argument: the scheduler's address."""
     config = {key: value for key, value in dask.config.config.items() if key not in ("scheduler", "pool")}
+    if nanny["dashboard_address"] == LOCAL_HTTP["dashboard_address"]:
+        config = dask.config.merge(config, NO_WORKER_PAGES)
     variables = {
         "DASK_INTERNAL_INHERIT_CONFIG": dask.config.serialize(config),
         "METE_DASK_MAIN": files("mete.dask").joinpath("_worker_main.py").read_text(),
