@@ -44,8 +44,6 @@ pub(super) struct Observation {
     pub(super) waiting: Vec<u32>,
     /// Every live task, with the role that covers it.
     pub(super) marks: Vec<(Task, Option<usize>)>,
-    /// Owned tasks that are being killed for tickets of which none may end them.
-    pub(super) killed_owned: Vec<Task>,
 }
 
 fn task(state: &State, run: &Run) -> Option<Task> {
@@ -56,7 +54,7 @@ fn task(state: &State, run: &Run) -> Option<Task> {
 }
 
 /// The ticket for which a run is being killed.
-fn killed_by(run: &Run) -> Option<TicketId> {
+pub(super) fn killed_by(run: &Run) -> Option<TicketId> {
     Some(run.kill.as_ref()?.reclaimed.as_ref()?.ticket)
 }
 
@@ -129,7 +127,12 @@ fn is_safe_from(world: &World, victim: &Job, claimant: &Job) -> bool {
 }
 
 /// The task of a victim that is shown as owned, and is safe from each ticket that names it.
-fn owned_victim(world: &World, state: &State, leader: &LeaderTerm, run: &Run) -> Option<Task> {
+pub(super) fn owned_victim(
+    world: &World,
+    state: &State,
+    leader: &LeaderTerm,
+    run: &Run,
+) -> Option<Task> {
     let victim = task(state, run)?;
     let naming = state.tickets_on(run.agent).filter(|ticket| {
         (ticket.live()).any(|(_, it)| (it.framework, &it.run) == (run.framework, &run.id))
@@ -160,9 +163,6 @@ impl Observation {
                 }
                 None if named_by.is_none() => observed.staying.extend(task(state, run)),
                 Some(_) | None => {}
-            }
-            if named_by.is_some() && named_by == killed_by(run) {
-                (observed.killed_owned).extend(owned_victim(world, state, leader, run));
             }
             let is_ready = |it: &Agent| it.condition == AgentCondition::Ready;
             if run.kill.is_some() && !state.agent(run.agent).is_some_and(is_ready) {

@@ -1,12 +1,15 @@
 //! Applies the oracle's checks to every state of one cluster.
 
-use mete_model::Span;
+use std::collections::BTreeSet;
+
+use mete_broker::leader::LeaderTerm;
 use mete_model::quota::TicketId;
+use mete_model::{FrameworkId, RunId, Span};
 use mete_state::{State, Ticket};
 
 use super::model::{Event, Job, Layout, World, all_kinds};
 use super::notice::fault;
-use super::observe::{Notice, Observation, Task, Usage, marks, notice};
+use super::observe::{Notice, Observation, Task, Usage, killed_by, marks, notice, owned_victim};
 use super::promise::{Witness, witness};
 use crate::quota::SeedResult;
 use mete_simulator::Violation;
@@ -26,6 +29,7 @@ pub(super) struct Watch<'a> {
     revision: u64,
     observed: Observation,
     last_ticket: TicketId,
+    signalled: BTreeSet<(FrameworkId, RunId)>,
     /// By job: since when it is owed a start, and one way to give it.
     owed: Vec<Option<(Span, Witness)>>,
     /// By job: the last change that its own tickets did not cause.
@@ -53,6 +57,7 @@ impl<'a> Watch<'a> {
             revision: 0,
             observed: Observation::default(),
             last_ticket: TicketId(0),
+            signalled: BTreeSet::new(),
             owed: vec![None; world.jobs.len()],
             disturbed: vec![Span::ZERO; world.jobs.len()],
             displacements: vec![0; world.jobs.len()],
@@ -135,6 +140,7 @@ impl<'a> Watch<'a> {
                     || marks(self.world, state, leader) != self.observed.marks)
             {
                 self.revision = state.revision();
+                self.check_signals(state, leader);
                 self.changed(state, Observation::of(self.world, state, leader), at);
             }
         });
@@ -236,10 +242,6 @@ impl<'a> Watch<'a> {
             )
         });
         self.last_change = at;
-        // A task can get its mark after the notice, so Safety is judged again at the signal.
-        if let Some(task) = observed.killed_owned.first() {
-            self.violated("owned", format!("{task:?} is killed although it is owned"));
-        }
         self.check_marks(&observed);
         self.check_bounds(&observed);
         // Return is judged by the properties while nodes fail.
@@ -252,6 +254,20 @@ impl<'a> Watch<'a> {
             self.update_debt(job, &observed, &booked, at);
         }
         self.observed = observed;
+    }
+
+    /// A task can get its mark after the notice, so Safety is judged again at the signal. Later, its
+    /// ticket may pass to a job that could not have ended it.
+    fn check_signals(&mut self, state: &State, leader: &LeaderTerm) {
+        for run in state.all_runs().filter(|it| killed_by(it).is_some()) {
+            let named_by = state.ticket_of_run(run.framework, &run.id).map(|it| it.id);
+            if self.signalled.insert((run.framework, run.id.clone()))
+                && named_by == killed_by(run)
+                && let Some(task) = owned_victim(self.world, state, leader, run)
+            {
+                self.violated("owned", format!("{task:?} is killed although it is owned"));
+            }
+        }
     }
 
     /// A task that its own role covers stays owned, unless work below that role or in a higher band needs the mark.
