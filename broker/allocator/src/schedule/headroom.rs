@@ -20,11 +20,7 @@ impl<'a> Cluster<'a> {
     where
         'a: 't,
     {
-        let (all, own) = (&self.ledger.guaranteed, &self.ledger.roles[role].guarantee);
-        if !all
-            .iter()
-            .any(|(kind, it)| is_gpu(kind) && it > own.get(kind))
-        {
+        if !self.others_own_gpus(role) {
             return true;
         }
         let tasks = tasks.filter(|it| it.tenure == Tenure::Counted);
@@ -34,6 +30,24 @@ impl<'a> Cluster<'a> {
             && tasks.clone().all(|task| {
                 let on_node = tasks.clone().filter(|it| it.node == task.node);
                 self.leaves_room(role, task.node, &Vec::from_iter(on_node))
+            })
+    }
+
+    pub(super) fn others_own_gpus(&self, role: usize) -> bool {
+        let own = &self.ledger.roles[role].guarantee;
+        let mut all = self.ledger.guaranteed.iter();
+        all.any(|(kind, it)| is_gpu(kind) && it > own.get(kind))
+    }
+
+    /// Whether an owner's slot is owned only as long as an owned victim holds GPUs beside it.
+    pub(super) fn disowns_neighbor(&self, victim: &Task<'a>) -> bool {
+        let mut slots = self.slots_on(victim.node).map(|it| &self.tasks[it]);
+        victim.cover != ROOT
+            && gpus_in(&victim.resources) > 0
+            && slots.any(|slot| {
+                slot.booking()
+                    .is_some_and(|it| self.bookings[it].is_owner())
+                    && !self.leaves_headroom(slot.cover, std::iter::once(slot))
             })
     }
 

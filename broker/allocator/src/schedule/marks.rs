@@ -173,8 +173,14 @@ impl Cluster<'_> {
                 tasks.extend(task.running().map(|it| (it.sequence, index)));
             }
         }
-        let trees = trees.into_iter().filter(|(_, tasks)| !tasks.is_empty());
-        let trees = trees.map(|(owners, mut tasks)| {
+        // A role that owns all GPUs need leave no headroom. It goes last, with its ancestors, or its new
+        // tasks would take the marks that were planned for others.
+        let exempt = (0..ledger.roles.len()).rfind(|it| !self.others_own_gpus(*it));
+        let goes_last = |role: &usize| exempt.is_some_and(|it| ledger.is_within(it, *role));
+        trees.retain(|(_, tasks)| !tasks.is_empty());
+        trees.iter_mut().for_each(|it| it.0.sort_by_key(goes_last));
+        trees.sort_by_key(|it| it.0.iter().any(goes_last));
+        let trees = trees.into_iter().map(|(owners, mut tasks)| {
             // A gang's first members are its minimum.
             tasks.sort_unstable();
             let units = self.units(tasks.into_iter().map(|it| it.1).collect());

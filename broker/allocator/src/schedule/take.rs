@@ -19,7 +19,11 @@ impl Cluster<'_> {
         };
         self.add(slot);
         self.reprieve(&self.victims_since(start));
-        self.may_inherit_all(booking, &self.victims_since(start))
+        let victims = self.victims_since(start);
+        // Owners go first, also before a band that would cost them their mark.
+        let disowns = |it: &usize| self.disowns_neighbor(&self.tasks[*it]);
+        (self.bookings[booking].is_owner() || !victims.iter().any(disowns))
+            && self.may_inherit_all(booking, &victims)
     }
 
     /// Spares the victims of the bookings that have lost their last slot to this one, unless it may end
