@@ -251,6 +251,8 @@ pub(super) struct Cluster<'a> {
     pub(super) doomed: BTreeSet<usize>,
     /// The victims that count as ending until an open ticket shows its right to them.
     pub(super) assumed: BTreeSet<usize>,
+    /// The victims that a trial takes to have left, so that their claims may replace them.
+    pub(super) gone: Vec<usize>,
     /// Some running tasks have yet to get back their marks.
     pub(super) is_marking: bool,
     /// A placement was dropped because its task would have borrowed there. Only tickets get idle room to
@@ -285,6 +287,7 @@ impl<'a> Cluster<'a> {
             noticed: BTreeMap::new(),
             doomed: BTreeSet::new(),
             assumed: BTreeSet::new(),
+            gone: Vec::new(),
             is_marking: true,
             is_steering: false,
             effort: MAX_EFFORT,

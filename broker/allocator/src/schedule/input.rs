@@ -65,6 +65,8 @@ pub struct Held<'a> {
 pub struct Running<'a> {
     /// Its framework and run.
     pub key: (FrameworkId, &'a RunId),
+    /// The claim that it has started for.
+    pub claim: Option<&'a ClaimId>,
     /// The role that is charged.
     pub role: &'a RolePath,
     /// Where it runs.

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use mete_model::{Resources, Timestamp};
 
-use super::cluster::{Cluster, Fate, Request};
+use super::cluster::{Cluster, Fate, Request, Standing};
 use super::input::{Progress, Rights, Rule, Ticket};
 use super::ledger::Bounds;
 
@@ -77,8 +77,8 @@ impl<'a> Cluster<'a> {
         let Some(request) = self.request(*framework, id, Rights::default()) else {
             return true;
         };
-        let is_peer = |it: &usize| self.would_end_peer(ticket, &request, *it);
-        if ticket.is_settled() && victims.iter().any(is_peer) {
+        let is_safe = |it: &usize| self.is_safe_from(ticket, &request, *it);
+        if ticket.is_settled() && victims.iter().any(is_safe) {
             return true;
         }
         let is_committed = ticket.progress == Progress::Committed;
@@ -136,14 +136,18 @@ impl<'a> Cluster<'a> {
         true
     }
 
-    /// Whether a ticket is left alone with a victim of its own role that it does not outrank. It has
-    /// counted on another ticket to end that task.
-    fn would_end_peer(&self, ticket: &'a Ticket, request: &Request<'_>, victim: usize) -> bool {
+    /// Whether a ticket is left alone with a victim that another role owns, or one of its own role that
+    /// it does not outrank. It has counted on another ticket to end that task.
+    fn is_safe_from(&self, ticket: &'a Ticket, request: &Request<'_>, victim: usize) -> bool {
         let task = &self.tasks[victim];
         let mut others = self.work.tickets.iter().filter(|it| it.id != ticket.id);
+        let is_out_of_reach = if task.role == request.role {
+            task.band >= request.claim.terms.band
+        } else {
+            self.standing(task, request.role) == Standing::Owned
+        };
         ticket.rule != Rule::IdleGpus
-            && task.role == request.role
-            && task.band >= request.claim.terms.band
+            && is_out_of_reach
             && task.running().is_some_and(|it| !it.is_stopping)
             && !others.any(|it| self.victims_of(it).contains(&victim))
     }

@@ -54,6 +54,8 @@ pub(super) enum Bounds {
     All,
     /// The cluster's reserves are not kept on a role's own nodes.
     OnOwnNode,
+    /// All, for a task whose victims leave a reserve idle.
+    OpeningReserve,
     Limits,
 }
 
@@ -338,11 +340,14 @@ impl<'a> Ledger<'a> {
         let role = &self.roles[top];
         let idle = match bounds {
             Bounds::Limits => 0,
-            Bounds::All | Bounds::OnOwnNode => self.idle_reserves(top, kind),
+            Bounds::All | Bounds::OnOwnNode | Bounds::OpeningReserve => {
+                self.idle_reserves(top, kind)
+            }
         };
+        let keeps_reserve = idle > 0 && bounds == Bounds::All || bounds == Bounds::OpeningReserve;
         let limit = match role.limit.get(kind) {
             Some(limit) => *limit,
-            None if top == ROOT && idle > 0 && bounds == Bounds::All => self.capacity.get(kind),
+            None if top == ROOT && keeps_reserve => self.capacity.get(kind),
             None => return 0,
         };
         let kept = idle.saturating_sub(role.unfilled.get(kind));

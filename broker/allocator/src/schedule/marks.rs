@@ -13,7 +13,7 @@ use mete_model::quota::{Band, Charge};
 
 use super::cluster::{Cluster, Fate, Origin, Task, Tenure};
 use super::input::{Progress, Rule, RunKey};
-use super::ledger::{ROOT, share};
+use super::ledger::ROOT;
 use crate::quota::ownership::{is_gpu, leading_kinds};
 
 /// Tasks that have one mark: a single task, a group, the minimum of a gang, or the fractions that
@@ -93,10 +93,14 @@ impl Cluster<'_> {
         })
     }
 
-    /// Gives tasks that have not started the marks that they would get, in their order.
+    /// Gives tasks that have not started the marks that they would get, in their order. A slot that has
+    /// a mark is not judged again by what was booked after it.
     pub(super) fn mark_unstarted(&mut self, tasks: Vec<usize>) {
+        let before = BTreeMap::from_iter(tasks.iter().map(|it| (*it, self.tasks[*it].cover)));
         tasks.iter().for_each(|it| self.set_cover(*it, ROOT));
         for mut unit in self.units(tasks) {
+            // An ancestor has a lower row, so this is the weakest mark.
+            unit.previous = unit.tasks.iter().map(|it| before[it]).min().unwrap_or(ROOT);
             let path: Vec<usize> = self.ledger.path(unit.role).collect();
             if let Some(role) = path
                 .into_iter()
@@ -403,14 +407,10 @@ impl Cluster<'_> {
         let has_gpu = |unit: &Unit| unit.charge.iter().any(|(kind, _)| is_gpu(kind));
         held.sort_by_cached_key(|unit| {
             // If a strict owner's marks exceed its guarantee, it is the largest task that fits in part.
-            let size = self
-                .is_strict(unit.role, role)
-                .then(|| share(&unit.charge, self.capacity));
-            (
-                has_gpu(unit),
-                leading_kinds(guarantee, &unit.charge).len(),
-                size,
-            )
+            let leads = leading_kinds(guarantee, &unit.charge);
+            let amounts = || Vec::from_iter(leads.iter().map(|it| unit.weight.get(it)));
+            let size = self.is_strict(unit.role, role).then(amounts);
+            (has_gpu(unit), leads.len(), size)
         });
         let path = self.ledger.roles[role].path;
         let keeps_all = path.is_some_and(|it| self.work.keep_marks.contains(it));

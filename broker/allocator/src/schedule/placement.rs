@@ -94,7 +94,15 @@ impl<'a> Cluster<'a> {
         let starting = self
             .starting(request.key)
             .map(|it| self.nodes[self.tasks[it].node].agent);
-        present.chain(starting).collect()
+        let mut members = Vec::from_iter(present.chain(starting));
+        for task in self.gone.iter().filter_map(|it| self.tasks[*it].running()) {
+            if (task.key.0, task.claim) == (request.key.0, Some(request.key.1))
+                && let Some(at) = members.iter().position(|it| *it == task.agent)
+            {
+                members.remove(at);
+            }
+        }
+        members
     }
 
     fn domain(&self, level: Level<'_>, agent: AgentId) -> Location<'a> {

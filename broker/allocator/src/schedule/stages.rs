@@ -365,7 +365,7 @@ impl<'s, 'a> Stages<'s, 'a> {
         false
     }
 
-    /// A node on which a waiting owner would preempt a booking's task as soon as it started.
+    /// A node on which a waiting owner would preempt a booking's task, or a slot beside it, as soon as it started.
     ///
     /// A higher band can end a task that an owner cannot, such as an owned one of its own role. If its
     /// own task is then borrowed, the room goes to that owner and the victim has ended in vain.
@@ -374,10 +374,9 @@ impl<'s, 'a> Stages<'s, 'a> {
         if cluster.bookings[booking].is_owner() {
             return None;
         }
-        let (victims, slots): (_, Vec<usize>) = (
-            cluster.victims_since(start),
-            cluster.slots(booking).collect(),
-        );
+        let nodes = BTreeSet::from_iter(cluster.slots(booking).map(|it| cluster.tasks[it].node));
+        let slots = Vec::from_iter(nodes.into_iter().flat_map(|it| cluster.slots_on(it)));
+        let victims = cluster.victims_since(start);
         let (before, deadline) = (cluster.checkpoint(), cluster.bookings[booking].deadline);
         self.blocked
             .values()
@@ -387,6 +386,7 @@ impl<'s, 'a> Stages<'s, 'a> {
                 victims
                     .iter()
                     .for_each(|it| cluster.end(&[*it], Timestamp::default(), None));
+                cluster.gone.clone_from(&victims);
                 let count = cluster.next_size(owner);
                 let is_placed = cluster.all_scopes(owner, count).into_iter().any(|scope| {
                     let booking = cluster.book(owner, (Rule::Guarantee, scope), count);
@@ -404,6 +404,7 @@ impl<'s, 'a> Stages<'s, 'a> {
                     .map(|it| &cluster.tasks[*it])
                     .find(|it| is_placed && !it.stays());
                 let node = lost.map(|it| it.node);
+                cluster.gone.clear();
                 cluster.roll_back(before);
                 node
             })

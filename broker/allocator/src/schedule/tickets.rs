@@ -225,8 +225,18 @@ impl<'a> Cluster<'a> {
             .for_each(|it| need.add(&self.tasks[it].charge));
         ledger.change(role, |it| &mut it.used, (&need, true));
         let mut kinds = BTreeSet::new();
-        for (top, kind) in ledger.overruns(role, &need, Bounds::All) {
-            let mut wanted = need.get(kind).min(ledger.overrun(top, kind, Bounds::All));
+        // In this ledger the victims still fill their roles' reserves.
+        let fills_reserve = |task: &Task<'_>| {
+            let mut path = self.ledger.path(task.role);
+            path.any(|it| self.ledger.roles[it].has_idle_reserve_for(&task.charge))
+        };
+        let bounds = if own.iter().any(|it| fills_reserve(&self.tasks[*it])) {
+            Bounds::OpeningReserve
+        } else {
+            Bounds::All
+        };
+        for (top, kind) in ledger.overruns(role, &need, bounds) {
+            let mut wanted = need.get(kind).min(ledger.overrun(top, kind, bounds));
             // Naming a victim that ends after this deadline cuts its notice short, so another booking's
             // is left alone. Of the rest the latest go first, as for room.
             let (by, mut others) = (&self.bookings[booking], Vec::from_iter(0..self.tasks.len()));

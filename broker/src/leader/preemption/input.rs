@@ -199,6 +199,7 @@ impl<'a> Input<'a> {
         };
         Running {
             key: (run.framework, &run.id),
+            claim: run.claim.as_ref(),
             role: &run.role,
             agent: run.agent,
             resources,

@@ -199,6 +199,7 @@ impl Source for Input<'_> {
             work.free.insert(*agent, &cluster.none);
             work.tasks.extend(tasks.iter().map(|task| Running {
                 key: (framework_id(task.borrower), &task.id),
+                claim: None,
                 role: &cluster.roles[task.borrower as usize],
                 agent: *agent,
                 resources: Cow::Borrowed(&cluster.held),
