@@ -128,6 +128,27 @@ fn request_that_would_be_owned_is_named() {
 }
 
 #[test]
+fn elements_count_against_each_other() {
+    let site = cluster();
+    site.cli("quota set batch --guarantee gpu=2").done();
+    site.cli("quota set other --guarantee gpu=5").done();
+    let all = std::thread::available_parallelism().expect("a count").get();
+    let cpus = format!("{}.{}", all * 4 / 10, all * 4 % 10);
+    let run = |cpus: &str| {
+        site.cli(&format!("run --array 1-2 --gpus 1 --cpus {cpus} -- true"))
+            .stderr
+    };
+    let warning = run(&cpus);
+    assert!(
+        warning.contains("a part of it will be borrowed"),
+        "{warning}"
+    );
+    let (_, advice) = warning.split_once("with at most ").expect("a request");
+    let warning = run(advice.split(' ').next().expect("an amount"));
+    assert!(!warning.contains("borrowed"), "{warning}");
+}
+
+#[test]
 fn owned_neighbours_count_against_a_request() {
     let site = cluster();
     site.cli("quota set batch --guarantee gpu=2").done();

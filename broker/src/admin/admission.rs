@@ -1,14 +1,12 @@
 //! Compares a claim with its role's quota before it is declared.
 
-use mete_allocator::gpu_room::{Room, gpus_in, wanted_gpus};
-use mete_allocator::unavailable::tasks_when_empty;
-use mete_allocator::{View, targets};
+use mete_allocator::targets;
 use mete_model::quota::{Band, Charge, ReclaimPolicy};
 use mete_model::{Claim, Code, RolePath};
 use mete_proto::convert::{At, read_claim, whole};
 use mete_proto::explain::v1 as wire;
 use mete_state::limits::EVICTION_GRACE;
-use mete_state::{Agent, Role, State};
+use mete_state::{Role, State};
 
 use super::{ReadError, headroom, list};
 use crate::handle::Handle;
@@ -36,7 +34,7 @@ pub async fn check(
         master.read_state(|state| {
             above_limit(state, &claim)
                 .or_else(|| borrows(leader, state, &claim))
-                .or_else(|| yields_to_fair_share(state, &claim))
+                .or_else(|| yields_without_owner(state, &claim))
         })
     });
     let warnings = warning.await?.into_iter().collect();
@@ -140,8 +138,11 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
         .map(|it| (left(&it), it))
         .max()
         .map(|it| (it.1, it.0))?;
-    let amount = |tasks: u32| kind.amount(task.get(kind).saturating_mul(tasks.into()));
-    let preempts = |it: &Role| owns(state, it) || it.quota.reclaim == ReclaimPolicy::Fair;
+    let preempts = |it: &Role| {
+        owns(state, it)
+            || it.quota.reclaim == ReclaimPolicy::Fair
+            || it.quota.max_band > claim.terms.band
+    };
     let shortest = notice(state, role, preempts);
     if guaranteed.is_none() && shortest.is_none() {
         return None;
@@ -149,26 +150,30 @@ fn borrows(leader: &LeaderTerm, state: &State, claim: &Claim) -> Option<String> 
     let notice = shortest.unwrap_or_default();
     if owned < min && claim.terms.is_gang() {
         Some(format!(
-            "the gang needs {}, but role '{role}' has {} of its guarantee left: it will be \
-             borrowed, and can be preempted whole{notice}",
-            amount(min),
-            amount(owned)
+            "the gang needs {}, but the guarantee of role '{role}' has room for {owned} of its \
+             {min} tasks: it will be borrowed, and can be preempted whole{notice}",
+            kind.amount(together.get(kind))
         ))
     } else if owned == 0 {
         Some(format!(
-            "role '{role}' has no guarantee left for it: it will be borrowed, and an owner may \
+            "role '{role}' has no guarantee left for it: it will be borrowed, and another role may \
              preempt it{notice}"
         ))
     } else if owned < claim.count {
         Some(format!(
             "the guarantee of role '{role}' covers {owned} of its {} tasks at a time: any others \
-             will be borrowed, and an owner may preempt them{notice}",
+             will be borrowed, and another role may preempt them{notice}",
             claim.count
         ))
-    } else if let Some(max) = crowds_gpus(leader.view(), state, claim) {
+    } else if let Some((owned, max)) = headroom::shortfall(leader.view(), state, claim) {
+        let (some, each) = match claim.count {
+            1 => ("it", ""),
+            _ if owned < min => ("it", " for each task"),
+            _ => ("a part of it", " for each task"),
+        };
         Some(format!(
-            "it would leave too little beside other roles' GPUs: it will be borrowed, and an owner \
-             may preempt it{notice}; with at most {max} it would be owned"
+            "it would leave too little beside other roles' GPUs: {some} will be borrowed, and another \
+             role may preempt it{notice}; with at most {max}{each} it would be owned"
         ))
     } else {
         let may_preempt = |it: &Role| it.path.is_within(&owner) && preempts(it);
@@ -183,11 +188,16 @@ fn owns(state: &State, role: &Role) -> bool {
     !role.quota.guarantee.is_empty() || !state.nodes_of(role).is_empty()
 }
 
-/// Another role preempts for its fair share, which can take a task that no guarantee covers.
-fn yields_to_fair_share(state: &State, claim: &Claim) -> Option<String> {
+/// Another role preempts by band or for its fair share, which can take a task that no guarantee covers.
+fn yields_without_owner(state: &State, claim: &Claim) -> Option<String> {
     let has_owner = state.roles_above(&claim.role).any(|it| owns(state, it));
     if has_owner || claim.terms.no_reclaim || !state.is_preemptible(&claim.role, &claim.terms) {
         return None;
+    }
+    // Whoever chooses the spill band expects that.
+    let outranks = |it: &Role| it.quota.max_band > claim.terms.band.max(Band::Batch);
+    if let Some(notice) = notice(state, &claim.role, outranks) {
+        return Some(format!("another role's higher band may preempt it{notice}"));
     }
     let notice = notice(state, &claim.role, |it| {
         it.quota.reclaim == ReclaimPolicy::Fair
@@ -210,34 +220,4 @@ fn notice(state: &State, role: &RolePath, may_preempt: impl Fn(&Role) -> bool) -
     Some(format!(
         " with a notice of {grace}, and at most {EVICTION_GRACE} more to exit"
     ))
-}
-
-/// The largest request that would be owned, if a task takes too much beside other roles' GPUs on every
-/// node that could run it. The nodes' owned tasks count where it fits beside them; otherwise it waits for
-/// them to end.
-fn crowds_gpus(view: &View, state: &State, claim: &Claim) -> Option<String> {
-    if !headroom::others_own_gpus(state, &claim.role) {
-        return None;
-    }
-    let (shape, gpus) = (&claim.shape, wanted_gpus(&claim.shape));
-    let need = Room {
-        cpu: shape.cpu_in_all().0,
-        memory: shape.memory.0,
-    };
-    let fits = |it: &&Agent| tasks_when_empty(view, shape, &claim.terms, it.id) > 0;
-    let beside_owned = |agent: &Agent| {
-        let mut owned = headroom::owned_on(state, agent);
-        owned.retain(|it| it.claim.as_ref() != Some(&claim.id));
-        let mut left = agent.inventory.total.clone();
-        owned.iter().for_each(|it| _ = left.subtract(&it.resources));
-        (Room::sum([&left].into_iter()).holds(need) && gpus <= gpus_in(&left))
-            .then(|| headroom::room_to_own(state, agent, &owned, gpus))
-    };
-    let mut allowed = Vec::from_iter(state.agents().filter(fits).filter_map(beside_owned));
-    if allowed.is_empty() {
-        let when_empty = |agent| headroom::room_to_own(state, agent, &[], gpus);
-        allowed.extend(state.agents().filter(fits).map(when_empty));
-    }
-    let most = allowed.iter().max_by_key(|it| (it.cpu, it.memory))?;
-    (!allowed.iter().any(|it| it.holds(need))).then(|| headroom::describe(*most))
 }

@@ -240,6 +240,15 @@ async fn check_gives_the_notice_of_the_owners() {
     let warning = cluster.check(ClaimTerms::default()).await.unwrap();
     let expected = "with a notice of 2m, and at most 10s more to exit";
     assert!(warning.ends_with(expected), "{warning}");
+
+    let patch = RolePatch {
+        grace: Some(Span::seconds(3)),
+        max_band: Some(Band::Production),
+        ..RolePatch::default()
+    };
+    cluster.world.change_role("urgent", patch);
+    let warning = cluster.check(ClaimTerms::default()).await.unwrap();
+    assert!(warning.contains("with a notice of 3s"), "{warning}");
 }
 
 #[tokio::test(start_paused = true)]
