@@ -400,7 +400,8 @@ fn known_state(state: JobState, reason: &str) -> String {
 /// The time since a job's start, without the suspensions of a single one.
 #[must_use]
 pub fn run_time(row: &JobRow) -> String {
-    if row.started_ms == 0 {
+    let is_requeued = !row.array && row.state() == JobState::Pending;
+    if row.started_ms == 0 || is_requeued {
         return display::elapsed(0, 0);
     }
     let end = if row.ended_ms > 0 {
@@ -536,8 +537,12 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
         .find(|it| marks.contains(&it.reason.as_str()));
     let warning = unreachable::summary_with_limit(elements, spec.time_limit_ms)
         .or_else(|| marked.map(|it| it.message.clone()));
+    let suspended = match row.suspended {
+        0 => String::new(),
+        count => format!(" {count} suspended,"),
+    };
     let counts = format!(
-        "{} pending, {} running, {} completed, {} failed, {} cancelled",
+        "{} pending, {} running,{suspended} {} completed, {} failed, {} cancelled",
         row.pending,
         running(row),
         row.completed,
