@@ -619,3 +619,37 @@ pub fn sheet(job: &JobDetails) -> Vec<(&'static str, String)> {
         ("output", spec.files.clone().unwrap_or_default().output),
     ]
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requeued_job_has_no_run_time() {
+        let row = |state: JobState| JobRow {
+            state: state.into(),
+            started_ms: 1,
+            ..JobRow::default()
+        };
+        assert_ne!(run_time(&row(JobState::Running)), "");
+        assert_eq!(run_time(&row(JobState::Pending)), "");
+    }
+
+    #[test]
+    fn sheet_counts_suspended_elements() {
+        let job = JobDetails {
+            row: JobRow {
+                array: true,
+                running: 3,
+                suspended: 2,
+                ..JobRow::default()
+            },
+            spec: JobSpec::default(),
+            elements: Vec::new(),
+            past: Vec::new(),
+            files: None,
+        };
+        let counts = "0 pending, 1 running, 2 suspended, 0 completed, 0 failed, 0 cancelled";
+        assert!(sheet(&job).contains(&("elements", counts.to_owned())));
+    }
+}
