@@ -135,8 +135,10 @@ fn elements_count_against_each_other() {
     let all = std::thread::available_parallelism().expect("a count").get();
     let cpus = format!("{}.{}", all * 4 / 10, all * 4 % 10);
     let run = |cpus: &str| {
-        site.cli(&format!("run --array 1-2 --gpus 1 --cpus {cpus} -- true"))
-            .stderr
+        site.cli(&format!(
+            "submit --wait --array 1-2 --gpus 1 --cpus {cpus} -- true"
+        ))
+        .stderr
     };
     let warning = run(&cpus);
     assert!(

@@ -10,7 +10,6 @@ use clap::Args;
 use mete_cli::client::completions;
 use mete_cli::command::Client;
 use mete_cli::error::{CliError, Outcome, exit};
-use mete_cli::jobs::submission::{advise, needs_trial};
 use mete_cli::jobs::watch::JobWatch;
 use mete_cli::jobs::{self, label, source, state_name, unreachable};
 use mete_cli::logs::{self, CopyOptions, Reading, Source, Target};
@@ -81,15 +80,11 @@ pub async fn run(client: &Client, flags: Run) -> Outcome<u8> {
     let runs_once = attach_streams(&mut spec);
     let is_attached = spec.environment.contains_key(ATTACHED);
     let is_dry_run = client.globals.dry_run;
-    let (is_checked, throttle) = (needs_trial(&spec), spec.throttle);
     let answer = submit::send(client, spec, Vec::new())
         .await
         .map_err(as_mete_failure)?;
     if is_dry_run {
         return dry_run::print(client, &answer).await;
-    }
-    if !is_checked {
-        advise(client, &answer, throttle).await;
     }
     if client.globals.verbose > 0 {
         note(&format!("-- job {} --", answer.job));
