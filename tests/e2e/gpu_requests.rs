@@ -134,9 +134,10 @@ fn elements_count_against_each_other() {
     site.cli("quota set other --guarantee gpu=5").done();
     let all = std::thread::available_parallelism().expect("a count").get();
     let cpus = format!("{}.{}", all * 4 / 10, all * 4 % 10);
+    // Held jobs start nothing, so each request finds the node empty.
     let run = |cpus: &str| {
         site.cli(&format!(
-            "submit --wait --array 1-2 --gpus 1 --cpus {cpus} -- true"
+            "submit --hold --array 1-2 --gpus 1 --cpus {cpus} -- true"
         ))
         .stderr
     };
