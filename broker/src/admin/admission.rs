@@ -194,7 +194,7 @@ fn yields_without_owner(state: &State, claim: &Claim) -> Option<String> {
     if has_owner || claim.terms.no_reclaim || !state.is_preemptible(&claim.role, &claim.terms) {
         return None;
     }
-    // Whoever chooses the spill band expects that.
+    // A job that asks for the lowest priority expects preemption, and gets no warning.
     let outranks = |it: &Role| it.quota.max_band > claim.terms.band.max(Band::Batch);
     if let Some(notice) = notice(state, &claim.role, outranks) {
         return Some(format!("another role's higher band may preempt it{notice}"));
